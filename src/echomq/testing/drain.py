@@ -10,12 +10,12 @@ from asyncio.events import _set_running_loop
 from asyncio.tasks import _enter_task, _leave_task
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, TypeVar
 
 from echomq._utils.clock import Clock, RandomSource
 from echomq.app import EchoMQ
@@ -34,6 +34,7 @@ from echomq.worker.cancellation import CancellationListener, CancellationTracker
 from echomq.worker.execution.dependencies import enter_lifespans
 from echomq.worker.execution.executor import Executor, WorkerResources
 from echomq.worker.execution.invoke import TaskResolver
+from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.job import ActiveJob, QueueResources
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.options import WorkerOptions
@@ -43,7 +44,7 @@ from echomq.worker.stats import WorkerStats
 __all__ = ["AttemptOutcome", "Drain", "DrainReport", "DrainedAttempt", "InlinePool"]
 
 
-P = ParamSpec("P")
+A = TypeVar("A")
 R = TypeVar("R")
 
 # Leases are not renewed, and a task may advance the clock by any amount.
@@ -51,7 +52,7 @@ _LEASE_MS: Final = MAX_LEASE_MS
 _PUBLISH_TIMEOUT_MS: Final = 10_000
 
 
-class InlinePool(ThreadPoolExecutor):
+class InlinePool(ThreadPool):
     """Runs sync tasks in the calling thread, so that they can share the test's database transaction.
 
     The event loop is hidden during the call, as it would be in a worker thread. Otherwise `asyncio.run` and Django's
@@ -59,24 +60,22 @@ class InlinePool(ThreadPoolExecutor):
     """
 
     def __init__(self) -> None:
-        super().__init__(1)  # No thread is started, because submit() is overridden.
+        super().__init__(0, "inline")
 
-    def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> "Future[R]":
-        """Call the function immediately and return a finished future."""
-        future: Future[R] = Future()
-        future.set_running_or_notify_cancel()
+    def submit(self, function: Callable[[A], R], argument: A, on_done: Callable[[A, R | BaseException], None]) -> None:
+        """Call the function immediately, and `on_done` in the next event loop iteration."""
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
-        assert task is not None
-        _leave_task(loop, task)  # Python 3.14 tracks the current task per thread instead of per loop.
+        if task is not None:
+            _leave_task(loop, task)  # Python 3.14 tracks the current task per thread instead of per loop.
         _set_running_loop(None)
         try:
-            future.set_result(fn(*args, **kwargs))
+            loop.call_soon(on_done, argument, copy_context().run(function, argument))
         except BaseException as error:
-            future.set_exception(error)
+            loop.call_soon(on_done, argument, error)
         finally:
             _set_running_loop(loop)
-            _enter_task(loop, task)
-        return future
+            if task is not None:
+                _enter_task(loop, task)
 
 
 class AttemptOutcome(StrEnum):

@@ -648,7 +648,7 @@ class QueueConsumer:
         deadline_s = loop.time() + self._options.cancel_timeout_ms / 1000
         await self._wait_for_running_jobs(self._options.cancel_timeout_ms)
         running = [job for job in self._executor.running if not job.is_stuck]
-        if tasks := {job.asyncio_task for job in running if job.asyncio_task is not None and not job.in_thread}:
+        if tasks := {job.asyncio_task for job in running if job.asyncio_task is not None}:
             await asyncio.wait(tasks, timeout=max(0.0, deadline_s - loop.time()))
         if self._executor.running:
             remaining_s = max(0.0, deadline_s - loop.time())

@@ -214,7 +214,7 @@ class Heartbeat(Service):
 
     def _async_jobs(self) -> list[ActiveJob]:
         jobs = (job for queue in self._queues for job in queue.active.snapshot())
-        return [job for job in jobs if job.asyncio_task is not None and not job.in_thread and not job.is_resolved]
+        return [job for job in jobs if (job.asyncio_task is not None or job.is_decoding) and not job.is_resolved]
 
 
 class LoopLagMonitor:

@@ -88,6 +88,8 @@ class ActiveJob(msgspec.Struct, eq=False):  # A Struct is much cheaper to create
 
     # Execution state.
     asyncio_task: asyncio.Task[None] | None = None
+    is_decoding: bool = False
+    """Whether the event loop is decoding the payload outside of any asyncio task, which may run user code."""
     is_started: bool = False
     """Whether preparation is over, so that middleware or the handler may be running."""
     is_awaiting_pool: bool = False

@@ -5,7 +5,6 @@ import contextlib
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from types import TracebackType
 from typing import Any, Final, Self
@@ -33,6 +32,7 @@ from echomq.worker.execution.hooks import ProcessHooks
 from echomq.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
 from echomq.worker.execution.process_main import is_task_process
 from echomq.worker.execution.process_pool import ProcessPool, available_cpus, check_process_tasks, locate_app
+from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.fetch.prefetch import PrefetchLimit
 from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob, ActiveJobSet, QueueResources
@@ -227,10 +227,10 @@ class Worker:
         return self._report if consumers is None else consumers.current_report()
 
     def find_job(self, task: "asyncio.Task[Any] | None") -> ActiveJob | None:
-        """Return the job that runs in an asyncio task. Thread-safe. Internal: used by `echomq worker`."""
+        """Return the job that occupies the event loop, whose current task is `task`. Thread-safe. Internal."""
         consumers = self._consumers
-        jobs = () if consumers is None or task is None else consumers.running_jobs()
-        found = next((job for job in jobs if job.asyncio_task is task), None)
+        jobs = () if consumers is None else consumers.running_jobs()
+        found = next((job for job in jobs if job.is_decoding or (task is not None and job.asyncio_task is task)), None)
         # Of a batch, prefer a job that still has a record in the supervisor's table.
         return None if found is None else min(found.members, key=lambda job: job.table is None, default=None)
 
@@ -341,10 +341,10 @@ class Worker:
         await stack.enter_async_context(ProcessHooks(middleware))
         lifespan_resources = await enter_lifespans(app.lifespans if self._lifespans is None else self._lifespans, stack)
         finish_logging_setup()
-        threads = ThreadPoolExecutor(options.concurrency, thread_name_prefix="echomq-job")
-        stack.callback(threads.shutdown, wait=False, cancel_futures=True)
-        hook_threads = ThreadPoolExecutor(options.concurrency, thread_name_prefix="echomq-hook")
-        stack.callback(hook_threads.shutdown, wait=False, cancel_futures=True)
+        threads = ThreadPool(options.concurrency, "echomq-job")
+        stack.callback(threads.close)
+        hook_threads = ThreadPool(options.concurrency, "echomq-hook")
+        stack.callback(hook_threads.close)
         processes = ProcessPool(
             options.process_pool_size or available_cpus(),
             app_target=locate_app(app) if self._supervision is None else self._supervision.app_target,

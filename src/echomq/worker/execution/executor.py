@@ -1,6 +1,9 @@
-"""Runs each job in its own asyncio task and turns the result or exception into an `AckAction`.
+"""Runs jobs and turns the result or exception of each into an `AckAction`.
 
     prepare -> middleware -> handler (event loop, thread or subprocess) -> AckAction
+
+Each job has its own context variables. An async or process job also has its own asyncio task. A sync job has one at
+most until it is prepared, and the thread pool reports its end with a callback.
 
 A timeout, a cancellation, a lost lease or a shutdown interrupts the job: a coroutine is cancelled, a subprocess is
 signalled or killed, and a thread has to notice `Context.cancelled`. A handler that ignores this is *stuck*. It keeps
@@ -12,12 +15,12 @@ The jobs of a batch task run as one `ActiveBatch`, which is treated like a job u
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
 from threading import get_ident
 from time import monotonic
-from typing import Any, Final, TypeVar
+from typing import Any, Final, cast
 
 from echomq._utils.aio import create_lazy_task
 from echomq._utils.clock import RandomSource
@@ -59,8 +62,6 @@ from echomq.worker.stats import WorkerStats
 
 __all__ = ["Executor", "WorkerResources"]
 
-T = TypeVar("T")
-
 _DEFAULT_POLICY: Final = RetryPolicy()
 _TIME_SLICE_S: Final = 0.05
 _JOBS_PER_EXTRA_CLAIM: Final = 10
@@ -72,7 +73,7 @@ class WorkerResources:
 
     resolver: Resolver
     options: WorkerOptions
-    threads: ThreadPoolExecutor
+    threads: ThreadPool
     processes: ProcessPool | None
     """If None, process tasks run in threads."""
     server_clock: ServerClock
@@ -80,13 +81,15 @@ class WorkerResources:
     rng: RandomSource
     lifespan_resources: Mapping[type, object]
     middleware: MiddlewareStack = field(default_factory=MiddlewareStack)
-    hook_threads: ThreadPoolExecutor | None = None
+    hook_threads: ThreadPool | None = None
     """Runs sync failure hooks, which do not occupy a slot. If None, they use `threads`."""
     poison_gate: PoisonJobGate = field(default_factory=PoisonJobGate)
 
 
 class Executor:
     """Runs the jobs of one queue. Must be used from the event loop.
+
+    Jobs inherit the context variables that were set when the executor was created.
 
     Args:
         resources: The state shared with the worker's other queues.
@@ -125,6 +128,7 @@ class Executor:
         self._on_interrupt = on_interrupt
         self._on_error = on_error
         self._loop = asyncio.get_running_loop()
+        self._variables = copy_context()
         self._may_be_idle = asyncio.Event()
         self._stuck_count = 0
         self._is_closed = False
@@ -146,8 +150,9 @@ class Executor:
         )
         self._backend = LocalContextBackend(queue, resources.lifespan_resources, resources.stats)
         self._middleware = MiddlewareChain(resources.middleware)
-        self._threads = ThreadPool(resources.threads, queue.jobs.queue)
-        hook_threads = ThreadPool(resources.hook_threads or resources.threads, queue.jobs.queue)
+        self._threads = resources.threads
+        self._thread_kinds = {TaskKind.THREAD} if resources.processes else {TaskKind.THREAD, TaskKind.PROCESS}
+        hook_threads = resources.hook_threads or resources.threads
         self.failure_hooks = FailureHooks(resources.middleware, self._backend, hook_threads)
         self._timeouts = TimeoutTracker(self._handle_timeout)
         self._cancel_timeouts = TimeoutTracker(self._handle_ignored_cancellation)
@@ -158,12 +163,12 @@ class Executor:
         self.running[job] = None
         self._preparing_count += 1
         if len(self.running) == 1:
-            self._create_task(job)
+            self._variables.copy().run(self._start_alone, job)
             return
         # The rest of a batch starts one loop iteration later. That lets the connection flush the next fetch first,
         # so the server processes it while these jobs run.
         if not self._new_jobs:
-            self._loop.call_soon(self._create_tasks)
+            self._loop.call_soon(self._start_new_jobs, context=self._variables)
         self._new_jobs.append(job)
 
     def cancel(self, job: ActiveJob, reason: str) -> None:
@@ -237,51 +242,81 @@ class Executor:
         self._preparer.close()
         self.failure_hooks.close()
         for job in self.running:
-            if job.in_thread and job.asyncio_task is not None:
-                job.asyncio_task.cancel("the worker has stopped")
+            if job.in_thread:
+                self._loop.call_soon(self._finish_sync, job, asyncio.CancelledError("the worker has stopped"))
 
-    # The job's asyncio task
+    # Starting and finishing
 
-    def _create_tasks(self) -> None:
+    def _start_alone(self, job: ActiveJob) -> None:
+        CURRENT_JOB.set(job)
+        job.asyncio_task = create_lazy_task(self._loop, self._run(job, None))
+        self._watch_unstarted([job])
+
+    def _start_new_jobs(self) -> None:
         jobs, self._new_jobs = self._new_jobs, []
+        time_slice_end = monotonic() + _TIME_SLICE_S  # Decoding can be slow, and may run user code.
         for job in jobs:
             if job in self.running:
-                self._create_task(job)
+                self._variables.copy().run(self._start_job, job, monotonic() < time_slice_end)
+        if with_tasks := [job for job in jobs if job.asyncio_task is not None]:
+            self._loop.call_soon(self._watch_unstarted, with_tasks)
 
-    def _create_task(self, job: ActiveJob) -> None:
-        job.asyncio_task = task = create_lazy_task(self._loop, self._run(job))
-        task.add_done_callback(self._release_unstarted)
+    def _start_job(self, job: ActiveJob, may_decode: bool) -> None:  # noqa: FBT001 - a callback
+        """Pass a sync job to a thread if it can be prepared without waiting. Create a task for any other job."""
+        CURRENT_JOB.set(job)
+        try:
+            invoker = self._preparer.try_prepare(job) if may_decode and type(job) is not ActiveBatch else None
+            if invoker is not None and invoker.kind in self._thread_kinds:
+                self._submit_to_thread(job, invoker)
+            else:
+                job.asyncio_task = create_lazy_task(self._loop, self._run(job, invoker))
+        except BaseException as error:
+            self._fail(job, error, may_be_ctrl_c=True)
 
-    def _release_unstarted(self, task: asyncio.Task[None]) -> None:
-        """Free the slot of a job whose task was cancelled by other code before `_run` was entered."""
-        for job in [job for job in self.running if job.asyncio_task is task]:
+    def _watch_unstarted(self, jobs: list[ActiveJob]) -> None:
+        """Make sure that jobs free their slots even if other code cancels their tasks before `_run` is entered."""
+        for job in jobs:
+            if job.asyncio_task is not None and not job.is_started:
+                job.asyncio_task.add_done_callback(partial(self._release_unstarted, job))
+
+    def _release_unstarted(self, job: ActiveJob, task: asyncio.Task[None]) -> None:
+        if job.asyncio_task is task:
             self._finish(job, ReleaseAction())
 
-    async def _run(self, job: ActiveJob) -> None:
-        assert job.asyncio_task is not None
-        job.asyncio_task.remove_done_callback(self._release_unstarted)
-        CURRENT_JOB.set(job)
-        invoker = None
+    async def _run(self, job: ActiveJob, invoker: Invoker | None) -> None:
+        """The body of a job's asyncio task. `invoker` is None if the job has yet to be prepared."""
         try:
             while self._should_yield():  # noqa: ASYNC110 - waits for the next iteration
                 await asyncio.sleep(0)
-            invoker = self._prepare_batch(job) if isinstance(job, ActiveBatch) else await self._preparer.prepare(job)
-            action = await self._execute(job, invoker)
-        except EndAttempt as error:
-            action, job.error = error.action, error.error
-        except KeyboardInterrupt as error:
-            # The attempt fails even if this was Ctrl-C. Otherwise a job that always raises KeyboardInterrupt would
-            # stop one worker after another.
-            action = self._action_for_error(job, error)
-            if self._on_interrupt is not None and (invoker is None or invoker.is_async):
-                self._on_interrupt(error)
-        except asyncio.CancelledError as error:
-            is_expected = job.cancelled_by_worker or job.abort_reason is not None
-            action = self._action_for_interruption(job) if is_expected else self._action_for_error(job, error)
-            if job.error is not None and job.error.__traceback__ is None:
-                job.error.__traceback__ = error.__traceback__  # Shows where the task was when it timed out.
+            if invoker is None:
+                invoker = self._prepare_batch(job) if type(job) is ActiveBatch else await self._preparer.prepare(job)
+            if invoker.is_async:
+                self._mark_started(job)
+                self._start_timer(job)
+                context = Context(job, self._backend)
+                if self._middleware.has_async_hooks:
+                    encode = partial(self._action_for_result, job, invoker)
+                    action = await self._middleware.call_async(invoker, job, context, self._backend, encode)
+                else:
+                    value = await invoker.call_async(job, context, self._backend)
+                    action = self._action_for_result(job, invoker, value)
+            elif invoker.kind in self._thread_kinds:
+                job.asyncio_task = None
+                self._submit_to_thread(job, invoker)
+                return
+            else:
+                action = Completion(job.job_id, job.token, await self._run_in_subprocess(job), invoker.result_ttl_ms)
         except BaseException as error:
-            action = self._action_for_error(job, error)
+            self._fail(job, error, may_be_ctrl_c=invoker is None or invoker.is_async)
+        else:
+            self._finish(job, action)
+
+    def _fail(self, job: ActiveJob, error: BaseException, *, may_be_ctrl_c: bool) -> None:
+        # The attempt fails even if this was Ctrl-C. Otherwise a job that always raises KeyboardInterrupt would stop
+        # one worker after another.
+        action = self._action_for_exception(job, error)
+        if may_be_ctrl_c and self._on_interrupt is not None and issubclass(type(error), KeyboardInterrupt):
+            self._on_interrupt(cast("KeyboardInterrupt", error))
         self._finish(job, action)
 
     def _should_yield(self) -> bool:
@@ -306,7 +341,8 @@ class Executor:
         del self.running[job]
         job.finished_at = monotonic()
         job.asyncio_task = None  # Break the reference cycle through CURRENT_JOB.
-        self._stop_timer(job)
+        if job.timeout_ms is not None:
+            self._stop_timer(job, job.timeout_ms)
         if not job.is_started:
             self._end_preparation()
         if job.token > 1:
@@ -314,14 +350,12 @@ class Executor:
         if job.abort_reason is not None:
             self._cancel_timeouts.discard(job, self._cancel_timeout_ms)
         if job.is_stuck:
-            self._stuck_count -= 1
-            if not self._is_closed:  # Otherwise we only stopped waiting for it.
-                log_job_event(logging.WARNING, "unstuck", job, "Stuck job returned; its result is discarded")
+            self._unmark_stuck(job)
             if not job.is_resolved:
                 action = self._action_for_interruption(job)
         if len(self.running) == self._stuck_count:
             self._may_be_idle.set()
-        if isinstance(job, ActiveBatch) and not job.is_resolved:
+        if type(job) is ActiveBatch and not job.is_resolved:
             self._finish_members(job, action)
         self._on_finished(job, action)
 
@@ -332,55 +366,47 @@ class Executor:
 
     # Calling the handler
 
-    async def _execute(self, job: ActiveJob, invoker: Invoker) -> AckAction:
+    def _mark_started(self, job: ActiveJob) -> None:
         job.is_started = True
         job.max_attempts = job.max_attempts or self._retry_defaults.max_attempts
-        job.is_awaiting_pool = not invoker.is_async
+        self._jobs_since_process_job += 1
         self._end_preparation()
         if self._on_started is not None:
             for member in job.members:
                 self._on_started(member)
-        if self._uses_subprocess(invoker):
-            self._jobs_since_process_job = 0
-            return Completion(job.job_id, job.token, await self._run_in_subprocess(job), invoker.result_ttl_ms)
-        self._jobs_since_process_job += 1
-        self._start_timer(job)
-        context = Context(job, self._backend)
-        if not invoker.is_async:
-            return await self._run_in_thread(job, partial(self._execute_sync, job, invoker, context))
-        if self._middleware.has_async_hooks:
-            encode = partial(self._action_for_result, job, invoker)
-            return await self._middleware.call_async(invoker, job, context, self._backend, encode)
-        return self._action_for_result(job, invoker, await invoker.call_async(job, context, self._backend))
 
-    def _execute_sync(self, job: ActiveJob, invoker: Invoker, context: Context) -> AckAction:
-        """Call a sync handler and encode its result or error, all in the job's thread."""
+    def _submit_to_thread(self, job: ActiveJob, invoker: Invoker) -> None:
+        job.is_awaiting_pool = True
+        self._mark_started(job)
+        self._start_timer(job)
+        self._threads.submit(partial(self._run_in_thread, invoker), job, self._finish_sync)
+
+    def _run_in_thread(self, invoker: Invoker, job: ActiveJob) -> AckAction:
+        """Call a sync handler and encode its result or error."""
+        # The event loop sets a reason and then reads `in_thread`. Doing the reverse here guarantees that at least one
+        # side sees the other's write.
+        job.in_thread = True
+        if job.cancelled_by_worker or job.abort_reason is not None:
+            raise asyncio.CancelledError(job.abort_reason or "")
+        job.is_awaiting_pool = False
+        job.thread_id = get_ident()
+        context = Context(job, self._backend)
         try:
-            return self._middleware.call_sync(invoker, job, context, partial(self._action_for_result, job, invoker))
+            if self._middleware.has_sync_hooks:
+                return self._middleware.call_sync(invoker, job, context, partial(self._action_for_result, job, invoker))
+            return self._action_for_result(job, invoker, invoker.call_sync(job, context))
         except BaseException as error:
             return self._action_for_error(job, error)
         finally:
             if job.timeout_ms is not None and not job.is_stuck:
                 job.set_hard_deadline(0)  # Another job may block the event loop before `_finish` is called.
 
-    async def _run_in_thread(self, job: ActiveJob, function: Callable[[], T]) -> T:
-        def run() -> T:
-            # The event loop sets a reason and then reads `in_thread`. Doing the reverse here guarantees that at
-            # least one side sees the other's write.
-            job.in_thread = True
-            if job.cancelled_by_worker or job.abort_reason is not None:
-                raise asyncio.CancelledError(job.abort_reason or "")
-            job.is_awaiting_pool = False
-            job.thread_id = get_ident()
-            return function()
-
-        try:
-            return await self._threads.run(run)
-        finally:
-            job.in_thread = False
-
-    def _uses_subprocess(self, invoker: Invoker) -> bool:
-        return invoker.kind is TaskKind.PROCESS and self._resources.processes is not None
+    def _finish_sync(self, job: ActiveJob, result: AckAction | BaseException) -> None:
+        job.in_thread = False
+        if not isinstance(result, BaseException):
+            self._finish(job, result)
+        elif job in self.running:
+            self._fail(job, result, may_be_ctrl_c=False)
 
     async def _run_in_subprocess(self, job: ActiveJob) -> bytes | None:
         def on_started(interrupt: Callable[[], None]) -> None:
@@ -388,6 +414,9 @@ class Executor:
             job.interrupt_process = interrupt
             self._start_timer(job)  # Waiting for a subprocess does not count toward the timeout.
 
+        job.is_awaiting_pool = True
+        self._mark_started(job)
+        self._jobs_since_process_job = 0
         assert self._resources.processes is not None
         return await self._resources.processes.run(
             RunRequest.for_job(job, self._queue.jobs.keys.shard, self._retry_defaults, self._resources.middleware),
@@ -476,11 +505,24 @@ class Executor:
     # Choosing the action
 
     def _action_for_result(self, job: ActiveJob, invoker: Invoker, value: object) -> AckAction:
-        if isinstance(job, ActiveBatch):  # Only marks the call as successful. Its jobs get their own actions.
+        if type(job) is ActiveBatch:  # Only marks the call as successful. Its jobs get their own actions.
             return Completion(job.job_id, job.token, None, None)
         if value is None and job.abort_observed:  # `if ctx.cancelled: return` does not complete the job.
             return self._action_for_interruption(job)
         return Completion(job.job_id, job.token, invoker.encode_result(job, value), invoker.result_ttl_ms)
+
+    def _action_for_exception(self, job: ActiveJob, error: BaseException) -> AckAction:
+        """Return the action for any exception that ended a job's preparation or execution."""
+        if type(error) is EndAttempt:
+            job.error = error.error
+            return error.action
+        if issubclass(type(error), asyncio.CancelledError):
+            is_expected = job.cancelled_by_worker or job.abort_reason is not None
+            action = self._action_for_interruption(job) if is_expected else self._action_for_error(job, error)
+            if job.error is not None and job.error.__traceback__ is None:
+                job.error.__traceback__ = error.__traceback__  # Shows where the task was when it timed out.
+            return action
+        return self._action_for_error(job, error)
 
     def _action_for_interruption(self, job: ActiveJob) -> AckAction:
         if job.abort_reason is None:
@@ -517,12 +559,11 @@ class Executor:
             deadline_ms = int(job.started_at * 1000) + job.timeout_ms + self._grace_ms(job)
             job.set_hard_deadline(deadline_ms, needs_loop=not job.is_awaiting_pool)
 
-    def _stop_timer(self, job: ActiveJob) -> None:
-        if job.timeout_ms is not None:
-            self._timeouts.discard(job, job.timeout_ms)
-            self._hard_timeouts.discard(job, self._grace_ms(job))
-            if not (job.is_stuck and job.is_resolved):  # Otherwise it is left for the supervisor to recover.
-                job.set_hard_deadline(0)
+    def _stop_timer(self, job: ActiveJob, timeout_ms: int) -> None:
+        self._timeouts.discard(job, timeout_ms)
+        self._hard_timeouts.discard(job, self._grace_ms(job))
+        if not (job.is_stuck and job.is_resolved):  # Otherwise it is left for the supervisor to recover.
+            job.set_hard_deadline(0)
 
     def _grace_ms(self, job: ActiveJob) -> int:
         """Return the time between a job's timeout and its hard timeout."""
@@ -530,11 +571,13 @@ class Executor:
         return self._cancel_timeout_ms if grace_ms is None else grace_ms
 
     def _interrupt(self, job: ActiveJob, reason: str) -> None:
-        """Cancel the job's asyncio task, unless it must keep waiting for a thread."""
-        if job.asyncio_task is not None and not job.in_thread:
+        """Cancel the job's asyncio task or its wait for a thread. Set the reason to stop on the job first."""
+        if job.asyncio_task is not None:
             job.abort_observed = True
-            job.asyncio_task.remove_done_callback(self._release_unstarted)
             job.asyncio_task.cancel(reason)
+        elif job.is_awaiting_pool and not job.in_thread:
+            job.abort_observed = True
+            self._loop.call_soon(self._finish_sync, job, asyncio.CancelledError(reason))
 
     def _handle_timeout(self, job: ActiveJob, timeout_ms: int) -> None:
         if job not in self.running:
@@ -576,3 +619,8 @@ class Executor:
             self._stuck_count += 1
             self._resources.stats.stuck += 1
             self._may_be_idle.set()
+
+    def _unmark_stuck(self, job: ActiveJob) -> None:
+        self._stuck_count -= 1
+        if not self._is_closed:  # Otherwise we only stopped waiting for it.
+            log_job_event(logging.WARNING, "unstuck", job, "Stuck job returned; its result is discarded")

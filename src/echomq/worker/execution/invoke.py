@@ -243,11 +243,12 @@ class MiddlewareChain:
     handler counts as having returned None.
     """
 
-    __slots__ = ("_around", "_around_async", "has_async_hooks")
+    __slots__ = ("_around", "_around_async", "has_async_hooks", "has_sync_hooks")
 
     def __init__(self, middleware: MiddlewareStack) -> None:
         self._around = middleware.hooks("around")
         self._around_async = middleware.hooks("around_async", inherited_from="around")
+        self.has_sync_hooks = bool(self._around)
         self.has_async_hooks = bool(self._around_async)
 
     def call_sync(self, invoker: Invoker, job: ActiveJob, context: Context, encode: Callable[[object], T]) -> T:
@@ -284,7 +285,7 @@ class MiddlewareChain:
 
 def _reject_awaitable(name: str, value: object) -> object:
     """Return a sync function's result, unless it is an awaitable that nothing would await."""
-    if not inspect.isawaitable(value):
+    if value is None or not inspect.isawaitable(value):
         return value
     if inspect.iscoroutine(value):
         value.close()  # Avoids the "never awaited" warning.

@@ -105,15 +105,35 @@ class JobPreparer:
         self._rng = rng
         self._info_loader = _AttemptInfoLoader(queue.jobs)
 
+    def try_prepare(self, job: ActiveJob) -> Invoker | None:
+        """Like `prepare`, but return None if that would have to wait, which a first attempt normally does not."""
+        job.step = step = peek_step(job.payload)
+        if job.token != 1 or (step is not None and step.inputs):
+            return None
+        job.is_decoding = True
+        try:
+            invoker = self._resolver.resolve(job)
+        except (UnknownTaskError, DecodeError) as error:
+            raise self._reject(job, error, None) from None
+        finally:
+            job.is_decoding = False
+        if job.is_prefetched and job.max_attempts == 1:
+            return None
+        if job.request is not None and (expires_at_ms := job.request.envelope.expires_at) is not None:
+            if (now_ms := self._server_clock.cached_ms()) is None:
+                return None
+            _check_expiry(job, expires_at_ms - now_ms)
+        return invoker
+
     async def prepare(self, job: ActiveJob) -> Invoker:
-        """Fill in the job's fields and return its invoker. A first attempt normally needs no I/O.
+        """Fill in the job's fields and return its invoker.
 
         The caller must release the poison job gate when the job finishes.
 
         Raises:
             EndAttempt: The handler must not run.
         """
-        job.step = peek_step(job.payload)
+        job.step = job.step or peek_step(job.payload)
         info = None if job.token == 1 else await self._load_attempt_info(job)
         if job.is_prefetched and info is not None and not info.expired_attempt:
             await self._mark_started(job)  # Only a first attempt may crash a worker without being counted.
@@ -121,17 +141,13 @@ class JobPreparer:
             if job.step is not None:
                 await self._bind_inputs(job, job.step)
             invoker = self._resolver.resolve(job)
-        except (UnknownTaskError, SignatureMismatchError) as error:
-            job.task_name = peek_task_name(job.payload) or ""
-            log_job_event(logging.WARNING, "unknown_task", job, "Job cannot run on this worker: %s", error)
-            count = 1 if info is None else info.unknown_deferrals + 1
-            raise EndAttempt(action_for_unknown_task(error, count, self._rng), error) from None
-        except DecodeError as error:
-            job.task_name = peek_task_name(job.payload) or ""
-            raise EndAttempt(BuryAction(str(error)), error) from None
+        except (UnknownTaskError, DecodeError) as error:
+            raise self._reject(job, error, info) from None
         expires_at_ms = None if job.request is None else job.request.envelope.expires_at
         if expires_at_ms is not None and not _may_have_run(job, info):
-            await self._check_expiry(job, expires_at_ms)
+            if (now_ms := self._server_clock.cached_ms()) is None:
+                now_ms = await _retry(job, "read the server clock", self._server_clock.now_ms)
+            _check_expiry(job, expires_at_ms - now_ms)
         if info is not None and info.expired_attempt:
             await self._isolate_suspect(job, invoker, attempts_since_crash=job.token - info.expired_attempt)
         elif job.is_prefetched and job.max_attempts == job.token == 1:
@@ -183,14 +199,14 @@ class JobPreparer:
             raise DecodeError(None, f"its workflow has an invalid queue: {error}") from None
         job.payload = await _retry(job, "load the inputs", lambda: load_inputs(workflows, payload, step))
 
-    async def _check_expiry(self, job: ActiveJob, expires_at_ms: int) -> None:
-        now_ms = self._server_clock.cached_ms()
-        if now_ms is None:
-            now_ms = await _retry(job, "read the server clock", self._server_clock.now_ms)
-        remaining = (expires_at_ms - now_ms) / 1000
-        if remaining <= 0:
-            raise EndAttempt(BuryAction(f"{EXPIRED}: missed its start deadline by {abs(remaining):.3f}s"))
-        job.start_deadline = asyncio.get_running_loop().time() + remaining
+    def _reject(self, job: ActiveJob, error: UnknownTaskError | DecodeError, info: AttemptInfo | None) -> EndAttempt:
+        """Defer a job that another worker may be able to decode, and dead-letter any other."""
+        job.task_name = peek_task_name(job.payload) or ""
+        if not isinstance(error, UnknownTaskError | SignatureMismatchError):
+            return EndAttempt(BuryAction(str(error)), error)
+        log_job_event(logging.WARNING, "unknown_task", job, "Job cannot run on this worker: %s", error)
+        count = 1 if info is None else info.unknown_deferrals + 1
+        return EndAttempt(action_for_unknown_task(error, count, self._rng), error)
 
     async def _isolate_suspect(self, job: ActiveJob, invoker: Invoker, *, attempts_since_crash: int) -> None:
         """Gate a job that one more expired lease would dead-letter."""
@@ -256,6 +272,13 @@ async def _retry(job: ActiveJob, description: str, request: Callable[[], Awaitab
         except EchoMQError as error:
             LOG.debug("Queue %s: failed to %s for %r, retrying: %s", job.queue, description, job, error)
         await asyncio.sleep(_RETRY_DELAY_S)
+
+
+def _check_expiry(job: ActiveJob, remaining_ms: int) -> None:
+    remaining = remaining_ms / 1000
+    if remaining <= 0:
+        raise EndAttempt(BuryAction(f"{EXPIRED}: missed its start deadline by {abs(remaining):.3f}s"))
+    job.start_deadline = asyncio.get_running_loop().time() + remaining
 
 
 def _may_have_run(job: ActiveJob, info: AttemptInfo | None) -> bool:

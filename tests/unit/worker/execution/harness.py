@@ -5,7 +5,6 @@ import contextlib
 import functools
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -20,6 +19,7 @@ from echomq.worker.ack.outcome import (
 from echomq.worker.execution.executor import Executor, WorkerResources
 from echomq.worker.execution.invoke import RawInvoker, TaskResolver
 from echomq.worker.execution.process_pool import ProcessPool
+from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.job import ActiveJob
 from tests.support.fakes import FixedRandom
 from tests.unit.worker.helpers import make_job_id, make_resources
@@ -36,7 +36,7 @@ class ExecutorHarness:
         self.cancel_timeout = 3600.0
         self.raw_handler: RawHandler | None = None
         self.lifespan_resources: dict[type, object] = {}
-        self.threads = ThreadPoolExecutor(2)
+        self.threads = ThreadPool(2, "harness")
         self.processes = ProcessPool(1)
         self.stats = WorkerStats()
         self.finished: list[tuple[ActiveJob, AckAction]] = []
@@ -62,7 +62,7 @@ class ExecutorHarness:
 
     def close(self) -> None:
         self.processes.close()
-        self.threads.shutdown()
+        self.threads.close()
 
     def task(self, kind: str, body: Callable[[Context], object], *, returns: object = Any, **options: Any) -> Any:
         """Register a task named "sample" that calls `body`. `kind` is "coroutine", "generator" or "thread"."""
@@ -110,7 +110,7 @@ class ExecutorHarness:
         """Occupy both threads, so that sync jobs have to wait."""
         release = threading.Event()
         for _ in range(2):
-            self.threads.submit(release.wait)
+            self.threads.submit(release.wait, None, lambda _timeout, _result: None)
         try:
             yield
         finally:

@@ -266,7 +266,7 @@ async def test_job_interrupted_while_waiting_for_thread_never_runs(harness: Exec
         await wait_until(lambda: job.is_started)
         interrupt(harness, job, cause)
         assert_interrupted(await harness.action_for(job), cause)
-    harness.threads.shutdown()
+    await harness.threads.run(lambda: None)  # The queue is served in order.
     assert job.never_ran
     assert calls == []
 

@@ -1,4 +1,4 @@
-"""Each job runs in its own asyncio task, with its own context variables."""
+"""Each job has its own context variables, and each async job its own asyncio task."""
 
 import asyncio
 import time
@@ -11,6 +11,7 @@ from echomq.worker.ack.outcome import (
     BuryAction,
     ReleaseAction,
 )
+from echomq.worker.job import CURRENT_JOB
 from tests.unit.worker.execution.harness import (
     ExecutorHarness,
     completion,
@@ -94,6 +95,22 @@ async def test_context_variables_are_inherited_but_not_shared(harness: ExecutorH
     assert VARIABLE.get() == -1
 
 
+async def test_sync_jobs_have_own_context_variables_and_no_task(harness: ExecutorHarness) -> None:
+    VARIABLE.set(-1)
+    seen: list[tuple[int, object]] = []
+
+    @harness.app.task
+    def set_variable(number: int) -> None:
+        job = CURRENT_JOB.get()
+        assert job is jobs[number]
+        seen.append((VARIABLE.get(), job.asyncio_task))
+        VARIABLE.set(number)
+
+    jobs = [harness.start(payload_for(set_variable, number)) for number in range(5)]
+    await harness.executor.wait_idle()
+    assert seen == [(-1, None)] * 5
+
+
 async def test_custom_task_factory_does_not_start_jobs_early(harness: ExecutorHarness) -> None:
     def lazy_factory(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
         return asyncio.Task(coroutine, loop=loop, **options)
@@ -116,6 +133,17 @@ async def test_job_is_released_if_other_code_cancels_its_task_before_it_starts(h
         task.cancel()
     assert await harness.action_for(job) == ReleaseAction()
     assert job.never_ran
+    assert not harness.executor.running
+
+
+async def test_jobs_started_together_are_released_if_other_code_cancels_their_tasks(harness: ExecutorHarness) -> None:
+    payload = payload_for(harness.task("coroutine", lambda _: None))
+    harness.start(payload)
+    jobs = [harness.start(payload) for _ in range(3)]
+    await asyncio.sleep(0)
+    for task in asyncio.all_tasks() - {current_task()}:
+        task.cancel()
+    assert [await harness.action_for(job) for job in jobs] == [ReleaseAction()] * 3
     assert not harness.executor.running
 
 
