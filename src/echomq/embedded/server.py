@@ -73,6 +73,7 @@ def server_arguments(binary: Path, paths: ServerPaths, config: ServerConfig) -> 
         "save": [""],
         "maxmemory": ["0"],
         "maxmemory-policy": ["noeviction"],
+        "hash-max-listpack-value": ["1024"],  # Keeps job rows in the compact encoding.
         "timeout": ["0"],
         "daemonize": ["no"],
         "pidfile": [str(paths.pid_file)],

@@ -29,6 +29,10 @@ def test_defaults_disable_tcp_and_eviction() -> None:
     assert option(arguments, "unixsocketperm") == ["700"]
 
 
+def test_stores_job_rows_compactly() -> None:
+    assert option(arguments_of(ServerConfig()), "hash-max-listpack-value") == ["1024"]
+
+
 def test_enables_append_only_file() -> None:
     arguments = arguments_of(ServerConfig())
     assert option(arguments, "appendonly") == ["yes"]

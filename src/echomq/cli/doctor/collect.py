@@ -37,6 +37,7 @@ _CONFIG_SETTINGS: Final = (
     "cluster-require-full-coverage",
     "echomq.blocking",
     "enable-module-command",
+    "hash-max-listpack-value",
     "min-replicas-to-write",
     "notify-keyspace-events",
     "save",

@@ -29,6 +29,7 @@ _SERVER_CHECKS: Final[tuple[Callable[[ServerSnapshot], Finding | None], ...]] = 
     module_checks.check_module,
     acl_checks.check_permissions,
     server_checks.check_memory,
+    server_checks.check_encoding,
     server_checks.check_persistence,
     server_checks.check_role,
     server_checks.check_clients,

@@ -19,6 +19,7 @@ __all__ = [
     "check_clients",
     "check_clock",
     "check_connection",
+    "check_encoding",
     "check_memory",
     "check_notifications",
     "check_persistence",
@@ -34,6 +35,7 @@ _MIN_SERVER_VERSION: Final = (7, 0)
 _HIGH_LATENCY_MS: Final = 5.0
 _MAX_CLOCK_SKEW_MS: Final = 1000
 _HIGH_USAGE_RATIO: Final = 0.9
+_RECOMMENDED_LISTPACK_BYTES: Final = 1024
 
 
 def connection_failure(server: str, error: EchoMQError) -> Finding:
@@ -172,6 +174,21 @@ def _eviction_finding(policy: str, facts: Facts, *, has_limit: bool, evicted: in
     if has_limit:
         return problem("memory", f"Jobs are silently evicted at the memory limit {details}", action, **facts)
     return note("memory", f"Jobs can be evicted once `maxmemory` is set {details}", action, **facts)
+
+
+def check_encoding(snapshot: ServerSnapshot) -> Finding | None:
+    """Check that job rows with ordinary payloads stay in the server's compact hash encoding."""
+    limit = snapshot.config_int("hash-max-listpack-value")
+    if limit is None:
+        return None
+    if limit >= _RECOMMENDED_LISTPACK_BYTES:
+        return ok("encoding", f"Jobs with payloads of up to {limit:,} bytes are stored compactly.", max_bytes=limit)
+    return note(
+        "encoding",
+        f"A job with a payload above {limit:,} bytes takes about 180 bytes more memory (hash-max-listpack-value).",
+        f"CONFIG SET hash-max-listpack-value {_RECOMMENDED_LISTPACK_BYTES}, and update valkey.conf",
+        max_bytes=limit,
+    )
 
 
 def check_persistence(snapshot: ServerSnapshot) -> Finding | None:

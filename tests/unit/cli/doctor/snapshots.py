@@ -63,6 +63,7 @@ HEALTHY = ServerSnapshot(
         "appendfsync": "everysec",
         "echomq.blocking": "yes",
         "enable-module-command": "no",
+        "hash-max-listpack-value": "1024",
         "min-replicas-to-write": "0",
         "notify-keyspace-events": "",
         "save": "",

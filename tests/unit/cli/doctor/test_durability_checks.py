@@ -6,6 +6,7 @@ import pytest
 
 from echomq.cli.doctor.server_checks import (
     check_clients,
+    check_encoding,
     check_memory,
     check_notifications,
     check_persistence,
@@ -91,6 +92,12 @@ def test_clients() -> None:
     assert_finding(check_clients(with_info(rejected_connections="12")), NOTE, "12 were rejected", "maxclients")
 
 
+def test_encoding() -> None:
+    assert_finding(check_encoding(HEALTHY), OK, "1,024 bytes")
+    finding = check_encoding(with_config(hash_max_listpack_value="64"))
+    assert_finding(finding, NOTE, "above 64 bytes", "CONFIG SET hash-max-listpack-value 1024")
+
+
 def test_notifications() -> None:
     assert_finding(check_notifications(HEALTHY), OK, "disabled")
     finding = check_notifications(with_config(notify_keyspace_events="AKE"))
@@ -99,5 +106,5 @@ def test_notifications() -> None:
 
 def test_checks_are_skipped_without_data() -> None:
     snapshot = replace(HEALTHY, info={}, config={}, hello={})
-    for check in (check_memory, check_persistence, check_role, check_clients, check_notifications):
+    for check in (check_memory, check_encoding, check_persistence, check_role, check_clients, check_notifications):
         assert check(snapshot) is None
