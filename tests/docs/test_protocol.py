@@ -17,9 +17,10 @@ def test_generated_pages_are_up_to_date() -> None:
 
 
 def test_envelope_example_is_valid() -> None:
-    example, positional = re.findall(r'^    (\{"task".*\})$', ENVELOPE_PAGE, re.MULTILINE)
+    example, positional, compressed = re.findall(r'^    (\{"task".*\})$', ENVELOPE_PAGE, re.MULTILINE)
     envelope, encoding = decode_envelope(example.encode())
     assert (envelope.task, bytes(envelope.arguments(encoding))) == ("shop.welcome", b'{"user_id": 42}')
+    assert decode_envelope(compressed.encode())[0].arguments("json") == b'{"a":1}'
 
     def welcome(user_id: int, language: str) -> None: ...
 

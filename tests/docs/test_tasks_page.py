@@ -6,7 +6,7 @@ import re
 from echomq import EchoMQ, Task, WorkerOptions, errors
 from echomq.tasks import EnqueueOptions, TaskDecorator, TaskKind, TaskOptions
 from echomq.tasks.definition import define_task
-from echomq.tasks.serialization.envelope import Envelope, decode_envelope
+from echomq.tasks.serialization.envelope import CompressingWriter, Envelope, decode_envelope
 from echomq.testing import errors as testing_errors
 from tests.docs.pages import page
 
@@ -48,6 +48,7 @@ def test_defaults_match_the_code() -> None:
         "retry_strategy": task.policy.retry_strategy,
         "version": task.version,
         "encoding": task.encoding,
+        "compression": "zlib" if isinstance(task.writer, CompressingWriter) else None,
         "supplied": task.schema.signature.supplied,
         "result_ttl": (task.result_ttl_ms or 0) // 1000,
         "expires_in": task.expires_in_ms,

@@ -8,6 +8,7 @@ from echomq.dashboard.formatting import clip, size
 from echomq.dashboard.redaction import Redactor
 from echomq.errors import DecodeError
 from echomq.tasks import JobRecord
+from echomq.tasks.serialization.envelope import decompress_payload
 from echomq.tasks.serialization.results import decode_stored_result
 
 __all__ = ["JobData", "format_value", "job_data", "summarize_arguments"]
@@ -53,10 +54,10 @@ def job_data(job: JobRecord, redact: Redactor) -> list[JobData]:
 
 def summarize_arguments(job: JobRecord, redact: Redactor) -> str:
     """Return one line such as `user_id=7, plan="pro"`, or the size of a large or raw payload."""
-    if not job.payload:
+    if not (payload := decompress_payload(job.payload)):
         return ""
-    if len(job.payload) > _MAX_SUMMARIZED_BYTES or (arguments := job.arguments) is None:
-        return f"{size(len(job.payload))} payload"
+    if len(payload) > _MAX_SUMMARIZED_BYTES or (arguments := job.arguments) is None:
+        return f"{size(len(payload))} payload"
     values = redact(job.task, arguments).items()
     line = ", ".join(f"{name}={format_value(value, _MAX_SUMMARY_LENGTH, indent=False)}" for name, value in values)
     return clip(line, _MAX_SUMMARY_LENGTH)

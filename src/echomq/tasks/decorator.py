@@ -45,6 +45,7 @@ class TaskDecorator:
             to apply the other options.
         version: The version of the argument schema, 1 by default. See `Task.upgrade`.
         encoding: The format of arguments and results, "json" (the default) or "msgpack".
+        compression: "zlib" compresses arguments of 1 KiB or more. Upgrade the workers before setting it.
         supplied: The parameters that a decorator on the function supplies. Callers leave them out.
         result_ttl: How long to store results, or None to discard them. Defaults to 10 minutes, or to None for
             generators and functions annotated `-> None`.

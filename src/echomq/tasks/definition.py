@@ -19,7 +19,7 @@ from echomq.tasks.naming import check_aliases, check_task_name, default_task_nam
 from echomq.tasks.retry import Backoff, RetryPolicy, RetryStrategy
 from echomq.tasks.serialization.arguments import ArgumentCodec
 from echomq.tasks.serialization.codecs import Encoding
-from echomq.tasks.serialization.envelope import MAX_VERSION, EnvelopeWriter
+from echomq.tasks.serialization.envelope import MAX_VERSION, CompressingWriter, Compression, EnvelopeWriter
 from echomq.tasks.serialization.hints import (
     UnregisteredTypeError,
     UnresolvedHintError,
@@ -97,6 +97,7 @@ class TaskOptions(TypedDict, total=False):
     retry_strategy: RetryStrategy | None
     version: int
     encoding: Encoding
+    compression: Compression | None
     supplied: Sequence[str]
     result_ttl: Duration | None
     expires_in: Duration | None
@@ -342,7 +343,7 @@ def define_task(
             is_batch=batch is not None,
         ),
         batch=batch,
-        writer=EnvelopeWriter(name, version, encoding),
+        writer=_writer_class(options.get("compression"))(name, version, encoding),
         upgrades=Upgrades(name, version),
         on_commit=check_on_commit(options.get("on_commit")),
         unique=check_unique(options.get("unique")),
@@ -472,6 +473,12 @@ def _retry_policy(options: TaskOptions) -> RetryPolicy:
 
 def _as_tuple(types: type[BaseException] | tuple[type[BaseException], ...]) -> tuple[type[BaseException], ...]:
     return (types,) if isinstance(types, type) else types
+
+
+def _writer_class(compression: object) -> type[EnvelopeWriter]:
+    if compression not in (None, "zlib"):
+        raise InvalidOptionError("compression", compression, "'zlib' or None")
+    return EnvelopeWriter if compression is None else CompressingWriter
 
 
 def _history_mode(mode: HistoryMode) -> HistoryMode:

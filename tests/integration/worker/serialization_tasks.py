@@ -14,3 +14,8 @@ def scale(value: Fraction, factors: Any) -> Any:
 
 
 app.register_type(Fraction, encode=str, decode=Fraction)
+
+
+@app.task(name="measure", executor="process", compression="zlib")
+def measure(text: str) -> int:
+    return len(text)

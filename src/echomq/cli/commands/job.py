@@ -67,6 +67,7 @@ from echomq.protocol.records import (
 )
 from echomq.protocol.states import JobState, SetName
 from echomq.tasks import Attempt, JobFilter
+from echomq.tasks.serialization.envelope import decompress_payload
 
 __all__ = ["add", "cancel", "errors", "group", "list_jobs", "logs", "remove", "retry", "show", "state", "why"]
 
@@ -156,7 +157,7 @@ def show(
                 "attempts": found.attempt_count,
                 "lane": found.lane,
                 "completed_at": format_datetime(found.finished_at),
-                **bytes_fields("payload", found.payload),
+                **bytes_fields("payload", decompress_payload(found.payload)),
                 **bytes_fields("result", found.result),
             }
         elif isinstance(job := app.jobs_sync(queue).get_job(job_id), StoredJob):
@@ -176,7 +177,7 @@ def show(
                 "last_error": job.last_error,
                 "died_at": format_timestamp(job.died_at_ms),
                 **bytes_fields("progress", job.progress),
-                **bytes_fields("payload", job.payload),
+                **bytes_fields("payload", decompress_payload(job.payload)),
             }
     if json:
         print_json({**record, "attempt_log": [_attempt_fields(attempt) for attempt in found.attempts]})

@@ -42,7 +42,7 @@ from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import Duplicate, NewSchedule, ScheduleGone, StoredSchedule
 from echomq.protocol.timing.misfire import MisfireMode, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
-from echomq.tasks.serialization.envelope import decode_envelope, peek_task_name
+from echomq.tasks.serialization.envelope import decode_envelope, decompress_payload, peek_task_name
 
 __all__ = ["NameArgument", "add", "group", "list_schedules", "next_runs", "pause", "remove", "resume", "run", "show"]
 
@@ -108,7 +108,7 @@ def show(
         **describe_policies(schedule),
         "max_attempts": schedule.max_attempts,
         "priority": schedule.priority if json else schedule.priority or None,
-        **bytes_fields("payload", schedule.payload),
+        **bytes_fields("payload", decompress_payload(schedule.payload)),
         "error": schedule.error,
     }
     print_record(record, json=json)

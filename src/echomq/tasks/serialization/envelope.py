@@ -3,11 +3,12 @@
     {"task": "shop.welcome", "args": {"user_id": 42}}
 
 The same map can be written in msgpack; the first byte identifies the format. The arguments stay undecoded until the
-task, and therefore their types, are known.
+task, and therefore their types, are known. Large ones may be compressed, which leaves the other fields readable.
 """
 
+import zlib
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated, Final
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta, Raw
@@ -16,21 +17,32 @@ from echomq._utils.validation import MAX_SAFE_INTEGER
 from echomq.errors import DecodeError, TaskMismatchError
 from echomq.protocol.ids import JobId
 from echomq.protocol.transitions.workflows import MAX_STEPS
-from echomq.tasks.serialization.codecs import Encoding, describe_codec_error, encode
+from echomq.tasks.serialization.codecs import Encoding, describe_codec_error, encode, make_decoder, split_map
 
 __all__ = [
     "MAX_VERSION",
+    "CompressingWriter",
+    "Compression",
     "Envelope",
     "EnvelopeWriter",
     "StepInput",
     "StepLink",
     "check_task",
     "decode_envelope",
+    "decompress_payload",
     "peek_step",
     "peek_task_name",
+    "replace_arguments",
 ]
 
 MAX_VERSION: Final = 2**31 - 1
+
+Compression = Literal["zlib"]
+"""The format in which a task's large arguments are compressed."""
+
+_MIN_COMPRESSED_BYTES: Final = 1024
+_MAX_DECOMPRESSED_BYTES: Final = 8 * 1024 * 1024
+_ZLIB_LEVEL: Final = 1  # Producers may compress on an event loop.
 
 _StepIndex = Annotated[int, Meta(ge=0, le=MAX_STEPS)]
 _MISSING: Final = Raw()
@@ -73,6 +85,16 @@ class StepLink(msgspec.Struct, frozen=True, omit_defaults=True):
     previous: list[Raw] | None = None
 
 
+class _CompressedValue(msgspec.Struct, tag_field="$echomq", tag="$compressed"):
+    value: bytes
+
+
+class _CompressedArguments(msgspec.Struct):
+    """Looks like an unknown argument of an unknown type, so that a worker which cannot decompress defers the job."""
+
+    compressed: _CompressedValue = msgspec.field(name="$compressed")
+
+
 class Envelope(msgspec.Struct, frozen=True, kw_only=True):
     """A decoded envelope. Unknown keys are ignored.
 
@@ -80,6 +102,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
         task: The task name.
         args: The arguments, still encoded.
         v: The version of the task's argument schema.
+        compression: The format of the arguments, if they are compressed.
         expires_at: The deadline for starting the job, in Unix milliseconds on the server clock.
         timeout_ms: Overrides the task's timeout.
         max_attempts: A copy of the job's attempt limit if it overrides the task's. The server enforces the original.
@@ -92,6 +115,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
     task: Annotated[str, Meta(min_length=1, max_length=128)]
     args: Raw = _MISSING
     v: Annotated[int, Meta(ge=1, le=MAX_VERSION)] = 1
+    compression: str | None = None
     expires_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     timeout_ms: Annotated[int, Meta(ge=1, le=MAX_SAFE_INTEGER)] | None = None
     max_attempts: Annotated[int, Meta(ge=1)] | None = None
@@ -101,12 +125,32 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
     workflow: StepLink | None = None
 
     def arguments(self, encoding: Encoding) -> bytes | Raw:
-        """Return the encoded arguments, or an empty map if `args` is absent."""
+        """Return the encoded arguments, or an empty map if `args` is absent.
+
+        Raises:
+            DecodeError: Compressed arguments are corrupt or too large.
+        """
+        if self.compression == "zlib":
+            return self._decompress(encoding)
         return _EMPTY_MAP[encoding] if self.args is _MISSING else self.args
+
+    def _decompress(self, encoding: Encoding) -> bytes:
+        stream = zlib.decompressobj()
+        try:
+            data = _COMPRESSED_DECODERS[encoding](self.args).compressed.value
+            arguments = stream.decompress(data, _MAX_DECOMPRESSED_BYTES + 1)
+        except (msgspec.DecodeError, RecursionError, UnicodeError, zlib.error) as error:
+            raise DecodeError(self.task, f"invalid compressed arguments: {describe_codec_error(error)}") from error
+        if len(arguments) > _MAX_DECOMPRESSED_BYTES:
+            raise DecodeError(self.task, f"its arguments decompress to more than {_MAX_DECOMPRESSED_BYTES:,} bytes")
+        if not stream.eof:
+            raise DecodeError(self.task, "its compressed arguments are truncated")
+        return arguments
 
 
 _JSON_DECODER: Final = msgspec.json.Decoder(Envelope)
 _MSGPACK_DECODER: Final = msgspec.msgpack.Decoder(Envelope)
+_COMPRESSED_DECODERS: Final = {encoding: make_decoder(encoding, _CompressedArguments) for encoding in _EMPTY_MAP}
 _JSON_FIRST_BYTES: Final = frozenset(b"{ \t\r\n")
 _MSGPACK_FIRST_BYTES: Final = frozenset([*range(0x80, 0x90), 0xDE, 0xDF])  # fixmap, map 16, map 32
 
@@ -123,6 +167,25 @@ def decode_envelope(payload: bytes | None) -> tuple[Envelope, Encoding]:
     except Exception as error:
         raise DecodeError(None, f"invalid envelope: {describe_codec_error(error)}") from error
     raise DecodeError(None, f"expected a JSON object or a msgpack map, but it starts with {payload[:1]!r}")
+
+
+def decompress_payload(payload: bytes | None) -> bytes | None:
+    """Return a payload with uncompressed arguments, for display. One that cannot be decompressed is returned as is."""
+    try:
+        envelope, encoding = decode_envelope(payload)
+        if payload is None or envelope.compression != "zlib":
+            return payload
+        return replace_arguments(payload, envelope.arguments(encoding), encoding)
+    except DecodeError:
+        return payload
+
+
+def replace_arguments(payload: bytes, arguments: bytes | Raw, encoding: Encoding) -> bytes:
+    """Return a valid envelope with other, uncompressed arguments. Unknown keys are preserved."""
+    fields = split_map(encoding, payload)
+    fields.pop("compression", None)
+    fields["args"] = Raw(arguments)
+    return encode(encoding, fields)
 
 
 def peek_step(payload: bytes | None) -> StepLink | None:
@@ -155,9 +218,11 @@ class EnvelopeWriter:
 
     __slots__ = ("_encoding", "_fields", "_prefix", "_suffix")
 
-    def __init__(self, task: str, version: int, encoding: Encoding) -> None:
+    def __init__(self, task: str, version: int, encoding: Encoding, *, compression: Compression | None = None) -> None:
         self._encoding = encoding
         self._fields: dict[str, object] = {"task": task} if version == 1 else {"task": task, "v": version}
+        if compression is not None:  # Only labels the arguments, which the caller compresses.
+            self._fields["compression"] = compression
         # Precompute the bytes around the arguments, so that the common case is a concatenation.
         placeholder = encode(encoding, None)
         self._prefix, self._suffix = encode(encoding, {**self._fields, "args": None}).rsplit(placeholder, 1)
@@ -195,3 +260,36 @@ class EnvelopeWriter:
         }
         present = {key: value for key, value in optional.items() if value is not None}
         return encode(self._encoding, {**self._fields, "args": Raw(arguments), **present})
+
+
+class CompressingWriter(EnvelopeWriter):
+    """An `EnvelopeWriter` that compresses large arguments if that makes them smaller."""
+
+    __slots__ = ("_compressed",)
+
+    def __init__(self, task: str, version: int, encoding: Encoding) -> None:
+        super().__init__(task, version, encoding)
+        self._compressed = EnvelopeWriter(task, version, encoding, compression="zlib")
+
+    def write(self, arguments: bytes) -> bytes:
+        """Return an envelope without optional fields."""
+        compressed = self._compress(arguments)
+        return super().write(arguments) if compressed is None else self._compressed.write(compressed)
+
+    def write_batch(self, batch: Iterable[bytes]) -> list[bytes]:
+        """Return an envelope without optional fields for each set of arguments."""
+        return [self.write(arguments) for arguments in batch]
+
+    def write_with_options(self, arguments: bytes, **options: Any) -> bytes:
+        """Return an envelope that includes the optional fields that are set."""
+        if (compressed := self._compress(arguments)) is None:
+            return super().write_with_options(arguments, **options)
+        return self._compressed.write_with_options(compressed, **options)
+
+    def _compress(self, arguments: bytes) -> bytes | None:
+        # Arguments that a worker would refuse to decompress are left to the payload size limit.
+        if not _MIN_COMPRESSED_BYTES <= len(arguments) <= _MAX_DECOMPRESSED_BYTES:
+            return None
+        value = _CompressedValue(zlib.compress(arguments, _ZLIB_LEVEL))
+        compressed = encode(self._encoding, _CompressedArguments(value))
+        return compressed if len(compressed) + len(',"compression":"zlib"') < len(arguments) else None

@@ -10,8 +10,8 @@ from msgspec import Raw
 from echomq.errors import DecodeError
 from echomq.protocol.records.workflows import StepInfo, StepState
 from echomq.tasks.serialization.arguments import fill_arguments
-from echomq.tasks.serialization.codecs import Encoding, encode, split_map
-from echomq.tasks.serialization.envelope import StepInput, decode_envelope
+from echomq.tasks.serialization.codecs import Encoding
+from echomq.tasks.serialization.envelope import StepInput, decode_envelope, replace_arguments
 from echomq.tasks.serialization.results import result_as_argument
 
 __all__ = ["StepFailure", "assemble", "bind_inputs", "decode_output", "failure_steps", "result_steps"]
@@ -80,9 +80,8 @@ def bind_inputs(payload: bytes, steps: Mapping[int, StepInfo], failures: Mapping
         return failures[index] if index in failures else _encode_result(envelope.task, steps.get(index), encoding)
 
     values = {key: assemble(part, value_of) for key, part in (envelope.workflow.inputs or {}).items()}
-    fields = split_map(encoding, payload)
-    fields["args"] = fill_arguments(envelope.task, envelope.arguments(encoding), values, encoding)
-    return encode(encoding, fields)
+    arguments = fill_arguments(envelope.task, envelope.arguments(encoding), values, encoding)
+    return replace_arguments(payload, arguments, encoding)
 
 
 def decode_output(output: bytes) -> StepInput:
