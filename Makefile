@@ -15,7 +15,8 @@
 #   make docs          build the documentation site into site/
 #   make dist          build and check the sdist and the wheel in dist/
 #   make generate      regenerate the sync client and the generated documentation
-#   make bench         run the benchmarks
+#   make bench         run the benchmarks, and update the comparison in docs/benchmarks.md
+#   make bench-page    only redraw that page's charts and tables from bench/results.json
 
 PYTHON ?= $(shell for v in 3.11 3.12 3.13 3.14 3; do command -v python$$v && break; done)
 VENV ?= .venv
@@ -32,7 +33,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* `getconf _NPROCESSORS_ONLN`)
 
-.PHONY: demo test lint types pytest test-servers test-browser test-postgres test-prometheus test-django6 test-all chaos soak fuzz coverage docs dist generate bench clean
+.PHONY: demo test lint types pytest test-servers test-browser test-postgres test-prometheus test-django6 test-all chaos soak fuzz coverage docs dist generate bench bench-page clean
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
@@ -113,9 +114,13 @@ endif
 generate: $(DEV)
 	for name in $(GENERATORS); do $(BIN)/python tools/$$name.py || exit 1; done
 
-bench: $(DEV)
-	$(BIN)/pip install --quiet --requirement bench/requirements.txt
-	for file in bench/*.py; do $(BIN)/python $$file --json || exit 1; done
+bench: $(DEV) $(VENV)/group-bench
+	$(BIN)/python bench/worker.py --json --save bench/results.json $(ARGS)
+	$(MAKE) bench-page
+	for file in $(filter-out bench/worker.py,$(wildcard bench/*.py)); do $(BIN)/python $$file --json || exit 1; done
+
+bench-page: $(VENV)/group-bench
+	cd bench && $(abspath $(BIN))/python -m comparison.page
 
 clean:
 	rm -rf $(VENV) build dist site .cache .coverage* .hypothesis .*_cache

@@ -12,6 +12,7 @@ import json
 import os
 import platform
 import re
+import signal
 import subprocess
 import sys
 import time
@@ -19,12 +20,10 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-import psutil
-from comparison.measure import Bench, MeasurementError
+from comparison.measure import Bench
 from comparison.queues import QUEUES, Installation, UnavailableError, install
 from comparison.results import Results, Row, label, summarize
 from comparison.scenarios import SCENARIOS, TARGET_SCENARIOS
-from redis import RedisError
 
 from tests.support.servers import server_binary
 
@@ -32,6 +31,7 @@ from tests.support.servers import server_binary
 def main() -> None:
     """Run the scenarios and print the medians."""
     options = _parse_arguments()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stops the servers and workers too.
     results = Results.load(options.save) if options.save and options.save.exists() else Results()
     results.machine = _describe_machine()
     installations: dict[str, Installation] = {}
@@ -71,7 +71,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--memory", action="store_true", help="also run `worker-memory`, which drains a million jobs")
     parser.add_argument("--queues", nargs="+", choices=QUEUES, default=list(QUEUES), help="the queues to run")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=1.0, help="the intended length of a timed run")
+    parser.add_argument("--seconds", type=float, default=0.8, help="the intended length of a timed run")
     parser.add_argument("--jobs", type=int, help="use this many jobs per run instead, to try the benchmark out")
     parser.add_argument("--timeout", type=float, default=30.0, help="seconds until a queue counts as hanging")
     parser.add_argument("--save", type=Path, help="merge the results into this file after each scenario")
@@ -96,7 +96,7 @@ def _run_scenario(
                 try:
                     for metric, value in bench.measure(row.setup).items():
                         row.samples.setdefault(metric, []).append(round(value, 3))
-                except (MeasurementError, OSError, RedisError, psutil.Error) as error:
+                except Exception as error:  # One broken queue must not end the run.
                     row.error = str(error).partition("\n")[0] or type(error).__name__
                     print(f"{name}, {label(row.setup)}: {error}", file=sys.stderr)
 

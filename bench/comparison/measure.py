@@ -5,6 +5,7 @@ import math
 import mmap
 import os
 import shlex
+import signal
 import statistics
 import subprocess
 import sys
@@ -30,8 +31,8 @@ POLL_S = 0.004
 PROXY_DELAY_MS = 0.85  # The proxy's own overhead adds the rest of the millisecond.
 LATENCY_JOBS = 110
 LATENCY_WARM_UP_JOBS = 10
-MEMORY_JOBS = 5_000
-ENQUEUE_JOBS = 1_000
+MEMORY_JOBS = 3_000
+MAX_ENQUEUE_JOBS = 5_000
 BACKLOG_JOBS = 40_000
 REFILL_JOBS = 250
 
@@ -108,6 +109,7 @@ class Bench(ExitStack):
         self._directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="emq-bench-")))
         self._servers: dict[tuple[str, int], _Server] = {}
         self._snapshots: dict[Setup, _Snapshot] = {}
+        self._tunings: dict[Setup, int] = {}
 
     def measure(self, setup: Setup) -> Sample:
         """Measure one configuration once."""
@@ -117,28 +119,33 @@ class Bench(ExitStack):
         return getattr(self, f"_measure_{self._scenario.method}")(setup, self._servers[key])
 
     def _measure_drain(self, setup: Setup, server: _Server) -> Sample:
-        """Time a worker on a backlog. In the first round, enlarge the backlog until the run is long enough."""
+        """Time a worker on a backlog. The first round also chooses the job count and the tuning."""
         if setup in self._snapshots:
             return self._drain(setup, server)
-        speed = min(QUEUES[setup.queue].speed[setup.settings == "tuned"], self._scenario.max_speed)
-        if setup.settings == "default" and (setup.task == "io" or setup.server == "distant"):
-            speed //= 8  # Waiting rather than CPU time limits these.
-        while True:
-            jobs = self._jobs or min(self._scenario.max_jobs, math.ceil(speed * self._seconds / (1 - WARM_UP)))
-            self._snapshots[setup] = self._save_backlog(setup, server, jobs)
+        speed = _guess_speed(setup, self._scenario)
+        self._save_backlog(setup, server, self._job_count(speed))
+        trials = []
+        for candidate in range(len(QUEUES[setup.queue].tuning[setup.task]) if setup.settings == "tuned" else 1):
+            self._tunings[setup] = candidate
+            trials.append(self._drain(setup, server))
+        sample = max(trials, key=lambda trial: trial["rate"])
+        self._tunings[setup] = trials.index(sample)
+        while self._job_count(sample["rate"]) > 2 * sample["jobs"]:
+            self._save_backlog(setup, server, self._job_count(sample["rate"]))
             sample = self._drain(setup, server)
-            if self._jobs or jobs == self._scenario.max_jobs or sample["rate"] < 2 * speed:
-                return sample
-            speed = sample["rate"]
+        return sample
 
-    def _save_backlog(self, setup: Setup, server: _Server, jobs: int) -> _Snapshot:
+    def _job_count(self, speed: float) -> int:
+        return self._jobs or min(self._scenario.max_jobs, math.ceil(speed * self._seconds / (1 - WARM_UP)))
+
+    def _save_backlog(self, setup: Setup, server: _Server, jobs: int) -> None:
         server.client.flushall()
         before = server.cpu_s()
         self._produce(setup, server, "fill", jobs)
         server_us = (server.cpu_s() - before) * 1e6 / jobs
         server.client.save()
         path = (server.directory / "dump.rdb").rename(self._directory / f"{self._scenario.setups.index(setup)}.rdb")
-        return _Snapshot(path, jobs, server_us)
+        self._snapshots[setup] = _Snapshot(path, jobs, server_us)
 
     def _drain(self, setup: Setup, server: _Server) -> Sample:
         snapshot, unfinished = self._snapshots[setup], QUEUES[setup.queue].unfinished
@@ -163,6 +170,7 @@ class Bench(ExitStack):
             "server_us": server_s * 1e6 / sampled_jobs,
             "enqueue_server_us": snapshot.server_us,
             "jobs": snapshot.jobs,
+            "tuning": self._tunings.get(setup, 0),
             **({"worker_mib": resident / 1024**2} if resident else {}),
             **(
                 {"added_rtt_ms": _ping_ms(server.worker_url) - _ping_ms(server.url)}
@@ -174,7 +182,7 @@ class Bench(ExitStack):
     def _measure_worker_memory(self, setup: Setup, server: _Server) -> Sample:
         found = {}
         for jobs in (10_000, 1_000_000):
-            self._snapshots[setup] = self._save_backlog(setup, server, self._jobs or jobs)
+            self._save_backlog(setup, server, self._jobs or jobs)
             found[f"mib_after_{jobs}"] = self._drain(setup, server)["worker_mib"]
         return found
 
@@ -200,8 +208,8 @@ class Bench(ExitStack):
 
     def _measure_enqueue(self, setup: Setup, server: _Server) -> Sample:
         server.client.flushall()
-        is_slow = QUEUES[setup.queue].speed[1] < 5 * ENQUEUE_JOBS
-        return self._produce(setup, server, "rates", self._jobs or (ENQUEUE_JOBS // 3 if is_slow else 2 * ENQUEUE_JOBS))
+        jobs = min(MAX_ENQUEUE_JOBS, 200 + QUEUES[setup.queue].speed[1] // 8)
+        return self._produce(setup, server, "rates", self._jobs or jobs)
 
     def _measure_backlog(self, setup: Setup, server: _Server) -> Sample:
         """Measure echomq's CPU time per job while replacing the jobs that it takes, which keeps the backlog's size."""
@@ -288,10 +296,13 @@ class Bench(ExitStack):
     def _worker(self, setup: Setup, server: _Server) -> Iterator[_Worker]:
         """Run a worker by its own command, with its output going to a file."""
         queue, log = QUEUES[setup.queue], self._directory / "worker.log"
-        command = shlex.split(f"{queue.command} {queue.tuning[setup.task] if setup.settings == 'tuned' else ''}")
+        tuning = queue.tuning[setup.task][self._tunings.get(setup, 0)] if setup.settings == "tuned" else ""
+        command = shlex.split(f"{queue.command} {tuning}")
         environ = self._environ(setup, server.worker_url)
         with log.open("wb") as file:
-            process = psutil.Popen(command, cwd=BENCH, env=environ, stdin=subprocess.DEVNULL, stdout=file, stderr=file)
+            process = psutil.Popen(
+                command, cwd=BENCH, env=environ, stdin=subprocess.DEVNULL, stdout=file, stderr=file, process_group=0
+            )
         worker = _Worker(process, log)
         try:
             yield worker
@@ -301,6 +312,8 @@ class Bench(ExitStack):
                 for member in reversed(worker.tree()):
                     with suppress(psutil.NoSuchProcess):
                         member.kill()
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)  # Reaches the children of a worker that has crashed.
             process.wait()
 
     def _wait(self, worker: _Worker, condition: Callable[[], object], goal: str) -> None:
@@ -311,6 +324,13 @@ class Bench(ExitStack):
                 problem = "exited" if has_exited else f"did not {goal} in {self._timeout:g} s"
                 raise MeasurementError(f"the worker {problem}\n{worker.log.read_text(errors='replace')[-1500:]}")
             time.sleep(POLL_S)
+
+
+def _guess_speed(setup: Setup, scenario: Scenario) -> float:
+    speed = min(QUEUES[setup.queue].speed[setup.settings == "tuned"], scenario.max_speed)
+    # Without much concurrency or batching, waiting rather than CPU time sets the limit.
+    is_waiting = setup.task == "io" or setup.server == "distant"
+    return speed / 8 if is_waiting and (setup.settings == "default" or speed < 10_000) else speed
 
 
 def _ping_ms(url: str) -> float:

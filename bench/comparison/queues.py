@@ -29,7 +29,7 @@ class Queue:
         title: The name in the documentation.
         packages: What to install. The first package's version is reported.
         command: The worker command with default settings.
-        tuning: The arguments that tune the worker, by kind of task.
+        tuning: The arguments that tune the worker, by kind of task. Of several candidates, the fastest is used.
         defaults: What the default settings amount to.
         tuned_application: How the application module differs when tuned.
         guarantee: The delivery guarantee. No tuning changes it.
@@ -43,7 +43,7 @@ class Queue:
     title: str
     packages: str
     command: str
-    tuning: Mapping[str, str]
+    tuning: Mapping[str, list[str]]
     defaults: str
     unfinished: Callable[[Redis], int]
     speed: tuple[int, int]
@@ -75,7 +75,9 @@ def _unacknowledged_entries(stream: str) -> Callable[[Redis], int]:
 
 
 _CELERY_QUIET = "--prefetch-multiplier 0 --without-gossip --without-mingle --without-heartbeat"
-_CAULI_BATCHES = "--procs 1 --batch 256 --ack-batch 256 --io-concurrency 1000"
+_CAULI_SMALL = "--procs 1 --batch 64 --io-concurrency 128"
+_CAULI_MEDIUM = "--procs 1 --batch 256 --ack-batch 256 --io-concurrency 512"
+_CAULI_LARGE = "--procs 1 --batch 1000 --ack-batch 1000 --io-concurrency 4000"
 
 _QUEUES = (
     Queue(
@@ -84,10 +86,10 @@ _QUEUES = (
         packages="",
         command="echomq worker peers.own:app",
         tuning={
-            "sync": "--no-log-completed --concurrency 200",
-            "async": "--no-log-completed --concurrency 1000",
-            "io": "--no-log-completed --concurrency 200",
-            "process": "--no-log-completed --concurrency 200",
+            "sync": [f"--no-log-completed --concurrency {slots}" for slots in (10, 1000)],
+            "async": [f"--no-log-completed --concurrency {slots}" for slots in (1000, 200)],
+            "io": ["--no-log-completed --concurrency 200"],
+            "process": ["--no-log-completed --concurrency 200"],
         },
         defaults="1 process, 10 jobs at a time, a log line and a history record per job",
         unfinished=_sizes(*(f"emq:{{default}}:{key}" for key in ("pending", "lanes", "active", "schedule", "dead"))),
@@ -99,9 +101,9 @@ _QUEUES = (
         packages="celery[redis] hiredis",
         command="celery --app peers.celery worker",
         tuning={
-            "sync": f"--pool solo {_CELERY_QUIET}",
-            "io": f"--pool threads --concurrency 200 {_CELERY_QUIET}",
-            "process": _CELERY_QUIET,
+            "sync": [f"--pool solo {_CELERY_QUIET}"],
+            "io": [f"--pool threads --concurrency 200 {_CELERY_QUIET}"],
+            "process": [_CELERY_QUIET],
         },
         defaults="1 child process per core",
         guarantee="Acknowledged before the task runs: a crash loses the running jobs",
@@ -113,19 +115,22 @@ _QUEUES = (
         "RQ",
         packages="rq hiredis",
         command="rq worker",
-        tuning={"sync": "--worker-class rq.worker.SimpleWorker --quiet"},
+        tuning={"sync": ["--worker-class rq.worker.SimpleWorker --quiet"]},
         defaults="1 job at a time, each in a new process, log lines, results",
         tuned_application="no results",
         guarantee="A crash marks the running job as failed, and it is not retried by default",
         unfinished=_sizes("rq:queue:default", "rq:queue:default:intermediate", "rq:wip:default", "rq:failed:default"),
-        speed=(80, 600),
+        speed=(50, 500),
     ),
     Queue(
         "dramatiq",
         "Dramatiq",
         packages="dramatiq[redis] hiredis",
         command="dramatiq peers.dramatiq",
-        tuning={"sync": "--processes 1 --threads 1", "io": "--processes 1 --threads 200"},
+        tuning={
+            "sync": [f"--processes 1 --threads {threads}" for threads in (1, 32)],
+            "io": ["--processes 1 --threads 200"],
+        },
         defaults="1 process per core, with 8 threads each",
         tuned_application="no middleware, so no retries or time limits",
         tuned_environ={"dramatiq_queue_prefetch": "1000"},
@@ -137,7 +142,7 @@ _QUEUES = (
         "Huey",
         packages="huey redis hiredis",
         command="huey_consumer peers.huey.huey",
-        tuning={"sync": "--workers 1 --quiet --no-periodic"},
+        tuning={"sync": [f"--workers {threads} --quiet --no-periodic" for threads in (1, 4)]},
         defaults="1 thread, log lines",
         tuned_application="no results",
         guarantee=AT_MOST_ONCE,
@@ -149,7 +154,7 @@ _QUEUES = (
         "Taskiq",
         packages="taskiq taskiq-redis hiredis uvloop",
         command="taskiq worker peers.taskiq:broker",
-        tuning=dict.fromkeys(("sync", "async"), "--workers 1 --max-prefetch 100 --no-parse --log-level WARNING"),
+        tuning={task: ["--workers 1 --max-prefetch 100 --no-parse --log-level WARNING"] for task in ("sync", "async")},
         defaults="2 processes, 100 jobs at a time each, a log line per job",
         tuned_application="a pool of 50 connections",
         guarantee=f"{AT_LEAST_ONCE}, with the stream broker",
@@ -161,7 +166,7 @@ _QUEUES = (
         "SAQ",
         packages="saq[redis,hiredis] uvloop typing-extensions",  # SAQ does not declare the last one.
         command="saq peers.saq.settings",
-        tuning={"async": ""},
+        tuning={"async": [""]},
         defaults="1 process, 10 jobs at a time, results",
         tuned_application="100 jobs at a time, uvloop, no results or timeouts",
         guarantee="A crash aborts the running jobs, and they are not retried by default",
@@ -173,7 +178,7 @@ _QUEUES = (
         "arq",
         packages="arq hiredis uvloop",
         command="arq peers.arq.settings",
-        tuning={"async": ""},
+        tuning={"async": [""]},
         defaults="1 process, 10 jobs at a time, polls every 0.5 s, log lines, results",
         tuned_application="100 jobs at a time, polls every 1 ms, uvloop, no log lines or results",
         unfinished=_sizes("arq:queue"),
@@ -184,7 +189,7 @@ _QUEUES = (
         "streaQ",
         packages="streaq hiredis uvloop",
         command="streaq run peers.streaq:worker",
-        tuning={"sync": "", "async": ""},
+        tuning={"sync": [""], "async": [""]},
         defaults="1 process, 16 jobs at a time, log lines, results",
         tuned_application="100 jobs at a time, uvloop, no log lines or results",
         unfinished=_sizes("streaq:default:queues:normal"),
@@ -196,8 +201,8 @@ _QUEUES = (
         packages="blitzq hiredis uvloop",
         command="blitzq worker peers.blitzq:queue",
         tuning={
-            "sync": "--concurrency 1000 --batch-size 500 --threads 4 --no-warn-cpu-bound",
-            "async": "--concurrency 1000 --batch-size 500",
+            "sync": ["--concurrency 1000 --batch-size 500 --threads 4 --no-warn-cpu-bound"],
+            "async": ["--concurrency 1000 --batch-size 500"],
         },
         defaults="1 process, 100 jobs at a time, results",
         tuned_application="uvloop, no results",
@@ -211,10 +216,14 @@ _QUEUES = (
         packages="cauli cauli-worker hiredis",
         command="cauli-worker --app peers.cauli:app",
         tuning={
-            "sync": f"{_CAULI_BATCHES} --io-threads 1",
-            "async": _CAULI_BATCHES,
-            "io": f"{_CAULI_BATCHES} --io-threads 200",
-            "process": f"{_CAULI_BATCHES} --cpu-prefetch 64 --cpu-max-tasks-per-child 0",
+            "sync": [
+                f"{_CAULI_MEDIUM} --io-threads 4",
+                f"{_CAULI_LARGE} --io-threads 1",
+                f"{_CAULI_LARGE} --io-threads 64",
+            ],
+            "async": [_CAULI_SMALL, _CAULI_MEDIUM, _CAULI_LARGE],
+            "io": [f"{_CAULI_MEDIUM} --io-threads 200"],
+            "process": [f"{_CAULI_MEDIUM} --cpu-prefetch 64 --cpu-max-tasks-per-child 0"],
         },
         defaults="1 process with a Rust core, 64 threads, 256 jobs at a time, results",
         tuned_application="no results",
@@ -227,9 +236,9 @@ _QUEUES = (
         packages="mayu",
         command="mayu worker peers.mayu:app",
         tuning={
-            "sync": "--threads 2 --prefetch-multiplier 500",
-            "async": "--threads 2 --prefetch-multiplier 500",
-            "io": "--threads 200",
+            "sync": ["--threads 2 --prefetch-multiplier 500", "--threads 32 --prefetch-multiplier 8"],
+            "async": ["--threads 2 --prefetch-multiplier 500", "--threads 32 --prefetch-multiplier 8"],
+            "io": ["--threads 200"],
         },
         defaults="1 process with a Rust core, 1 thread per core, no GIL",
         unfinished=_sizes("mayu:{default}:stream", "mayu:{default}:dead"),
@@ -241,7 +250,7 @@ _QUEUES = (
         "BullMQ",
         packages="bullmq ioredis",
         command="node peers/bullmq.js work",
-        tuning={"async": ""},
+        tuning={"async": [""]},
         defaults="1 Node.js process, 1 job at a time, keeps finished jobs",
         tuned_application="100 jobs at a time, removes finished jobs",
         unfinished=_sizes("bull:bench:wait", "bull:bench:active", "bull:bench:failed"),
@@ -252,7 +261,7 @@ _QUEUES = (
         "bare list",
         packages="",
         command="python -m peers.bare",
-        tuning={"sync": ""},
+        tuning={"sync": [""]},
         defaults="Not a job queue: `RPUSH` and `BLMPOP` on one socket, to show the limits of the machine",
         guarantee=AT_MOST_ONCE,
         unfinished=_sizes("bare"),

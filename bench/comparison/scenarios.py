@@ -38,7 +38,7 @@ class Scenario:
 
     Attributes:
         title: The heading of the chart.
-        method: The method of `Bench` that measures one configuration.
+        method: How `Bench` measures one configuration.
         setups: The configurations.
         max_speed: A rough upper bound of jobs per second, for the first guess of a job count.
         max_jobs: The largest job count.

@@ -1,7 +1,7 @@
 """The task functions that every queue runs, and the settings that the benchmark passes in the environment.
 
-A payload starts with the job's number. The task writes the time into that slot of a memory-mapped file, which shows that
-the job ran, works across threads and processes without a lock, and costs about 0.3 microseconds.
+A payload starts with the job's number. The task writes the time into that slot of a memory-mapped file, which shows
+that the job ran, works across threads and processes without a lock, and costs less than a microsecond.
 """
 
 import mmap
