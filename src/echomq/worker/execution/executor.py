@@ -49,7 +49,7 @@ from echomq.worker.execution.batches import Batcher
 from echomq.worker.execution.context import LocalContextBackend
 from echomq.worker.execution.hooks import FailureHooks
 from echomq.worker.execution.invoke import Invoker, MiddlewareChain, Resolver
-from echomq.worker.execution.ipc import RunRequest
+from echomq.worker.execution.ipc import TASK_PROCESS_HOOKS, RunRequest
 from echomq.worker.execution.prepare import JobPreparer, PoisonJobGate
 from echomq.worker.execution.process_pool import ProcessPool
 from echomq.worker.execution.thread_pool import ThreadPool
@@ -150,6 +150,7 @@ class Executor:
         )
         self._backend = LocalContextBackend(queue, resources.lifespan_resources, resources.stats)
         self._middleware = MiddlewareChain(resources.middleware)
+        self._process_middleware = resources.middleware.origins(*TASK_PROCESS_HOOKS)
         self._threads = resources.threads
         self._thread_kinds = {TaskKind.THREAD} if resources.processes else {TaskKind.THREAD, TaskKind.PROCESS}
         hook_threads = resources.hook_threads or resources.threads
@@ -419,7 +420,7 @@ class Executor:
         self._jobs_since_process_job = 0
         assert self._resources.processes is not None
         return await self._resources.processes.run(
-            RunRequest.for_job(job, self._queue.jobs.keys.shard, self._retry_defaults, self._resources.middleware),
+            RunRequest.for_job(job, self._queue.jobs.keys.shard, self._retry_defaults, self._process_middleware),
             on_started=on_started,
             on_update=partial(self._backend.forward_update, job),
             start_deadline=job.start_deadline,

@@ -20,7 +20,6 @@ from typing import Final, Self
 import msgspec
 
 from echomq.tasks.context import UpdateKind
-from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.worker.ack.outcome import BuryAction, DeferAction, RetryAction, RetryDefaults
 from echomq.worker.execution.remote_errors import ExceptionInfo
@@ -69,7 +68,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Assigned when the request is sent, counting from 1 for each process."""
 
     @classmethod
-    def for_job(cls, job: ActiveJob, shard: int, retry_defaults: RetryDefaults, middleware: MiddlewareStack) -> Self:
+    def for_job(cls, job: ActiveJob, shard: int, retry_defaults: RetryDefaults, middleware: dict[str, str]) -> Self:
         """Build the request for a prepared job."""
         assert job.request is not None
         function = job.request.definition.function
@@ -88,7 +87,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
             max_attempts=job.max_attempts,
             shard=shard,
             children=job.children,
-            middleware=middleware.origins(*TASK_PROCESS_HOOKS),
+            middleware=middleware,
         )
 
 
@@ -133,6 +132,7 @@ class RunResult(msgspec.Struct, tag=True):
     """The action for the task's exception, or None if the task returned."""
     error: ExceptionInfo | None = None
     rss_bytes: int = 0
+    """0 unless the pool has a memory limit."""
     has_standard_streams: bool = True
 
 
@@ -169,7 +169,10 @@ def _check_length(length: int) -> int:
 
 
 def _recv_exactly(sock: socket.socket, size: int) -> bytes:
-    data = bytearray()
+    first = sock.recv(min(size, _MAX_RECV_BYTES))
+    if len(first) == size:
+        return first
+    data = bytearray(first)
     while len(data) < size:
         chunk = sock.recv(min(size - len(data), _MAX_RECV_BYTES))
         if not chunk:

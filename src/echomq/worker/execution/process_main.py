@@ -18,7 +18,7 @@ import sys
 import threading
 from time import monotonic
 from types import ModuleType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -79,13 +79,21 @@ TIMEOUT_SIGNAL: Final = signal.SIGUSR1
 
 _CPU_TIMERS: Final = {signal.SIGVTALRM: signal.ITIMER_VIRTUAL, signal.SIGPROF: signal.ITIMER_PROF}
 _RESTORED_SIGNALS: Final = (TIMEOUT_SIGNAL, *_CPU_TIMERS, *STOP_SIGNALS, signal.SIGALRM, signal.SIGCHLD)
+_DEFAULT_POLICY: Final = RetryPolicy()
 
+_decode_request: Final = msgspec.msgpack.Decoder(RunRequest).decode
 # `signal.getsignal` tries to convert each handler to an enum, which is too slow to do for every job.
 _get_signal_handler: Final[Any] = getattr(sys.modules.get("_signal"), "getsignal", signal.getsignal)
 
 
 def main(
-    socket_fd: int, liveness_fd: int, app_target: str | None, main_file: str | None, main_package: str | None
+    socket_fd: int,
+    liveness_fd: int,
+    app_target: str | None,
+    main_file: str | None,
+    main_package: str | None,
+    *,
+    reports_memory: bool,
 ) -> None:
     """Serve run requests until the worker closes the socket.
 
@@ -95,6 +103,7 @@ def main(
         app_target: The application to import before any task, as `module:attribute`.
         main_file: The path of the worker's main script.
         main_package: The package of the worker's main script.
+        reports_memory: Whether to measure the memory usage after each job.
     """
     os.set_inheritable(socket_fd, False)  # noqa: FBT003 - positional-only
     exit_with_parent(liveness_fd)
@@ -105,12 +114,11 @@ def main(
     _run_setup_hook()
     keep_sessions_open()  # A task that uses `with app:` must not close the app for the next task.
     with socket.socket(fileno=socket_fd) as sock, default_signals_in_forks():
-        channel = _WorkerChannel(sock)
+        channel = _WorkerChannel(sock, reports_memory=reports_memory)
         DEADLOCK_CHECK.set(channel)
-        loader = ModuleLoader(main_file, main_package, app_target)
-        hooks: dict[MiddlewareStack, ProcessHooks] = {}
+        tasks = _TaskCache(ModuleLoader(main_file, main_package, app_target))
         while (request := channel.receive_request()) is not None:
-            result = _run(request, channel, loader, hooks)
+            result = _run(request, channel, tasks)
             if channel.is_fork:  # The task forked and both sides returned. Only the parent reports.
                 os._exit(0)
             try:
@@ -120,7 +128,7 @@ def main(
                 failure = BuryAction(str(too_large))
                 channel.send_result(RunResult(request.run_id, failure=failure, error=capture_exception(too_large)))
         CURRENT_JOB.set(None)
-        for started in hooks.values():
+        for started in tasks.hooks.values():
             started.stop()
 
 
@@ -144,19 +152,48 @@ def find_task(module: ModuleType, qualname: str, name: str) -> Task[..., object]
     )
 
 
-def _run(
-    request: RunRequest, channel: "_WorkerChannel", loader: "ModuleLoader", hooks: dict[MiddlewareStack, ProcessHooks]
-) -> RunResult:
-    policy = RetryPolicy()
-    try:
-        task = loader.load_task(request)
-        _load_middleware(task, request.middleware, loader)
-        if task.middleware not in hooks:
-            hooks[task.middleware] = ProcessHooks(task.middleware)
-            hooks[task.middleware].start()
+class _LoadedTask(NamedTuple):
+    task: Task[..., object]
+    resolver: TaskResolver
+    middleware: MiddlewareChain
+
+
+class _TaskCache:
+    """Sets up each task on first use.
+
+    Attributes:
+        hooks: The process hooks that have been started.
+    """
+
+    def __init__(self, loader: "ModuleLoader") -> None:
+        self.hooks: dict[MiddlewareStack, ProcessHooks] = {}
+        self._loader = loader
+        self._tasks: dict[tuple[str, ...], _LoadedTask] = {}
+
+    def get(self, request: RunRequest) -> _LoadedTask:
+        key = (request.module, request.task_name, *request.middleware)
+        if key not in self._tasks:
+            self._tasks[key] = self._load(request)
+        return self._tasks[key]
+
+    def _load(self, request: RunRequest) -> _LoadedTask:
+        task = self._loader.load_task(request)
+        _load_middleware(task, request.middleware, self._loader)
+        if task.middleware not in self.hooks:
+            self.hooks[task.middleware] = ProcessHooks(task.middleware)
+            self.hooks[task.middleware].start()
             finish_logging_setup()
-        policy = task.definition.policy
-        return RunResult(request.run_id, _call_task(task, request, channel))
+        registry = TaskRegistry()
+        registry.add(task)
+        return _LoadedTask(task, TaskResolver(registry, {}), MiddlewareChain(task.middleware))
+
+
+def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> RunResult:
+    policy = _DEFAULT_POLICY
+    try:
+        loaded = tasks.get(request)
+        policy = loaded.task.definition.policy
+        return RunResult(request.run_id, _call_task(loaded, request, channel))
     except BaseException as error:
         attempt = request.counted_attempts
         action = action_for_error(error, policy, request.retry_defaults, attempt=attempt, rng=SYSTEM_RANDOM)
@@ -176,7 +213,8 @@ def _load_middleware(task: Task[..., object], expected: dict[str, str], loader: 
             )
 
 
-def _call_task(task: Task[..., object], request: RunRequest, channel: "_WorkerChannel") -> bytes | None:
+def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChannel") -> bytes | None:
+    task, resolver, middleware = loaded
     job = ActiveJob(
         JobId.parse(request.job_id),
         Token(request.token),
@@ -191,9 +229,7 @@ def _call_task(task: Task[..., object], request: RunRequest, channel: "_WorkerCh
         started_at=monotonic(),
     )
     CURRENT_JOB.set(job)
-    registry = TaskRegistry()
-    registry.add(task)
-    invoker = TaskResolver(registry, {}).resolve(job)
+    invoker = resolver.resolve(job)
     context = Context(job, IpcContextBackend(request.run_id, channel.send_update, task.workflow_backend, request.shard))
 
     def on_timeout(_signum: int, _frame: object) -> None:
@@ -210,7 +246,7 @@ def _call_task(task: Task[..., object], request: RunRequest, channel: "_WorkerCh
             signal.signal(TIMEOUT_SIGNAL, on_timeout)
         if not channel.is_fork:  # This starts the timeout, whose signal would be lost without the handler.
             channel.send_started(request.run_id)
-        return MiddlewareChain(task.middleware).call_sync(invoker, job, context, encode_result)
+        return middleware.call_sync(invoker, job, context, encode_result)
 
 
 class ModuleLoader:
@@ -265,8 +301,9 @@ class ModuleLoader:
 class _WorkerChannel:
     """The task process's end of the socket. A task's threads may use it, but its forks must not."""
 
-    def __init__(self, sock: socket.socket) -> None:
+    def __init__(self, sock: socket.socket, *, reports_memory: bool) -> None:
         self._socket = sock
+        self._reports_memory = reports_memory
         self._pid = os.getpid()
         self._run_id: int | None = None
         self._lock = threading.Lock()
@@ -279,7 +316,7 @@ class _WorkerChannel:
     def receive_request(self) -> RunRequest | None:
         """Wait for the next request. Returns None when the worker closes the socket."""
         try:
-            request = msgspec.msgpack.decode(recv_frame(self._socket), type=RunRequest)
+            request = _decode_request(recv_frame(self._socket))
         except EOFError:
             return None
         self._run_id = request.run_id
@@ -313,7 +350,7 @@ class _WorkerChannel:
 
     def send_result(self, result: RunResult) -> None:
         """Send the result after any update in progress. Raises `ValueError` if it is too large."""
-        result.rss_bytes = rss_bytes()
+        result.rss_bytes = rss_bytes() if self._reports_memory else 0
         result.has_standard_streams = _has_standard_streams()
         frame = encode_frame(result)
         self._run_id = None  # Set before locking, or a thread that sends updates in a loop could starve this one.

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine
+from contextvars import Context
 from typing import Any, BinaryIO, Final, Self
 
 import msgspec
@@ -109,7 +110,9 @@ class ProcessPool:
         self._max_jobs = max_jobs
         self._max_memory_bytes = max_memory_bytes
         self._demand = 0  # The jobs that are running or waiting for a process.
+        self._loop = asyncio.get_running_loop()
         self._fetch_pause: asyncio.TimerHandle | None = None
+        self._fetch_pause_end = 0.0
         self._listeners: list[Callable[[], None]] = []
         self._capacity = asyncio.Semaphore(size)
         self._processes: set[TaskProcess] = set()
@@ -161,18 +164,21 @@ class ProcessPool:
             TaskProcessExitedError: The process died or corrupted its socket.
         """
         self._demand += 1
-        if self._fetch_pause is not None:
-            self._fetch_pause.cancel()
-        self._fetch_pause = asyncio.get_running_loop().call_later(_FETCH_PAUSE_S, self._end_fetch_pause)
+        self._fetch_pause_end = self._loop.time() + _FETCH_PAUSE_S
+        if self._fetch_pause is None:
+            self._check_fetch_pause()
         try:
             return await self._run_when_free(request, on_started, on_update, start_deadline)
         finally:
             self._demand -= 1
             self._notify_listeners()
 
-    def _end_fetch_pause(self) -> None:
-        self._fetch_pause = None
-        self._notify_listeners()
+    def _check_fetch_pause(self) -> None:
+        if self._loop.time() < self._fetch_pause_end:
+            self._fetch_pause = self._loop.call_at(self._fetch_pause_end, self._check_fetch_pause)
+        else:
+            self._fetch_pause = None
+            self._notify_listeners()
 
     def _notify_listeners(self) -> None:
         for callback in self._listeners:
@@ -181,11 +187,7 @@ class ProcessPool:
     async def _run_when_free(
         self, request: RunRequest, on_started: _StartHandler, on_update: _UpdateHandler, start_deadline: float | None
     ) -> bytes | None:
-        try:
-            async with asyncio.timeout_at(start_deadline):
-                await self._capacity.acquire()
-        except TimeoutError:
-            raise EndAttempt(BuryAction(f"{EXPIRED}: no task process became available in time")) from None
+        await (self._capacity.acquire() if start_deadline is None else self._acquire_until(start_deadline))
         try:
             if (process := self._pop_idle()) is not None:
                 with contextlib.suppress(_NotStartedError):  # It broke while idle, which is not this job's fault.
@@ -196,6 +198,13 @@ class ProcessPool:
             return await self._run_in(process, request, on_started, on_update)
         finally:
             self._capacity.release()
+
+    async def _acquire_until(self, deadline: float) -> None:
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self._capacity.acquire()
+        except TimeoutError:
+            raise EndAttempt(BuryAction(f"{EXPIRED}: no task process became available in time")) from None
 
     async def stop_idle(self) -> None:
         """Let the idle processes exit gracefully, and wait a bounded time for them."""
@@ -257,7 +266,7 @@ class ProcessPool:
         if self._is_closed:
             raise asyncio.CancelledError("the worker has stopped")
         try:
-            process = await TaskProcess.start(self._app_target)
+            process = await TaskProcess.start(self._app_target, reports_memory=self._max_memory_bytes is not None)
         except OSError as error:
             if self._log_throttle.should_log(str(error)):
                 LOG.error(
@@ -302,14 +311,18 @@ class TaskProcess:
         self._reader = reader
         self._writer = writer
         self._run_id = 0
+        self._startup_deadline: float | None = None  # Set until the process has responded to a request.
+        self._loop = asyncio.get_running_loop()
+        self._monitor = self._loop.call_later(_LIVENESS_INTERVAL_S, self._check_liveness, context=Context())
         self.was_interrupted = False
 
     @classmethod
-    async def start(cls, app_target: str | None) -> Self:
+    async def start(cls, app_target: str | None, *, reports_memory: bool) -> Self:
         """Start a process. Raises `OSError` if the system is out of resources."""
         main_module = sys.modules["__main__"]
         kwargs = {
             "app_target": app_target,
+            "reports_memory": reports_memory,
             "main_file": getattr(main_module, "__file__", None),
             "main_package": getattr(main_module, "__package__", None),
         }
@@ -345,19 +358,19 @@ class TaskProcess:
         """Run one attempt. If this raises, the process must not be reused."""
         error_type: type[TaskProcessExitedError] = _NotStartedError
         self._run_id += 1
-        monitor = asyncio.ensure_future(self._disconnect_on_exit())
+        self._startup_deadline = time.monotonic() + _STARTUP_TIMEOUT_S
         try:
-            await self._send(msgspec.structs.replace(request, run_id=self._run_id))
-            async with asyncio.timeout(_STARTUP_TIMEOUT_S):
-                message = await self._receive()
+            self._send(msgspec.structs.replace(request, run_id=self._run_id))
+            message = await self._receive()
+            self._startup_deadline = None
             while not isinstance(message, RunResult):
                 if isinstance(message, RunStarted):
                     error_type = TaskProcessExitedError
                     on_started(self._interrupt)
                 elif isinstance(message, WaitReport):
-                    await self._send(await _check_deadlock(message))
+                    self._send(await _check_deadlock(message))
                 else:
-                    await self._send(await on_update(message))
+                    self._send(await on_update(message))
                 message = await self._receive()
         except TimeoutError as error:
             raise TaskProcessExitedError(f"it did not import the task within {_STARTUP_TIMEOUT_S:g}s") from error
@@ -365,12 +378,11 @@ class TaskProcess:
             raise error_type(await self._explain_disconnect()) from error
         except (ValueError, msgspec.DecodeError) as error:
             raise error_type("it wrote invalid data to the worker's IPC socket") from error
-        finally:
-            monitor.cancel()
         return message
 
     def close(self) -> None:
         """Kill the session and close the socket."""
+        self._monitor.cancel()
         self._kill()
         self._liveness_pipe.close()
         with contextlib.suppress(RuntimeError):  # The event loop is already closed.
@@ -407,9 +419,8 @@ class TaskProcess:
         if self._popen.returncode is None:  # Once it is reaped, its id may belong to another process.
             _kill_session(self.pid)
 
-    async def _send(self, message: RunRequest | UpdateReply) -> None:
-        self._writer.write(encode_frame(message))
-        await self._writer.drain()
+    def _send(self, message: RunRequest | UpdateReply) -> None:
+        self._writer.write(encode_frame(message))  # Needs no flow control, because each message has to be answered.
 
     async def _receive(self) -> ProcessMessage:
         message: ProcessMessage = _decode_message(await read_frame(self._reader))
@@ -417,13 +428,16 @@ class TaskProcess:
             raise ValueError(f"expected a message for run {self._run_id}, got run {message.run_id}")
         return message
 
-    async def _disconnect_on_exit(self) -> None:
-        """Make sure that reads end when the process exits, even if a fork keeps the socket open."""
-        while self.is_alive:  # noqa: ASYNC110 - there is no portable exit notification
-            await asyncio.sleep(_LIVENESS_INTERVAL_S)
-        self._kill()  # Killing the forks closes the socket without losing buffered messages.
-        await asyncio.sleep(_LIVENESS_INTERVAL_S)
-        self._writer.transport.abort()  # A fork has left the session and survived.
+    def _check_liveness(self) -> None:
+        """Make sure that reads end if the process hangs on startup, or exits while a fork keeps the socket open."""
+        if not self.is_alive:
+            self._kill()  # Killing the forks closes the socket without losing buffered messages.
+            # Unless a fork has left the session and survived.
+            self._monitor = self._loop.call_later(_LIVENESS_INTERVAL_S, self._writer.transport.abort)
+        elif self._startup_deadline is not None and time.monotonic() > self._startup_deadline:
+            self._reader.set_exception(TimeoutError())
+        else:
+            self._monitor = self._loop.call_later(_LIVENESS_INTERVAL_S, self._check_liveness)
 
     async def _explain_disconnect(self) -> str:
         """Wait for the process to exit, kill the rest of its session and describe the exit status."""

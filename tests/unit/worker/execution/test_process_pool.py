@@ -257,7 +257,7 @@ class TestSpawnFailure:
             await proceed.wait()
             return UpdateReply()
 
-        async def fail_after_first_job(_app_target: object) -> None:
+        async def fail_after_first_job(_app_target: object, **_options: object) -> None:
             proceed.set()
             await first
             raise OUT_OF_FILES
