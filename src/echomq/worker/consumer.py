@@ -369,7 +369,9 @@ class QueueConsumer:
         free = min(free_slots - len(self._batcher.preparing), self._ack_capacity())
         if self._uses_processes:
             limit = self._executor.process_fetch_limit(
-                only_processes=self._only_processes, has_backlog=not self._fetcher.is_idle
+                only_processes=self._only_processes,
+                has_backlog=not self._fetcher.is_idle,
+                is_prefetching=self._slots.is_prefetching(),
             )
             return min(free, limit)
         return free

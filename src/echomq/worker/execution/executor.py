@@ -14,6 +14,7 @@ The jobs of a batch task run as one `ActiveBatch`, which is treated like a job u
 
 import asyncio
 import logging
+import sys
 from collections.abc import Callable, Mapping
 from contextvars import copy_context
 from dataclasses import dataclass, field
@@ -220,9 +221,11 @@ class Executor:
         self._on_prepared = callback
         self._resources.processes.add_listener(callback)
 
-    def process_fetch_limit(self, *, only_processes: bool, has_backlog: bool) -> int:
+    def process_fetch_limit(self, *, only_processes: bool, has_backlog: bool, is_prefetching: bool) -> int:
         """Return how many jobs may be claimed without hoarding process jobs that other workers could start."""
         assert self._resources.processes is not None
+        if is_prefetching and self._resources.processes.has_short_jobs:
+            return sys.maxsize  # The prefetch limit applies, and the pool releases jobs that have to wait after all.
         # The task of a job is not known until it has been prepared, so assume that it needs a process.
         limit = self._resources.processes.fetch_limit(self._preparing_count, only_processes=only_processes)
         # A long run of other jobs makes that unlikely, and small batches would slow them down.
@@ -424,6 +427,7 @@ class Executor:
             on_started=on_started,
             on_update=partial(self._backend.forward_update, job),
             start_deadline=job.start_deadline,
+            is_prefetched=job.is_prefetched,
         )
 
     # Batches

@@ -14,6 +14,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context
+from math import inf
 from typing import Any, BinaryIO, Final, Self
 
 import msgspec
@@ -25,7 +26,7 @@ from echomq.errors import EXPIRED, DeadlockError, TaskProcessExitedError
 from echomq.protocol.ids import JobId
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.registry import TaskRegistry
-from echomq.worker.ack.outcome import BuryAction, DeferAction, EndAttempt
+from echomq.worker.ack.outcome import BuryAction, DeferAction, EndAttempt, ReleaseAction
 from echomq.worker.execution.ipc import (
     ProcessMessage,
     RunRequest,
@@ -61,6 +62,8 @@ _NO_PROCESS_DEFER_MS: Final = 5_000
 _MAX_KILL_PASSES: Final = 20
 _FETCH_PAUSE_S: Final = 1.0
 """How long a worker with a full pool leaves a mixed queue to other workers after claiming a process job."""
+_SHORT_JOB_S: Final = 0.02
+_MAX_PREFETCHED_WAIT_S: Final = 0.5
 
 _decode_message: Final = msgspec.msgpack.Decoder(ProcessMessage).decode
 
@@ -95,6 +98,9 @@ class ProcessPool:
 
     A process is replaced after `max_jobs` jobs, and if a job times out, leaves it above `max_memory_bytes` or closes
     one of its standard streams. It imports `app_target`, a `module:attribute`, before any task.
+
+    Attributes:
+        has_short_jobs: Whether the latest job was short enough for others to be prefetched.
     """
 
     def __init__(
@@ -106,6 +112,7 @@ class ProcessPool:
         max_memory_bytes: int | None = None,
     ) -> None:
         self.size = size
+        self.has_short_jobs = False
         self._app_target = app_target
         self._max_jobs = max_jobs
         self._max_memory_bytes = max_memory_bytes
@@ -149,6 +156,7 @@ class ProcessPool:
         on_started: _StartHandler,
         on_update: _UpdateHandler,
         start_deadline: float | None = None,
+        is_prefetched: bool = False,
     ) -> bytes | None:
         """Run one attempt and return its encoded result. Cancelling this call kills the process.
 
@@ -158,9 +166,10 @@ class ProcessPool:
                 `JobTimeoutError` in it.
             on_update: Handles the task's progress, log lines and checkpoints.
             start_deadline: The event loop time at which the job expires if it is still waiting for a process.
+            is_prefetched: Whether to release the job for other workers unless a process is free soon.
 
         Raises:
-            EndAttempt: The task raised an exception, the job expired, or no process could be started.
+            EndAttempt: The task raised an exception, the job expired or was released, or no process could be started.
             TaskProcessExitedError: The process died or corrupted its socket.
         """
         self._demand += 1
@@ -168,7 +177,7 @@ class ProcessPool:
         if self._fetch_pause is None:
             self._check_fetch_pause()
         try:
-            return await self._run_when_free(request, on_started, on_update, start_deadline)
+            return await self._run_when_free(request, on_started, on_update, start_deadline, is_prefetched)
         finally:
             self._demand -= 1
             self._notify_listeners()
@@ -185,9 +194,15 @@ class ProcessPool:
             callback()
 
     async def _run_when_free(
-        self, request: RunRequest, on_started: _StartHandler, on_update: _UpdateHandler, start_deadline: float | None
+        self,
+        request: RunRequest,
+        on_started: _StartHandler,
+        on_update: _UpdateHandler,
+        start_deadline: float | None,
+        is_prefetched: bool,  # noqa: FBT001 - private
     ) -> bytes | None:
-        await (self._capacity.acquire() if start_deadline is None else self._acquire_until(start_deadline))
+        release_at = self._loop.time() + _MAX_PREFETCHED_WAIT_S if is_prefetched else None
+        await self._acquire(start_deadline, release_at)
         try:
             if (process := self._pop_idle()) is not None:
                 with contextlib.suppress(_NotStartedError):  # It broke while idle, which is not this job's fault.
@@ -199,12 +214,17 @@ class ProcessPool:
         finally:
             self._capacity.release()
 
-    async def _acquire_until(self, deadline: float) -> None:
+    async def _acquire(self, expires_at: float | None, release_at: float | None) -> None:
+        """Wait until a process may be used, or end the attempt at the earlier of two optional deadlines."""
+        deadline = min(expires_at or inf, release_at or inf)
         try:
-            async with asyncio.timeout_at(deadline):
+            async with contextlib.nullcontext() if deadline == inf else asyncio.timeout_at(deadline):
                 await self._capacity.acquire()
         except TimeoutError:
-            raise EndAttempt(BuryAction(f"{EXPIRED}: no task process became available in time")) from None
+            if deadline == expires_at:
+                raise EndAttempt(BuryAction(f"{EXPIRED}: no task process became available in time")) from None
+            self.has_short_jobs = False
+            raise EndAttempt(ReleaseAction()) from None
 
     async def stop_idle(self) -> None:
         """Let the idle processes exit gracefully, and wait a bounded time for them."""
@@ -228,11 +248,13 @@ class ProcessPool:
     async def _run_in(
         self, process: "TaskProcess", request: RunRequest, on_started: _StartHandler, on_update: _UpdateHandler
     ) -> bytes | None:
+        sent_at = time.monotonic()
         try:
             result = await process.run(request, on_started, on_update)
         except BaseException:
             self._discard(process)
             raise
+        self.has_short_jobs = time.monotonic() - sent_at < _SHORT_JOB_S
         if process.was_interrupted:  # The exception may have left anything half done, including running programs.
             self._discard(process)
         elif process.job_count == self._max_jobs:

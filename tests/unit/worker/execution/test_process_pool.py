@@ -17,6 +17,8 @@ from echomq.errors import DisconnectedError, TaskProcessExitedError
 from echomq.worker.ack.outcome import (
     BuryAction,
     DeferAction,
+    EndAttempt,
+    ReleaseAction,
     RetryAction,
 )
 from echomq.worker.execution import process_pool
@@ -362,6 +364,35 @@ class TestMainScript:
     def test_starting_worker_at_import_time_explains_main_guard(self, tmp_path: Path) -> None:
         output = self.run_script(tmp_path, 'asyncio.run(main(answer) if __name__ == "__main__" else Worker(app).run())')
         assert 'under `if __name__ == "__main__":`' in output
+
+
+async def test_prefetched_job_is_released_if_no_process_becomes_free(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_pool, "_SHORT_JOB_S", 600)
+    monkeypatch.setattr(process_pool, "_MAX_PREFETCHED_WAIT_S", 0.001)
+    async with open_pool() as pool:
+
+        async def run_prefetched(_update: UpdateRequest) -> UpdateReply:
+            with pytest.raises(EndAttempt) as raised:
+                await pool.run(request, on_started=lambda _: None, on_update=run_prefetched, is_prefetched=True)
+            seen.append((raised.value.action, pool.has_short_jobs))
+            return UpdateReply()
+
+        seen: list[object] = []
+        request = request_for(cpu_tasks.report)
+        await get_pid(pool)
+        assert pool.has_short_jobs
+        await pool.run(request, on_started=lambda _: None, on_update=run_prefetched)
+    assert seen[0] == (ReleaseAction(), False)
+
+
+async def test_process_that_does_not_respond_fails_the_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_pool, "_LIVENESS_INTERVAL_S", 0.01)
+    async with open_pool() as pool:
+        os.kill(await get_pid(pool), signal.SIGSTOP)
+        monkeypatch.setattr(process_pool, "_STARTUP_TIMEOUT_S", 0)
+        with pytest.raises(TaskProcessExitedError):
+            await get_pid(pool)
+        assert not pool.pids
 
 
 async def test_fetch_limit_leaves_process_jobs_to_other_workers(monkeypatch: pytest.MonkeyPatch) -> None:
