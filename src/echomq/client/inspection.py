@@ -114,8 +114,9 @@ class Backlog:
         pending: The number of pending jobs, with or without a lane.
         pending_in_lanes: The part of `pending` that has a lane.
         runnable: The amount of work for a worker that started now: pending jobs outside paused lanes, due scheduled
-            jobs, jobs whose leases have expired, and due schedules. It is 0 while the queue is paused, and does not
-            take concurrency limits, rate limits or timed pauses into account.
+            jobs, jobs whose leases have expired, and due schedules. It is 0 while the queue is paused. A queue or lane
+            with a rate limit or timed pause adds only the jobs that may start within a second, but at least one.
+            Concurrency limits do not lower it.
         oldest_wait: The longest time that a job has been pending, due or without a lease, or None if no job is. Jobs in
             paused lanes are left out, but those of a paused queue are not.
         lanes_scanned: The number of lanes read.

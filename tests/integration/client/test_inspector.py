@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from echomq import EchoMQ, Worker
+from echomq import EchoMQ, Rate, Worker
 from echomq.client import BulkProgress
 from echomq.protocol.records import Claimed, Taken
 from echomq.testing import memory_app
@@ -81,6 +81,21 @@ def test_runnable_counts_lanes_and_due_work_but_nothing_paused(app: EchoMQ) -> N
 
     jobs.pause()
     assert (inspector.backlog(QUEUE).runnable, inspector.queue_info(QUEUE).paused) == (0, True)
+
+
+def test_runnable_leaves_out_what_rate_limits_and_timed_pauses_hold_back(app: EchoMQ) -> None:
+    jobs, lanes, inspector = app.jobs_sync(QUEUE), app.lanes_sync(QUEUE), app.inspector_sync()
+    for lane in ("free", "limited", "resting"):
+        jobs.enqueue_many([b"x"] * 50, lane=lane)
+    lanes.set_limits("limited", rate=Rate(3, 1, burst=5))
+    lanes.pause_for("resting", duration_ms=HOUR_MS)
+    assert inspector.backlog(QUEUE).runnable == 50 + (5 + 3) + 1
+
+    jobs.enqueue_many([b"x"] * 200)
+    jobs.set_limits(rate="1/h")
+    assert inspector.backlog(QUEUE).runnable == 2 * len(jobs.shards())
+    jobs.pause_for(duration_ms=HOUR_MS)
+    assert inspector.backlog(QUEUE).runnable == len(jobs.shards())
 
 
 @pytest.mark.parametrize(("limit", "newest_first"), [(1, False), (4, True), (17, False)])

@@ -90,7 +90,7 @@ MALFORMED: tuple[tuple[str, Reply], ...] = (
     ("waiting", [b"waiting", -1, b"", 0, 0, b"", []]),
     ("waiting", [b"waiting", 7, None, 0, 0, b"", []]),
     ("waiting", [b"waiting", 7, b"", 0, 0, b"", [[]]]),
-    ("overview", [b"overview", 11, 0, b"", b"", [0] * 9]),
+    ("overview", [b"overview", 11, 0, b"", b"", [0] * 9, b""]),
     ("get_position", [b"position", 1, b"soon", 0]),
     ("waiting", [b"lanes", 7, b""]),
     ("wake", 2),

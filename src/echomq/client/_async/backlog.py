@@ -56,9 +56,7 @@ class AsyncBacklogReader:
         parts = dict(zip(self._layout.shards, await self._overviews(), strict=True))
         now_ms = max(part.now_ms for part in parts.values())
         flat, total = sum(part.pending for part in parts.values()), sum(part.lanes for part in parts.values())
-        runnable = sum(
-            part.pending + part.due + part.expired + part.due_schedules for part in parts.values() if not part.paused
-        )
+        ready = {keys: part.pending + part.due + part.expired + part.due_schedules for keys, part in parts.items()}
         since_ms = _earliest(part.since_ms for part in parts.values())
         in_lanes = scanned = 0
         ranked: list[WaitingLane] = []
@@ -70,7 +68,7 @@ class AsyncBacklogReader:
             for keys, batch in batches.items():
                 in_lanes += batch.count
                 scanned += batch.lanes
-                runnable += 0 if parts[keys].paused else batch.count - batch.paused
+                ready[keys] += batch.count - batch.paused - batch.limited
                 since_ms = _earliest([since_ms, batch.since_ms])
                 ranked += (lane for lane in batch.top if lane.info.depth)
             cursors = {keys: batch.after for keys, batch in batches.items() if batch.after is not None}
@@ -81,7 +79,7 @@ class AsyncBacklogReader:
             yield Backlog(
                 pending=flat + in_lanes,
                 pending_in_lanes=in_lanes,
-                runnable=runnable,
+                runnable=sum(_count_runnable(parts[keys], count) for keys, count in ready.items()),
                 oldest_wait=_seconds_since(since_ms, now_ms),
                 lanes_scanned=scanned,
                 lanes_total=max(total, scanned) if cursors else scanned,
@@ -153,6 +151,10 @@ class AsyncBacklogReader:
 
     async def _overviews(self) -> list[Overview]:
         return await run_or_raise(self._executor, [overview(keys) for keys in self._layout.shards])
+
+
+def _count_runnable(shard: Overview, ready: int) -> int:
+    return 0 if shard.paused else min(ready, shard.startable or ready)
 
 
 def _merge_by_name(parts: Iterable[WaitingLane]) -> list[WaitingLane]:

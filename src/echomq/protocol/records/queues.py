@@ -146,6 +146,8 @@ class WaitingJobs(Struct, frozen=True):
         paused: The part of `count` that is in paused lanes.
         since_ms: When the longest-waiting job outside paused lanes became ready.
         top: The largest lanes and those that have waited longest, in byte order.
+        limited: The part of `count` outside paused lanes that the lanes' rate limits and timed pauses do not let start
+            within a second. It never includes the first job of a lane.
     """
 
     count: int
@@ -154,6 +156,7 @@ class WaitingJobs(Struct, frozen=True):
     paused: int = 0
     since_ms: int | None = None
     top: tuple[WaitingLane, ...] = ()
+    limited: int = 0
 
 
 class Overview(Struct, frozen=True):
@@ -166,6 +169,8 @@ class Overview(Struct, frozen=True):
         due: The part of `scheduled` that is due.
         lanes: The number of lanes with waiting or active jobs.
         due_schedules: The number of schedules and repeatable jobs that are due.
+        startable: The number of jobs that the queue's rate limit or timed pause lets start within a second, and at
+            least 1. None if it has neither.
     """
 
     now_ms: int
@@ -182,6 +187,7 @@ class Overview(Struct, frozen=True):
     failed: int = 0
     lanes: int = 0
     due_schedules: int = 0
+    startable: int | None = None
 
 
 class NodeLeased(Struct, frozen=True):

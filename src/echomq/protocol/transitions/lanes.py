@@ -183,10 +183,12 @@ def _check_after(after: bytes | None) -> bytes:
 def _decode_waiting(queue: str, reply: Reply) -> WaitingJobs:
     with suppress(MalformedReplyError):
         match reply:
-            case [b"waiting", int(count), after, int(examined), int(paused), since, list(top)] if count >= 0:
+            case [b"waiting", int(count), after, int(examined), int(paused), since, list(top), int(limited)] if (
+                count >= 0
+            ):
                 described = tuple(map(_decode_waiting_lane, top))
                 return WaitingJobs(
-                    count, decode_bytes(after) or None, examined, paused, decode_optional_int(since), described
+                    count, decode_bytes(after) or None, examined, paused, decode_optional_int(since), described, limited
                 )
             case _:
                 pass

@@ -5,6 +5,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
@@ -194,12 +196,13 @@ def overview(keys: QueueKeys) -> Call[Overview]:
 def _decode_overview(queue: str, reply: Reply) -> Overview:
     with suppress(MalformedReplyError):
         match reply:
-            case [b"overview", int(now), (0 | 1) as paused, limit, since, list(sizes)] if (
+            case [b"overview", int(now), (0 | 1) as paused, limit, since, list(sizes), startable] if (
                 len(sizes) == _OVERVIEW_COUNTS
             ):
-                return Overview(
+                found = Overview(
                     now, paused == 1, decode_optional_int(limit), decode_optional_int(since), *map(decode_int, sizes)
                 )
+                return replace(found, startable=decode_optional_int(startable))
     raise reply_error(OVERVIEW, queue, reply)
 
 

@@ -123,9 +123,9 @@ CASES: tuple[CallCase, ...] = (
         waiting(KEYS),
         ".",
         (b"", 1000),
-        ([b"waiting", 0, b"", 0, 0, b"", []], WaitingJobs(0, None)),
+        ([b"waiting", 0, b"", 0, 0, b"", [], 0], WaitingJobs(0, None)),
         (
-            [b"waiting", 7, b"\xff", 2, 3, 11, [[b"red", 4, 1, 5, b"", 0, JOB, 11]]],
+            [b"waiting", 7, b"\xff", 2, 3, 11, [[b"red", 4, 1, 5, b"", 0, JOB, 11]], 0],
             WaitingJobs(
                 7,
                 b"\xff",

@@ -7,11 +7,12 @@
 --   limit  maximum lanes to examine, 1 to 1000
 --   [top]  describe this many of the largest lanes and as many of those that have waited longest
 -- Reply:
---   `["waiting", count, next, lanes, paused, since, [lane, ...]]`: pass `next` as `after` until it is empty
+--   `["waiting", count, next, lanes, paused, since, [lane, ...], limited]`: pass `next` as `after` until it is empty
 --
 -- `lanes` is the number examined, and `paused` the part of `count` that is in paused lanes. `since` is when the
 -- longest-waiting job of the other lanes became ready, judging by the first 5 jobs of up to 5 priorities in each. It is
--- empty without `top`.
+-- empty without `top`. `limited` is the part of `count` in the other lanes that their rate limits and timed pauses do
+-- not let start within a second. It never includes the first job of a lane.
 --
 -- A lane is `[group, depth, in_flight, limit, weight, paused, oldest id, since]`, in byte order. Unset values are empty
 -- strings and corrupt keys count as empty.
@@ -20,15 +21,18 @@
 --@use try_read
 --@use range_after
 --@use ready_since
+--@use load_lane_limits
+--@use count_startable
 
 local max_count, top_count = parse_limit('limit', limit, 1000), parse_limit('top', top, 0)
 local groups = try_read('ZRANGE', base_key .. 'lanes', range_after(after), '+', 'BYLEX', 'LIMIT', 0, max_count) or {}
 if #groups == 0 then
-  return { 'waiting', 0, '', 0, 0, '', {} }
+  return { 'waiting', 0, '', 0, 0, '', {}, 0 }
 end
 
 local paused = try_read('SMISMEMBER', base_key .. 'paused', unpack(groups)) or {}
-local jobs, paused_jobs, earliest = 0, 0, math.huge
+local limits = load_lane_limits(base_key)
+local jobs, paused_jobs, limited_jobs, earliest = 0, 0, 0, math.huge
 local depths, times, heads = {}, {}, {}
 for i = 1, #groups do
   local lane_key = base_key .. 'g:' .. groups[i] .. ':pending'
@@ -41,6 +45,11 @@ for i = 1, #groups do
     paused_jobs = paused_jobs + depth
   else
     earliest = math.min(earliest, times[i])
+    if limits and depth > 1 then
+      local lane = { group = groups[i] }
+      limits.apply(lane)
+      limited_jobs = limited_jobs + (lane.throttle and math.max(depth - count_startable(lane.throttle), 0) or 0)
+    end
   end
 end
 
@@ -85,4 +94,5 @@ if top_count > 0 then
   end
 end
 local next_after = #groups == max_count and groups[max_count] or ''
-return { 'waiting', jobs, next_after, #groups, paused_jobs, earliest < math.huge and earliest or '', described }
+local since = earliest < math.huge and earliest or ''
+return { 'waiting', jobs, next_after, #groups, paused_jobs, since, described, limited_jobs }

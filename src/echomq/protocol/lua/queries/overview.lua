@@ -3,16 +3,19 @@
 -- Keys:
 --   base  the queue's key prefix
 -- Reply:
---   `["overview", now, paused, concurrency, since, [count, ...]]`: unset values are empty strings
+--   `["overview", now, paused, concurrency, since, [count, ...], startable]`: unset values are empty strings
 --
 -- The counts are: pending jobs without a lane, active jobs, expired leases, scheduled jobs, due jobs, dead jobs, the
 -- completed and failed totals, registered lanes, and due schedules and repeatable jobs. `since` is the earliest of the
 -- times at which a job without a lane became ready (judging by the first jobs of each priority), a job became due
--- or a lease expired. Corrupt keys count as empty.
+-- or a lease expired. `startable` is the number of jobs that the queue's rate limit or timed pause lets start within a
+-- second, and at least 1. Corrupt keys count as empty.
 --@use now_ms
 --@use parse_counter
 --@use try_read
 --@use ready_since
+--@use load_queue_throttle
+--@use count_startable
 
 local now = now_ms()
 local since = ready_since(base_key, base_key .. 'pending', 100)
@@ -39,6 +42,8 @@ for _, name in ipairs({ 'active', 'schedule' }) do
 end
 
 local paused, concurrency = try_read('HGET', base_key .. 'meta', 'paused'), read_counter('meta', 'concurrency') or 0
+local limits = try_read('HMGET', base_key .. 'meta', 'rate', 'paused_until') or {}
+local throttle = load_queue_throttle(base_key, limits[1], limits[2], now)
 return { 'overview', now, paused and 1 or 0, concurrency > 0 and concurrency or '', since or '', {
   size('pending'),
   size('active'),
@@ -50,4 +55,4 @@ return { 'overview', now, paused and 1 or 0, concurrency > 0 and concurrency or 
   read_counter('metrics:failed', 'count') or 0,
   size('lanes'),
   count_due('schedules') + count_due('repeat'),
-} }
+}, throttle and count_startable(throttle) or '' }

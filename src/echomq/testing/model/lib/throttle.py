@@ -72,6 +72,13 @@ class Throttle:
         return max((self.rate.burst * self.rate.period_ms - self.debt) // self.rate.period_ms, 0)
 
     @property
+    def startable(self) -> int:
+        """The number of jobs that may start within a second, rounded up. It is 1 during a pause."""
+        if self.rate is None or self.paused_until is not None:
+            return 1
+        return self.left + -(-self.rate.count * 1000 // self.rate.period_ms)
+
+    @property
     def refill_at(self) -> int | None:
         """When the bucket next has a token, or None if it has one."""
         if self.rate is None:

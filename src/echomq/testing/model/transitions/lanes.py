@@ -98,7 +98,7 @@ def depth(space: Keyspace, call: CallArgs) -> Reply:
 
 
 def waiting(space: Keyspace, call: CallArgs) -> Reply:
-    """Summarize the next batch of live lanes. Replies [waiting, count, cursor, lanes, paused, since, [lane…]]."""
+    """Summarize a batch of live lanes. Replies [waiting, count, cursor, lanes, paused, since, [lane…], limited]."""
     script, maximum, top = ScriptRun(space, call.names), call.limit("limit"), call.limit("top", default=0)
     groups = [group for group in _live_lanes(script) if group > call.args["after"]][:maximum]
     depths = {group: script.lane(group).status.depth for group in groups}
@@ -107,6 +107,10 @@ def waiting(space: Keyspace, call: CallArgs) -> Reply:
         ready = script.lane(group).ready
         if ready is not None and (since := ready_since(space, call.names, ready.pairs(), 5)) is not None:
             times[group] = since
+    limited = 0
+    for group in () if script.throttled is None else groups:
+        if not script.lane(group).paused and (throttle := script.lane_throttle(group)) is not None:
+            limited += max(depths[group] - throttle.startable, 0)
     largest = sorted(groups, key=lambda group: -depths[group])[:top]
     slowest = sorted(groups, key=lambda group: times.get(group, inf))[:top]
     return [
@@ -117,6 +121,7 @@ def waiting(space: Keyspace, call: CallArgs) -> Reply:
         sum(depths[group] for group in groups if script.lane(group).paused),
         min((since for group, since in times.items() if not script.lane(group).paused), default=b""),
         [[*_describe_lane(script, group), times.get(group, b"")] for group in sorted({*largest, *slowest})],
+        limited,
     ]
 
 

@@ -5,7 +5,7 @@ from typing import Final
 
 from echomq.protocol.call import Reply
 from echomq.testing.model.lib.jobs import Job, describe_jobs, ready_since
-from echomq.testing.model.lib.script import Bodies, CallArgs, concurrency_limit, try_read
+from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun, concurrency_limit, try_read
 from echomq.testing.model.store.base import parse_int
 from echomq.testing.model.store.keyspace import Keyspace
 
@@ -42,7 +42,7 @@ def get_position(space: Keyspace, call: CallArgs) -> Reply:
 
 
 def overview(space: Keyspace, call: CallArgs) -> Reply:
-    """Return a queue's settings and sizes. Replies [overview, now, paused, concurrency, since, [count…]]."""
+    """Return a queue's settings and sizes. Replies [overview, now, paused, concurrency, since, [count…], startable]."""
     names, now_ms = call.names, space.now_ms
 
     def members(name: bytes) -> tuple[tuple[bytes, float], ...]:
@@ -71,7 +71,9 @@ def overview(space: Keyspace, call: CallArgs) -> Reply:
         len(due(b"schedules") + due(b"repeat")),
     ]
     limit = concurrency_limit(space, names)
-    return [b"overview", now_ms, int(bool(paused)), limit or b"", min(times, default=b""), sizes]
+    throttle = ScriptRun(space, names).queue_throttle()
+    startable = b"" if throttle is None else throttle.startable
+    return [b"overview", now_ms, int(bool(paused)), limit or b"", min(times, default=b""), sizes, startable]
 
 
 def counts(space: Keyspace, call: CallArgs) -> Reply:
