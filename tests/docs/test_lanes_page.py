@@ -58,7 +58,7 @@ def names(jobs: tuple[Claimed, ...]) -> list[str]:
 def test_rotation_diagram_matches_server(app: EchoMQ, keys: QueueKeys) -> None:
     mail, lanes = app.jobs_sync(keys.queue), app.lanes_sync(keys.queue)
     lanes.pause("dora")
-    lanes.set_limit("emil", 2)
+    lanes.set_limits("emil", concurrency=2)
     mail.enqueue_many([b"e-running"] * 2, lane="emil")
     assert len(take(mail, 2)) == 2
     for lane, count in {"acme": 9, "bolt": 8, "cora": 1, None: 3, "dora": 3, "emil": 3}.items():

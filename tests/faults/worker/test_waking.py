@@ -182,22 +182,22 @@ class ResumedLane(Arrival):
 class RaisedLaneLimit(Arrival):
     async def prepare(self) -> None:
         await self.claim_elsewhere(1, lane="a")
-        await self.lanes.set_limit("a", 1)
+        await self.lanes.set_limits("a", concurrency=1)
         for _ in range(K + 3):
             await self.jobs.enqueue(b"", lane="a")
 
     async def trigger(self) -> None:
-        await self.lanes.set_limit("a", 1 + K)
+        await self.lanes.set_limits("a", concurrency=1 + K)
 
 
 class RaisedQueueLimit(Arrival):
     async def prepare(self) -> None:
         await self.claim_elsewhere(1)
-        await self.jobs.set_concurrency(1)
+        await self.jobs.set_limits(concurrency=1)
         await self.jobs.enqueue_many([b""] * (K + 3))
 
     async def trigger(self) -> None:
-        await self.jobs.set_concurrency(1 + K)
+        await self.jobs.set_limits(concurrency=1 + K)
 
 
 ARRIVALS = [
@@ -290,7 +290,7 @@ async def test_queue_concurrency_limit_stays_saturated(app: EchoMQ, queue: str) 
     options = WorkerOptions(concurrency=4, poll_interval=3600)
     workers = [Worker.raw(app, queue, handler, options=options) for _ in range(2)]
     jobs = app.jobs(queue)
-    await jobs.set_concurrency(limit)
+    await jobs.set_limits(concurrency=limit)
     for number in range(limit * (rounds + 1)):
         await jobs.enqueue(b"", lane=f"lane-{number % 3}")
 

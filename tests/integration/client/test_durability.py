@@ -311,7 +311,7 @@ def test_invalid_settings_are_rejected() -> None:
 def test_rolled_back_claim_reissues_its_token_but_completes_once(pair: Pair, queue: str) -> None:
     with EchoMQ(pair.primary.url) as app:
         jobs, lanes = app.jobs_sync(queue), app.lanes_sync(queue)
-        lanes.set_limit("a", 1)
+        lanes.set_limits("a", concurrency=1)
         job_id = jobs.enqueue(b"x", lane="a").job_id
         jobs.enqueue_many([b"y", b"z"], lane="a")
         with pair.rolled_back():

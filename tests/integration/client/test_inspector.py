@@ -173,8 +173,8 @@ async def test_why_follows_a_job_through_its_obstacles(app: EchoMQ) -> None:
     assert await codes() == ["queue_paused", "lane_paused", "jobs_ahead"]
     await jobs.resume()
     await lanes.resume("acme")
-    await lanes.set_limit("acme", 1)
-    await jobs.set_concurrency(len(await jobs.shards()))
+    await lanes.set_limits("acme", concurrency=1)
+    await jobs.set_limits(concurrency=len(await jobs.shards()))
     (first,) = await asyncio.to_thread(take_all, app)
     assert await codes() == ["queue_limit", "lane_limit", "ready"]
     await jobs.complete(first.job_id, first.token)

@@ -13,7 +13,6 @@ from echomq.protocol.records import (
     AlreadyInLane,
     Claimed,
     Completed,
-    ConcurrencyUpdated,
     Drained,
     Duplicate,
     Empty,
@@ -130,9 +129,9 @@ def test_weight_limit_and_pause_change_the_rotation(app: EchoMQ) -> None:
     assert lanes.set_weight("acme", 3) == LaneUpdated("acme")
     assert taken_lanes(app, 4) == ["acme", "acme", "acme", "zoo"]
     assert lanes.set_weight("acme", None) == LaneUpdated("acme")
-    assert lanes.set_limit("zoo", 4) == LaneUpdated("zoo")
+    lanes.set_limits("zoo", concurrency=4)
     assert taken_lanes(app, 4) == ["acme", "zoo", "acme", "acme"], "zoo has four in flight"
-    assert lanes.set_limit("zoo", None) == LaneUpdated("zoo")
+    lanes.set_limits("zoo", concurrency=None)
     assert lanes.pause("acme") == LaneUpdated("acme")
     assert taken_lanes(app, 2) == ["zoo", "zoo"]
     assert lanes.resume("acme") == LaneUpdated("acme")
@@ -144,12 +143,12 @@ def test_queue_concurrency_limit_covers_all_lanes(app: EchoMQ) -> None:
     mail.enqueue_many([b"x"] * 3, lane="acme")
     mail.enqueue_many([b"x"] * 3)
 
-    assert mail.set_concurrency(2) == ConcurrencyUpdated(2)
+    mail.set_limits(concurrency=2)
     assert len(taken_lanes(app, 10)) == 2
     full = mail.take(lease_ms=60_000, size=10)
     assert isinstance(full, Taken)
     assert (full.jobs, full.full) == ((), True)
-    assert mail.set_concurrency(None) == ConcurrencyUpdated(None)
+    mail.set_limits(concurrency=None)
     assert len(taken_lanes(app, 10)) == 4
 
 
@@ -219,7 +218,7 @@ async def test_async_listing_spans_pages(server: RealServer, app: EchoMQ) -> Non
         mail, lanes = async_app.jobs("mail"), async_app.lanes("mail")
         names = [f"t{n:04}" for n in range(2500)]
         await mail.enqueue_many([NewJob(await mail.mint(), b"x", lane=name) for name in names])
-        await asyncio.gather(lanes.pause("t0001"), lanes.set_limit("t0002", 3))
+        await asyncio.gather(lanes.pause("t0001"), lanes.set_limits("t0002", concurrency=3))
 
         assert [info.lane async for info in lanes.list_all()] == names
         assert [info.lane async for info in lanes.list_all(limit=7)] == names
@@ -269,7 +268,7 @@ async def test_get_and_browse(server: RealServer, app: EchoMQ) -> None:
     mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
     ids = [verdict.job_id for verdict in mail.enqueue_many([b"x"] * 5, lane="acme")]
     mail.enqueue(b"x", lane="zoo")
-    lanes.set_limit("acme", 3)
+    lanes.set_limits("acme", concurrency=3)
     running = lanes.claim(lease_ms=60_000)
     assert isinstance(running, Claimed)
     assert running.job_id == ids[0]
@@ -312,7 +311,7 @@ def test_invalid_lane_name_is_rejected_before_sending(name: str) -> None:
         lambda: mail.enqueue_many([b""], lane=name),
         lambda: mail.enqueue_many([NewJob(mail.mint(), b"", lane=name)]),
         lambda: lanes.set_weight(name, 1),
-        lambda: lanes.set_limit(name, 1),
+        lambda: lanes.set_limits(name, concurrency=1),
         lambda: lanes.pause(name),
         lambda: lanes.resume(name),
         lambda: lanes.reassign(mail.mint(), name),
@@ -334,13 +333,13 @@ def test_invalid_numbers_are_rejected_before_sending() -> None:
     for call in (
         lambda: lanes.set_weight("acme", 0),
         lambda: lanes.set_weight("acme", 1001),
-        lambda: lanes.set_limit("acme", 0),
+        lambda: lanes.set_limits("acme", concurrency=0),
         lambda: lanes.claim(lease_ms=0),
         lambda: lanes.claim_lane(lease_ms=1000, size=1001),
         lambda: lanes.drain("acme", limit=0),
         lambda: lanes.list(limit=1001),
         lambda: list(lanes.list_all(limit=0)),
-        lambda: mail.set_concurrency(0),
+        lambda: mail.set_limits(concurrency=0),
         lambda: mail.take(lease_ms=1000, size=0),
         lambda: mail.wake(wakeups=0),
     ):

@@ -149,7 +149,7 @@ def test_lane_stays_on_one_shard_in_order(app: EchoMQ, jobs: SyncJobs, queue: st
     ids = [jobs.enqueue(b"x", lane=lane).job_id, *[job.job_id for job in jobs.enqueue_many([b"x"] * 5, lane=lane)]]
     ids += [job.job_id for job in jobs.enqueue_many([NewJob(jobs.mint(), b"x", lane=lane) for _ in range(5)])]
     assert holders(jobs, jobs.enqueue_in(b"x", delay_ms=60_000, lane=lane).job_id) == [4]
-    app.lanes_sync(queue).set_limit(lane, 8)
+    app.lanes_sync(queue).set_limits(lane, concurrency=8)
     assert [job.job_id for job in take_everywhere(jobs)] == ids[:8]
 
 
@@ -270,10 +270,10 @@ def test_pause_and_drain_cover_every_shard(jobs: SyncJobs) -> None:
 
 def test_concurrency_limit_is_divided_among_shards(app: EchoMQ, jobs: SyncJobs, queue: str) -> None:
     jobs.enqueue_many([b"x"] * 200)
-    jobs.set_concurrency(15)
+    jobs.set_limits(concurrency=15)
     assert len(take_everywhere(jobs)) == app.inspector_sync().queue_info(queue).concurrency == 15
     with pytest.raises(InvalidOptionError):
-        jobs.set_concurrency(SHARDS - 1)
+        jobs.set_limits(concurrency=SHARDS - 1)
 
 
 def test_obliterate_deletes_all_shards_or_none(app: EchoMQ, jobs: SyncJobs, queue: str) -> None:
@@ -352,8 +352,8 @@ def test_added_shards_strand_nothing(open_app: OpenApp, queue: str, before: int)
     ids = [job.job_id for job in old.jobs_sync(queue).enqueue_many([b"x"] * 20)]
     held = [old.jobs_sync(queue).enqueue(b"x", lane=paused).job_id]
     old.lanes_sync(queue).pause(paused)
-    old.lanes_sync(queue).set_limit(limited, 1)
-    old.jobs_sync(queue).set_concurrency(600)
+    old.lanes_sync(queue).set_limits(limited, concurrency=1)
+    old.jobs_sync(queue).set_limits(concurrency=600)
     old.jobs_sync(queue).pause()
     old.schedules_sync(queue).register("tick", HOURLY, b"x", lane=limited)
 

@@ -120,7 +120,7 @@ async def test_status_counts_the_workers_of_a_queue_on_any_node(cluster: Cluster
             await asyncio.Event().wait()
 
         for queue in queues:
-            await app.jobs(queue).set_concurrency(1)
+            await app.jobs(queue).set_limits(concurrency=1)
         pending = [(await task.options(queue=queue).enqueue_many([(), ()]))[1] for queue in queues]
 
         async def is_counted() -> bool:

@@ -184,7 +184,7 @@ class Tour:
         assert (await jobs.get_limits()).lane_concurrency == 100
         await jobs.set_limits(rate=None, lane_concurrency=None)
         await jobs.pause_for(duration_ms=HOUR_MS)
-        await jobs.set_concurrency(5)
+        await jobs.set_limits(concurrency=5)
         assert (await inspector.queue_info(queue)).concurrency == 5
         await jobs.pause()
         assert await jobs.is_paused()
@@ -208,7 +208,7 @@ class Tour:
         enqueued = await self.jobs.enqueue_many([b"x"] * 8, lane="red")
         await lanes.reassign(enqueued[-1].job_id, "blue")
         await lanes.pause("blue")
-        await lanes.set_limit("red", 5)
+        await lanes.set_limits("red", concurrency=5)
         await lanes.set_limits("blue", rate="1000/s burst 1000")
         await lanes.set_limits("blue", max_backlog=1)
         await self.jobs.set_limits(max_backlog=1000)

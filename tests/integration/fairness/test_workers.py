@@ -75,9 +75,9 @@ def prepare_queue(server: RealServer, queue: str) -> set[str]:
     with EchoMQ(server.url) as app:
         jobs, lanes = app.jobs_sync(queue), app.lanes_sync(queue)
         jobs.pause()
-        jobs.set_concurrency(QUEUE_LIMIT)
+        jobs.set_limits(concurrency=QUEUE_LIMIT)
         for lane, limit in LIMITS.items():
-            lanes.set_limit(lane, limit)
+            lanes.set_limits(lane, concurrency=limit)
         for lane, count in BACKLOGS.items():
             verdicts += jobs.enqueue_many([b"0.001"] * count, lane=lane)
         for lane in LIMITS:

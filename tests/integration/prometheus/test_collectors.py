@@ -75,7 +75,7 @@ def test_reports_states_settings_and_totals(app: EchoMQ) -> None:
         jobs.complete(job.job_id, job.token)
     jobs.bury(claimed[3].job_id, claimed[3].token, error="failed")
     enqueue(app, "mail", 5, delay=3600)
-    jobs.set_concurrency(7)
+    jobs.set_limits(concurrency=7)
 
     metrics = read(app, "unused")
 
@@ -228,7 +228,7 @@ async def test_embedded_workers_are_added_up_and_every_metric_is_documented(app:
         return 1 / number
 
     workers = Worker(app), Worker(app)
-    await app.jobs("mail").set_concurrency(5)
+    await app.jobs("mail").set_limits(concurrency=5)
     async with workers[0], workers[1], asyncio.timeout(WAIT_TIMEOUT_S):
         for number in range(10):
             await divide.enqueue(number)

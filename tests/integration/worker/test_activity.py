@@ -65,7 +65,7 @@ async def test_every_kind_of_write_registers_its_queue(server: RealServer) -> No
         await app.jobs("later").enqueue_in(b"x", delay_ms=60_000)
         await app.jobs("sharded").enqueue_many([b"x"] * 20)
         await app.jobs("paused").pause()
-        await app.jobs("limited").set_concurrency(1)
+        await app.jobs("limited").set_limits(concurrency=1)
         await app.lanes("weighted").set_weight("acme", 2)
         await app.schedules("periodic").register("daily", Every(86_400), b"x")
         await asyncio.to_thread(app.jobs_sync("sync").enqueue, b"x")

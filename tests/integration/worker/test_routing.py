@@ -10,7 +10,7 @@ import pytest
 
 from echomq import Context, EchoMQ, JobFailedError, JobId, ResultNotFoundError, Task, Worker
 from echomq.protocol.keys import LaneName
-from echomq.protocol.records import LaneUpdated, MoreToObliterate
+from echomq.protocol.records import MoreToObliterate
 from echomq.protocol.states import JobState
 from tests.support.server_probe import ServerProbe
 from tests.support.servers import RealServer
@@ -171,7 +171,7 @@ async def test_primary_key_is_the_same_lane_as_its_string(app: EchoMQ, queue: st
     await app.jobs(queue).enqueue(b"", lane=tenant)
     await app.jobs(queue).enqueue_many([b""], lane=tenant)
 
-    assert await lanes.set_limit(tenant, 2) == LaneUpdated(str(tenant))
+    await lanes.set_limits(tenant, concurrency=2)
     info = await lanes.get(tenant)
     assert (info.lane, info.depth, info.limit) == (str(tenant), 5, 2)
     assert info == await lanes.get(str(tenant))

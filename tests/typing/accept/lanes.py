@@ -7,7 +7,6 @@ from echomq.client import SyncLanes
 from echomq.protocol import (
     AlreadyInLane,
     Claimed,
-    ConcurrencyUpdated,
     Empty,
     Gone,
     LaneInfo,
@@ -27,8 +26,8 @@ async def serve(app: EchoMQ) -> list[str | None]:
     await mail.enqueue_at(b"2", at_ms=0, lane="acme")
     await mail.enqueue_in(b"3", delay_ms=10, lane=None)
     await mail.enqueue_many([b"4", NewJob(await mail.mint(), b"5", lane="zoo")], lane="acme")
-    updated: ConcurrencyUpdated = await mail.set_concurrency(None)
-    limit: int | None = updated.limit
+    await mail.set_limits(concurrency=None)
+    limit: int | None = (await mail.get_limits()).concurrency
     woken: bool = await mail.wake(wakeups=1, watcher=None)
     match await mail.take(lease_ms=1000, size=10, wakeups=b"beat", watcher="w", park_ms=500):
         case Taken(jobs=jobs, more=True):
@@ -59,7 +58,7 @@ async def total_depth(app: EchoMQ) -> int:
 def use_sync_api(app: EchoMQ) -> list[LaneInfo]:
     lanes: SyncLanes = app.lanes_sync("mail")
     done: LaneUpdated = lanes.set_weight("acme", 3)
-    lanes.set_limit(done.lane, None)
+    lanes.set_limits(done.lane, concurrency=None)
     match lanes.claim(lease_ms=1000):
         case Claimed(lane=lane):
             print(lane)

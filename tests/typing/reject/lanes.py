@@ -11,7 +11,7 @@ async def misuse(app: EchoMQ, job_id: JobId) -> None:
     await app.jobs("mail").enqueue(b"", lane=7.5)  # error: arg-type
     await app.jobs("mail").enqueue(b"", "acme")  # error: call-arg
     await lanes.set_weight("acme")  # error: call-arg
-    await lanes.set_limit("acme", "3")  # error: arg-type
+    await lanes.set_limits("acme", concurrency="3")  # error: arg-type
     await lanes.pause()  # error: call-arg
     await lanes.claim()  # error: call-arg
     for info in lanes.list_all():  # error: attr-defined

@@ -29,8 +29,8 @@ def varied_lanes(jobs: SyncJobs, lanes: SyncLanes) -> None:
     for lane, count in (("old", 1), ("deep", 4), ("acme", 2)):
         jobs.enqueue_many([b"x"] * count, lane=lane)
     lanes.pause("deep")
-    lanes.set_limit("deep", 5)
-    lanes.set_limit("acme", 6)
+    lanes.set_limits("deep", concurrency=5)
+    lanes.set_limits("acme", concurrency=6)
     lanes.pause("empty")
 
 
@@ -40,7 +40,7 @@ def create_lanes(jobs: SyncJobs, count: int) -> None:
 
 @pytest.mark.usefixtures("two_lanes")
 def test_list_shows_counts_and_settings(lanes: SyncLanes) -> None:
-    lanes.set_limit("acme", 7)
+    lanes.set_limits("acme", concurrency=7)
     lanes.set_weight("zoo", 3)
     lanes.pause("zoo")
 
@@ -132,10 +132,10 @@ def test_show() -> None:
 
 @pytest.mark.usefixtures("two_lanes")
 def test_show_reports_queue_wide_blockers(jobs: SyncJobs) -> None:
-    jobs.set_concurrency(2)
+    jobs.set_limits(concurrency=2)
     assert cli("lane show mail zoo").notices == []
 
-    jobs.set_concurrency(1)
+    jobs.set_limits(concurrency=1)
     jobs.pause()
     paused, limited = cli("lane show mail zoo").notices
     assert "the queue is paused" in paused

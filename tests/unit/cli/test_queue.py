@@ -48,7 +48,7 @@ def test_counts_of_empty_paused_queue_does_not_warn(jobs: SyncJobs) -> None:
 def test_counts_includes_lanes_and_concurrency_limit(jobs: SyncJobs) -> None:
     for lane in ("acme", "zoo", "zoo"):
         pending_job(jobs, lane=lane)
-    jobs.set_concurrency(25)
+    jobs.set_limits(concurrency=25)
     data = cli("queue counts mail --json").data
     assert (data["pending"], data["lanes"], data["pending_in_lanes"], data["concurrency"]) == (3, 2, 3, 25)
 

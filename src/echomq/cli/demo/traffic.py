@@ -37,11 +37,11 @@ class Traffic:
     def start(self) -> None:
         """Configure the queues and enqueue one of each rare kind of job, so that no page starts out empty."""
         lanes = self._app.lanes_sync("webhooks")
-        lanes.set_limit("megamart", 2)
+        lanes.set_limits("megamart", concurrency=2)
         lanes.pause("oak-street")
         lanes.set_weight("blue-harbor", 3)
-        self._app.jobs_sync("webhooks").set_concurrency(4)
-        self._app.jobs_sync("reports").set_concurrency(2)
+        self._app.jobs_sync("webhooks").set_limits(concurrency=4)
+        self._app.jobs_sync("reports").set_limits(concurrency=2)
         for _ in range(3):
             self._order(country="BR")
         for _ in range(5):

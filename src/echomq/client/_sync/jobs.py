@@ -9,7 +9,7 @@ from echomq.client._sync.events import publish
 from echomq.client._sync.flows import SyncFlowEnqueuer
 from echomq.client._sync.limits import SyncLimitStore
 from echomq.client.limits import QueueLimitInfo
-from echomq.errors import EchoMQError, InvalidOptionError, UnexpectedReplyError, WrongTypeError
+from echomq.errors import EchoMQError, UnexpectedReplyError, WrongTypeError
 from echomq.protocol.call import Call
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
@@ -26,7 +26,6 @@ from echomq.protocol.records import (
     ClaimedMany,
     Completed,
     Completion,
-    ConcurrencyUpdated,
     Corrupt,
     Counts,
     Dead,
@@ -109,11 +108,10 @@ from echomq.protocol.transitions.limits import pause_for
 from echomq.protocol.transitions.maintenance import promote, purge, purge_jobs, reap, repair
 from echomq.protocol.transitions.monitoring import register_queues, unregister_queue
 from echomq.protocol.transitions.queries import browse, counts, get_job, get_state, get_summaries, logs, metrics
-from echomq.protocol.transitions.queues import drain, is_paused, obliterate, pause, resume, set_concurrency
+from echomq.protocol.transitions.queues import drain, is_paused, obliterate, pause, resume
 from echomq.protocol.transitions.results import get_result, watch_job, watch_many
 from echomq.protocol.transitions.unique import sweep_unique
 from echomq.protocol.transitions.workflows import await_workflow
-from echomq.protocol.validation import check_concurrency_limit
 from echomq.tasks.limits import LimitOptions, check_queue_limits
 
 __all__ = ["SyncJobs"]
@@ -735,23 +733,6 @@ class SyncJobs(SyncFlowEnqueuer):
     def is_paused(self) -> bool:
         """Return whether the queue is paused, on all of its shards."""
         return all(self._run_on_shards(is_paused))
-
-    def set_concurrency(self, limit: int | None) -> ConcurrencyUpdated:
-        """Limit the number of active jobs across all workers, or remove the limit with None. Idempotent.
-
-        Only `take` and `claim_many` enforce the limit. Lowering it does not interrupt active jobs. This is the same
-        limit as `set_limits(concurrency=...)`.
-
-        Raises:
-            InvalidOptionError: The limit is lower than the number of shards, among which it is divided evenly.
-        """
-        check_concurrency_limit("queue", limit)
-        shards = (self._layout()).shards
-        if limit is not None and limit < len(shards):
-            raise InvalidOptionError("queue concurrency limit", limit, f"at least {len(shards)}, the number of shards")
-        shares = {keys: None if limit is None else (limit + index) // len(shards) for index, keys in enumerate(shards)}
-        self._run_on(shards, lambda keys: set_concurrency(keys, shares[keys]))
-        return ConcurrencyUpdated(limit)
 
     def set_limits(self, **limits: Unpack[LimitOptions]) -> None:
         """Change the given limits for all workers, and keep the others. None removes a limit. Idempotent.

@@ -34,7 +34,6 @@ from echomq.protocol.transitions.lanes import (
     depth,
     gdrain,
     get_lane,
-    glimit,
     gpause,
     greassign,
     gresume,
@@ -69,13 +68,6 @@ class SyncLanes(SyncQueueBase):
     def set_weight(self, lane: LaneName, weight: int | None) -> LaneUpdated:
         """Set the number of jobs served per turn, from 1 to 1000. None restores the default of 1. Idempotent."""
         return (self._run_for_lane(lane, lambda keys: gweight(keys, lane, weight)))[0]
-
-    def set_limit(self, lane: LaneName, limit: int | None) -> LaneUpdated:
-        """Limit the lane's active jobs across all workers, or restore the queue's default with None. Idempotent.
-
-        Lowering the limit does not interrupt active jobs. This is the same limit as `set_limits(concurrency=...)`.
-        """
-        return (self._run_for_lane(lane, lambda keys: glimit(keys, lane, limit)))[0]
 
     def set_limits(self, lane: LaneName, **limits: Unpack[LaneLimitOptions]) -> None:
         """Change the given limits of a lane, and keep the others. Idempotent.
