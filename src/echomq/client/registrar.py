@@ -22,13 +22,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.transitions.monitoring import register_queues
 
-__all__ = ["SETTING_TRANSITIONS", "QueueRegistrar"]
-
-SETTING_TRANSITIONS: Final = frozenset(
-    {"pause", "set_concurrency", "gpause", "glimit", "gweight", "set_max_backlog", "register_schedule"}
-    | {"set_limits", "set_lane_limits"}
-)
-"""The transitions other than enqueues that can create a queue."""
+__all__ = ["QueueRegistrar"]
 
 _INTERVAL_S: Final = 1.0
 _DENIED_INTERVAL_S: Final = 60.0

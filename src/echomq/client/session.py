@@ -33,7 +33,7 @@ from echomq.client.connections import (
     SyncDurableManager,
 )
 from echomq.client.node_lease import LEASE_WAIT_MS, LeaseFuture, NodeIdLease
-from echomq.client.registrar import SETTING_TRANSITIONS, QueueRegistrar
+from echomq.client.registrar import QueueRegistrar
 from echomq.client.results.async_waiter import AsyncResultWaiter
 from echomq.client.results.sync_waiter import SyncResultWaiter
 from echomq.client.server_clock import ServerClock
@@ -48,10 +48,9 @@ from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.transitions.enqueue import ENQUEUE_TRANSITIONS
 from echomq.protocol.transitions.monitoring import LIST_QUEUES, UNREGISTER_QUEUE
 from echomq.protocol.transitions.nodes import LEASE_NODE
-from echomq.protocol.transitions.workflows import PUMP, WORKFLOW_WRITES
+from echomq.protocol.transitions.workflows import PUMP
 from echomq.tasks.limits import DeclaredLimits
 from echomq.tasks.status import TEST_SERVER
 
@@ -493,11 +492,11 @@ class _AsyncSessionExecutor:
 
     def run(self, call: Call[T]) -> Coroutine[Any, Any, T]:
         session = self._sessions.current
-        if call.transition.name in ENQUEUE_TRANSITIONS:
+        if call.transition.stores == "jobs":
             return session.enqueue_executor.run(call)
         if call.transition is LEASE_NODE:
             return session.enqueue_executor.lease_node_id(call)
-        if call.transition.name in SETTING_TRANSITIONS:
+        if call.transition.stores == "settings":
             return session.enqueue_executor.run_setting(call)
         if call.transition is LIST_QUEUES or call.transition is UNREGISTER_QUEUE:
             return session.run_after_registrations(call)
@@ -505,11 +504,11 @@ class _AsyncSessionExecutor:
 
     def run_all(self, calls: Sequence[Call[T]]) -> Coroutine[Any, Any, list[T | EchoMQError]]:
         session = self._sessions.current
-        if calls and calls[0].transition.name in ENQUEUE_TRANSITIONS:
+        if calls and calls[0].transition.stores == "jobs":
             return session.enqueue_executor.run_all(calls)
-        if calls and calls[0].transition.name in SETTING_TRANSITIONS:
+        if calls and calls[0].transition.stores == "settings":
             return session.enqueue_executor.run_settings(calls)
-        if calls and calls[0].transition.name in WORKFLOW_WRITES:
+        if calls and calls[0].transition.stores == "workflows":
             return session.enqueue_executor.run_workflow_writes(calls)
         if calls and calls[0].transition is PUMP:
             return session.enqueue_executor.run_pumps(calls)
@@ -538,11 +537,11 @@ class _SyncSessionExecutor:
 
     def run(self, call: Call[T]) -> T:
         session = self._sessions.current
-        if call.transition.name in ENQUEUE_TRANSITIONS:
+        if call.transition.stores == "jobs":
             return session.enqueue_executor_sync.run(call)
         if call.transition is LEASE_NODE:
             return session.enqueue_executor_sync.lease_node_id(call)
-        if call.transition.name in SETTING_TRANSITIONS:
+        if call.transition.stores == "settings":
             return session.enqueue_executor_sync.run_setting(call)
         if call.transition is LIST_QUEUES or call.transition is UNREGISTER_QUEUE:
             return session.run_after_registrations_sync(call)
@@ -550,11 +549,11 @@ class _SyncSessionExecutor:
 
     def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         session = self._sessions.current
-        if calls and calls[0].transition.name in ENQUEUE_TRANSITIONS:
+        if calls and calls[0].transition.stores == "jobs":
             return session.enqueue_executor_sync.run_all(calls)
-        if calls and calls[0].transition.name in SETTING_TRANSITIONS:
+        if calls and calls[0].transition.stores == "settings":
             return session.enqueue_executor_sync.run_settings(calls)
-        if calls and calls[0].transition.name in WORKFLOW_WRITES:
+        if calls and calls[0].transition.stores == "workflows":
             return session.enqueue_executor_sync.run_workflow_writes(calls)
         if calls and calls[0].transition is PUMP:
             return session.enqueue_executor_sync.run_pumps(calls)

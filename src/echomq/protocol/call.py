@@ -6,7 +6,7 @@ names. A `Call` is one invocation, which a connector sends to the server or the 
 
 import re
 from collections.abc import Callable, Sequence
-from typing import Final, Generic, TypeAlias, TypeVar
+from typing import Final, Generic, Literal, TypeAlias, TypeVar
 
 from msgspec import Struct
 
@@ -77,6 +77,8 @@ class Transition(Struct, frozen=True, kw_only=True):
         idempotent: Whether a call is safe to resend after a lost reply.
         blocking: Whether a call can block on the server, and so needs a dedicated connection.
         fails_fast: Whether a call fails during a failover or a slot migration, instead of being resent until it ends.
+        stores: What a producer or an operator adds to a queue with it, if anything. Such a call can create its queue,
+            and this decides whether the client retries and confirms it.
     """
 
     name: str
@@ -89,6 +91,7 @@ class Transition(Struct, frozen=True, kw_only=True):
     idempotent: bool
     blocking: bool = False
     fails_fast: bool = False
+    stores: Literal["jobs", "workflows", "settings"] | None = None
 
     @property
     def usage(self) -> str:

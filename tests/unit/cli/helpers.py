@@ -11,13 +11,11 @@ from echomq.client._sync.lanes import SyncLanes
 from echomq.client._sync.schedules import SyncSchedules
 from echomq.client._sync.status import SyncStatusReader
 from echomq.client.node_lease import NodeIdLease
-from echomq.client.registrar import SETTING_TRANSITIONS
 from echomq.errors import EchoMQError, NoPermissionError, OutcomeUnknownError
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits import MAX_PAYLOAD_BYTES
 from echomq.protocol.records import Claimed, Taken, Token
-from echomq.protocol.transitions.enqueue import ENQUEUE_TRANSITIONS
 from echomq.protocol.transitions.monitoring import register_queues
 from tests.support.model_body import ModelBody
 
@@ -91,7 +89,7 @@ class FakeApp:
         name = call.transition.name
         if name in self.denied:
             raise NoPermissionError("NOPERM", operation=name)
-        if name in ENQUEUE_TRANSITIONS or name in SETTING_TRANSITIONS:  # As a session does.
+        if call.transition.stores is not None:  # As a session does.
             self.body.run_exact(register_queues([QueueKeys.from_key(call.keys[0])]))
         return self.body.run_exact(call)
 

@@ -3,11 +3,11 @@
 
 The session picks the method by the transition of a call, or of the first call in a pipeline:
 
-    Transitions           Method                 Retried       Confirmed        Registers the queue
-    ENQUEUE_TRANSITIONS   run, run_all           yes           yes              yes
-    WORKFLOW_WRITES       run_workflow_writes    submissions   yes              yes
-    PUMP                  run_pumps              no            with messages    no
-    SETTING_TRANSITIONS   run_setting(s)         no            no               yes
+    Transition            Method                 Retried       Confirmed        Registers the queue
+    stores jobs           run, run_all           yes           yes              yes
+    stores workflows      run_workflow_writes    submissions   yes              yes
+    `pump`                run_pumps              no            with messages    no
+    stores settings       run_setting(s)         no            no               yes
 
 An enqueue that was not executed is simply sent again. After a lost reply, the jobs are looked up first and only the
 missing ones are sent, because the server accepts an id again once its job has completed.

@@ -43,6 +43,7 @@ SET_MAX_BACKLOG = Transition(
     args=("scope", "most", "group"),
     optional_args=1,
     idempotent=True,
+    stores="settings",
 )
 
 

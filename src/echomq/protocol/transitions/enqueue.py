@@ -9,7 +9,7 @@ At a backlog limit, decoding the reply raises `QueueFullError`.
 from collections.abc import Sequence
 from functools import partial
 from itertools import compress
-from typing import Final, TypeVar, cast
+from typing import TypeVar, cast
 
 from msgspec.structs import replace
 
@@ -24,7 +24,6 @@ __all__ = [
     "ENQUEUE",
     "ENQUEUE_FLOW",
     "ENQUEUE_MANY",
-    "ENQUEUE_TRANSITIONS",
     "ENQUEUE_UNIQUE",
     "GENQUEUE",
     "SCHEDULE",
@@ -61,6 +60,7 @@ ENQUEUE = Transition(
     optional_args=2,
     optional_keys=1,
     idempotent=True,
+    stores="jobs",
 )
 
 
@@ -96,6 +96,7 @@ ENQUEUE_MANY = Transition(
     args=(),
     more_args=("id", "payload", "max_attempts", "group", "priority"),
     idempotent=True,
+    stores="jobs",
 )
 
 
@@ -184,6 +185,7 @@ GENQUEUE = Transition(
     optional_args=2,
     optional_keys=1,
     idempotent=True,
+    stores="jobs",
 )
 
 
@@ -237,6 +239,7 @@ SCHEDULE = Transition(
     optional_args=3,
     optional_keys=1,
     idempotent=True,
+    stores="jobs",
 )
 
 
@@ -311,6 +314,7 @@ ENQUEUE_FLOW = Transition(
     args=(),
     more_args=("id", "payload", "max_attempts", "group", "children", "parent", "parent_queue", "policy"),
     idempotent=True,
+    stores="jobs",
 )
 
 # Its handle is in unique.py.
@@ -331,12 +335,10 @@ ENQUEUE_UNIQUE = Transition(
         "priority",
     ),
     idempotent=True,
+    stores="jobs",
 )
 
-ENQUEUE_TRANSITIONS: Final = frozenset(
-    {ENQUEUE.name, ENQUEUE_FLOW.name, ENQUEUE_MANY.name, ENQUEUE_UNIQUE.name, GENQUEUE.name, SCHEDULE.name}
-)
-"""The names of the transitions whose calls the functions below accept."""
+# The functions below accept the calls of any transition that stores jobs.
 
 
 def jobs_in(call: Call[object]) -> list[tuple[JobId, bytes]]:

@@ -201,7 +201,7 @@ def _decode_waiting_lane(reply: Reply) -> WaitingLane:
     return WaitingLane(_decode_lane_info(reply[:-1]), decode_optional_int(reply[-1]))
 
 
-GPAUSE = Transition(name="gpause", keys=("paused", "ring"), args=("group",), idempotent=True)
+GPAUSE = Transition(name="gpause", keys=("paused", "ring"), args=("group",), idempotent=True, stores="settings")
 
 
 def gpause(keys: QueueKeys, lane: LaneName) -> Call[LaneUpdated]:
@@ -248,6 +248,7 @@ GLIMIT = Transition(
     keys=("glimit", "gactive", "ring", "paused", "wake"),
     args=("base", "group", "most"),
     idempotent=True,
+    stores="settings",
 )
 
 
@@ -265,7 +266,7 @@ def glimit(keys: QueueKeys, lane: LaneName, limit: int | None) -> Call[LaneUpdat
     )
 
 
-GWEIGHT = Transition(name="gweight", keys=("gweight",), args=("group", "weight"), idempotent=True)
+GWEIGHT = Transition(name="gweight", keys=("gweight",), args=("group", "weight"), idempotent=True, stores="settings")
 
 
 def gweight(keys: QueueKeys, lane: LaneName, weight: int | None) -> Call[LaneUpdated]:

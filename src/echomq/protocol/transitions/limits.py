@@ -55,6 +55,7 @@ SET_LIMITS = Transition(
     keys=("meta", "base"),
     args=("rate", "lane_rate", "lane_concurrency"),
     idempotent=True,
+    stores="settings",
 )
 
 
@@ -121,6 +122,7 @@ SET_LANE_LIMITS = Transition(
     keys=("base",),
     args=("group", "rate", "concurrency"),
     idempotent=True,
+    stores="settings",
 )
 
 

@@ -41,7 +41,7 @@ __all__ = [
 ]
 
 
-PAUSE = Transition(name="pause", keys=("meta",), args=(), idempotent=True)
+PAUSE = Transition(name="pause", keys=("meta",), args=(), idempotent=True, stores="settings")
 
 
 def pause(keys: QueueKeys) -> Call[Paused]:
@@ -90,6 +90,7 @@ SET_CONCURRENCY = Transition(
     keys=("meta", "base"),
     args=("most",),
     idempotent=True,
+    stores="settings",
 )
 
 

@@ -76,6 +76,7 @@ REGISTER_SCHEDULE = Transition(
         "next_ms",
     ),
     idempotent=True,
+    stores="settings",
 )
 
 

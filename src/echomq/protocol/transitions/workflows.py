@@ -53,7 +53,6 @@ __all__ = [
     "RETRY_WORKFLOW",
     "STAGE_WORKFLOW",
     "SWEEP_WORKFLOWS",
-    "WORKFLOW_WRITES",
     "await_workflow",
     "cancel_workflow",
     "commit_workflow",
@@ -74,9 +73,6 @@ MAX_STEPS: Final = 999_999
 PUMP_BATCH_SIZE: Final = 500
 """The default number of outbox entries per `pump`."""
 
-WORKFLOW_WRITES: Final = frozenset({"stage_workflow", "commit_workflow", "deliver"})
-"""The transitions that are confirmed like enqueues and register their queue, if they are sent with `run_all`."""
-
 _INDEX_WIDTH: Final = 6
 _MAX_NAME_BYTES: Final = 512
 _MAX_REASON_BYTES: Final = 4096
@@ -92,6 +88,7 @@ STAGE_WORKFLOW = Transition(
     args=("id", "token", "first", "size", "jobs", "retention_ms", "success_ms", "name", "output", "roots"),
     more_args=("definition", "job", "dependencies", "dependents"),
     idempotent=True,
+    stores="workflows",
 )
 
 
@@ -192,7 +189,9 @@ def _decode_submission(transition: Transition, workflow_id: JobId, reply: Reply)
     raise reply_error(transition, workflow_id, reply)
 
 
-COMMIT_WORKFLOW = Transition(name="commit_workflow", keys=("base",), args=("id", "token"), idempotent=True)
+COMMIT_WORKFLOW = Transition(
+    name="commit_workflow", keys=("base",), args=("id", "token"), idempotent=True, stores="workflows"
+)
 
 
 def commit_workflow(keys: QueueKeys, workflow_id: JobId, token: bytes) -> Call[Submission]:
@@ -320,7 +319,12 @@ def _decode_batch(reply: Reply) -> MessageBatch:
 
 
 DELIVER = Transition(
-    name="deliver", keys=("base",), args=("source", "sequence"), more_args=("message",), idempotent=True
+    name="deliver",
+    keys=("base",),
+    args=("source", "sequence"),
+    more_args=("message",),
+    idempotent=True,
+    stores="workflows",
 )
 
 
