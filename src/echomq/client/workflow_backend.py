@@ -15,7 +15,7 @@ from echomq.client._sync.graphs import SyncGraphClient
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.workflows import SyncWorkflows
 from echomq.protocol.ids import JobId
-from echomq.tasks import JobHandle, TaskDefinition, TaskRegistry
+from echomq.tasks import JobHandle, TaskRegistry
 from echomq.tasks.definition import define_reference
 from echomq.tasks.middleware import Deferral, MiddlewareStack
 from echomq.tasks.workflows.builder import Workflow
@@ -38,7 +38,6 @@ class _JobBackend(Protocol):
     def workflows(self) -> Callable[[str], AsyncWorkflows]: ...
     @property
     def workflows_sync(self) -> Callable[[str], SyncWorkflows]: ...
-    def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]: ...
     async def wait(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
     def wait_sync(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
 
@@ -66,7 +65,7 @@ class ClientWorkflowBackend:
         definition = cache(lambda queue: define_reference("workflow", queue=queue, version=1, types=registry.types))
 
         def row(queue: str, workflow_id: JobId) -> JobHandle[Any]:
-            return backend.handle(definition(queue), workflow_id)
+            return JobHandle(workflow_id, definition(queue), is_new=True)  # Skips reading the row to check its task.
 
         self.sync: SyncGraphClient = SyncGraphClient(
             cache(backend.jobs_sync),

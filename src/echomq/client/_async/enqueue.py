@@ -1,7 +1,6 @@
 """Minting job ids and enqueueing jobs."""
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
 from operator import methodcaller
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
@@ -39,6 +38,7 @@ from echomq.protocol.transitions.unique import enqueue_unique
 __all__ = ["MAX_COLLISION_RETRIES", "AsyncEnqueuer"]
 
 T = TypeVar("T")
+V = TypeVar("V", bound=Enqueued | Scheduled | Duplicate)
 
 MAX_COLLISION_RETRIES: Final = 8
 """Retries for a newly minted id that already exists. Each uses another node id, so one is nearly always enough."""
@@ -201,20 +201,23 @@ class AsyncEnqueuer(AsyncQueueBase):
     ) -> Enqueued | Scheduled | Duplicate:
         """Like `enqueue`, `enqueue_in` or `enqueue_at`, unless another job holds `key`. `Duplicate` then names it."""
         check_size("payload", payload, self._max_payload_bytes)
-        new_id = await self.mint() if job_id is None else JobId.parse(job_id)
-        keys = await self.keys_for(new_id, lane, key.dedup_id)
-        build_call = partial(
-            enqueue_unique, lane=lane, delay_ms=delay_ms, at_ms=at_ms, max_attempts=max_attempts, priority=priority
+        return await self._enqueue_one(
+            job_id,
+            payload,
+            lane,
+            lambda keys, new_id: enqueue_unique(
+                keys,
+                new_id,
+                payload,
+                key,
+                lane=lane,
+                delay_ms=delay_ms,
+                at_ms=at_ms,
+                max_attempts=max_attempts,
+                priority=priority,
+            ),
+            key.dedup_id,
         )
-        verdict = await self._executor.run(build_call(keys, new_id, payload, key))
-        for _ in range(MAX_COLLISION_RETRIES):
-            if job_id is not None or verdict != Duplicate(new_id):
-                break
-            new_id = await self._mint_after_collision(new_id)
-            verdict = await self._executor.run(build_call(keys, new_id, payload, key))
-        if self.publishes_events:
-            await publish_enqueued(self._executor, [(keys, verdict, payload, lane)])
-        return verdict
 
     async def enqueue_many(
         self,
@@ -359,18 +362,21 @@ class AsyncEnqueuer(AsyncQueueBase):
         job_id: JobId | str | None,
         payload: bytes,
         lane: LaneName | None,
-        build_call: Callable[[QueueKeys, JobId], Call[Scheduled | Duplicate]],
-    ) -> Scheduled | Duplicate:
+        build_call: Callable[[QueueKeys, JobId], Call[V]],
+        dedup_id: str | None = None,
+    ) -> V:
         new_id = await self.mint() if job_id is None else JobId.parse(job_id)
-        verdict = await self._executor.run(build_call(await self.keys_for(new_id, lane), new_id))
+        verdict = await self._executor.run(build_call(await self.keys_for(new_id, lane, dedup_id), new_id))
         if job_id is None:
-            verdict = await self._retry_collision(new_id, lane, build_call, verdict)
+            verdict = await self._retry_collision(new_id, lane, build_call, verdict, dedup_id)
         if self.publishes_events:
-            await self._publish_enqueued([(verdict, payload, lane)])
+            await self._publish_enqueued([(verdict, payload, lane)], dedup_id)
         return verdict
 
     async def _publish_enqueued(
-        self, jobs: Iterable[tuple[Enqueued | Scheduled | Duplicate, bytes, LaneName | None]]
+        self,
+        jobs: Iterable[tuple[Enqueued | Scheduled | Duplicate, bytes, LaneName | None]],
+        dedup_id: str | None = None,
     ) -> None:
         try:
             layout = await self._layout()  # The enqueue has loaded it, so this rarely needs the server.
@@ -379,20 +385,25 @@ class AsyncEnqueuer(AsyncQueueBase):
         await publish_enqueued(
             self._executor,
             (
-                (layout.only or layout.for_job(verdict.job_id, lane), verdict, payload, lane)
+                (layout.only or layout.for_job(verdict.job_id, lane, dedup_id), verdict, payload, lane)
                 for verdict, payload, lane in jobs
             ),
         )
 
     async def _retry_collision(
-        self, job_id: JobId, lane: LaneName | None, build_call: Callable[[QueueKeys, JobId], Call[T]], verdict: T
-    ) -> T:
+        self,
+        job_id: JobId,
+        lane: LaneName | None,
+        build_call: Callable[[QueueKeys, JobId], Call[V]],
+        verdict: V,
+        dedup_id: str | None = None,
+    ) -> V:
         """Retry under new ids for as long as the newly minted id already exists."""
         for _ in range(MAX_COLLISION_RETRIES):
-            if not isinstance(verdict, Duplicate):
+            if not isinstance(verdict, Duplicate) or verdict.job_id != job_id:  # Another id is a unique key's holder.
                 break
             job_id = await self._mint_after_collision(job_id)
-            verdict = await self._executor.run(build_call(await self.keys_for(job_id, lane), job_id))
+            verdict = await self._executor.run(build_call(await self.keys_for(job_id, lane, dedup_id), job_id))
         return verdict
 
     async def _mint_after_collision(self, job_id: JobId) -> JobId:

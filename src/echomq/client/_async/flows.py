@@ -10,6 +10,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_queue
 from echomq.protocol.limits import MAX_BATCH_SIZE, check_size
 from echomq.protocol.records import Children, Duplicate, Enqueued, FlowJob, FlowNode, Gone
+from echomq.protocol.transitions.enqueue import select_jobs
 from echomq.protocol.transitions.flows import enqueue_flow, get_children
 
 __all__ = ["AsyncFlowEnqueuer"]
@@ -50,12 +51,12 @@ class AsyncFlowEnqueuer(AsyncEnqueuer):
         batches: dict[tuple[int, bytes], list[_Placement]] = {}
         for placement in sorted(placements, key=lambda placement: placement.shard_depth):
             batches.setdefault((placement.shard_depth, placement.keys.base), []).append(placement)
-        for members in batches.values():  # Validate everything before the first write.
-            enqueue_flow(members[0].keys, [member.node for member in members])
+        # Building the calls validates everything before the first write.
+        calls = [enqueue_flow(members[0].keys, [member.node for member in members]) for members in batches.values()]
         verdicts: dict[JobId, Enqueued | Duplicate] = {}
-        for members in batches.values():
-            if nodes := await self._expected_nodes(members, verdicts):
-                added = await self._executor.run(enqueue_flow(members[0].keys, nodes))
+        for members, call in zip(batches.values(), calls, strict=True):
+            if any(expected := await self._find_expected(members, verdicts)):
+                added = await self._executor.run(select_jobs(call, expected))
                 verdicts.update((verdict.job_id, verdict) for verdict in added)
         ordered = [verdicts.get(each.node.job_id) or Duplicate(each.node.job_id) for each in placements]
         if self.publishes_events:
@@ -112,22 +113,25 @@ class AsyncFlowEnqueuer(AsyncEnqueuer):
             directory=self._directory,
         )
 
-    async def _expected_nodes(
+    async def _find_expected(
         self, members: Sequence[_Placement], verdicts: dict[JobId, Enqueued | Duplicate]
-    ) -> list[FlowNode]:
-        """Leave out the jobs that a parent on another shard no longer waits for, which the script cannot check."""
+    ) -> list[bool]:
+        """Return whether each job's parent still waits for it, which the script cannot check across shards."""
         reports: dict[JobId, Children | Gone] = {}
-        nodes = []
+        expected = []
         for member in members:
             node, parent = member.node, member.parent
-            if parent is not None and node.parent_queue and not isinstance(verdicts.get(parent.node.job_id), Enqueued):
-                parent_id = parent.node.job_id
-                if parent_id not in reports:
-                    reports[parent_id] = await self._executor.run(get_children(parent.keys, parent_id))
-                report = reports[parent_id]
-                if isinstance(report, Gone) or not report.is_waiting:
-                    continue
-                if node.job_id in report.results or node.job_id in report.errors:
-                    continue
-            nodes.append(node)
-        return nodes
+            if parent is None or not node.parent_queue or isinstance(verdicts.get(parent.node.job_id), Enqueued):
+                expected.append(True)
+                continue
+            parent_id = parent.node.job_id
+            if parent_id not in reports:
+                reports[parent_id] = await self._executor.run(get_children(parent.keys, parent_id))
+            report = reports[parent_id]
+            expected.append(
+                isinstance(report, Children)
+                and report.is_waiting
+                and node.job_id not in report.results
+                and node.job_id not in report.errors
+            )
+        return expected

@@ -1,19 +1,18 @@
 """Submit workflows of tasks, and read their results. `workflows.py` is the client for encoded steps underneath."""
 
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import copy_context
 from typing import Any, Final
 
 from echomq.client._async.jobs import AsyncJobs
-from echomq.client._async.workflows import AsyncWorkflows
+from echomq.client._async.workflows import AsyncWorkflows, find_workflow
 from echomq.errors import (
     DecodeError,
     NoPermissionError,
     OutcomeUnknownError,
     ResultTimeoutError,
-    ShardCountError,
     UnknownTaskError,
     WorkflowFailedError,
     WorkflowNotFoundError,
@@ -122,20 +121,17 @@ class AsyncGraphClient:
 
     async def get(self, queue: str | None, workflow_id: JobId) -> WorkflowInfo:
         """Return the summary of a workflow, or raise `WorkflowNotFoundError`. Without a queue, search all of them."""
-        if queue is not None:
-            info = await self._get_workflows(queue).get(workflow_id)
-        elif (info := await self._search(own := set(self._registry.used_queues), workflow_id)) is None:
-            info = await self._search(set(await self._list_queues()) - own, workflow_id)
+
+        async def get_from(name: str) -> WorkflowInfo | None:
+            return await self._get_workflows(name).get(workflow_id)
+
+        if queue is None:
+            info = await find_workflow(get_from, self._registry.used_queues, self._list_queues)
+        else:
+            info = await get_from(queue)
         if info is None:
             raise WorkflowNotFoundError(str(workflow_id), queue)
         return info
-
-    async def _search(self, queues: Iterable[str], workflow_id: JobId) -> WorkflowInfo | None:
-        for queue in sorted(queues):
-            with suppress(ShardCountError):  # Another application's queue.
-                if (info := await self._get_workflows(queue).get(workflow_id)) is not None:
-                    return info
-        return None
 
     async def result(self, queue: str | None, workflow_id: JobId, timeout_ms: int | None) -> Any:
         """Implement `WorkflowHandle.result`."""

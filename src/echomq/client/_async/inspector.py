@@ -13,7 +13,7 @@ from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.listing import AsyncJobLister
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.client._async.status import AsyncStatusReader
-from echomq.client._async.workflows import AsyncWorkflows
+from echomq.client._async.workflows import AsyncWorkflows, find_workflow
 from echomq.client.activity import WorkerInfo
 from echomq.client.inspection import (
     Backlog,
@@ -131,10 +131,13 @@ class AsyncInspector(AsyncActivityReader):
             workflow_id: The id of the workflow.
             queue: The queue that stores it. By default, all queues are searched.
         """
-        for name in sorted({*await self.queues(), *self._known_queues()}) if queue is None else [queue]:
-            if (info := await (await self._workflows(name)).get(workflow_id)) is not None:
-                return info
-        return None
+
+        async def get_from(name: str) -> WorkflowInfo | None:
+            return await (await self._workflows(name)).get(workflow_id)
+
+        if queue is None:
+            return await find_workflow(get_from, self._known_queues(), self.queues)
+        return await get_from(queue)
 
     async def scan_workflow(self, info: WorkflowInfo) -> AsyncIterator[WorkflowOutline]:
         """Summarize the graph of a workflow, reading 500 steps at a time.

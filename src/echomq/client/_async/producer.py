@@ -112,7 +112,7 @@ class AsyncProducer:
                 max_attempts=options.max_attempts,
                 priority=options.priority,
             )
-        shard = None if jobs.declared_shards == 1 else _shard_of(jobs, verdict.job_id, message)
+        shard = None if jobs.declared_shards == 1 else _shard_of(jobs, verdict.job_id, options.lane, key)
         return JobHandle(verdict.job_id, message.definition, type(verdict) is not Duplicate, self._backend, shard)
 
     async def enqueue_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
@@ -134,14 +134,15 @@ class AsyncProducer:
         missing_ids = sum(message.options.job_id is None for message in messages)
         minted = iter(await self._get_jobs(messages[0].definition.queue).mint_many(missing_ids))
         ids = [message.options.job_id or next(minted) for message in messages]
-        ready_by_queue, singles = await self._partition(messages, ids, payloads)
+        unique_keys = [message.unique_key() for message in messages]
+        ready_by_queue, singles = await self._partition(messages, ids, payloads, unique_keys)
         verdicts: dict[int, _Verdict] = {}
         failure = await self._send_all(ready_by_queue, singles, verdicts)
         if failure is not None:
             if not verdicts and not is_outcome_unknown(failure):
                 raise failure
             raise self._partial_error(messages, ids, verdicts, failure) from failure
-        handles = [self._handle(message, verdicts[index]) for index, message in enumerate(messages)]
+        handles = [self._handle(message, verdicts[index], unique_keys[index]) for index, message in enumerate(messages)]
         for index, message in enumerate(messages):
             if not handles[index].is_new and handles[index].job_id == ids[index] and message.options.job_id is None:
                 handles[index] = await self.enqueue(message)  # The minted id collided, so retry with a new one.
@@ -180,19 +181,22 @@ class AsyncProducer:
         return [JobHandle(verdict.job_id, definition, type(verdict) is Enqueued, backend) for verdict in verdicts]
 
     async def _partition(
-        self, messages: Sequence[Message[R]], ids: Sequence[JobId], payloads: Sequence[bytes]
+        self,
+        messages: Sequence[Message[R]],
+        ids: Sequence[JobId],
+        payloads: Sequence[bytes],
+        unique_keys: Sequence[UniqueKey | None],
     ) -> tuple[dict[AsyncJobs, dict[int, NewJob]], list[_SingleJob]]:
         """Return the immediate jobs by queue and position, and the jobs that need a call of their own."""
         ready_by_queue: defaultdict[AsyncJobs, dict[int, NewJob]] = defaultdict(dict)
         singles: list[_SingleJob] = []
-        for index, (message, payload) in enumerate(zip(messages, payloads, strict=True)):
+        for index, (message, payload, key) in enumerate(zip(messages, payloads, unique_keys, strict=True)):
             options, jobs = message.options, self._get_jobs(message.definition.queue)
             if options.delay_ms is None and options.at_ms is None and options.unique is None:
                 ready_by_queue[jobs][index] = NewJob(
                     ids[index], payload, options.max_attempts, options.lane, options.priority
                 )
             else:
-                key = message.unique_key()
                 keys = await jobs.keys_for(ids[index], options.lane, None if key is None else key.dedup_id)
                 call = _single_call(keys, message, ids[index], payload, key)
                 singles.append(_SingleJob(index, call, keys, payload, options.lane))
@@ -243,7 +247,7 @@ class AsyncProducer:
         self, messages: Sequence[Message[R]], ids: Sequence[JobId], verdicts: dict[int, _Verdict], failure: EchoMQError
     ) -> PartialEnqueueError:
         handles = [
-            self._handle(message, verdicts[index]) if index in verdicts else None
+            self._handle(message, verdicts[index], message.unique_key()) if index in verdicts else None
             for index, message in enumerate(messages)
         ]
         remaining: list[Message[R]] = [
@@ -253,17 +257,16 @@ class AsyncProducer:
         ]
         return PartialEnqueueError(handles, remaining, failure)
 
-    def _handle(self, message: Message[R], verdict: _Verdict) -> JobHandle[R]:
-        shard = _shard_of(self._get_jobs(message.definition.queue), verdict.job_id, message)
+    def _handle(self, message: Message[R], verdict: _Verdict, key: UniqueKey | None) -> JobHandle[R]:
+        shard = _shard_of(self._get_jobs(message.definition.queue), verdict.job_id, message.options.lane, key)
         return JobHandle(verdict.job_id, message.definition, not isinstance(verdict, Duplicate), self._backend, shard)
 
 
-def _shard_of(jobs: AsyncJobs, job_id: JobId, message: Message[Any]) -> int | None:
+def _shard_of(jobs: AsyncJobs, job_id: JobId, lane: str | None, key: UniqueKey | None) -> int | None:
     count = jobs.declared_shards
     if count is None or count == 1:
         return None
-    key = message.unique_key()
-    return job_shard(job_id, message.options.lane, count, None if key is None else key.dedup_id)
+    return job_shard(job_id, lane, count, None if key is None else key.dedup_id)
 
 
 def _single_call(

@@ -3,13 +3,14 @@
 import builtins
 import logging
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from itertools import count
 from types import NoneType
 from typing import Any, Final
 
 from echomq.client._async.base import AsyncQueueBase
-from echomq.errors import EchoMQError, InvalidNameError, InvalidOptionError
+from echomq.errors import EchoMQError, InvalidNameError, InvalidOptionError, ShardCountError
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
@@ -39,7 +40,7 @@ from echomq.protocol.transitions.workflows import (
     sweep_workflows,
 )
 
-__all__ = ["AsyncWorkflows"]
+__all__ = ["AsyncWorkflows", "find_workflow"]
 
 _SWEEP_BATCH_SIZE: Final = 100
 _MAX_SUBMISSIONS: Final = 5
@@ -324,6 +325,21 @@ class AsyncWorkflows(AsyncQueueBase):
         if state.errors:
             raise next(iter(state.errors.values()))
         return state.work
+
+
+async def find_workflow(
+    get: Callable[[str], Awaitable[WorkflowInfo | None]],
+    known_queues: Iterable[str],
+    list_queues: Callable[[], Awaitable[list[str]]],
+) -> WorkflowInfo | None:
+    """Call `get` for each queue until one has the workflow. The registry is only read if no known queue does."""
+    known = set(known_queues)
+    for is_known in (True, False):
+        for queue in sorted(known if is_known else set(await list_queues()) - known):
+            with suppress(ShardCountError):  # Another application's queue.
+                if (info := await get(queue)) is not None:
+                    return info
+    return None
 
 
 class _PumpState:

@@ -2,7 +2,6 @@
 """Minting job ids and enqueueing jobs."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
 from operator import methodcaller
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
@@ -40,6 +39,7 @@ from echomq.protocol.transitions.unique import enqueue_unique
 __all__ = ["MAX_COLLISION_RETRIES", "SyncEnqueuer"]
 
 T = TypeVar("T")
+V = TypeVar("V", bound=Enqueued | Scheduled | Duplicate)
 
 MAX_COLLISION_RETRIES: Final = 8
 """Retries for a newly minted id that already exists. Each uses another node id, so one is nearly always enough."""
@@ -200,20 +200,23 @@ class SyncEnqueuer(SyncQueueBase):
     ) -> Enqueued | Scheduled | Duplicate:
         """Like `enqueue`, `enqueue_in` or `enqueue_at`, unless another job holds `key`. `Duplicate` then names it."""
         check_size("payload", payload, self._max_payload_bytes)
-        new_id = self.mint() if job_id is None else JobId.parse(job_id)
-        keys = self.keys_for(new_id, lane, key.dedup_id)
-        build_call = partial(
-            enqueue_unique, lane=lane, delay_ms=delay_ms, at_ms=at_ms, max_attempts=max_attempts, priority=priority
+        return self._enqueue_one(
+            job_id,
+            payload,
+            lane,
+            lambda keys, new_id: enqueue_unique(
+                keys,
+                new_id,
+                payload,
+                key,
+                lane=lane,
+                delay_ms=delay_ms,
+                at_ms=at_ms,
+                max_attempts=max_attempts,
+                priority=priority,
+            ),
+            key.dedup_id,
         )
-        verdict = self._executor.run(build_call(keys, new_id, payload, key))
-        for _ in range(MAX_COLLISION_RETRIES):
-            if job_id is not None or verdict != Duplicate(new_id):
-                break
-            new_id = self._mint_after_collision(new_id)
-            verdict = self._executor.run(build_call(keys, new_id, payload, key))
-        if self.publishes_events:
-            publish_enqueued(self._executor, [(keys, verdict, payload, lane)])
-        return verdict
 
     def enqueue_many(
         self,
@@ -358,18 +361,21 @@ class SyncEnqueuer(SyncQueueBase):
         job_id: JobId | str | None,
         payload: bytes,
         lane: LaneName | None,
-        build_call: Callable[[QueueKeys, JobId], Call[Scheduled | Duplicate]],
-    ) -> Scheduled | Duplicate:
+        build_call: Callable[[QueueKeys, JobId], Call[V]],
+        dedup_id: str | None = None,
+    ) -> V:
         new_id = self.mint() if job_id is None else JobId.parse(job_id)
-        verdict = self._executor.run(build_call(self.keys_for(new_id, lane), new_id))
+        verdict = self._executor.run(build_call(self.keys_for(new_id, lane, dedup_id), new_id))
         if job_id is None:
-            verdict = self._retry_collision(new_id, lane, build_call, verdict)
+            verdict = self._retry_collision(new_id, lane, build_call, verdict, dedup_id)
         if self.publishes_events:
-            self._publish_enqueued([(verdict, payload, lane)])
+            self._publish_enqueued([(verdict, payload, lane)], dedup_id)
         return verdict
 
     def _publish_enqueued(
-        self, jobs: Iterable[tuple[Enqueued | Scheduled | Duplicate, bytes, LaneName | None]]
+        self,
+        jobs: Iterable[tuple[Enqueued | Scheduled | Duplicate, bytes, LaneName | None]],
+        dedup_id: str | None = None,
     ) -> None:
         try:
             layout = self._layout()  # The enqueue has loaded it, so this rarely needs the server.
@@ -378,20 +384,25 @@ class SyncEnqueuer(SyncQueueBase):
         publish_enqueued(
             self._executor,
             (
-                (layout.only or layout.for_job(verdict.job_id, lane), verdict, payload, lane)
+                (layout.only or layout.for_job(verdict.job_id, lane, dedup_id), verdict, payload, lane)
                 for verdict, payload, lane in jobs
             ),
         )
 
     def _retry_collision(
-        self, job_id: JobId, lane: LaneName | None, build_call: Callable[[QueueKeys, JobId], Call[T]], verdict: T
-    ) -> T:
+        self,
+        job_id: JobId,
+        lane: LaneName | None,
+        build_call: Callable[[QueueKeys, JobId], Call[V]],
+        verdict: V,
+        dedup_id: str | None = None,
+    ) -> V:
         """Retry under new ids for as long as the newly minted id already exists."""
         for _ in range(MAX_COLLISION_RETRIES):
-            if not isinstance(verdict, Duplicate):
+            if not isinstance(verdict, Duplicate) or verdict.job_id != job_id:  # Another id is a unique key's holder.
                 break
             job_id = self._mint_after_collision(job_id)
-            verdict = self._executor.run(build_call(self.keys_for(job_id, lane), job_id))
+            verdict = self._executor.run(build_call(self.keys_for(job_id, lane, dedup_id), job_id))
         return verdict
 
     def _mint_after_collision(self, job_id: JobId) -> JobId:

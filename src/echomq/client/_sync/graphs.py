@@ -2,19 +2,18 @@
 """Submit workflows of tasks, and read their results. `workflows.py` is the client for encoded steps underneath."""
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import copy_context
 from typing import Any, Final
 
 from echomq.client._sync.jobs import SyncJobs
-from echomq.client._sync.workflows import SyncWorkflows
+from echomq.client._sync.workflows import SyncWorkflows, find_workflow
 from echomq.errors import (
     DecodeError,
     NoPermissionError,
     OutcomeUnknownError,
     ResultTimeoutError,
-    ShardCountError,
     UnknownTaskError,
     WorkflowFailedError,
     WorkflowNotFoundError,
@@ -123,20 +122,17 @@ class SyncGraphClient:
 
     def get(self, queue: str | None, workflow_id: JobId) -> WorkflowInfo:
         """Return the summary of a workflow, or raise `WorkflowNotFoundError`. Without a queue, search all of them."""
-        if queue is not None:
-            info = self._get_workflows(queue).get(workflow_id)
-        elif (info := self._search(own := set(self._registry.used_queues), workflow_id)) is None:
-            info = self._search(set(self._list_queues()) - own, workflow_id)
+
+        def get_from(name: str) -> WorkflowInfo | None:
+            return self._get_workflows(name).get(workflow_id)
+
+        if queue is None:
+            info = find_workflow(get_from, self._registry.used_queues, self._list_queues)
+        else:
+            info = get_from(queue)
         if info is None:
             raise WorkflowNotFoundError(str(workflow_id), queue)
         return info
-
-    def _search(self, queues: Iterable[str], workflow_id: JobId) -> WorkflowInfo | None:
-        for queue in sorted(queues):
-            with suppress(ShardCountError):  # Another application's queue.
-                if (info := self._get_workflows(queue).get(workflow_id)) is not None:
-                    return info
-        return None
 
     def result(self, queue: str | None, workflow_id: JobId, timeout_ms: int | None) -> Any:
         """Implement `WorkflowHandle.result`."""

@@ -14,7 +14,7 @@ from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.listing import SyncJobLister
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.client._sync.status import SyncStatusReader
-from echomq.client._sync.workflows import SyncWorkflows
+from echomq.client._sync.workflows import SyncWorkflows, find_workflow
 from echomq.client.activity import WorkerInfo
 from echomq.client.inspection import (
     Backlog,
@@ -131,10 +131,13 @@ class SyncInspector(SyncActivityReader):
             workflow_id: The id of the workflow.
             queue: The queue that stores it. By default, all queues are searched.
         """
-        for name in sorted({*self.queues(), *self._known_queues()}) if queue is None else [queue]:
-            if (info := (self._workflows(name)).get(workflow_id)) is not None:
-                return info
-        return None
+
+        def get_from(name: str) -> WorkflowInfo | None:
+            return (self._workflows(name)).get(workflow_id)
+
+        if queue is None:
+            return find_workflow(get_from, self._known_queues(), self.queues)
+        return get_from(queue)
 
     def scan_workflow(self, info: WorkflowInfo) -> Iterator[WorkflowOutline]:
         """Summarize the graph of a workflow, reading 500 steps at a time.

@@ -4,13 +4,14 @@
 import builtins
 import logging
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from itertools import count
 from types import NoneType
 from typing import Any, Final
 
 from echomq.client._sync.base import SyncQueueBase
-from echomq.errors import EchoMQError, InvalidNameError, InvalidOptionError
+from echomq.errors import EchoMQError, InvalidNameError, InvalidOptionError, ShardCountError
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
@@ -40,7 +41,7 @@ from echomq.protocol.transitions.workflows import (
     sweep_workflows,
 )
 
-__all__ = ["SyncWorkflows"]
+__all__ = ["SyncWorkflows", "find_workflow"]
 
 _SWEEP_BATCH_SIZE: Final = 100
 _MAX_SUBMISSIONS: Final = 5
@@ -319,6 +320,21 @@ class SyncWorkflows(SyncQueueBase):
         if state.errors:
             raise next(iter(state.errors.values()))
         return state.work
+
+
+def find_workflow(
+    get: Callable[[str], WorkflowInfo | None],
+    known_queues: Iterable[str],
+    list_queues: Callable[[], list[str]],
+) -> WorkflowInfo | None:
+    """Call `get` for each queue until one has the workflow. The registry is only read if no known queue does."""
+    known = set(known_queues)
+    for is_known in (True, False):
+        for queue in sorted(known if is_known else set(list_queues()) - known):
+            with suppress(ShardCountError):  # Another application's queue.
+                if (info := get(queue)) is not None:
+                    return info
+    return None
 
 
 class _PumpState:
