@@ -495,6 +495,7 @@ SAMPLES: Final = (
     Sample("lanes", lambda c: (_lanes(c).paused_lanes("other"), lanes(c.keys, limit=2))),
     Sample("lanes one", lambda c: (_lanes(c).weight(RED, 3).limit(RED, 7), get_lane(c.keys, RED))),
     Sample("waiting top", lambda c: (_lanes(c).weight(RED, 3).paused_lanes(RED), waiting(c.keys, top=1))),
+    Sample("waiting throttled", lambda c: (_throttled(c), waiting(c.keys))),
     Sample("waiting", lambda c: (_lanes(c), waiting(c.keys))),
     Sample("declared_limits", lambda c: (_lanes(c), declared_limits(c.keys))),
     Sample("declared_limits store", lambda c: (_lanes(c), declared_limits(c.keys, b"{}"))),

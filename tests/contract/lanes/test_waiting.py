@@ -4,16 +4,26 @@ import pytest
 from msgspec.structs import replace
 
 from echomq.protocol.records import LaneInfo, WaitingJobs, WaitingLane
+from echomq.protocol.records.limits import RateLimit
 from echomq.protocol.transitions.lanes import waiting
+from echomq.protocol.transitions.limits import pause_for, set_limits
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
-from tests.support.state import Seed, make_job_id
+from tests.support.state import HOUR, Seed, make_job_id
 
 red, blue = RED.encode(), BLUE.encode()
 
 
 def two_lanes(case: Case) -> Seed:
     return case.seed().pending(J1, group=red).pending(J2, group=red).pending(J3, group=blue).pending(J4)
+
+
+def test_counts_jobs_that_lane_limits_hold_back(case: Case) -> None:
+    case.given(two_lanes(case).pending(make_job_id(8), group=red).pending(make_job_id(9), group=red))
+    case.body.run(set_limits(case.keys, lane_rate=RateLimit(1, HOUR, burst=2)))
+    assert case.body.run(waiting(case.keys)).limited == 1
+    case.body.run(pause_for(case.keys, duration_ms=HOUR, lane=RED))
+    assert case.body.run(waiting(case.keys)).limited == 3
 
 
 def test_counts_lanes_but_not_flat_set(case: Case) -> None:

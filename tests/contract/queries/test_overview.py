@@ -1,11 +1,13 @@
 """`overview` and `get_position`: the sizes of a queue, and where a job is in it."""
 
 from echomq.protocol.records import Gone, Overview, Position
+from echomq.protocol.records.limits import RateLimit
 from echomq.protocol.states import SetName
+from echomq.protocol.transitions.limits import pause_for, set_limits
 from echomq.protocol.transitions.queries import get_position, overview
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, RED
-from tests.support.state import make_job_id
+from tests.support.state import HOUR, make_job_id
 
 YEAR_HOURS = 365 * 24
 
@@ -27,6 +29,14 @@ def test_counts_what_is_due_separately(case: Case) -> None:
     sizes = {"pending": 1, "active": 3, "expired": 1, "scheduled": 4, "due": 2, "dead": 1, "lanes": 1}
     expected = Overview(0, paused=True, concurrency=7, since_ms=-3, completed=20, failed=30, due_schedules=3, **sizes)
     case.assert_no_change(overview(case.keys), expected)
+
+
+def test_reports_how_many_jobs_the_limits_let_start(case: Case) -> None:
+    case.given(case.seed())
+    case.body.run(set_limits(case.keys, rate=RateLimit(5, 2000, burst=4)))
+    assert case.body.run(overview(case.keys)).startable == 4 + 3
+    case.body.run(pause_for(case.keys, duration_ms=HOUR))
+    assert case.body.run(overview(case.keys)).startable == 1
 
 
 def test_expired_lease_counts_as_waiting(case: Case) -> None:
