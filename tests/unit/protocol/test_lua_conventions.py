@@ -168,6 +168,15 @@ def test_script_defines_fragments_before_use_and_their_variables_once(transition
         assert usage.search(script[definition.end() :]), name
 
 
+def test_builtin_pcall_is_not_shadowed_where_a_fragment_needs_it() -> None:
+    """Some files give the name `pcall` to `redis.pcall`, and an included fragment would inherit it."""
+    alias = re.compile(r"local [\w, ]*\bpcall\b")
+    users = {name for name, text in FRAGMENTS.items() if re.search(r"[^.]\bpcall\(", text) and not alias.search(text)}
+    for name, source in (BODIES | FRAGMENTS).items():
+        if found := alias.search(source):
+            assert users.isdisjoint(included_fragments(source[found.end() :])), name
+
+
 def test_reads_and_loops_are_bounded() -> None:
     for name, source in (BODIES | FRAGMENTS).items():
         found = {kind for kind, pattern in UNBOUNDED.items() if re.search(pattern, strip_comments(source))}

@@ -26,18 +26,11 @@ local receipt_ttl = parse_int('receipt_ttl_ms', receipt_ttl_ms, 0)
 local job_limit, byte_limit = parse_int('max_jobs', max_jobs, 1), parse_int('max_bytes', max_bytes, 1)
 local max_age = parse_int('max_age_ms', max_age_ms, 1)
 
-local replies, completed = complete_jobs('complete_recorded', base_key, active_key, more_args_at)
-if completed > 0 and receipt_ttl > 0 then
-  add_receipts(base_key, more_args_at, replies, receipt_ttl)
+local replies, completed, result_ttls = complete_jobs('complete_recorded', base_key, active_key, more_args_at)
+if #completed > 0 and receipt_ttl > 0 then
+  add_receipts(base_key, more_args_at, replies, result_ttls, receipt_ttl)
 end
-if completed > 0 and records ~= '' then
-  local ids, count = {}, 0
-  for i = 1, #replies do
-    if replies[i] == 'completed' then
-      count = count + 1
-      ids[count] = ARGV[more_args_at + (i - 1) * 4]
-    end
-  end
-  append_history(base_key, ids, records, job_limit, byte_limit, max_age)
+if #completed > 0 and records ~= '' then
+  append_history(base_key, completed, records, job_limit, byte_limit, max_age)
 end
 return replies

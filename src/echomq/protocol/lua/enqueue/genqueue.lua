@@ -36,13 +36,13 @@ end
 -- Fast path: no lane is limited or paused, so a lane is on the ring whenever it has waiting jobs.
 if lanes_key and not may_be_limited then
   --@use parse_counter
-  local pcall, set_key = redis.pcall, base .. 'g:' .. group .. ':pending'
-  local depth, wake_length = pcall('ZCARD', set_key), pcall('LLEN', base .. 'wake')
-  local in_flight = pcall('HGET', base .. 'gactive', group) or '0'
+  local try, set_key = redis.pcall, base .. 'g:' .. group .. ':pending'
+  local depth, wake_length = try('ZCARD', set_key), try('LLEN', base .. 'wake')
+  local in_flight = try('HGET', base .. 'gactive', group) or '0'
   in_flight = type(in_flight) == 'string' and parse_counter(in_flight)
   -- The general path reports corrupt keys.
   if in_flight and type(depth) == 'number' and type(wake_length) == 'number'
-    and type(pcall('LLEN', base .. 'ring')) == 'number' and type(pcall('ZCARD', base .. 'lanes')) == 'number' then
+    and type(try('LLEN', base .. 'ring')) == 'number' and type(try('ZCARD', base .. 'lanes')) == 'number' then
     local added = call('ZADD', set_key, 0 - job_priority, id)
     create_job(job_key, fields, 'pending', payload, attempt_limit, group, job_priority)
     if depth == 0 then

@@ -3,22 +3,22 @@
 -- Jobs whose ids differ only in the last five digits share a key. A key above 1 MiB keeps its expiry time, so that
 -- hand-made ids cannot make it grow forever.
 --@use format_int
-local function add_receipts(base, first, replies, ttl_ms)
-  local sub, by_prefix, prefixes = string.sub, {}, {}
+local function add_receipts(base, first, replies, result_ttls, ttl_ms)
+  local args, sub, by_prefix, prefixes = ARGV, string.sub, {}, {}
   for i = 1, #replies do
     local pos = first + (i - 1) * 4
-    local id, result_ttl = ARGV[pos], ARGV[pos + 2]
-    if replies[i] == 'completed' and #id == 14 and (result_ttl == '' or tonumber(result_ttl) == 0) then
+    local id = args[pos]
+    if replies[i] == 'completed' and #id == 14 and not result_ttls[i] then
       local prefix = sub(id, 1, 9)
       local receipts = by_prefix[prefix]
       if not receipts then
         receipts = {}
         by_prefix[prefix], prefixes[#prefixes + 1] = receipts, prefix
       end
-      receipts[#receipts + 1] = sub(id, 10) .. ':' .. ARGV[pos + 1] .. ','
+      receipts[#receipts + 1] = sub(id, 10) .. ':' .. args[pos + 1] .. ','
     end
   end
-  local ttl = format_int(ttl_ms)
+  local ttl = #prefixes > 0 and format_int(ttl_ms)
   for _, prefix in ipairs(prefixes) do
     local key = base .. 'receipts:' .. prefix
     local length = redis.pcall('APPEND', key, table.concat(by_prefix[prefix]))

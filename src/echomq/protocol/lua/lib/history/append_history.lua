@@ -6,7 +6,7 @@
 --@use parse_batch
 local function append_history(base, ids, records, max_jobs, max_bytes, max_age_ms)
   local pcall, index_key, ttl = redis.pcall, base .. 'history', format_int(max_age_ms)
-  local newest = pcall('LRANGE', index_key, -1, -1)
+  local newest = pcall('LRANGE', index_key, '-1', '-1')
   if newest.err then
     return
   end
@@ -14,14 +14,15 @@ local function append_history(base, ids, records, max_jobs, max_bytes, max_age_m
   local id_list = table.concat(ids, ' ')
   local bytes = #records + #id_list + 200 -- 200 approximates the server's overhead for the key and the entry
   local number, total_jobs, total_bytes = format_int(last.number + 1), last.total_jobs + #ids, last.total_bytes + bytes
-  local entry = string.format('%s %.0f %.0f %d %d ', number, total_jobs, total_bytes, #ids, bytes) .. id_list .. ' '
+  local entry = string.format('%s %s %s %d %d ', number, format_int(total_jobs), format_int(total_bytes), #ids, bytes)
+    .. id_list .. ' '
   if type(pcall('RPUSH', index_key, entry)) ~= 'number' then
     return
   end
   pcall('PEXPIRE', index_key, ttl)
   pcall('SET', index_key .. ':' .. number, records, 'PX', ttl)
   for _ = 1, 1000 do
-    local oldest = pcall('LRANGE', index_key, 0, 0)[1]
+    local oldest = pcall('LRANGE', index_key, '0', '0')[1]
     if not oldest then
       return
     end

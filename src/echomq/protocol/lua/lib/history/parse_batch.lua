@@ -5,7 +5,7 @@ local function parse_batch(entry)
     return nil
   end
   return {
-    number = tonumber(number), total_jobs = tonumber(total_jobs), total_bytes = tonumber(total_bytes),
-    jobs = tonumber(jobs), bytes = tonumber(bytes), ids_at = ids_at,
+    number = number + 0, total_jobs = total_jobs + 0, total_bytes = total_bytes + 0, jobs = jobs + 0, bytes = bytes + 0,
+    ids_at = ids_at,
   }
 end

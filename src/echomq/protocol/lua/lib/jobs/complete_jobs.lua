@@ -1,141 +1,115 @@
--- Complete the jobs in ARGV, starting at index `jobs_at`. Returns the reply and the number of completed jobs.
---@use is_wrong_type
---@use parse_int
---@use now_ms
+-- Complete the jobs in ARGV, starting at index `jobs_at`.
+--
+-- Returns the reply, the ids of the completed jobs, and the result TTL of each job that has one, by position.
+--@use format_int
 --@use load_counter
---@use load_lane
---@use load_parent
 --@use load_concurrency
---@use adjust_in_flight
---@use remove_from_ready
---@use call_in_chunks
---@use child_completed
---@use notify_watchers
---@use flush_lanes
+--@use changes
 local function complete_jobs(name, base, active_key, jobs_at)
-  local call, pcall = redis.call, redis.pcall
-  local count = (#ARGV - jobs_at + 1) / 4
+  local call, args = redis.call, ARGV
+  local count = (#args - jobs_at + 1) / 4
   if count > 1000 then
-    return redis.error_reply('ERR ' .. name .. ' takes at most 1000 jobs'), 0
+    return redis.error_reply('ERR ' .. name .. ' takes at most 1000 jobs'), {}
   end
   local metrics_key, row_prefix = base .. 'metrics:completed', base .. 'job:'
   local _, metric_err = load_counter(metrics_key, 'count')
   call('ZCARD', base .. 'pending') -- type check
   load_concurrency(base, active_key)
 
-  local replies, seen, ids, leases, to_delete, follow_ups = {}, {}, {}, {}, {}, {}
-  local completed = 0
+  local ids, rows = {}, {}
   for i = 1, count do
-    ids[i] = ARGV[jobs_at + (i - 1) * 4]
+    ids[i] = args[jobs_at + (i - 1) * 4]
   end
-  local scores = {}
-  for first = 1, count, 500 do
-    local batch = call('ZMSCORE', active_key, unpack(ids, first, math.min(first + 499, count)))
-    for i = 1, #batch do
-      scores[first + i - 1] = batch[i]
-    end
-  end
-
-  local rows, groups, seen_groups = {}, {}, {}
+  local leases = count > 0 and call('ZMSCORE', active_key, unpack(ids))
+  local groups, seen_groups, is_simple = {}, {}, not changes.capacity
   for i = 1, count do
-    local row = pcall('HMGET', row_prefix .. ids[i], 'attempts', 'group', 'parent', 'parent_queue', 'watchers')
+    local row = redis.pcall('HMGET', row_prefix .. ids[i], 'attempts', 'group', 'parent', 'watchers')
     local group = row[2]
-    rows[i] = row
     if group and not seen_groups[group] then
       seen_groups[group], groups[#groups + 1] = true, group
     end
+    rows[i], is_simple = row, is_simple and leases[i] and not row[3]
   end
-  prefetch_lanes(base, groups)
+  local check_follow_ups, apply_follow_ups
+  if is_simple and #groups > 0 then
+    --@use plan_lane_counts
+    apply_follow_ups = plan_lane_counts(base, rows, groups)
+    is_simple = apply_follow_ups ~= nil
+  end
+  if not is_simple then
+    --@use plan_follow_ups
+    check_follow_ups, apply_follow_ups = plan_follow_ups(base, groups)
+  end
 
+  local replies, seen, completed, to_delete, to_report, ttls = {}, {}, {}, {}, {}, {}
+  local ttl_text, ttl, used = '', nil, 0
   for i = 1, count do
     local pos = jobs_at + (i - 1) * 4
-    local id, token, ttl = ARGV[pos], ARGV[pos + 1], ARGV[pos + 2]
-    local ttl_ms = 0
-    if ttl ~= '' then
-      ttl_ms = parse_int('result_ttl_ms', ttl, 0)
+    local id, token, row = ids[i], args[pos + 1], rows[i]
+    if args[pos + 2] ~= ttl_text then -- Most batches have a single TTL.
+      --@use parse_int
+      ttl_text = args[pos + 2]
+      local ttl_ms = ttl_text == '' and 0 or parse_int('result_ttl_ms', ttl_text, 0)
+      ttl = ttl_ms > 0 and format_int(ttl_ms) or nil
     end
-    local key = row_prefix .. id
-    local row = rows[i]
-    local attempts, group, leased = row[1], row[2], scores[i]
-    local lane
-    if row.err and is_wrong_type(row) then
-      replies[i] = 'broken'
+    local key, attempts = row_prefix .. id, row[1]
+    if row.err then
+      --@use is_wrong_type
+      replies[i] = is_wrong_type(row) and 'broken'
     elseif not attempts or seen[id] then
       replies[i] = 'gone'
     elseif attempts ~= token or token == '0' then
       replies[i] = 'stale'
     else
-      local corruption, parent
-      if group then
-        lane, corruption = load_lane(base, group)
+      replies[i] = is_simple and 'completed' or check_follow_ups(id, key, row, leases[i], args[pos + 3])
+    end
+    if replies[i] == 'completed' then
+      seen[id], completed[#completed + 1] = true, id
+      to_delete[used + 1], to_delete[used + 2], to_delete[used + 3] = key, key .. ':logs', key .. ':lock'
+      to_delete[used + 4], to_delete[used + 5] = key .. ':dependencies', key .. ':processed'
+      to_delete[used + 6], to_delete[used + 7] = key .. ':failed', key .. ':unsuccessful'
+      used = used + 7
+      if ttl then
+        used = used + 1
+        to_delete[used], ttls[i] = key .. ':result', ttl
       end
-      if corruption then
-        replies[i] = 'broken'
-      elseif not leased and not call('ZSCORE', lane and lane.key or base .. 'pending', id) then
-        replies[i] = 'stale'
-      else
-        if row[3] then
-          parent, corruption = load_parent(base, row[3], row[4])
-        end
-        if corruption then
-          replies[i] = 'broken'
-        else
-          replies[i], seen[id] = 'completed', true
-          completed = completed + 1
-          local used = #to_delete
-          to_delete[used + 1], to_delete[used + 2], to_delete[used + 3] = key, key .. ':logs', key .. ':lock'
-          to_delete[used + 4], to_delete[used + 5] = key .. ':dependencies', key .. ':processed'
-          to_delete[used + 6], to_delete[used + 7] = key .. ':failed', key .. ':unsuccessful'
-          if leased then
-            leases[#leases + 1] = id
-          end
-          -- Most jobs only need to be deleted. Collect the ones that need more.
-          if group or row[3] or ttl_ms > 0 or not leased or row[5] then
-            follow_ups[#follow_ups + 1] = {
-              id = id, attempts = attempts, group = group or nil, lane = lane or nil, leased = leased,
-              parent = parent, ttl_ms = ttl_ms, result = ARGV[pos + 3], watchers = row[5],
-            }
-          end
-        end
+      if ttl or row[4] then
+        to_report[#to_report + 1] = i
       end
     end
   end
-  if completed == 0 then
+  if #completed == 0 then
     return replies, completed
   end
 
-  -- The first write is ZREM, or DEL if every completion is late. Both are allowed at maxmemory.
-  -- Each DEL covers 140 jobs with 7 keys each.
-  call_in_chunks('ZREM', active_key, leases)
-  for first = 1, #to_delete, 980 do
-    call('DEL', unpack(to_delete, first, math.min(first + 979, #to_delete)))
+  -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
+  call('ZREM', active_key, unpack(completed))
+  for first = 1, used, 1000 do
+    call('DEL', unpack(to_delete, first, math.min(first + 999, used)))
   end
-  local now = now_ms()
-  for _, job in ipairs(follow_ups) do
-    if not job.leased then
-      remove_from_ready(base, job.id, job.group, job.lane)
-    elseif job.group then
-      adjust_in_flight(job.lane, -1)
-    end
-  end
-  for _, job in ipairs(follow_ups) do
-    if job.parent then
-      child_completed(base, job.parent, job.id, job.result ~= '' and job.result or job.id)
-    end
-    if job.ttl_ms > 0 then
-      local result_key = row_prefix .. job.id .. ':result'
-      call('DEL', result_key)
-      call('HSET', result_key, 'result', job.result, 'attempts', job.attempts, 'completed_at', now)
-      call('PEXPIRE', result_key, job.ttl_ms)
-    end
-    if job.watchers then
-      notify_watchers(base, job.watchers, 'completed', job.id, job.attempts, now, job.result)
+  if #to_report > 0 then
+    --@use now_ms
+    local now = now_ms()
+    local completed_at = format_int(now)
+    for n = 1, #to_report do
+      local i = to_report[n]
+      local attempts, watchers, result = rows[i][1], rows[i][4], args[jobs_at + (i - 1) * 4 + 3]
+      if ttls[i] then
+        local result_key = row_prefix .. ids[i] .. ':result'
+        call('HSET', result_key, 'result', result, 'attempts', attempts, 'completed_at', completed_at)
+        call('PEXPIRE', result_key, ttls[i])
+      end
+      if watchers then
+        --@use notify_watchers
+        notify_watchers(base, watchers, 'completed', ids[i], attempts, now, result)
+      end
     end
   end
   if not metric_err then
-    call('HINCRBY', metrics_key, 'count', completed)
+    call('HINCRBY', metrics_key, 'count', #completed)
   end
-  changes.ended = #leases
-  flush_lanes(base)
-  return replies, completed
+  if apply_follow_ups then
+    apply_follow_ups(replies)
+  end
+  return replies, completed, ttls
 end

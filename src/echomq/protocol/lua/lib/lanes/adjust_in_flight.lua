@@ -4,8 +4,8 @@
 -- is left unchanged. Only claims increment, so an increment also takes tokens from the lane's rate limit.
 local function adjust_in_flight(lane, n)
   if lane.in_flight then
-    lane.in_flight = n > 0 and lane.in_flight + n or math.max(lane.in_flight + n, 0)
-    lane.dirty = true
+    local count = lane.in_flight + n
+    lane.in_flight, lane.dirty = (n > 0 or count > 0) and count or 0, true
   end
   if lane.throttle and n > 0 then
     lane.throttle.left, lane.throttle.started = lane.throttle.left - n, lane.throttle.started + n

@@ -40,7 +40,9 @@ local function flush_lanes(base, base_only)
       end
     else
       local claimable = claimable_count(lane)
-      wakeups = wakeups + math.max(claimable - lane.was_claimable, 0)
+      if claimable > lane.was_claimable then
+        wakeups = wakeups + claimable - lane.was_claimable
+      end
       if claimable > 0 and not lane.on_ring then
         entering = entering or {}
         entering[#entering + 1] = group
@@ -56,7 +58,7 @@ local function flush_lanes(base, base_only)
     if has_jobs ~= lane.registered and in_flight and not lane.set_corrupt and not registry_err then
       if has_jobs then
         to_register = to_register or {}
-        to_register[#to_register + 1], to_register[#to_register + 2] = 0, group
+        to_register[#to_register + 1], to_register[#to_register + 2] = '0', group
       else
         to_unregister = to_unregister or {}
         to_unregister[#to_unregister + 1] = group

@@ -42,12 +42,16 @@ local function read_lane(base, group, key)
 end
 
 local function prefetch_lanes(base, groups)
-  local in_flights = #groups > 1 and redis.pcall('HMGET', base .. 'gactive', unpack(groups))
-  if not in_flights then
+  if #groups == 0 then
     return
   end
-  local limits = redis.pcall('HMGET', base .. 'glimit', unpack(groups))
-  local paused = redis.pcall('SMISMEMBER', base .. 'paused', unpack(groups))
+  local in_flights, limits, paused = redis.pcall('HMGET', base .. 'gactive', unpack(groups)), {}, {}
+  if redis.call('EXISTS', base .. 'glimit', base .. 'paused') > 0 then
+    limits = redis.pcall('HMGET', base .. 'glimit', unpack(groups))
+    paused = redis.pcall('SMISMEMBER', base .. 'paused', unpack(groups))
+  else
+    lane_limits = false
+  end
   -- On an error, load_lane reads each lane separately and finds the cause.
   if not (in_flights.err or limits.err or paused.err) then
     local index_of = {}
@@ -87,15 +91,15 @@ local function load_lane(base, group)
     key = key,
     in_flight = in_flight,
     depth = depth or 0,
-    limit = limit and parse_counter(limit) or nil,
-    paused = paused == 1,
     on_ring = false,
     registered = depth and depth > 0 or in_flight and in_flight > 0 or false,
     was_claimable = 0,
-    set_corrupt = lane_err ~= nil,
-    ring_corrupt = ring_err ~= nil,
-    corruption = corruption,
+    dirty = false,
   }
+  if limit or paused == 1 or corruption then -- Most lanes have none of these, and a ninth field doubles the table.
+    lane.limit, lane.paused = limit and parse_counter(limit) or nil, paused == 1
+    lane.corruption, lane.set_corrupt, lane.ring_corrupt = corruption, lane_err ~= nil, ring_err ~= nil
+  end
   lane.was_claimable = claimable_count(lane)
   lane.on_ring = lane.was_claimable > 0
   if lane_limits ~= false and not corruption and load_lane_limits(base) then

@@ -1,0 +1,55 @@
+-- Handle the part of a batch of completions that concerns lanes, flow parents, ready sets and the concurrency limit.
+--
+-- Returns two functions. `check` takes a job whose token is valid, with its row from complete_jobs, and returns its
+-- status without writing. `apply` performs the writes for the completed jobs, after their rows have been deleted.
+--@use load_lane
+--@use load_parent
+--@use adjust_in_flight
+--@use changes
+--@use flush_lanes
+local function plan_follow_ups(base, groups)
+  prefetch_lanes(base, groups)
+  local late_jobs, children = {}, {}
+  local function check(id, job_key, row, is_leased, result)
+    local group, lane, parent, corruption = row[2], nil, nil, nil
+    if group then
+      lane, corruption = load_lane(base, group)
+    end
+    if not corruption and not is_leased and not redis.call('ZSCORE', lane and lane.key or base .. 'pending', id) then
+      return 'stale'
+    end
+    if not corruption and row[3] then
+      parent, corruption = load_parent(base, row[3], redis.call('HGET', job_key, 'parent_queue'))
+    end
+    if corruption then
+      return 'broken'
+    end
+    if parent then
+      children[#children + 1] = { id = id, parent = parent, result = result ~= '' and result or id }
+    end
+    if not is_leased then
+      late_jobs[#late_jobs + 1] = { id = id, group = group, lane = lane }
+      return 'completed'
+    end
+    changes.ended = changes.ended + 1
+    if lane then
+      adjust_in_flight(lane, -1)
+    end
+    return 'completed'
+  end
+
+  local function apply()
+    for _, job in ipairs(late_jobs) do
+      --@use remove_from_ready
+      remove_from_ready(base, job.id, job.group, job.lane)
+    end
+    if #children > 0 then
+      --@use child_completed
+      for _, child in ipairs(children) do
+        child_completed(base, child.parent, child.id, child.result)
+      end
+    end
+    flush_lanes(base)
+  end
+  return check, apply
+end

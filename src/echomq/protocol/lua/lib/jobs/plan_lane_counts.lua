@@ -1,0 +1,50 @@
+-- The fast path of plan_follow_ups, for active jobs without parents in a queue without limits. It writes nothing.
+--
+-- Completing such jobs moves no lane on or off the ring and wakes no worker. Returns a function that takes the jobs'
+-- statuses and updates the in-flight counts and the `lanes` registry. Returns nil if any lane has a limit, is paused or
+-- is interleaving retries, or if a key is corrupt.
+--@use parse_counter
+local function plan_lane_counts(base, rows, groups)
+  local call, pcall = redis.call, redis.pcall
+  if call('EXISTS', base .. 'glimit', base .. 'paused', base .. 'fresh_next') > 0
+    or type(pcall('LLEN', base .. 'ring')) ~= 'number' or type(pcall('LLEN', base .. 'wake')) ~= 'number'
+    or type(pcall('ZCARD', base .. 'lanes')) ~= 'number' then
+    return nil
+  end
+  local stored, in_flights, depths = pcall('HMGET', base .. 'gactive', unpack(groups)), {}, {}
+  for i = 1, #groups do
+    local group = groups[i]
+    local in_flight, depth = stored[i] and parse_counter(stored[i]), pcall('ZCARD', base .. 'g:' .. group .. ':pending')
+    if not in_flight or in_flight < 1 or type(depth) ~= 'number' then
+      return nil
+    end
+    in_flights[group], depths[i] = in_flight, depth
+  end
+
+  return function(statuses)
+    for i = 1, #rows do
+      local group = rows[i][2]
+      if group and statuses[i] == 'completed' then
+        in_flights[group] = in_flights[group] - 1
+      end
+    end
+    local counts, idle, empty = {}, {}, {}
+    for i = 1, #groups do
+      local group = groups[i]
+      if in_flights[group] > 0 then
+        counts[#counts + 1], counts[#counts + 2] = group, in_flights[group]
+      else
+        idle[#idle + 1], empty[#empty + 1] = group, depths[i] == 0 and group or nil
+      end
+    end
+    if #idle > 0 then
+      call('HDEL', base .. 'gactive', unpack(idle))
+    end
+    if #counts > 0 then
+      call('HSET', base .. 'gactive', unpack(counts))
+    end
+    if #empty > 0 then
+      call('ZREM', base .. 'lanes', unpack(empty))
+    end
+  end
+end
