@@ -161,6 +161,14 @@ def test_lanes_get_all_turns_without_flat_jobs(case: Case) -> None:
     case.assert_state(mark_leased(seed.copy(), verdict.jobs))
 
 
+def test_long_lane_gets_the_turns_that_short_lanes_leave(case: Case) -> None:
+    seed = fill_lane(fill_lane(fill_lane(case.seed(), RED, 1, 9), BLUE, 11, 1), GREEN, 21, 1)
+    case.given(seed)
+    verdict = run_take(case, 6)
+    assert taken_ids(verdict) == [make_job_id(number) for number in (1, 11, 21, 2, 3, 4)]
+    case.assert_state(mark_leased(seed.copy(), verdict.jobs))
+
+
 def test_new_lane_is_served_within_one_round(case: Case) -> None:
     case.given(fill_lane(fill_lane(case.seed(), RED, 1, 9), BLUE, 11, 9))
     assert lanes_served(case, 3) == "rbr"

@@ -26,12 +26,8 @@
 --@use parse_limit
 --@use parse_counter
 --@use now_ms
---@use serve_oldest
---@use remove_consumed
 --@use lease_jobs
 --@use plan_parking
---@use forward_wakeups
---@use load_throttle
 
 local call, base = redis.call, base_key
 local lease = parse_int('lease_ms', lease_ms, 1)
@@ -57,155 +53,175 @@ if concurrency and concurrency >= 1 then
   free_slots = concurrency - running
   capacity = math.min(max_count, free_slots)
 end
-local throttle = (settings[3] or settings[4])
-  and load_throttle(base .. 'bucket', settings[3], parse_counter(settings[4] or ''), now)
+local throttle
+if settings[3] or settings[4] then
+  --@use load_throttle
+  throttle = load_throttle(base .. 'bucket', settings[3], parse_counter(settings[4] or ''), now)
+end
 if throttle then
   free_slots, capacity = math.min(free_slots or throttle.left, throttle.left), math.min(capacity, throttle.left)
 end
 local is_full = capacity <= 0
 
--- finish updates the bucket, the wake-up tokens and the watcher, and builds the reply. `left` is the known backlog.
-local due, wait_ms, watch_until, watch = 0, 0, nil, nil
-local function finish(jobs, more, left, corrupt, has_lane_limits)
-  if throttle then
-    throttle.started = #jobs
-    throttle.save()
-  end
-  local hands_over = false
-  if not more and (throttle or has_lane_limits) then
-    -- Find when a limit next releases jobs. Lanes are no reason to wake while the whole queue has no capacity.
-    local release_ms = math.huge
-    if throttle and #jobs == throttle.left then
-      release_ms = call('EXISTS', pending_key, ring_key, base .. 'throttled') > 0 and throttle.opens_at() or math.huge
-    elseif has_lane_limits and not (free_slots and #jobs >= free_slots) then
-      release_ms = tonumber(call('ZRANGE', base .. 'throttled', 0, 0, 'WITHSCORES')[2] or 'inf')
-    end
-    if #jobs == max_count then
-      hands_over = release_ms <= now + max_park_ms -- The caller will not park, so another worker must watch.
-    elseif release_ms < math.huge then
-      due, wait_ms, watch_until, watch = plan_parking(base, active_key, release_ms, watcher_name, now, max_park_ms)
-    end
-  end
-  if not more and (wake_length > 0 or watch) then
-    -- If nothing was claimed this is the first write. DEL is allowed at maxmemory, which lets the SET succeed too.
-    call('DEL', wake_key)
-  elseif more and worth and worth ~= '' then
-    forward_wakeups(wake_key, wake_length, worth, #jobs, left)
-  end
-  if hands_over then
-    call('LPUSH', wake_key, '1')
-  elseif watch then
-    call('SET', base .. 'watch', watch, 'PXAT', watch_until + 1000)
-  end
-  return { is_full and 'full' or #jobs > 0 and 'taken' or 'empty', more and 1 or 0, due, wait_ms, corrupt, jobs }
-end
-
--- Fast path: no lanes and no retries to interleave. It returns before the fragments below are created, because creating
--- a Lua function costs as much as a small command.
-local rota_key, fresh_next_key = base .. 'rota', base .. 'fresh_next'
-local throttled_key = base .. 'throttled'
+-- Choose the jobs. There are two fast paths, for a queue with only lanes and one with only the flat set.
+local rota_key, fresh_next_key, throttled_key = base .. 'rota', base .. 'fresh_next', base .. 'throttled'
 local is_flat = not is_full and call('EXISTS', ring_key, rota_key, fresh_next_key, throttled_key) == 0
 local length = not is_full and not is_flat and call('LLEN', ring_key) or 0
-local depth = not is_full and call('ZCARD', pending_key) or 0
-local jobs, invalid = {}, {}
-local plan = { jobs = jobs, invalid = invalid, reads = capacity + 100, interleave = true }
-local flat = {
-  key = pending_key, group = false, name = '', weight = 1, depth = depth, size = depth, served = 0, fresh_next = false,
-  was_fresh_next = false, visited = false, oldest = 1, ids = {}, width = math.min(capacity, 500),
-}
-local is_fast_path = is_full
-if is_flat then
-  flat.served = serve_oldest(base, flat, capacity, plan)
-  is_fast_path = #invalid == 0 and not flat.deferred and not flat.fresh_next
+local jobs, left, remove_jobs -- `left` is the known backlog.
+if length > 0 and worth ~= 'beat' and call('EXISTS', pending_key, rota_key, fresh_next_key, throttled_key,
+  base .. 'glimit', base .. 'gweight', base .. 'paused') == 0 then
+  --@use plan_equal_turns
+  jobs, left, remove_jobs = plan_equal_turns(base, ring_key, length, capacity)
 end
-if is_fast_path then
-  local more = flat.depth > 0 and not (free_slots and #jobs >= free_slots)
+local depth = not jobs and not is_full and call('ZCARD', pending_key) or 0
+if is_full or (is_flat and depth == 0) then
+  jobs, left = {}, 0
+end
+local plan, flat
+if not jobs then
+  plan = { jobs = {}, invalid = {}, reads = capacity + 100, interleave = true }
+  flat = {
+    key = pending_key, group = false, name = '', weight = 1, depth = depth, size = depth, served = 0, oldest = 1,
+    fresh_next = false, was_fresh_next = false, visited = false, ids = {}, width = math.min(capacity, 500),
+  }
+end
+if is_flat and not jobs then
+  --@use serve_oldest
+  --@use remove_consumed
+  flat.served = serve_oldest(base, flat, capacity, plan)
+  if #plan.invalid == 0 and not flat.deferred and not flat.fresh_next then
+    jobs, left, remove_jobs = plan.jobs, flat.depth, function()
+      remove_consumed(flat)
+    end
+  end
+end
+
+local due, wait_ms, watch_until, watch = 0, 0, nil, nil
+local corrupt, more, has_lane_limits = {}, false, false
+if jobs then
+  more = left > 0 and not (free_slots and #jobs >= free_slots)
   if #jobs < max_count and not more then
     local deadline = #jobs > 0 and now + lease or nil
     due, wait_ms, watch_until, watch = plan_parking(base, active_key, deadline, watcher_name, now, max_park_ms)
   end
   -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
-  remove_consumed(flat)
+  if remove_jobs then
+    remove_jobs()
+  end
   if #jobs > 0 then
     lease_jobs(base, active_key, jobs, now + lease, prefetch == '1')
   end
-  return finish(jobs, more, flat.depth, {})
-end
+else
+  -- General path: restore the rotation from the ring and the `rota` hash, and plan the turns.
+  --@use or_raise
+  --@use try_read
+  --@use is_serviceable
+  --@use walk_ring
+  --@use plan_rotation
+  --@use remove_consumed
+  --@use rotate_ring
+  --@use save_rotation
+  --@use flush_lanes
+  --@use claimable_count
+  local stored, released, stored_length = {}, {}, length
+  if call('EXISTS', rota_key, fresh_next_key, throttled_key) > 0 then
+    --@use plan_release
+    released = plan_release(base, now)
+    length = length + #released
+    stored = or_raise(try_read('HMGET', rota_key, 'flat', 'turn', 'left'))
+    flat.was_fresh_next = or_raise(try_read('SISMEMBER', fresh_next_key, '')) == 1
+    flat.fresh_next = flat.was_fresh_next
+  end
+  local flat_at, left_of_turn = stored[1] and parse_counter(stored[1]), stored[3] and parse_counter(stored[3])
+  local resumes_turn = stored[2] and left_of_turn and left_of_turn >= 1
+  local rotation = {
+    base = base,
+    walk = walk_ring(base, ring_key, math.min(length, capacity + 100), math.min(capacity, 16), stored_length, released),
+    length = length,
+    flat = flat,
+    flat_at = flat_at and flat_at >= 0 and math.min(flat_at, length) or length,
+    turn = resumes_turn and stored[2] or nil,
+    left = resumes_turn and math.min(left_of_turn, 1000) or nil,
+    capacity = capacity - flat.served,
+  }
+  plan_rotation(rotation, plan)
+  jobs = plan.jobs
+  local visited, passed, tail = rotation.visited, rotation.walk.passed, rotation.tail
+  local ring_left = length - passed + #tail
+  local moved, apply_cleanup = 0, nil
+  if #plan.invalid > 0 then
+    --@use plan_cleanup
+    corrupt, moved, apply_cleanup = plan_cleanup(base, plan.invalid)
+  end
+  local has_room = not (free_slots and #jobs >= free_slots)
+  more = has_room and flat.depth + ring_left > rotation.corrupt
+  if #jobs < max_count and not more then
+    local deadline = #jobs > 0 and now + lease or nil
+    due, wait_ms, watch_until, watch = plan_parking(base, active_key, deadline, watcher_name, now, max_park_ms)
+  end
 
--- General path: restore the rotation from the ring and the `rota` hash, and plan the turns.
---@use or_raise
---@use try_read
---@use is_serviceable
---@use walk_ring
---@use plan_rotation
---@use rotate_ring
---@use save_rotation
---@use flush_lanes
---@use claimable_count
-local stored, released, stored_length = {}, {}, length
-if call('EXISTS', rota_key, fresh_next_key, throttled_key) > 0 then
---@use plan_release
-  released = plan_release(base, now)
-  length = length + #released
-  stored = or_raise(try_read('HMGET', rota_key, 'flat', 'turn', 'left'))
-  flat.was_fresh_next = or_raise(try_read('SISMEMBER', fresh_next_key, '')) == 1
-  flat.fresh_next = flat.was_fresh_next
-end
-local flat_at, left_of_turn = stored[1] and parse_counter(stored[1]), stored[3] and parse_counter(stored[3])
-local resumes_turn = stored[2] and left_of_turn and left_of_turn >= 1
-local rotation = {
-  base = base,
-  walk = walk_ring(base, ring_key, math.min(length, capacity + 100), math.min(capacity, 16), stored_length, released),
-  length = length,
-  flat = flat,
-  flat_at = flat_at and flat_at >= 0 and math.min(flat_at, length) or length,
-  turn = resumes_turn and stored[2] or nil,
-  left = resumes_turn and math.min(left_of_turn, 1000) or nil,
-  capacity = capacity - flat.served,
-}
-plan_rotation(rotation, plan)
-local visited, passed, tail = rotation.visited, rotation.walk.passed, rotation.tail
-local ring_left = length - passed + #tail
-local corrupt, moved, apply_cleanup = {}, 0, nil
-if #invalid > 0 then
---@use plan_cleanup
-  corrupt, moved, apply_cleanup = plan_cleanup(base, invalid)
-end
-local function has_more()
-  return flat.depth + ring_left > rotation.corrupt and not (free_slots and #jobs >= free_slots)
-end
-if #jobs < max_count and not has_more() then
-  local deadline = #jobs > 0 and now + lease or nil
-  due, wait_ms, watch_until, watch = plan_parking(base, active_key, deadline, watcher_name, now, max_park_ms)
-end
+  -- Write. The first command is ZREM, LPOP or DEL, all of which are allowed at maxmemory.
+  visited[#visited + 1] = flat
+  for i = 1, #visited do
+    remove_consumed(visited[i])
+  end
+  rotate_ring(rotation.walk, tail)
+  save_rotation(base, rotation, stored)
+  if #jobs > 0 then
+    lease_jobs(base, active_key, jobs, now + lease, prefetch == '1')
+  end
+  if apply_cleanup then
+    apply_cleanup()
+  end
+  flush_lanes(base)
 
--- Write. The first command is ZREM, LPOP or DEL, all of which are allowed at maxmemory.
-visited[#visited + 1] = flat
-for i = 1, #visited do
-  remove_consumed(visited[i])
-end
-rotate_ring(rotation.walk, tail)
-save_rotation(base, rotation, stored)
-if #jobs > 0 then
-  lease_jobs(base, active_key, jobs, now + lease, prefetch == '1')
-end
-if apply_cleanup then
-  apply_cleanup()
-end
-flush_lanes(base)
-
--- Moving misplaced jobs may have made more jobs claimable than the plan assumed.
-if moved > 0 then
-  ring_left, flat.depth, wake_length = call('LLEN', ring_key), call('ZCARD', pending_key), call('LLEN', wake_key)
-end
-if has_more() then
-  due, wait_ms, watch = 0, 0, nil
-end
-local left = flat.depth + ring_left
-for i = 1, #visited - 1 do
-  local lane = visited[i]
-  if lane.served > 0 and is_serviceable(lane) then
-    left = left - 1 + claimable_count(lane)
+  -- Moving misplaced jobs may have made more jobs claimable than the plan assumed.
+  if moved > 0 then
+    ring_left, flat.depth, wake_length = call('LLEN', ring_key), call('ZCARD', pending_key), call('LLEN', wake_key)
+    more = has_room and flat.depth + ring_left > rotation.corrupt
+  end
+  if more then
+    due, wait_ms, watch = 0, 0, nil
+  end
+  left, has_lane_limits = flat.depth + ring_left, lane_limits
+  for i = 1, #visited - 1 do
+    local lane = visited[i]
+    if lane.served > 0 and is_serviceable(lane) then
+      left = left - 1 + claimable_count(lane)
+    end
   end
 end
-return finish(jobs, has_more(), left, corrupt, lane_limits)
+
+-- Update the bucket, the wake-up tokens and the watcher.
+if throttle then
+  throttle.started = #jobs
+  throttle.save()
+end
+local hands_over = false
+if not more and (throttle or has_lane_limits) then
+  -- Find when a limit next releases jobs. Lanes are no reason to wake while the whole queue has no capacity.
+  local release_ms = math.huge
+  if throttle and #jobs == throttle.left then
+    release_ms = call('EXISTS', pending_key, ring_key, throttled_key) > 0 and throttle.opens_at() or math.huge
+  elseif has_lane_limits and not (free_slots and #jobs >= free_slots) then
+    release_ms = tonumber(call('ZRANGE', throttled_key, 0, 0, 'WITHSCORES')[2] or 'inf')
+  end
+  if #jobs == max_count then
+    hands_over = release_ms <= now + max_park_ms -- The caller will not park, so another worker must watch.
+  elseif release_ms < math.huge then
+    due, wait_ms, watch_until, watch = plan_parking(base, active_key, release_ms, watcher_name, now, max_park_ms)
+  end
+end
+if not more and (wake_length > 0 or watch) then
+  -- If nothing was claimed this is the first write. DEL is allowed at maxmemory, which lets the SET succeed too.
+  call('DEL', wake_key)
+elseif more and worth and worth ~= '' then
+  --@use forward_wakeups
+  forward_wakeups(wake_key, wake_length, worth, #jobs, left)
+end
+if hands_over then
+  call('LPUSH', wake_key, '1')
+elseif watch then
+  call('SET', base .. 'watch', watch, 'PXAT', watch_until + 1000)
+end
+return { is_full and 'full' or #jobs > 0 and 'taken' or 'empty', more and 1 or 0, due, wait_ms, corrupt, jobs }

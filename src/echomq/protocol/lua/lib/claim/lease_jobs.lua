@@ -1,16 +1,18 @@
--- Mark jobs active with a shared deadline. They come from load_candidate and have already left their ready sets.
---@use call_in_chunks
+-- Mark 1 to 1000 jobs active with a shared deadline. They come from load_candidate and have left their ready sets.
+--
+-- Redis 7.0 formats numbers slowly, so repeated ones are passed as strings. The ids are added last to first, because a
+-- small sorted set is searched from its start for each member's position.
 local function lease_jobs(base, active_key, jobs, deadline, is_prefetch)
-  local call, row_prefix, leases = redis.call, base .. 'job:', {}
-  for i = 1, #jobs do
-    local job = jobs[i]
-    local id = job[1]
+  local call, row_prefix, leases, count = redis.call, base .. 'job:', {}, #jobs
+  local score = count > 1 and string.format('%.0f', deadline) or deadline
+  for i = 1, count do
+    local id, token = jobs[i][1], jobs[i][3] == 1 and '1' or jobs[i][3]
     if is_prefetch then
-      call('HSET', row_prefix .. id, 'attempts', job[3], 'state', 'active', 'prefetched', job[3])
+      call('HSET', row_prefix .. id, 'attempts', token, 'state', 'active', 'prefetched', token)
     else
-      call('HSET', row_prefix .. id, 'attempts', job[3], 'state', 'active')
+      call('HSET', row_prefix .. id, 'attempts', token, 'state', 'active')
     end
-    leases[2 * i - 1], leases[2 * i] = deadline, id
+    leases[2 * i - 1], leases[2 * i] = score, jobs[count + 1 - i][1]
   end
-  call_in_chunks('ZADD', active_key, leases)
+  call('ZADD', active_key, unpack(leases))
 end

@@ -2,19 +2,20 @@
 --
 -- Returns the reply entry `{id, payload or false, token, name}` and whether the job is fresh (has no counted attempts).
 -- Returns nil if it cannot be claimed; misplaced and corrupt jobs are then appended to `invalid` for plan_cleanup.
---@use is_wrong_type
 --@use parse_counter
 local function load_candidate(base, id, group, name, invalid)
   local row = redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'payload', 'group', 'unspent')
   local attempts, row_group, uncounted = row[1], row[3], row[4]
   local attempt_count = attempts and row_group == group and parse_counter(attempts)
   if attempt_count then
-    return { id, row[2], attempt_count + 1, name }, attempt_count <= (uncounted and parse_counter(uncounted) or 0)
+    row[1], row[3], row[4] = id, attempt_count + 1, name -- Cheaper than a new table.
+    return row, attempt_count <= (uncounted and parse_counter(uncounted) or 0)
   elseif attempts then
     invalid[#invalid + 1] = { id = id, key = base .. 'job:' .. id, group = row_group,
       is_misplaced = row_group ~= group }
-  elseif row.err and is_wrong_type(row) then
-    invalid[#invalid + 1] = { id = id }
+  elseif row.err then
+    --@use is_wrong_type
+    invalid[#invalid + 1] = is_wrong_type(row) and { id = id }
   end
   return nil
 end

@@ -7,11 +7,13 @@
 -- are schedule keys of the wrong type.
 local function plan_parking(base, active_key, deadline, watcher, now, max_park_ms)
   local call = redis.call
-  local due = tonumber(call('ZRANGE', base .. 'schedule', 0, 0, 'WITHSCORES')[2] or 'inf')
-  local expiry = tonumber(call('ZRANGE', active_key, 0, 0, 'WITHSCORES')[2] or 'inf')
-  for _, name in ipairs({ 'schedules', 'repeat' }) do
-    local found = redis.pcall('ZRANGE', base .. name, now - 60000, 'inf', 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES')
-    due = math.min(due, tonumber(found[2] or 'inf'))
+  local due, expiry = math.huge, tonumber(call('ZRANGE', active_key, '0', '0', 'WITHSCORES')[2] or 'inf')
+  if call('EXISTS', base .. 'schedule', base .. 'schedules', base .. 'repeat') > 0 then
+    due = tonumber(call('ZRANGE', base .. 'schedule', '0', '0', 'WITHSCORES')[2] or 'inf')
+    for _, name in ipairs({ 'schedules', 'repeat' }) do
+      local found = redis.pcall('ZRANGE', base .. name, now - 60000, 'inf', 'BYSCORE', 'LIMIT', '0', '1', 'WITHSCORES')
+      due = math.min(due, tonumber(found[2] or 'inf'))
+    end
   end
   local watching = watcher and call('GET', base .. 'watch')
   local next_ms = math.ceil(math.min(due, expiry, deadline or due))
