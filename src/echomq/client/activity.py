@@ -1,11 +1,11 @@
 """Records of what workers are doing and have done, and their stored form. Nothing here performs I/O."""
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Annotated, Final, Literal, TypedDict
 
 import msgspec
+from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 from echomq.protocol.series import BUCKET_BOUNDS, COMPLETED, DEAD, FAILED, MINUTE_MS, RUN, WAIT, Columns, merge_records
@@ -26,8 +26,7 @@ __all__ = [
 ]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RunningJob:
+class RunningJob(Struct, frozen=True, kw_only=True):
     """A job that a worker was running when it last reported.
 
     Attributes:
@@ -51,8 +50,7 @@ class RunningJob:
     awaits_batch: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerInfo:
+class WorkerInfo(Struct, frozen=True, kw_only=True):
     """The latest report of a worker process, or of a `Worker` embedded in an application.
 
     Attributes:
@@ -98,8 +96,7 @@ class WorkerInfo:
     jobs: tuple[RunningJob, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Timing:
+class Timing(Struct, frozen=True, kw_only=True):
     """A summary of durations, in seconds.
 
     Attributes:
@@ -117,8 +114,7 @@ class Timing:
     max: float
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MinuteStats:
+class MinuteStats(Struct, frozen=True, kw_only=True):
     """The attempts that finished in one minute.
 
     Attributes:
@@ -139,8 +135,7 @@ class MinuteStats:
     run: Timing | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TaskStats:
+class TaskStats(Struct, frozen=True, kw_only=True):
     """The attempts of one task on one queue over several minutes. `MinuteStats` describes the statistics.
 
     Attributes:

@@ -7,9 +7,10 @@ import os
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, Final, TypedDict, TypeVar, Unpack
 
 from echomq._utils.aio import run_in_thread
+from echomq._utils.lazy import LazyModule
 from echomq._utils.locks import ForkSafeLock
 from echomq.connector.address import Address, parse_endpoint, select_url
 from echomq.connector.aio.connector import AsyncConnector
@@ -19,7 +20,6 @@ from echomq.connector.isolation import ACTIVE_OVERRIDES, TEST_DETECTORS, check_s
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.connector.sync.durable import GroupCommit
-from echomq.embedded import EmbeddedServer, acquire, default_state_dir
 from echomq.errors import (
     ClosedError,
     DisconnectedError,
@@ -28,6 +28,11 @@ from echomq.errors import (
     OutcomeUnknownError,
 )
 from echomq.protocol.call import Call, Reply
+
+if TYPE_CHECKING:
+    from echomq import embedded as embedded_server
+else:
+    embedded_server = LazyModule("echomq.embedded")
 
 __all__ = ["AsyncConnectionManager", "CommandOptions", "ServerAddress", "SyncConnectionManager", "SyncDurableManager"]
 
@@ -63,7 +68,7 @@ class ServerAddress:
         self._is_fallback = is_fallback
         self._home = home
         self._environ = environ
-        self._embedded: EmbeddedServer | None = None
+        self._embedded: embedded_server.EmbeddedServer | None = None
         self._is_closed = False
         self._lock = ForkSafeLock()
 
@@ -79,7 +84,7 @@ class ServerAddress:
         """Describe the server without revealing credentials."""
         if self.url is None:
             try:
-                return f"the embedded server in {self._home or default_state_dir(self._environ)}"
+                return f"the embedded server in {self._home or embedded_server.default_state_dir(self._environ)}"
             except EmbeddedUnavailableError:
                 return "the embedded server"
         return str(parse_endpoint(self.url))
@@ -98,7 +103,7 @@ class ServerAddress:
             if self._is_closed:  # Attaching after close() would keep the server running.
                 raise ClosedError(_CLOSED_MESSAGE)
             if self._embedded is None:
-                self._embedded = acquire(self._home or default_state_dir(self._environ))
+                self._embedded = embedded_server.acquire(self._home or embedded_server.default_state_dir(self._environ))
                 if self._is_fallback:
                     _announce_fallback(self._embedded.state_dir)
             return self._embedded.url
@@ -111,7 +116,7 @@ class ServerAddress:
         with self._lock:
             if self._embedded is None or self._is_closed:
                 return False
-            previous, self._embedded = self._embedded, acquire(self._embedded.state_dir)
+            previous, self._embedded = self._embedded, embedded_server.acquire(self._embedded.state_dir)
             previous.close()
             return True
 

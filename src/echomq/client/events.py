@@ -9,9 +9,10 @@ import math
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Final, Literal, Self
+
+from msgspec import Struct
 
 from echomq._utils.aio import wait_event
 from echomq._utils.log_throttle import LogThrottle
@@ -36,8 +37,7 @@ _CHECK_INTERVAL_S: Final = 0.5
 _NOT_OPEN: Final = "The subscription is not open. Use it in a `with` or `async with` block."
 
 
-@dataclass(frozen=True, slots=True)
-class EventGap:
+class EventGap(Struct, frozen=True):
     """Tells a subscriber that it has missed events, or may have.
 
     Attributes:

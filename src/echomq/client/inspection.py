@@ -6,6 +6,8 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Final
 
+from msgspec import Struct
+
 from echomq._utils.clock import from_unix_ms
 from echomq.client.activity import WorkerInfo
 from echomq.protocol.ids import JobId
@@ -37,8 +39,7 @@ _MAX_TRACKED_GROUPS: Final = 2_000
 _MAX_SAMPLE_IDS: Final = 5
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class QueueInfo:
+class QueueInfo(Struct, frozen=True, kw_only=True):
     """A queue's settings and the sizes that are cheap to read. `Backlog` has the number of pending jobs.
 
     Attributes:
@@ -70,8 +71,7 @@ class QueueInfo:
     now: datetime
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LaneStats:
+class LaneStats(Struct, frozen=True, kw_only=True):
     """A lane's jobs and settings.
 
     Attributes:
@@ -93,8 +93,7 @@ class LaneStats:
     paused: bool
 
 
-@dataclass(frozen=True, slots=True)
-class LaneStatsPage:
+class LaneStatsPage(Struct, frozen=True):
     """A page of lanes.
 
     Attributes:
@@ -106,8 +105,7 @@ class LaneStatsPage:
     cursor: str | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Backlog:
+class Backlog(Struct, frozen=True, kw_only=True):
     """The work that is waiting in a queue. Until `is_complete`, it covers only the lanes scanned so far.
 
     Attributes:
@@ -137,8 +135,7 @@ class Backlog:
     is_complete: bool
 
 
-@dataclass(frozen=True, slots=True)
-class ListedJob:
+class ListedJob(Struct, frozen=True):
     """A job in a listing.
 
     Attributes:
@@ -152,8 +149,7 @@ class ListedJob:
     lease_expires_at: datetime | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class JobListing:
+class JobListing(Struct, frozen=True):
     """A page of jobs in one state.
 
     Attributes:
@@ -165,8 +161,7 @@ class JobListing:
     cursor: str | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class JobDetails:
+class JobDetails(Struct, frozen=True, kw_only=True):
     """Everything that is known about a job.
 
     Attributes:
@@ -186,8 +181,7 @@ class JobDetails:
     reasons: tuple[WaitReason, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DeadGroup:
+class DeadGroup(Struct, frozen=True, kw_only=True):
     """Dead jobs of one task whose errors differ only in ids, numbers and quoted values.
 
     Attributes:
@@ -209,8 +203,7 @@ class DeadGroup:
     sample_ids: tuple[JobId, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DeadSummary:
+class DeadSummary(Struct, frozen=True, kw_only=True):
     """The dead jobs of a queue, grouped by error. Until `is_complete`, it covers only the newest `scanned` jobs.
 
     Attributes:
@@ -226,8 +219,7 @@ class DeadSummary:
     is_complete: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BulkProgress:
+class BulkProgress(Struct, frozen=True, kw_only=True):
     """The progress of retrying or deleting dead jobs.
 
     Attributes:

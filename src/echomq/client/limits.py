@@ -1,8 +1,9 @@
 """The limits that clients report, and how a limit of a whole queue is divided among its shards."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Final, cast
+
+from msgspec import Struct
 
 from echomq.protocol.records.limits import LaneLimits, QueueLimits, RateLimit, Unlimited
 from echomq.protocol.transitions.backlog import BacklogLimits
@@ -23,8 +24,7 @@ _MIN_COUNT_WITH_SLACK: Final = 20  # Below this, one job is more than 5% of the 
 _MAX_SLACK_MS: Final = 100
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class QueueLimitInfo:
+class QueueLimitInfo(Struct, frozen=True, kw_only=True):
     """The limits of a queue. None means no limit. Timestamps are Unix milliseconds on the server clock.
 
     Attributes:
@@ -64,8 +64,7 @@ class QueueLimitInfo:
         return {name: value for name, value in (self.declared or {}).items() if self.values[name] != value}
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LaneLimitInfo:
+class LaneLimitInfo(Struct, frozen=True, kw_only=True):
     """The limits that apply to a lane. None means no limit. Timestamps are Unix milliseconds on the server clock.
 
     Attributes:

@@ -18,8 +18,9 @@ import secrets
 import threading
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Final, assert_never
+
+from msgspec import Struct
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.locks import NonReentrantLock
@@ -72,8 +73,7 @@ class LeaseFuture(Future[None]):
         self.is_abandoned = False
 
 
-@dataclass(frozen=True, slots=True)
-class LeaseRequest:
+class LeaseRequest(Struct, frozen=True):
     """A request given to one caller, which must run `call` and then report to `accept` or `fail`.
 
     Concurrent callers wait for `done`, so that they all share one node id.

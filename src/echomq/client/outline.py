@@ -2,8 +2,10 @@
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
 from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from echomq.protocol.records.workflows import StepInfo, StepState, Trigger, WorkflowInfo
 
@@ -23,8 +25,7 @@ _BY_INTEREST: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Stage:
+class Stage(Struct, frozen=True):
     """The steps that run the same task after the same stages.
 
     Attributes:
@@ -45,8 +46,7 @@ class Stage:
         return sum(self.counts.values())
 
 
-@dataclass(frozen=True, slots=True)
-class WorkflowOutline:
+class WorkflowOutline(Struct, frozen=True):
     """The graph of a workflow, as returned by `scan_workflow`.
 
     Attributes:

@@ -8,8 +8,9 @@ In a cluster any primary will do, so one that is slow to reply is skipped.
 
 import asyncio
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq.client.connections import AsyncConnectionManager, SyncConnectionManager
@@ -28,8 +29,7 @@ _MAX_CLOCK_JUMP_MS: Final = 1_000
 _NODE_TIMEOUT_MS: Final = 500
 
 
-@dataclass(frozen=True, slots=True)
-class _Reading:
+class _Reading(Struct, frozen=True):
     """The server clock and both local clocks at one moment."""
 
     server_ms: int

@@ -14,9 +14,11 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Literal, TypeVar, Unpack
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from echomq._utils.aio import run_in_thread
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
@@ -84,8 +86,7 @@ def _tolerate_outage() -> Iterator[None]:
         _log.warning("Starting without a server connection, will connect later: %s", error)
 
 
-@dataclass(frozen=True, slots=True)
-class EnqueuePolicy:
+class EnqueuePolicy(Struct, frozen=True):
     """How long an enqueue is retried, and how it is confirmed. `durability` is None at the memory level."""
 
     retry_timeout_s: float

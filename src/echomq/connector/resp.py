@@ -19,6 +19,7 @@ from enum import Enum, auto
 from typing import Final, Generic, TypeVar
 
 import hiredis
+from msgspec import Struct
 
 from echomq.connector.handshake import Command, HandshakeSettings, ServerInfo, handshake
 from echomq.errors import ClosedError, EchoMQError, OverloadedError, ProtocolError, UnexpectedHelloError
@@ -319,8 +320,7 @@ def _oversized_reply_error() -> ProtocolError:
     return ProtocolError(f"Received an incomplete reply of more than {MAX_REPLY_BYTES} bytes")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PubSubMessage:
+class PubSubMessage(Struct, frozen=True, kw_only=True):
     """A message published on a channel."""
 
     channel: bytes

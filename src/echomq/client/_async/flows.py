@@ -1,7 +1,8 @@
 """Parent and child jobs as the base protocol defines them, for sharing queues with other implementations."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from echomq.client._async.enqueue import AsyncEnqueuer
 from echomq.client._async.events import publish_enqueued
@@ -16,8 +17,7 @@ from echomq.protocol.transitions.flows import enqueue_flow, get_children
 __all__ = ["AsyncFlowEnqueuer"]
 
 
-@dataclass(frozen=True, slots=True)
-class _Placement:
+class _Placement(Struct, frozen=True):
     """A job and its shard. `shard_depth` counts the changes of shard between the root and the job."""
 
     node: FlowNode

@@ -16,9 +16,10 @@ missing ones are sent, because the server accepts an id again once its job has c
 import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Final, Protocol, TypeVar
+
+from msgspec import Struct
 
 from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import SYSTEM_RANDOM
@@ -75,8 +76,7 @@ class _Presence(Enum):
     OTHER_JOB = auto()
 
 
-@dataclass(slots=True)
-class _Enqueue:
+class _Enqueue(Struct):
     """An enqueue call and its latest verdict or error. `unconfirmed` is the error of the last try that may have run."""
 
     call: Call[Any]

@@ -9,8 +9,9 @@ import logging
 import math
 import time
 from collections.abc import Callable, Generator
-from dataclasses import dataclass
 from typing import Final, TypeAlias
+
+from msgspec import Struct
 
 from echomq._utils.clock import RandomSource
 from echomq.connector.address import Address, Endpoint
@@ -53,8 +54,7 @@ def is_unreachable(error: object) -> bool:
     return isinstance(error, DisconnectedError | ConnectTimeoutError)
 
 
-@dataclass(frozen=True, slots=True)
-class Query:
+class Query(Struct, frozen=True):
     """A command for the connector to run on its discovery connection. `timeout_s` includes connecting."""
 
     node: Address
