@@ -318,8 +318,7 @@ class QueueConsumer:
         """Start the oldest job that is waiting for a slot. The caller has already acquired the slot."""
         job = next(iter(self._executor.waiting))
         del self._executor.waiting[job]
-        # This runs in the context of the job that freed the slot, whose context variables must not be inherited.
-        self._context.copy().run(self._executor.start, job)
+        self._executor.start(job)
         if not self._executor.waiting:
             self.wake_fetcher()  # Except to prefetch, fetching is suspended while a job is waiting.
 
@@ -425,7 +424,7 @@ class QueueConsumer:
 
     def _on_batch_ready(self, batch: ActiveBatch) -> None:
         if self._slots.acquire():
-            self._context.copy().run(self._executor.start, batch)
+            self._executor.start(batch)
         else:
             self._executor.waiting[batch] = None
             self._stall_detector.watch()

@@ -263,7 +263,8 @@ class ArgumentCodec:
         kwargs = asdict(arguments)
         if self._has_optional:
             kwargs = {name: value for name, value in kwargs.items() if value is not UNSET}
-        kwargs.update(injected)
+        if injected:
+            kwargs.update(injected)
         return (), kwargs
 
     # Encoding one argument at a time

@@ -95,7 +95,7 @@ class _CompressedArguments(msgspec.Struct):
     compressed: _CompressedValue = msgspec.field(name="$compressed")
 
 
-class Envelope(msgspec.Struct, frozen=True, kw_only=True):
+class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A decoded envelope. Unknown keys are ignored.
 
     Attributes:
@@ -190,7 +190,7 @@ def replace_arguments(payload: bytes, arguments: bytes | Raw, encoding: Encoding
 
 def peek_step(payload: bytes | None) -> StepLink | None:
     """Return the workflow that a job belongs to, if any. Most other payloads are not even decoded."""
-    if payload is None or b"workflow" not in payload:
+    if payload is None or payload.find(b"workflow") < 0:  # `in` is three times slower on bytes.
         return None
     try:
         return decode_envelope(payload)[0].workflow

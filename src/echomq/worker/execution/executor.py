@@ -565,8 +565,8 @@ class Executor:
             job.set_hard_deadline(deadline_ms, needs_loop=not job.is_awaiting_pool)
 
     def _stop_timer(self, job: ActiveJob, timeout_ms: int) -> None:
-        self._timeouts.discard(job, timeout_ms)
-        self._hard_timeouts.discard(job, self._grace_ms(job))
+        if not self._timeouts.discard(job, timeout_ms):
+            self._hard_timeouts.discard(job, self._grace_ms(job))
         if not (job.is_stuck and job.is_resolved):  # Otherwise it is left for the supervisor to recover.
             job.set_hard_deadline(0)
 

@@ -96,7 +96,7 @@ class ThreadPool:
         self._is_waking = True
         try:
             threading.Thread(target=self._serve, name=f"{self._name}_{self._thread_count}").start()
-        except RuntimeError as error:
+        except (RuntimeError, MemoryError) as error:
             self._is_waking, self._is_retry_scheduled = False, True
             if self._log_throttle.should_log(str(error)):
                 LOG.warning("Failed to start a thread; jobs wait until one is available: %s", error)

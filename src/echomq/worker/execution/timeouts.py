@@ -37,15 +37,16 @@ class TimeoutTracker:
             self._timers[timeout_ms] = self._loop.call_at(deadline, self._expire, timeout_ms)
         deadlines[job] = deadline
 
-    def discard(self, job: ActiveJob, timeout_ms: int) -> None:
-        """Stop tracking a job. Idempotent."""
+    def discard(self, job: ActiveJob, timeout_ms: int) -> bool:
+        """Stop tracking a job, and return whether its timeout was still pending. Idempotent."""
         deadlines = self._deadlines.get(timeout_ms)
         if deadlines is None:
-            return
-        deadlines.pop(job, None)
+            return False
+        was_pending = deadlines.pop(job, None) is not None
         if not deadlines and len(self._deadlines) > _MAX_IDLE_TIMERS:
             del self._deadlines[timeout_ms]
             self._timers.pop(timeout_ms).cancel()
+        return was_pending
 
     def close(self) -> None:
         """Cancel all timers."""
