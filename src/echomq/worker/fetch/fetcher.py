@@ -5,7 +5,7 @@ Each iteration waits for free slots and claims a batch of jobs. The reply determ
     more jobs are pending        fetch again
     maintenance is due           run one batch of it, then fetch again
     empty, but jobs stream in    linger, then fetch again
-    empty, but within a chain    linger, then fetch again, or as soon as the step is acknowledged
+    empty, but within a chain    linger, and fetch again if the step is acknowledged meanwhile
     empty or paused              long poll; without the native module, park and then fetch
     error or no progress         back off, then fetch again
 
@@ -472,7 +472,7 @@ class Fetcher(Service):
             self._due_timer.fetch_finished(verdict.wait_ms if is_watcher else None)
             if self._linger.is_active or is_chain:
                 await self._linger_for(verdict.wait_ms)
-            else:
+            if not (self._linger.is_active or self._expects_job or self._is_due):
                 self._plan_wait(verdict.wait_ms, waited_ms)
         elif await self._maintenance.catch_up():
             self._maintenance_backoff.reset()
