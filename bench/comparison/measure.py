@@ -133,6 +133,8 @@ class Bench(ExitStack):
         while self._job_count(sample["rate"]) > 2 * sample["jobs"]:
             self._save_backlog(setup, server, self._job_count(sample["rate"]))
             sample = self._drain(setup, server)
+        if self._job_count(sample["rate"]) < sample["jobs"] / 3:
+            self._save_backlog(setup, server, self._job_count(sample["rate"]))
         return sample
 
     def _job_count(self, speed: float) -> int:

@@ -201,8 +201,8 @@ _QUEUES = (
         packages="blitzq hiredis uvloop",
         command="blitzq worker peers.blitzq:queue",
         tuning={
-            "sync": ["--concurrency 1000 --batch-size 500 --threads 4 --no-warn-cpu-bound"],
-            "async": ["--concurrency 1000 --batch-size 500"],
+            "sync": [f"--concurrency {slots} --threads 4 --no-warn-cpu-bound" for slots in (200, 1000)],
+            "async": ["--concurrency 200", "--concurrency 1000 --batch-size 500"],
         },
         defaults="1 process, 100 jobs at a time, results",
         tuned_application="uvloop, no results",
