@@ -1,6 +1,6 @@
 """Transitions that store, advance and read workflows. See docs/protocol/workflows.md."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Final
@@ -179,8 +179,8 @@ def _encode_job(job: StepJob) -> bytes:
     )
 
 
-def _encode_indexes(indexes: Iterable[int]) -> bytes:
-    return b"".join([b"%06d" % index for index in indexes])
+def _encode_indexes(indexes: Sequence[int]) -> bytes:
+    return b"%06d" * len(indexes) % tuple(indexes)
 
 
 def _decode_submission(transition: Transition, workflow_id: JobId, reply: Reply) -> Submission:
@@ -387,34 +387,52 @@ def _decode_steps(workflow_id: JobId, indexes: Sequence[int], reply: Reply) -> t
 
 
 def _decode_step(index: int, reply: Reply) -> StepInfo | None:
-    match reply:
-        case [None, _, _, _]:
-            return None
-        case [bytes(definition), bytes(edges), (bytes() | None) as status, (bytes() | None) as value]:
-            trigger, _, job_id, target, name = definition.split(b"\0", 4)
-            state_name, _, cause = (status or b"waiting 0 -1").split(b" ")
-            state = StepState(state_name.decode())
-            # A job without a result reports its own id.
-            result = None if value is None or state is not StepState.COMPLETED else b"" if value == job_id else value
-            return StepInfo(
-                index,
-                _decode_text(name),
-                state,
-                Trigger(trigger.decode()),
-                tuple([int(edges[at : at + _INDEX_WIDTH]) for at in range(0, len(edges), _INDEX_WIDTH)]),
-                JobId.from_server(job_id) if job_id else None,
-                _queue_name(target) if job_id else None,
-                result,
-                _decode_text(value) if state is StepState.FAILED else None,
-                None if cause == b"-1" else int(cause),
-            )
-        case _:
-            raise MalformedReplyError
+    if not isinstance(reply, list):
+        raise MalformedReplyError
+    definition, edges, status, value = reply
+    if definition is None:
+        return None
+    if not (isinstance(definition, bytes) and isinstance(edges, bytes)):
+        raise MalformedReplyError
+    trigger, _, job_id, rest = definition.split(b"\0", 3)
+    state, cause = _decode_status(b"waiting 0 -1" if status is None else decode_bytes(status))
+    queue, name = _decode_task(rest)
+    value = None if value is None else decode_bytes(value)
+    # A job without a result reports its own id.
+    result = None if value is None or state is not StepState.COMPLETED else b"" if value == job_id else value
+    return StepInfo(
+        index,
+        name,
+        state,
+        _decode_trigger(trigger),
+        tuple([int(edges[at : at + _INDEX_WIDTH]) for at in range(0, len(edges), _INDEX_WIDTH)]) if edges else (),
+        JobId.from_server(job_id) if job_id else None,
+        queue,
+        result,
+        _decode_text(value) if state is StepState.FAILED else None,
+        cause,
+    )
+
+
+# The steps of a large workflow mostly share these parts.
+
+
+@lru_cache(maxsize=len(Trigger))
+def _decode_trigger(trigger: bytes) -> Trigger:
+    return Trigger(trigger.decode())
+
+
+@lru_cache(maxsize=64)
+def _decode_status(status: bytes) -> tuple[StepState, int | None]:
+    state, _, cause = status.split(b" ")
+    return StepState(state.decode()), None if cause == b"-1" else int(cause)
 
 
 @lru_cache(maxsize=1024)
-def _queue_name(wire_name: bytes) -> str:
-    return QueueKeys.from_key(b"emq:{%b}:" % wire_name).queue
+def _decode_task(fields: bytes) -> tuple[str | None, str]:
+    """Return the queue, which a join does not have, and the name."""
+    target, name = fields.split(b"\0", 1)
+    return QueueKeys.from_key(b"emq:{%b}:" % target).queue if target else None, _decode_text(name)
 
 
 def _decode_text(reply: Reply) -> str:

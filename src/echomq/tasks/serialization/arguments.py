@@ -74,6 +74,7 @@ class ArgumentCodec:
         "_keywords",
         "_names",
         "_positional",
+        "_required",
         "_reserved",
         "_signature",
         "_split_array",
@@ -91,6 +92,7 @@ class ArgumentCodec:
         self.injected = signature.injected
         self._task = task
         self._signature = signature
+        self._required = [param for param in parameters if not param.is_optional]
         self._codecs = {param.name: ValueCodec(param.hint, encoding, types) for param in parameters}
         self._untyped = ValueCodec(Any, encoding, types)
         self._struct = _build_struct(task, parameters, self._codecs)
@@ -160,7 +162,7 @@ class ArgumentCodec:
         self, args: tuple[Any, ...], kwargs: dict[str, Any], value: object
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """If a call lacks a required argument, pass `value` for the first required parameter without a keyword."""
-        required = [p for p in self._signature.parameters if not p.is_optional and p.name not in kwargs]
+        required = [param for param in self._required if param.name not in kwargs] if kwargs else self._required
         positional = [param for param in required if param.kind in _POSITIONAL_KINDS]
         if len(args) < len(positional) and (args or positional[0].name not in self._keywords):
             return (value, *args), kwargs

@@ -7,7 +7,7 @@
 --@use parse_counter
 --@use try_read
 --@use load_lane
-local parents = {}
+local parents, has_checked_outbox = {}, false
 
 local function check_parent_keys(base, parent)
   local key = parent.key
@@ -29,7 +29,11 @@ end
 
 local function load_parent(base, parent, queue)
   if queue then
-    local _, corruption = try_read('LLEN', base .. 'flow:outbox')
+    local _, corruption
+    if not has_checked_outbox then
+      _, corruption = try_read('LLEN', base .. 'flow:outbox')
+      has_checked_outbox = not corruption
+    end
     return { id = parent, queue = queue }, corruption
   end
   local found = parents[parent]
