@@ -120,7 +120,9 @@ class FakeApp:
         self.wake_calls.append((wakeups, watcher))
         return False
 
-    async def take(self, *, lease_ms: int, size: int, wakeups: bytes, watcher: str, park_ms: int) -> Taken:
+    async def take(
+        self, *, lease_ms: int, size: int, wakeups: bytes, watcher: str, park_ms: int, prefetch: bool
+    ) -> Taken:
         self.fetches += 1
         await self.fetch_gate.wait()
         if self.error is not None:
