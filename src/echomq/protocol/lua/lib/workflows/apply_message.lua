@@ -42,7 +42,7 @@ end
 -- first: it is usually too long for the compact hash encoding, from which earlier fields would have to be converted.
 local function create_step_job(base, job_key, source, workflow_id, id, payload, lane, options, now)
   local max_attempts, priority, delay = '', 0, 0
-  if options ~= '\0000\0000' then -- NUL, 0, NUL, 0 are the defaults
+  if options ~= '\0000\0000' then -- Skip parsing the defaults: no max_attempts, priority 0 and delay 0.
     max_attempts, priority, delay = string.match(options, '^(%Z*)%z(%Z*)%z(%Z*)$')
     priority, delay = parse_priority(priority), parse_counter(delay) or 0
   end
@@ -109,8 +109,8 @@ end
 
 -- Like `cancel`, but without a report, which could arrive after a retry of the workflow.
 local function cancel_job(base, workflow_id, id, reason)
---@use to_utf8
---@use abandon_workflow
+  --@use to_utf8
+  --@use abandon_workflow
   local job_key = base .. 'job:' .. id
   local row = read_step_row(job_key, workflow_id)
   if not row or row[2] == 'dead' then
