@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast
 
-from echomq import tasks as task_types
+from echomq import tasks as task_types  # Its `HistoryOptions` is imported on first access.
 from echomq._utils.lazy import import_before_fork
 from echomq._utils.locks import ForkSafeLock
 from echomq._utils.text import AttributeHint
@@ -90,7 +90,7 @@ class _LazyBackend:
         self._load = load
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):  # Probes by `copy` and `inspect` are not a use.
+        if name.startswith("_"):  # Lookups by `copy` and `inspect` must not load the backend.
             raise AttributeError(name)
         value = vars(self)[name] = getattr(self._load(), name)  # Later lookups bypass this method.
         return value

@@ -4,7 +4,7 @@ A child that is forked while another thread is importing a module waits forever 
 process completes its deferred imports before it forks, which also lets the children of a preforking server share them.
 """
 
-import logging  # noqa: F401 - fork hooks run last to first, and this one takes a lock that imports need
+import logging  # noqa: F401 - see `register_at_fork` below
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -27,6 +27,8 @@ def _import_deferred() -> None:
         import_module(name)  # Waits if another thread is importing it.
 
 
+# These hooks run in reverse order of registration. The one of `logging` takes a lock that imports need, so `logging`
+# must be imported first.
 os.register_at_fork(before=_import_deferred)
 
 

@@ -73,12 +73,10 @@ class ServerAddress:
         self._lock = ForkSafeLock()
 
     @classmethod
-    def select(
-        cls, url: str | None, *, embedded: bool | None = None, home: Path | None = None, environ: Mapping[str, str]
-    ) -> "ServerAddress":
+    def select(cls, url: str | None, *, embedded: bool | None = None, environ: Mapping[str, str]) -> "ServerAddress":
         """Return the address that `select_url` chooses."""
         url, is_fallback = select_url(url, embedded=embedded, environ=environ)
-        return cls(url, home=home, environ=environ, is_fallback=is_fallback)
+        return cls(url, home=None, environ=environ, is_fallback=is_fallback)
 
     def __str__(self) -> str:
         """Describe the server without revealing credentials."""

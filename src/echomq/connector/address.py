@@ -48,9 +48,10 @@ __all__ = [
     "tls_error_hint",
 ]
 
+T = TypeVar("T")
+
 _URL_VARIABLE: Final = "ECHOMQ_URL"
 _EMBEDDED_VARIABLE: Final = "ECHOMQ_EMBEDDED"
-T = TypeVar("T")
 
 _TCP_SCHEMES: Final = frozenset({"valkey", "redis"})
 _TLS_SCHEMES: Final = frozenset({"valkeys", "rediss"})

@@ -73,6 +73,7 @@ MAX_TEMPLATE_ARGS: Final = 64
 """Above this many arguments, `pack_large` is faster than a template."""
 
 _BULK_TEMPLATE: Final = b"$%d\r\n%b\r\n"
+_MAX_CACHED_LENGTH: Final = 1024
 
 
 class _BulkHeaders(dict[int, bytes]):
@@ -80,12 +81,11 @@ class _BulkHeaders(dict[int, bytes]):
 
     def __missing__(self, size: int) -> bytes:
         header = b"\r\n$%d\r\n" % size
-        if size < _MAX_CACHED_HEADERS:
+        if size <= _MAX_CACHED_LENGTH:
             self[size] = header
         return header
 
 
-_MAX_CACHED_HEADERS: Final = 1024
 _BULK_HEADERS: Final = _BulkHeaders()
 
 
@@ -95,7 +95,7 @@ def pack_large(name: Sequence[bytes], keys: Sequence[bytes], args: Sequence[Arg]
     pieces = [b""] * (2 * len(values))
     try:
         pieces[::2] = map(_BULK_HEADERS.__getitem__, map(len, values))
-    except TypeError:
+    except TypeError:  # An integer has no length.
         values = [value if isinstance(value, bytes) else b"%d" % value for value in values]
         pieces[::2] = map(_BULK_HEADERS.__getitem__, map(len, values))
     pieces[1::2] = values

@@ -20,7 +20,7 @@ PROTOCOL_VERSION: Final = "echomq:2.4.2"
 DEFAULT_URL: Final = "valkey://127.0.0.1:6379"
 """The URL a connector uses if none is given."""
 
-_MAX_WAIT_MS: Final = 3_600_000
+_MAX_DURABILITY_TIMEOUT_MS: Final = 3_600_000
 _DURATIONS: Final = (
     "connect_timeout",
     "reply_timeout",
@@ -142,5 +142,5 @@ class Durability:
         if check_number("replicas", self.replicas, minimum=1) != 1 and self.level != "replicated":
             raise InvalidOptionError("replicas", self.replicas, "left out unless the level is 'replicated'")
         object.__setattr__(self, "timeout_ms", to_ms("timeout", self.timeout, minimum=1))
-        if self.timeout_ms > _MAX_WAIT_MS:
+        if self.timeout_ms > _MAX_DURABILITY_TIMEOUT_MS:
             raise InvalidOptionError("timeout", self.timeout, "at most one hour")

@@ -77,8 +77,8 @@ class Transition(Struct, frozen=True, kw_only=True):
         idempotent: Whether a call is safe to resend after a lost reply.
         blocking: Whether a call can block on the server, and so needs a dedicated connection.
         fails_fast: Whether a call fails during a failover or a slot migration, instead of being resent until it ends.
-        stores: What a producer or an operator adds to a queue with it, if anything. Such a call can create its queue,
-            and this decides whether the client retries and confirms it.
+        stores: What a call adds to its queue, or None if it cannot create a queue. The client uses this to decide
+            whether to register the queue, retry the call and confirm its durability.
     """
 
     name: str

@@ -50,7 +50,7 @@ class ActiveJob(msgspec.Struct, eq=False):  # A Struct is much cheaper to create
     """Lease expiry on the local monotonic clock. Measured from before the request, so never later than the server's."""
     queue: str = ""
     is_prefetched: bool = False
-    """Whether the job was claimed ahead of a slot, so that a crash does not count unless it is marked as started."""
+    """Whether the job was claimed ahead of a slot. A crash then only counts against it if it is marked as started."""
     grace_ms: int = 0
     """How long the job may continue after `deadline_ms`, in case the server is failing over."""
     migrating_until_ms: int = 0

@@ -352,7 +352,7 @@ def _format_traceback(error: BaseException, trace: TracebackType | None) -> str:
 
 
 def _describe_job(job: ActiveJob, fields: dict[str, object]) -> str:
-    """Store the `JOB_FIELDS` and the duration in `fields`, and return those that are known as text."""
+    """Store the `JOB_FIELDS` and the duration in `fields`, and return the known ones as `name=value` pairs."""
     task = fields["task"] = _escape(job.task_name)
     job_id = fields["job_id"] = _escape(job.job_id.decode("utf-8", "backslashreplace"))
     queue = fields["queue"] = job.queue

@@ -328,13 +328,16 @@ def find_workflow(
     list_queues: Callable[[], list[str]],
 ) -> WorkflowInfo | None:
     """Call `get` for each queue until one has the workflow. The registry is only read if no known queue does."""
-    known = set(known_queues)
-    for is_known in (True, False):
-        for queue in sorted(known if is_known else set(list_queues()) - known):
+
+    def search(queues: set[str]) -> WorkflowInfo | None:
+        for queue in sorted(queues):
             with suppress(ShardCountError):  # Another application's queue.
                 if (info := get(queue)) is not None:
                     return info
-    return None
+        return None
+
+    known = set(known_queues)
+    return search(known) or search(set(list_queues()) - known)
 
 
 class _PumpState:

@@ -265,7 +265,7 @@ def take_blocking(
     on the caller's behalf. Requires the native module and a dedicated connection. Not safe to retry.
     """
     wait = (b"BLOCK", check_number("block_ms", block_ms, minimum=1, maximum=MAX_PARK_MS))
-    args = (*_take_args(lease_ms, size, wakeups, watcher, park_ms), b"", *wait)
+    args = (*_take_args(lease_ms, size, wakeups, watcher, park_ms), b"", *wait)  # A long poll never prefetches.
     return Call(TAKE_BLOCKING, _take_keys(keys), args, partial(_decode_take_blocking, keys.queue), keys.queue)
 
 

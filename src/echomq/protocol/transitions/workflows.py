@@ -180,7 +180,7 @@ def _encode_job(job: StepJob) -> bytes:
 
 
 def _encode_indexes(indexes: Sequence[int]) -> bytes:
-    return b"%06d" * len(indexes) % tuple(indexes)
+    return (b"%06d" * len(indexes)) % tuple(indexes)
 
 
 def _decode_submission(transition: Transition, workflow_id: JobId, reply: Reply) -> Submission:
@@ -414,7 +414,7 @@ def _decode_step(index: int, reply: Reply) -> StepInfo | None:
     )
 
 
-# The steps of a large workflow mostly share these parts.
+# These decoders are cached, because most steps of a large workflow have the same values.
 
 
 @lru_cache(maxsize=len(Trigger))

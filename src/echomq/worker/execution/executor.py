@@ -2,8 +2,8 @@
 
     prepare -> middleware -> handler (event loop, thread or subprocess) -> AckAction
 
-Each job has its own context variables. An async or process job also has its own asyncio task. A sync job has one at
-most until it is prepared, and the thread pool reports its end with a callback.
+Each job has its own context variables. An async or process job also has its own asyncio task. A sync job needs one
+only if its preparation has to wait, and the thread pool reports its end with a callback.
 
 A timeout, a cancellation, a lost lease or a shutdown interrupts the job: a coroutine is cancelled, a subprocess is
 signalled or killed, and a thread has to notice `Context.cancelled`. A handler that ignores this is *stuck*. It keeps
@@ -129,7 +129,7 @@ class Executor:
         self._on_interrupt = on_interrupt
         self._on_error = on_error
         self._loop = asyncio.get_running_loop()
-        self._variables = copy_context()
+        self._context_vars = copy_context()
         self._may_be_idle = asyncio.Event()
         self._stuck_count = 0
         self._is_closed = False
@@ -165,12 +165,12 @@ class Executor:
         self.running[job] = None
         self._preparing_count += 1
         if len(self.running) == 1:
-            self._variables.copy().run(self._start_alone, job)
+            self._context_vars.copy().run(self._start_alone, job)
             return
         # The rest of a batch starts one loop iteration later. That lets the connection flush the next fetch first,
         # so the server processes it while these jobs run.
         if not self._new_jobs:
-            self._loop.call_soon(self._start_new_jobs, context=self._variables)
+            self._loop.call_soon(self._start_new_jobs, context=self._context_vars)
         self._new_jobs.append(job)
 
     def cancel(self, job: ActiveJob, reason: str) -> None:
@@ -247,11 +247,12 @@ class Executor:
         self.failure_hooks.close()
         for job in self.running:
             if job.in_thread:
-                self._loop.call_soon(self._finish_sync, job, asyncio.CancelledError("the worker has stopped"))
+                self._loop.call_soon(self._on_thread_done, job, asyncio.CancelledError("the worker has stopped"))
 
     # Starting and finishing
 
     def _start_alone(self, job: ActiveJob) -> None:
+        """Start the only running job, which has no others to be batched with."""
         CURRENT_JOB.set(job)
         job.asyncio_task = create_lazy_task(self._loop, self._run(job, None))
         self._watch_unstarted([job])
@@ -261,12 +262,15 @@ class Executor:
         time_slice_end = monotonic() + _TIME_SLICE_S  # Decoding can be slow, and may run user code.
         for job in jobs:
             if job in self.running:
-                self._variables.copy().run(self._start_job, job, monotonic() < time_slice_end)
+                self._context_vars.copy().run(self._start_job, job, monotonic() < time_slice_end)
         if with_tasks := [job for job in jobs if job.asyncio_task is not None]:
             self._loop.call_soon(self._watch_unstarted, with_tasks)
 
     def _start_job(self, job: ActiveJob, may_decode: bool) -> None:  # noqa: FBT001 - a callback
-        """Pass a sync job to a thread if it can be prepared without waiting. Create a task for any other job."""
+        """Pass a sync job to a thread if it can be prepared without waiting. Create a task for any other job.
+
+        `may_decode` is False once the time slice is used up. The job is then prepared in its task, which can yield.
+        """
         CURRENT_JOB.set(job)
         try:
             invoker = self._preparer.try_prepare(job) if may_decode and type(job) is not ActiveBatch else None
@@ -383,7 +387,7 @@ class Executor:
         job.is_awaiting_pool = True
         self._mark_started(job)
         self._start_timer(job)
-        self._threads.submit(partial(self._run_in_thread, invoker), job, self._finish_sync)
+        self._threads.submit(partial(self._run_in_thread, invoker), job, self._on_thread_done)
 
     def _run_in_thread(self, invoker: Invoker, job: ActiveJob) -> AckAction:
         """Call a sync handler and encode its result or error."""
@@ -405,7 +409,7 @@ class Executor:
             if job.timeout_ms is not None and not job.is_stuck:
                 job.set_hard_deadline(0)  # Another job may block the event loop before `_finish` is called.
 
-    def _finish_sync(self, job: ActiveJob, result: AckAction | BaseException) -> None:
+    def _on_thread_done(self, job: ActiveJob, result: AckAction | BaseException) -> None:
         job.in_thread = False
         if not isinstance(result, BaseException):
             self._finish(job, result)
@@ -576,13 +580,13 @@ class Executor:
         return self._cancel_timeout_ms if grace_ms is None else grace_ms
 
     def _interrupt(self, job: ActiveJob, reason: str) -> None:
-        """Cancel the job's asyncio task or its wait for a thread. Set the reason to stop on the job first."""
+        """Cancel the job's asyncio task or its wait for a thread. The caller must first record why on the job."""
         if job.asyncio_task is not None:
             job.abort_observed = True
             job.asyncio_task.cancel(reason)
         elif job.is_awaiting_pool and not job.in_thread:
             job.abort_observed = True
-            self._loop.call_soon(self._finish_sync, job, asyncio.CancelledError(reason))
+            self._loop.call_soon(self._on_thread_done, job, asyncio.CancelledError(reason))
 
     def _handle_timeout(self, job: ActiveJob, timeout_ms: int) -> None:
         if job not in self.running:

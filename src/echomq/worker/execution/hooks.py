@@ -39,7 +39,7 @@ class FailureHooks:
         self._on_failure = middleware.hooks("on_failure")[::-1]
         self._backend = backend
         self._threads = threads
-        self._variables = copy_context()
+        self._context_vars = copy_context()
 
     def dispatch(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> asyncio.Task[None] | None:
         """Start the hooks for an acknowledged attempt, if it failed and there are any."""
@@ -51,7 +51,7 @@ class FailureHooks:
         error = job.error
         if error is None:
             error = JobFailedError(str(job.job_id), job.task_name, action.error, job.attempt)
-        task = asyncio.create_task(self._run(hooks, job, error), context=self._variables.copy())
+        task = asyncio.create_task(self._run(hooks, job, error), context=self._context_vars.copy())
         self.pending.add(task)
         task.add_done_callback(self.pending.discard)
         return task

@@ -69,7 +69,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     @classmethod
     def for_job(cls, job: ActiveJob, shard: int, retry_defaults: RetryDefaults, middleware: dict[str, str]) -> Self:
-        """Build the request for a prepared job."""
+        """Build the request for a prepared job. `middleware` comes from `MiddlewareStack.origins`."""
         assert job.request is not None
         function = job.request.definition.function
         return cls(

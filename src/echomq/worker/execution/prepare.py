@@ -106,7 +106,7 @@ class JobPreparer:
         self._info_loader = _AttemptInfoLoader(queue.jobs)
 
     def try_prepare(self, job: ActiveJob) -> Invoker | None:
-        """Like `prepare`, but return None if that would have to wait, which a first attempt normally does not."""
+        """Like `prepare`, but return None if the job needs a request to the server. Most first attempts need none."""
         job.step = step = peek_step(job.payload)
         if job.token != 1 or (step is not None and step.inputs):
             return None

@@ -63,6 +63,7 @@ _MAX_KILL_PASSES: Final = 20
 _FETCH_PAUSE_S: Final = 1.0
 """How long a worker with a full pool leaves a mixed queue to other workers after claiming a process job."""
 _SHORT_JOB_S: Final = 0.02
+"""Process jobs are only prefetched while the latest one took less than this."""
 _MAX_PREFETCHED_WAIT_S: Final = 0.5
 
 _decode_message: Final = msgspec.msgpack.Decoder(ProcessMessage).decode
@@ -454,7 +455,7 @@ class TaskProcess:
         """Make sure that reads end if the process hangs on startup, or exits while a fork keeps the socket open."""
         if not self.is_alive:
             self._kill()  # Killing the forks closes the socket without losing buffered messages.
-            # Unless a fork has left the session and survived.
+            # A fork that has left the session survives that, so also close this end.
             self._monitor = self._loop.call_later(_LIVENESS_INTERVAL_S, self._writer.transport.abort)
         elif self._startup_deadline is not None and time.monotonic() > self._startup_deadline:
             self._reader.set_exception(TimeoutError())

@@ -40,7 +40,7 @@ class ThreadPool:
         self._size = size
         self._name = name
         self._loop = asyncio.get_running_loop()
-        self._variables = copy_context()
+        self._context_vars = copy_context()
         self._calls: deque[tuple[Context, Callable[[Any], object], Any, _OnDone]] = deque()
         self._results: deque[tuple[_OnDone, Any, object]] = deque()
         self._is_delivery_scheduled = False
@@ -128,7 +128,7 @@ class ThreadPool:
 
     def _call_on_loop(self, callback: Callable[..., object], *args: object) -> None:
         with contextlib.suppress(RuntimeError):  # A stuck function can outlive the event loop.
-            self._loop.call_soon_threadsafe(callback, *args, context=self._variables)
+            self._loop.call_soon_threadsafe(callback, *args, context=self._context_vars)
 
     # The methods below run in the pool's threads.
 
@@ -151,13 +151,13 @@ class ThreadPool:
         calls, results = self._calls, self._results
         while calls:
             try:
-                variables, function, argument, on_done = calls.popleft()
+                context_vars, function, argument, on_done = calls.popleft()
             except IndexError:  # Another thread took the last one.
                 return
             if calls and not self._is_waking:
                 self._wake_thread()
             try:
-                results.append((on_done, argument, variables.run(function, argument)))
+                results.append((on_done, argument, context_vars.run(function, argument)))
             except BaseException as error:
                 results.append((on_done, argument, error))
             if not self._is_delivery_scheduled:

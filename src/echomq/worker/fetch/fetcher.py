@@ -464,7 +464,8 @@ class Fetcher(Service):
         """Run due maintenance or prepare to wait, after a fetch that left no claimable jobs."""
         self._is_due = False  # superseded by `verdict.due`
         self._skip_batching = True
-        is_chain, self._expects_job = self._expects_job and bool(verdict.jobs), False
+        is_chain = self._expects_job and bool(verdict.jobs)  # The expected step arrived, so another may follow.
+        self._expects_job = False
         if not verdict.due:
             self.is_queue_empty = not verdict.jobs
             self._maintenance_backoff.reset()

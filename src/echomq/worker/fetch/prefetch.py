@@ -17,8 +17,9 @@ from echomq.worker.job import ActiveJob
 __all__ = ["PrefetchLimit", "StallDetector"]
 
 _BUFFER_S: Final = 0.02
-"""How much work to prefetch. Jobs that take longer than this on average are not prefetched."""
+"""How much work to prefetch per slot. Jobs that take longer than this on average are not prefetched."""
 _SAMPLE_S: Final = 0.05
+"""The shortest interval over which the throughput is measured."""
 _SUSPENSION_S: Final = 10
 _STALL_CHECK_INTERVAL_S: Final = 0.1
 
@@ -44,7 +45,7 @@ class PrefetchLimit:
         self.finished = 0
 
     def available(self, waiting: int) -> int:
-        """Return how many jobs may be prefetched now. This is 0 until half are gone, which keeps the fetches large."""
+        """Return how many more jobs may be prefetched. To keep fetches large, it is 0 while over half are waiting."""
         return self._limit - waiting if 2 * waiting <= self._limit else 0
 
     def update(self) -> None:
@@ -69,7 +70,7 @@ class StallDetector:
 
     Args:
         waiting: The jobs that have no slot, oldest first.
-        on_stall: Has to remove the prefetched jobs from `waiting`.
+        on_stall: Must remove the prefetched jobs from `waiting`.
     """
 
     def __init__(self, waiting: dict[ActiveJob, None], on_stall: Callable[[], None]) -> None:
@@ -88,7 +89,7 @@ class StallDetector:
             self._timer.cancel()
 
     def _check(self, older: ActiveJob | None, newer: ActiveJob | None) -> None:
-        """Look for the jobs that were last in line at the previous two checks."""
+        """Check for a stall. `older` and `newer` are the jobs that were last in line at the previous two checks."""
         self._timer = None
         if older in self._waiting:
             self._on_stall()

@@ -9,7 +9,7 @@
 --@use apply_message
 --@use send_message
 
--- A step has `left` unfinished dependencies. `cause` is the index of the step that it owes a failure to, or '-1'.
+-- A step has `left` unfinished dependencies. `cause` is the index of the step that made it fail, or '-1'.
 local function load_step(workflow, index)
   local step = workflow.steps[index]
   if not step then
