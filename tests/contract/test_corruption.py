@@ -62,7 +62,7 @@ def invalid_in_flight(name: str, value: bytes) -> Corruption:
         return seed.fields(seed.keys.group_active, **{RED: value})
 
     def text(seed: Seed) -> bytes:
-        return b"ERR the field %b of %b is not a whole number" % (red, seed.keys.group_active)
+        return b"ERR the field %b of %b is not a valid integer" % (red, seed.keys.group_active)
 
     return Corruption(name, apply, text)
 
@@ -76,7 +76,7 @@ def invalid_dependencies(name: str, value: bytes) -> Corruption:
     return Corruption(
         name,
         lambda seed: seed.string(key_of(seed), value),
-        lambda seed: b"ERR %b is not a whole number" % key_of(seed),
+        lambda seed: b"ERR %b is not a valid integer" % key_of(seed),
     )
 
 
@@ -206,7 +206,7 @@ def test_reap_dead_letters_exhausted_child_of_corrupt_parent(case: Case, corrupt
 def test_reap_dead_letters_job_with_invalid_counter(case: Case, field: str, value: bytes) -> None:
     seed = case.seed().active(J1, 1, expires=-2).row(J1, **{field: value}).active(J2, 1, expires=-1)
     case.given(seed)
-    text = b"ERR the field %b of %b is not a whole number" % (field.encode(), case.keys.job(J1))
+    text = b"ERR the field %b of %b is not a valid integer" % (field.encode(), case.keys.job(J1))
     after = seed.copy().dead(J1, last_error=text, died_at=0).pending(J2).wake_tokens(1)
     case.assert_step(reap(case.keys), Reaped((J2,), (J1,), (), more=False), after)
 
@@ -215,7 +215,7 @@ def test_reap_dead_letters_job_with_invalid_counter(case: Case, field: str, valu
 def test_claim_many_dead_letters_job_with_invalid_attempts(case: Case, value: bytes) -> None:
     seed = case.seed().pending(J1, value).pending(J2)
     case.given(seed)
-    text = b"ERR the field attempts of %b is not a whole number" % case.keys.job(J1)
+    text = b"ERR the field attempts of %b is not a valid integer" % case.keys.job(J1)
     verdict = case.body.run(claim_many(case.keys, lease_ms=HOUR, size=5))
     assert isinstance(verdict, ClaimedMany)
     assert [item.job_id for item in verdict.jobs] == [J2]
@@ -366,7 +366,7 @@ def test_counters_are_validated_before_writing(case: Case, value: bytes) -> None
     )
     for seed, call in seeds:
         case.given(seed)
-        case.assert_raises(call, ServerError, match="is not a whole number")
+        case.assert_raises(call, ServerError, match="is not a valid integer")
 
 
 def test_stale_is_reported_before_corruption(case: Case) -> None:

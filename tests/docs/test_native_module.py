@@ -362,5 +362,5 @@ def test_only_lua_accepts_non_canonical_numbers(connection: RawConnection, keys:
         assert connection.execute("EVAL", load_script(CLAIM).text, 3, *key_names, text) == []
         error = connection.execute("EMQ.CLAIM", *key_names, text)
         assert isinstance(error, ErrorReply)
-        assert error.text.startswith("ERR lease_ms must be a whole number")
+        assert error.text.startswith("ERR lease_ms must be an integer")
     assert connection.execute("EMQ.CLAIM", *key_names, "1000") == connection.execute("EMQ.CLAIM", *key_names, "7") == []

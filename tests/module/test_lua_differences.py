@@ -81,7 +81,7 @@ def test_take_usage_mentions_block(body: ModuleBody) -> None:
 def test_rejects_non_canonical_numbers(body: ModuleBody, keys: QueueKeys, spelling: str) -> None:
     text = assert_rejected(body, "EMQ.CLAIM", keys.pending, keys.active, keys.base, spelling)
 
-    assert text.startswith("ERR lease_ms must be a whole number from 1 to ")
+    assert text.startswith("ERR lease_ms must be an integer from 1 to ")
 
 
 @pytest.mark.parametrize("position", range(1, 5))

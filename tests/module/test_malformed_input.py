@@ -213,7 +213,7 @@ def test_edge_case_argument_is_rejected_or_matches_lua(body: ModuleBody, sample:
         reply = run_native(body.connection, call, parts)
         if isinstance(reply, ErrorReply):
             assert digest(body.connection) == before, (index, text)
-            strict = "must be a whole number" in reply.text or "base must be" in reply.text
+            strict = "must be an integer" in reply.text or "base must be" in reply.text
             if strict or call.transition.name == "genqueue":
                 continue
         sample.load(body, KEYS)

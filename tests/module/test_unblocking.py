@@ -117,7 +117,7 @@ def test_rejects_invalid_block_arguments(
     enqueue(connection, keys, J1)
     reply = connection.execute(*take_command(keys, 60_000, 1, "", "", "", "", *rest))
     assert isinstance(reply, ErrorReply)
-    assert "take takes the keys" in reply.text or "BLOCK must be a whole number from 1 to 3600000" in reply.text
+    assert "take takes the keys" in reply.text or "BLOCK must be an integer from 1 to 3600000" in reply.text
     assert connection.execute("ZCARD", keys.pending) == 1
 
 

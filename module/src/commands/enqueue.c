@@ -29,7 +29,7 @@ static int reply_bad_id(struct emq_cmd *cmd, struct emq_span id) {
 static bool priority_arg(struct emq_cmd *cmd, int pos, int *priority) {
     *priority = 0;
     if (!emq_has_arg(cmd, pos) || emq_parse_priority(emq_arg(cmd, pos), priority)) return true;
-    emq_reply_error_text(cmd, "ERR priority must be a whole number from -100 to 100");
+    emq_reply_error_text(cmd, "ERR priority must be an integer from -100 to 100");
     return false;
 }
 
@@ -154,7 +154,7 @@ struct enqueue_batch {
 static void reply_bad_batch_id(struct emq_cmd *cmd, struct emq_span id) {
     char text[256];
     int len = (int)(id.len < 160 ? id.len : 160);
-    snprintf(text, sizeof text, "EMQKIND %.*s is no job id", len, id.ptr);
+    snprintf(text, sizeof text, "EMQKIND %.*s is not a job id", len, id.ptr);
     emq_reply_error_text(cmd, text);
 }
 

@@ -42,11 +42,11 @@ static size_t format_error(struct emq_error error, char *text, size_t capacity) 
         len = snprintf(text, capacity, "WRONGTYPE the key %.*s holds a value of another type", key, error.key.ptr);
         break;
     case EMQ_FIELD_NOT_INTEGER:
-        len = snprintf(text, capacity, "ERR the field %.*s of %.*s is not a whole number", field, error.field.ptr, key,
-                       error.key.ptr);
+        len = snprintf(text, capacity, "ERR the field %.*s of %.*s is not a valid integer", field, error.field.ptr,
+                       key, error.key.ptr);
         break;
     case EMQ_KEY_NOT_INTEGER:
-        len = snprintf(text, capacity, "ERR %.*s is not a whole number", key, error.key.ptr);
+        len = snprintf(text, capacity, "ERR %.*s is not a valid integer", key, error.key.ptr);
         break;
     case EMQ_CORRUPT_ROW:
         len = snprintf(text, capacity, "WRONGTYPE the row of %.*s is not a hash", key, error.key.ptr);
@@ -82,7 +82,7 @@ bool emq_int_arg(struct emq_cmd *cmd, int pos, const char *name, long long min, 
     struct emq_span text = emq_arg(cmd, pos);
     if (emq_parse_int(text.ptr, text.len, min, max, number)) return true;
     char message[160];
-    snprintf(message, sizeof message, "ERR %s must be a whole number from %lld to %lld", name, min, max);
+    snprintf(message, sizeof message, "ERR %s must be an integer from %lld to %lld", name, min, max);
     emq_reply_error_text(cmd, message);
     return false;
 }

@@ -205,7 +205,7 @@ def test_dead_letters_job_with_invalid_attempts(case: Case, make_call: ClaimFact
     seed = case.seed().pending(J1, value, group=red).pending(J2, group=red)
     case.given(seed)
     assert_claims(case, make_call, Claimed(J2, b"p", ONE, RED))
-    text = b"ERR the field attempts of %b is not a whole number" % case.keys.job(J1)
+    text = b"ERR the field attempts of %b is not a valid integer" % case.keys.job(J1)
     after = seed.copy().dead(J1, last_error=text, died_at=0).active(J2, 1, expires=1).in_flight(RED, 1)
     case.assert_state(after)
 

@@ -429,7 +429,7 @@ def test_dead_letters_and_reports_corrupt_jobs(case: Case) -> None:
         .member(case.keys.dead, J4, 0)
     )
     for job in (J2, J5):
-        text = b"ERR the field attempts of %b is not a whole number" % case.keys.job(job)
+        text = b"ERR the field attempts of %b is not a valid integer" % case.keys.job(job)
         after.dead(job, last_error=text, died_at=0)
     case.assert_state(mark_leased(after, verdict.jobs))
 

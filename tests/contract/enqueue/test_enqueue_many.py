@@ -37,7 +37,7 @@ def test_non_job_id_rejects_batch(case: Case) -> None:
     call = enqueue_many(case.keys, [NewJob(J1, b"1"), NewJob(J2, b"2")])
     non_job_id = b"ORD" + J2[3:]
     mixed = replace(call, args=[non_job_id if arg == J2 else arg for arg in call.args])
-    case.assert_raises(mixed, IdNamespaceError, match=f"EMQKIND {non_job_id.decode()} is no job id")
+    case.assert_raises(mixed, IdNamespaceError, match=f"EMQKIND {non_job_id.decode()} is not a job id")
 
 
 def test_replaces_partial_row(case: Case) -> None:
@@ -96,7 +96,7 @@ def test_corrupt_lane_rejects_batch(case: Case) -> None:
     case.assert_wrong_type(enqueue_many(case.keys, jobs), match=RED)
     corrupted = case.seed().fields(case.keys.group_active, **{RED: b"many"})
     case.given(corrupted)
-    case.assert_raises(enqueue_many(case.keys, jobs), ServerError, match="is not a whole number")
+    case.assert_raises(enqueue_many(case.keys, jobs), ServerError, match="is not a valid integer")
 
 
 def test_batch_can_span_1000_lanes(case: Case) -> None:

@@ -209,7 +209,7 @@ def test_corrupt_lane_or_parent_blocks_only_waiting_jobs(case: Case) -> None:
     seed = case.seed().awaiting_children(PARENT, 1).pending(J1, parent=PARENT)
     seed.string(case.keys.job(PARENT) + b":dependencies", b"many")
     case.given(seed)
-    case.assert_raises(cancel(case.keys, J1), ServerError, match="dependencies is not a whole number")
+    case.assert_raises(cancel(case.keys, J1), ServerError, match="dependencies is not a valid integer")
 
 
 def test_server_enforces_size_limit(case: Case) -> None:

@@ -55,7 +55,7 @@ for i = 1, count do
   local pos = more_args_at + (i - 1) * more_args_width
   local id, group = ARGV[pos], ARGV[pos + 3]
   if sub(id, 1, 3) ~= 'JOB' then
-    return redis.error_reply('EMQKIND ' .. id .. ' is no job id')
+    return redis.error_reply('EMQKIND ' .. id .. ' is not a job id')
   end
   if ARGV[pos + 2] ~= '' then
     parse_int('max_attempts', ARGV[pos + 2], 1, 999999999999999)

@@ -76,7 +76,7 @@ else
   for i = 1, count do
     local tick = parse_int('tick', ARGV[more_args_at + (i - 1) * 2 + 1], 0)
     if tick <= before then
-      return redis.error_reply('ERR ticks must ascend from due_ms on')
+      return redis.error_reply('ERR ticks must be in ascending order and not before due_ms')
     elseif tick > now then
       return { 'early', format_int(now) }
     end

@@ -37,7 +37,7 @@ if cursor ~= '' and not single_lane then
   end
   local pattern = name == 'lanes' and '^.' or name == 'ring' and '^%d+$' or '^%d+ %d+$'
   if not source or (position ~= '' and not string.find(position, pattern)) or (name ~= 'lanes' and #position > 30) then
-    return redis.error_reply('ERR the cursor must be empty, or the one of the page before')
+    return redis.error_reply('ERR the cursor must be empty or come from the previous page')
   end
 end
 

@@ -15,7 +15,7 @@
 
 local call, pcall = redis.call, redis.pcall
 if #listener < 1 or #listener > 64 or string.find(listener, '[^!-~]') then
-  return redis.error_reply('ERR the listener must be 1 to 64 printable characters without a blank')
+  return redis.error_reply('ERR the listener must be 1 to 64 printable characters without spaces')
 end
 local row_prefix, replies, total_bytes = base_key .. 'job:', {}, 0
 local count = #ARGV - more_args_at + 1

@@ -46,11 +46,11 @@ local phase = phase_ms ~= '' and parse_int('phase_ms', phase_ms, 0, 999999999999
 if (every == nil) == (cron == '') then
   return redis.error_reply('ERR register_schedule takes every_ms or cron, and not both')
 elseif (every and zone .. skipped .. repeated ~= '') or (not every and (phase or zone == '')) then
-  return redis.error_reply('ERR a cron text has a zone and no phase, a period has no zone')
+  return redis.error_reply('ERR cron needs a zone and takes no phase_ms; every_ms takes no zone or DST policy')
 elseif (missed ~= 'skip' and missed ~= 'once' and missed ~= 'all') or (overlap ~= 'allow' and overlap ~= 'skip') then
-  return redis.error_reply('ERR missed must be skip, once or all, and overlap allow or skip')
+  return redis.error_reply('ERR missed must be skip, once or all, and overlap must be allow or skip')
 elseif unique ~= '' and not parse_unique(unique) then
-  return redis.error_reply('ERR unique must be a did, a rule and a period')
+  return redis.error_reply('ERR unique must be a deduplication id, a rule and a period')
 end
 local job_priority = priority ~= '' and parse_int('priority', priority, -100, 100) or 0
 local given = {

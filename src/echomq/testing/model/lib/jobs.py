@@ -68,7 +68,7 @@ JOB_SUBKEYS: Final = (b"logs", b"lock", b"dependencies", b"processed", b"failed"
 MAX_FREE_EXPIRIES: Final = 12
 """How often the lease of a final attempt may expire before `mark_started` without the attempt being counted."""
 
-STALE: Final = "EMQSTALE the token is not that of a current holder"
+STALE: Final = "EMQSTALE the token is not the current one, or the job is not leased"
 
 MAX_REPLY_BYTES: Final = 4 * 1024 * 1024
 """A batch reply is truncated once this many bytes have been read."""

@@ -108,9 +108,9 @@ def load_schedule(space: Keyspace, key: bytes) -> ScheduleRecord | None:
     maximum = _read_int(row, key, b"most", 1, MAX_CATCH_UP, required=True)
     mode, overlap = row.get(b"missed") or b"", row.get(b"overlap")
     if mode.decode("utf-8", "replace") not in list(MisfireMode) or overlap not in (b"allow", b"skip"):
-        raise CorruptDataError(b"ERR a field of %b is none of its words" % key)
+        raise CorruptDataError(b"ERR the record %b has an invalid policy" % key)
     if b"template" not in row or (period is None and (b"cron" not in row or b"zone" not in row)):
-        raise CorruptDataError(b"ERR the record %b has no template, or no timing" % key)
+        raise CorruptDataError(b"ERR the record %b has no template or no trigger" % key)
     unique = parse_unique_key(row.get(b"unique") or b"")
     if unique is None and b"unique" in row:
         raise CorruptDataError(b"ERR the record %b has an invalid unique key" % key)

@@ -235,7 +235,7 @@ class NotAnIntegerError(CorruptDataError):
     """A stored counter is not a valid integer."""
 
     def __init__(self, label: bytes) -> None:
-        super().__init__(b"ERR %b is not a whole number" % label)
+        super().__init__(b"ERR %b is not a valid integer" % label)
 
 
 def parse_int(text: bytes) -> int | None:

@@ -135,7 +135,7 @@ def enqueue_many(space: Keyspace, call: CallArgs) -> Reply:
     replies: list[Reply] = []
     for job, _payload, _max_attempts, group, _priority in call.more_args:
         if not is_job_id(job):
-            return ErrorReply(f"EMQKIND {job.decode('utf-8', 'replace')} is no job id")
+            return ErrorReply(f"EMQKIND {job.decode('utf-8', 'replace')} is not a job id")
         if has_corrupt_row(script, job):
             return corrupt_row_error(job)
         if b"attempts" in space.hash(call.names.row(job)) or job in new_ids:

@@ -119,7 +119,7 @@ def _cron_ticks(call: CallArgs) -> tuple[list[int], int, int] | ErrorReply:
     ticks = [int(tick) for _, tick in call.more_args]
     due_ms, next_ms, missed_ticks = call.integer("due_ms"), call.integer("next_ms"), call.integer("dropped")
     if any(later <= earlier for earlier, later in zip([due_ms - 1, *ticks], ticks, strict=False)):
-        return ErrorReply("ERR ticks must ascend from due_ms on")
+        return ErrorReply("ERR ticks must be in ascending order and not before due_ms")
     if next_ms <= max([due_ms, *ticks]):
         return ErrorReply("ERR next_ms must be later than due_ms and each tick")
     return ticks, next_ms, missed_ticks

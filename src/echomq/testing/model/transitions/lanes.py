@@ -35,7 +35,7 @@ def lanes(space: Keyspace, call: CallArgs) -> Reply:
     if cursor == IDLE_LANES.encode():
         cursor = b"rest "
     if cursor and not cursor.startswith((b"live ", b"rest ")):
-        return ErrorReply("ERR the cursor must be empty, or the one of the page before")
+        return ErrorReply("ERR the cursor must be empty or come from the previous page")
     live = _live_lanes(script)
     positions = [b"live " + group for group in live] + [b"rest " + group for group in _other_lanes(script, set(live))]
     remaining = [position for position in positions if position > cursor]

@@ -33,7 +33,7 @@ def watch_many(space: Keyspace, call: CallArgs) -> Reply:
     """Return the outcome of each job, and register the listener on those that have not finished."""
     listener = call.args["listener"]
     if _LISTENER.fullmatch(listener) is None:
-        return ErrorReply("ERR the listener must be 1 to 64 printable characters without a blank")
+        return ErrorReply("ERR the listener must be 1 to 64 printable characters without spaces")
     script, replies, total_bytes = ScriptRun(space, call.names), list[Reply](), 0
     for (job_id,) in call.more_args:
         reply = _read_outcome(script, job_id)

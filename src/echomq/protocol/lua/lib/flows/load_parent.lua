@@ -19,7 +19,7 @@ local function check_parent_keys(base, parent)
   end
   local left, counter_err = try_read('GET', key .. ':dependencies')
   if left and not parse_counter(left) then
-    return 'ERR ' .. key .. ':dependencies is not a whole number'
+    return 'ERR ' .. key .. ':dependencies is not a valid integer'
   end
   local _, pending_err = try_read('ZCARD', base .. 'pending')
   local _, dead_err = try_read('ZCARD', base .. 'dead')

@@ -43,9 +43,9 @@ local function load_schedule(record_key)
   record.max = parse_field(record, 'most', 1, 1000, true)
   local missed, overlap = record.missed, record.overlap
   if (missed ~= 'skip' and missed ~= 'once' and missed ~= 'all') or (overlap ~= 'allow' and overlap ~= 'skip') then
-    record.corruption = record.corruption or 'ERR a field of ' .. record_key .. ' is none of its words'
+    record.corruption = record.corruption or 'ERR the record ' .. record_key .. ' has an invalid policy'
   elseif not record.template or not (record.every_ms or (record.cron and record.zone)) then
-    record.corruption = record.corruption or 'ERR the record ' .. record_key .. ' has no template, or no timing'
+    record.corruption = record.corruption or 'ERR the record ' .. record_key .. ' has no template or no trigger'
   end
   if record.unique then
     record.did, record.rule, record.period = parse_unique(record.unique)

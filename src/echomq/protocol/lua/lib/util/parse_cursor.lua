@@ -6,5 +6,5 @@ local function parse_cursor(text)
   if string.find(text, '^%d+$') and #text <= 20 then
     return text
   end
-  error({ err = 'ERR the cursor must be empty, or the one of the call before' })
+  error({ err = 'ERR the cursor must be empty or come from the previous call' })
 end

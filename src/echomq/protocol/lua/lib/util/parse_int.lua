@@ -7,5 +7,5 @@ local function parse_int(name, text, minimum, maximum)
   if number and number >= minimum and number <= maximum and number % 1 == 0 then
     return number
   end
-  error({ err = string.format('ERR %s must be a whole number from %d to %.0f', name, minimum, maximum) })
+  error({ err = string.format('ERR %s must be an integer from %d to %.0f', name, minimum, maximum) })
 end
