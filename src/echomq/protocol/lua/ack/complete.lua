@@ -78,8 +78,8 @@ end
 local lane = group and or_raise(load_lane(base, group))
 local parent, notify_parent
 if row[3] and not corruption then
---@use load_parent
---@use child_completed
+  --@use load_parent
+  --@use child_completed
   parent, corruption = load_parent(base, row[3], row[4])
   notify_parent = function()
     child_completed(base, parent, id, result and result ~= '' and result or id)
@@ -97,7 +97,7 @@ if parent then
   notify_parent()
 end
 if row[5] then
---@use notify_watchers
+  --@use notify_watchers
   notify_watchers(base, row[5], 'completed', id, attempts, now_ms(), result or '')
 end
 flush_lanes(base)

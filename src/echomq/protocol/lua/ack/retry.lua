@@ -96,8 +96,8 @@ end
 local lane = group and or_raise(load_lane(base, group))
 local parent, notify_parent
 if is_dead and row[3] and not corruption then
---@use load_parent
---@use child_died
+  --@use load_parent
+  --@use child_died
   parent, corruption = load_parent(base, row[3], row[4])
   notify_parent = function()
     child_died(base, parent, id, row[5] == 'id' and 'id' or 'fp', reason, now)

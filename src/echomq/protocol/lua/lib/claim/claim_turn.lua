@@ -62,7 +62,7 @@ local function claim_turn(base, ring_key, active_key, lease, share_of)
   local tail, visited = plan_turn(base, walk, plan, share_of)
   local apply_cleanup
   if #plan.invalid > 0 then
---@use plan_cleanup
+    --@use plan_cleanup
     apply_cleanup = select(3, plan_cleanup(base, plan.invalid))
   end
 
