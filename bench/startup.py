@@ -15,7 +15,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from peers.contenders import install_peer
+from comparison.queues import create_environment
 
 from tests.support.servers import valkey_server
 
@@ -34,10 +34,8 @@ def main() -> None:
     parser.add_argument("--peers", type=Path, default=BENCH / ".peers", help="where to install Celery")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    celery = install_peer("celery", ["celery[redis]", "hiredis"], options.peers)
-    if celery.missing:
-        sys.exit(f"cannot install Celery: {celery.missing}")
-    pythons = {"echomq": sys.executable, "celery": celery.command[0]}
+    celery_python = create_environment(options.peers / "celery", ["celery[redis]", "hiredis"])
+    pythons = {"echomq": sys.executable, "celery": celery_python}
     results: dict[str, float] = {}
     with valkey_server(tcp=True) as server:
         url = f"redis://127.0.0.1:{server.port}"

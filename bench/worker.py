@@ -104,9 +104,8 @@ def _run_scenario(
 def _describe_machine() -> dict[str, str]:
     cpuinfo = Path("/proc/cpuinfo")
     model = re.search(r"model name\s*: (.*)", cpuinfo.read_text()) if cpuinfo.exists() else None
-    server, version = re.findall(r"(\w+) server v=(\S+)", subprocess.check_output([server_binary(), "-v"], text=True))[
-        0
-    ]
+    banner = subprocess.check_output([server_binary(), "-v"], text=True)
+    server, version = re.findall(r"(\w+) server v=(\S+)", banner)[0]
     return {
         "date": datetime.datetime.now(datetime.UTC).date().isoformat(),
         "cpu": f"{os.cpu_count()} cores ({model[1] if model else platform.machine()})",

@@ -20,12 +20,11 @@ import tempfile
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from peers.contenders import Contender, install_peer
+from comparison.queues import create_environment
 
 from tests.support.servers import RealServer, valkey_server
 
@@ -36,7 +35,7 @@ CELERY_TUNING = ("--pool=solo", "--prefetch-multiplier=0", "--without-gossip", "
 OWN_TUNING = ("--concurrency=200", "--no-log-completed")
 ORDINARY_WORKLOADS = ("enqueue flat", "work flat", "enqueue lanes", "work lanes")
 ORDINARY_JOBS = 2_000
-OWN = Contender("echomq", (sys.executable, "-m", "peers.own_workflows"))
+OWN_CLIENT = (sys.executable, "-m", "peers.own_workflows")
 OWN_WORKER = (sys.executable, "-m", "echomq", "worker", "peers.own_workflows:app")
 
 
@@ -61,15 +60,14 @@ def main() -> None:
 
 
 def _compare_with_celery(server: RealServer, directory: Path, rounds: int) -> dict[str, float]:
-    celery = install_peer("celery_workflows", ["celery[redis]", "hiredis"], directory)
-    if celery.missing:
-        sys.exit(f"cannot install Celery: {celery.missing}")
-    celery_worker = (celery.command[0], "-m", "celery", "--app=peers.celery_workflows", "worker")
+    python = create_environment(directory / "celery", ["celery[redis]", "hiredis"])
+    celery_client = (python, "-m", "peers.celery_workflows")
+    celery_worker = (python, "-m", "celery", "--app=peers.celery_workflows", "worker")
     variants = {
-        "echomq": (OWN, OWN_WORKER),
-        "echomq tuned": (OWN, (*OWN_WORKER, *OWN_TUNING)),
-        "celery": (celery, celery_worker),
-        "celery tuned": (celery, (*celery_worker, *CELERY_TUNING)),
+        "echomq": (OWN_CLIENT, OWN_WORKER),
+        "echomq tuned": (OWN_CLIENT, (*OWN_WORKER, *OWN_TUNING)),
+        "celery": (celery_client, celery_worker),
+        "celery tuned": (celery_client, (*celery_worker, *CELERY_TUNING)),
     }
     samples: defaultdict[tuple[str, str], list[float]] = defaultdict(list)
     for _ in range(rounds):
@@ -91,7 +89,7 @@ def _measure_fan_in(server: RealServer, rounds: int) -> float:
     for _ in range(rounds):
         with _running(OWN_WORKER, server):
             for size in (small, small, small, large):
-                costs[size].append(_time_workflow(OWN, server, "chord", size) / size)
+                costs[size].append(_time_workflow(OWN_CLIENT, server, "chord", size) / size)
     medians = {size: statistics.median(values) for size, values in costs.items()}
     print("cost per child: " + ", ".join(f"{cost * 1e6:.0f} us at {size:,}" for size, cost in medians.items()))
     return medians[large] / medians[small]
@@ -104,7 +102,7 @@ def _measure_overhead(server: RealServer, rounds: int) -> float:
         clients = {
             name: stack.enter_context(
                 subprocess.Popen(
-                    [sys.executable, "-m", "peers.own_ordinary", "", server.tcp_url, str(ORDINARY_JOBS)],
+                    [sys.executable, "-m", "peers.own_ordinary", server.tcp_url, str(ORDINARY_JOBS)],
                     cwd=BENCH,
                     env={**os.environ, "PYTHONPATH": str(source), "ECHOMQ_NAMESPACE": name},
                     stdin=subprocess.PIPE,
@@ -139,11 +137,9 @@ def _running(command: tuple[str, ...], server: RealServer) -> Iterator[None]:
             worker.terminate()
 
 
-def _time_workflow(client: Contender, server: RealServer, kind: str, size: int) -> float:
-    process = replace(client, environ={"BENCH_URL": _url(server)}).start(kind, "", size)
-    output, errors = process.communicate()
-    if process.returncode:
-        sys.exit(f"{client.name} failed:\n{errors}")
+def _time_workflow(client: tuple[str, ...], server: RealServer, kind: str, size: int) -> float:
+    environ = {**os.environ, "BENCH_URL": _url(server)}
+    output = subprocess.check_output([*client, kind, str(size)], cwd=BENCH, env=environ)
     return float(json.loads(output)["seconds"])
 
 

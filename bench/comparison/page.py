@@ -27,27 +27,27 @@ OWN_COLOR, PEER_COLOR, TEXT_COLOR = "#2563eb", "#9ca3af", "#1f2937"
 
 @dataclass(frozen=True)
 class Metric:
-    """A column of a table. `is_contested` says whether a better value of another queue counts as a loss."""
+    """A column of a table. With `is_ranked`, a better value of another queue is listed as a loss."""
 
     key: str
     heading: str
     is_rate: bool = False
-    is_contested: bool = False
+    is_ranked: bool = False
 
 
 _CPU = (Metric("worker_us", "Worker CPU per job, µs"), Metric("server_us", "Server CPU per job, µs"))
 # The first metric of each method of measurement orders the table and is drawn.
 METRICS = {
     "drain": (
-        Metric("rate", "Jobs per second", is_rate=True, is_contested=True),
+        Metric("rate", "Jobs per second", is_rate=True, is_ranked=True),
         *_CPU,
         Metric("added_rtt_ms", "Added round trip, ms"),
     ),
-    "latency": (Metric("p50_ms", "Median, ms", is_contested=True), Metric("p99_ms", "99th percentile, ms")),
-    "memory": (Metric("bytes", "Bytes per job", is_contested=True),),
+    "latency": (Metric("p50_ms", "Median, ms", is_ranked=True), Metric("p99_ms", "99th percentile, ms")),
+    "memory": (Metric("bytes", "Bytes per job", is_ranked=True),),
     "enqueue": (
-        Metric("single", "Jobs per second, one at a time", is_rate=True, is_contested=True),
-        Metric("bulk", "Jobs per second, in bulk", is_rate=True, is_contested=True),
+        Metric("single", "Jobs per second, one at a time", is_rate=True, is_ranked=True),
+        Metric("bulk", "Jobs per second, in bulk", is_rate=True, is_ranked=True),
     ),
     "backlog": (Metric("cpu_us", "CPU per job, µs"), *_CPU),
 }
@@ -103,7 +103,7 @@ def _losses(results: Results) -> Iterator[tuple[str, ...]]:
     for name in PUBLISHED:
         rows = results.rows(name)
         for metric in METRICS[SCENARIOS[name].method]:
-            for ours in results.rows(name, queue="echomq") if metric.is_contested else ():
+            for ours in results.rows(name, queue="echomq") if metric.is_ranked else ():
                 leads = {row.setup.queue: _lead(row, ours, metric) for row in rows if _is_rival(row, ours)}
                 ahead = [queue for queue in sorted(leads, key=leads.get, reverse=True) if leads[queue] > 1]
                 if ahead:
@@ -179,7 +179,7 @@ def _ranked(results: Results, name: str) -> list[Row]:
     """Return the rows from best to worst, except for backlogs, which stay ordered by size."""
     main = METRICS[SCENARIOS[name].method][0]
     rows = results.rows(name)
-    return sorted(rows, key=lambda row: row[main.key], reverse=main.is_rate) if main.is_contested else rows
+    return sorted(rows, key=lambda row: row[main.key], reverse=main.is_rate) if main.is_ranked else rows
 
 
 def _label(row: Row, rows: list[Row]) -> str:

@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from peers.contenders import install_peer
 from redis import Redis
 
 AT_LEAST_ONCE = "At least once"
@@ -284,10 +283,7 @@ def install(queue: Queue, directory: Path) -> Installation:
         base = next(filter(None, map(shutil.which, queue.pythons)), None) if queue.pythons else python
         if base is None and not (directory / queue.name).exists():
             raise UnavailableError(f"needs {' or '.join(queue.pythons)} on the PATH")
-        peer = install_peer(queue.name, queue.packages.split(), directory, python=base or python)
-        if peer.missing:
-            raise UnavailableError(peer.missing)
-        python = peer.command[0]
+        python = create_environment(directory / queue.name, queue.packages.split(), python=base or python)
     script = (
         "import importlib.metadata, platform, sys;"
         "print(importlib.metadata.version(sys.argv[1]), platform.python_version() + sys.abiflags)"
@@ -299,6 +295,23 @@ def install(queue: Queue, directory: Path) -> Installation:
         (python, "-m", "peers.producer", "own" if queue.name == "echomq" else queue.name),
         {"PATH": f"{Path(python).parent}{os.pathsep}{os.environ['PATH']}"},
     )
+
+
+def create_environment(directory: Path, packages: list[str], *, python: str = sys.executable) -> str:
+    """Create a virtual environment with `packages` unless it exists, and return the path of its interpreter.
+
+    Raises:
+        UnavailableError: The installation failed.
+    """
+    interpreter = directory / "bin" / "python"
+    if not interpreter.exists():
+        try:
+            _output(python, "-m", "venv", str(directory))
+            _output(str(interpreter), "-m", "pip", "install", "--quiet", *packages)
+        except UnavailableError:
+            shutil.rmtree(directory, ignore_errors=True)
+            raise
+    return str(interpreter)
 
 
 def _install_node(queue: Queue, directory: Path) -> Installation:
@@ -317,5 +330,7 @@ def _install_node(queue: Queue, directory: Path) -> Installation:
 def _output(*command: str) -> str:
     try:
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError) as error:
+    except OSError as error:
         raise UnavailableError(str(error)) from error
+    except subprocess.CalledProcessError as error:
+        raise UnavailableError((error.stderr.strip() or str(error))[-300:]) from error

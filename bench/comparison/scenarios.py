@@ -21,7 +21,8 @@ class Setup:
         queue: A key of `QUEUES`.
         task: `sync`, `async`, `process`, `io` or `lanes`.
         settings: `default` or `tuned`.
-        server: `plain`, `module` (has the native module), `recommended` (has `RECOMMENDED_SERVER`) or `distant`.
+        server: `plain`, `module` (has the native module), `recommended` (has `RECOMMENDED_SERVER`) or `distant`
+            (behind a proxy that adds latency).
         waiting: The number of waiting jobs to maintain, in the `backlog` scenario.
     """
 
@@ -38,7 +39,7 @@ class Scenario:
 
     Attributes:
         title: The heading of the chart.
-        method: How `Bench` measures one configuration.
+        method: Selects the method `Bench._measure_<method>`, which measures one configuration.
         setups: The configurations.
         max_speed: A rough upper bound of jobs per second, for the first guess of a job count.
         max_jobs: The largest job count.
@@ -60,7 +61,7 @@ def _each(task: str, *settings: str, among: Iterable[str] = QUEUES) -> tuple[Set
     return tuple(Setup(name, task, kind) for kind in settings for name in among if task in QUEUES[name].tuning)
 
 
-def _natural(settings: str, among: Iterable[str] = QUEUES) -> tuple[Setup, ...]:
+def _async_or_sync(settings: str, among: Iterable[str] = QUEUES) -> tuple[Setup, ...]:
     """Return a configuration for each queue, with an async task if it supports them."""
     return tuple(Setup(name, "async" if "async" in QUEUES[name].tuning else "sync", settings) for name in among)
 
@@ -74,15 +75,15 @@ def _on(server: str, setups: Iterable[Setup]) -> tuple[Setup, ...]:
 
 
 _JOB_QUEUES = [name for name in QUEUES if name != "bare"]
-_STORED = _natural("default", _JOB_QUEUES)
+_MEMORY_SETUPS = _async_or_sync("default", _JOB_QUEUES)
 
 SCENARIOS = {
     "defaults": Scenario("Sync tasks, default settings", "drain", _each("sync", "default", among=_JOB_QUEUES)),
     "sync": Scenario("Sync tasks, tuned", "drain", (_module("sync"), *_each("sync", "tuned"))),
     "async": Scenario("Async tasks, tuned", "drain", (_module("async"), *_each("async", "tuned"))),
     "lanes": Scenario("Results and 1,000 lanes", "drain", (Setup("echomq", "lanes"), Setup("dramatiq")), 12_000),
-    "latency": Scenario("Idle latency", "latency", (Setup("echomq"), _module("async"), *_natural("tuned"))),
-    "memory": Scenario("Server memory", "memory", (*_STORED, *_on("recommended", _STORED)), max_rounds=1),
+    "latency": Scenario("Idle latency", "latency", (Setup("echomq"), _module("async"), *_async_or_sync("tuned"))),
+    "memory": Scenario("Server memory", "memory", (*_MEMORY_SETUPS, *_on("recommended", _MEMORY_SETUPS)), max_rounds=1),
     "async-defaults": Scenario("Async tasks, default settings", "drain", _each("async", "default")),
     "process": Scenario("Tasks in child processes", "drain", _each("process", "default", "tuned"), 10_000),
     "io": Scenario("Tasks that wait for 10 ms", "drain", _each("io", "default", "tuned"), 15_000),
@@ -97,7 +98,7 @@ SCENARIOS = {
     "network": Scenario(
         "1 ms of network round trip", "drain", _on("distant", _each("sync", "default", "tuned", among=SHORT_LIST))
     ),
-    "enqueue": Scenario("Enqueueing", "enqueue", (_module("async"), *_natural("tuned"))),
+    "enqueue": Scenario("Enqueueing", "enqueue", (_module("async"), *_async_or_sync("tuned"))),
     "backlog": Scenario("Large backlogs", "backlog", tuple(Setup("echomq", waiting=size) for size in BACKLOGS)),
     "worker-memory": Scenario("Worker memory", "worker_memory", (_module("async"),), max_rounds=1),
 }

@@ -10,7 +10,7 @@ import time
 
 from echomq import EchoMQ, Worker
 
-_, url, size = sys.argv[1:]
+url, size = sys.argv[1:]
 count = int(size)
 app = EchoMQ(url)
 

@@ -33,7 +33,7 @@ def run(kind: str, count: int) -> int:
 
 
 if __name__ == "__main__":
-    kind, _, size = sys.argv[1:]
+    kind, size = sys.argv[1:]
     run(kind, 20)  # Waits for the worker and opens the connections.
     start = time.perf_counter()
     assert run(kind, int(size)) == int(size)
