@@ -8,6 +8,7 @@ import pytest
 from echomq import Context, EchoMQ, Fail, JobFailedError, Task, Worker
 from echomq.errors import WorkflowFailedError
 from echomq.protocol import Children, FlowJob
+from echomq.protocol.records import Taken
 from echomq.protocol.records.workflows import WorkflowState
 from echomq.protocol.states import JobState
 from echomq.workflows import StepFailure, chain, group
@@ -121,6 +122,45 @@ async def test_retry_of_the_job_continues_its_failed_workflow(app: EchoMQ, queue
     async with running_worker(Worker(app, queue, options=fast_options())):
         assert await job.result(WAIT_TIMEOUT_S) == ["solid", "flaky"]
     assert sorted(calls) == ["flaky", "flaky", "raised", "solid"]
+
+
+async def test_release_of_a_resumed_job_does_not_retry_its_failed_workflow(app: EchoMQ, queue: str) -> None:
+    calls: list[str] = []
+    jobs, other = app.jobs(queue), f"{queue}-other"
+
+    @app.task(name="child", queue=other, max_attempts=1)
+    async def child() -> None:
+        calls.append("child")
+        raise Fail("declined")
+
+    @app.task(name="parent", queue=queue)
+    async def parent(ctx: Context) -> None:
+        with pytest.raises(WorkflowFailedError):
+            await ctx.wait_for(child.step())
+
+    async def release_unstarted() -> None:
+        """Do what a worker does with a prefetched job that gets no slot."""
+        taken = await jobs.take(lease_ms=60_000, size=1, prefetch=True)
+        assert isinstance(taken, Taken)
+        await jobs.release(job.job_id, taken.jobs[0].token, not_started=True)
+
+    async def is_resumed() -> bool:
+        await app.workflows(queue).pump()
+        return await jobs.get_state(job.job_id) is JobState.PENDING
+
+    async def is_waiting() -> bool:
+        return await jobs.get_state(job.job_id) is JobState.AWAITING_CHILDREN
+
+    job = await parent.enqueue()
+    await release_unstarted()
+    async with running_worker(Worker(app, queue, options=fast_options())):
+        await eventually(is_waiting)
+    async with running_worker(Worker(app, other, options=fast_options())):
+        await eventually(is_resumed)
+        await release_unstarted()
+        async with running_worker(Worker(app, queue, options=fast_options())):
+            await job.result(WAIT_TIMEOUT_S)
+    assert calls == ["child"]
 
 
 async def test_cancelling_a_waiting_job_interrupts_its_children(app: EchoMQ, queue: str) -> None:

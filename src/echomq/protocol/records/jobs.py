@@ -127,7 +127,7 @@ class AttemptInfo(Struct, frozen=True):
         crashes: Attempts that ended with an expired lease or a crashed process.
         max_attempts: The job's own attempt limit, if it has one.
         workflows: The workflows that the job has started with `await_workflow`, in order.
-        awaiting_attempt: The last attempt that ended with `await_workflow`, or 0.
+        awaiting_attempt: The last attempt that ended with `await_workflow`, not counting those in `not_started`, or 0.
     """
 
     job_id: JobId

@@ -185,7 +185,7 @@ class JobPreparer:
             job.checkpoint_data = info.checkpoint
             job.failures = info.failures or b""
             if info.workflows:
-                is_resumed = job.token == info.awaiting_attempt + 1
+                is_resumed = job.token - info.not_started == info.awaiting_attempt + 1
                 job.children = ChildWorkflows([*map(str, info.workflows)], is_resumed=is_resumed)
         return info
 

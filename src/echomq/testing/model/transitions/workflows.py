@@ -18,7 +18,7 @@ from echomq.testing.model.lib.jobs import (
 from echomq.testing.model.lib.messages import REPORT, Dispatcher, Receiver, read_sequence
 from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun, try_read
 from echomq.testing.model.lib.workflows import Workflow, WorkflowRunner, WorkflowStore
-from echomq.testing.model.store.base import CorruptDataError
+from echomq.testing.model.store.base import CorruptDataError, parse_int
 from echomq.testing.model.store.keyspace import Keyspace
 from echomq.testing.model.store.types import Hash, List
 
@@ -90,8 +90,10 @@ def await_workflow(space: Keyspace, call: CallArgs) -> Reply:
     script, names, token = ScriptRun(space, call.names), call.names, call.args["token"]
     if (job := load_job(script, call.args["id"])) is None:
         return ErrorReply("EMQSTALE job gone")
-    last_token, *awaited = (job.row.get(b"awaited") or b"").split(b" ")
-    if not job.has_token(token) or last_token == token:
+    last_begun, *awaited = (job.row.get(b"awaited") or b"").split(b" ")
+    attempts = parse_int(token)
+    begun = token if attempts is None else b"%d" % (attempts - job.row.get_int(b"unbegun"))
+    if not job.has_token(token) or last_begun == begun:
         return ErrorReply(STALE)
     job.row.require_int(b"unspent")  # Validate before writing.
     job.validate_requeue()
@@ -127,7 +129,7 @@ def await_workflow(space: Keyspace, call: CallArgs) -> Reply:
     else:
         make_ready(job)
     job.row.increment(b"unspent", 1)
-    job.row.set(b"awaited", b" ".join([token, *awaited]))
+    job.row.set(b"awaited", b" ".join([begun, *awaited]))
     script.flush()
     return 1
 
