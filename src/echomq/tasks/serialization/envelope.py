@@ -176,7 +176,7 @@ def decompress_payload(payload: bytes | None) -> bytes | None:
         if payload is None or envelope.compression != "zlib":
             return payload
         return replace_arguments(payload, envelope.arguments(encoding), encoding)
-    except DecodeError:
+    except (DecodeError, msgspec.DecodeError, UnicodeError):  # `replace_arguments` also decodes unknown keys.
         return payload
 
 

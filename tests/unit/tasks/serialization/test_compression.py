@@ -74,6 +74,12 @@ def test_corrupt_data_is_rejected(encoding: Encoding) -> None:
         assert decompress_payload(payload)
 
 
+def test_envelope_with_unreadable_key_is_displayed_as_it_is(encoding: Encoding) -> None:
+    payload = define(encoding)[1].options(headers={"trace": "t"}).message(TEXT).payload()
+    payload = payload.replace(b"headers", b"\xffeaders")
+    assert decompress_payload(payload) == payload
+
+
 def test_bomb_is_rejected_with_bounded_memory(encoding: Encoding) -> None:
     app, _ = define(encoding)
     payload = wrap(encoding, zlib.compress(bytes(8 * MAX_BYTES), 1))
