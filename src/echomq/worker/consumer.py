@@ -233,11 +233,6 @@ class QueueConsumer:
         """The number of running handlers."""
         return len(self._executor.running)
 
-    @property
-    def waiting(self) -> int:
-        """The number of claimed jobs that have no slot yet."""
-        return len(self._executor.waiting)
-
     def running_jobs(self) -> list[ActiveJob]:
         """Return the jobs that occupy a slot. Thread-safe."""
         return list(self._executor.running)
@@ -440,7 +435,8 @@ class QueueConsumer:
         units = [
             unit
             for unit in self._executor.waiting
-            if lane in (None, unit.lane) and any(job.is_prefetched for job in unit.members)
+            # A suspect that waits as a batch holds the poison job gate, and is already marked as started.
+            if lane in (None, unit.lane) and any(job.is_prefetched and not job.is_suspect for job in unit.members)
         ]
         for unit in units:
             self._discard_waiting(unit)

@@ -123,7 +123,8 @@ class ConsumerSet:
     def _on_slots_changed(self) -> None:
         """Give free slots to waiting jobs first, then offer the rest to the fetchers."""
         while (queue := self._pool.next_waiting()) is not None:
-            next(consumer for consumer in self._by_queue[queue] if consumer.waiting).start_waiting_job()
+            rotation = self._rotations.get(queue)
+            self._by_queue[queue][0 if rotation is None else rotation.waiting.popleft()].start_waiting_job()
         if not self._pool.running:
             # The last job also flushes the acks. Without a delay here, the next fetch is sent in the same write.
             self._wake_fetchers()

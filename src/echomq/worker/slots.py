@@ -14,6 +14,7 @@ A sharded queue counts as one queue. Its shards take turns at using its share; s
 """
 
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from heapq import heapify, heapreplace
@@ -379,6 +380,10 @@ class ShardRotation:
     Dividing the share instead would shrink every batch of claims and acknowledgements by the number of shards. For the
     same reason, a shard with a backlog keeps its turn for 20 ms, or for one fetch if that takes longer. A shard that
     has caught up leaves the rotation until it is woken.
+
+    Attributes:
+        current: The shard whose turn it is.
+        waiting: The shard of each claimed job that has no slot yet, oldest first.
     """
 
     def __init__(self, now_s: Callable[[], float] = monotonic) -> None:
@@ -386,6 +391,7 @@ class ShardRotation:
         self._shards: dict[int, None] = {}
         self._turn_ends_s = 0.0
         self.current: int | None = None
+        self.waiting: deque[int] = deque()
 
     def join(self, shard: int) -> None:
         """Add a shard at the end, unless it is already waiting."""
@@ -457,6 +463,18 @@ class ShardSlots(SharedSlots):
     def yield_share(self) -> None:
         """Let other queues use the share until `request_turn`. The shard keeps its turn."""
         super().fetch_finished(is_backlogged=False)
+
+    def acquire(self) -> bool:
+        """Take a slot from the pool, or put the job in line behind those of all shards."""
+        has_slot = self._pool.acquire(self._queue)
+        if not has_slot:
+            self._rotation.waiting.append(self._shard)
+        return has_slot
+
+    def discard_waiting(self) -> None:
+        """Stop counting a job as waiting."""
+        super().discard_waiting()
+        self._rotation.waiting.remove(self._shard)
 
 
 class JobLimit:

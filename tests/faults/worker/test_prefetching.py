@@ -4,13 +4,15 @@ import asyncio
 import contextlib
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, RateLimited, Worker
+from echomq import Context, EchoMQ, JobId, RateLimited, Worker
+from echomq.worker.consumer import QueueConsumer
 from echomq.worker.fetch import prefetch
+from echomq.worker.job import ActiveJob
 from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
@@ -153,3 +155,30 @@ async def test_rate_limited_lane_starts_no_prefetched_jobs(app: EchoMQ, queue: s
     async with running_worker(Worker(app, queue, options=fast_options(concurrency=1, max_prefetch=PREFETCHED))):
         await wait_for_counts(app.jobs(queue), completed=LONG + SHORT - 1, active=0)
     assert calls == {"limited": SHORT, "other": LONG}
+
+
+@pytest.mark.usefixtures("never_stall")
+async def test_jobs_of_all_shards_start_in_the_order_of_their_claims(
+    server: RealServer, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    claimed: list[JobId] = []
+    started: list[JobId] = []
+    on_claimed = QueueConsumer._on_claimed
+
+    def record_claims(consumer: QueueConsumer, jobs: Sequence[ActiveJob]) -> None:
+        claimed.extend(job.job_id for job in jobs)
+        on_claimed(consumer, jobs)
+
+    monkeypatch.setattr(QueueConsumer, "_on_claimed", record_claims)
+    async with EchoMQ(server.url, shards={queue: 4}) as app:
+
+        @app.task(queue=queue)
+        async def work(ctx: Context) -> None:
+            started.append(ctx.job_id)
+            await asyncio.sleep(0.001)
+
+        for _ in range(LONG):
+            await work.enqueue_many([()] * 3)
+        async with running_worker(Worker(app, queue, options=fast_options(concurrency=1, max_prefetch=PREFETCHED))):
+            await wait_for_counts(app.jobs(queue), completed=3 * LONG)
+    assert started == claimed
