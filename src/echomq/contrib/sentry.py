@@ -105,7 +105,7 @@ def _start_span(ctx: Context) -> Any:
         "messaging.system": "echomq",
         "messaging.destination.name": ctx.queue,
         "messaging.message.id": str(ctx.job_id),
-        "messaging.message.retry.count": ctx.attempt - 1,
+        "messaging.message.retry.count": ctx.retries,
     }
     if _IS_VERSION_2:
         transaction = _sdk.continue_trace(_trace_headers(ctx), _OPERATION, ctx.task, "task", origin=_ORIGIN)

@@ -39,6 +39,11 @@ class ContextJob(Protocol):
         ...
 
     @property
+    def retries(self) -> int:
+        """The number of earlier attempts that count toward `max_attempts`."""
+        ...
+
+    @property
     def is_last_attempt(self) -> bool:
         """Whether the job has no attempts left after this one."""
         ...
@@ -153,10 +158,15 @@ class Context:
     def attempt(self) -> int:
         """The attempt number, starting at 1. It is also the attempt's fencing token.
 
-        Snoozed and released attempts increase this number, although they do not count toward `max_attempts`. A server
-        failover can undo a claim, so that two runs get the same number.
+        Snoozed and released attempts increase this number, so a prefetched job can have a higher one on its first run.
+        To count failures, use `retries`. A server failover can undo a claim, so that two runs get the same number.
         """
         return self._job.attempt
+
+    @property
+    def retries(self) -> int:
+        """The number of earlier attempts that count toward `max_attempts`: 0 until the job has failed or crashed."""
+        return self._job.retries
 
     @property
     def is_last_attempt(self) -> bool:

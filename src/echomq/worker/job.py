@@ -142,6 +142,11 @@ class ActiveJob(msgspec.Struct, eq=False):  # A Struct is much cheaper to create
         return self.token - self.uncounted_attempts
 
     @property
+    def retries(self) -> int:
+        """The number of earlier attempts that count toward `max_attempts`."""
+        return self.counted_attempts - 1
+
+    @property
     def is_last_attempt(self) -> bool:
         """Whether the job has no attempts left after this one."""
         return self.max_attempts is not None and self.counted_attempts >= self.max_attempts
@@ -261,7 +266,7 @@ class ActiveBatch(ActiveJob, eq=False):
     def seal(self) -> None:
         """Take the batch's identity from the jobs that it starts with."""
         first = next(iter(self.jobs))
-        self.job_id, self.token = first.job_id, first.token
+        self.job_id, self.token, self.uncounted_attempts = first.job_id, first.token, first.uncounted_attempts
         self.lane = first.lane if all(job.lane == first.lane for job in self.jobs) else None
 
     def __repr__(self) -> str:

@@ -60,11 +60,13 @@ class Workload:
         self.app, self.jobs = app, app.jobs(queue)
         self.gate = asyncio.Event()
         self.attempts: list[int] = []
+        self.retries: set[int] = set()
 
         @app.task(name="work", queue=queue, max_attempts=max_attempts)
         async def work(ctx: Context, is_long: bool) -> None:
             if is_long:
                 self.attempts.append(ctx.attempt)
+                self.retries.add(ctx.retries)
                 await self.gate.wait()
 
         self.task = work
@@ -96,6 +98,8 @@ async def test_releases_prefetched_jobs_when_jobs_become_slow(app: EchoMQ, queue
         await wait_for_counts(workload.jobs, completed=SHORT + LONG, dead=0)
     assert 0 < worker.stats.released <= 2 * PREFETCHED
     assert len(workload.attempts) == LONG
+    assert max(workload.attempts) > 1
+    assert workload.retries == {0}
 
 
 async def test_max_prefetch_zero_claims_only_for_free_slots(app: EchoMQ, queue: str) -> None:

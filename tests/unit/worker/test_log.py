@@ -56,6 +56,17 @@ def test_outcome_is_logged_with_job_details_in_text_and_fields(
     assert {name: getattr(record, name) for name in expected} == expected
 
 
+@pytest.mark.parametrize(("is_started", "level"), [(False, "DEBUG"), (True, "INFO")])
+def test_release_of_prefetched_job_is_quiet_unless_it_ran(
+    is_started: bool, level: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG, "echomq.worker")
+    job = make_active_job()
+    job.is_prefetched, job.is_started = True, is_started
+    log_ack(job, ReleaseAction(), Released(JOB_ID))
+    assert [record.levelname for record in caplog.records] == [level]
+
+
 def test_unknown_details_are_omitted_from_text(caplog: pytest.LogCaptureFixture) -> None:
     log_job_event(logging.ERROR, "lost", make_active_job(), "Job lost")
     assert caplog.messages == [f"Job lost [job_id={JOB_ID} attempt=1]"]

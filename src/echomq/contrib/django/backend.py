@@ -233,7 +233,7 @@ def _result_from_context(
         call,
         str(ctx.job_id),
         _Status.RUNNING,
-        worker_ids=[*[_UNKNOWN_WORKER] * (ctx.attempt - 1), f"{socket.gethostname()}:{os.getpid()}"],
+        worker_ids=[*[_UNKNOWN_WORKER] * ctx.retries, f"{socket.gethostname()}:{os.getpid()}"],
         enqueued_at=ctx.enqueued_at,
         started_at=now,
         last_attempted_at=now,
