@@ -84,11 +84,13 @@ def _summary(results: Results) -> str:
     others = ", ".join(f"{_number(row['rate'])} for {QUEUES[row.setup.queue].title}" for row in quoted)
     others = " and ".join(others.rsplit(", ", 1))
     ours = {name: _number(results.value(name, "rate", server="plain")) for name in ("defaults", "sync", "async")}
+    best = {name: _fastest_peer(results, name) for name in ("sync", "async")}
     text = (
         f"With default settings and no server module, an echomq worker ran **{ours['defaults']} no-op sync jobs per "
         f"second** on {results.machine['cpu'].partition(' (')[0]}.\n"
         f"The same test gave {others}.\n"
-        f"Tuned, one echomq process ran {ours['sync']} sync or {ours['async']} async jobs per second."
+        f"Tuned, one echomq process ran {ours['sync']} sync or {ours['async']} async jobs per second.\n"
+        f"The fastest of the others ran {best['sync']} and {best['async']}."
     )
     is_provisional = any(
         len(samples) < min(MIN_ROUNDS, SCENARIOS[name].max_rounds)
@@ -97,6 +99,11 @@ def _summary(results: Results) -> str:
         for samples in row.samples.values()
     )
     return f"{text}\n**These figures are provisional: they come from a trial run.**" if is_provisional else text
+
+
+def _fastest_peer(results: Results, name: str) -> str:
+    row = max((row for row in results.rows(name) if row.is_peer), key=lambda row: row["rate"])
+    return f"{_number(row['rate'])} ({QUEUES[row.setup.queue].title})"
 
 
 def _losses(results: Results) -> Iterator[tuple[str, ...]]:
