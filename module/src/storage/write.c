@@ -236,20 +236,22 @@ void emq_expire(struct emq_cmd *cmd, struct emq_key *key, long long after_ms) {
     notify(cmd, key, REDISMODULE_NOTIFY_GENERIC, "expire");
 }
 
-/* Delete a key of any type, if it exists. */
-static void delete_by_name(struct emq_cmd *cmd, struct emq_span name) {
+/* Delete a key of any type. Returns whether it existed. */
+static bool delete_by_name(struct emq_cmd *cmd, struct emq_span name) {
     struct emq_key *opened = emq_table_find(&cmd->keys, name);
     if (opened != NULL) {
         struct emq_key *key = emq_open(cmd, opened->name, opened->type, true);
+        bool existed = key->handle != NULL && RedisModule_KeyType(key->handle) != REDISMODULE_KEYTYPE_EMPTY;
         emq_delete(cmd, key);
         key->wrong_type = false;
-        return;
+        return existed;
     }
     const int no_side_effects =
         REDISMODULE_OPEN_KEY_NOTOUCH | REDISMODULE_OPEN_KEY_NONOTIFY | REDISMODULE_OPEN_KEY_NOSTATS;
     RedisModuleString *string = RedisModule_CreateString(NULL, name.ptr, name.len);
     RedisModuleKey *found = RedisModule_OpenKey(cmd->ctx, string, REDISMODULE_READ | no_side_effects);
-    if (found != NULL) {
+    bool exists = found != NULL;
+    if (exists) {
         RedisModule_CloseKey(found);
         found = RedisModule_OpenKey(cmd->ctx, string, REDISMODULE_READ | REDISMODULE_WRITE);
         struct emq_key key = {.name = string, .handle = found, .writable = true};
@@ -257,25 +259,31 @@ static void delete_by_name(struct emq_cmd *cmd, struct emq_span name) {
         RedisModule_CloseKey(found);
     }
     RedisModule_FreeString(NULL, string);
+    return exists;
+}
+
+static bool delete_subkey(struct emq_cmd *cmd, struct emq_span row_name, struct emq_span suffix) {
+    char buffer[256];
+    if (row_name.len + suffix.len <= sizeof buffer) {
+        memcpy(buffer, row_name.ptr, row_name.len);
+        memcpy(buffer + row_name.len, suffix.ptr, suffix.len);
+        return delete_by_name(cmd, (struct emq_span){buffer, row_name.len + suffix.len});
+    }
+    RedisModuleString *name = RedisModule_CreateString(NULL, row_name.ptr, row_name.len);
+    RedisModule_StringAppendBuffer(NULL, name, suffix.ptr, suffix.len);
+    bool existed = delete_by_name(cmd, emq_span_of(name));
+    RedisModule_FreeString(NULL, name);
+    return existed;
 }
 
 void emq_delete_job(struct emq_cmd *cmd, struct emq_key *row) {
-    static const char *const suffixes[] = {":logs", ":lock", ":dependencies", ":processed", ":failed", ":unsuccessful"};
-    enum { MAX_SUFFIX_LEN = 16 };
-    char buffer[256];
     struct emq_span name = row->entry.name;
     emq_delete(cmd, row);
-    for (size_t i = 0; name.len + MAX_SUFFIX_LEN > sizeof buffer && i < sizeof suffixes / sizeof *suffixes; i++) {
-        RedisModuleString *full_name = RedisModule_CreateString(NULL, name.ptr, name.len);
-        RedisModule_StringAppendBuffer(NULL, full_name, suffixes[i], strlen(suffixes[i]));
-        delete_by_name(cmd, emq_span_of(full_name));
-        RedisModule_FreeString(NULL, full_name);
-    }
-    if (name.len + MAX_SUFFIX_LEN > sizeof buffer) return;
-    memcpy(buffer, name.ptr, name.len);
-    for (size_t i = 0; i < sizeof suffixes / sizeof *suffixes; i++) {
-        size_t len = strlen(suffixes[i]);
-        memcpy(buffer + name.len, suffixes[i], len);
-        delete_by_name(cmd, (struct emq_span){buffer, name.len + len});
-    }
+    delete_subkey(cmd, name, emq_literal(":logs"));
+    delete_subkey(cmd, name, emq_literal(":lock"));
+    delete_subkey(cmd, name, emq_literal(":failed"));
+    /* The other two subkeys are never written without this counter. */
+    if (!delete_subkey(cmd, name, emq_literal(":dependencies"))) return;
+    delete_subkey(cmd, name, emq_literal(":processed"));
+    delete_subkey(cmd, name, emq_literal(":unsuccessful"));
 }

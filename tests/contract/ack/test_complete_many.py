@@ -55,6 +55,15 @@ def test_deletes_subkeys(case: Case) -> None:
     case.assert_step(complete_many(case.keys, [Completion(J1, Token(1))]), (Completed(J1),), case.seed().completed(1))
 
 
+def test_deletes_subkeys_of_flow_parent(case: Case) -> None:
+    row = case.keys.job(J2)
+    seed = case.seed().active(J1, 1, expires=1).active(J2, 1, expires=1).remaining_children(J2, 0)
+    seed.fields(row + b":processed", x=b"1").fields(row + b":unsuccessful", y=b"1")
+    case.given(seed.fields(case.keys.job(J1) + b":failed", x=b"1"))
+    call = complete_many(case.keys, [Completion(J1, Token(1)), Completion(J2, Token(1))])
+    case.assert_step(call, (Completed(J1), Completed(J2)), case.seed().completed(2))
+
+
 def test_token_zero_is_stale(case: Case) -> None:
     case.given(case.seed().pending(J1, 0))
     call = complete_many(case.keys, [Completion(J1, Token(1))])

@@ -467,3 +467,16 @@ def test_serves_arbitrary_lane_names(case: Case) -> None:
     verdict = run_take(case, 1)
     assert verdict.jobs == (Claimed(J1, b"p", ONE, "acme@eu+x"),)
     case.assert_state(mark_leased(seed.copy(), verdict.jobs))
+
+
+def test_large_batch_stores_only_leases_and_counts(case: Case) -> None:
+    """The script converts the encodings of `active` and `gactive` for such a batch, which must leave no trace."""
+    seed = case.seed()
+    for number in range(1, 31):
+        fill_lane(seed, f"lane-{number}", 2 * number, 2)
+    case.given(seed)
+    taken = run_take(case, 40)
+    state, expected = case.body.dump(), mark_leased(case.seed(), taken.jobs).state()
+    assert len(taken.jobs) == 40
+    assert state[case.keys.group_active] == expected[case.keys.group_active]
+    assert set(state[case.keys.active].value) == set(taken_ids(taken))

@@ -189,7 +189,7 @@ async def _claim(queue: ScratchQueue, *, lease_ms: int) -> AsyncIterator[Step]:
         Until this moment the job stayed on the server. If the worker had crashed, nothing would have been lost.""",
         await queue.run(complete, job.job_id, job.token),
         [
-            Mark("complete.lua", "  delete_job(job_key)", "Delete the row."),
+            Mark("complete.lua", "'DEL', job_key", "Delete the row."),
             Mark("complete.lua", "'ZREM', active_key", "End the lease.", last="return 1"),
         ],
         sets=_PENDING_AND_ACTIVE,

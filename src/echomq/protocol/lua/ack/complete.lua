@@ -25,7 +25,7 @@
 --@use load_counter
 --@use load_concurrency
 --@use ack_error
---@use delete_job
+--@use delete_flow_keys
 
 local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'parent', 'parent_queue', 'watchers')
 if row.err and is_wrong_type(row) then
@@ -47,7 +47,8 @@ local _, corruption = load_counter(metrics_key, 'count')
 corruption = corruption or load_concurrency(base, active_key)
 
 local function finish_job()
-  delete_job(job_key)
+  redis.call('DEL', job_key, job_key .. ':logs', job_key .. ':lock', job_key .. ':failed')
+  delete_flow_keys(job_key)
   if ttl_ms > 0 then
     local result_key = job_key .. ':result'
     redis.call('DEL', result_key)

@@ -16,7 +16,6 @@ from echomq.testing.model.lib.jobs import (
     STALE,
     Job,
     NoJob,
-    delete_job,
     due_at,
     increment_metric,
     inspect_job,
@@ -85,7 +84,7 @@ def _apply_completion(completion: _PendingCompletion, result_ttl_ms: int, result
     leave_active(completion.active, job)
     if completion.parent is not None:
         completion.parent.completed(job, result or job.id)
-    delete_job(space, job.names, job.id)
+    _delete_completed(job)
     increment_metric(space, job.names, b"completed")
     if result_ttl_ms > 0:
         # Overwrite whatever the key holds, so that an old or foreign value cannot block completion.
@@ -97,6 +96,17 @@ def _apply_completion(completion: _PendingCompletion, result_ttl_ms: int, result
         stored.set(b"completed_at", space.now_ms)
         stored.expire_in(result_ttl_ms)
     watchers.notify_completed(result)
+
+
+def _delete_completed(job: Job) -> None:
+    """Delete a job's row and subkeys. Two of them are never written without the `:dependencies` counter."""
+    space, names = job.space, job.names
+    space.delete(names.row(job.id))
+    for suffix in (b"logs", b"lock", b"failed"):
+        space.delete(names.subkey(job.id, suffix))
+    if space.delete(names.subkey(job.id, b"dependencies")):
+        for suffix in (b"processed", b"unsuccessful"):
+            space.delete(names.subkey(job.id, suffix))
 
 
 def _validate_metric(space: Keyspace, names: KeyNames, metric: bytes) -> None:

@@ -16,14 +16,15 @@ local function complete_jobs(name, base, active_key, jobs_at)
   call('ZCARD', base .. 'pending') -- type check
   load_concurrency(base, active_key)
 
-  local ids, rows = {}, {}
+  local ids, keys, rows = {}, {}, {}
   for i = 1, count do
     ids[i] = args[jobs_at + (i - 1) * 4]
   end
   local leases = count > 0 and call('ZMSCORE', active_key, unpack(ids))
   local groups, seen_groups, is_simple = {}, {}, not changes.capacity
   for i = 1, count do
-    local row = redis.pcall('HMGET', row_prefix .. ids[i], 'attempts', 'group', 'parent', 'watchers')
+    keys[i] = row_prefix .. ids[i]
+    local row = redis.pcall('HMGET', keys[i], 'attempts', 'group', 'parent', 'watchers')
     local group = row[2]
     if group and not seen_groups[group] then
       seen_groups[group], groups[#groups + 1] = true, group
@@ -41,7 +42,7 @@ local function complete_jobs(name, base, active_key, jobs_at)
     check_follow_ups, apply_follow_ups = plan_follow_ups(base, groups)
   end
 
-  local replies, seen, completed, to_delete, to_report, ttls = {}, {}, {}, {}, {}, {}
+  local replies, seen, completed, to_delete, counters, to_report, ttls = {}, {}, {}, {}, {}, {}, {}
   local ttl_text, ttl, used = '', nil, 0
   for i = 1, count do
     local pos = jobs_at + (i - 1) * 4
@@ -52,7 +53,7 @@ local function complete_jobs(name, base, active_key, jobs_at)
       local ttl_ms = ttl_text == '' and 0 or parse_int('result_ttl_ms', ttl_text, 0)
       ttl = ttl_ms > 0 and format_int(ttl_ms) or nil
     end
-    local key, attempts = row_prefix .. id, row[1]
+    local key, attempts = keys[i], row[1]
     if row.err then
       --@use is_wrong_type
       replies[i] = is_wrong_type(row) and 'broken'
@@ -64,11 +65,10 @@ local function complete_jobs(name, base, active_key, jobs_at)
       replies[i] = is_simple and 'completed' or check_follow_ups(id, key, row, leases[i], args[pos + 3])
     end
     if replies[i] == 'completed' then
-      seen[id], completed[#completed + 1] = true, id
-      to_delete[used + 1], to_delete[used + 2], to_delete[used + 3] = key, key .. ':logs', key .. ':lock'
-      to_delete[used + 4], to_delete[used + 5] = key .. ':dependencies', key .. ':processed'
-      to_delete[used + 6], to_delete[used + 7] = key .. ':failed', key .. ':unsuccessful'
-      used = used + 7
+      seen[id], completed[#completed + 1], counters[#counters + 1] = true, id, key .. ':dependencies'
+      to_delete[used + 1], to_delete[used + 2] = key, key .. ':logs'
+      to_delete[used + 3], to_delete[used + 4] = key .. ':lock', key .. ':failed'
+      used = used + 4
       if ttl then
         used = used + 1
         to_delete[used], ttls[i] = key .. ':result', ttl
@@ -87,6 +87,12 @@ local function complete_jobs(name, base, active_key, jobs_at)
   for first = 1, used, 1000 do
     call('DEL', unpack(to_delete, first, math.min(first + 999, used)))
   end
+  if call('EXISTS', unpack(counters)) > 0 then
+    --@use delete_flow_keys
+    for n = 1, #completed do
+      delete_flow_keys(row_prefix .. completed[n])
+    end
+  end
   if #to_report > 0 then
     --@use now_ms
     local now = now_ms()
@@ -95,7 +101,7 @@ local function complete_jobs(name, base, active_key, jobs_at)
       local i = to_report[n]
       local attempts, watchers, result = rows[i][1], rows[i][4], args[jobs_at + (i - 1) * 4 + 3]
       if ttls[i] then
-        local result_key = row_prefix .. ids[i] .. ':result'
+        local result_key = keys[i] .. ':result'
         call('HSET', result_key, 'result', result, 'attempts', attempts, 'completed_at', completed_at)
         call('PEXPIRE', result_key, ttls[i])
       end
