@@ -83,9 +83,13 @@ def allow_abandoning(task: asyncio.Task[Any]) -> None:
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001
 
 
-def create_lazy_task(loop: asyncio.AbstractEventLoop, coro: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def create_lazy_task(
+    loop: asyncio.AbstractEventLoop, coro: Coroutine[Any, Any, T], name: str | None = None
+) -> asyncio.Task[T]:
     """Create a task that does not start before the caller can register it, even with an eager task factory."""
-    return loop.create_task(coro if loop.get_task_factory() is None else _run_next_iteration(coro))
+    if loop.get_task_factory() is None:
+        return asyncio.Task(coro, loop=loop, name=name)
+    return loop.create_task(_run_next_iteration(coro), name=name)
 
 
 async def _run_next_iteration(coro: Coroutine[Any, Any, T]) -> T:

@@ -28,17 +28,13 @@ class TaskRequest(msgspec.Struct, frozen=True, gc=False):
     envelope: Envelope
     codec: ArgumentCodec
     arguments: Arguments
+    timeout_ms: int | None
+    """The job's timeout, falling back to the task's. None means no limit."""
 
     @property
     def injected(self) -> tuple[InjectedParameter, ...]:
         """The parameters that the worker must supply."""
         return self.codec.injected
-
-    @property
-    def timeout_ms(self) -> int | None:
-        """The job's timeout, falling back to the task's. None means no limit."""
-        override = self.envelope.timeout_ms
-        return self.definition.timeout_ms if override is None else override
 
     @property
     def headers(self) -> Mapping[str, str]:
@@ -157,11 +153,13 @@ class TaskRegistry:
         definition = self.get(envelope.task).definition
         codec = definition.schema.arguments(encoding)
         arguments = envelope.arguments(encoding)
-        if envelope.v != definition.version:
+        if envelope.v != definition.upgrades.version:
             # The arguments of a newer version may not decode here, but that must not dead-letter the job.
             untyped = {} if envelope.v > definition.version else codec.decode_untyped(arguments)
             arguments = codec.encode_untyped(definition.upgrades.apply(untyped, envelope.v))
-        return TaskRequest(definition, envelope, codec, codec.decode(arguments))
+        return TaskRequest(
+            definition, envelope, codec, codec.decode(arguments), envelope.timeout_ms or definition.timeout_ms
+        )
 
     def _check_imported_once(self, task: Task[..., Any]) -> None:
         """Reject a second import of a file, which would duplicate its tasks and schedules under other names."""

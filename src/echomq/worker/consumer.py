@@ -27,7 +27,7 @@ from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import Completion, Dead, StoredJob, Token
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.serialization.envelope import peek_task_name
-from echomq.worker.ack.acker import Acker, AckRecorder, PendingAck
+from echomq.worker.ack.acker import Acker, AckRecorder, PendingAck, involves_workflow
 from echomq.worker.ack.history import HistoryWriter
 from echomq.worker.ack.outcome import AckAction, BuryAction, DeferAction, DropAction, ReleaseAction, resolve_action
 from echomq.worker.execution.executor import Executor
@@ -95,6 +95,47 @@ class QueueConsumer:
         final_report: Set when the shutdown is complete.
     """
 
+    # Without slots, CPython looks up the attributes and methods of a class with this many attributes much more slowly.
+    __slots__ = (
+        "_acker",
+        "_active",
+        "_batcher",
+        "_clock",
+        "_context",
+        "_crash",
+        "_events",
+        "_executor",
+        "_fetcher",
+        "_heartbeat",
+        "_hooks",
+        "_inherited",
+        "_is_wake_scheduled",
+        "_job_limit",
+        "_maintenance",
+        "_metrics",
+        "_only_batches",
+        "_only_processes",
+        "_options",
+        "_prefetch",
+        "_pump",
+        "_queue",
+        "_recorder",
+        "_report",
+        "_resources",
+        "_server",
+        "_session",
+        "_shard",
+        "_shard_count",
+        "_slots",
+        "_stall_detector",
+        "_stats",
+        "_stop_immediately",
+        "_stop_requested",
+        "_task_summary",
+        "_uses_processes",
+        "final_report",
+    )
+
     def __init__(
         self,
         app: EchoMQ,
@@ -135,6 +176,7 @@ class QueueConsumer:
         self._context = copy_context()
         self._stop_requested = asyncio.Event()
         self._stop_immediately = asyncio.Event()
+        self._is_wake_scheduled = False
         self._crash: BaseException | None = None
         self._report = ShutdownReportBuilder()
         self.final_report = ShutdownReport()
@@ -470,15 +512,27 @@ class QueueConsumer:
                 self._slots.release()
                 if self._slots.is_shared:
                     return
+        self._wake_fetcher_soon()
+
+    def _wake_fetcher_soon(self) -> None:
+        """Wake the fetcher once for all jobs that finish in this event loop iteration, and at once for the last job."""
+        if not self._executor.running:
+            self.wake_fetcher()
+        elif not self._is_wake_scheduled:
+            self._is_wake_scheduled = True
+            asyncio.get_running_loop().call_soon(self._wake_fetcher_as_scheduled, context=self._context)
+
+    def _wake_fetcher_as_scheduled(self) -> None:
+        self._is_wake_scheduled = False
         self.wake_fetcher()
 
     def _on_sending(self, acks: Sequence[PendingAck]) -> None:
-        if len(acks) == 1 and acks[0].involves_workflow and type(acks[0].action) is Completion:
+        if len(acks) == 1 and involves_workflow(acks) and type(acks[0].action) is Completion:
             self._pump.pipeline_behind_ack()
             self._fetcher.expect_job()
 
     def _on_flushed(self, acks: Sequence[PendingAck]) -> None:
-        self._pump.record_acks(has_steps=any(ack.involves_workflow for ack in acks))
+        self._pump.record_acks(has_steps=involves_workflow(acks))
         self.wake_fetcher()
 
     def _on_scheduled(self, job_id: JobId, delay_ms: int) -> None:

@@ -35,7 +35,8 @@ __all__ = ["CURRENT_JOB", "ActiveBatch", "ActiveJob", "ActiveJobSet", "QueueReso
 _MAX_RECENTLY_SCHEDULED: Final = 1_000
 
 
-class ActiveJob(msgspec.Struct, eq=False):  # A Struct is much cheaper to create than a dataclass.
+@dataclass(slots=True, eq=False, repr=False)
+class ActiveJob:
     """One attempt of a job, from its claim to its acknowledgement.
 
     Compared by identity, because a worker can claim the next attempt of a job whose previous handler is still stuck.
@@ -238,14 +239,15 @@ class ActiveJob(msgspec.Struct, eq=False):  # A Struct is much cheaper to create
         return reason
 
 
-class ActiveBatch(ActiveJob, eq=False):
+@dataclass(slots=True, eq=False, repr=False)
+class ActiveBatch(ActiveJob):
     """One call of a batch task, which takes a slot and is run, timed and interrupted like a job.
 
     It has no lease and is never acknowledged; its jobs are. For logs and middleware it has the id and attempt of its
     first job, and the lane and headers that all of its jobs share.
     """
 
-    jobs: dict[ActiveJob, BatchItem[Any, Any] | None] = msgspec.field(default_factory=dict)
+    jobs: dict[ActiveJob, BatchItem[Any, Any] | None] = field(default_factory=dict)
     """The jobs in the order in which they joined. Each gets its item when the batch starts."""
     has_returned: bool = False
     """Whether the task's function has returned normally. Dependencies and middleware can still fail after that."""

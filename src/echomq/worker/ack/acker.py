@@ -50,7 +50,7 @@ from echomq.worker.options import WorkerOptions
 from echomq.worker.service import MAX_OUTAGE_BACKOFF_MS, Service
 from echomq.worker.stats import WorkerStats
 
-__all__ = ["MAX_ACK_BATCH_BYTES", "AckRecorder", "AckVerdict", "Acker", "PendingAck", "send_ack"]
+__all__ = ["MAX_ACK_BATCH_BYTES", "AckRecorder", "AckVerdict", "Acker", "PendingAck", "involves_workflow", "send_ack"]
 
 MAX_ACK_BATCH_BYTES: Final = 4 * 1024 * 1024
 """The maximum total size of the results in a batch. A larger result is sent on its own."""
@@ -84,11 +84,13 @@ class PendingAck(Struct, eq=False):
     rejections: int = 0
     log_throttle: LogThrottle | None = None
 
-    @property
-    def involves_workflow(self) -> bool:
-        """Whether the ack reports to a workflow or starts one."""
-        action = self.action
-        return self.job.step is not None or (type(action) is DeferAction and action.workflow_id is not None)
+
+def involves_workflow(acks: Sequence[PendingAck]) -> bool:
+    """Return whether any of the acks reports to a workflow or starts one."""
+    for ack in acks:
+        if ack.job.step is not None or (type(ack.action) is DeferAction and ack.action.workflow_id is not None):
+            return True
+    return False
 
 
 class Acker(Service):
@@ -155,11 +157,11 @@ class Acker(Service):
     def add(self, ack: PendingAck) -> None:
         """Queue an ack for the next batch."""
         self._queued.append(ack)
-        if len(self._queued) == 1:
+        if (count := len(self._queued)) == 1:
             self._not_empty.set()
         if type(ack.action) is DeferAction and ack.action.pauses_lane and not ack.rejections:
             self._unsent_pauses.add(ack)
-        if len(self._queued) >= MAX_BATCH_SIZE or self._unsent_pauses or self._is_last():
+        if count >= MAX_BATCH_SIZE or self._unsent_pauses or self._is_last():
             self._flush_now.set()
 
     def stop(self) -> None:
@@ -217,23 +219,23 @@ class Acker(Service):
         now_ms = self._clock.monotonic_ms()
         queued = self._queued
         while queued and len(batch) < MAX_BATCH_SIZE:
-            ack = queued[0]
+            ack = queued.popleft()
             action = ack.action
-            if isinstance(action, Completion) and action.result is not None:
+            if type(action) is Completion and action.result is not None:
                 size_bytes += len(action.result)
                 if batch and size_bytes > MAX_ACK_BATCH_BYTES:
+                    queued.appendleft(ack)
                     break
-            queued.popleft()
-            if not ack.job.has_lease(now_ms):
-                self._recorder.record_abandoned(ack)
-            else:
+            if now_ms < ack.job.deadline_ms or ack.job.has_lease(now_ms):
                 batch.append(ack)
+            else:
+                self._recorder.record_abandoned(ack)
         return batch
 
     # The following coroutines return the acks that have to be sent again with the next batch.
 
     async def _send_batch(self, batch: list[PendingAck]) -> list[PendingAck]:
-        completions = [ack for ack in batch if isinstance(ack.action, Completion) and not ack.rejections]
+        completions = [ack for ack in batch if type(ack.action) is Completion and not ack.rejections]
         if len(completions) == len(batch):
             return await self._send_completions(batch) if batch else []
         # The connection coalesces calls made in the same event loop iteration into one write.
@@ -248,7 +250,7 @@ class Acker(Service):
         return [ack for failed in await asyncio.gather(*calls) for ack in failed]
 
     async def _complete(self, batch: list[PendingAck], records: bytes) -> list[PendingAck]:
-        completions = [ack.action for ack in batch if isinstance(ack.action, Completion)]
+        completions = [ack.action for ack in batch if type(ack.action) is Completion]
         try:
             verdicts = await self._jobs.complete_recorded(completions, records, self._history.retention)
         except ValidationError as error:  # one of the results is too large
@@ -259,12 +261,11 @@ class Acker(Service):
             return await self._send_one(batch[0])
         except EchoMQError as error:
             return await self._handle_error(batch, error)
-        completed = [ack for ack, verdict in zip(batch, verdicts, strict=True) if isinstance(verdict, Completed)]
-        self._recorder.record_completed(completed)
-        if len(completed) < len(batch):
+        if set(map(type, verdicts)) == {Completed}:
+            self._recorder.record_completed(batch)
+        else:
             for ack, verdict in zip(batch, verdicts, strict=True):
-                if not isinstance(verdict, Completed):
-                    self._recorder.record(ack, verdict)
+                self._recorder.record(ack, verdict)
         return []
 
     async def _send_one(self, ack: PendingAck) -> list[PendingAck]:

@@ -9,7 +9,7 @@ from typing import Final, Protocol, TypeVar
 from echomq._utils.clock import Clock
 from echomq._utils.validation import to_ms
 from echomq.protocol.records import Retention
-from echomq.tasks.definition import DEFAULT_RESULT_TTL_MS, HistoryMode
+from echomq.tasks.definition import DEFAULT_RESULT_TTL_MS
 from echomq.tasks.history import (
     HistoryOptions,
     StoredAttempt,
@@ -73,7 +73,7 @@ class HistoryWriter:
         max_bytes, now = self._max_value_bytes, monotonic()
         for ack in acks:
             job = ack.job
-            mode = _mode(job)
+            mode = True if job.request is None else job.request.definition.history
             if not mode:
                 unrecorded.append(ack)
                 continue
@@ -85,7 +85,7 @@ class HistoryWriter:
             recorded.append(ack)
             rows.append(
                 (
-                    bytes(job.job_id),
+                    job.job_id[:],  # a plain `bytes`, which the encoder requires
                     job.token,
                     job.task_name,
                     job.lane,
@@ -102,7 +102,7 @@ class HistoryWriter:
     def failures(self, job: ActiveJob, error: str) -> bytes | None:
         """Return the job's failed attempts including this one, or None if they are not to be recorded."""
         is_loaded = job.token == 1 or job.failures is not None
-        if not (self._is_enabled and is_loaded and _mode(job)):
+        if not (self._is_enabled and is_loaded and (job.request is None or job.request.definition.history)):
             return None
         origin_s, finished = self._origin_s(), job.finished_at or monotonic()
         started_s, finished_s = origin_s + (job.started_at or finished), origin_s + finished
@@ -119,10 +119,6 @@ class HistoryWriter:
     def _origin_s(self) -> float:
         """Return the Unix time at which the monotonic clock was zero."""
         return self._clock.unix_ms() / 1000 - monotonic()
-
-
-def _mode(job: ActiveJob) -> HistoryMode:
-    return True if job.request is None else job.request.definition.history
 
 
 def _stores_result(job: ActiveJob) -> bool:

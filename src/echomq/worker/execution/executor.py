@@ -64,7 +64,10 @@ from echomq.worker.stats import WorkerStats
 __all__ = ["Executor", "WorkerResources"]
 
 _DEFAULT_POLICY: Final = RetryPolicy()
+_TASK_NAME: Final = "echomq-job"  # Cheaper than the numbered default.
 _TIME_SLICE_S: Final = 0.05
+# Short jobs then finish while their objects are still in the processor's cache, and replies are read in between.
+_STARTS_PER_ITERATION: Final = 32
 _JOBS_PER_EXTRA_CLAIM: Final = 10
 
 
@@ -108,6 +111,42 @@ class Executor:
         batcher: Collects the jobs of batch tasks. The caller offers it claimed jobs, and starts the closed batches.
         failure_hooks: The `on_retry` and `on_failure` hooks. The caller dispatches them after acknowledging a job.
     """
+
+    # Without slots, CPython looks up the attributes and methods of a class with this many attributes much more slowly.
+    __slots__ = (
+        "_backend",
+        "_cancel_timeout_ms",
+        "_cancel_timeouts",
+        "_context_vars",
+        "_hard_timeouts",
+        "_is_closed",
+        "_jobs_since_process_job",
+        "_loop",
+        "_may_be_idle",
+        "_middleware",
+        "_new_jobs",
+        "_on_error",
+        "_on_finished",
+        "_on_interrupt",
+        "_on_prepared",
+        "_on_started",
+        "_on_stuck",
+        "_preparer",
+        "_preparing_count",
+        "_process_middleware",
+        "_queue",
+        "_resources",
+        "_retry_defaults",
+        "_stuck_count",
+        "_thread_kinds",
+        "_threads",
+        "_time_slice_end",
+        "_timeouts",
+        "batcher",
+        "failure_hooks",
+        "running",
+        "waiting",
+    )
 
     def __init__(
         self,
@@ -254,11 +293,13 @@ class Executor:
     def _start_alone(self, job: ActiveJob) -> None:
         """Start the only running job, which has no others to be batched with."""
         CURRENT_JOB.set(job)
-        job.asyncio_task = create_lazy_task(self._loop, self._run(job, None))
+        job.asyncio_task = create_lazy_task(self._loop, self._run(job, None), _TASK_NAME)
         self._watch_unstarted([job])
 
     def _start_new_jobs(self) -> None:
-        jobs, self._new_jobs = self._new_jobs, []
+        jobs, self._new_jobs = self._new_jobs[:_STARTS_PER_ITERATION], self._new_jobs[_STARTS_PER_ITERATION:]
+        if self._new_jobs:
+            self._loop.call_soon(self._start_new_jobs, context=self._context_vars)
         time_slice_end = monotonic() + _TIME_SLICE_S  # Decoding can be slow, and may run user code.
         for job in jobs:
             if job in self.running:
@@ -277,7 +318,7 @@ class Executor:
             if invoker is not None and invoker.kind in self._thread_kinds:
                 self._submit_to_thread(job, invoker)
             else:
-                job.asyncio_task = create_lazy_task(self._loop, self._run(job, invoker))
+                job.asyncio_task = create_lazy_task(self._loop, self._run(job, invoker), _TASK_NAME)
         except BaseException as error:
             self._fail(job, error, may_be_ctrl_c=True)
 

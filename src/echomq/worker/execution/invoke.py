@@ -147,7 +147,7 @@ class TaskInvoker:
 
     def _call(self, job: ActiveJob, injected: Mapping[str, object]) -> Any:
         assert job.request is not None
-        args, kwargs = job.request.to_call_args(injected)
+        args, kwargs = job.request.codec.to_call_args(job.request.arguments, injected)
         return self._definition.function(*args, **kwargs)
 
     async def _call_async_with_providers(

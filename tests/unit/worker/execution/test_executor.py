@@ -11,9 +11,9 @@ from echomq.client import AsyncJobs
 from echomq.errors import DisconnectedError
 from echomq.protocol.records import Completion
 from echomq.worker.ack import outcome
-from echomq.worker.ack.outcome import BuryAction, DeferAction, RetryAction
+from echomq.worker.ack.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction
 from tests.unit.worker.execution import cpu_tasks
-from tests.unit.worker.execution.harness import ExecutorHarness, NoopMiddleware, completion, logged_events
+from tests.unit.worker.execution.harness import ExecutorHarness, NoopMiddleware, completion, logged_events, payload_for
 
 async_and_sync = pytest.mark.parametrize("kind", ["coroutine", "thread"])
 
@@ -28,6 +28,21 @@ def raise_system_exit(*_args: object) -> None:
 
 def frame_names(error: str) -> list[str]:
     return [line.rpartition(" ")[2] for line in error.splitlines() if line.startswith("  File ")]
+
+
+async def test_large_fetch_starts_in_order_and_skips_cancelled_job(harness: ExecutorHarness) -> None:
+    started: list[int] = []
+
+    @harness.app.task()
+    async def record(number: int) -> None:
+        started.append(number)
+
+    jobs = [harness.start(payload_for(record, number)) for number in range(100)]
+    harness.executor.cancel(jobs[70], "the worker is stopping")
+    await harness.executor.wait_idle()
+
+    assert started == [*range(70), *range(71, 100)]
+    assert await harness.action_for(jobs[70]) == ReleaseAction()
 
 
 async def test_result_is_stored_with_task_ttl(harness: ExecutorHarness) -> None:
