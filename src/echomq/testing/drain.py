@@ -262,13 +262,17 @@ class Drain:
     def _running_count(self) -> int:
         return sum(len(queue.executor.running) for queue in self._queues)
 
+    def _has_free_slot(self) -> bool:
+        # A job keeps its slot until it is acknowledged, so that nothing starts between its error and the stop.
+        return self._running_count() + len(self._unacked) < self._options.concurrency
+
     def _is_busy(self) -> bool:
         return bool(self._running_count() or self._unacked)
 
     async def _fill_slots(self) -> None:
         """Start jobs from the queues in round-robin order, until all slots are used or all queues are empty."""
         empty_queues = 0
-        while empty_queues < len(self._queues) and self._running_count() < self._options.concurrency:
+        while empty_queues < len(self._queues) and self._has_free_slot():
             queue = self._queues.pop(0)
             self._queues.append(queue)
             claimed = await queue.claim()
@@ -278,7 +282,7 @@ class Drain:
                 empty_queues = 0
                 await self._start(queue, claimed)
         for queue in self._queues:  # No more jobs are ready, so waiting for `max_wait` would not fill a batch.
-            while self._running_count() < self._options.concurrency and queue.executor.batcher.flush_oldest():
+            while self._has_free_slot() and queue.executor.batcher.flush_oldest():
                 pass
 
     async def _start(self, queue: "_DrainedQueue", claimed: Claimed) -> None:

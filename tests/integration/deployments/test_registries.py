@@ -31,7 +31,9 @@ async def wait_for_activity(app: EchoMQ, queue: str, *, completed: int) -> None:
 def test_script_that_enqueues_once_registers_its_queue(cluster: ClusterDeployment, enqueue: str) -> None:
     other = cluster.other_primary(QUEUES_KEY)
     queue = cluster.queue_on(other)
-    setup = f"import asyncio, echomq; app = echomq.EchoMQ({cluster.node_url(other)!r}); queue = {queue!r}"
+    setup = (
+        f"import asyncio, echomq.client.registrar; app = echomq.EchoMQ({cluster.node_url(other)!r}); queue = {queue!r}"
+    )
     run_python("-c", f"{setup}; echomq.client.registrar._TIMEOUT_S = {WAIT_TIMEOUT_S}; {enqueue}")
     assert cluster.owner(QUEUES_KEY).call("ZRANGE", QUEUES_KEY, 0, -1) == [queue.encode()]
 
@@ -41,7 +43,7 @@ def test_process_exits_while_a_daemon_thread_enqueues_and_the_registry_does_not_
 ) -> None:
     node, other = cluster.owner(QUEUES_KEY), cluster.other_primary(QUEUES_KEY)
     script = f"""
-import threading, time, echomq
+import threading, time, echomq.client.registrar
 echomq.client.registrar._INTERVAL_S, echomq.client.registrar._TIMEOUT_S = 0.1, 0.5
 jobs = echomq.EchoMQ({cluster.node_url(other)!r}, node_id=1).jobs_sync({cluster.queue_on(other)!r})
 
