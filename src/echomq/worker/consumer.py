@@ -353,8 +353,7 @@ class QueueConsumer:
 
     def start_waiting_job(self) -> None:
         """Start the oldest job that is waiting for a slot. The caller has already acquired the slot."""
-        job = next(iter(self._executor.waiting))
-        del self._executor.waiting[job]
+        job, _ = self._executor.waiting.popitem(last=False)
         self._executor.start(job)
         if not self._executor.waiting:
             self.wake_fetcher()  # Except to prefetch, fetching is suspended while a job is waiting.

@@ -15,6 +15,7 @@ The jobs of a batch task run as one `ActiveBatch`, which is treated like a job u
 import asyncio
 import logging
 import sys
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from contextvars import copy_context
 from dataclasses import dataclass, field
@@ -159,7 +160,7 @@ class Executor:
         on_error: Callable[[ActiveJob, BaseException], None] | None = None,
     ) -> None:
         self.running: dict[ActiveJob, None] = {}
-        self.waiting: dict[ActiveJob, None] = {}
+        self.waiting: OrderedDict[ActiveJob, None] = OrderedDict()  # A dict is slow to drain from the front.
         self._resources = resources
         self._on_finished = on_finished
         self._queue = queue
