@@ -57,7 +57,7 @@ async def record_commands(server: RealServer, probe: ServerProbe) -> AsyncIterat
     """
     by_sha1 = {load_script(transition, standalone=True).sha1: transition.name for transition in TRANSITIONS}
     names: list[str] = []
-    reader, writer = await asyncio.open_unix_connection(server.unix_path)
+    reader, writer = await asyncio.open_unix_connection(server.unix_path, limit=1 << 20)  # A line can hold a script.
     writer.write(b"MONITOR\r\n")
     assert await reader.readline() == b"+OK\r\n"
     try:
