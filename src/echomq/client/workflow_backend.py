@@ -8,6 +8,8 @@ from typing import Any, Protocol
 
 from echomq._utils.aio import BlockingCallGuard
 from echomq._utils.validation import Duration, to_timeout_ms
+from msgspec.structs import replace
+
 from echomq.client._async.graphs import AsyncGraphClient
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.workflows import AsyncWorkflows
@@ -15,7 +17,7 @@ from echomq.client._sync.graphs import SyncGraphClient
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.workflows import SyncWorkflows
 from echomq.protocol.ids import JobId
-from echomq.tasks import JobHandle, TaskRegistry
+from echomq.tasks import JobHandle, TaskDefinition, TaskRegistry
 from echomq.tasks.definition import define_reference
 from echomq.tasks.middleware import Deferral, MiddlewareStack
 from echomq.tasks.workflows.builder import Workflow
@@ -38,6 +40,7 @@ class _JobBackend(Protocol):
     def workflows(self) -> Callable[[str], AsyncWorkflows]: ...
     @property
     def workflows_sync(self) -> Callable[[str], SyncWorkflows]: ...
+    def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]: ...
     async def wait(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
     def wait_sync(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
 
@@ -65,7 +68,8 @@ class ClientWorkflowBackend:
         definition = cache(lambda queue: define_reference("workflow", queue=queue, version=1, types=registry.types))
 
         def row(queue: str, workflow_id: JobId) -> JobHandle[Any]:
-            return JobHandle(workflow_id, definition(queue), is_new=True)  # Skips reading the row to check its task.
+            # `is_new` skips reading the row to check its task.
+            return replace(backend.handle(definition(queue), workflow_id), is_new=True)
 
         self.sync: SyncGraphClient = SyncGraphClient(
             cache(backend.jobs_sync),

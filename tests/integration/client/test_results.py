@@ -12,13 +12,14 @@ from typing import Any
 
 import pytest
 
-from echomq import ConnectionOptions, EchoMQ
+from echomq import ConnectionOptions, EchoMQ, Worker
 from echomq.client._async.status import AsyncStatusReader
 from echomq.client._sync.status import SyncStatusReader
 from echomq.client.results import diagnostics
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import ClosedError, DecodeError, JobFailedError, ResultNotFoundError, ResultTimeoutError
 from echomq.tasks import JobHandle, JobStatus
+from echomq.workflows import chain
 from tests.integration.client.helpers import claim_one, define_double, define_no_result, run_ready_jobs
 from tests.support.servers import RealServer, valkey_server
 
@@ -275,6 +276,19 @@ async def test_slow_async_wait_is_logged(
         assert [record.levelname for record in log.records] == ["WARNING"], "one message per queue"
         await asyncio.to_thread(run_ready_jobs, app, queue)
         assert await waiting == [2 * number for number in range(50)]
+
+
+@pytest.mark.parametrize("is_sync", [False, True])
+async def test_slow_wait_for_workflow_is_logged_and_continues(
+    server: RealServer, queue: str, log: WaitableLog, is_sync: bool
+) -> None:
+    async with EchoMQ(server.url) as app:
+        handle = await chain(define_double(app, queue).step(21)).enqueue()
+        waiting = asyncio.ensure_future(asyncio.to_thread(handle.result_sync) if is_sync else handle.result())
+        message = await asyncio.to_thread(log.wait)
+        async with Worker(app, queue):
+            assert await waiting == 42
+    assert str(handle.workflow_id) in message
 
 
 def test_slow_sync_wait_is_logged(app: EchoMQ, queue: str, log: WaitableLog) -> None:
