@@ -88,7 +88,7 @@ _QUEUES = (
             "sync": [f"--no-log-completed --concurrency {slots}" for slots in (10, 1000)],
             "async": [f"--no-log-completed --concurrency {slots}" for slots in (1000, 200)],
             "io": ["--no-log-completed --concurrency 200"],
-            "process": ["--no-log-completed --concurrency 200"],
+            "process": [f"--no-log-completed --concurrency {slots}" for slots in (10, 200)],
         },
         defaults="1 process, 10 jobs at a time, a log line and a history record per job",
         unfinished=_sizes(*(f"emq:{{default}}:{key}" for key in ("pending", "lanes", "active", "schedule", "dead"))),
