@@ -92,7 +92,7 @@ def _replicated_server(*arguments: str) -> Iterator[RealServer]:
 def _measure_costs(servers: dict[str, RealServer], case: str, count: int, rounds: int) -> dict[str, dict[str, float]]:
     """Return the cost per job on each server. The servers alternate, so that other load affects them alike."""
     # A single slot prevents the batching that instant tasks would otherwise get.
-    arguments = ("--concurrency", "1") if case in ("unbatched", "lanes") else ()
+    arguments = ("--concurrency", "1", "--max-prefetch", "0") if case in ("unbatched", "lanes") else ()
     costs: dict[str, list[dict[str, float]]] = {name: [] for name in servers}
     with ExitStack() as stack:
         producers = {name: stack.enter_context(create_app(server.tcp_url)) for name, server in servers.items()}
