@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable
 from functools import cache
 from typing import Any, Protocol
 
-from echomq._utils.aio import BlockingCallGuard
-from echomq._utils.validation import Duration, to_timeout_ms
 from msgspec.structs import replace
 
+from echomq._utils.aio import BlockingCallGuard
+from echomq._utils.validation import Duration, to_timeout_ms
 from echomq.client._async.graphs import AsyncGraphClient
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.workflows import AsyncWorkflows
