@@ -111,7 +111,8 @@ async def test_ctrl_c_without_signal_handler_releases_job(server: RealServer, ap
         assert await worker.exit_code() == -signal.SIGINT
     stored = await jobs.get_job(job_id)
     assert isinstance(stored, StoredJob)
-    assert (stored.state, stored.attempts, stored.uncounted) == (JobState.PENDING, 1, 1)
+    assert stored.state is JobState.PENDING
+    assert stored.attempts == stored.uncounted > 0, "a long poll in flight may claim and release it once more"
 
 
 async def test_keyboard_interrupt_without_signal_handler_stops_worker_and_uses_attempt(
@@ -218,7 +219,8 @@ async def test_second_stop_releases_jobs_immediately(app: EchoMQ, queue: str) ->
         assert await task == ShutdownReport(released=(job_id,))
     stored = await jobs.get_job(job_id)
     assert isinstance(stored, StoredJob)
-    assert (stored.state, stored.attempts, stored.uncounted) == (JobState.PENDING, 1, 1)
+    assert stored.state is JobState.PENDING
+    assert stored.attempts == stored.uncounted > 0, "a long poll in flight may claim and release it once more"
 
 
 @pytest.mark.parametrize("shutdown_timeout", [3600, 0])
@@ -245,7 +247,8 @@ async def test_second_stop_does_not_wait_for_threads(app: EchoMQ, queue: str, sh
         proceed.set()
     stored = await jobs.get_job(job_id)
     assert isinstance(stored, StoredJob)
-    assert (stored.state, stored.attempts, stored.uncounted) == (JobState.PENDING, 1, 1)
+    assert stored.state is JobState.PENDING
+    assert stored.attempts == stored.uncounted > 0, "a long poll in flight may claim and release it once more"
     await _join_threads("echomq-job")
 
 

@@ -226,7 +226,8 @@ async def test_shutdown_releases_running_job_without_using_attempt(
     assert report.released == (job_id,)
     stored = await app.jobs(queue).get_job(job_id)
     assert isinstance(stored, StoredJob)
-    assert (stored.state, stored.attempts, stored.uncounted) == (JobState.PENDING, 1, 1)
+    assert stored.state is JobState.PENDING
+    assert stored.attempts == stored.uncounted > 0, "a long poll in flight may claim and release it once more"
 
 
 async def test_task_is_cancelled_when_server_rejects_its_update(app: EchoMQ, queue: str) -> None:
