@@ -1,6 +1,7 @@
 """Result notifications arrive over one shared pub/sub connection."""
 
 import asyncio
+import contextlib
 import os
 import socket
 import threading
@@ -9,16 +10,20 @@ from typing import Any
 
 import pytest
 
-from echomq import ConnectionOptions, EchoMQ
+from echomq import ConnectionOptions, EchoMQ, Task
+from echomq.client.connections import AsyncConnectionManager, SyncConnectionManager
 from echomq.client.results import async_waiter, sync_waiter
+from echomq.client.results.async_waiter import AsyncResultWaiter
+from echomq.client.results.sync_waiter import SyncResultWaiter
 from echomq.errors import ResultNotFoundError, ResultTimeoutError
-from echomq.protocol.records import StoredJob
+from echomq.protocol.records import Finished, StoredJob
 from echomq.tasks import JobHandle
 from tests.integration.client.helpers import define_double, define_no_result, run_ready_jobs
 from tests.support.servers import RealServer, valkey_server
 from tests.support.subprocesses import run_python
 
 TIMEOUT_S = 120.0
+LARGE_RESULT = "x" * 100_000  # Too large to be included in a notification.
 
 
 @pytest.fixture
@@ -26,6 +31,14 @@ def no_recheck(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable the periodic recheck, which would hide a missed notification."""
     for module in (async_waiter, sync_waiter):
         monkeypatch.setattr(module, "RECHECK_INTERVAL_S", 3_600.0)
+
+
+def define_large_result(app: EchoMQ, queue: str) -> Task[[], str]:
+    @app.task(queue=queue)
+    def large_result() -> str:
+        return LARGE_RESULT
+
+    return large_result
 
 
 def is_watched(app: EchoMQ, handle: JobHandle[Any]) -> bool:
@@ -145,17 +158,60 @@ def test_sync_waiter_rechecks_after_reconnect(server: RealServer, queue: str) ->
 @pytest.mark.usefixtures("no_recheck")
 async def test_large_result_is_fetched_separately(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
-
-        @app.task(queue=queue)
-        def long(times: int) -> str:
-            return "x" * times
-
-        handle = await long.enqueue(100_000)
+        handle = await define_large_result(app, queue).enqueue()
         waiting = [asyncio.ensure_future(handle.result()), asyncio.ensure_future(asyncio.to_thread(handle.result_sync))]
         await until_watched(app, handle)
         await asyncio.to_thread(run_ready_jobs, app, queue)
         async with asyncio.timeout(TIMEOUT_S):
-            assert await asyncio.gather(*waiting) == ["x" * 100_000] * 2
+            assert await asyncio.gather(*waiting) == [LARGE_RESULT] * 2
+
+
+@pytest.mark.usefixtures("no_recheck")
+async def test_large_result_notification_can_overtake_the_watch_reply(
+    server: RealServer, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    notified = asyncio.Event()
+    run_all, handle_message = AsyncConnectionManager.run_all, AsyncResultWaiter._handle_message
+
+    async def reply_late(connections: AsyncConnectionManager, calls: Any) -> Any:
+        verdicts = await run_all(connections, calls)
+        await notified.wait()
+        return verdicts
+
+    def record_message(waiter: AsyncResultWaiter, base: bytes, message: bytes) -> None:
+        handle_message(waiter, base, message)
+        notified.set()
+
+    async with EchoMQ(server.url) as app:
+        handle = await define_large_result(app, queue).enqueue()
+        monkeypatch.setattr(AsyncConnectionManager, "run_all", reply_late)
+        monkeypatch.setattr(AsyncResultWaiter, "_handle_message", record_message)
+        waiting = asyncio.ensure_future(handle.result())
+        await until_watched(app, handle)
+        await asyncio.to_thread(run_ready_jobs, app, queue)
+        assert await asyncio.wait_for(waiting, TIMEOUT_S) == LARGE_RESULT
+
+
+@pytest.mark.usefixtures("no_recheck")
+def test_large_result_notification_can_overtake_the_watch_reply_sync(
+    server: RealServer, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run_all = SyncConnectionManager.run_all
+
+    def reply_late(connections: SyncConnectionManager, calls: Any) -> Any:
+        """Deliver the notification first, as the leader can while a follower checks its job."""
+        monkeypatch.setattr(SyncConnectionManager, "run_all", run_all)
+        verdicts = run_all(connections, calls)
+        run_ready_jobs(app, queue)
+        assert waiter._subscription is not None
+        waiter._receive(waiter._subscription, TIMEOUT_S)
+        return verdicts
+
+    with EchoMQ(server.url) as app:
+        handle, keys = define_large_result(app, queue).enqueue_sync(), app.jobs_sync(queue).keys
+        monkeypatch.setattr(SyncConnectionManager, "run_all", reply_late)
+        with contextlib.closing(SyncResultWaiter(app.session.sync, keys)) as waiter:
+            assert isinstance(waiter.wait(keys, handle.job_id, deadline=time.monotonic() + TIMEOUT_S), Finished)
 
 
 async def test_waiter_is_notified_of_removal(server: RealServer, queue: str) -> None:

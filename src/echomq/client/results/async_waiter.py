@@ -52,12 +52,13 @@ _MAX_CONCURRENT_CHECKS: Final = 256
 class _WatchedJob:
     """A job and the futures waiting for it."""
 
-    __slots__ = ("futures", "job_id", "keys")
+    __slots__ = ("futures", "is_notified", "job_id", "keys")
 
     def __init__(self, keys: QueueKeys, job_id: JobId) -> None:
         self.keys = keys
         self.job_id = job_id
         self.futures: list[asyncio.Future[TerminalState]] = []
+        self.is_notified = False  # Whether a notification has asked for another check.
 
     def resolve(self, state: TerminalState) -> None:
         for future in self.futures:
@@ -242,7 +243,9 @@ class AsyncResultWaiter:
     def _apply_verdict(self, watched: _WatchedJob, verdict: TerminalState | Waiting | Corrupt) -> None:
         if isinstance(verdict, Waiting):
             key = (watched.keys.base, watched.job_id)
-            if self._unchecked.get(key) is watched:
+            if watched.is_notified:  # The notification uses another connection and may have overtaken this verdict.
+                watched.is_notified = False
+            elif self._unchecked.get(key) is watched:
                 del self._unchecked[key]
         elif isinstance(verdict, Corrupt):
             self._unwatch(watched).fail(corrupt_job_error(watched.keys, watched.job_id))
@@ -268,6 +271,7 @@ class AsyncResultWaiter:
         if watched is None:
             return
         if isinstance(notification, JobId):
+            watched.is_notified = True
             self._unchecked[key] = watched
             self._changed.set()
         else:

@@ -98,7 +98,7 @@ class SyncResultWaiter:
         self._listener = secrets.token_urlsafe(12)
         self._lock = threading.Lock()
         self._waiting: dict[tuple[bytes, JobId], list[WaitingThread]] = {}
-        self._unchecked: dict[WaitingThread, None] = {}  # An ordered set.
+        self._unchecked: dict[WaitingThread, float] = {}  # When each came to need a check.
         self._leader: WaitingThread | None = None
         self._subscription: SyncPubSub | None = None
         self._home_channel = home.done(self._listener)
@@ -143,7 +143,7 @@ class SyncResultWaiter:
         base = waiter.keys.base
         with self._lock:
             self._waiting.setdefault(waiter.key, []).append(waiter)
-            self._unchecked[waiter] = None
+            self._unchecked[waiter] = time.monotonic()
             if base in self._subscribed:
                 return
             self._to_subscribe[base] = waiter.keys.done(self._listener)
@@ -293,6 +293,7 @@ class SyncResultWaiter:
 
     def _check_batches(self, batches: Sequence[Sequence[WaitingThread]]) -> None:
         calls = [watch_many(batch[0].keys, self._listener, [waiter.job_id for waiter in batch]) for batch in batches]
+        sent_at = time.monotonic()
         for batch, result in zip(batches, self._connections.run_all(calls), strict=True):
             if isinstance(result, EchoMQError):
                 if is_transient(result):
@@ -302,17 +303,19 @@ class SyncResultWaiter:
                 continue
             for waiter, verdict in zip(batch, result, strict=False):
                 if isinstance(verdict, Waiting):
-                    self._mark_checked(waiter.key)
+                    self._mark_checked(waiter.key, sent_at)
                 else:
                     self._notify(
                         waiter.key,
                         corrupt_job_error(waiter.keys, waiter.job_id) if isinstance(verdict, Corrupt) else verdict,
                     )
 
-    def _mark_checked(self, key: tuple[bytes, JobId]) -> None:
+    def _mark_checked(self, key: tuple[bytes, JobId], sent_at: float) -> None:
+        """Accept a `Waiting` verdict, unless a notification or a reconnect has overtaken it."""
         with self._lock:
             for waiter in self._waiting.get(key, ()):
-                self._unchecked.pop(waiter, None)
+                if self._unchecked.get(waiter, sent_at) <= sent_at:
+                    self._unchecked.pop(waiter, None)
 
     def _notify(self, key: tuple[bytes, JobId], outcome: TerminalState | EchoMQError | None) -> None:
         """Wake the threads waiting for a job. None means the job must be checked again."""
@@ -322,7 +325,7 @@ class SyncResultWaiter:
 
     def _resolve(self, waiter: WaitingThread, outcome: TerminalState | EchoMQError | None) -> None:
         if outcome is None:
-            self._unchecked[waiter] = None
+            self._unchecked[waiter] = time.monotonic()
         elif isinstance(outcome, EchoMQError):
             waiter.error = outcome
             self._unchecked.pop(waiter, None)
@@ -339,7 +342,7 @@ class SyncResultWaiter:
 
     def _mark_all_unchecked(self) -> None:
         for group in self._waiting.values():
-            self._unchecked.update(dict.fromkeys(group))
+            self._unchecked.update(dict.fromkeys(group, time.monotonic()))
 
     def _poll(self, keys: QueueKeys, job_id: JobId, deadline: float) -> TerminalState | None:
         delay_s = MIN_POLL_INTERVAL_S
