@@ -8,6 +8,7 @@ from typing import cast
 
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from tests.property.invariants import QueueView
 from tests.support.state import Entry, State, Value
 
 __all__ = [
@@ -317,4 +318,9 @@ def remove_corruption(keys: QueueKeys, state: State) -> State:
         for job in list(lane := edit.zset(key)):
             if b"attempts" not in (edit.row(job) or {}):
                 del lane[job]
+    # `repair` finds lanes through the rows of their jobs, so it cannot correct a lane whose rows were all deleted.
+    groups = {row.get(b"group") for row in QueueView(keys, state).jobs.values()}
+    for index in (counts, edit.zset(keys.throttled)):
+        for group in index.keys() - groups:
+            del index[group]
     return edit.done()
