@@ -21,7 +21,7 @@ from echomq.tasks.task import Task
 __all__ = ["TaskRegistry", "TaskRequest"]
 
 
-class TaskRequest(msgspec.Struct, frozen=True, gc=False):
+class TaskRequest(msgspec.Struct, frozen=True):
     """A decoded payload: the task to run, its validated arguments and the per-job options."""
 
     definition: TaskDefinition

@@ -1,8 +1,11 @@
 """Tests for running, failing and cancelling tasks against a real server."""
 
 import asyncio
+import gc
 import logging
 import os
+import weakref
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -247,3 +250,22 @@ async def test_task_is_cancelled_when_server_rejects_its_update(app: EchoMQ, que
         await report.enqueue()
         await cancelled.wait()
     assert worker.stats.lost == 1
+
+
+@dataclass
+class Order:
+    number: int
+
+
+async def test_arguments_that_refer_back_to_their_job_are_collected(app: EchoMQ, queue: str) -> None:
+    orders: list[weakref.ref[Order]] = []
+
+    @app.task(queue=queue)
+    async def ship(ctx: Context, order: Order) -> None:
+        orders.append(weakref.ref(order))
+        vars(order)["context"] = ctx
+
+    async with running_worker(Worker(app, queue, options=fast_options())):
+        await (await ship.enqueue(Order(1))).result(WAIT_TIMEOUT_S)
+    gc.collect()
+    assert [order() for order in orders] == [None]

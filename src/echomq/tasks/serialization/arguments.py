@@ -422,10 +422,10 @@ def _build_struct(
     # `kw_only` applies to a whole class, so keyword-only fields need a subclass.
     positional = [field(param) for param in parameters if param.kind in _POSITIONAL_KINDS]
     keyword = [field(param) for param in parameters if param.kind not in _POSITIONAL_KINDS]
-    base = msgspec.defstruct(task, positional, forbid_unknown_fields=True, gc=False)
+    base = msgspec.defstruct(task, positional, forbid_unknown_fields=True)
     if not keyword:
         return base
-    return msgspec.defstruct(task, keyword, bases=(base,), kw_only=True, forbid_unknown_fields=True, gc=False)
+    return msgspec.defstruct(task, keyword, bases=(base,), kw_only=True, forbid_unknown_fields=True)
 
 
 def _build_binder(parameters: tuple[PayloadParameter, ...]) -> inspect.Signature:
