@@ -43,7 +43,7 @@ for pos = more_args_at + 3, #ARGV, more_args_width do
     seen_groups[group], groups[#groups + 1] = true, group
   end
 end
-prefetch_lanes(base_key, groups)
+preload_lanes(base_key, groups)
 local keys = {}
 for i = 1, count do
   keys[i] = row_prefix .. ARGV[more_args_at + (i - 1) * more_args_width]

@@ -42,7 +42,7 @@ for i = 1, #due do
     seen_groups[group], groups[#groups + 1] = true, group
   end
 end
-prefetch_lanes(base, groups)
+preload_lanes(base, groups)
 
 local ready, flat, corrupt, to_mark = {}, {}, {}, {}
 for i = 1, #due do

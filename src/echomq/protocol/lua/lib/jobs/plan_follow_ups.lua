@@ -8,7 +8,7 @@
 --@use changes
 --@use flush_lanes
 local function plan_follow_ups(base, groups)
-  prefetch_lanes(base, groups)
+  preload_lanes(base, groups)
   local late_jobs, children = {}, {}
   local function check(id, job_key, row, is_leased, result)
     local group, lane, parent, corruption = row[2], nil, nil, nil

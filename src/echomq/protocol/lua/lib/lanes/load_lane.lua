@@ -13,7 +13,7 @@
 --   set_corrupt, ring_corrupt   which keys remove and reap must skip for a corrupt lane
 --
 -- Every ack of a job in a lane runs this, so all keys are read under one pcall and only checked one by one on failure.
--- Batches call prefetch_lanes first to read the shared hashes for up to 1000 groups at once.
+-- Batches call preload_lanes first to read the shared hashes for up to 1000 groups at once.
 --@use parse_counter
 --@use try_read
 --@use load_wake_length
@@ -21,7 +21,7 @@
 --@use load_lane_limits
 local loaded_lanes, lanes_by_group = {}, {}
 local ring_err, registry_err
-local prefetched
+local preloaded
 
 local function read_lane(base, group, key)
   local call = redis.call
@@ -29,9 +29,9 @@ local function read_lane(base, group, key)
     call('LLEN', base .. 'ring') -- type check
     call('ZCARD', base .. 'lanes') -- type check
   end
-  local i = prefetched and prefetched.index_of[group]
+  local i = preloaded and preloaded.index_of[group]
   if i then
-    return prefetched.in_flights[i], prefetched.limits[i], prefetched.paused[i], call('ZCARD', key)
+    return preloaded.in_flights[i], preloaded.limits[i], preloaded.paused[i], call('ZCARD', key)
   end
   local limits = call('HMGET', base .. 'glimit', group, '')
   if not limits[2] then
@@ -41,7 +41,7 @@ local function read_lane(base, group, key)
     call('ZCARD', key)
 end
 
-local function prefetch_lanes(base, groups)
+local function preload_lanes(base, groups)
   if #groups == 0 then
     return
   end
@@ -58,7 +58,7 @@ local function prefetch_lanes(base, groups)
     for i = 1, #groups do
       index_of[groups[i]] = i
     end
-    prefetched = { in_flights = in_flights, limits = limits, paused = paused, index_of = index_of }
+    preloaded = { in_flights = in_flights, limits = limits, paused = paused, index_of = index_of }
   end
 end
 
