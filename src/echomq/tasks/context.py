@@ -39,6 +39,11 @@ class ContextJob(Protocol):
         ...
 
     @property
+    def token(self) -> int:
+        """The fencing token."""
+        ...
+
+    @property
     def retries(self) -> int:
         """The number of earlier attempts that count toward `max_attempts`."""
         ...
@@ -156,12 +161,21 @@ class Context:
 
     @property
     def attempt(self) -> int:
-        """The attempt number, starting at 1. It is also the attempt's fencing token.
+        """The attempt number, starting at 1.
 
-        Snoozed and released attempts increase this number, so a prefetched job can have a higher one on its first run.
-        To count failures, use `retries`. A server failover can undo a claim, so that two runs get the same number.
+        It includes earlier attempts that snoozed, were interrupted by a shutdown or lost their worker. To count
+        failures, use `retries`.
         """
         return self._job.attempt
+
+    @property
+    def token(self) -> int:
+        """The fencing token of this attempt's lease, for low-level calls.
+
+        It counts every claim, so it exceeds `attempt` if a worker has released the job without starting it. A server
+        failover can undo a claim, so that two runs get the same token and attempt number.
+        """
+        return self._job.token
 
     @property
     def retries(self) -> int:

@@ -264,7 +264,7 @@ class StoredAttempt(NamedTuple):
 
 
 StoredCompletion = tuple[bytes, int, str, str | None, bytes | None, bytes | None, float | None, float, bytes | None]
-"""Id, token, task, lane, payload, result, start, end and failures. A plain tuple, because workers build one per job."""
+"""Id, attempt, task, lane, payload, result, start, end and failures. A tuple, because workers build one per job."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_batch: Final = msgspec.msgpack.Decoder(tuple[str, float, list[StoredCompletion]]).decode
@@ -287,8 +287,8 @@ def decode_batch(queue: str, batch: HistoryBatch, job_id: JobId | None = None) -
     for completed_id in reversed(batch.job_ids):
         if job_id not in (None, completed_id) or completed_id not in by_id:
             continue
-        _, token, task, lane, payload, result, started_s, finished_s, failures = by_id[completed_id]
-        last = StoredAttempt(token, worker, origin_s + (started_s or finished_s), origin_s + finished_s, None)
+        _, attempt, task, lane, payload, result, started_s, finished_s, failures = by_id[completed_id]
+        last = StoredAttempt(attempt, worker, origin_s + (started_s or finished_s), origin_s + finished_s, None)
         enqueued_at = _enqueued_at(completed_id)
         attempts = _to_attempts([*_decode_failures(failures), last], enqueued_at)
         yield JobRecord(
@@ -301,7 +301,7 @@ def decode_batch(queue: str, batch: HistoryBatch, job_id: JobId | None = None) -
             result=result,
             enqueued_at=enqueued_at,
             finished_at=attempts[-1].finished_at,
-            attempt_count=token,
+            attempt_count=attempt,
             attempts=attempts,
         )
 
@@ -332,7 +332,7 @@ def record_from_row(queue: str, row: StoredJob) -> JobRecord:
         error=row.last_error,
         enqueued_at=enqueued_at,
         finished_at=from_unix_ms(row.died_at_ms or None),
-        attempt_count=row.attempts,
+        attempt_count=row.started_attempts,
         attempts=_to_attempts(_decode_failures(row.extra.get(b"failures")), enqueued_at),
     )
 

@@ -75,6 +75,11 @@ class FakeJob:
     started_at: float | None = field(default_factory=monotonic, init=False, repr=False, compare=False)
 
     @property
+    def token(self) -> int:
+        """The value of `Context.token`, which equals `attempt`."""
+        return self.attempt
+
+    @property
     def retries(self) -> int:
         """The value of `Context.retries`, as if every earlier attempt had failed."""
         return self.attempt - 1

@@ -444,7 +444,7 @@ def _describe_attempt(
         queue=job.queue,
         lane=job.lane,
         task=peek_task_name(job.payload),
-        attempt=job.token,
+        attempt=job.attempt,
         outcome=outcome,
         result=action.result if isinstance(action, Completion) and outcome is AttemptOutcome.COMPLETED else None,
         error=error,

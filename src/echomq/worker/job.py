@@ -66,8 +66,10 @@ class ActiveJob:
     request: TaskRequest | None = None
     """The decoded payload. None for raw handlers."""
     timeout_ms: int | None = None
+    unstarted_claims: int = 0
+    """The number of earlier claims that were released before the handler was called."""
     uncounted_attempts: int = 0
-    """The number of earlier attempts that do not count toward `max_attempts`."""
+    """The number of earlier claims that do not count toward `max_attempts`, including `unstarted_claims`."""
     crashes: int = 0
     """The number of earlier attempts that count toward `max_crashes`."""
     max_attempts: int | None = None
@@ -130,12 +132,12 @@ class ActiveJob:
 
     def __repr__(self) -> str:
         lane = "" if self.lane is None else f" in lane {self.lane}"
-        return f"{self.job_id} attempt {self.token}{lane}"
+        return f"{self.job_id} attempt {self.attempt}{lane}"
 
     @property
     def attempt(self) -> int:
-        """The attempt number. Every claim increments the fencing token, so the two are equal."""
-        return self.token
+        """The attempt number. Unlike the fencing token, it skips claims that were released before they started."""
+        return self.token - self.unstarted_claims
 
     @property
     def counted_attempts(self) -> int:
@@ -268,7 +270,8 @@ class ActiveBatch(ActiveJob):
     def seal(self) -> None:
         """Take the batch's identity from the jobs that it starts with."""
         first = next(iter(self.jobs))
-        self.job_id, self.token, self.uncounted_attempts = first.job_id, first.token, first.uncounted_attempts
+        self.job_id, self.token = first.job_id, first.token
+        self.unstarted_claims, self.uncounted_attempts = first.unstarted_claims, first.uncounted_attempts
         self.lane = first.lane if all(job.lane == first.lane for job in self.jobs) else None
 
     def __repr__(self) -> str:

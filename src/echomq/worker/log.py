@@ -359,7 +359,7 @@ def _describe_job(job: ActiveJob, fields: dict[str, object]) -> str:
     job_id = fields["job_id"] = _escape(job.job_id.decode("utf-8", "backslashreplace"))
     queue = fields["queue"] = job.queue
     lane = fields["lane"] = _escape(job.lane) if job.lane else ""
-    attempt = fields["attempt"] = job.token
+    attempt = fields["attempt"] = job.attempt
     duration = job.duration
     if duration is not None:
         duration = round(duration * 1e6) / 1e6  # Several times faster than `round(duration, 6)`.

@@ -61,12 +61,14 @@ class Workload:
         self.gate = asyncio.Event()
         self.attempts: list[int] = []
         self.retries: set[int] = set()
+        self.tokens: set[int] = set()
 
         @app.task(name="work", queue=queue, max_attempts=max_attempts)
         async def work(ctx: Context, is_long: bool) -> None:
             if is_long:
                 self.attempts.append(ctx.attempt)
                 self.retries.add(ctx.retries)
+                self.tokens.add(ctx.token)
                 await self.gate.wait()
 
         self.task = work
@@ -97,9 +99,10 @@ async def test_releases_prefetched_jobs_when_jobs_become_slow(app: EchoMQ, queue
         workload.gate.set()
         await wait_for_counts(workload.jobs, completed=SHORT + LONG, dead=0)
     assert 0 < worker.stats.released <= 2 * PREFETCHED
-    assert len(workload.attempts) == LONG
-    assert max(workload.attempts) > 1
-    assert workload.retries == {0}
+    assert max(workload.tokens) > 1
+    assert (workload.attempts, workload.retries) == ([1] * LONG, {0})
+    completed = await app.history().completed(queue, limit=SHORT + LONG)
+    assert [(job.attempt_count, job.attempts[0].number) for job in completed.jobs] == [(1, 1)] * (SHORT + LONG)
 
 
 async def test_max_prefetch_zero_claims_only_for_free_slots(app: EchoMQ, queue: str) -> None:

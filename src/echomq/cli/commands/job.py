@@ -166,9 +166,9 @@ def show(
             elif found.state is JobState.ACTIVE:
                 record["lease_expires_at"] = format_datetime(details.lease_expires_at)
             record |= {
-                "attempts": job.attempts,
+                "attempts": job.started_attempts,
                 "max_attempts": job.max_attempts,
-                "uncounted_attempts": job.uncounted or None,
+                "uncounted_attempts": job.uncounted - job.not_started or None,
                 "lane": job.lane,
                 "priority": job.priority if json else job.priority or None,
                 "unique": job.unique_rule,

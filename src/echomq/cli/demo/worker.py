@@ -130,7 +130,7 @@ class RunningJob(Protocol):
     @property
     def job_id(self) -> JobId: ...  # noqa: D102
     @property
-    def attempt(self) -> int: ...  # noqa: D102
+    def token(self) -> int: ...  # noqa: D102
     @property
     def payload(self) -> bytes | None: ...  # noqa: D102
 
@@ -144,7 +144,7 @@ class DigestHandler:
 
     def handle(self, context: RunningJob) -> bytes:
         """Return the encoded digest of the job's file. Runs concurrently in threads."""
-        started = self._journal.append(context.job_id, Token(context.attempt))
+        started = self._journal.append(context.job_id, Token(context.token))
         self._gate(started)
         job = msgspec.msgpack.decode(context.payload or b"", type=FileJob)
         return msgspec.msgpack.encode(digest_file(job.path))

@@ -153,7 +153,7 @@ def _status_from_row(queue: str, row: StoredJob, state: JobState) -> JobStatus:
         state=state,
         queue=queue,
         task=peek_task_name(row.payload),
-        attempts=row.attempts,
+        attempts=row.started_attempts,
         lane=row.lane,
         priority=row.priority,
         started_at_ms=int(claimed_at) if state is JobState.ACTIVE and claimed_at.isdigit() else None,

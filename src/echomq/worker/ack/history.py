@@ -86,7 +86,7 @@ class HistoryWriter:
             rows.append(
                 (
                     job.job_id[:],  # a plain `bytes`, which the encoder requires
-                    job.token,
+                    job.attempt,
                     job.task_name,
                     job.lane,
                     payload,
@@ -106,7 +106,7 @@ class HistoryWriter:
             return None
         origin_s, finished = self._origin_s(), job.finished_at or monotonic()
         started_s, finished_s = origin_s + (job.started_at or finished), origin_s + finished
-        return add_failure(job.failures, StoredAttempt(job.token, self._worker, started_s, finished_s, error))
+        return add_failure(job.failures, StoredAttempt(job.attempt, self._worker, started_s, finished_s, error))
 
     def _encode(self, acks: list[A], rows: Sequence[StoredCompletion], origin_s: float) -> list[tuple[list[A], bytes]]:
         if len(rows) <= self._max_batch_jobs:

@@ -59,6 +59,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     payload: bytes | None
     checkpoint: bytes | None
     retry_defaults: RetryDefaults
+    unstarted_claims: int = 0
     max_attempts: int | None = None
     shard: int = 0
     children: ChildWorkflows | None = None
@@ -84,6 +85,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
             payload=job.payload,
             checkpoint=job.checkpoint_data,
             retry_defaults=retry_defaults,
+            unstarted_claims=job.unstarted_claims,
             max_attempts=job.max_attempts,
             shard=shard,
             children=job.children,

@@ -179,13 +179,14 @@ class JobPreparer:
         if info is not None:
             if info.cancel_reason is not None:
                 raise EndAttempt(action_for_cancellation(info.cancel_reason))
+            job.unstarted_claims = info.not_started
             job.uncounted_attempts = info.uncounted
             job.crashes = info.crashes
             job.max_attempts = info.max_attempts
             job.checkpoint_data = info.checkpoint
             job.failures = info.failures or b""
             if info.workflows:
-                is_resumed = job.token - info.not_started == info.awaiting_attempt + 1
+                is_resumed = job.attempt == info.awaiting_attempt + 1
                 job.children = ChildWorkflows([*map(str, info.workflows)], is_resumed=is_resumed)
         return info
 
@@ -283,5 +284,4 @@ def _check_expiry(job: ActiveJob, remaining_ms: int) -> None:
 
 def _may_have_run(job: ActiveJob, info: AttemptInfo | None) -> bool:
     """Return whether an earlier attempt may have called the handler. Such a job no longer expires."""
-    skipped_attempts = 0 if info is None else info.unknown_deferrals + info.not_started
-    return job.token - 1 > skipped_attempts
+    return job.attempt - 1 > (0 if info is None else info.unknown_deferrals)

@@ -222,6 +222,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
         request.lane,
         deadline_ms=0,  # The worker manages the lease.
         queue=request.queue,
+        unstarted_claims=request.unstarted_claims,
         uncounted_attempts=request.token - request.counted_attempts,
         max_attempts=request.max_attempts,
         checkpoint_data=request.checkpoint,

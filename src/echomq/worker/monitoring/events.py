@@ -90,7 +90,7 @@ class EventPublisher:
             self._add_attempt(EventType.DEAD, job, reason=EXPIRED)
 
     def _add_attempt(self, event_type: EventType, job: ActiveJob, **fields: str | int | None) -> None:
-        attempt = job.token or None
+        attempt = job.attempt or None
         self._add(encode_event(event_type, job.job_id, task=job.task_name, lane=job.lane, attempt=attempt, **fields))
 
     def _add(self, message: bytes) -> None:

@@ -136,7 +136,7 @@ class QueueMetrics:
                 values.peak = seconds
 
             # The server does not keep the due time of a retry, and a raw payload does not tell whether it was delayed.
-            if job.token != 1 or (request := job.request) is None:
+            if job.attempt != 1 or (request := job.request) is None:
                 continue
             if (due_at := approximate_mint_time(job.job_id)) is None:
                 continue

@@ -150,7 +150,7 @@ def test_journal_ignores_partial_entry(tmp_path: Path) -> None:
 
 def test_handler_writes_journal_before_gate(tmp_path: Path) -> None:
     class FakeContext:
-        job_id, attempt, payload = JOB, 1, encode_job(os.fsencode(tmp_path / "f"))
+        job_id, token, payload = JOB, 1, encode_job(os.fsencode(tmp_path / "f"))
 
     (tmp_path / "f").write_bytes(b"text")
     seen: list[int] = []
