@@ -112,7 +112,7 @@ async def test_batches_and_jobs_never_exceed_the_concurrency(app: EchoMQ, queue:
         for number in range(60):
             await (batched if number % 3 else single).options(lane=number % 7).enqueue(number)
         await poll_until(lambda: worker.stats.completed == 60)
-    assert (peak, worker.stats.claimed) == (2, 60)
+    assert (peak, worker.stats.claimed - worker.stats.released) == (2, 60)
 
 
 async def test_many_lanes_do_not_make_a_worker_claim_the_whole_backlog(app: EchoMQ, queue: str) -> None:

@@ -35,7 +35,8 @@ async def test_worker_starts_jobs_by_priority_however_they_were_enqueued(
     await app.schedules(queue).run_now("hourly")
     await app.jobs(queue).promote()
 
-    async with running_worker(Worker(app, queue, options=fast_options(concurrency=1))):
+    # A pause of the machine would release prefetched jobs, and later ones could overtake them.
+    async with running_worker(Worker(app, queue, options=fast_options(concurrency=1, max_prefetch=0))):
         await last.result(WAIT_TIMEOUT_S)
     urgent = ["schedule", "sync", "at in a batch", "at", "mixed", "uniform 1", "uniform 2"]
     assert started == [*urgent, "default", "default 2", "zero", "last"]

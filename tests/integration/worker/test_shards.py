@@ -89,7 +89,7 @@ async def test_no_shard_starves_behind_a_backlog(
     workload = Workload(app, queue)
     for shard in range(SHARDS):
         await workload.add(shard, 50)
-    async with running_worker(Worker(app, options=WorkerOptions(concurrency=concurrency))):
+    async with running_worker(Worker(app, options=WorkerOptions(concurrency=concurrency, max_prefetch=0))):
         await workload.wait_for_starts(2 * SHARDS * concurrency)
     assert set(workload.order[: 2 * SHARDS * concurrency]) == set(range(SHARDS))
 
