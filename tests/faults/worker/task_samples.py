@@ -112,6 +112,17 @@ healthy_sync = app.task(name="healthy_sync")(run_healthy)
 healthy_cpu = app.task(name="healthy_cpu", executor="process")(run_healthy)
 
 
+def describe_attempt(ctx: Context) -> str:
+    """Fail the first attempt, and return the numbers of the second."""
+    if ctx.attempt == 1:
+        ctx.retry(0)
+    return f"attempt {ctx.attempt}, token {ctx.token}, retries {ctx.retries}"
+
+
+describe_in_thread = app.task(name="describe_in_thread")(describe_attempt)
+describe_in_process = app.task(name="describe_in_process", executor="process")(describe_attempt)
+
+
 @app.task
 async def count(limit: int) -> AsyncIterator[int]:
     for number in range(limit):

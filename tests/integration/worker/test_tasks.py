@@ -252,6 +252,26 @@ async def test_task_is_cancelled_when_server_rejects_its_update(app: EchoMQ, que
     assert worker.stats.lost == 1
 
 
+@pytest.mark.parametrize("task", [samples.describe_in_thread, samples.describe_in_process], ids=["thread", "process"])
+async def test_claim_released_before_its_start_is_not_an_attempt(
+    app: EchoMQ, queue: str, worker: Worker, task: Task[[], str]
+) -> None:
+    jobs, job_id = app.jobs(queue), await enqueue(app, queue, task)
+    claimed = await jobs.claim(lease_ms=60_000)
+    assert isinstance(claimed, Claimed)
+    await jobs.release(job_id, claimed.token, not_started=True)
+    details = await app.inspector().job(job_id)
+    assert details is not None
+    assert details.record.attempt_count == 0
+
+    async with running_worker(worker):
+        await wait_for_result(app, queue, job_id)
+    record = await app.history().get(job_id, queues=[queue])
+    assert record is not None
+    assert record.result == b'"attempt 2, token 3, retries 1"'
+    assert [attempt.number for attempt in record.attempts] == [1, 2]
+
+
 @dataclass
 class Order:
     number: int
