@@ -263,8 +263,10 @@ class StoredAttempt(NamedTuple):
     error: str | None
 
 
-StoredCompletion = tuple[bytes, int, str, str | None, bytes | None, bytes | None, float | None, float, bytes | None]
-"""Id, attempt, task, lane, payload, result, start, end and failures. A tuple, because workers build one per job."""
+StoredCompletion = tuple[
+    bytes, int, str, str | None, bytes | None, bytes | None, float | None, float, bytes | None, int
+]
+"""Id, token, task, lane, payload, result, start, end, failures and attempt. Workers build one for every job."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_batch: Final = msgspec.msgpack.Decoder(tuple[str, float, list[StoredCompletion]]).decode
@@ -287,7 +289,7 @@ def decode_batch(queue: str, batch: HistoryBatch, job_id: JobId | None = None) -
     for completed_id in reversed(batch.job_ids):
         if job_id not in (None, completed_id) or completed_id not in by_id:
             continue
-        _, attempt, task, lane, payload, result, started_s, finished_s, failures = by_id[completed_id]
+        _, _, task, lane, payload, result, started_s, finished_s, failures, attempt = by_id[completed_id]
         last = StoredAttempt(attempt, worker, origin_s + (started_s or finished_s), origin_s + finished_s, None)
         enqueued_at = _enqueued_at(completed_id)
         attempts = _to_attempts([*_decode_failures(failures), last], enqueued_at)

@@ -86,7 +86,7 @@ class HistoryWriter:
             rows.append(
                 (
                     job.job_id[:],  # a plain `bytes`, which the encoder requires
-                    job.attempt,
+                    job.token,
                     job.task_name,
                     job.lane,
                     payload,
@@ -94,6 +94,7 @@ class HistoryWriter:
                     job.started_at,
                     job.finished_at or now,
                     job.failures,
+                    job.attempt,
                 )
             )
         calls = self._encode(recorded, rows, self._origin_s()) if recorded else []
