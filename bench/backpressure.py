@@ -15,13 +15,13 @@ from typing import cast
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
+from echomq.protocol import NewJob
 from echomq.protocol.call import Call, ErrorReply
+from echomq.protocol.enqueue.calls import enqueue_many, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import NewJob
+from echomq.protocol.limits.calls import set_max_backlog
 from echomq.protocol.scripts import load_script
-from echomq.protocol.transitions.backlog import set_max_backlog
-from echomq.protocol.transitions.enqueue import enqueue_many, genqueue
 from tests.support.connection import RawConnection
 from tests.support.servers import built_module, valkey_server
 

@@ -32,10 +32,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
+from echomq.protocol.enqueue.calls import ENQUEUE, enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.scripts import load_script
-from echomq.protocol.transitions.enqueue import ENQUEUE, enqueue
 from tests.support.servers import RealServer, valkey_server
 
 TASKS = 512

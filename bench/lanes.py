@@ -30,14 +30,14 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import EchoMQError
+from echomq.protocol import Claimed, Completion, NewJob, Taken
+from echomq.protocol.ack.calls import complete, complete_many
 from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import take
+from echomq.protocol.enqueue.calls import enqueue, enqueue_many, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Claimed, Completion, NewJob, Taken
-from echomq.protocol.transitions.ack import complete, complete_many
-from echomq.protocol.transitions.claim import take
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_many, genqueue
-from echomq.protocol.transitions.lanes import gdrain, glimit, gpause, gresume
+from echomq.protocol.lanes.calls import gdrain, glimit, gpause, gresume
 from tests.support.servers import RealServer, valkey_server
 
 SIZES = (10, 1_000, 100_000)

@@ -27,16 +27,16 @@ from typing import TypeVar, cast
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
+from echomq.protocol import Completion, NewJob, Token
+from echomq.protocol.ack.calls import complete, complete_many, release, retry
+from echomq.protocol.attempt.calls import extend, extend_many
 from echomq.protocol.call import Call, ErrorReply
+from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
+from echomq.protocol.enqueue.calls import enqueue, enqueue_many, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Completion, NewJob, Token
+from echomq.protocol.maintenance.calls import promote, reap
 from echomq.protocol.scripts import load_script
-from echomq.protocol.transitions.ack import complete, complete_many, release, retry
-from echomq.protocol.transitions.attempt import extend, extend_many
-from echomq.protocol.transitions.claim import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_many, genqueue
-from echomq.protocol.transitions.maintenance import promote, reap
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.servers import RealServer, built_module, valkey_server
 

@@ -25,10 +25,10 @@ from echomq.connector.address import select_url
 from echomq.connector.credentials import CredentialsCallback, select_callback
 from echomq.connector.options import ConnectionOptions, Durability, DurabilityLevel
 from echomq.errors import InvalidOptionError
+from echomq.protocol import ScheduleRegistered
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys, check_namespace, check_queue
-from echomq.protocol.limits import MAX_PAYLOAD_BYTES
-from echomq.protocol.records import ScheduleRegistered
+from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, DstFoldPolicy, DstGapPolicy, MisfirePolicy
 from echomq.tasks import (
     BatchTaskDecorator,

@@ -1,7 +1,7 @@
 """Build chains, groups and graphs of tasks. See docs/how-to/workflows.md."""
 
 from echomq.errors import InvalidWorkflowError, WorkflowFailedError
-from echomq.protocol.records.workflows import StepState, WorkflowState
+from echomq.protocol.workflows.records import StepState, WorkflowState
 from echomq.tasks.workflows.builder import Workflow, chain, group
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 from echomq.tasks.workflows.inputs import StepFailure

@@ -10,7 +10,7 @@ from playwright.sync_api import Page, expect
 
 from echomq import EchoMQ, JobId, JobState
 from echomq.client import AsyncJobs
-from echomq.protocol.records import Claimed
+from echomq.protocol import Claimed
 from tests.browser.checks import HOSTILE, HOSTILE_STRINGS, PageMonitor, check_page
 from tests.browser.deployment import HOSTILE_LANE, Deployment
 from tests.support.subprocesses import wait_until

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from playwright.sync_api import Locator, Page, Route, expect
 
 from echomq import EchoMQ, Every, Worker
-from echomq.protocol.records import NewSchedule, StoredSchedule
+from echomq.protocol import NewSchedule, StoredSchedule
 from tests.browser.checks import HOSTILE, PageMonitor, check_page
 from tests.browser.deployment import Deployment, running
 from tests.support.servers import RealServer

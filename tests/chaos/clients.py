@@ -19,7 +19,7 @@ import psutil
 from echomq.cli.main import run
 from echomq.client._sync.workflows import SyncWorkflows
 from echomq.errors import EchoMQError
-from echomq.protocol import limits
+from echomq.protocol import sizes
 from echomq.worker.runtime import main as runtime
 from echomq.workflows import Workflow
 from tests.chaos.application import SETTINGS_VARIABLE, Application, Settings
@@ -111,7 +111,7 @@ def _submit_and_die(settings: Settings, numbers: Sequence[int]) -> None:
             end.abort()
 
     logging.disable()
-    vars(limits)["MAX_BATCH_SIZE"] = 1
+    vars(sizes)["MAX_BATCH_SIZE"] = 1
     SyncWorkflows._run_until_failure = send_part  # type: ignore[assignment, method-assign]
     threads = [threading.Thread(target=submit, args=pair) for pair in zip(numbers, _CUTS, strict=True)]
     for thread in threads:

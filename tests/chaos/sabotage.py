@@ -8,7 +8,7 @@ from typing import Any
 
 from echomq.client._async import workflows
 from echomq.protocol import scripts
-from echomq.protocol.transitions.workflows import deliver
+from echomq.protocol.workflows.calls import deliver
 
 
 def remove_lua_fencing() -> None:

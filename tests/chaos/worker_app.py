@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from echomq.client._async.jobs import AsyncJobs
-from echomq.protocol.records import Completed, Completion
+from echomq.protocol import Completed, Completion
 from tests.chaos.application import SETTINGS_VARIABLE, Application, Settings
 from tests.chaos.history import Attempt, Confirmed
 from tests.chaos.sabotage import SABOTAGES

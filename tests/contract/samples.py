@@ -7,16 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from echomq.protocol.call import Call
-from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Completion, FlowNode, NewJob, NewSchedule, Retention, Token, UniqueKey, UniqueRule
-from echomq.protocol.records.limits import RateLimit
-from echomq.protocol.records.workflows import MessageBatch, WorkflowState
-from echomq.protocol.states import CountName, SetName
-from echomq.protocol.timing import Every, FiringPlan, MisfirePolicy
-from echomq.protocol.transitions import workflows
-from echomq.protocol.transitions.ack import bury, complete, complete_many, complete_recorded, delay, release, retry
-from echomq.protocol.transitions.attempt import (
+from echomq.protocol import Completion, NewJob, NewSchedule, Retention, Token, UniqueKey, UniqueRule
+from echomq.protocol.ack.calls import bury, complete, complete_many, complete_recorded, delay, release, retry
+from echomq.protocol.attempt.calls import (
     add_log,
     extend,
     extend_many,
@@ -25,24 +18,23 @@ from echomq.protocol.transitions.attempt import (
     save_checkpoint,
     update_progress,
 )
-from echomq.protocol.transitions.audit import append_audit, read_audit
-from echomq.protocol.transitions.backlog import get_max_backlog, set_max_backlog
-from echomq.protocol.transitions.claim import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, enqueue_in, enqueue_many, genqueue
-from echomq.protocol.transitions.events import publish_events
-from echomq.protocol.transitions.firing import due_schedules, fire_repeats, fire_schedule, run_schedule
-from echomq.protocol.transitions.flows import enqueue_flow, get_children
-from echomq.protocol.transitions.history import read_history, save_failures
-from echomq.protocol.transitions.jobs import (
-    cancel,
-    promote_now,
-    remove,
-    reprocess,
-    reprocess_many,
-    reschedule,
-    update_data,
+from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
+from echomq.protocol.enqueue.calls import (
+    enqueue,
+    enqueue_at,
+    enqueue_flow,
+    enqueue_in,
+    enqueue_many,
+    enqueue_unique,
+    genqueue,
+    get_children,
+    sweep_unique,
 )
-from echomq.protocol.transitions.lanes import (
+from echomq.protocol.enqueue.records import FlowNode
+from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reprocess_many, reschedule, update_data
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.lanes.calls import (
     depth,
     gdrain,
     get_lane,
@@ -54,11 +46,23 @@ from echomq.protocol.transitions.lanes import (
     lanes,
     waiting,
 )
-from echomq.protocol.transitions.limits import get_limits, pause_for, recheck_lanes, set_lane_limits, set_limits
-from echomq.protocol.transitions.maintenance import greap_group, promote, purge, purge_jobs, reap, repair
-from echomq.protocol.transitions.monitoring import (
+from echomq.protocol.limits.calls import (
+    get_limits,
+    get_max_backlog,
+    pause_for,
+    recheck_lanes,
+    set_lane_limits,
+    set_limits,
+    set_max_backlog,
+)
+from echomq.protocol.limits.records import RateLimit
+from echomq.protocol.maintenance.calls import greap_group, promote, purge, purge_jobs, reap, repair
+from echomq.protocol.monitoring.calls import (
+    append_audit,
     list_queues,
     list_workers,
+    publish_events,
+    read_audit,
     read_reports,
     read_series,
     record_series,
@@ -67,8 +71,8 @@ from echomq.protocol.transitions.monitoring import (
     report_worker,
     unregister_queue,
 )
-from echomq.protocol.transitions.nodes import lease_node, return_node
-from echomq.protocol.transitions.queries import (
+from echomq.protocol.nodes.calls import lease_node, return_node
+from echomq.protocol.queries.calls import (
     browse,
     counts,
     get_job,
@@ -79,7 +83,7 @@ from echomq.protocol.transitions.queries import (
     metrics,
     overview,
 )
-from echomq.protocol.transitions.queues import (
+from echomq.protocol.queues.calls import (
     declared_limits,
     drain,
     is_paused,
@@ -89,16 +93,23 @@ from echomq.protocol.transitions.queues import (
     set_concurrency,
     shard_counts,
 )
-from echomq.protocol.transitions.results import get_result, watch_many
-from echomq.protocol.transitions.schedules import (
+from echomq.protocol.results.calls import get_result, read_history, save_failures, watch_many
+from echomq.protocol.schedules.calls import (
+    due_schedules,
+    fire_repeats,
+    fire_schedule,
     get_schedule,
     list_schedules,
     pause_schedule,
     register_schedule,
     remove_schedule,
     resume_schedule,
+    run_schedule,
 )
-from echomq.protocol.transitions.unique import enqueue_unique, sweep_unique
+from echomq.protocol.states import CountName, SetName
+from echomq.protocol.timing import Every, FiringPlan, MisfirePolicy
+from echomq.protocol.workflows import calls as workflows
+from echomq.protocol.workflows.records import MessageBatch, WorkflowState
 from tests.support.body import Body
 from tests.support.case import Case
 from tests.support.jobs import BLUE, GRANDPARENT, J1, J2, J3, J4, J5, J6, PARENT, RED

@@ -13,15 +13,15 @@ from echomq.cli.permissions import NEWER_COMMANDS, Role, role_commands
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import NoPermissionError, ServerError
+from echomq.protocol import CancelRequested, Claimed, Completed, Token, Updated
+from echomq.protocol.attempt.calls import update_progress
 from echomq.protocol.call import Call, ErrorReply, Reply, Transition, reply_error
 from echomq.protocol.catalog import TRANSITIONS
-from echomq.protocol.records import CancelRequested, Claimed, Completed, Token, Updated
+from echomq.protocol.claim.calls import claim_many
+from echomq.protocol.enqueue.calls import ENQUEUE
+from echomq.protocol.jobs.calls import cancel
+from echomq.protocol.maintenance.calls import reap
 from echomq.protocol.scripts import load_script
-from echomq.protocol.transitions.attempt import update_progress
-from echomq.protocol.transitions.claim import claim_many
-from echomq.protocol.transitions.enqueue import ENQUEUE
-from echomq.protocol.transitions.jobs import cancel
-from echomq.protocol.transitions.maintenance import reap
 from tests.contract.samples import SAMPLES, Sample
 from tests.support.acl import role_rules
 from tests.support.case import Case

@@ -1,6 +1,6 @@
 """The bounded list behind the dashboard's audit log."""
 
-from echomq.protocol.transitions.audit import append_audit, read_audit
+from echomq.protocol.monitoring.calls import append_audit, read_audit
 from tests.support.case import Case
 
 

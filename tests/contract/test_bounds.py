@@ -4,17 +4,17 @@ from collections.abc import Callable
 
 import pytest
 
+from echomq.protocol import Token
+from echomq.protocol.ack.calls import complete, retry
+from echomq.protocol.attempt.calls import mark_started, save_checkpoint
 from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import claim, claim_many
+from echomq.protocol.jobs.calls import cancel, remove, reprocess_many
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Token
+from echomq.protocol.maintenance.calls import promote, purge, reap, repair
+from echomq.protocol.queries.calls import browse
+from echomq.protocol.queues.calls import drain, obliterate
 from echomq.protocol.states import SetName
-from echomq.protocol.transitions.ack import complete, retry
-from echomq.protocol.transitions.attempt import mark_started, save_checkpoint
-from echomq.protocol.transitions.claim import claim, claim_many
-from echomq.protocol.transitions.jobs import cancel, remove, reprocess_many
-from echomq.protocol.transitions.maintenance import promote, purge, reap, repair
-from echomq.protocol.transitions.queries import browse
-from echomq.protocol.transitions.queues import drain, obliterate
 from tests.support.case import Case
 from tests.support.lua_body import LuaBody
 from tests.support.state import HOUR, Seed, make_job_id

@@ -9,12 +9,12 @@ import pytest
 from echomq.connector.dispatch import NATIVE_COMMANDS
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
+from echomq.protocol import Claimed
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.catalog import TRANSITIONS
+from echomq.protocol.claim.calls import claim
+from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Claimed
-from echomq.protocol.transitions.claim import claim
-from echomq.protocol.transitions.enqueue import enqueue
 from tests.support.connection import RawConnection
 from tests.support.jobs import J1, J2
 from tests.support.module_body import documented_usage, native_commands

@@ -6,8 +6,7 @@ from dataclasses import dataclass
 import pytest
 
 from echomq.errors import ServerError
-from echomq.protocol.call import ErrorReply
-from echomq.protocol.records import (
+from echomq.protocol import (
     ClaimedMany,
     Completed,
     Completion,
@@ -19,10 +18,11 @@ from echomq.protocol.records import (
     Stale,
     Token,
 )
-from echomq.protocol.transitions.ack import complete, complete_many, delay, release, retry
-from echomq.protocol.transitions.claim import claim, claim_many
-from echomq.protocol.transitions.jobs import promote_now, remove, reprocess, reprocess_many
-from echomq.protocol.transitions.maintenance import promote, purge, reap, repair
+from echomq.protocol.ack.calls import complete, complete_many, delay, release, retry
+from echomq.protocol.call import ErrorReply
+from echomq.protocol.claim.calls import claim, claim_many
+from echomq.protocol.jobs.calls import promote_now, remove, reprocess, reprocess_many
+from echomq.protocol.maintenance.calls import promote, purge, reap, repair
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, PARENT, RED
 from tests.support.state import HOUR, Seed

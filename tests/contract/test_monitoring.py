@@ -1,8 +1,7 @@
 """The queue registry, the worker registry and the series."""
 
 from echomq.protocol.keys import QUEUES_KEY, QueueKeys
-from echomq.protocol.series import MAX_TASKS
-from echomq.protocol.transitions.monitoring import (
+from echomq.protocol.monitoring.calls import (
     list_queues,
     list_workers,
     read_reports,
@@ -13,6 +12,7 @@ from echomq.protocol.transitions.monitoring import (
     report_worker,
     unregister_queue,
 )
+from echomq.protocol.series import MAX_TASKS
 from tests.support.case import Case, with_args
 from tests.support.state import HOUR, Seed
 

@@ -10,9 +10,9 @@ import pytest
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import InvalidIdError, InvalidNameError, ValidationError
+from echomq.protocol import Completion, NewJob, Token, UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Completion, NewJob, Token, UniqueKey
 
 INVALID_NAMES = ["a:b", "a:b:c", "{x}", "", "x" * 300, "é", " ", "\n", "a\n", "\x00", "a b", "a/b"]
 INVALID_IDS = [

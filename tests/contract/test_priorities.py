@@ -5,20 +5,19 @@ from collections.abc import Callable
 
 import pytest
 
+from echomq.protocol import Claimed, Completion, NewJob, NewSchedule, Position, StoredJob, Token
+from echomq.protocol.ack.calls import complete, complete_many, delay, release, retry
 from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, take
+from echomq.protocol.enqueue.calls import enqueue, enqueue_in, enqueue_many, enqueue_uniform, genqueue
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Claimed, Completion, NewJob, NewSchedule, Position, StoredJob, Token
+from echomq.protocol.jobs.calls import promote_now, reprocess, reprocess_many
+from echomq.protocol.lanes.calls import get_lane, greassign, waiting
+from echomq.protocol.maintenance.calls import promote, reap, repair
+from echomq.protocol.queries.calls import browse, get_job, get_position, overview
+from echomq.protocol.schedules.calls import register_schedule, run_schedule
 from echomq.protocol.states import SetName
 from echomq.protocol.timing import Every
-from echomq.protocol.transitions.ack import complete, complete_many, delay, release, retry
-from echomq.protocol.transitions.claim import claim, claim_many, gbclaim, gclaim, take
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_in, enqueue_many, enqueue_uniform, genqueue
-from echomq.protocol.transitions.firing import run_schedule
-from echomq.protocol.transitions.jobs import promote_now, reprocess, reprocess_many
-from echomq.protocol.transitions.lanes import get_lane, greassign, waiting
-from echomq.protocol.transitions.maintenance import promote, reap, repair
-from echomq.protocol.transitions.queries import browse, get_job, get_position, overview
-from echomq.protocol.transitions.schedules import register_schedule
 from tests.contract.claim.helpers import run_take, take_jobs
 from tests.property.invariants import QueueView
 from tests.property.take_oracle import check_take

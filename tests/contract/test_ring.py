@@ -4,14 +4,14 @@ from collections.abc import Callable
 
 import pytest
 
+from echomq.protocol import Completion, NewJob, Token
+from echomq.protocol.ack.calls import complete, complete_many, delay, release, retry
 from echomq.protocol.call import Call
-from echomq.protocol.records import Completion, NewJob, Token
-from echomq.protocol.transitions.ack import complete, complete_many, delay, release, retry
-from echomq.protocol.transitions.claim import claim, gbclaim, gclaim, gwclaim, take
-from echomq.protocol.transitions.enqueue import enqueue_many, genqueue
-from echomq.protocol.transitions.jobs import remove, reprocess
-from echomq.protocol.transitions.lanes import gdrain, glimit, gpause, greassign, gresume
-from echomq.protocol.transitions.maintenance import greap_group, promote, reap, repair
+from echomq.protocol.claim.calls import claim, gbclaim, gclaim, gwclaim, take
+from echomq.protocol.enqueue.calls import enqueue_many, genqueue
+from echomq.protocol.jobs.calls import remove, reprocess
+from echomq.protocol.lanes.calls import gdrain, glimit, gpause, greassign, gresume
+from echomq.protocol.maintenance.calls import greap_group, promote, reap, repair
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
 from tests.support.lua_body import LuaBody

@@ -2,8 +2,7 @@
 
 import pytest
 
-from echomq.protocol.ids import JobId
-from echomq.protocol.records import (
+from echomq.protocol import (
     Claimed,
     Completed,
     Empty,
@@ -16,13 +15,14 @@ from echomq.protocol.records import (
     StoredJob,
     Token,
 )
-from echomq.protocol.transitions.ack import complete, retry
-from echomq.protocol.transitions.attempt import add_log, update_progress
-from echomq.protocol.transitions.claim import claim
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_in
-from echomq.protocol.transitions.maintenance import promote, reap
-from echomq.protocol.transitions.queries import get_job, logs
-from echomq.protocol.transitions.results import get_result
+from echomq.protocol.ack.calls import complete, retry
+from echomq.protocol.attempt.calls import add_log, update_progress
+from echomq.protocol.claim.calls import claim
+from echomq.protocol.enqueue.calls import enqueue, enqueue_in
+from echomq.protocol.ids import JobId
+from echomq.protocol.maintenance.calls import promote, reap
+from echomq.protocol.queries.calls import get_job, logs
+from echomq.protocol.results.calls import get_result
 from tests.contract.samples import SAMPLES
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, RED

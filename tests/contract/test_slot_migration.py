@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from echomq.protocol.call import Call, ErrorReply, Reply
+from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.keys import QueueKeys, key_slot
+from echomq.protocol.queries.calls import get_job
 from echomq.protocol.scripts import load_script
-from echomq.protocol.transitions.enqueue import enqueue
-from echomq.protocol.transitions.queries import get_job
 from tests.contract.samples import SAMPLES, Sample
 from tests.support.blocking_take import TakeRequest, blocked_takers
 from tests.support.case import Case

@@ -4,14 +4,14 @@ from collections.abc import Callable
 
 import pytest
 
+from echomq.protocol import Completion, NewJob, Scheduled, Token
+from echomq.protocol.ack.calls import complete, complete_many, delay, release, retry
 from echomq.protocol.call import Call
-from echomq.protocol.records import Completion, NewJob, Scheduled, Token
-from echomq.protocol.transitions.ack import complete, complete_many, delay, release, retry
-from echomq.protocol.transitions.claim import claim, claim_many, gclaim
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, enqueue_in, enqueue_many, genqueue
-from echomq.protocol.transitions.jobs import promote_now, remove, reprocess, reprocess_many
-from echomq.protocol.transitions.lanes import glimit, gresume
-from echomq.protocol.transitions.maintenance import promote, reap, repair
+from echomq.protocol.claim.calls import claim, claim_many, gclaim
+from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_in, enqueue_many, genqueue
+from echomq.protocol.jobs.calls import promote_now, remove, reprocess, reprocess_many
+from echomq.protocol.lanes.calls import glimit, gresume
+from echomq.protocol.maintenance.calls import promote, reap, repair
 from tests.support.base_protocol import without_extensions
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, PARENT, RED

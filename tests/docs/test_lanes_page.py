@@ -8,8 +8,8 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.client._sync.jobs import SyncJobs
+from echomq.protocol import Claimed, Taken
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Claimed, Taken
 from tests.docs.pages import ROOT
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer

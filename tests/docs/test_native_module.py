@@ -17,13 +17,13 @@ from echomq.connector.dispatch import NATIVE_COMMANDS, DispatcherFactory, LuaDis
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.embedded.binaries import module_path
+from echomq.protocol import Claimed, Completed
+from echomq.protocol.ack.calls import complete
 from echomq.protocol.call import ErrorReply, Reply
+from echomq.protocol.claim.calls import CLAIM, claim
+from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Claimed, Completed
 from echomq.protocol.scripts import load_script
-from echomq.protocol.transitions.ack import complete
-from echomq.protocol.transitions.claim import CLAIM, claim
-from echomq.protocol.transitions.enqueue import enqueue
 from tests.docs.pages import ROOT, environment, page
 from tests.support.acl import role_rules
 from tests.support.cli import cli

@@ -6,11 +6,11 @@ from typing import cast
 import pytest
 
 from echomq.connector.dispatch import NATIVE_COMMANDS
+from echomq.protocol import Token
+from echomq.protocol.ack.calls import complete
 from echomq.protocol.call import ErrorReply, Reply
+from echomq.protocol.claim.calls import claim
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Token
-from echomq.protocol.transitions.ack import complete
-from echomq.protocol.transitions.claim import claim
 from tests.contract.samples import SAMPLES
 from tests.support.blocking_take import TakeRequest, blocked_clients, wait_for_blocked
 from tests.support.case import Case

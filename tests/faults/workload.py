@@ -6,28 +6,18 @@ from random import Random
 from typing import TypeVar
 
 from echomq.connector.sync.connector import SyncConnector
+from echomq.protocol import Claimed, ClaimedMany, Completed, Completion, Enqueued, NewJob, Retention, Taken, Token
+from echomq.protocol.ack.calls import complete, complete_many, complete_recorded, release, retry
+from echomq.protocol.attempt.calls import extend, extend_many
 from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
+from echomq.protocol.enqueue.calls import enqueue, enqueue_many, genqueue
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import reprocess_many
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import (
-    Claimed,
-    ClaimedMany,
-    Completed,
-    Completion,
-    Enqueued,
-    NewJob,
-    Retention,
-    Taken,
-    Token,
-)
-from echomq.protocol.transitions.ack import complete, complete_many, complete_recorded, release, retry
-from echomq.protocol.transitions.attempt import extend, extend_many
-from echomq.protocol.transitions.claim import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_many, genqueue
-from echomq.protocol.transitions.jobs import reprocess_many
-from echomq.protocol.transitions.lanes import glimit, gweight
-from echomq.protocol.transitions.maintenance import promote, reap
-from echomq.protocol.transitions.queues import set_concurrency
+from echomq.protocol.lanes.calls import glimit, gweight
+from echomq.protocol.maintenance.calls import promote, reap
+from echomq.protocol.queues.calls import set_concurrency
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.state import make_job_id
 

@@ -11,7 +11,7 @@ from random import Random
 from typing import cast
 
 from echomq.protocol.call import ErrorReply, Reply
-from echomq.protocol.transitions.claim import TAKE
+from echomq.protocol.claim.calls import TAKE
 from tests.fuzz.calls import random_call
 from tests.fuzz.databases import BASE, IDS, random_key
 from tests.fuzz.differential import ALLOCATION_FAILED, Fuzzer, main

@@ -2,15 +2,15 @@
 
 from typing import Protocol
 
+from echomq.protocol import AlreadyInLane, Claimed, Empty, Enqueued, Gone, NotInLane, Paused, Reassigned, Token
+from echomq.protocol.ack.calls import complete
 from echomq.protocol.call import ErrorReply, Reply
+from echomq.protocol.claim.calls import gbclaim, gclaim, gwclaim
+from echomq.protocol.enqueue.calls import genqueue
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import AlreadyInLane, Claimed, Empty, Enqueued, Gone, NotInLane, Paused, Reassigned, Token
-from echomq.protocol.transitions.ack import complete
-from echomq.protocol.transitions.claim import gbclaim, gclaim, gwclaim
-from echomq.protocol.transitions.enqueue import genqueue
-from echomq.protocol.transitions.lanes import depth, gdrain, glimit, gpause, greassign, gresume, gweight
-from echomq.protocol.transitions.maintenance import greap_group, reap
-from echomq.protocol.transitions.queues import pause, resume
+from echomq.protocol.lanes.calls import depth, gdrain, glimit, gpause, greassign, gresume, gweight
+from echomq.protocol.maintenance.calls import greap_group, reap
+from echomq.protocol.queues.calls import pause, resume
 from tests.interop.foreign_client import ForeignClient
 from tests.support.case import Case
 from tests.support.state import HOUR

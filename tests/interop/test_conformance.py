@@ -7,9 +7,7 @@ import pytest
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import IdNamespaceError, ValidationError
-from echomq.protocol.call import ErrorReply
-from echomq.protocol.keys import VERSION_KEY
-from echomq.protocol.records import (
+from echomq.protocol import (
     Claimed,
     ClaimedMany,
     Completed,
@@ -40,15 +38,17 @@ from echomq.protocol.records import (
     Token,
     Updated,
 )
+from echomq.protocol.ack.calls import complete, delay, retry
+from echomq.protocol.attempt.calls import add_log, extend, extend_many, update_progress
+from echomq.protocol.call import ErrorReply
+from echomq.protocol.claim.calls import claim, claim_many
+from echomq.protocol.enqueue.calls import enqueue, enqueue_in
+from echomq.protocol.jobs.calls import remove, reprocess, update_data
+from echomq.protocol.keys import VERSION_KEY
+from echomq.protocol.maintenance.calls import promote, reap
+from echomq.protocol.queries.calls import browse, counts, get_state, logs, metrics
+from echomq.protocol.queues.calls import drain, is_paused, obliterate, pause, resume
 from echomq.protocol.states import CountName, JobState, SetName
-from echomq.protocol.transitions.ack import complete, delay, retry
-from echomq.protocol.transitions.attempt import add_log, extend, extend_many, update_progress
-from echomq.protocol.transitions.claim import claim, claim_many
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_in
-from echomq.protocol.transitions.jobs import remove, reprocess, update_data
-from echomq.protocol.transitions.maintenance import promote, reap
-from echomq.protocol.transitions.queries import browse, counts, get_state, logs, metrics
-from echomq.protocol.transitions.queues import drain, is_paused, obliterate, pause, resume
 from tests.interop.foreign_client import ForeignClient
 from tests.support.base_protocol import without_extensions
 from tests.support.case import Case, with_args

@@ -1,9 +1,10 @@
 """Flows can be created by either side and processed by the other."""
 
-from echomq.protocol.records import Children, Claimed, FlowNode
-from echomq.protocol.transitions.ack import complete
-from echomq.protocol.transitions.claim import claim
-from echomq.protocol.transitions.flows import enqueue_flow, get_children
+from echomq.protocol import Children, Claimed
+from echomq.protocol.ack.calls import complete
+from echomq.protocol.claim.calls import claim
+from echomq.protocol.enqueue.calls import enqueue_flow, get_children
+from echomq.protocol.enqueue.records import FlowNode
 from tests.interop.foreign_client import ForeignClient
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, PARENT

@@ -2,8 +2,7 @@
 
 import pytest
 
-from echomq.protocol.ids import JobId
-from echomq.protocol.records import (
+from echomq.protocol import (
     Claimed,
     ClaimedMany,
     Completed,
@@ -25,16 +24,17 @@ from echomq.protocol.records import (
     Taken,
     Token,
 )
+from echomq.protocol.ack.calls import complete, delay, release, retry
+from echomq.protocol.attempt.calls import extend
+from echomq.protocol.claim.calls import claim, claim_many, take
+from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_in, enqueue_many, genqueue
+from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import remove, reprocess
+from echomq.protocol.lanes.calls import glimit, gresume, gweight, lanes
+from echomq.protocol.maintenance.calls import promote, reap
+from echomq.protocol.queries.calls import get_job, get_state
+from echomq.protocol.queues.calls import is_paused, pause
 from echomq.protocol.states import JobState
-from echomq.protocol.transitions.ack import complete, delay, release, retry
-from echomq.protocol.transitions.attempt import extend
-from echomq.protocol.transitions.claim import claim, claim_many, take
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, enqueue_in, enqueue_many, genqueue
-from echomq.protocol.transitions.jobs import remove, reprocess
-from echomq.protocol.transitions.lanes import glimit, gresume, gweight, lanes
-from echomq.protocol.transitions.maintenance import promote, reap
-from echomq.protocol.transitions.queries import get_job, get_state
-from echomq.protocol.transitions.queues import is_paused, pause
 from tests.interop.foreign_client import ForeignClient
 from tests.support.case import Case
 from tests.support.features import needs

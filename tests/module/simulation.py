@@ -14,15 +14,15 @@ from typing import Final, Self, cast
 from echomq.connector.dispatch import LuaDispatcher
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
+from echomq.protocol import Completion, NewJob, Token
+from echomq.protocol.ack.calls import complete, complete_many, release, retry
 from echomq.protocol.call import Reply
+from echomq.protocol.enqueue.calls import enqueue, enqueue_in, enqueue_many, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Completion, NewJob, Token
-from echomq.protocol.transitions.ack import complete, complete_many, release, retry
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_in, enqueue_many, genqueue
-from echomq.protocol.transitions.lanes import glimit, gpause, greassign, gresume, gweight
-from echomq.protocol.transitions.maintenance import promote, reap
-from echomq.protocol.transitions.queues import pause, resume, set_concurrency
+from echomq.protocol.lanes.calls import glimit, gpause, greassign, gresume, gweight
+from echomq.protocol.maintenance.calls import promote, reap
+from echomq.protocol.queues.calls import pause, resume, set_concurrency
 from tests.support.blocking_take import BlockingTaker, TakeReply, TakeRequest, blocked_clients, take_command
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer

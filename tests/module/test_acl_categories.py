@@ -9,11 +9,11 @@ from echomq.connector.dispatch import NATIVE_COMMANDS
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import NoPermissionError
+from echomq.protocol import Taken
 from echomq.protocol.call import ErrorReply
+from echomq.protocol.claim.calls import claim, take
+from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Taken
-from echomq.protocol.transitions.claim import claim, take
-from echomq.protocol.transitions.enqueue import enqueue
 from tests.support.connection import RawConnection
 from tests.support.features import needs
 from tests.support.jobs import J1

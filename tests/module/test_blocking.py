@@ -8,17 +8,17 @@ import pytest
 from echomq.connector.dispatch import LuaDispatcher, ModuleDispatcher
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
+from echomq.protocol import NewJob, Token
+from echomq.protocol.ack.calls import complete, release, retry
+from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_many, genqueue
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import reprocess
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import NewJob, Token
-from echomq.protocol.records.limits import RateLimit
-from echomq.protocol.transitions.ack import complete, release, retry
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, enqueue_many, genqueue
-from echomq.protocol.transitions.jobs import reprocess
-from echomq.protocol.transitions.lanes import glimit, gpause, gresume
-from echomq.protocol.transitions.limits import pause_for, set_limits
-from echomq.protocol.transitions.maintenance import promote, reap
-from echomq.protocol.transitions.queues import pause, resume, set_concurrency
+from echomq.protocol.lanes.calls import glimit, gpause, gresume
+from echomq.protocol.limits.calls import pause_for, set_limits
+from echomq.protocol.limits.records import RateLimit
+from echomq.protocol.maintenance.calls import promote, reap
+from echomq.protocol.queues.calls import pause, resume, set_concurrency
 from tests.support.blocking_take import BlockingTaker, TakeRequest, blocked_takers, take_command, wait_for_blocked
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.jobs import J1, J2, J3, RED

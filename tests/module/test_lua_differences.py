@@ -6,10 +6,10 @@ import pytest
 
 from echomq.connector.dispatch import NATIVE_COMMANDS
 from echomq.protocol.call import Call, ErrorReply
+from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take
+from echomq.protocol.enqueue.calls import enqueue, genqueue
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.scripts import load_script
-from echomq.protocol.transitions.claim import claim, claim_many, gbclaim, gclaim, gwclaim, take
-from echomq.protocol.transitions.enqueue import enqueue, genqueue
 from tests.contract.samples import SAMPLES
 from tests.docs.pages import page
 from tests.module.helpers import native_command

@@ -9,12 +9,12 @@ import pytest
 from echomq.connector.dispatch import NATIVE_COMMANDS
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
+from echomq.protocol import Claimed, Completed
+from echomq.protocol.ack.calls import complete
 from echomq.protocol.call import ErrorReply
+from echomq.protocol.claim.calls import claim
+from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Claimed, Completed
-from echomq.protocol.transitions.ack import complete
-from echomq.protocol.transitions.claim import claim
-from echomq.protocol.transitions.enqueue import enqueue
 from tests.docs.pages import page
 from tests.support.acl import role_rules
 from tests.support.blocking_take import TakeRequest, wait_for_blocked

@@ -8,11 +8,11 @@ from typing import cast
 
 import pytest
 
+from echomq.protocol.ack.calls import COMPLETE_MANY
 from echomq.protocol.call import Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.scripts import load_script
-from echomq.protocol.transitions.ack import COMPLETE_MANY
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.servers import valkey_server
 

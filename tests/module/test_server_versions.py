@@ -5,10 +5,10 @@ from collections.abc import Iterator
 import pytest
 
 from echomq.protocol.call import ErrorReply
+from echomq.protocol.claim.calls import claim
+from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.scripts import load_script
-from echomq.protocol.transitions.claim import claim
-from echomq.protocol.transitions.enqueue import enqueue
 from tests.docs.pages import page
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.features import has_feature, needs

@@ -5,14 +5,14 @@ from typing import cast
 
 import pytest
 
+from echomq.protocol import Completion, Failed, Finished, Gone, Token
+from echomq.protocol.ack.calls import bury, complete, complete_many
 from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Completion, Failed, Finished, Gone, Token
+from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.results.calls import decode_notification
 from echomq.protocol.scripts import load_script
-from echomq.protocol.transitions.ack import bury, complete, complete_many
-from echomq.protocol.transitions.maintenance import reap
-from echomq.protocol.transitions.results import decode_notification
 from tests.support.case import Case
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.jobs import J1

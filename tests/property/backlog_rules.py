@@ -3,9 +3,9 @@
 import hypothesis.strategies as st
 from hypothesis.stateful import rule
 
+from echomq.protocol.enqueue.calls import enqueue, genqueue
 from echomq.protocol.ids import JobId
-from echomq.protocol.transitions.backlog import get_max_backlog, set_max_backlog
-from echomq.protocol.transitions.enqueue import enqueue, genqueue
+from echomq.protocol.limits.calls import get_max_backlog, set_max_backlog
 from tests.property.invariants import QueueView
 from tests.property.machine import GROUPS, POOL, Machine
 

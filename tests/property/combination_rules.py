@@ -10,10 +10,10 @@ from typing import ClassVar
 import hypothesis.strategies as st
 from hypothesis.stateful import initialize, rule
 
-from echomq.protocol.records import UniqueKey
-from echomq.protocol.records.limits import KEEP, Keep, RateLimit
-from echomq.protocol.records.workflows import Trigger
-from echomq.protocol.transitions.backlog import set_max_backlog
+from echomq.protocol import UniqueKey
+from echomq.protocol.limits.calls import set_max_backlog
+from echomq.protocol.limits.records import KEEP, Keep, RateLimit
+from echomq.protocol.workflows.records import Trigger
 from tests.property.backlog_rules import BacklogRules
 from tests.property.invariants import QueueView
 from tests.property.limit_rules import RATES, LimitRules, concurrencies, rates, with_limits

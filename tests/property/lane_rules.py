@@ -5,15 +5,15 @@ from typing import cast
 import hypothesis.strategies as st
 from hypothesis.stateful import rule
 
+from echomq.protocol import Claimed, Empty, LaneInfo, NewJob, Paused, Taken
+from echomq.protocol.ack.calls import complete, release, retry
+from echomq.protocol.claim.calls import gbclaim, gclaim, gwclaim, take, wake
+from echomq.protocol.enqueue.calls import enqueue_many, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Claimed, Empty, LaneInfo, NewJob, Paused, Taken
-from echomq.protocol.transitions.ack import complete, release, retry
-from echomq.protocol.transitions.claim import gbclaim, gclaim, gwclaim, take, wake
-from echomq.protocol.transitions.enqueue import enqueue_many, genqueue
-from echomq.protocol.transitions.lanes import depth, gdrain, glimit, gpause, greassign, gresume, gweight, lanes
-from echomq.protocol.transitions.maintenance import greap_group, promote
-from echomq.protocol.transitions.queues import set_concurrency
+from echomq.protocol.lanes.calls import depth, gdrain, glimit, gpause, greassign, gresume, gweight, lanes
+from echomq.protocol.maintenance.calls import greap_group, promote
+from echomq.protocol.queues.calls import set_concurrency
 from tests.property import foreign
 from tests.property.invariants import QueueView
 from tests.property.machine import GROUPS, PARENTS, POOL, Machine, leases, limits, picks, run_or_reject

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 import hypothesis.strategies as st
 from hypothesis.stateful import initialize, precondition, rule
 
+from echomq.protocol import Claimed
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Claimed
-from echomq.protocol.records.limits import KEEP, UNLIMITED, Keep, RateLimit, Unlimited
-from echomq.protocol.transitions.limits import get_limits, pause_for, recheck_lanes, set_lane_limits, set_limits
+from echomq.protocol.limits.calls import get_limits, pause_for, recheck_lanes, set_lane_limits, set_limits
+from echomq.protocol.limits.records import KEEP, UNLIMITED, Keep, RateLimit, Unlimited
 from tests.property.invariants import QueueView
 from tests.property.lane_rules import LaneRules
 from tests.property.machine import GROUPS, limits

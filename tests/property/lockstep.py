@@ -10,13 +10,9 @@ from typing import cast
 import hypothesis.strategies as st
 from hypothesis.stateful import initialize, rule
 
-from echomq.protocol.call import Call
-from echomq.protocol.ids import JobId
-from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Claimed, ClaimedMany, Completion, NewJob
-from echomq.protocol.states import SetName
-from echomq.protocol.transitions.ack import bury, complete, complete_many, delay, release, retry
-from echomq.protocol.transitions.attempt import (
+from echomq.protocol import Claimed, ClaimedMany, Completion, NewJob
+from echomq.protocol.ack.calls import bury, complete, complete_many, delay, release, retry
+from echomq.protocol.attempt.calls import (
     add_log,
     extend,
     extend_many,
@@ -25,22 +21,18 @@ from echomq.protocol.transitions.attempt import (
     save_checkpoint,
     update_progress,
 )
-from echomq.protocol.transitions.claim import claim, claim_many
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, enqueue_in, enqueue_many
-from echomq.protocol.transitions.jobs import (
-    cancel,
-    promote_now,
-    remove,
-    reprocess,
-    reprocess_many,
-    reschedule,
-    update_data,
-)
-from echomq.protocol.transitions.lanes import waiting
-from echomq.protocol.transitions.maintenance import promote, purge, reap
-from echomq.protocol.transitions.queries import browse, counts, get_job, get_state, get_summaries, logs
-from echomq.protocol.transitions.queues import drain, pause, resume
-from echomq.protocol.transitions.results import get_result, watch_many
+from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import claim, claim_many
+from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_in, enqueue_many
+from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reprocess_many, reschedule, update_data
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.lanes.calls import waiting
+from echomq.protocol.maintenance.calls import promote, purge, reap
+from echomq.protocol.queries.calls import browse, counts, get_job, get_state, get_summaries, logs
+from echomq.protocol.queues.calls import drain, pause, resume
+from echomq.protocol.results.calls import get_result, watch_many
+from echomq.protocol.states import SetName
 from tests.property import foreign
 from tests.property.combination_rules import CombinationRules
 from tests.property.invariants import QueueView

@@ -3,11 +3,11 @@
 import hypothesis.strategies as st
 from hypothesis.stateful import rule
 
+from echomq.protocol import NewJob
+from echomq.protocol.enqueue.calls import enqueue, enqueue_in, enqueue_many, genqueue
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import NewJob
+from echomq.protocol.queries.calls import get_position
 from echomq.protocol.states import SetName
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_in, enqueue_many, genqueue
-from echomq.protocol.transitions.queries import get_position
 from tests.property.invariants import QueueView
 from tests.property.machine import GROUPS, POOL, Machine, picks
 from tests.support.state import HOUR

@@ -9,20 +9,23 @@ from collections.abc import Callable
 import hypothesis.strategies as st
 from hypothesis.stateful import rule
 
+from echomq.protocol import NewSchedule, ScheduleFired
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import NewSchedule, ScheduleFired
-from echomq.protocol.timing import Cron, Every, FiringPlan, MisfirePolicy
-from echomq.protocol.transitions.firing import due_schedules, fire_repeats, fire_schedule, run_schedule
-from echomq.protocol.transitions.schedules import REGISTER_SCHEDULE as REGISTER
-from echomq.protocol.transitions.schedules import (
+from echomq.protocol.schedules.calls import REGISTER_SCHEDULE as REGISTER
+from echomq.protocol.schedules.calls import (
+    due_schedules,
+    fire_repeats,
+    fire_schedule,
     get_schedule,
     list_schedules,
     pause_schedule,
     register_schedule,
     remove_schedule,
     resume_schedule,
+    run_schedule,
 )
+from echomq.protocol.timing import Cron, Every, FiringPlan, MisfirePolicy
 from tests.property.invariants import QueueView
 from tests.property.lane_rules import LaneRules
 from tests.property.machine import GROUPS, POOL, run_or_reject

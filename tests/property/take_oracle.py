@@ -8,7 +8,7 @@ import itertools
 from collections import deque
 from dataclasses import dataclass, field
 
-from echomq.protocol.records import Taken
+from echomq.protocol import Taken
 from tests.property.invariants import QueueView
 
 __all__ = ["Prediction", "check_take", "is_intact", "is_predictable", "predict"]

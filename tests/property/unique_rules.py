@@ -3,11 +3,11 @@
 import hypothesis.strategies as st
 from hypothesis.stateful import rule
 
+from echomq.protocol import Duplicate, Enqueued, NewSchedule, Scheduled, UniqueKey, UniqueRule
+from echomq.protocol.enqueue.calls import enqueue_unique, sweep_unique
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Duplicate, Enqueued, NewSchedule, Scheduled, UniqueKey, UniqueRule
+from echomq.protocol.schedules.calls import register_schedule
 from echomq.protocol.timing import Every
-from echomq.protocol.transitions.schedules import register_schedule
-from echomq.protocol.transitions.unique import enqueue_unique, sweep_unique
 from tests.property.invariants import QueueView
 from tests.property.machine import GROUPS, POOL, Machine
 from tests.support.state import HOUR

@@ -7,15 +7,15 @@ import hypothesis.strategies as st
 from hypothesis.stateful import initialize, rule
 
 from echomq.errors import ServerError
+from echomq.protocol import Claimed, Token
+from echomq.protocol.ack.calls import bury, complete
+from echomq.protocol.attempt.calls import get_attempt_info
+from echomq.protocol.claim.calls import claim, take
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import remove
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Claimed, Token
-from echomq.protocol.records.workflows import NewStep, Pumped, Submission, Trigger, WorkflowState
-from echomq.protocol.transitions import workflows
-from echomq.protocol.transitions.ack import bury, complete
-from echomq.protocol.transitions.attempt import get_attempt_info
-from echomq.protocol.transitions.claim import claim, take
-from echomq.protocol.transitions.jobs import remove
+from echomq.protocol.workflows import calls as workflows
+from echomq.protocol.workflows.records import NewStep, Pumped, Submission, Trigger, WorkflowState
 from tests.property.invariants import QueueView
 from tests.property.machine import GROUPS, Machine, Rejected, picks
 from tests.support.body import Body

@@ -12,7 +12,7 @@ from typing import Self
 
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records.limits import RateLimit
+from echomq.protocol.limits.records import RateLimit
 
 __all__ = [
     "HOUR",

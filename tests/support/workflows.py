@@ -6,9 +6,9 @@ from typing import Any, Final, cast
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records.workflows import NewStep, StepJob, Submission, Trigger
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.transitions.workflows import stage_workflow
+from echomq.protocol.workflows.calls import stage_workflow
+from echomq.protocol.workflows.records import NewStep, StepJob, Submission, Trigger
 from tests.support.model_body import ModelBody
 from tests.support.state import HOUR, Seed, make_job_id
 

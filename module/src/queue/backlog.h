@@ -1,4 +1,4 @@
-/* Backlog limits of a queue and its lanes. See docs/protocol/backlog.md and the scripts in lua/lib/backlog. */
+/* Backlog limits of a queue and its lanes. See docs/protocol/backlog.md and load_backlog.lua. */
 #ifndef EMQ_QUEUE_BACKLOG_H
 #define EMQ_QUEUE_BACKLOG_H
 

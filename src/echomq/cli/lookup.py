@@ -12,8 +12,8 @@ from echomq.app import EchoMQ
 from echomq.cli.exit_codes import CommandError
 from echomq.cli.output import notice
 from echomq.errors import EchoMQError
+from echomq.protocol import LaneInfo
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import LaneInfo
 
 __all__ = ["job_not_found", "open_app", "suggestion", "warn_if_lane_unknown", "warn_if_queue_unknown"]
 

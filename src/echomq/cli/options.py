@@ -10,7 +10,7 @@ from typing import Annotated, Final
 import typer
 
 from echomq.errors import InvalidOptionError
-from echomq.protocol.limits import MAX_PAYLOAD_BYTES
+from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 
 __all__ = [
     "JobArgument",

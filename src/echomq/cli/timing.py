@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 from echomq._utils.text import DURATION_UNITS_MS, format_duration_ms, pluralize
 from echomq.cli.output import Record, format_timestamp
 from echomq.errors import InvalidOptionError
-from echomq.protocol.records import StoredSchedule
+from echomq.protocol import StoredSchedule
 from echomq.protocol.timing.cron import next_offset_change, offset_at
 from echomq.protocol.timing.misfire import MisfireMode
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Trigger

@@ -42,9 +42,9 @@ from echomq.client.results.stream import stream_events
 from echomq.client.session import SessionManager
 from echomq.client.workflow_backend import ClientWorkflowBackend
 from echomq.errors import EchoMQError, ResultTimeoutError
+from echomq.protocol import Absent, Finished, Gone, StoredJob, Waiting
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Absent, Finished, Gone, StoredJob, Waiting
 from echomq.tasks import (
     CancelResult,
     JobEvent,

@@ -5,8 +5,7 @@ from typing import Final, cast
 
 from msgspec import Struct
 
-from echomq.protocol.records.limits import LaneLimits, QueueLimits, RateLimit, Unlimited
-from echomq.protocol.transitions.backlog import BacklogLimits
+from echomq.protocol.limits.records import BacklogLimits, LaneLimits, QueueLimits, RateLimit, Unlimited
 from echomq.tasks.limits import (
     MAX_BURST,
     MAX_RATE_COUNT,

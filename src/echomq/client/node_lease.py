@@ -31,10 +31,10 @@ from echomq.errors import (
     NodeIdsExhaustedError,
     ReentrantCallError,
 )
+from echomq.protocol import NodeLeased, NodeNotHeld, NodeReturned, NoNodeAvailable
 from echomq.protocol.call import Call
 from echomq.protocol.ids import MAX_ID_TIMESTAMP_MS, MAX_NODE_ID, JobId, Minter
-from echomq.protocol.records import NodeLeased, NodeNotHeld, NodeReturned, NoNodeAvailable
-from echomq.protocol.transitions.nodes import lease_node, return_node
+from echomq.protocol.nodes.calls import lease_node, return_node
 
 __all__ = [
     "CLUSTER_LEASE_TIMEOUT_MS",

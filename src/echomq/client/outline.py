@@ -7,7 +7,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from echomq.protocol.records.workflows import StepInfo, StepState, Trigger, WorkflowInfo
+from echomq.protocol.workflows.records import StepInfo, StepState, Trigger, WorkflowInfo
 
 __all__ = ["OutlineBuilder", "Stage", "WorkflowOutline"]
 

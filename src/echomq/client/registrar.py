@@ -19,8 +19,8 @@ from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import NoPermissionError
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.transitions.monitoring import register_queues
+from echomq.protocol.monitoring.calls import register_queues
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 
 __all__ = ["QueueRegistrar"]
 

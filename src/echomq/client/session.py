@@ -49,10 +49,10 @@ from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.monitoring.calls import LIST_QUEUES, UNREGISTER_QUEUE
+from echomq.protocol.nodes.calls import LEASE_NODE
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.transitions.monitoring import LIST_QUEUES, UNREGISTER_QUEUE
-from echomq.protocol.transitions.nodes import LEASE_NODE
-from echomq.protocol.transitions.workflows import PUMP
+from echomq.protocol.workflows.calls import PUMP
 from echomq.tasks.limits import DeclaredLimits
 from echomq.tasks.status import TEST_SERVER
 

@@ -22,8 +22,8 @@ from echomq.connector.options import ConnectionOptions, Durability
 from echomq.errors import DurabilityError, NotEnoughReplicasError, OutcomeUnknownError
 from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.transitions.monitoring import REGISTER_QUEUES
-from echomq.protocol.transitions.workflows import DELIVER, PUMP
+from echomq.protocol.monitoring.calls import REGISTER_QUEUES
+from echomq.protocol.workflows.calls import DELIVER, PUMP
 
 __all__ = [
     "MAY_READ_POLICY",

@@ -13,7 +13,7 @@ from starlette.requests import Request
 from echomq.app import EchoMQ
 from echomq.dashboard.formatting import clip
 from echomq.errors import EchoMQError
-from echomq.protocol.transitions.audit import append_audit, read_audit
+from echomq.protocol.monitoring.calls import append_audit, read_audit
 
 __all__ = ["MAX_ENTRIES", "MAX_TARGET_FIELDS", "AuditEntry", "Outcome", "read_entries", "record"]
 

@@ -7,7 +7,7 @@ from statistics import fmean
 from typing import Final, NamedTuple
 
 from echomq.client import Stage
-from echomq.protocol.records.workflows import Trigger
+from echomq.protocol.workflows.records import Trigger
 
 __all__ = ["Box", "Drawing", "Edge", "draw"]
 

@@ -2,10 +2,17 @@
 
 This package exports the types that the low-level clients in `echomq.client` accept and return.
 
+Each family of transitions has a folder with its handles (`calls.py`), its inputs and verdicts (`records.py`), its
+scripts (`*.lua`) and the Lua fragments that only it uses (`lib/`). Shared fragments are in this package's `lib/`.
+
+A handle validates its arguments and returns a `Call`, which decodes the server's reply into a verdict. It does no I/O,
+so a `ValidationError` means that nothing was sent. Unless stated otherwise, batch sizes and limits range from 1 to
+1000, and times are milliseconds on the server clock.
+
 Terms (see also `docs/architecture.md`):
 
 * A *transition* is one atomic server operation, such as `enqueue` or `complete`.
-* Its *handle* is the function in `transitions/` that builds the `Call`. It is unrelated to `JobHandle`.
+* Its *handle* is the function in `<family>/calls.py` that builds the `Call`. It is unrelated to `JobHandle`.
 * Its *body* is the code that executes it: a Lua script, a C command or a function of the in-memory model.
 * Its *verdict* is the decoded reply, such as `Completed` or `Stale`.
 * A *lane* is a partition of a queue. The wire protocol calls it a group, hence the `g` in `gclaim` and `gpause`.
@@ -14,86 +21,77 @@ Terms (see also `docs/architecture.md`):
 * `claim` leases one job from the flat set. `take`, which workers use, leases a batch from the lanes and the flat set.
 """
 
+from echomq.protocol.ack.records import Completed, Completion, Dead, Delayed, Released, Retention
+from echomq.protocol.attempt.records import AttemptInfo, Extended, Logged, NotExtended
+from echomq.protocol.claim.records import Claimed, ClaimedMany, Empty, LongPollResult, Taken
+from echomq.protocol.enqueue.records import (
+    Children,
+    Duplicate,
+    Enqueued,
+    FlowJob,
+    NewJob,
+    Scheduled,
+    UniqueKey,
+    UniqueRule,
+)
 from echomq.protocol.ids import BrandedId, JobId, Minter
-from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import (
-    Absent,
+from echomq.protocol.jobs.records import (
     AlreadyDead,
-    AlreadyInLane,
-    AttemptInfo,
-    BrowsedJob,
     Cancelled,
     CancelRequested,
-    Children,
-    Claimed,
-    ClaimedMany,
-    Completed,
-    Completion,
-    ConcurrencyUpdated,
-    Corrupt,
-    Counts,
-    Dead,
-    Delayed,
-    Drained,
-    DueSchedule,
-    DueSchedules,
-    Duplicate,
-    Empty,
-    Enqueued,
-    Extended,
-    Failed,
-    Finished,
-    FireDueResult,
-    FlowJob,
-    Gone,
-    HasActiveJobs,
-    HistoryBatch,
-    HistoryBatches,
-    JobSummary,
-    LaneInfo,
-    LanePage,
-    LaneUpdated,
     Locked,
-    Logged,
-    Logs,
-    LongPollResult,
-    Metrics,
-    MoreToObliterate,
-    NewJob,
-    NewSchedule,
-    NodeLeased,
-    NodeNotHeld,
-    NodeReturned,
-    NoNodeAvailable,
     NotDead,
-    NotExtended,
-    NotInLane,
-    NotPaused,
     NotScheduled,
-    Obliterated,
-    Occurrence,
-    OccurrenceOutcome,
-    Overview,
-    Page,
-    Paused,
-    Position,
     Promoted,
-    PromotedMany,
-    Purged,
-    Reaped,
-    Reassigned,
-    Released,
     Removed,
-    Repaired,
-    RepeatsFired,
     Reprocessed,
     ReprocessedMany,
     Rescheduled,
+)
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.lanes.records import (
+    AlreadyInLane,
+    LaneInfo,
+    LanePage,
+    LaneUpdated,
+    NotInLane,
+    Reassigned,
+    WaitingJobs,
+    WaitingLane,
+)
+from echomq.protocol.maintenance.records import PromotedMany, Purged, Reaped, Repaired
+from echomq.protocol.nodes.records import NodeLeased, NodeNotHeld, NodeReturned, NoNodeAvailable
+from echomq.protocol.queries.records import (
+    BrowsedJob,
+    Counts,
+    JobSummary,
+    Logs,
+    Metrics,
+    Overview,
+    Page,
+    Position,
+    StoredJob,
+)
+from echomq.protocol.queues.records import (
+    ConcurrencyUpdated,
+    HasActiveJobs,
+    MoreToObliterate,
+    NotPaused,
+    Obliterated,
     Resumed,
-    Retention,
+)
+from echomq.protocol.records import Absent, Corrupt, Drained, Gone, Paused, Stale, Token, Updated
+from echomq.protocol.results.records import Failed, Finished, HistoryBatch, HistoryBatches, Waiting
+from echomq.protocol.schedules.records import (
+    DueSchedule,
+    DueSchedules,
+    FireDueResult,
+    NewSchedule,
+    Occurrence,
+    OccurrenceOutcome,
+    RepeatsFired,
     ScheduleChange,
     ScheduleCursor,
-    Scheduled,
     ScheduleEarly,
     ScheduleFired,
     ScheduleGone,
@@ -103,18 +101,8 @@ from echomq.protocol.records import (
     ScheduleRegistered,
     ScheduleRemoved,
     ScheduleResumed,
-    Stale,
     StaleReferenceTime,
-    StoredJob,
     StoredSchedule,
-    Taken,
-    Token,
-    UniqueKey,
-    UniqueRule,
-    Updated,
-    Waiting,
-    WaitingJobs,
-    WaitingLane,
 )
 from echomq.protocol.states import CountName, JobState, SetName
 from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfireMode, MisfirePolicy, Trigger

@@ -2,9 +2,8 @@
 
 from typing import Final
 
-from echomq.protocol.call import Transition
-from echomq.protocol.transitions.ack import COMPLETE, COMPLETE_MANY, COMPLETE_RECORDED, DELAY, RELEASE, RETRY
-from echomq.protocol.transitions.attempt import (
+from echomq.protocol.ack.calls import COMPLETE, COMPLETE_MANY, COMPLETE_RECORDED, DELAY, RELEASE, RETRY
+from echomq.protocol.attempt.calls import (
     ADD_LOG,
     EXTEND,
     EXTEND_MANY,
@@ -13,29 +12,36 @@ from echomq.protocol.transitions.attempt import (
     SAVE_CHECKPOINT,
     UPDATE_PROGRESS,
 )
-from echomq.protocol.transitions.audit import APPEND_AUDIT, READ_AUDIT
-from echomq.protocol.transitions.backlog import GET_MAX_BACKLOG, SET_MAX_BACKLOG
-from echomq.protocol.transitions.claim import CLAIM, CLAIM_MANY, GBCLAIM, GCLAIM, GWCLAIM, TAKE, WAKE
-from echomq.protocol.transitions.enqueue import ENQUEUE, ENQUEUE_FLOW, ENQUEUE_MANY, ENQUEUE_UNIQUE, GENQUEUE, SCHEDULE
-from echomq.protocol.transitions.events import PUBLISH_EVENTS
-from echomq.protocol.transitions.firing import DUE_SCHEDULES, FIRE_REPEATS, FIRE_SCHEDULE, RUN_SCHEDULE
-from echomq.protocol.transitions.flows import GET_CHILDREN
-from echomq.protocol.transitions.history import READ_HISTORY, SAVE_FAILURES
-from echomq.protocol.transitions.jobs import (
-    CANCEL,
-    PROMOTE_NOW,
-    REMOVE,
-    REPROCESS,
-    REPROCESS_MANY,
-    RESCHEDULE,
-    UPDATE_DATA,
+from echomq.protocol.call import Transition
+from echomq.protocol.claim.calls import CLAIM, CLAIM_MANY, GBCLAIM, GCLAIM, GWCLAIM, TAKE, WAKE
+from echomq.protocol.enqueue.calls import (
+    ENQUEUE,
+    ENQUEUE_FLOW,
+    ENQUEUE_MANY,
+    ENQUEUE_UNIQUE,
+    GENQUEUE,
+    GET_CHILDREN,
+    SCHEDULE,
+    SWEEP_UNIQUE,
 )
-from echomq.protocol.transitions.lanes import DEPTH, GDRAIN, GLIMIT, GPAUSE, GREASSIGN, GRESUME, GWEIGHT, LANES, WAITING
-from echomq.protocol.transitions.limits import GET_LIMITS, PAUSE_FOR, RECHECK_LANES, SET_LANE_LIMITS, SET_LIMITS
-from echomq.protocol.transitions.maintenance import GREAP_GROUP, PROMOTE, PURGE, REAP, REPAIR
-from echomq.protocol.transitions.monitoring import (
+from echomq.protocol.jobs.calls import CANCEL, PROMOTE_NOW, REMOVE, REPROCESS, REPROCESS_MANY, RESCHEDULE, UPDATE_DATA
+from echomq.protocol.lanes.calls import DEPTH, GDRAIN, GLIMIT, GPAUSE, GREASSIGN, GRESUME, GWEIGHT, LANES, WAITING
+from echomq.protocol.limits.calls import (
+    GET_LIMITS,
+    GET_MAX_BACKLOG,
+    PAUSE_FOR,
+    RECHECK_LANES,
+    SET_LANE_LIMITS,
+    SET_LIMITS,
+    SET_MAX_BACKLOG,
+)
+from echomq.protocol.maintenance.calls import GREAP_GROUP, PROMOTE, PURGE, REAP, REPAIR
+from echomq.protocol.monitoring.calls import (
+    APPEND_AUDIT,
     LIST_QUEUES,
     LIST_WORKERS,
+    PUBLISH_EVENTS,
+    READ_AUDIT,
     READ_REPORTS,
     READ_SERIES,
     RECORD_SERIES,
@@ -44,8 +50,8 @@ from echomq.protocol.transitions.monitoring import (
     REPORT_WORKER,
     UNREGISTER_QUEUE,
 )
-from echomq.protocol.transitions.nodes import LEASE_NODE, RETURN_NODE
-from echomq.protocol.transitions.queries import (
+from echomq.protocol.nodes.calls import LEASE_NODE, RETURN_NODE
+from echomq.protocol.queries.calls import (
     BROWSE,
     COUNTS,
     GET_JOB,
@@ -56,7 +62,7 @@ from echomq.protocol.transitions.queries import (
     METRICS,
     OVERVIEW,
 )
-from echomq.protocol.transitions.queues import (
+from echomq.protocol.queues.calls import (
     DECLARED_LIMITS,
     DRAIN,
     IS_PAUSED,
@@ -66,16 +72,19 @@ from echomq.protocol.transitions.queues import (
     SET_CONCURRENCY,
     SHARD_COUNTS,
 )
-from echomq.protocol.transitions.results import GET_RESULT, WATCH_MANY
-from echomq.protocol.transitions.schedules import (
+from echomq.protocol.results.calls import GET_RESULT, READ_HISTORY, SAVE_FAILURES, WATCH_MANY
+from echomq.protocol.schedules.calls import (
+    DUE_SCHEDULES,
+    FIRE_REPEATS,
+    FIRE_SCHEDULE,
     LIST_SCHEDULES,
     PAUSE_SCHEDULE,
     REGISTER_SCHEDULE,
     REMOVE_SCHEDULE,
     RESUME_SCHEDULE,
+    RUN_SCHEDULE,
 )
-from echomq.protocol.transitions.unique import SWEEP_UNIQUE
-from echomq.protocol.transitions.workflows import (
+from echomq.protocol.workflows.calls import (
     AWAIT_WORKFLOW,
     CANCEL_WORKFLOW,
     COMMIT_WORKFLOW,

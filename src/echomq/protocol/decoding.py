@@ -11,22 +11,12 @@ from typing import Final, TypeVar
 
 from echomq.errors import ValidationError
 from echomq.protocol.call import ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.claim.records import Claimed
+from echomq.protocol.enqueue.records import UniqueKey, UniqueRule
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import (
-    Claimed,
-    Drained,
-    Failed,
-    Finished,
-    Gone,
-    Paused,
-    Stale,
-    StoredSchedule,
-    Token,
-    UniqueKey,
-    UniqueRule,
-    Updated,
-    Waiting,
-)
+from echomq.protocol.records import Drained, Gone, Paused, Stale, Token, Updated
+from echomq.protocol.results.records import Failed, Finished, Waiting
+from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.states import JobState
 from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfireMode, MisfirePolicy, Trigger
 from echomq.protocol.validation import MAX_PRIORITY

@@ -8,8 +8,8 @@ A script consists of:
    so there is a variant without it for standalone servers.
 4. A check that the ACL user may run the commands that only workers are granted, if the body has any. Otherwise a
    worker that was started as a producer user would abort its scripts halfway and lose jobs.
-5. The body, `lua/<family>/<name>.lua`, where `--@use <fragment>` includes a file from `lua/lib/`, unless it
-   is already in scope. An indented directive is in scope until the end of its block.
+5. The body, `<family>/<name>.lua`, where `--@use <fragment>` includes a file from `<family>/lib/` or the shared
+   `lib/`, unless it is already in scope. An indented directive is in scope until the end of its block.
 
 Lua creates a function each time that it reaches the definition, and five of them cost as much as a command. Fragments
 are therefore small, and rarely needed ones are included in the branch that uses them. A script can contain several
@@ -31,7 +31,7 @@ from echomq.protocol.call import Transition
 
 __all__ = ["Script", "load_script", "locate_error"]
 
-_LUA_DIR = Path(__file__).with_name("lua")
+_ROOT = Path(__file__).parent
 _USE = re.compile(r"^ *--@use (\w+)\s*$")
 _ERROR_LINE = re.compile(r"(?:user_script|user_function):(\d+)")
 # The script commands that the producer role lacks, with sample arguments to follow the key.
@@ -156,8 +156,9 @@ def _append_file(path: str, lines: list[str], origins: list[str], *, seen: set[s
 @cache
 def _index() -> dict[str, Path]:
     """Map `<body>.lua` and `lib/<fragment>.lua` to their files."""
-    bodies = {path.name: path for path in _LUA_DIR.glob("*/*.lua")}
-    return bodies | {f"lib/{path.name}": path for path in _LUA_DIR.glob("lib/*/*.lua")}
+    bodies = {path.name: path for path in _ROOT.glob("*/*.lua")}
+    fragments = [*_ROOT.glob("*/lib/*.lua"), *_ROOT.glob("lib/*/*.lua")]
+    return bodies | {f"lib/{path.name}": path for path in fragments}
 
 
 def _read(path: str) -> str:

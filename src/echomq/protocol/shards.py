@@ -8,7 +8,9 @@ from msgspec.structs import replace
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane, check_schedule
-from echomq.protocol.records import BrowsedJob, LaneInfo, Page, ScheduleCursor, SchedulePage, StoredSchedule
+from echomq.protocol.lanes.records import LaneInfo
+from echomq.protocol.queries.records import BrowsedJob, Page
+from echomq.protocol.schedules.records import ScheduleCursor, SchedulePage, StoredSchedule
 from echomq.protocol.states import SetName
 
 __all__ = ["ShardLayout", "job_shard", "merge_jobs", "merge_lane_info", "merge_pages", "merge_schedule_pages"]

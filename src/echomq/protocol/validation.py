@@ -6,8 +6,8 @@ from typing import Final
 
 from echomq._utils.validation import MAX_SAFE_INTEGER, check_number
 from echomq.errors import InvalidOptionError, InvalidPayloadError, InvalidTokenError, PayloadTooLargeError
-from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import Token
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 
 __all__ = [
     "MAX_ATTEMPTS_LIMIT",

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import InvalidOptionError
-from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.context import Context
 from echomq.tasks.retry import Fail, Retry
 

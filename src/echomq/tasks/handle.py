@@ -8,8 +8,8 @@ import msgspec
 from echomq._utils.text import AttributeHint
 from echomq._utils.validation import Duration, to_timeout_ms
 from echomq.errors import JobFailedError, ResultNotFoundError
+from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Failed, Finished, Gone, Locked, Removed
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import AlreadyDead, Cancelled, CancelRequested, Failed, Finished, Gone, Locked, Removed
 from echomq.tasks.definition import TaskDefinition
 
 if TYPE_CHECKING:

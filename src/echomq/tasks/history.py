@@ -17,11 +17,11 @@ from echomq._utils.clock import from_unix_ms
 from echomq._utils.text import did_you_mean
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import DecodeError, UnknownOptionError
+from echomq.protocol import Finished, HistoryBatch, JobSummary, StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, lane_name
-from echomq.protocol.records import Finished, HistoryBatch, JobSummary, StoredJob
+from echomq.protocol.results.calls import MAX_FAILURES_BYTES
 from echomq.protocol.states import JobState
-from echomq.protocol.transitions.history import MAX_FAILURES_BYTES
 from echomq.tasks.serialization.envelope import decode_envelope, peek_task_name
 from echomq.tasks.serialization.values import decode_stored_arguments
 

@@ -11,7 +11,7 @@ from msgspec import Struct
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import InvalidOptionError, ValidationError
 from echomq.protocol.keys import LaneName, lane_name
-from echomq.protocol.records.limits import UNLIMITED, Unlimited
+from echomq.protocol.limits.records import UNLIMITED, Unlimited
 from echomq.protocol.validation import MAX_CONCURRENCY_LIMIT
 
 __all__ = [

@@ -10,9 +10,9 @@ import msgspec
 from echomq._utils.text import closest_name, did_you_mean
 from echomq._utils.validation import MAX_SAFE_INTEGER, Duration, to_ms, to_unix_ms
 from echomq.errors import InvalidArgumentsError, InvalidIdError, InvalidOptionError, UnknownOptionError
+from echomq.protocol import UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, lane_name
-from echomq.protocol.records import UniqueKey
 from echomq.protocol.validation import check_max_attempts, check_priority
 from echomq.tasks.definition import TaskDefinition, TaskOptions, check_on_commit
 from echomq.tasks.handle import JobHandle

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from echomq._utils.text import did_you_mean
 from echomq._utils.validation import Duration, to_ms
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTaskError, UnknownOptionError
+from echomq.protocol import NewSchedule
 from echomq.protocol.keys import LaneName, check_schedule
-from echomq.protocol.records import NewSchedule
 from echomq.protocol.timing.misfire import DEFAULT_MISFIRE_POLICY, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
 from echomq.tasks.decorator import TaskDecorator

@@ -13,7 +13,7 @@ from echomq._utils.clock import RandomSource
 from echomq._utils.lazy import LazyModule
 from echomq._utils.validation import Duration, to_ms
 from echomq.errors import DecodeError, InvalidOptionError, InvalidResultError
-from echomq.protocol.transitions.limits import MAX_PAUSE_MS
+from echomq.protocol.limits.calls import MAX_PAUSE_MS
 from echomq.protocol.validation import check_max_attempts
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from echomq._utils.clock import from_unix_ms
 from echomq._utils.text import ellipsize, pluralize
 from echomq.errors import parse_dead_reason
 from echomq.protocol.ids import JobId
-from echomq.protocol.records.workflows import StepState, WorkflowInfo, WorkflowState
 from echomq.protocol.states import JobState
+from echomq.protocol.workflows.records import StepState, WorkflowInfo, WorkflowState
 
 __all__ = [
     "TEST_SERVER",

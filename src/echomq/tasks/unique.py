@@ -10,8 +10,8 @@ import msgspec
 
 from echomq._utils.validation import Duration, to_ms
 from echomq.errors import InvalidOptionError
-from echomq.protocol.records import UniqueKey, UniqueRule
-from echomq.protocol.transitions.unique import MAX_HOLD_MS
+from echomq.protocol import UniqueKey, UniqueRule
+from echomq.protocol.enqueue.calls import MAX_HOLD_MS
 
 __all__ = ["Unique", "check_unique", "check_unique_key"]
 

@@ -10,8 +10,8 @@ from msgspec.structs import asdict
 from echomq.app import EchoMQ
 from echomq.client._sync.graphs import load_inputs
 from echomq.errors import EchoMQError
+from echomq.protocol import BrowsedJob, StoredJob
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import BrowsedJob, StoredJob
 from echomq.protocol.states import SetName
 from echomq.tasks import Task, TaskRegistry, TaskRequest
 from echomq.tasks.serialization.arguments import Arguments

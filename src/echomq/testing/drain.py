@@ -21,8 +21,8 @@ from echomq._utils.clock import Clock, RandomSource
 from echomq.app import EchoMQ
 from echomq.client._async.jobs import AsyncJobs
 from echomq.errors import EchoMQError
+from echomq.protocol import Claimed, Completed, Completion, Dead, Delayed, Paused, Released, Scheduled, Token
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Claimed, Completed, Completion, Dead, Delayed, Paused, Released, Scheduled, Token
 from echomq.protocol.validation import MAX_LEASE_MS
 from echomq.tasks import Task
 from echomq.tasks.serialization.envelope import peek_task_name

@@ -17,9 +17,9 @@ from echomq.client.session import Session
 from echomq.connector.address import Address
 from echomq.connector.aio.pubsub import AsyncPubSub
 from echomq.errors import EchoMQError, RequiresResp3Error, ServerError
+from echomq.protocol import AttemptInfo
 from echomq.protocol.events import decode_event
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import AttemptInfo
 from echomq.worker.ack.outcome import is_cancellation
 from echomq.worker.execution.executor import Executor
 from echomq.worker.job import ActiveJob

@@ -22,9 +22,9 @@ from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.text import pluralize
 from echomq.app import EchoMQ
 from echomq.errors import EchoMQError, JobFailedError
+from echomq.protocol import Completion, Dead, StoredJob, Token
 from echomq.protocol.ids import JobId
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import Completion, Dead, StoredJob, Token
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.worker.ack.acker import Acker, AckRecorder, PendingAck, involves_workflow

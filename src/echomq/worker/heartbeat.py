@@ -21,11 +21,11 @@ from echomq._utils.clock import Clock
 from echomq._utils.log_throttle import LogThrottle
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.errors import EchoMQError, SlotMigratingError
+from echomq.protocol import NotExtended
+from echomq.protocol.attempt.calls import extend_many
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import NotExtended
-from echomq.protocol.transitions.attempt import extend_many
-from echomq.protocol.transitions.queues import is_paused
+from echomq.protocol.queues.calls import is_paused
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.execution.tracebacks import format_thread_stack
 from echomq.worker.job import ActiveJob, ActiveJobSet
 from echomq.worker.log import LOG

@@ -19,9 +19,9 @@ from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.workflows import AsyncWorkflows
 from echomq.client._sync.jobs import SyncJobs
 from echomq.errors import DecodeError
+from echomq.protocol import Claimed, Token
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Claimed, Token
 from echomq.protocol.shards import ShardLayout
 from echomq.tasks.batch import BatchItem
 from echomq.tasks.registry import TaskRequest

@@ -14,8 +14,8 @@ import tempfile
 from enum import IntEnum
 from typing import Final, NamedTuple, Self
 
+from echomq.protocol import Token
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Token
 
 __all__ = ["NO_POSITION", "JobTable", "TableField", "TableRecord"]
 

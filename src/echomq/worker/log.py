@@ -16,9 +16,9 @@ from types import TracebackType
 from typing import Final
 
 from echomq.errors import CANCELLED, parse_dead_reason
+from echomq.protocol import Completed, Dead, Delayed, Released, Scheduled
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Completed, Dead, Delayed, Released, Scheduled
 from echomq.tasks.retry import Retry
 from echomq.worker.ack.outcome import AckAction, BuryAction, DeferAction, RetryAction
 from echomq.worker.execution.tracebacks import truncate, user_traceback

@@ -23,9 +23,9 @@ from echomq.app import EchoMQ
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client.session import Session
 from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError, OutcomeUnknownError
+from echomq.protocol.enqueue.calls import MAX_HOLD_MS
 from echomq.protocol.ids import JobId
-from echomq.protocol.transitions.queues import declared_limits
-from echomq.protocol.transitions.unique import MAX_HOLD_MS
+from echomq.protocol.queues.calls import declared_limits
 from echomq.tasks.limits import DeclaredLimits
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.options import WorkerOptions

@@ -5,7 +5,7 @@ from typing import Final
 
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import InvalidOptionError
-from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import MAX_LEASE_MS
 from echomq.tasks.retry import Backoff
 

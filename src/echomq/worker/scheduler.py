@@ -15,7 +15,7 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.client._async.schedules import AsyncSchedules
 from echomq.errors import DisconnectedError, OutcomeUnknownError, ServerError
-from echomq.protocol.records import (
+from echomq.protocol import (
     FireDueResult,
     NewSchedule,
     Occurrence,

@@ -5,8 +5,8 @@ from dataclasses import dataclass, fields
 from enum import Enum, auto
 from typing import Literal, get_args
 
+from echomq.protocol import Completed, Corrupt, Dead, Delayed, Gone, Released, Scheduled, Stale
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Completed, Corrupt, Dead, Delayed, Gone, Released, Scheduled, Stale
 from echomq.worker.ack.acker import AckVerdict, PendingAck
 from echomq.worker.log import LOG
 

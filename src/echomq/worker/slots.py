@@ -24,7 +24,7 @@ from typing import ClassVar, Final
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import check_queue
-from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.fetch.prefetch import PrefetchLimit
 
 __all__ = [

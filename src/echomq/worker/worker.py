@@ -15,9 +15,9 @@ from echomq._utils.validation import check_number
 from echomq.app import EchoMQ, Lifespan
 from echomq.client.results.diagnostics import DEADLOCK_CHECK
 from echomq.errors import AlreadyRunningError, InvalidOptionError, ShardCountError
+from echomq.protocol import Token
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
-from echomq.protocol.records import Token
 from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.periodic import source_module

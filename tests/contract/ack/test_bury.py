@@ -2,9 +2,9 @@
 
 import pytest
 
-from echomq.protocol.records import Dead, Gone, Stale, Token
-from echomq.protocol.transitions.ack import bury
-from echomq.protocol.transitions.maintenance import reap
+from echomq.protocol import Dead, Gone, Stale, Token
+from echomq.protocol.ack.calls import bury
+from echomq.protocol.maintenance.calls import reap
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, PARENT, RED
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from echomq.protocol.records import Completed, Gone, Stale, Token
-from echomq.protocol.transitions.ack import complete
-from echomq.protocol.transitions.maintenance import reap
+from echomq.protocol import Completed, Gone, Stale, Token
+from echomq.protocol.ack.calls import complete
+from echomq.protocol.maintenance.calls import reap
 from tests.support.case import Case, with_args
 from tests.support.jobs import BLUE, J1, J2, J3, PARENT, RED
 from tests.support.state import HOUR

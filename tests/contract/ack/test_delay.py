@@ -3,10 +3,10 @@
 import pytest
 
 from echomq.errors import ValidationError
+from echomq.protocol import Delayed, Gone, Stale, Token
+from echomq.protocol.ack.calls import delay
 from echomq.protocol.call import ErrorReply
-from echomq.protocol.records import Delayed, Gone, Stale, Token
-from echomq.protocol.transitions.ack import delay
-from echomq.protocol.transitions.maintenance import reap
+from echomq.protocol.maintenance.calls import reap
 from tests.support.case import Case, with_args
 from tests.support.jobs import BLUE, J1, J2, J3, RED
 from tests.support.state import HOUR

@@ -2,9 +2,9 @@
 
 import pytest
 
-from echomq.protocol.records import Gone, Released, Stale, Token
-from echomq.protocol.transitions.ack import release
-from echomq.protocol.transitions.maintenance import reap
+from echomq.protocol import Gone, Released, Stale, Token
+from echomq.protocol.ack.calls import release
+from echomq.protocol.maintenance.calls import reap
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, RED
 

@@ -3,9 +3,9 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol.records import Extended, Gone, Stale, Token
-from echomq.protocol.transitions.attempt import extend
-from echomq.protocol.transitions.maintenance import reap
+from echomq.protocol import Extended, Gone, Stale, Token
+from echomq.protocol.attempt.calls import extend
+from echomq.protocol.maintenance.calls import reap
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2
 from tests.support.state import HOUR

@@ -5,10 +5,10 @@ import json
 import pytest
 
 from echomq.errors import PayloadTooLargeError, ValidationError
-from echomq.protocol.records import Gone, Logged, Logs, Stale, Token, Updated
-from echomq.protocol.transitions.attempt import add_log, update_progress
-from echomq.protocol.transitions.jobs import update_data
-from echomq.protocol.transitions.queries import logs
+from echomq.protocol import Gone, Logged, Logs, Stale, Token, Updated
+from echomq.protocol.attempt.calls import add_log, update_progress
+from echomq.protocol.jobs.calls import update_data
+from echomq.protocol.queries.calls import logs
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2
 

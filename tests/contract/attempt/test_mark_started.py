@@ -6,9 +6,9 @@ expiries are not counted, so a job is not dead-lettered because a different job 
 
 import pytest
 
-from echomq.protocol.records import Gone, Reaped, Stale, Token, Updated
-from echomq.protocol.transitions.attempt import mark_started
-from echomq.protocol.transitions.maintenance import greap_group, reap
+from echomq.protocol import Gone, Reaped, Stale, Token, Updated
+from echomq.protocol.attempt.calls import mark_started
+from echomq.protocol.maintenance.calls import greap_group, reap
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, PARENT, RED
 from tests.support.state import Seed

@@ -2,10 +2,10 @@
 
 import pytest
 
-from echomq.protocol.records import Reaped, Taken, Token, Updated
-from echomq.protocol.transitions.attempt import mark_started
-from echomq.protocol.transitions.claim import take
-from echomq.protocol.transitions.maintenance import reap
+from echomq.protocol import Reaped, Taken, Token, Updated
+from echomq.protocol.attempt.calls import mark_started
+from echomq.protocol.claim.calls import take
+from echomq.protocol.maintenance.calls import reap
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, RED
 from tests.support.state import HOUR

@@ -3,11 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from echomq.protocol.records import Gone, Stale, Token, Updated
-from echomq.protocol.transitions.ack import delay, retry
-from echomq.protocol.transitions.attempt import save_checkpoint
-from echomq.protocol.transitions.claim import claim
-from echomq.protocol.transitions.maintenance import reap
+from echomq.protocol import Gone, Stale, Token, Updated
+from echomq.protocol.ack.calls import delay, retry
+from echomq.protocol.attempt.calls import save_checkpoint
+from echomq.protocol.claim.calls import claim
+from echomq.protocol.maintenance.calls import reap
 from echomq.protocol.validation import MAX_CHECKPOINT_BYTES
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, RED

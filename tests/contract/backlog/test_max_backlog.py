@@ -5,17 +5,18 @@ from collections.abc import Callable
 import pytest
 
 from echomq.errors import InvalidOptionError, QueueFullError
+from echomq.protocol import Completion, Duplicate, Enqueued, NewJob, Taken
+from echomq.protocol.ack.calls import bury, complete_many, release, retry
 from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import take
+from echomq.protocol.enqueue.calls import enqueue, enqueue_in, enqueue_many, genqueue
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import remove, reprocess
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Completion, Duplicate, Enqueued, NewJob, Taken
-from echomq.protocol.transitions.ack import bury, complete_many, release, retry
-from echomq.protocol.transitions.backlog import BacklogLimits, get_max_backlog, set_max_backlog
-from echomq.protocol.transitions.claim import take
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_in, enqueue_many, genqueue
-from echomq.protocol.transitions.jobs import remove, reprocess
-from echomq.protocol.transitions.lanes import gdrain, lanes
-from echomq.protocol.transitions.maintenance import promote
+from echomq.protocol.lanes.calls import gdrain, lanes
+from echomq.protocol.limits.calls import get_max_backlog, set_max_backlog
+from echomq.protocol.limits.records import BacklogLimits
+from echomq.protocol.maintenance.calls import promote
 from tests.property.invariants import QueueView
 from tests.support.case import Case, with_args
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, J6, RED

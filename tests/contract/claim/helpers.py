@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
-from echomq.protocol.records import Claimed, Taken, Token
-from echomq.protocol.transitions.claim import take
+from echomq.protocol import Claimed, Taken, Token
+from echomq.protocol.claim.calls import take
 from tests.support.case import Case
 from tests.support.state import HOUR, Seed
 

@@ -3,10 +3,10 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol.records import Claimed, ClaimedMany, Paused, Token
+from echomq.protocol import Claimed, ClaimedMany, Paused, Token
+from echomq.protocol.claim.calls import claim_many
+from echomq.protocol.queries.calls import browse
 from echomq.protocol.states import SetName
-from echomq.protocol.transitions.claim import claim_many
-from echomq.protocol.transitions.queries import browse
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
 from tests.support.state import HOUR, make_job_id

@@ -3,9 +3,9 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol.records import Taken
-from echomq.protocol.transitions.claim import take, wake
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_in
+from echomq.protocol import Taken
+from echomq.protocol.claim.calls import take, wake
+from echomq.protocol.enqueue.calls import enqueue, enqueue_in
 from tests.contract.claim.helpers import mark_leased, run_take
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, RED

@@ -3,10 +3,10 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol.records import Claimed, Paused, Taken, Token
+from echomq.protocol import Claimed, Paused, Taken, Token
+from echomq.protocol.claim.calls import take
+from echomq.protocol.queries.calls import browse
 from echomq.protocol.states import SetName
-from echomq.protocol.transitions.claim import take
-from echomq.protocol.transitions.queries import browse
 from tests.contract.claim.helpers import mark_leased, run_take, take_jobs, taken_ids
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, J6, RED

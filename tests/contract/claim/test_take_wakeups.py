@@ -5,8 +5,8 @@ A token's value is the number of workers to wake. The value `beat` means that th
 
 import pytest
 
-from echomq.protocol.records import Paused
-from echomq.protocol.transitions.claim import take
+from echomq.protocol import Paused
+from echomq.protocol.claim.calls import take
 from tests.contract.claim.helpers import mark_leased, run_take
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, RED

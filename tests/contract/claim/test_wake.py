@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol.transitions.claim import wake
+from echomq.protocol.claim.calls import wake
 from tests.support.case import Case
 from tests.support.jobs import J1, RED
 from tests.support.state import Seed

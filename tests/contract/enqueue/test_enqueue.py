@@ -3,8 +3,8 @@
 import pytest
 
 from echomq.errors import InvalidOptionError, InvalidPayloadError
-from echomq.protocol.records import Duplicate, Enqueued
-from echomq.protocol.transitions.enqueue import enqueue
+from echomq.protocol import Duplicate, Enqueued
+from echomq.protocol.enqueue.calls import enqueue
 from tests.support.base_protocol import without_extensions
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2

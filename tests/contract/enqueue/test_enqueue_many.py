@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from echomq.errors import IdNamespaceError, ServerError, ValidationError
-from echomq.protocol.records import Duplicate, Enqueued, NewJob
-from echomq.protocol.transitions.enqueue import enqueue_many
+from echomq.protocol import Duplicate, Enqueued, NewJob
+from echomq.protocol.enqueue.calls import enqueue_many
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, RED
 from tests.support.state import make_job_id

@@ -3,8 +3,8 @@
 import pytest
 
 from echomq.errors import InvalidNameError, InvalidOptionError, InvalidPayloadError
-from echomq.protocol.records import Duplicate, Enqueued
-from echomq.protocol.transitions.enqueue import genqueue
+from echomq.protocol import Duplicate, Enqueued
+from echomq.protocol.enqueue.calls import genqueue
 from tests.support.base_protocol import without_extensions
 from tests.support.case import Case, with_args
 from tests.support.jobs import BLUE, J1, J2, J3, RED

@@ -5,10 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from echomq.errors import QueueFullError
-from echomq.protocol.call import Call
-from echomq.protocol.ids import JobId
-from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import (
+from echomq.protocol import (
     Duplicate,
     Enqueued,
     OccurrenceOutcome,
@@ -18,13 +15,16 @@ from echomq.protocol.records import (
     UniqueKey,
     UniqueRule,
 )
-from echomq.protocol.transitions.ack import complete
-from echomq.protocol.transitions.firing import fire_schedule, run_schedule
-from echomq.protocol.transitions.jobs import cancel, remove
-from echomq.protocol.transitions.lanes import gdrain
-from echomq.protocol.transitions.maintenance import purge
-from echomq.protocol.transitions.queues import drain
-from echomq.protocol.transitions.unique import enqueue_unique, sweep_unique
+from echomq.protocol.ack.calls import complete
+from echomq.protocol.call import Call
+from echomq.protocol.enqueue.calls import enqueue_unique, sweep_unique
+from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import cancel, remove
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.lanes.calls import gdrain
+from echomq.protocol.maintenance.calls import purge
+from echomq.protocol.queues.calls import drain
+from echomq.protocol.schedules.calls import fire_schedule, run_schedule
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, RED
 from tests.support.state import HOUR, Seed

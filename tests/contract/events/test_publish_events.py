@@ -3,8 +3,8 @@
 import pytest
 
 from echomq.errors import InvalidOptionError
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.transitions.events import publish_events
+from echomq.protocol.monitoring.calls import publish_events
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from tests.support.case import Case, with_args
 
 

@@ -1,8 +1,8 @@
 """`due_schedules`: list the schedules that should fire."""
 
-from echomq.protocol.records import DueSchedule, DueSchedules, ScheduleCursor
+from echomq.protocol import DueSchedule, DueSchedules, ScheduleCursor
+from echomq.protocol.schedules.calls import due_schedules
 from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfirePolicy
-from echomq.protocol.transitions.firing import due_schedules
 from tests.support.case import Case
 from tests.support.state import HOUR, NEVER
 

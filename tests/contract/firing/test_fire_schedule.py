@@ -6,19 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from echomq.errors import IdNamespaceError, ServerError, ValidationError
+from echomq.protocol import Occurrence, OccurrenceOutcome, ScheduleEarly, ScheduleFired, ScheduleGone, ScheduleMoved
 from echomq.protocol.call import Call, ErrorReply
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import (
-    Occurrence,
-    OccurrenceOutcome,
-    ScheduleEarly,
-    ScheduleFired,
-    ScheduleGone,
-    ScheduleMoved,
-)
+from echomq.protocol.schedules.calls import fire_schedule, register_schedule, remove_schedule
 from echomq.protocol.timing import FiringPlan
-from echomq.protocol.transitions.firing import fire_schedule
-from echomq.protocol.transitions.schedules import register_schedule, remove_schedule
 from tests.contract.schedules.test_register_schedule import hourly
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, J5, J6, RED

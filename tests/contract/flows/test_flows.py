@@ -4,19 +4,20 @@ from collections.abc import Callable
 
 import pytest
 
+from echomq.protocol import Children, Duplicate, Enqueued, Gone, Token
+from echomq.protocol.ack.calls import bury, complete
 from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import take
+from echomq.protocol.enqueue.calls import enqueue_flow, get_children
+from echomq.protocol.enqueue.records import FlowNode
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import remove
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Children, Duplicate, Enqueued, FlowNode, Gone, Token
+from echomq.protocol.lanes.calls import gdrain
+from echomq.protocol.maintenance.calls import promote, reap
+from echomq.protocol.queries.calls import get_state
+from echomq.protocol.queues.calls import drain
 from echomq.protocol.states import JobState
-from echomq.protocol.transitions.ack import bury, complete
-from echomq.protocol.transitions.claim import take
-from echomq.protocol.transitions.flows import enqueue_flow, get_children
-from echomq.protocol.transitions.jobs import remove
-from echomq.protocol.transitions.lanes import gdrain
-from echomq.protocol.transitions.maintenance import promote, reap
-from echomq.protocol.transitions.queries import get_state
-from echomq.protocol.transitions.queues import drain
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, PARENT, RED
 from tests.support.state import HOUR

@@ -5,9 +5,7 @@ from collections.abc import Sequence
 import pytest
 from msgspec.structs import replace
 
-from echomq.protocol.call import ErrorReply
-from echomq.protocol.ids import JobId
-from echomq.protocol.records import (
+from echomq.protocol import (
     AttemptInfo,
     Completed,
     Completion,
@@ -22,12 +20,13 @@ from echomq.protocol.records import (
     Updated,
     Waiting,
 )
+from echomq.protocol.ack.calls import complete_recorded
+from echomq.protocol.attempt.calls import get_attempt_info
+from echomq.protocol.call import ErrorReply
+from echomq.protocol.ids import JobId
+from echomq.protocol.queues.calls import obliterate, pause
+from echomq.protocol.results.calls import get_result, read_history, save_failures, watch_many
 from echomq.protocol.states import JobState
-from echomq.protocol.transitions.ack import complete_recorded
-from echomq.protocol.transitions.attempt import get_attempt_info
-from echomq.protocol.transitions.history import read_history, save_failures
-from echomq.protocol.transitions.queues import obliterate, pause
-from echomq.protocol.transitions.results import get_result, watch_many
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2, J3, J4, J5
 from tests.support.state import HOUR, Entry, make_job_id

@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from echomq.errors import ServerError
-from echomq.protocol.records import AlreadyDead, Cancelled, CancelRequested, Dead, Gone, Locked, Reprocessed, Token
-from echomq.protocol.transitions.ack import bury
-from echomq.protocol.transitions.jobs import MAX_REASON_BYTES, cancel, reprocess, reprocess_many
-from echomq.protocol.transitions.maintenance import reap
+from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Dead, Gone, Locked, Reprocessed, Token
+from echomq.protocol.ack.calls import bury
+from echomq.protocol.jobs.calls import MAX_REASON_BYTES, cancel, reprocess, reprocess_many
+from echomq.protocol.maintenance.calls import reap
 from tests.support.case import Case
 from tests.support.features import needs
 from tests.support.jobs import BLUE, GRANDPARENT, J1, J2, J3, PARENT, RED

@@ -1,7 +1,7 @@
 """`promote_now`: make one scheduled job ready ahead of time."""
 
-from echomq.protocol.records import Gone, NotScheduled, Promoted
-from echomq.protocol.transitions.jobs import promote_now
+from echomq.protocol import Gone, NotScheduled, Promoted
+from echomq.protocol.jobs.calls import promote_now
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, RED
 

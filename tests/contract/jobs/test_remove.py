@@ -3,10 +3,10 @@
 import pytest
 
 from echomq.errors import ValidationError
+from echomq.protocol import Gone, Locked, Removed
 from echomq.protocol.call import ErrorReply
-from echomq.protocol.records import Gone, Locked, Removed
-from echomq.protocol.transitions.enqueue import enqueue
-from echomq.protocol.transitions.jobs import remove
+from echomq.protocol.enqueue.calls import enqueue
+from echomq.protocol.jobs.calls import remove
 from tests.support.case import Case
 from tests.support.features import needs
 from tests.support.jobs import BLUE, J1, J2, J3, RED

@@ -1,8 +1,8 @@
 """`reprocess`: requeue one dead job."""
 
+from echomq.protocol import Gone, NotDead, Reprocessed
 from echomq.protocol.call import ErrorReply
-from echomq.protocol.records import Gone, NotDead, Reprocessed
-from echomq.protocol.transitions.jobs import reprocess
+from echomq.protocol.jobs.calls import reprocess
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2, J3, RED
 

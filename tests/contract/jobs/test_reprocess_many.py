@@ -3,8 +3,8 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol.records import ReprocessedMany
-from echomq.protocol.transitions.jobs import reprocess_many
+from echomq.protocol import ReprocessedMany
+from echomq.protocol.jobs.calls import reprocess_many
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, J5, RED
 

@@ -3,8 +3,8 @@
 import pytest
 
 from echomq.errors import InvalidNameError, WrongTypeError
-from echomq.protocol.records import LaneUpdated
-from echomq.protocol.transitions.lanes import gpause, gresume
+from echomq.protocol import LaneUpdated
+from echomq.protocol.lanes.calls import gpause, gresume
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
 from tests.support.state import Seed

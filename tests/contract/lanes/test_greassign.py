@@ -3,8 +3,8 @@
 import pytest
 
 from echomq.errors import InvalidNameError, ServerError, WrongTypeError
-from echomq.protocol.records import AlreadyInLane, Gone, NotInLane, Reassigned
-from echomq.protocol.transitions.lanes import greassign
+from echomq.protocol import AlreadyInLane, Gone, NotInLane, Reassigned
+from echomq.protocol.lanes.calls import greassign
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, RED
 

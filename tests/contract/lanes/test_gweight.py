@@ -3,8 +3,8 @@
 import pytest
 
 from echomq.errors import InvalidNameError, ValidationError
-from echomq.protocol.records import LaneUpdated
-from echomq.protocol.transitions.lanes import gweight
+from echomq.protocol import LaneUpdated
+from echomq.protocol.lanes.calls import gweight
 from tests.support.case import Case
 from tests.support.jobs import BLUE, RED
 

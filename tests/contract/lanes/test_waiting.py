@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from echomq.protocol.records import LaneInfo, WaitingJobs, WaitingLane
-from echomq.protocol.records.limits import RateLimit
-from echomq.protocol.transitions.lanes import waiting
-from echomq.protocol.transitions.limits import pause_for, set_limits
+from echomq.protocol import LaneInfo, WaitingJobs, WaitingLane
+from echomq.protocol.lanes.calls import waiting
+from echomq.protocol.limits.calls import pause_for, set_limits
+from echomq.protocol.limits.records import RateLimit
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
 from tests.support.state import HOUR, Seed, make_job_id

@@ -4,16 +4,16 @@ from collections.abc import Callable
 
 import pytest
 
+from echomq.protocol import NewJob, Token
+from echomq.protocol.ack.calls import complete, release
 from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
+from echomq.protocol.enqueue.calls import enqueue_many, genqueue
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import NewJob, Token
-from echomq.protocol.records.limits import RateLimit
-from echomq.protocol.transitions.ack import complete, release
-from echomq.protocol.transitions.claim import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
-from echomq.protocol.transitions.enqueue import enqueue_many, genqueue
-from echomq.protocol.transitions.lanes import gdrain, gpause, gresume
-from echomq.protocol.transitions.limits import pause_for, set_lane_limits, set_limits
-from echomq.protocol.transitions.queues import pause, resume
+from echomq.protocol.lanes.calls import gdrain, gpause, gresume
+from echomq.protocol.limits.calls import pause_for, set_lane_limits, set_limits
+from echomq.protocol.limits.records import RateLimit
+from echomq.protocol.queues.calls import pause, resume
 from tests.contract.claim.helpers import mark_leased, run_take, take_jobs
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, J6, RED

@@ -3,11 +3,11 @@
 import pytest
 
 from echomq.errors import InvalidOptionError
-from echomq.protocol.records.limits import UNLIMITED, LaneLimits, LimitsUpdated, PausedUntil, QueueLimits, RateLimit
-from echomq.protocol.transitions.ack import complete
-from echomq.protocol.transitions.lanes import lanes
-from echomq.protocol.transitions.limits import get_limits, pause_for, recheck_lanes, set_lane_limits, set_limits
-from echomq.protocol.transitions.maintenance import reap
+from echomq.protocol.ack.calls import complete
+from echomq.protocol.lanes.calls import lanes
+from echomq.protocol.limits.calls import get_limits, pause_for, recheck_lanes, set_lane_limits, set_limits
+from echomq.protocol.limits.records import UNLIMITED, LaneLimits, LimitsUpdated, PausedUntil, QueueLimits, RateLimit
+from echomq.protocol.maintenance.calls import reap
 from tests.contract.claim.helpers import mark_leased, run_take, take_jobs
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, J6, RED

@@ -2,11 +2,11 @@
 
 import pytest
 
-from echomq.protocol.records import AttemptInfo, Reaped, Token
-from echomq.protocol.transitions.ack import retry
-from echomq.protocol.transitions.attempt import get_attempt_info
-from echomq.protocol.transitions.jobs import reprocess
-from echomq.protocol.transitions.maintenance import reap
+from echomq.protocol import AttemptInfo, Reaped, Token
+from echomq.protocol.ack.calls import retry
+from echomq.protocol.attempt.calls import get_attempt_info
+from echomq.protocol.jobs.calls import reprocess
+from echomq.protocol.maintenance.calls import reap
 from tests.support.case import Case
 from tests.support.jobs import J1, RED
 

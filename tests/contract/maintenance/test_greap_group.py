@@ -3,7 +3,7 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol.transitions.maintenance import greap_group
+from echomq.protocol.maintenance.calls import greap_group
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, RED
 

@@ -4,7 +4,7 @@ import pytest
 
 from echomq.errors import ValidationError
 from echomq.protocol.ids import JobId
-from echomq.protocol.transitions.maintenance import repair
+from echomq.protocol.maintenance.calls import repair
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2, J3, J4, J5, J6, PARENT, RED
 from tests.support.state import Seed, make_job_id

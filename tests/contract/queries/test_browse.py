@@ -3,10 +3,10 @@
 import pytest
 
 from echomq.errors import InvalidOptionError, ValidationError
+from echomq.protocol import BrowsedJob
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import BrowsedJob
+from echomq.protocol.queries.calls import browse
 from echomq.protocol.states import SetName
-from echomq.protocol.transitions.queries import browse
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
 from tests.support.lua_body import LuaBody

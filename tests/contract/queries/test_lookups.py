@@ -3,11 +3,11 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol.records import Absent, Counts, Failed, Finished, Gone, Metrics, Paused, Resumed, StoredJob, Waiting
+from echomq.protocol import Absent, Counts, Failed, Finished, Gone, Metrics, Paused, Resumed, StoredJob, Waiting
+from echomq.protocol.queries.calls import counts, get_job, get_state, metrics
+from echomq.protocol.queues.calls import pause, resume
+from echomq.protocol.results.calls import get_result
 from echomq.protocol.states import CountName, JobState
-from echomq.protocol.transitions.queries import counts, get_job, get_state, metrics
-from echomq.protocol.transitions.queues import pause, resume
-from echomq.protocol.transitions.results import get_result
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, J5, J6, PARENT, RED
 from tests.support.state import Seed

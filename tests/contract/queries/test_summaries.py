@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from echomq.protocol.records import Corrupt, Gone, JobSummary
-from echomq.protocol.transitions.queries import get_summaries
+from echomq.protocol import Corrupt, Gone, JobSummary
+from echomq.protocol.queries.calls import get_summaries
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, RED
 from tests.support.state import make_job_id

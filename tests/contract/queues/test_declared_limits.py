@@ -1,6 +1,6 @@
 """`declared_limits`: the declaration that was last applied to a shard."""
 
-from echomq.protocol.transitions.queues import declared_limits
+from echomq.protocol.queues.calls import declared_limits
 from tests.support.case import Case
 
 

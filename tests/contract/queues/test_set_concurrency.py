@@ -3,8 +3,8 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol.records import ConcurrencyUpdated, Resumed
-from echomq.protocol.transitions.queues import resume, set_concurrency
+from echomq.protocol import ConcurrencyUpdated, Resumed
+from echomq.protocol.queues.calls import resume, set_concurrency
 from echomq.protocol.validation import MAX_ATTEMPTS_LIMIT
 from tests.support.base_protocol import without_extensions
 from tests.support.case import Case

@@ -5,12 +5,12 @@ from collections.abc import Callable
 import pytest
 
 from echomq.protocol.call import Call
+from echomq.protocol.enqueue.calls import enqueue, enqueue_in, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import ShardCounts
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_in, genqueue
-from echomq.protocol.transitions.lanes import glimit, gpause, gweight
-from echomq.protocol.transitions.queues import pause, shard_counts
+from echomq.protocol.lanes.calls import glimit, gpause, gweight
+from echomq.protocol.queues.calls import pause, shard_counts
+from echomq.protocol.queues.records import ShardCounts
 from tests.support.case import Case
 
 JOB = JobId.parse("JOB0NgWefAEJfs")

@@ -6,14 +6,14 @@ import pytest
 from msgspec import structs
 from msgspec.structs import replace
 
+from echomq.protocol import Completion, Corrupt, Failed, Finished, Gone, Token, Waiting
+from echomq.protocol.ack.calls import bury, complete, complete_many, release, retry
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Completion, Corrupt, Failed, Finished, Gone, Token, Waiting
+from echomq.protocol.jobs.calls import cancel, remove
+from echomq.protocol.maintenance.calls import greap_group, reap
+from echomq.protocol.results.calls import decode_notification, watch_job, watch_many
 from echomq.protocol.states import JobState
-from echomq.protocol.transitions.ack import bury, complete, complete_many, release, retry
-from echomq.protocol.transitions.jobs import cancel, remove
-from echomq.protocol.transitions.maintenance import greap_group, reap
-from echomq.protocol.transitions.results import decode_notification, watch_job, watch_many
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, J5, J6, PARENT, RED
 from tests.support.state import HOUR, Seed, make_job_id

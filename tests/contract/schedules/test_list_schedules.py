@@ -1,8 +1,8 @@
 """`list_schedules` and `get_schedule`: read stored schedules."""
 
-from echomq.protocol.records import ScheduleGone, SchedulePage, StoredSchedule
+from echomq.protocol import ScheduleGone, SchedulePage, StoredSchedule
+from echomq.protocol.schedules.calls import get_schedule, list_schedules
 from echomq.protocol.timing import Cron, Every, MisfirePolicy
-from echomq.protocol.transitions.schedules import get_schedule, list_schedules
 from tests.support.case import Case
 from tests.support.jobs import J1
 from tests.support.state import HOUR, NEVER

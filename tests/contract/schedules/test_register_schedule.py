@@ -5,8 +5,7 @@ from msgspec import structs
 from msgspec.structs import replace
 
 from echomq.errors import InvalidNameError, ServerError, ValidationError
-from echomq.protocol.call import Call, ErrorReply
-from echomq.protocol.records import (
+from echomq.protocol import (
     NewSchedule,
     ScheduleChange,
     ScheduleGone,
@@ -15,8 +14,9 @@ from echomq.protocol.records import (
     ScheduleResumed,
     StaleReferenceTime,
 )
+from echomq.protocol.call import Call, ErrorReply
+from echomq.protocol.schedules.calls import pause_schedule, register_schedule, remove_schedule, resume_schedule
 from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfirePolicy
-from echomq.protocol.transitions.schedules import pause_schedule, register_schedule, remove_schedule, resume_schedule
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, RED
 from tests.support.state import HOUR, NEVER

@@ -4,19 +4,19 @@ from collections.abc import Callable
 
 import pytest
 
+from echomq.protocol import AttemptInfo, Claimed, Delayed, Gone, Stale, Token
+from echomq.protocol.ack.calls import bury, complete
+from echomq.protocol.attempt.calls import get_attempt_info
 from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import claim, gclaim
+from echomq.protocol.enqueue.calls import genqueue
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import cancel, remove
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import AttemptInfo, Claimed, Delayed, Gone, Stale, Token
-from echomq.protocol.records.workflows import WorkflowState
+from echomq.protocol.queries.calls import get_state
 from echomq.protocol.states import JobState
-from echomq.protocol.transitions.ack import bury, complete
-from echomq.protocol.transitions.attempt import get_attempt_info
-from echomq.protocol.transitions.claim import claim, gclaim
-from echomq.protocol.transitions.enqueue import genqueue
-from echomq.protocol.transitions.jobs import cancel, remove
-from echomq.protocol.transitions.queries import get_state
-from echomq.protocol.transitions.workflows import await_workflow, get_workflow, pump, retry_workflow, sweep_workflows
+from echomq.protocol.workflows.calls import await_workflow, get_workflow, pump, retry_workflow, sweep_workflows
+from echomq.protocol.workflows.records import WorkflowState
 from tests.support.case import Case
 from tests.support.jobs import J1, PARENT, RED
 from tests.support.state import HOUR

@@ -4,25 +4,16 @@ from collections.abc import Sequence
 
 import pytest
 
+from echomq.protocol import Claimed, Finished, Gone, NewJob, Token, Waiting
+from echomq.protocol.ack.calls import bury, complete
+from echomq.protocol.claim.calls import claim, gclaim
+from echomq.protocol.enqueue.calls import enqueue_many
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import cancel, remove, reprocess
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Claimed, Finished, Gone, NewJob, Token, Waiting
-from echomq.protocol.records.workflows import (
-    NewStep,
-    StepJob,
-    StepState,
-    Submission,
-    Trigger,
-    WorkflowInfo,
-    WorkflowState,
-)
-from echomq.protocol.transitions.ack import bury, complete
-from echomq.protocol.transitions.claim import claim, gclaim
-from echomq.protocol.transitions.enqueue import enqueue_many
-from echomq.protocol.transitions.jobs import cancel, remove, reprocess
-from echomq.protocol.transitions.maintenance import promote, purge, reap
-from echomq.protocol.transitions.results import decode_notification, get_result, watch_job
-from echomq.protocol.transitions.workflows import (
+from echomq.protocol.maintenance.calls import promote, purge, reap
+from echomq.protocol.results.calls import decode_notification, get_result, watch_job
+from echomq.protocol.workflows.calls import (
     cancel_workflow,
     commit_workflow,
     delete_workflow,
@@ -33,6 +24,15 @@ from echomq.protocol.transitions.workflows import (
     pump,
     retry_workflow,
     sweep_workflows,
+)
+from echomq.protocol.workflows.records import (
+    NewStep,
+    StepJob,
+    StepState,
+    Submission,
+    Trigger,
+    WorkflowInfo,
+    WorkflowState,
 )
 from tests.support.case import Case
 from tests.support.jobs import GRANDPARENT, J1, J2, J3, PARENT, RED

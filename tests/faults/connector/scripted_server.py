@@ -14,8 +14,8 @@ from pathlib import Path
 
 import hiredis
 
+from echomq.protocol.enqueue.calls import ENQUEUE
 from echomq.protocol.scripts import load_script
-from echomq.protocol.transitions.enqueue import ENQUEUE
 
 __all__ = ["HELLO", "SHA1", "VERSION", "Script", "ScriptedConnection", "ScriptedServer", "scripted_server"]
 

@@ -12,11 +12,11 @@ from echomq.errors import (
     ServerLoadingError,
     UnexpectedHelloError,
 )
+from echomq.protocol import Duplicate, Enqueued
 from echomq.protocol.call import Call
+from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Duplicate, Enqueued
-from echomq.protocol.transitions.enqueue import enqueue
 from tests.faults.connector.scripted_server import HELLO, SHA1, VERSION, ScriptedConnection, scripted_server
 from tests.integration.connector.adapters import ConnectorFactory, open_connector
 

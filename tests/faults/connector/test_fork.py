@@ -10,10 +10,10 @@ import pytest
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
+from echomq.protocol import Enqueued
+from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Enqueued
-from echomq.protocol.transitions.enqueue import enqueue
 from tests.support.servers import RealServer, valkey_server
 
 KEYS = QueueKeys("fork")

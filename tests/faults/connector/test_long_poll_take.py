@@ -14,13 +14,13 @@ from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.connector.options import ConnectionOptions
 from echomq.errors import ClosedError, DisconnectedError, OutcomeUnknownError, ReplyTimeoutError, WrongTypeError
+from echomq.protocol import LongPollResult, Paused, Taken
 from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import TAKE_BLOCKING, take_blocking
+from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import LongPollResult, Paused, Taken
-from echomq.protocol.transitions.claim import TAKE_BLOCKING, take_blocking
-from echomq.protocol.transitions.enqueue import enqueue
-from echomq.protocol.transitions.queues import pause
+from echomq.protocol.queues.calls import pause
 from tests.faults.connector.scripted_server import ScriptedConnection, scripted_server
 from tests.faults.connector.waiting import wait_for_blocked_clients
 from tests.support.servers import RealServer, valkey_server

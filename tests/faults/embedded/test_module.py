@@ -13,7 +13,7 @@ import echomq
 from echomq import EchoMQ
 from echomq.embedded import acquire
 from echomq.embedded.binaries import missing_module_reason, module_path
-from echomq.protocol.records import Claimed, Completed
+from echomq.protocol import Claimed, Completed
 from tests.faults.embedded.harness import StateDir
 
 Installer = Callable[[bytes | None], Path]

@@ -6,8 +6,8 @@ import logging
 import pytest
 
 from echomq import Context, EchoMQ, Worker
+from echomq.protocol import NewJob
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import NewJob
 from tests.support.server_probe import ServerProbe
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from echomq import Context, EchoMQ, EchoMQError, Worker
-from echomq.protocol.records import Finished
+from echomq.protocol import Finished
 from tests.integration.worker.helpers import enqueue, poll_until, wait_for_result
 from tests.support.servers import valkey_server
 from tests.support.workers import fast_options, running_worker

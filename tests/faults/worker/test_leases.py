@@ -9,9 +9,9 @@ import pytest
 
 from echomq import Context, EchoMQ, Worker
 from echomq.client._async.jobs import AsyncJobs
+from echomq.protocol import Claimed, Finished
+from echomq.protocol.claim.calls import claim
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Claimed, Finished
-from echomq.protocol.transitions.claim import claim
 from echomq.worker import WorkerOptions
 from tests.support.server_probe import ServerProbe
 from tests.support.servers import RealServer, valkey_server

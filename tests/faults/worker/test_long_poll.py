@@ -16,7 +16,7 @@ import pytest
 from echomq import Context, EchoMQ, Worker
 from echomq.client._async.jobs import AsyncJobs
 from echomq.connector.aio.connector import AsyncConnector
-from echomq.protocol.records import StoredJob
+from echomq.protocol import StoredJob
 from echomq.worker import WorkerOptions
 from tests.support.connection import RawConnection
 from tests.support.server_probe import ServerProbe, open_probe, record_commands

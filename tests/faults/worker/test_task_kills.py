@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ
+from echomq.protocol import Failed, Finished
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Failed, Finished
 from echomq.tasks import Task
 from tests.faults.worker import task_samples as samples
 from tests.support.servers import RealServer

@@ -10,9 +10,9 @@ import pytest
 
 from echomq import Context, EchoMQ, Worker
 from echomq.connector.options import ConnectionOptions
+from echomq.protocol import Taken
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Taken
 from echomq.worker.job_table import JobTable
 from echomq.worker.runtime.control import WorkerReady
 from echomq.worker.runtime.watchdog import Watchdog

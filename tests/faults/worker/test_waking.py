@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from echomq import Backoff, Context, EchoMQ, Worker
 from echomq.errors import ServerError
-from echomq.protocol.records import ClaimedMany, NewJob
-from echomq.protocol.transitions.enqueue import enqueue
+from echomq.protocol import ClaimedMany, NewJob
+from echomq.protocol.enqueue.calls import enqueue
 from echomq.worker import WorkerOptions
 from tests.support.server_probe import ServerProbe, open_probe, record_commands
 from tests.support.servers import RealServer, valkey_server

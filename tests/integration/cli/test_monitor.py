@@ -11,7 +11,7 @@ from echomq import EchoMQ, Worker, WorkerOptions
 from echomq.cli.exit_codes import ExitCode
 from echomq.client import SyncInspector
 from echomq.errors import DisconnectedError
-from echomq.protocol.records import Claimed
+from echomq.protocol import Claimed
 from tests.support.cli import cli
 from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, reported_job, running_worker

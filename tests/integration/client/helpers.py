@@ -1,7 +1,7 @@
 """Sample tasks, and helpers that stand in for a worker."""
 
 from echomq import EchoMQ
-from echomq.protocol.records import Claimed, Completion, Retention, Taken
+from echomq.protocol import Claimed, Completion, Retention, Taken
 from echomq.tasks import Task
 
 LEASE_MS = 60_000

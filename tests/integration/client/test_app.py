@@ -21,7 +21,7 @@ from echomq.errors import (
     ProtocolVersionError,
     ResultTimeoutError,
 )
-from echomq.protocol.records import Enqueued
+from echomq.protocol import Enqueued
 from echomq.protocol.states import JobState
 from tests.support.servers import RealServer
 from tests.support.subprocesses import run_python

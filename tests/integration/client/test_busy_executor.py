@@ -11,7 +11,7 @@ from echomq._utils.aio import run_in_thread
 from echomq.client import connections
 from echomq.client.connections import AsyncConnectionManager
 from echomq.errors import DisconnectedError
-from echomq.protocol.records import Enqueued
+from echomq.protocol import Enqueued
 from tests.support.executor import saturated_executor
 from tests.support.servers import RealServer, valkey_server
 

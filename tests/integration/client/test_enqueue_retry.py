@@ -13,7 +13,7 @@ import pytest
 from echomq import ConnectionOptions, EchoMQ, JobHandle, JobId, OutcomeUnknownError, PartialEnqueueError, Unique
 from echomq.connector.resp import pack
 from echomq.errors import DisconnectedError, OutOfMemoryError, ReadOnlyError
-from echomq.protocol.records import Duplicate, Enqueued, NewJob
+from echomq.protocol import Duplicate, Enqueued, NewJob
 from echomq.tasks import Task
 from tests.faults.connector.scripted_server import Script, ScriptedConnection, scripted_server
 from tests.integration.client.helpers import define_double, define_no_result, run_ready_jobs

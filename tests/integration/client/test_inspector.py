@@ -10,7 +10,7 @@ import pytest
 
 from echomq import EchoMQ, Rate, Worker
 from echomq.client import BulkProgress
-from echomq.protocol.records import Claimed, Taken
+from echomq.protocol import Claimed, Taken
 from echomq.testing import memory_app
 from tests.support.servers import RealServer
 from tests.support.topologies import cluster_deployment, sentinel_deployment

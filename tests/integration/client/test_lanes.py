@@ -9,7 +9,7 @@ from echomq import EchoMQ, JobId
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import ClosedError, InvalidNameError, InvalidOptionError, PayloadTooLargeError
-from echomq.protocol.records import (
+from echomq.protocol import (
     AlreadyInLane,
     Claimed,
     Completed,

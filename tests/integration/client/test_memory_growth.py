@@ -13,7 +13,7 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.client._sync.jobs import SyncJobs
-from echomq.protocol.records import ClaimedMany, Completed, Completion, Finished
+from echomq.protocol import ClaimedMany, Completed, Completion, Finished
 from echomq.worker import Worker, WorkerOptions
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, running_worker, wait_for_counts

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from echomq import EchoMQ
+from echomq.protocol import Enqueued, Scheduled
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Enqueued, Scheduled
 from tests.support.servers import RealServer, valkey_server
 
 MINT = """

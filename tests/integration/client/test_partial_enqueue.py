@@ -11,7 +11,7 @@ import pytest
 
 from echomq import ConnectionOptions, EchoMQ, OutcomeUnknownError, PartialEnqueueError
 from echomq.errors import WrongTypeError
-from echomq.protocol.records import NewJob, StoredJob
+from echomq.protocol import NewJob, StoredJob
 from echomq.tasks import Task
 from tests.faults.connector.scripted_server import Script, ScriptedConnection, scripted_server
 from tests.support.servers import RealServer

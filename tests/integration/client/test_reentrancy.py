@@ -11,8 +11,8 @@ from echomq.client.connections import ServerAddress
 from echomq.client.node_lease import NodeIdLease
 from echomq.connector.sync.connection import SyncConnection
 from echomq.errors import ReentrantCallError
+from echomq.protocol import Enqueued
 from echomq.protocol.ids import Minter
-from echomq.protocol.records import Enqueued
 from tests.support.servers import RealServer
 from tests.support.subprocesses import run_python
 

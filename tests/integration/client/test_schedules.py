@@ -16,7 +16,7 @@ from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.schedules import SyncSchedules
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import InvalidNameError, PayloadTooLargeError, WrongTypeError
-from echomq.protocol.records import (
+from echomq.protocol import (
     DueSchedule,
     Duplicate,
     FireDueResult,
@@ -33,8 +33,8 @@ from echomq.protocol.records import (
     StoredJob,
     StoredSchedule,
 )
+from echomq.protocol.schedules.calls import fire_schedule
 from echomq.protocol.timing import plan_firing
-from echomq.protocol.transitions.firing import fire_schedule
 from tests.support.lua_body import _DATABASE, LuaBody
 from tests.support.servers import RealServer
 from tests.support.state import HOUR

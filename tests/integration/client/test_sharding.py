@@ -10,8 +10,7 @@ import pytest
 from echomq import EchoMQ, PartialEnqueueError
 from echomq.client import SyncJobs
 from echomq.errors import InvalidOptionError, ShardCountError, WrongTypeError
-from echomq.protocol.ids import JobId
-from echomq.protocol.records import (
+from echomq.protocol import (
     Absent,
     Cancelled,
     Claimed,
@@ -28,6 +27,7 @@ from echomq.protocol.records import (
     StoredSchedule,
     Taken,
 )
+from echomq.protocol.ids import JobId
 from echomq.protocol.shards import job_shard
 from echomq.protocol.states import JobState
 from echomq.protocol.timing import Every

@@ -20,7 +20,7 @@ from echomq.errors import (
     InvalidUrlError,
     ProtocolVersionError,
 )
-from echomq.protocol.records import NewSchedule
+from echomq.protocol import NewSchedule
 from echomq.protocol.timing import Cron
 from echomq.worker.maintenance import warn_about_eviction
 from tests.support.servers import valkey_server

@@ -17,11 +17,11 @@ from echomq.errors import (
     ServerError,
     SlotMigratingError,
 )
+from echomq.protocol import Enqueued
+from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import Minter
 from echomq.protocol.keys import VERSION_KEY, QueueKeys, key_slot
-from echomq.protocol.records import Enqueued
-from echomq.protocol.transitions.enqueue import enqueue
-from echomq.protocol.transitions.maintenance import reap
+from echomq.protocol.maintenance.calls import reap
 from tests.integration.connector.adapters import (
     Connector,
     ConnectorFactory,

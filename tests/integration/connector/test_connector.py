@@ -20,11 +20,11 @@ from echomq.errors import (
     ServerError,
     WrongTypeError,
 )
+from echomq.protocol import Duplicate, Enqueued
 from echomq.protocol.call import Call
+from echomq.protocol.enqueue.calls import ENQUEUE, enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import VERSION_KEY, QueueKeys
-from echomq.protocol.records import Duplicate, Enqueued
-from echomq.protocol.transitions.enqueue import ENQUEUE, enqueue
 from tests.integration.connector.adapters import ConnectorFactory, connect_error, open_connector
 from tests.support.servers import RealServer, free_port, valkey_server
 

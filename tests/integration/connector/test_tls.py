@@ -9,10 +9,10 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError, InvalidUrlError
+from echomq.protocol import Enqueued
+from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Enqueued
-from echomq.protocol.transitions.enqueue import enqueue
 from tests.integration.connector.adapters import ConnectorFactory, connect_error, open_connector
 from tests.support.servers import RealServer, valkey_server
 from tests.support.tls import Certificates, make_certificates, tls_proxy

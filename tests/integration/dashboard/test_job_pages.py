@@ -14,7 +14,7 @@ import pytest
 from echomq import ConnectionOptions, EchoMQ, JobId, JobState, Retry, Worker
 from echomq.client import AsyncJobs
 from echomq.dashboard import REDACTED, Dashboard
-from echomq.protocol.records import StoredJob, Taken
+from echomq.protocol import StoredJob, Taken
 from tests.support.connection import execute
 from tests.support.servers import RealServer, free_port
 from tests.support.topologies import cluster_deployment

@@ -24,10 +24,10 @@ from echomq.dashboard.tour.chapters import CHAPTERS
 from echomq.dashboard.tour.listing import Mark, build_listings
 from echomq.dashboard.tour.scratch import KEY_TTL_MS, ScratchQueue
 from echomq.dashboard.tour.steps import Step, record
-from echomq.protocol.records import Claimed
+from echomq.protocol import Claimed
+from echomq.protocol.claim.calls import CLAIM
+from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.scripts import load_script
-from echomq.protocol.transitions.claim import CLAIM
-from echomq.protocol.transitions.enqueue import enqueue
 from tests.support.acl import role_rules
 from tests.support.cli import cli
 from tests.support.connection import RawConnection
@@ -185,7 +185,7 @@ async def test_lanes_take_turns_until_each_is_empty(server: RealServer) -> None:
 
 def test_mark_covers_its_lines_and_the_listing_has_the_whole_file() -> None:
     (listing,) = build_listings(CLAIM, [Mark("claim.lua", "if #misplaced == 0", "note", last="end")])
-    source = next(Path(tour_app.__file__).parents[2].glob("protocol/lua/*/claim.lua")).read_text().splitlines()
+    source = next(Path(tour_app.__file__).parents[2].glob("protocol/*/claim.lua")).read_text().splitlines()
     lines = [line for section in listing.sections for line in section.lines]
     assert [line.number for line in lines] == [n for n, text in enumerate(source, 1) if "--@use" not in text]
     assert all(line.html.striptags() == " ".join(source[line.number - 1].split()) for line in lines)

@@ -13,8 +13,8 @@ import httpx
 import pytest
 
 from echomq import EchoMQ
+from echomq.protocol import Claimed
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Claimed
 from echomq.workflows import chain
 from tests.support.cli import ROOT_COMMAND, cli
 from tests.support.subprocesses import WAIT_TIMEOUT_S

@@ -10,8 +10,8 @@ import pytest
 
 from echomq import EchoMQ, JobHandle, Worker
 from echomq.client.results import async_waiter, sync_waiter
+from echomq.protocol import Claimed
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Claimed
 from echomq.protocol.states import JobState
 from echomq.tasks import JobChanged, JobLogged
 from tests.support.topologies import (

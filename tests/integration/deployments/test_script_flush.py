@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ
+from echomq.protocol import Enqueued
 from echomq.protocol.call import Call
+from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Enqueued
-from echomq.protocol.transitions.enqueue import enqueue
-from echomq.protocol.transitions.queues import is_paused, pause
+from echomq.protocol.queues.calls import is_paused, pause
 from tests.support.topologies import ClusterDeployment, wait_until
 
 RunAll = Callable[[Sequence[Call[Any]]], Awaitable[list[Any]]]

@@ -7,10 +7,10 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.errors import InvalidOptionError, WrongTypeError
+from echomq.protocol import Claimed, Taken
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Claimed, Taken
-from echomq.protocol.records.workflows import NewStep, StepState, WorkflowState
+from echomq.protocol.workflows.records import NewStep, StepState, WorkflowState
 from tests.support.state import HOUR, make_job_id
 from tests.support.topologies import ClusterDeployment
 from tests.support.workflows import HOME, WORKFLOW, join, step

@@ -11,9 +11,9 @@ import pytest
 
 from echomq import Context, EchoMQ, Worker
 from echomq.errors import QueueFullError
-from echomq.protocol.records import Completion, Counts, FlowJob, NewSchedule, Retention, UniqueKey
-from echomq.protocol.records.workflows import NewStep, StepJob
+from echomq.protocol import Completion, Counts, FlowJob, NewSchedule, Retention, UniqueKey
 from echomq.protocol.timing import Every
+from echomq.protocol.workflows.records import NewStep, StepJob
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
 
 Outcome = tuple[type, str, object]

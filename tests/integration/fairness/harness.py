@@ -7,16 +7,16 @@ import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol, TypeVar
 
+from echomq.protocol import Claimed, Completed, Completion, NewJob, Scheduled, Taken
+from echomq.protocol.ack.calls import complete_many, retry
 from echomq.protocol.call import Call, ErrorReply
+from echomq.protocol.claim.calls import take
+from echomq.protocol.enqueue.calls import enqueue_many
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import Claimed, Completed, Completion, NewJob, Scheduled, Taken
+from echomq.protocol.maintenance.calls import promote, reap
 from echomq.protocol.scripts import load_script
-from echomq.protocol.transitions.ack import complete_many, retry
-from echomq.protocol.transitions.claim import take
-from echomq.protocol.transitions.enqueue import enqueue_many
-from echomq.protocol.transitions.maintenance import promote, reap
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.testing.model.engine import Model
 from echomq.testing.model.store.keyspace import Keyspace
 from tests.support.connection import RawConnection

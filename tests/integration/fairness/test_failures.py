@@ -5,8 +5,8 @@ import random
 
 import pytest
 
-from echomq.protocol.records import Claimed
-from echomq.protocol.transitions.ack import release
+from echomq.protocol import Claimed
+from echomq.protocol.ack.calls import release
 from tests.integration.fairness.harness import TenantQueue
 from tests.integration.fairness.metrics import worst_jain
 from tests.integration.fairness.test_rotation import LANES, enqueue_skewed_backlogs

@@ -4,11 +4,11 @@ import random
 
 import pytest
 
-from echomq.protocol.records import Claimed
-from echomq.protocol.transitions.ack import release
-from echomq.protocol.transitions.claim import gbclaim, gclaim, gwclaim
-from echomq.protocol.transitions.lanes import glimit, gpause, gresume, gweight
-from echomq.protocol.transitions.queues import set_concurrency
+from echomq.protocol import Claimed
+from echomq.protocol.ack.calls import release
+from echomq.protocol.claim.calls import gbclaim, gclaim, gwclaim
+from echomq.protocol.lanes.calls import glimit, gpause, gresume, gweight
+from echomq.protocol.queues.calls import set_concurrency
 from tests.integration.fairness.harness import TenantQueue
 from tests.integration.fairness.observer import LimitObserver
 

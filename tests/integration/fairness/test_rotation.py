@@ -4,9 +4,9 @@ from collections import Counter
 
 import pytest
 
-from echomq.protocol.records import Claimed, LaneUpdated
-from echomq.protocol.transitions.claim import gwclaim
-from echomq.protocol.transitions.lanes import glimit, gweight
+from echomq.protocol import Claimed, LaneUpdated
+from echomq.protocol.claim.calls import gwclaim
+from echomq.protocol.lanes.calls import glimit, gweight
 from tests.integration.fairness.harness import ModelRunner, TenantQueue
 from tests.integration.fairness.metrics import longest_wait, worst_jain
 

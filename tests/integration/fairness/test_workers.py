@@ -12,8 +12,8 @@ from typing import cast
 import pytest
 
 from echomq import EchoMQ
+from echomq.protocol import Enqueued
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Enqueued
 from tests.integration.fairness.metrics import worst_jain
 from tests.integration.fairness.observer import LimitObserver
 from tests.integration.fairness.worker_main import STARTS

@@ -13,8 +13,8 @@ from echomq import Context, EchoMQ, Task, Worker
 from echomq.cli.permissions import Role
 from echomq.client import AsyncSubscription, EventGap, QueueEvent, SyncSubscription
 from echomq.errors import ServerError
+from echomq.protocol import Claimed
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Claimed
 from echomq.protocol.states import JobState
 from echomq.worker.monitoring import events as worker_events
 from tests.support.acl import role_rules

@@ -22,7 +22,7 @@ from echomq.cli.exit_codes import ExitCode
 from echomq.cli.permissions import Role
 from echomq.errors import ValidationError
 from echomq.observability.prometheus import QueueCollector, WorkerCollector, worker_families
-from echomq.protocol.records import Claimed
+from echomq.protocol import Claimed
 from echomq.worker.monitoring.metrics_report import MetricsAggregator, MetricsReport
 from tests.integration.prometheus.helpers import GUIDE, start_exporter
 from tests.support.acl import role_rules

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from echomq import EchoMQ, JobId, Task
-from echomq.protocol.records import Failed, Finished, Gone, Waiting
+from echomq.protocol import Failed, Finished, Gone, Waiting
 from tests.support.workers import eventually
 
 

@@ -12,7 +12,7 @@ from echomq.client import WorkerInfo, registrar
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Every, MoreToObliterate
 from echomq.protocol.keys import QUEUES_KEY, QueueKeys
-from echomq.protocol.transitions.monitoring import record_series
+from echomq.protocol.monitoring.calls import record_series
 from echomq.worker.monitoring import reporter
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer, valkey_server

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, JobFailedError
+from echomq.protocol import CancelRequested, Claimed, Failed, Token
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import CancelRequested, Claimed, Failed, Token
 from echomq.worker import Worker
 from echomq.worker.cancellation import CancellationTracker
 from echomq.worker.job import ActiveJob

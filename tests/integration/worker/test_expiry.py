@@ -6,8 +6,8 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.client.server_clock import ServerClock
+from echomq.protocol import Failed
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Failed
 from echomq.worker import Worker
 from echomq.worker.execution.process_pool import ProcessPool
 from tests.faults.worker import task_samples as samples

@@ -26,7 +26,7 @@ from echomq import (
     current_job,
 )
 from echomq.errors import DecodeError, InvalidTaskError, TaskProcessExitedError
-from echomq.protocol.records import Failed, Finished
+from echomq.protocol import Failed, Finished
 from echomq.worker.execution import process_pool
 from tests.integration.worker import hook_setup, hook_tasks
 from tests.integration.worker.helpers import enqueue, poll_until, wait_for_result

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from echomq import Backoff, Context, EchoMQ, Worker
-from echomq.protocol.records import Failed, Finished, Logs, StoredJob
+from echomq.protocol import Failed, Finished, Logs, StoredJob
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
 

@@ -9,8 +9,8 @@ from uuid import UUID
 import pytest
 
 from echomq import Context, EchoMQ, JobFailedError, JobId, ResultNotFoundError, Task, Worker
+from echomq.protocol import MoreToObliterate
 from echomq.protocol.keys import LaneName
-from echomq.protocol.records import MoreToObliterate
 from echomq.protocol.states import JobState
 from tests.support.server_probe import ServerProbe
 from tests.support.servers import RealServer

@@ -9,7 +9,7 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.errors import DecodeError
-from echomq.protocol.records import Finished
+from echomq.protocol import Finished
 from echomq.protocol.states import JobState
 from echomq.worker import Worker
 from tests.integration.worker import serialization_tasks as samples

@@ -14,7 +14,7 @@ import pytest
 
 from echomq import Context, EchoMQ, Worker
 from echomq.errors import AlreadyRunningError, ClosedError
-from echomq.protocol.records import Failed, StoredJob
+from echomq.protocol import Failed, StoredJob
 from echomq.protocol.states import JobState
 from echomq.worker import ShutdownPhase, ShutdownReport, WorkerOptions
 from tests.support.servers import RealServer

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ
-from echomq.protocol.records import Failed, Finished
+from echomq.protocol import Failed, Finished
 from echomq.tasks import Backoff, Context, Middleware
 from echomq.worker import Worker
 from echomq.worker.execution import thread_pool

@@ -7,10 +7,9 @@ import pytest
 
 from echomq import Context, EchoMQ, Fail, JobFailedError, Task, Worker
 from echomq.errors import WorkflowFailedError
-from echomq.protocol import Children, FlowJob
-from echomq.protocol.records import Taken
-from echomq.protocol.records.workflows import WorkflowState
+from echomq.protocol import Children, FlowJob, Taken
 from echomq.protocol.states import JobState
+from echomq.protocol.workflows.records import WorkflowState
 from echomq.workflows import StepFailure, chain, group
 from tests.integration.worker.helpers import wait_for_result
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker

@@ -4,10 +4,10 @@ from typing import assert_never
 
 from echomq import EchoMQ, JobId
 from echomq.protocol import Claimed, Empty
+from echomq.protocol.ack.calls import complete
+from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import BrandedId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.transitions.ack import complete
-from echomq.protocol.transitions.enqueue import enqueue
 
 
 async def misuse(app: EchoMQ, claimed: Claimed, event: BrandedId) -> None:

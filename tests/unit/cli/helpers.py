@@ -12,11 +12,11 @@ from echomq.client._sync.schedules import SyncSchedules
 from echomq.client._sync.status import SyncStatusReader
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import EchoMQError, NoPermissionError, OutcomeUnknownError
+from echomq.protocol import Claimed, Taken, Token
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.limits import MAX_PAYLOAD_BYTES
-from echomq.protocol.records import Claimed, Taken, Token
-from echomq.protocol.transitions.monitoring import register_queues
+from echomq.protocol.monitoring.calls import register_queues
+from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 from tests.support.model_body import ModelBody
 
 T = TypeVar("T")

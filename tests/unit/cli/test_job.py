@@ -8,8 +8,8 @@ from echomq.cli.exit_codes import ExitCode
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
 from echomq.client.node_lease import NodeIdLease
+from echomq.protocol import AttemptInfo, Token, UniqueKey
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import AttemptInfo, Token, UniqueKey
 from echomq.protocol.states import JobState
 from tests.support.cli import cli
 from tests.unit.cli.helpers import (

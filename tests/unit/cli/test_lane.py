@@ -5,7 +5,7 @@ import pytest
 from echomq.cli.exit_codes import ExitCode
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
-from echomq.protocol.records import NewJob
+from echomq.protocol import NewJob
 from tests.support.cli import cli
 from tests.unit.cli.helpers import SERVER_NAME, UNKNOWN_ID, FakeApp, active_job, column, pending_job, take_all
 

@@ -7,7 +7,7 @@ import pytest
 from echomq.cli.exit_codes import ExitCode
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
-from echomq.protocol.transitions.queues import declared_limits
+from echomq.protocol.queues.calls import declared_limits
 from echomq.tasks.limits import DeclaredLimits
 from tests.support.cli import cli
 from tests.unit.cli.helpers import SERVER_NAME, FakeApp, active_job, pending_job, take_all

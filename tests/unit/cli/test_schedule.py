@@ -8,7 +8,7 @@ from echomq.cli.exit_codes import ExitCode
 from echomq.cli.timing import parse_duration_ms, parse_timestamp_ms
 from echomq.client._sync.schedules import SyncSchedules
 from echomq.errors import InvalidOptionError
-from echomq.protocol.records import NewSchedule, StoredSchedule
+from echomq.protocol import NewSchedule, StoredSchedule
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every
 from echomq.testing.model.store.keyspace import START_MS
 from tests.support.cli import cli

@@ -11,10 +11,10 @@ from echomq.client.results import async_waiter
 from echomq.client.results.async_waiter import AsyncResultWaiter
 from echomq.connector.aio.pubsub import MessageHandler
 from echomq.errors import ClosedError, EchoMQError, NoPermissionError, OutcomeUnknownError, WrongTypeError
+from echomq.protocol import Failed, Finished, Gone, Removed
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Failed, Finished, Gone, Removed
 
 T = TypeVar("T")
 MAIL, WEB = QueueKeys("mail"), QueueKeys("web")

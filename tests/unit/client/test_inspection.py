@@ -8,8 +8,8 @@ from echomq import EchoMQ
 from echomq.client import BulkProgress
 from echomq.client.inspection import DeadGrouper
 from echomq.errors import InvalidOptionError
+from echomq.protocol import ClaimedMany
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import ClaimedMany
 from echomq.protocol.states import JobState
 from echomq.protocol.timing import Every
 from echomq.tasks import JobRecord

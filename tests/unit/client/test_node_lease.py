@@ -9,9 +9,9 @@ import pytest
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client.node_lease import LEASE_WAIT_MS, LeaseRequest, NodeIdLease
 from echomq.errors import ClockOutOfRangeError, DisconnectedError, NodeIdsExhaustedError, NodeLeaseExpiredError
+from echomq.protocol import NoNodeAvailable
 from echomq.protocol.ids import EPOCH_MS, MAX_ID_TIMESTAMP_MS, JobId
-from echomq.protocol.limits import MAX_PAYLOAD_BYTES
-from echomq.protocol.records import NoNodeAvailable
+from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 from echomq.testing.model.engine import Model
 from echomq.testing.model.store.keyspace import Keyspace
 from tests.support.fakes import FakeClock

@@ -1,7 +1,7 @@
 """Summarizing a workflow's graph as stages."""
 
 from echomq.client.outline import OutlineBuilder, WorkflowOutline
-from echomq.protocol.records.workflows import StepInfo, StepState, Trigger, WorkflowInfo, WorkflowState
+from echomq.protocol.workflows.records import StepInfo, StepState, Trigger, WorkflowInfo, WorkflowState
 from tests.support.state import make_job_id
 
 

@@ -6,11 +6,11 @@ from echomq.connector.dispatch import LuaDispatcher
 from echomq.connector.handshake import ServerInfo
 from echomq.errors import ProtocolError
 from echomq.protocol.call import Call, ErrorReply
+from echomq.protocol.claim.calls import TAKE_BLOCKING
+from echomq.protocol.enqueue.calls import ENQUEUE, enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.scripts import load_script
-from echomq.protocol.transitions.claim import TAKE_BLOCKING
-from echomq.protocol.transitions.enqueue import ENQUEUE, enqueue
 from tests.unit.connector.packed import parse_command
 
 KEYS = QueueKeys("mail")

@@ -7,12 +7,12 @@ from echomq.connector.dispatch import NATIVE_COMMANDS, ModuleDispatcher
 from echomq.connector.handshake import ServerInfo
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.catalog import TRANSITIONS
+from echomq.protocol.claim.calls import TAKE_BLOCKING, take_blocking
+from echomq.protocol.enqueue.calls import ENQUEUE, enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.queries.calls import counts
 from echomq.protocol.scripts import load_script
-from echomq.protocol.transitions.claim import TAKE_BLOCKING, take_blocking
-from echomq.protocol.transitions.enqueue import ENQUEUE, enqueue
-from echomq.protocol.transitions.queries import counts
 from tests.unit.connector.packed import parse_command
 
 KEYS = QueueKeys("mail")

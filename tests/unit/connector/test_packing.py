@@ -7,10 +7,10 @@ from hypothesis import strategies as st
 
 from echomq.connector.dispatch import MAX_TEMPLATE_ARGS, ModuleDispatcher, pack_large
 from echomq.connector.resp import pack
+from echomq.protocol import NewJob
+from echomq.protocol.enqueue.calls import enqueue_many
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import NewJob
-from echomq.protocol.transitions.enqueue import enqueue_many
 
 ARGS = st.lists(st.binary(max_size=1100) | st.integers(), max_size=20)
 

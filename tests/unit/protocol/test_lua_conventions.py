@@ -10,10 +10,11 @@ from echomq.protocol import scripts
 from echomq.protocol.call import Transition
 from echomq.protocol.catalog import TRANSITIONS
 
-LUA = Path(scripts.__file__).with_name("lua")
+LUA = Path(scripts.__file__).parent
 FAMILIES = {path.stem: path.parent.name for path in LUA.glob("*/*.lua")}
 BODIES = {path.stem: path.read_text(encoding="utf-8") for path in LUA.glob("*/*.lua")}
-FRAGMENTS = {path.stem: path.read_text(encoding="utf-8") for path in sorted(LUA.glob("lib/*/*.lua"))}
+FRAGMENT_PATHS = {path.stem: path for path in sorted([*LUA.glob("*/lib/*.lua"), *LUA.glob("lib/*/*.lua")])}
+FRAGMENTS = {name: path.read_text(encoding="utf-8") for name, path in FRAGMENT_PATHS.items()}
 USE = re.compile(r"^ *--@use (\w+)$", re.MULTILINE)
 TOP_LEVEL_USE = re.compile(r"^--@use (\w+)$", re.MULTILINE)
 
@@ -90,7 +91,7 @@ def test_lua_file_names_are_unique() -> None:
 
 @every_transition
 def test_family_module_exports_documented_handles(transition: Transition) -> None:
-    module = importlib.import_module(f"echomq.protocol.transitions.{FAMILIES[transition.name]}")
+    module = importlib.import_module(f"echomq.protocol.{FAMILIES[transition.name]}.calls")
     assert getattr(module, transition.name.upper()) is transition
     assert transition.name.upper() in module.__all__
     retry_note = "Safe to retry|Read-only" if transition.idempotent else "Not safe to retry"
@@ -150,6 +151,12 @@ def test_fragments_are_documented_and_define_their_own_name() -> None:
     for name, source in FRAGMENTS.items():
         assert source.startswith("-- "), name
         assert name in EXPORTS[name]
+
+
+def test_bodies_use_only_shared_fragments_and_those_of_their_family() -> None:
+    for name, source in BODIES.items():
+        owners = {FRAGMENT_PATHS[fragment].relative_to(LUA).parts[0] for fragment in included_fragments(source)}
+        assert owners <= {"lib", FAMILIES[name]}, name
 
 
 def test_every_fragment_is_used() -> None:

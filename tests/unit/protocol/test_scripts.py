@@ -6,15 +6,15 @@ from pathlib import Path
 import pytest
 
 from echomq.protocol import scripts
+from echomq.protocol.ack.calls import COMPLETE
+from echomq.protocol.attempt.calls import EXTEND_MANY
 from echomq.protocol.call import Transition
 from echomq.protocol.catalog import TRANSITIONS
+from echomq.protocol.enqueue.calls import ENQUEUE
+from echomq.protocol.queries.calls import COUNTS
 from echomq.protocol.scripts import load_script, locate_error
-from echomq.protocol.transitions.ack import COMPLETE
-from echomq.protocol.transitions.attempt import EXTEND_MANY
-from echomq.protocol.transitions.enqueue import ENQUEUE
-from echomq.protocol.transitions.queries import COUNTS
 
-LUA_FILES = {path.name: path for path in Path(scripts.__file__).with_name("lua").rglob("*.lua")}
+LUA_FILES = {path.name: path for path in Path(scripts.__file__).parent.rglob("*.lua")}
 every_transition = pytest.mark.parametrize("transition", TRANSITIONS, ids=lambda transition: transition.name)
 
 

@@ -15,14 +15,9 @@ from echomq.errors import (
     PayloadTooLargeError,
     ValidationError,
 )
-from echomq.protocol.call import Call
-from echomq.protocol.ids import MAX_ID_TIMESTAMP_MS, BrandedId, JobId
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import BrowsedJob, Completion, NewJob, NewSchedule, ScheduleCursor, Token
-from echomq.protocol.states import SetName
-from echomq.protocol.timing import Cron, Every, FiringPlan
-from echomq.protocol.transitions.ack import MAX_ERROR_BYTES, bury, complete, complete_many, delay, release, retry
-from echomq.protocol.transitions.attempt import (
+from echomq.protocol import BrowsedJob, Completion, NewJob, NewSchedule, ScheduleCursor, Token
+from echomq.protocol.ack.calls import MAX_ERROR_BYTES, bury, complete, complete_many, delay, release, retry
+from echomq.protocol.attempt.calls import (
     add_log,
     extend,
     extend_many,
@@ -31,11 +26,12 @@ from echomq.protocol.transitions.attempt import (
     save_checkpoint,
     update_progress,
 )
-from echomq.protocol.transitions.claim import claim, claim_many, gbclaim, gclaim, gwclaim, take, take_blocking, wake
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, enqueue_in, enqueue_many, enqueue_uniform, genqueue
-from echomq.protocol.transitions.firing import due_schedules, fire_schedule, run_schedule
-from echomq.protocol.transitions.jobs import MAX_REASON_BYTES, cancel, remove, reprocess_many, reschedule, update_data
-from echomq.protocol.transitions.lanes import (
+from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, take_blocking, wake
+from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_in, enqueue_many, enqueue_uniform, genqueue
+from echomq.protocol.ids import MAX_ID_TIMESTAMP_MS, BrandedId, JobId
+from echomq.protocol.jobs.calls import MAX_REASON_BYTES, cancel, remove, reprocess_many, reschedule, update_data
+from echomq.protocol.lanes.calls import (
     depth,
     gdrain,
     get_lane,
@@ -47,12 +43,22 @@ from echomq.protocol.transitions.lanes import (
     lanes,
     waiting,
 )
-from echomq.protocol.transitions.maintenance import greap_group, promote, purge, reap, repair
-from echomq.protocol.transitions.nodes import lease_node, return_node
-from echomq.protocol.transitions.queries import browse, counts, get_summaries, logs, metrics
-from echomq.protocol.transitions.queues import drain, obliterate, set_concurrency
-from echomq.protocol.transitions.results import watch_job, watch_many
-from echomq.protocol.transitions.schedules import list_schedules, register_schedule, resume_schedule
+from echomq.protocol.maintenance.calls import greap_group, promote, purge, reap, repair
+from echomq.protocol.nodes.calls import lease_node, return_node
+from echomq.protocol.queries.calls import browse, counts, get_summaries, logs, metrics
+from echomq.protocol.queues.calls import drain, obliterate, set_concurrency
+from echomq.protocol.results.calls import watch_job, watch_many
+from echomq.protocol.schedules.calls import (
+    due_schedules,
+    fire_schedule,
+    list_schedules,
+    register_schedule,
+    resume_schedule,
+    run_schedule,
+)
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.states import SetName
+from echomq.protocol.timing import Cron, Every, FiringPlan
 from echomq.protocol.validation import (
     MAX_ATTEMPTS_LIMIT,
     MAX_CHECKPOINT_BYTES,

@@ -13,7 +13,7 @@ from echomq import Context, EnqueueRequest, InvalidArgumentsError, JobHandle, Mi
 from echomq.client import SyncJobs
 from echomq.errors import InvalidOptionError, PayloadTooLargeError
 from echomq.protocol.call import Call
-from echomq.protocol.limits import MAX_PAYLOAD_BYTES
+from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 from echomq.testing import MemoryApp, memory_app
 from echomq.testing.fakes import MemoryServer
 

@@ -9,7 +9,7 @@ import pytest
 
 from echomq import Context, EchoMQ, EnqueueRequest, Fail, Middleware, Unique
 from echomq.errors import InvalidOptionError
-from echomq.protocol.records import Duplicate
+from echomq.protocol import Duplicate
 from echomq.testing import MemoryApp, memory_app
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from echomq.errors import DecodeError, InvalidArgumentsError, InvalidOptionError
 from echomq.protocol.ids import JobId
-from echomq.protocol.records.workflows import NewStep, StepInfo, StepState, Trigger
+from echomq.protocol.workflows.records import NewStep, StepInfo, StepState, Trigger
 from echomq.tasks.serialization.envelope import decode_envelope
 from echomq.tasks.workflows import graph
 from echomq.tasks.workflows.builder import build_graph

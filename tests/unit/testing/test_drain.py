@@ -12,7 +12,7 @@ import pytest
 
 from echomq import Context, Depends, EchoMQ, JobFailedError, Worker, WorkerOptions
 from echomq.errors import DecodeError
-from echomq.protocol.records import CancelRequested, Claimed, Removed
+from echomq.protocol import CancelRequested, Claimed, Removed
 from echomq.protocol.states import JobState
 from echomq.tasks import Middleware
 from echomq.testing import AttemptOutcome, ManualClock, MemoryApp, memory_app

@@ -9,7 +9,7 @@ import pytest
 from echomq import Context, EchoMQ, Fail
 from echomq.client import EventGap, EventType, QueueEvent, SyncSubscription
 from echomq.errors import ClosedError, InvalidOptionError
-from echomq.protocol.records import Claimed, NewJob, Occurrence
+from echomq.protocol import Claimed, NewJob, Occurrence
 from echomq.testing import MemoryApp, memory_app
 
 app = EchoMQ(queue="mail", events=True, shards={"wide": 4})

@@ -12,9 +12,9 @@ import pytest
 
 from echomq import Context, EchoMQ, Every, JobFailedError, ResultTimeoutError
 from echomq.errors import InvalidOptionError
+from echomq.protocol import Cancelled, Duplicate, Enqueued, Logs
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Cancelled, Duplicate, Enqueued, Logs
 from echomq.protocol.states import JobState
 from echomq.testing import ManualClock, MemoryApp, memory_app
 from echomq.testing.errors import RequiresServerError

@@ -10,10 +10,10 @@ import pytest
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._sync.jobs import SyncJobs
 from echomq.errors import EchoMQError
+from echomq.protocol import Claimed, LongPollResult, Paused, Taken, Token
 from echomq.protocol.call import Call, Transition
+from echomq.protocol.claim.calls import TAKE_BLOCKING
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Claimed, LongPollResult, Paused, Taken, Token
-from echomq.protocol.transitions.claim import TAKE_BLOCKING
 from echomq.worker.job import ActiveJob, QueueResources
 
 __all__ = [

@@ -11,9 +11,7 @@ import pytest
 from echomq import Context, Worker
 from echomq.app import EchoMQ
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
-from echomq.protocol.ids import JobId
-from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import (
+from echomq.protocol import (
     Claimed,
     Completed,
     Completion,
@@ -25,6 +23,8 @@ from echomq.protocol.records import (
     Taken,
     Token,
 )
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.worker import ShutdownReport, WorkerOptions
 from echomq.worker.consumer import MAX_PENDING_ACKS
 from echomq.worker.execution.executor import Executor

@@ -11,11 +11,11 @@ import pytest
 
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError, SlotMigratingError, WrongTypeError
+from echomq.protocol import NotExtended
+from echomq.protocol.attempt.calls import EXTEND_MANY
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import NotExtended
-from echomq.protocol.transitions.attempt import EXTEND_MANY
 from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob, ActiveJobSet
 from echomq.worker.options import WorkerOptions

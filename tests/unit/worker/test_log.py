@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from echomq import JobId, Retry
-from echomq.protocol.records import Completed, Completion, Dead, Delayed, Released, Scheduled, Token
+from echomq.protocol import Completed, Completion, Dead, Delayed, Released, Scheduled, Token
 from echomq.worker.ack.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import (

@@ -10,9 +10,9 @@ from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import RandomSource
 from echomq.client._async.jobs import AsyncJobs
 from echomq.errors import ClosedError, DisconnectedError, ReadOnlyError, WrongTypeError
+from echomq.protocol import PromotedMany, Purged, Reaped
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import PromotedMany, Purged, Reaped
 from echomq.worker.maintenance import Maintenance, RecoveryWindow
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import BatchResult, OutageLogger

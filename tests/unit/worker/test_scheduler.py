@@ -8,8 +8,8 @@ import pytest
 
 from echomq.client._async.schedules import AsyncSchedules
 from echomq.errors import WrongTypeError
+from echomq.protocol import FireDueResult, Occurrence, OccurrenceOutcome, RepeatsFired, ScheduleFired
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import FireDueResult, Occurrence, OccurrenceOutcome, RepeatsFired, ScheduleFired
 from echomq.worker.scheduler import Scheduler
 from echomq.worker.service import BatchResult
 from echomq.worker.stats import WorkerStats

@@ -47,9 +47,7 @@ from echomq.client import JobDetails, ListedJob
 from echomq.client._sync.history import find_completed
 from echomq.client._sync.jobs import SyncJobs
 from echomq.errors import CANCELLED, EXPIRED, InvalidIdError, ValidationError, parse_dead_reason
-from echomq.protocol.ids import JobId
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import (
+from echomq.protocol import (
     AlreadyDead,
     BrowsedJob,
     Cancelled,
@@ -65,6 +63,8 @@ from echomq.protocol.records import (
     Scheduled,
     StoredJob,
 )
+from echomq.protocol.ids import JobId
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState, SetName
 from echomq.tasks import Attempt, JobFilter
 from echomq.tasks.serialization.envelope import decompress_payload

@@ -44,10 +44,10 @@ from echomq.cli.output import (
 )
 from echomq.client import LaneLimitInfo
 from echomq.client._sync.lanes import SyncLanes
+from echomq.protocol import Gone, LaneInfo, NotInLane, Reassigned
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import Gone, LaneInfo, NotInLane, Reassigned
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
 from echomq.tasks.limits import check_lane_limits
 

@@ -31,8 +31,8 @@ from echomq.cli.output import (
     print_table,
 )
 from echomq.client import Backlog, QueueInfo
+from echomq.protocol import Drained, HasActiveJobs, MoreToObliterate, NotPaused
 from echomq.protocol.keys import MAX_SHARDS
-from echomq.protocol.records import Drained, HasActiveJobs, MoreToObliterate, NotPaused
 from echomq.protocol.states import CountName
 from echomq.tasks.limits import check_queue_limits
 

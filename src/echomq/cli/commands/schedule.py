@@ -37,9 +37,9 @@ from echomq.cli.output import (
 from echomq.cli.timing import describe_policies, describe_runs, parse_duration_ms, parse_timestamp_ms
 from echomq.client._sync.schedules import SyncSchedules
 from echomq.errors import DecodeError, InvalidOptionError, ValidationError
+from echomq.protocol import Duplicate, NewSchedule, ScheduleGone, StoredSchedule
 from echomq.protocol.ids import JobId
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import Duplicate, NewSchedule, ScheduleGone, StoredSchedule
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.timing.misfire import MisfireMode, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
 from echomq.tasks.serialization.envelope import decode_envelope, decompress_payload, peek_task_name

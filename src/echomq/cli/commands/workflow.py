@@ -12,8 +12,8 @@ from echomq.cli.options import JsonOption, LimitOption, NamespaceOption, UrlOpti
 from echomq.cli.output import Record, confirm, format_timestamp, notice, notice_truncated, print_record, print_table
 from echomq.client import Stage
 from echomq.protocol.ids import JobId
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records.workflows import StepState, Trigger, WorkflowInfo, WorkflowState
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.workflows.records import StepState, Trigger, WorkflowInfo, WorkflowState
 from echomq.tasks.workflows.handle import WorkflowStatus
 
 __all__ = ["cancel", "delete", "group", "list_workflows", "retry", "show"]

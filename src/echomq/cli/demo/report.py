@@ -11,8 +11,8 @@ from typing import Final, Literal, TypeAlias, assert_never
 
 from echomq.cli.demo.worker import FileDigest, JournalEntry, decode_digest, digest_file
 from echomq.cli.demo.workload import display_path, lane_for_folder
+from echomq.protocol import Failed, Finished, Gone, Waiting
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Failed, Finished, Gone, Waiting
 
 __all__ = [
     "MAX_REPORTED_LANES",

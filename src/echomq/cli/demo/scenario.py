@@ -41,8 +41,8 @@ from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
 from echomq.embedded.locks import FileLock
 from echomq.errors import EmbeddedServerError
+from echomq.protocol import Counts, Finished, HasActiveJobs, MoreToObliterate, NotPaused, Obliterated
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Counts, Finished, HasActiveJobs, MoreToObliterate, NotPaused, Obliterated
 from echomq.protocol.states import CountName
 
 __all__ = ["DemoOptions", "defer_signals", "remove_stale_directories", "run_demo", "scratch_directory"]

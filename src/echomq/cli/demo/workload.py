@@ -21,8 +21,8 @@ from echomq.cli.demo.worker import encode_job
 from echomq.cli.output import escape
 from echomq.client._sync.jobs import SyncJobs
 from echomq.errors import InvalidOptionError
+from echomq.protocol import NewJob
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import NewJob
 
 __all__ = [
     "DEFAULT_MAX_FILES",

@@ -9,13 +9,13 @@ from echomq._utils.clock import from_unix_ms
 from echomq.client._async.base import AsyncCallExecutor, run_or_raise
 from echomq.client.inspection import MAX_RANKED_LANES, Backlog, LaneStats, LaneStatsPage, QueueInfo
 from echomq.errors import InvalidIdError, InvalidOptionError, ServerError
+from echomq.protocol import LaneInfo, Overview, WaitingLane
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane, is_lane_name
-from echomq.protocol.records import LaneInfo, Overview, WaitingLane
+from echomq.protocol.lanes.calls import IDLE_LANES, get_lane, lanes, waiting
+from echomq.protocol.limits.calls import UNLIMITED_CONCURRENCY
+from echomq.protocol.queries.calls import overview
 from echomq.protocol.shards import ShardLayout, merge_lane_info
-from echomq.protocol.transitions.lanes import IDLE_LANES, get_lane, lanes, waiting
-from echomq.protocol.transitions.limits import UNLIMITED_CONCURRENCY
-from echomq.protocol.transitions.queries import overview
 
 __all__ = ["AsyncBacklogReader"]
 

@@ -8,13 +8,13 @@ from typing import Final, Protocol, Self, TypeVar
 from echomq._utils.validation import check_number
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.errors import EchoMQError, InvalidOptionError, QueueFullError, WrongTypeError
+from echomq.protocol import Gone
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, LaneName, QueueKeys
-from echomq.protocol.limits import select_batch_error
-from echomq.protocol.records import Gone
+from echomq.protocol.results.calls import get_result
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.transitions.results import get_result
+from echomq.protocol.sizes import select_batch_error
 
 __all__ = ["PIPELINE_SIZE", "AsyncCallExecutor", "AsyncQueueBase", "run_or_raise"]
 

@@ -19,10 +19,21 @@ from echomq.errors import (
     PartialEnqueueError,
     QueueFullError,
 )
+from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey
 from echomq.protocol.call import Call
+from echomq.protocol.enqueue.calls import (
+    enqueue,
+    enqueue_at,
+    enqueue_in,
+    enqueue_many,
+    enqueue_uniform,
+    enqueue_unique,
+    genqueue,
+)
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
-from echomq.protocol.limits import (
+from echomq.protocol.shards import ShardLayout
+from echomq.protocol.sizes import (
     MAX_BATCH_SIZE,
     check_size,
     check_sizes,
@@ -30,10 +41,6 @@ from echomq.protocol.limits import (
     select_batch_error,
     split_batches,
 )
-from echomq.protocol.records import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey
-from echomq.protocol.shards import ShardLayout
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, enqueue_in, enqueue_many, enqueue_uniform, genqueue
-from echomq.protocol.transitions.unique import enqueue_unique
 
 __all__ = ["MAX_COLLISION_RETRIES", "AsyncEnqueuer"]
 

@@ -7,11 +7,11 @@ from typing import Final
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client._async.base import AsyncCallExecutor, run_or_raise
 from echomq.errors import EchoMQError
+from echomq.protocol import Duplicate, Enqueued, Scheduled
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.keys import LaneName, QueueKeys
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import Duplicate, Enqueued, Scheduled
-from echomq.protocol.transitions.events import publish_events
+from echomq.protocol.monitoring.calls import publish_events
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.serialization.envelope import peek_task_name
 
 __all__ = ["publish", "publish_enqueued"]

@@ -8,7 +8,7 @@ from msgspec.structs import force_setattr, replace
 
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.producer import AsyncProducer
-from echomq.protocol.limits import check_sizes
+from echomq.protocol.sizes import check_sizes
 from echomq.tasks import HandleBackend, JobHandle, Message, ResolvedOptions, TaskDefinition
 from echomq.tasks.middleware import Deferral, MiddlewareStack
 

@@ -1,4 +1,4 @@
-"""The low-level client for jobs. Each method runs a transition from `echomq.protocol.transitions`."""
+"""The low-level client for jobs. Each method runs a transition from `echomq.protocol`."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -9,12 +9,7 @@ from echomq.client._async.flows import AsyncFlowEnqueuer
 from echomq.client._async.limits import AsyncLimitStore
 from echomq.client.limits import QueueLimitInfo
 from echomq.errors import EchoMQError, UnexpectedReplyError, WrongTypeError
-from echomq.protocol.call import Call
-from echomq.protocol.events import EventType, encode_event
-from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, QueueKeys, is_lane_name
-from echomq.protocol.limits import MAX_BATCH_SIZE, check_size, split_batches
-from echomq.protocol.records import (
+from echomq.protocol import (
     Absent,
     AlreadyDead,
     AttemptInfo,
@@ -70,10 +65,7 @@ from echomq.protocol.records import (
     Updated,
     Waiting,
 )
-from echomq.protocol.records.limits import PausedUntil
-from echomq.protocol.shards import ShardLayout, merge_pages
-from echomq.protocol.states import COUNT_NAMES, CountName, JobState, SetName
-from echomq.protocol.transitions.ack import (
+from echomq.protocol.ack.calls import (
     MAX_ERROR_BYTES,
     bury,
     complete,
@@ -83,7 +75,7 @@ from echomq.protocol.transitions.ack import (
     release,
     retry,
 )
-from echomq.protocol.transitions.attempt import (
+from echomq.protocol.attempt.calls import (
     add_log,
     extend,
     extend_many,
@@ -92,25 +84,24 @@ from echomq.protocol.transitions.attempt import (
     save_checkpoint,
     update_progress,
 )
-from echomq.protocol.transitions.claim import claim, claim_many, take, wake
-from echomq.protocol.transitions.history import read_history, save_failures
-from echomq.protocol.transitions.jobs import (
-    cancel,
-    promote_now,
-    remove,
-    reprocess,
-    reprocess_many,
-    reschedule,
-    update_data,
-)
-from echomq.protocol.transitions.limits import pause_for
-from echomq.protocol.transitions.maintenance import promote, purge, purge_jobs, reap, repair
-from echomq.protocol.transitions.monitoring import register_queues, unregister_queue
-from echomq.protocol.transitions.queries import browse, counts, get_job, get_state, get_summaries, logs, metrics
-from echomq.protocol.transitions.queues import drain, is_paused, obliterate, pause, resume
-from echomq.protocol.transitions.results import get_result, watch_job, watch_many
-from echomq.protocol.transitions.unique import sweep_unique
-from echomq.protocol.transitions.workflows import await_workflow
+from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import claim, claim_many, take, wake
+from echomq.protocol.enqueue.calls import sweep_unique
+from echomq.protocol.events import EventType, encode_event
+from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reprocess_many, reschedule, update_data
+from echomq.protocol.keys import LaneName, QueueKeys, is_lane_name
+from echomq.protocol.limits.calls import pause_for
+from echomq.protocol.limits.records import PausedUntil
+from echomq.protocol.maintenance.calls import promote, purge, purge_jobs, reap, repair
+from echomq.protocol.monitoring.calls import register_queues, unregister_queue
+from echomq.protocol.queries.calls import browse, counts, get_job, get_state, get_summaries, logs, metrics
+from echomq.protocol.queues.calls import drain, is_paused, obliterate, pause, resume
+from echomq.protocol.results.calls import get_result, read_history, save_failures, watch_job, watch_many
+from echomq.protocol.shards import ShardLayout, merge_pages
+from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, split_batches
+from echomq.protocol.states import COUNT_NAMES, CountName, JobState, SetName
+from echomq.protocol.workflows.calls import await_workflow
 from echomq.tasks.limits import LimitOptions, check_queue_limits
 
 __all__ = ["AsyncJobs"]
@@ -489,7 +480,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         """Like `get_results`, but also request a notification when each unfinished job ends.
 
         Subscribe to `keys.done(listener)` first, and parse its messages with
-        `echomq.protocol.transitions.results.decode_notification`. Messages can be lost, so repeat the call
+        `echomq.protocol.results.calls.decode_notification`. Messages can be lost, so repeat the call
         periodically.
         """
         keys = await self._only_shard()

@@ -13,14 +13,13 @@ from echomq.client._async.events import publish_enqueued
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.limits import AsyncLimitDeclarer
 from echomq.errors import EchoMQError, PartialEnqueueError, QueueFullError
+from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey
 from echomq.protocol.call import Call
+from echomq.protocol.enqueue.calls import enqueue_at, enqueue_in, enqueue_unique
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
-from echomq.protocol.limits import check_sizes, is_outcome_unknown, select_batch_error, split_batches
-from echomq.protocol.records import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey
 from echomq.protocol.shards import job_shard
-from echomq.protocol.transitions.enqueue import enqueue_at, enqueue_in
-from echomq.protocol.transitions.unique import enqueue_unique
+from echomq.protocol.sizes import check_sizes, is_outcome_unknown, select_batch_error, split_batches
 from echomq.tasks import HandleBackend, JobHandle, Message, ResolvedOptions, TaskDefinition
 
 __all__ = ["AsyncProducer"]

@@ -17,12 +17,7 @@ from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import EchoMQError, ServerError, UnexpectedReplyError
-from echomq.protocol.call import Call
-from echomq.protocol.events import EventType, encode_event
-from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, QueueKeys, lane_name
-from echomq.protocol.limits import MAX_BATCH_SIZE, check_size
-from echomq.protocol.records import (
+from echomq.protocol import (
     DueSchedule,
     DueSchedules,
     Duplicate,
@@ -44,17 +39,25 @@ from echomq.protocol.records import (
     StaleReferenceTime,
     StoredSchedule,
 )
-from echomq.protocol.shards import merge_schedule_pages
-from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, Cron, FiringPlan, MisfirePolicy, Trigger, plan_firing
-from echomq.protocol.transitions.firing import due_schedules, fire_repeats, fire_schedule, run_schedule
-from echomq.protocol.transitions.schedules import (
+from echomq.protocol.call import Call
+from echomq.protocol.events import EventType, encode_event
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import LaneName, QueueKeys, lane_name
+from echomq.protocol.schedules.calls import (
+    due_schedules,
+    fire_repeats,
+    fire_schedule,
     get_schedule,
     list_schedules,
     pause_schedule,
     register_schedule,
     remove_schedule,
     resume_schedule,
+    run_schedule,
 )
+from echomq.protocol.shards import merge_schedule_pages
+from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
+from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, Cron, FiringPlan, MisfirePolicy, Trigger, plan_firing
 
 __all__ = ["AsyncSchedules"]
 

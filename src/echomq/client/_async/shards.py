@@ -12,9 +12,9 @@ from echomq.errors import (
     ShardCountError,
 )
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import ShardCounts
+from echomq.protocol.queues.calls import shard_counts
+from echomq.protocol.queues.records import ShardCounts
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.transitions.queues import shard_counts
 
 if TYPE_CHECKING:
     from echomq.client._async.base import AsyncCallExecutor

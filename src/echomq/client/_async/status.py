@@ -9,16 +9,16 @@ from echomq.client._async.base import AsyncCallExecutor
 from echomq.client._async.history import find_completed
 from echomq.client._async.jobs import AsyncJobs
 from echomq.errors import NoPermissionError
+from echomq.protocol import Absent, Failed, Finished, Position, StoredJob
 from echomq.protocol.call import Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, is_lane_name
-from echomq.protocol.records import Absent, Failed, Finished, Position, StoredJob
-from echomq.protocol.records.limits import QueueLimits
+from echomq.protocol.lanes.calls import get_lane
+from echomq.protocol.limits.calls import get_limits
+from echomq.protocol.limits.records import QueueLimits
+from echomq.protocol.queries.calls import get_position, overview
 from echomq.protocol.states import JobState, SetName
-from echomq.protocol.transitions.lanes import get_lane
-from echomq.protocol.transitions.limits import get_limits
-from echomq.protocol.transitions.queries import get_position, overview
-from echomq.protocol.transitions.workflows import get_workflow
+from echomq.protocol.workflows.calls import get_workflow
 from echomq.tasks import JobStatus
 from echomq.tasks.serialization.envelope import check_task, peek_task_name
 

@@ -14,19 +14,9 @@ from echomq.errors import EchoMQError, InvalidNameError, InvalidOptionError, Sha
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records.workflows import (
-    MessageBatch,
-    NewStep,
-    Pumped,
-    StepInfo,
-    Submission,
-    WorkflowInfo,
-    WorkflowPage,
-    WorkflowState,
-)
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.transitions.workflows import (
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.workflows.calls import (
     cancel_workflow,
     commit_workflow,
     delete_workflow,
@@ -38,6 +28,16 @@ from echomq.protocol.transitions.workflows import (
     retry_workflow,
     stage_workflow,
     sweep_workflows,
+)
+from echomq.protocol.workflows.records import (
+    MessageBatch,
+    NewStep,
+    Pumped,
+    StepInfo,
+    Submission,
+    WorkflowInfo,
+    WorkflowPage,
+    WorkflowState,
 )
 
 __all__ = ["AsyncWorkflows", "find_workflow"]

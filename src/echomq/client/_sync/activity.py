@@ -21,14 +21,14 @@ from echomq.client.activity import (
 from echomq.errors import InvalidNameError
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys, check_queue, task_list_key, worker_key
-from echomq.protocol.series import ALL_TASKS, MAX_MINUTES, MINUTE_MS, covering_periods, minute_period
-from echomq.protocol.transitions.monitoring import (
+from echomq.protocol.monitoring.calls import (
     MAX_PERIODS_WITH_ALL_TASKS,
     list_queues,
     list_workers,
     read_reports,
     read_series,
 )
+from echomq.protocol.series import ALL_TASKS, MAX_MINUTES, MINUTE_MS, covering_periods, minute_period
 
 __all__ = ["SyncActivityReader"]
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from echomq._utils.backoff import ExponentialBackoff
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.errors import EchoMQError, PartialEnqueueError, QueueFullError
-from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks import JobHandle, Message
 
 __all__ = ["enqueue_many_with_wait", "enqueue_with_wait"]

@@ -8,12 +8,12 @@ from msgspec import Struct
 from echomq.client._sync.enqueue import SyncEnqueuer
 from echomq.client._sync.events import publish_enqueued
 from echomq.errors import InvalidOptionError
+from echomq.protocol import Children, Duplicate, Enqueued, FlowJob, Gone
+from echomq.protocol.enqueue.calls import enqueue_flow, get_children, select_jobs
+from echomq.protocol.enqueue.records import FlowNode
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_queue
-from echomq.protocol.limits import MAX_BATCH_SIZE, check_size
-from echomq.protocol.records import Children, Duplicate, Enqueued, FlowJob, FlowNode, Gone
-from echomq.protocol.transitions.enqueue import select_jobs
-from echomq.protocol.transitions.flows import enqueue_flow, get_children
+from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 
 __all__ = ["SyncFlowEnqueuer"]
 

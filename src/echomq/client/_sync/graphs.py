@@ -21,8 +21,8 @@ from echomq.errors import (
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.limits import check_sizes
-from echomq.protocol.records.workflows import NewStep, StepInfo, StepState, Trigger, WorkflowInfo, WorkflowState
+from echomq.protocol.sizes import check_sizes
+from echomq.protocol.workflows.records import NewStep, StepInfo, StepState, Trigger, WorkflowInfo, WorkflowState
 from echomq.tasks import Message, TaskRegistry
 from echomq.tasks.middleware import Deferral, MiddlewareStack
 from echomq.tasks.serialization.envelope import StepLink

@@ -11,9 +11,9 @@ from echomq._utils.validation import MAX_SAFE_INTEGER, check_number
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client.inspection import BulkProgress
 from echomq.errors import CANCELLED, InvalidOptionError, parse_dead_reason
+from echomq.protocol import BrowsedJob, Finished, JobSummary, Reprocessed, StoredJob
 from echomq.protocol.ids import JobId
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import BrowsedJob, Finished, JobSummary, Reprocessed, StoredJob
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import CountName, JobState, SetName
 from echomq.tasks.history import (
     JobFilter,

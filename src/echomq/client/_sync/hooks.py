@@ -9,7 +9,7 @@ from msgspec.structs import force_setattr, replace
 
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.producer import SyncProducer
-from echomq.protocol.limits import check_sizes
+from echomq.protocol.sizes import check_sizes
 from echomq.tasks import HandleBackend, JobHandle, Message, ResolvedOptions, TaskDefinition
 from echomq.tasks.middleware import Deferral, MiddlewareStack
 

@@ -32,10 +32,10 @@ from echomq.client.outline import OutlineBuilder, WorkflowOutline
 from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records.workflows import WorkflowInfo
 from echomq.protocol.shards import ShardLayout
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import CountName, JobState
+from echomq.protocol.workflows.records import WorkflowInfo
 from echomq.tasks.history import JobFilter, RecordMatcher
 from echomq.tasks.status import JobStatus, WaitReason
 

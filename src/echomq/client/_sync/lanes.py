@@ -8,10 +8,7 @@ from echomq.client._sync.base import SyncQueueBase
 from echomq.client._sync.limits import SyncLimitStore
 from echomq.client.limits import LaneLimitInfo
 from echomq.errors import InvalidOptionError
-from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, QueueKeys, is_lane_name, lane_name
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import (
+from echomq.protocol import (
     AlreadyInLane,
     BrowsedJob,
     Claimed,
@@ -26,25 +23,18 @@ from echomq.protocol.records import (
     Paused,
     Reassigned,
 )
-from echomq.protocol.records.limits import PausedUntil
+from echomq.protocol.claim.calls import gbclaim, gclaim, gwclaim
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import LaneName, QueueKeys, is_lane_name, lane_name
+from echomq.protocol.lanes.calls import depth, gdrain, get_lane, gpause, greassign, gresume, gweight, lanes, waiting
+from echomq.protocol.limits.calls import pause_for
+from echomq.protocol.limits.records import PausedUntil
+from echomq.protocol.maintenance.calls import greap_group
+from echomq.protocol.queries.calls import browse
+from echomq.protocol.results.calls import get_result
 from echomq.protocol.shards import ShardLayout, merge_lane_info, merge_pages
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import SetName
-from echomq.protocol.transitions.claim import gbclaim, gclaim, gwclaim
-from echomq.protocol.transitions.lanes import (
-    depth,
-    gdrain,
-    get_lane,
-    gpause,
-    greassign,
-    gresume,
-    gweight,
-    lanes,
-    waiting,
-)
-from echomq.protocol.transitions.limits import pause_for
-from echomq.protocol.transitions.maintenance import greap_group
-from echomq.protocol.transitions.queries import browse
-from echomq.protocol.transitions.results import get_result
 from echomq.protocol.validation import check_limit
 from echomq.tasks.limits import LaneLimitOptions, check_lane_limits
 

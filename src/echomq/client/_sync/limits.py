@@ -14,12 +14,18 @@ from echomq.client.limits import LaneLimitInfo, QueueLimitInfo, merge_lane_limit
 from echomq.errors import EchoMQError, ServerError
 from echomq.protocol.call import Call
 from echomq.protocol.keys import LaneName, QueueKeys, lane_name
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records.limits import LimitsUpdated
+from echomq.protocol.limits.calls import (
+    get_limits,
+    get_max_backlog,
+    recheck_lanes,
+    set_lane_limits,
+    set_limits,
+    set_max_backlog,
+)
+from echomq.protocol.limits.records import LimitsUpdated
+from echomq.protocol.queues.calls import declared_limits, set_concurrency
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.transitions.backlog import get_max_backlog, set_max_backlog
-from echomq.protocol.transitions.limits import get_limits, recheck_lanes, set_lane_limits, set_limits
-from echomq.protocol.transitions.queues import declared_limits, set_concurrency
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.limits import DeclaredLimits, LimitChanges
 
 __all__ = ["SyncLimitDeclarer", "SyncLimitStore"]

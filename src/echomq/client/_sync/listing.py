@@ -11,13 +11,13 @@ from echomq.client._sync.backlog import SyncBacklogReader
 from echomq.client._sync.base import SyncCallExecutor, run_or_raise
 from echomq.client.inspection import JobListing, ListedJob
 from echomq.errors import EchoMQError, InvalidOptionError, UnexpectedReplyError, WrongTypeError
+from echomq.protocol import Absent, BrowsedJob, StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, is_lane_name
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import Absent, BrowsedJob, StoredJob
+from echomq.protocol.queries.calls import browse, get_job
 from echomq.protocol.shards import ShardLayout, merge_jobs
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState, SetName
-from echomq.protocol.transitions.queries import browse, get_job
 from echomq.tasks.history import JobRecord, RecordMatcher, record_from_row
 
 __all__ = ["SyncJobLister"]

@@ -15,13 +15,13 @@ from echomq.client._sync.limits import SyncLimitStore
 from echomq.client._sync.schedules import SyncSchedules
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.errors import EchoMQError, InvalidOptionError, ShardCountError
+from echomq.protocol import LaneInfo, LaneUpdated, NewSchedule
 from echomq.protocol.call import Call
 from echomq.protocol.keys import MAX_SHARDS, is_lane_name
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import LaneInfo, LaneUpdated, NewSchedule
+from echomq.protocol.lanes.calls import gpause, gweight
+from echomq.protocol.queues.calls import declared_limits, shard_counts
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.transitions.lanes import gpause, gweight
-from echomq.protocol.transitions.queues import declared_limits, shard_counts
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.limits import check_queue_limits
 
 __all__ = ["SyncResharder"]

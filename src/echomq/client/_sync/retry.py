@@ -37,16 +37,16 @@ from echomq.errors import (
     ReadOnlyError,
     ServerError,
 )
+from echomq.protocol import Duplicate, Finished, Gone, StoredJob
 from echomq.protocol.call import Call
+from echomq.protocol.enqueue.calls import ENQUEUE_UNIQUE, jobs_in, select_jobs, verdict_for
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.limits import MAX_BATCH_SIZE, select_batch_error
-from echomq.protocol.records import Duplicate, Finished, Gone, StoredJob
-from echomq.protocol.records.workflows import Pumped
-from echomq.protocol.transitions.enqueue import ENQUEUE_UNIQUE, jobs_in, select_jobs, verdict_for
-from echomq.protocol.transitions.monitoring import register_queues
-from echomq.protocol.transitions.queries import get_job
-from echomq.protocol.transitions.results import get_result
-from echomq.protocol.transitions.workflows import DELIVER
+from echomq.protocol.monitoring.calls import register_queues
+from echomq.protocol.queries.calls import get_job
+from echomq.protocol.results.calls import get_result
+from echomq.protocol.sizes import MAX_BATCH_SIZE, select_batch_error
+from echomq.protocol.workflows.calls import DELIVER
+from echomq.protocol.workflows.records import Pumped
 
 __all__ = ["SyncEnqueueExecutor"]
 

@@ -12,10 +12,10 @@ from echomq.errors import (
     ServerLoadingError,
     WrongTypeError,
 )
+from echomq.protocol import Failed, Finished, Gone, Removed
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Failed, Finished, Gone, Removed
-from echomq.protocol.transitions.results import decode_notification
+from echomq.protocol.results.calls import decode_notification
 
 __all__ = [
     "MAX_PIPELINED_CALLS",

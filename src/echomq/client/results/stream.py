@@ -11,10 +11,10 @@ from echomq._utils.aio import wait_event
 from echomq.client.results.common import TerminalState, is_transient
 from echomq.client.session import Session
 from echomq.errors import EchoMQError
+from echomq.protocol import Failed, Finished, Gone, Removed
 from echomq.protocol.events import EventType, decode_event
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Failed, Finished, Gone, Removed
 from echomq.protocol.states import JobState
 from echomq.tasks import JobChanged, JobEvent, JobHandle, JobLogged, JobProgressed, JobStatus
 

@@ -29,11 +29,11 @@ from echomq.client.results.common import (
 )
 from echomq.connector.sync.pubsub import SyncPubSub
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, RequiresResp3Error, ServerError
+from echomq.protocol import Corrupt, Waiting
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import Corrupt, Waiting
-from echomq.protocol.transitions.results import get_result, watch_many
+from echomq.protocol.results.calls import get_result, watch_many
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 
 __all__ = ["SyncResultWaiter", "WaitingThread"]
 

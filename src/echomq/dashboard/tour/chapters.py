@@ -8,13 +8,13 @@ from echomq.dashboard.tour.listing import Mark
 from echomq.dashboard.tour.scratch import Exchange, ScratchQueue
 from echomq.dashboard.tour.steps import Chapter, NumberInput, Step, TextInput
 from echomq.errors import UnexpectedReplyError
+from echomq.protocol import Claimed, Dead, Enqueued
+from echomq.protocol.ack.calls import complete, retry
+from echomq.protocol.claim.calls import claim, gclaim, take
+from echomq.protocol.enqueue.calls import enqueue, genqueue
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Claimed, Dead, Enqueued
-from echomq.protocol.transitions.ack import complete, retry
-from echomq.protocol.transitions.claim import claim, gclaim, take
-from echomq.protocol.transitions.enqueue import enqueue, genqueue
-from echomq.protocol.transitions.maintenance import promote, reap
-from echomq.protocol.transitions.queues import is_paused, pause, resume
+from echomq.protocol.maintenance.calls import promote, reap
+from echomq.protocol.queues.calls import is_paused, pause, resume
 
 __all__ = ["CHAPTERS"]
 

@@ -10,8 +10,8 @@ from typing import Final, Literal
 from markupsafe import Markup, escape
 
 from echomq.dashboard.tour.scratch import Exchange, KeyState, Snapshot
+from echomq.protocol import Claimed, Dead, Duplicate, Empty, Paused, Scheduled, Stale
 from echomq.protocol.call import ErrorReply, Reply
-from echomq.protocol.records import Claimed, Dead, Duplicate, Empty, Paused, Scheduled, Stale
 
 __all__ = [
     "EntryChange",

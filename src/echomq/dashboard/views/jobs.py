@@ -15,8 +15,7 @@ from echomq.dashboard.formatting import split_error
 from echomq.dashboard.job_data import format_value, job_data
 from echomq.dashboard.web import ActionResult, action, get_app, int_param, render, text_param, url
 from echomq.errors import EXPIRED, parse_dead_reason
-from echomq.protocol.ids import JobId
-from echomq.protocol.records import (
+from echomq.protocol import (
     AlreadyDead,
     Cancelled,
     CancelRequested,
@@ -28,6 +27,7 @@ from echomq.protocol.records import (
     Promoted,
     Reprocessed,
 )
+from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 from echomq.tasks.status import parse_progress
 

@@ -28,7 +28,7 @@ from echomq.dashboard.web import (
     url,
 )
 from echomq.protocol.ids import JobId
-from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
 from echomq.tasks import JobFilter, LimitOptions
 

@@ -11,7 +11,7 @@ from echomq._utils.clock import from_unix_ms
 from echomq.client import AsyncSchedules
 from echomq.dashboard.web import ActionResult, action, get_app, paginate, read_each, render, text_param, url
 from echomq.errors import InvalidOptionError
-from echomq.protocol.records import Duplicate, ScheduleCursor, ScheduleGone, SchedulePage
+from echomq.protocol import Duplicate, ScheduleCursor, ScheduleGone, SchedulePage
 from echomq.tasks.serialization.envelope import peek_task_name
 
 __all__ = ["routes"]

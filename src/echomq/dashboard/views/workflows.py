@@ -25,7 +25,7 @@ from echomq.dashboard.web import (
     url,
 )
 from echomq.protocol.ids import JobId
-from echomq.protocol.records.workflows import WorkflowPage, WorkflowState
+from echomq.protocol.workflows.records import WorkflowPage, WorkflowState
 from echomq.tasks.workflows.handle import WorkflowStatus
 
 __all__ = ["routes"]

@@ -16,7 +16,7 @@ from msgspec import Meta, Raw
 from echomq._utils.validation import MAX_SAFE_INTEGER
 from echomq.errors import DecodeError, TaskMismatchError
 from echomq.protocol.ids import JobId
-from echomq.protocol.transitions.workflows import MAX_STEPS
+from echomq.protocol.workflows.calls import MAX_STEPS
 from echomq.tasks.serialization.codecs import Encoding, describe_codec_error, encode, make_decoder, split_map
 
 __all__ = [

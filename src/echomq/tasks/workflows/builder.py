@@ -15,7 +15,7 @@ from echomq._utils.text import AttributeHint
 from echomq._utils.validation import Duration
 from echomq.errors import InvalidWorkflowError
 from echomq.protocol.ids import JobId
-from echomq.protocol.records.workflows import Trigger
+from echomq.protocol.workflows.records import Trigger
 from echomq.tasks.definition import TaskDefinition, TaskKind
 from echomq.tasks.message import Message, ResolvedOptions
 from echomq.tasks.serialization.arguments import OpenArgument

@@ -8,7 +8,7 @@ import msgspec
 
 from echomq.errors import DecodeError, InvalidWorkflowError, WorkflowFailedError, WorkflowNotFoundError
 from echomq.protocol.ids import JobId
-from echomq.protocol.transitions.workflows import MAX_AWAITED_WORKFLOWS
+from echomq.protocol.workflows.calls import MAX_AWAITED_WORKFLOWS
 from echomq.tasks.retry import Snooze
 
 __all__ = ["AwaitWorkflow", "ChildWorkflows"]

@@ -8,8 +8,8 @@ import msgspec
 
 from echomq.errors import InvalidWorkflowError
 from echomq.protocol.ids import JobId
-from echomq.protocol.records.workflows import NewStep, StepJob, Trigger
-from echomq.protocol.transitions.workflows import MAX_STEPS
+from echomq.protocol.workflows.calls import MAX_STEPS
+from echomq.protocol.workflows.records import NewStep, StepJob, Trigger
 from echomq.tasks.message import Message
 from echomq.tasks.serialization.envelope import StepInput, StepLink
 

@@ -9,7 +9,7 @@ from echomq._utils.text import AttributeHint, pluralize
 from echomq._utils.validation import Duration, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
-from echomq.protocol.records.workflows import StepState, WorkflowInfo, WorkflowState
+from echomq.protocol.workflows.records import StepState, WorkflowInfo, WorkflowState
 from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.tasks.workflows.graph import Graph
 

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Raw
 
 from echomq.errors import DecodeError
-from echomq.protocol.records.workflows import StepInfo, StepState
+from echomq.protocol.workflows.records import StepInfo, StepState
 from echomq.tasks.serialization.arguments import fill_arguments
 from echomq.tasks.serialization.codecs import Encoding
 from echomq.tasks.serialization.envelope import StepInput, decode_envelope, replace_arguments

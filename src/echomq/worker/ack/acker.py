@@ -37,9 +37,9 @@ from echomq.errors import (
     ValidationError,
     WrongTypeError,
 )
+from echomq.protocol import Completed, Completion, Corrupt, Dead, Delayed, Gone, Released, Scheduled, Stale
 from echomq.protocol.ids import JobId
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import Completed, Completion, Corrupt, Dead, Delayed, Gone, Released, Scheduled, Stale
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.ack.history import HistoryWriter
 from echomq.worker.ack.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.worker.job import ActiveJob, ActiveJobSet

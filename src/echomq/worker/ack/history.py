@@ -8,7 +8,7 @@ from typing import Final, Protocol, TypeVar
 
 from echomq._utils.clock import Clock
 from echomq._utils.validation import to_ms
-from echomq.protocol.records import Retention
+from echomq.protocol import Retention
 from echomq.tasks.definition import DEFAULT_RESULT_TTL_MS
 from echomq.tasks.history import (
     HistoryOptions,

@@ -13,7 +13,7 @@ from echomq.errors import (
     SignatureMismatchError,
     UnknownTaskError,
 )
-from echomq.protocol.records import Completion
+from echomq.protocol import Completion
 from echomq.tasks.retry import (
     Backoff,
     ControlFlow,

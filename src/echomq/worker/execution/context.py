@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from echomq._utils.log_throttle import LogThrottle
 from echomq.errors import ConnectionFailedError, EchoMQError, InvalidWorkflowError, OutcomeUnknownError, ServerError
-from echomq.protocol.records import Gone, Stale
+from echomq.protocol import Gone, Stale
 from echomq.tasks.context import UpdateKind
 from echomq.tasks.workflows.builder import Workflow
 from echomq.tasks.workflows.children import ChildWorkflows

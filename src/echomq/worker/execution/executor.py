@@ -28,7 +28,7 @@ from echomq._utils.aio import create_lazy_task
 from echomq._utils.clock import RandomSource
 from echomq.client.server_clock import ServerClock
 from echomq.errors import EXPIRED, JobTimeoutError, TaskProcessExitedError
-from echomq.protocol.records import Completion
+from echomq.protocol import Completion
 from echomq.tasks.batch import ITEM_PARAMETER, BatchItem
 from echomq.tasks.context import Context
 from echomq.tasks.definition import TaskKind

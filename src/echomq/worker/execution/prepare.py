@@ -12,8 +12,8 @@ from echomq.client._async.graphs import load_inputs
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client.server_clock import ServerClock
 from echomq.errors import EXPIRED, DecodeError, EchoMQError, SignatureMismatchError, UnknownTaskError, ValidationError
+from echomq.protocol import AttemptInfo, StoredJob, Updated
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import AttemptInfo, StoredJob, Updated
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.retry import Backoff
 from echomq.tasks.serialization.envelope import StepLink, peek_step, peek_task_name

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from echomq._utils.aio import wait_event
-from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 
 __all__ = ["MAX_LINGER_MS", "Capacity", "Linger"]
 

@@ -32,9 +32,9 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq.client._async.jobs import AsyncJobs
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.errors import EchoMQError, OutcomeUnknownError
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import Paused, Taken
-from echomq.protocol.transitions.claim import MAX_PARK_MS, take_blocking
+from echomq.protocol import Paused, Taken
+from echomq.protocol.claim.calls import MAX_PARK_MS, take_blocking
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.fetch.batching import Capacity, Linger
 from echomq.worker.fetch.idle import NOT_WOKEN, DueTimer, IdleWaiter, parse_wakeup_count
 from echomq.worker.job import ActiveJob

@@ -18,10 +18,10 @@ from echomq._utils.aio import wait_event
 from echomq._utils.log_throttle import LogThrottle
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
+from echomq.protocol import LongPollResult
 from echomq.protocol.call import Call
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import LongPollResult
-from echomq.protocol.transitions.claim import TAKE_BLOCKING
+from echomq.protocol.claim.calls import TAKE_BLOCKING
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.log import LOG
 from echomq.worker.service import is_fatal
 from echomq.worker.stats import WorkerStats

@@ -10,11 +10,11 @@ from echomq.app import EchoMQ
 from echomq.client._async.base import AsyncCallExecutor
 from echomq.client._async.events import publish
 from echomq.errors import CANCELLED, EXPIRED, parse_dead_reason
+from echomq.protocol import Completed, Dead, Delayed, Released, Scheduled
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import Completed, Dead, Delayed, Released, Scheduled
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.ack.outcome import AckAction, BuryAction, DeferAction, RetryAction
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG

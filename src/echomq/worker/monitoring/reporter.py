@@ -28,7 +28,7 @@ from echomq.client.activity import ReportedJob, WorkerReport
 from echomq.client.session import Session
 from echomq.errors import EchoMQError, NoPermissionError, OutcomeUnknownError
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.monitoring.calls import record_series, register_queues, remove_worker, report_worker
 from echomq.protocol.series import (
     ALL_TASKS,
     COMPLETED,
@@ -40,7 +40,7 @@ from echomq.protocol.series import (
     encode_record,
     merge_records,
 )
-from echomq.protocol.transitions.monitoring import record_series, register_queues, remove_worker, report_worker
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG
 from echomq.worker.monitoring.metrics import QueueMetrics, TaskMetrics

@@ -23,8 +23,8 @@ from echomq.app import EchoMQ
 from echomq.connector.credentials import fetch_credentials
 from echomq.connector.options import ConnectionOptions
 from echomq.errors import CredentialsError, EchoMQError, InvalidOptionError
+from echomq.protocol import Token
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Token
 from echomq.worker.job_table import NO_POSITION, JobTable, TableField
 from echomq.worker.monitoring.metrics_report import MetricsReport
 from echomq.worker.runtime.config import RuntimeConfig

@@ -24,7 +24,7 @@ from echomq._utils.backoff import ExponentialBackoff
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.connector.credentials import Credentials
 from echomq.errors import ValidationError
-from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.consumer import MAX_PENDING_ACKS
 from echomq.worker.execution.ipc import encode_frame, read_frame
 from echomq.worker.job_table import JobTable, TableField

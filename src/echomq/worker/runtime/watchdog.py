@@ -16,11 +16,11 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.errors import EchoMQError
+from echomq.protocol import Released, Token
+from echomq.protocol.ack.calls import release
+from echomq.protocol.attempt.calls import extend_many
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import Released, Token
-from echomq.protocol.transitions.ack import release
-from echomq.protocol.transitions.attempt import extend_many
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.heartbeat import renewal_timeout_ms
 from echomq.worker.job_table import JobTable, TableField, TableRecord
 from echomq.worker.runtime.control import TimedOutJob, WorkerReady

@@ -1,7 +1,6 @@
 """Cases for claiming, renewing and acknowledging jobs."""
 
-from echomq.protocol.call import ErrorReply
-from echomq.protocol.records import (
+from echomq.protocol import (
     AttemptInfo,
     Claimed,
     ClaimedMany,
@@ -23,9 +22,10 @@ from echomq.protocol.records import (
     Token,
     Updated,
 )
-from echomq.protocol.transitions.ack import bury, complete, complete_many, delay, release, retry
-from echomq.protocol.transitions.attempt import extend, extend_many, get_attempt_info, mark_started, save_checkpoint
-from echomq.protocol.transitions.claim import claim, claim_many, take, take_blocking, wake
+from echomq.protocol.ack.calls import bury, complete, complete_many, delay, release, retry
+from echomq.protocol.attempt.calls import extend, extend_many, get_attempt_info, mark_started, save_checkpoint
+from echomq.protocol.call import ErrorReply
+from echomq.protocol.claim.calls import claim, claim_many, take, take_blocking, wake
 from tests.unit.protocol.cases.base import BASE, JOB, JOB_GONE, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case
 
 __all__ = ["CASES"]

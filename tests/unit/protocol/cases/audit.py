@@ -1,6 +1,6 @@
 """Cases for the audit log."""
 
-from echomq.protocol.transitions.audit import append_audit, read_audit
+from echomq.protocol.monitoring.calls import append_audit, read_audit
 from tests.unit.protocol.cases.base import CallCase
 
 __all__ = ["CASES"]

@@ -1,8 +1,15 @@
 """Cases for enqueuing jobs."""
 
-from echomq.protocol.records import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey, UniqueRule
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, enqueue_in, enqueue_many, genqueue
-from echomq.protocol.transitions.unique import enqueue_unique, sweep_unique
+from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey, UniqueRule
+from echomq.protocol.enqueue.calls import (
+    enqueue,
+    enqueue_at,
+    enqueue_in,
+    enqueue_many,
+    enqueue_unique,
+    genqueue,
+    sweep_unique,
+)
 from tests.unit.protocol.cases.base import JOB, KEYS, OTHER_JOB, CallCase, call_case
 
 __all__ = ["CASES"]

@@ -1,17 +1,8 @@
 """Cases for the job history."""
 
-from echomq.protocol.records import (
-    Completed,
-    Completion,
-    Gone,
-    HistoryBatch,
-    HistoryBatches,
-    Retention,
-    Stale,
-    Updated,
-)
-from echomq.protocol.transitions.ack import complete_recorded
-from echomq.protocol.transitions.history import read_history, save_failures
+from echomq.protocol import Completed, Completion, Gone, HistoryBatch, HistoryBatches, Retention, Stale, Updated
+from echomq.protocol.ack.calls import complete_recorded
+from echomq.protocol.results.calls import read_history, save_failures
 from tests.unit.protocol.cases.base import JOB, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case
 
 _RETENTION = Retention(receipt_ttl_ms=4, max_jobs=5, max_bytes=6, max_age_ms=7)

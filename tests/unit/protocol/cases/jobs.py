@@ -1,6 +1,6 @@
 """Cases for job data, queries and results."""
 
-from echomq.protocol.records import (
+from echomq.protocol import (
     Absent,
     BrowsedJob,
     Corrupt,
@@ -20,10 +20,9 @@ from echomq.protocol.records import (
     Updated,
     Waiting,
 )
-from echomq.protocol.states import CountName, JobState, SetName
-from echomq.protocol.transitions.attempt import add_log, update_progress
-from echomq.protocol.transitions.jobs import update_data
-from echomq.protocol.transitions.queries import (
+from echomq.protocol.attempt.calls import add_log, update_progress
+from echomq.protocol.jobs.calls import update_data
+from echomq.protocol.queries.calls import (
     browse,
     counts,
     get_job,
@@ -34,7 +33,8 @@ from echomq.protocol.transitions.queries import (
     metrics,
     overview,
 )
-from echomq.protocol.transitions.results import get_result, watch_job, watch_many
+from echomq.protocol.results.calls import get_result, watch_job, watch_many
+from echomq.protocol.states import CountName, JobState, SetName
 from tests.unit.protocol.cases.base import BASE, JOB, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case
 
 __all__ = ["CASES"]

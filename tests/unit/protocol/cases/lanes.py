@@ -1,6 +1,6 @@
 """Cases for lane transitions."""
 
-from echomq.protocol.records import (
+from echomq.protocol import (
     AlreadyInLane,
     Claimed,
     Drained,
@@ -15,8 +15,8 @@ from echomq.protocol.records import (
     WaitingJobs,
     WaitingLane,
 )
-from echomq.protocol.transitions.claim import gbclaim, gclaim, gwclaim
-from echomq.protocol.transitions.lanes import (
+from echomq.protocol.claim.calls import gbclaim, gclaim, gwclaim
+from echomq.protocol.lanes.calls import (
     depth,
     gdrain,
     get_lane,
@@ -28,7 +28,7 @@ from echomq.protocol.transitions.lanes import (
     lanes,
     waiting,
 )
-from echomq.protocol.transitions.maintenance import greap_group
+from echomq.protocol.maintenance.calls import greap_group
 from tests.unit.protocol.cases.base import BASE, JOB, KEYS, OTHER_JOB, TOKEN, CallCase, call_case
 
 __all__ = ["CASES"]

@@ -1,8 +1,7 @@
 """Sample calls of the handles for limits."""
 
-from echomq.protocol.records import LaneUpdated
-from echomq.protocol.records.limits import UNLIMITED, LaneLimits, LimitsUpdated, PausedUntil, QueueLimits, RateLimit
-from echomq.protocol.transitions.limits import (
+from echomq.protocol import LaneUpdated
+from echomq.protocol.limits.calls import (
     UNLIMITED_CONCURRENCY,
     get_limits,
     pause_for,
@@ -10,6 +9,7 @@ from echomq.protocol.transitions.limits import (
     set_lane_limits,
     set_limits,
 )
+from echomq.protocol.limits.records import UNLIMITED, LaneLimits, LimitsUpdated, PausedUntil, QueueLimits, RateLimit
 from tests.unit.protocol.cases.base import KEYS, CallCase, call_case
 
 __all__ = ["CASES"]

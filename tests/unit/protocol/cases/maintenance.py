@@ -1,8 +1,6 @@
 """Cases for maintenance and job management."""
 
-from echomq.protocol.call import ErrorReply
-from echomq.protocol.ids import JobId
-from echomq.protocol.records import (
+from echomq.protocol import (
     AlreadyDead,
     Cancelled,
     CancelRequested,
@@ -20,8 +18,10 @@ from echomq.protocol.records import (
     ReprocessedMany,
     Rescheduled,
 )
-from echomq.protocol.transitions.jobs import cancel, promote_now, remove, reprocess, reprocess_many, reschedule
-from echomq.protocol.transitions.maintenance import promote, purge, reap, repair
+from echomq.protocol.call import ErrorReply
+from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reprocess_many, reschedule
+from echomq.protocol.maintenance.calls import promote, purge, reap, repair
 from tests.unit.protocol.cases.base import BASE, JOB, KEYS, OTHER_JOB, CallCase, call_case
 
 __all__ = ["CASES"]

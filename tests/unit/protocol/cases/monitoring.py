@@ -1,7 +1,7 @@
 """Cases for the registries and the series."""
 
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.transitions.monitoring import (
+from echomq.protocol.monitoring.calls import (
     list_queues,
     list_workers,
     read_reports,

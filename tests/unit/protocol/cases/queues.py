@@ -1,7 +1,6 @@
 """Cases for queue control and node id leases."""
 
-from echomq.protocol.call import ErrorReply
-from echomq.protocol.records import (
+from echomq.protocol import (
     ConcurrencyUpdated,
     Drained,
     HasActiveJobs,
@@ -14,12 +13,13 @@ from echomq.protocol.records import (
     Obliterated,
     Paused,
     Resumed,
-    ShardCounts,
 )
-from echomq.protocol.transitions.backlog import BacklogLimits, get_max_backlog, set_max_backlog
-from echomq.protocol.transitions.events import publish_events
-from echomq.protocol.transitions.nodes import lease_node, return_node
-from echomq.protocol.transitions.queues import (
+from echomq.protocol.call import ErrorReply
+from echomq.protocol.limits.calls import get_max_backlog, set_max_backlog
+from echomq.protocol.limits.records import BacklogLimits
+from echomq.protocol.monitoring.calls import publish_events
+from echomq.protocol.nodes.calls import lease_node, return_node
+from echomq.protocol.queues.calls import (
     declared_limits,
     drain,
     is_paused,
@@ -29,6 +29,7 @@ from echomq.protocol.transitions.queues import (
     set_concurrency,
     shard_counts,
 )
+from echomq.protocol.queues.records import ShardCounts
 from tests.unit.protocol.cases.base import KEYS, CallCase, call_case
 
 __all__ = ["CASES"]

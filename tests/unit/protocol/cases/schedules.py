@@ -1,7 +1,6 @@
 """Cases for schedule transitions."""
 
-from echomq.protocol.ids import JobId
-from echomq.protocol.records import (
+from echomq.protocol import (
     DueSchedule,
     DueSchedules,
     Duplicate,
@@ -25,16 +24,20 @@ from echomq.protocol.records import (
     UniqueKey,
     UniqueRule,
 )
-from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, FiringPlan, MisfirePolicy
-from echomq.protocol.transitions.firing import due_schedules, fire_repeats, fire_schedule, run_schedule
-from echomq.protocol.transitions.schedules import (
+from echomq.protocol.ids import JobId
+from echomq.protocol.schedules.calls import (
+    due_schedules,
+    fire_repeats,
+    fire_schedule,
     get_schedule,
     list_schedules,
     pause_schedule,
     register_schedule,
     remove_schedule,
     resume_schedule,
+    run_schedule,
 )
+from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, FiringPlan, MisfirePolicy
 from tests.unit.protocol.cases.base import JOB, KEYS, OTHER_JOB, CallCase, call_case
 
 __all__ = ["CASES"]

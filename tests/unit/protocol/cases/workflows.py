@@ -1,8 +1,12 @@
 """Cases for flows and workflows."""
 
+from echomq.protocol import Children, Delayed, Duplicate, Enqueued, Gone, Stale
+from echomq.protocol.enqueue import calls as flows
+from echomq.protocol.enqueue.records import FlowNode
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Children, Delayed, Duplicate, Enqueued, FlowNode, Gone, Stale
-from echomq.protocol.records.workflows import (
+from echomq.protocol.shards import ShardLayout
+from echomq.protocol.workflows import calls as workflows
+from echomq.protocol.workflows.records import (
     MessageBatch,
     NewStep,
     Pumped,
@@ -14,8 +18,6 @@ from echomq.protocol.records.workflows import (
     WorkflowInfo,
     WorkflowState,
 )
-from echomq.protocol.shards import ShardLayout
-from echomq.protocol.transitions import flows, workflows
 from tests.unit.protocol.cases.base import JOB, JOB_GONE, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case
 
 __all__ = ["CASES"]

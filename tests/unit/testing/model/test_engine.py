@@ -3,10 +3,10 @@
 import pytest
 
 from echomq.errors import WrongTypeError
+from echomq.protocol import Duplicate, Enqueued
 from echomq.protocol.call import Call, ErrorReply, Reply, Transition
+from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Duplicate, Enqueued
-from echomq.protocol.transitions.enqueue import enqueue
 from echomq.testing.model import engine
 from echomq.testing.model.engine import Model
 from echomq.testing.model.lib.script import CallArgs

@@ -18,8 +18,8 @@ from echomq.errors import (
     ServerError,
     WrongTypeError,
 )
+from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Released, Scheduled, Stale, Token
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Completed, Completion, Corrupt, Dead, Gone, Released, Scheduled, Stale, Token
 from echomq.worker.ack.acker import MAX_ACK_BATCH_BYTES, Acker, AckRecorder, AckVerdict, PendingAck
 from echomq.worker.ack.history import HistoryWriter
 from echomq.worker.ack.outcome import BuryAction, ReleaseAction, RetryAction

@@ -2,7 +2,7 @@
 
 import pytest
 
-from echomq.protocol.records import Completion, Token
+from echomq.protocol import Completion, Token
 from echomq.tasks.retry import Backoff, RetryPolicy
 from echomq.worker.ack.outcome import (
     AckAction,

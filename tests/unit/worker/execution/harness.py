@@ -11,7 +11,7 @@ import pytest
 
 from echomq import Backoff, Context, EchoMQ, JobId, Middleware, Task, WorkerOptions
 from echomq.client import AsyncJobs
-from echomq.protocol.records import AttemptInfo, Completion, Token
+from echomq.protocol import AttemptInfo, Completion, Token
 from echomq.worker import RawHandler, WorkerStats
 from echomq.worker.ack.outcome import (
     AckAction,

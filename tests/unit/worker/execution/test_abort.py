@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from echomq import Context, Fail, Middleware
-from echomq.protocol.records import Completion
+from echomq.protocol import Completion
 from echomq.worker.ack.outcome import (
     AckAction,
     BuryAction,

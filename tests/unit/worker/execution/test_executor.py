@@ -9,7 +9,7 @@ import pytest
 from echomq import Context, Fail, JobId, Retry
 from echomq.client import AsyncJobs
 from echomq.errors import DisconnectedError
-from echomq.protocol.records import Completion
+from echomq.protocol import Completion
 from echomq.worker.ack import outcome
 from echomq.worker.ack.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction
 from tests.unit.worker.execution import cpu_tasks

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from echomq import Context, Middleware
-from echomq.protocol.records import Completion, Dead
-from echomq.protocol.transitions.ack import MAX_ERROR_BYTES
+from echomq.protocol import Completion, Dead
+from echomq.protocol.ack.calls import MAX_ERROR_BYTES
 from echomq.worker.ack.outcome import (
     BuryAction,
     RetryAction,

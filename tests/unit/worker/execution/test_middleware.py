@@ -10,7 +10,7 @@ import pytest
 
 from echomq import Context, EchoMQ, JobId, Middleware, current_job
 from echomq.errors import InvalidOptionError
-from echomq.protocol.records import Completion
+from echomq.protocol import Completion
 from echomq.worker import JobLogFilter
 from echomq.worker.ack.outcome import (
     AckAction,

@@ -7,7 +7,7 @@ import pytest
 from echomq import JobId
 from echomq.client import AsyncJobs
 from echomq.errors import DisconnectedError
-from echomq.protocol.records import Completion, Gone, Stale, Token, Updated
+from echomq.protocol import Completion, Gone, Stale, Token, Updated
 from echomq.worker.ack.outcome import (
     DeferAction,
     ReleaseAction,

@@ -10,7 +10,7 @@ import pytest
 from echomq.client import AsyncJobs
 from echomq.client.server_clock import ServerClock
 from echomq.errors import DisconnectedError
-from echomq.protocol.records import Completion
+from echomq.protocol import Completion
 from echomq.worker.ack.outcome import (
     MAX_UNKNOWN_TASK_ATTEMPTS,
     AckAction,

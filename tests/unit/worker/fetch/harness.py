@@ -7,10 +7,10 @@ from typing import Final, cast
 from echomq.client._async.jobs import AsyncJobs
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.errors import EchoMQError
+from echomq.protocol import Claimed, LongPollResult, Paused, Taken
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Claimed, LongPollResult, Paused, Taken
 from echomq.worker import maintenance
 from echomq.worker.fetch.fetcher import Fetcher
 from echomq.worker.job import ActiveJob

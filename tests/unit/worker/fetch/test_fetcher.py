@@ -6,8 +6,8 @@ import logging
 import pytest
 
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError, OutcomeUnknownError
-from echomq.protocol.records import Paused
-from echomq.protocol.transitions.claim import MAX_PARK_MS
+from echomq.protocol import Paused
+from echomq.protocol.claim.calls import MAX_PARK_MS
 from tests.unit.worker.fetch.harness import HOUR_MS, FetchHarness, taken
 from tests.unit.worker.helpers import ManualLoopTime, make_claimed, make_job_id, wait_until
 

@@ -13,9 +13,9 @@ from echomq.errors import (
     NoPermissionError,
     OutcomeUnknownError,
 )
+from echomq.protocol import LongPollResult, Paused
+from echomq.protocol.claim.calls import take_blocking
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import LongPollResult, Paused
-from echomq.protocol.transitions.claim import take_blocking
 from echomq.worker.fetch.idle import NOT_WOKEN, IdleWaiter, parse_wakeup_count
 from echomq.worker.stats import WorkerStats
 from tests.unit.worker.helpers import FakeLongPoll, wait_until

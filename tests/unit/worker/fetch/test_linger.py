@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from echomq.protocol.records import Paused
+from echomq.protocol import Paused
 from echomq.worker.fetch.batching import MAX_LINGER_MS, Linger
 from tests.unit.worker.fetch.harness import FetchHarness, taken
 from tests.unit.worker.helpers import ManualLoopTime, make_claimed

@@ -5,8 +5,8 @@ import logging
 import pytest
 
 from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError
+from echomq.protocol import LongPollResult, Paused, Taken
 from echomq.protocol.call import Call
-from echomq.protocol.records import LongPollResult, Paused, Taken
 from tests.unit.worker.fetch.harness import FetchHarness, taken
 from tests.unit.worker.helpers import ManualLoopTime, make_claimed, make_job_id, wait_until
 

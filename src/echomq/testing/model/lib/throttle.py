@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final, Self
 
 from echomq.errors import InvalidOptionError
-from echomq.protocol.records.limits import RateLimit
+from echomq.protocol.limits.records import RateLimit
 from echomq.testing.model.store.base import KeyTypeError, parse_int
 from echomq.testing.model.store.keyspace import Keyspace
 

@@ -3,7 +3,7 @@
 from typing import Final
 
 from echomq.protocol.call import ErrorReply, Reply
-from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.testing.model.lib.script import Bodies, CallArgs
 from echomq.testing.model.store.keyspace import Keyspace
 

@@ -3,7 +3,7 @@
 from typing import Final
 
 from echomq.protocol.call import ErrorReply, Reply
-from echomq.protocol.transitions.history import MAX_FAILURES_BYTES
+from echomq.protocol.results.calls import MAX_FAILURES_BYTES
 from echomq.testing.model.lib.history import parse_batch
 from echomq.testing.model.lib.jobs import MAX_REPLY_BYTES, STALE
 from echomq.testing.model.lib.script import Bodies, CallArgs

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from echomq.protocol.call import ErrorReply, Reply
-from echomq.protocol.transitions.jobs import MAX_REASON_BYTES
+from echomq.protocol.jobs.calls import MAX_REASON_BYTES
 from echomq.testing.model.lib.flows import LocalParent, load_parent
 from echomq.testing.model.lib.jobs import (
     DEFAULT_BATCH_SIZE,

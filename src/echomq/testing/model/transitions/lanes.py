@@ -5,7 +5,7 @@ from math import inf
 from typing import Final
 
 from echomq.protocol.call import ErrorReply, Reply
-from echomq.protocol.transitions.lanes import IDLE_LANES
+from echomq.protocol.lanes.calls import IDLE_LANES
 from echomq.testing.model.lib.jobs import (
     child_lost,
     corrupt_row_error,

@@ -4,7 +4,7 @@ from math import floor
 from typing import Final
 
 from echomq.protocol.call import Reply
-from echomq.protocol.transitions.limits import MAX_PAUSE_MS
+from echomq.protocol.limits.calls import MAX_PAUSE_MS
 from echomq.testing.model.lib.lanes import Lane
 from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun
 from echomq.testing.model.lib.throttle import EXPIRY_GRACE_MS, MAX_TIME_MS, Throttle, parse_rate

@@ -1,0 +1,1 @@
+"""Acknowledging an attempt: complete, retry, release and delay."""

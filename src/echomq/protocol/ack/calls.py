@@ -1,0 +1,352 @@
+"""Transitions that acknowledge an attempt: complete, retry, release and delay.
+
+Each checks the fencing token. `Stale` means that the caller no longer holds the job and should discard its outcome.
+"""
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from echomq._utils.validation import MAX_SAFE_INTEGER, check_number
+from echomq.protocol.ack.records import Completed, Completion, Dead, Delayed, Released, Retention
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.enqueue.records import Scheduled
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Corrupt, Gone, Stale, Token
+from echomq.protocol.validation import (
+    MAX_ATTEMPTS_LIMIT,
+    check_batch,
+    check_bytes,
+    check_due,
+    check_token,
+    truncate_utf8,
+)
+
+__all__ = [
+    "COMPLETE",
+    "COMPLETE_MANY",
+    "COMPLETE_RECORDED",
+    "DELAY",
+    "MAX_ERROR_BYTES",
+    "RELEASE",
+    "RETRY",
+    "bury",
+    "complete",
+    "complete_many",
+    "complete_recorded",
+    "delay",
+    "release",
+    "retry",
+]
+
+
+COMPLETE = Transition(
+    name="complete",
+    keys=("active", "job"),
+    args=("id", "token", "base", "result_ttl_ms", "result"),
+    optional_args=2,
+    idempotent=True,
+)
+
+
+def complete(
+    keys: QueueKeys, job_id: JobId, token: Token, *, result: bytes | None = None, result_ttl_ms: int | None = None
+) -> Call[Completed | Gone | Stale]:
+    """Complete a job, deleting it and notifying its watchers and flow parent.
+
+    Safe to retry: the second call returns `Gone`.
+
+    Args:
+        keys: The queue's keys.
+        job_id: The job to complete.
+        token: The fencing token from the claim.
+        result: The job's result. If it is None or empty, a flow parent receives the job id instead.
+        result_ttl_ms: How long to store the result for `get_result`. None or 0 does not store it.
+    """
+    args: tuple[Arg, ...] = (job_id, check_token(token), keys.base)
+    if result is not None or result_ttl_ms is not None:
+        args = (*args, *_encode_result(result, result_ttl_ms))
+    return Call(COMPLETE, (keys.active, keys.job(job_id)), args, partial(_decode_complete, job_id), job_id)
+
+
+def _encode_result(result: bytes | None, result_ttl_ms: int | None) -> tuple[Arg, Arg]:
+    return (
+        b"" if result_ttl_ms is None else check_number("result_ttl_ms", result_ttl_ms),
+        b"" if result is None else check_bytes("result", result),
+    )
+
+
+def _decode_complete(job_id: JobId, reply: Reply) -> Completed | Gone | Stale:
+    match reply:
+        case int(1):
+            return Completed(job_id)
+        case int(0):
+            return Gone(job_id)
+        case ErrorReply(code="EMQSTALE"):
+            return Stale(job_id)
+        case _:
+            raise reply_error(COMPLETE, job_id, reply)
+
+
+COMPLETE_MANY = Transition(
+    name="complete_many",
+    keys=("active", "base"),
+    args=(),
+    more_args=("id", "token", "result_ttl_ms", "result"),
+    idempotent=True,
+)
+
+_NO_RESULT: Final[tuple[Arg, Arg]] = (b"", b"")
+
+_CompleteVerdict = Completed | Gone | Stale | Corrupt
+_COMPLETE_VERDICTS: dict[object, Callable[[JobId], _CompleteVerdict]] = {
+    b"completed": Completed,
+    b"gone": Gone,
+    b"stale": Stale,
+    b"broken": Corrupt,
+}
+
+
+def complete_many(keys: QueueKeys, items: Sequence[Completion]) -> Call[tuple[Completed | Gone | Stale | Corrupt, ...]]:
+    """Complete several jobs and return one verdict per item, in order.
+
+    A `Corrupt` job is left unchanged; calling `complete` on it raises an error that names the key. Safe to retry.
+    """
+    return _complete_batch(COMPLETE_MANY, keys, items, [])
+
+
+COMPLETE_RECORDED = Transition(
+    name="complete_recorded",
+    keys=COMPLETE_MANY.keys,
+    args=("receipt_ttl_ms", "max_jobs", "max_bytes", "max_age_ms", "records"),
+    more_args=COMPLETE_MANY.more_args,
+    idempotent=True,
+)
+
+
+def complete_recorded(
+    keys: QueueKeys, items: Sequence[Completion], records: bytes, retention: Retention
+) -> Call[tuple[Completed | Gone | Stale | Corrupt, ...]]:
+    """Like `complete_many`, and also write receipts and add the completed jobs to the history. Safe to retry.
+
+    Args:
+        keys: The queue's keys.
+        items: The jobs to complete.
+        records: The details of all the jobs, which the server does not interpret. If empty, only receipts are written.
+        retention: The limits of the history.
+    """
+    args: list[Arg] = [
+        check_number("receipt_ttl_ms", retention.receipt_ttl_ms),
+        check_number("max_jobs", retention.max_jobs, minimum=1),
+        check_number("max_bytes", retention.max_bytes, minimum=1),
+        check_number("max_age_ms", retention.max_age_ms, minimum=1),
+        check_bytes("records", records),
+    ]
+    return _complete_batch(COMPLETE_RECORDED, keys, items, args)
+
+
+def _complete_batch(
+    transition: Transition, keys: QueueKeys, items: Sequence[Completion], args: list[Arg]
+) -> Call[tuple[_CompleteVerdict, ...]]:
+    check_batch("completions", items)
+    job_ids: list[JobId] = []
+    for item in items:
+        token, result, ttl_ms = item.token, item.result, item.result_ttl_ms
+        job_id = item.job_id if type(item.job_id) is JobId else JobId.parse(item.job_id)
+        if type(token) is not int or not 0 < token <= MAX_SAFE_INTEGER:  # inlined check_token, for speed
+            token = check_token(token)
+        job_ids.append(job_id)
+        result_args = _NO_RESULT if result is None and ttl_ms is None else _encode_result(result, ttl_ms)
+        args += (job_id, token, *result_args)
+    return Call(
+        transition,
+        (keys.active, keys.base),
+        args,
+        partial(_decode_complete_batch, transition, keys.queue, tuple(job_ids)),
+        keys.queue,
+    )
+
+
+def _decode_complete_batch(
+    transition: Transition, queue: str, job_ids: tuple[JobId, ...], reply: Reply
+) -> tuple[_CompleteVerdict, ...]:
+    if reply == [b"completed"] * len(job_ids):
+        return tuple(map(Completed, job_ids))
+    if isinstance(reply, list) and len(reply) == len(job_ids):
+        with suppress(KeyError, TypeError):  # unknown or unhashable status
+            return tuple([_COMPLETE_VERDICTS[status](job_id) for job_id, status in zip(job_ids, reply, strict=True)])
+    raise reply_error(transition, queue, reply)
+
+
+RETRY = Transition(
+    name="retry",
+    keys=("active", "schedule", "dead", "job"),
+    # Named `reason` because `error` is a Lua builtin.
+    args=("id", "token", "delay_ms", "max_attempts", "reason", "base", "crashed"),
+    optional_args=1,
+    idempotent=True,
+)
+
+MAX_ERROR_BYTES: Final = 16 * 1024
+"""Error messages are truncated to this many bytes of UTF-8."""
+
+
+def retry(
+    keys: QueueKeys, job_id: JobId, token: Token, *, delay_ms: int, max_attempts: int, error: str, crashed: bool = False
+) -> Call[Scheduled | Dead | Stale]:
+    """Schedule a retry after a failed attempt, or dead-letter the job if it has no attempts left.
+
+    A missing job is reported as `Stale`. Safe to retry: the second call returns `Stale`, or delays the job again if it
+    has become ready in the meantime.
+
+    Args:
+        keys: The queue's keys.
+        job_id: The job that failed.
+        token: The fencing token from the claim.
+        delay_ms: Time until the next attempt.
+        max_attempts: The attempt limit, unless the job has its own. 0 always dead-letters the job.
+        error: The error message, truncated to 16 KiB.
+        crashed: Whether the attempt crashed the process that ran it. This adds to the crash count that `reap` keeps.
+    """
+    args: tuple[Arg, ...] = (
+        job_id,
+        check_token(token),
+        check_number("delay_ms", delay_ms),
+        check_number("max_attempts", max_attempts),
+        truncate_utf8("error", error, MAX_ERROR_BYTES),
+        keys.base,
+        *((b"1",) if crashed else ()),
+    )
+    return Call(RETRY, _retry_keys(keys, job_id), args, partial(_decode_retry, job_id), job_id)
+
+
+def bury(keys: QueueKeys, job_id: JobId, token: Token, *, error: str) -> Call[Dead | Gone | Stale]:
+    """Dead-letter a job even if it has attempts left.
+
+    Safe to retry: the second call returns `Stale`.
+    """
+    args = (job_id, check_token(token), 0, 0, truncate_utf8("error", error, MAX_ERROR_BYTES), keys.base)
+    return Call(RETRY, _retry_keys(keys, job_id), args, partial(_decode_bury, job_id), job_id)
+
+
+def _retry_keys(keys: QueueKeys, job_id: JobId) -> tuple[bytes, ...]:
+    return keys.active, keys.schedule, keys.dead, keys.job(job_id)
+
+
+def _decode_retry(job_id: JobId, reply: Reply) -> Scheduled | Dead | Stale:
+    match reply:
+        case b"scheduled":
+            return Scheduled(job_id)
+        case b"dead":
+            return Dead(job_id)
+        case ErrorReply(code="EMQSTALE"):
+            return Stale(job_id)
+        case _:
+            raise reply_error(RETRY, job_id, reply)
+
+
+def _decode_bury(job_id: JobId, reply: Reply) -> Dead | Gone | Stale:
+    match reply:
+        case b"dead":
+            return Dead(job_id)
+        case ErrorReply(code="EMQSTALE", text=text):
+            return Gone(job_id) if text == "EMQSTALE job gone" else Stale(job_id)
+        case _:
+            raise reply_error(RETRY, job_id, reply)
+
+
+RELEASE = Transition(
+    name="release",
+    keys=("active", "job", "base"),
+    args=("id", "token", "unbegun"),
+    optional_args=1,
+    idempotent=True,
+)
+
+
+def release(
+    keys: QueueKeys, job_id: JobId, token: Token, *, not_started: bool = False
+) -> Call[Released | Stale | Gone]:
+    """Make an active job ready again without counting the attempt.
+
+    Set `not_started` if the handler never ran; `get_attempt_info` reports this to later attempts. Safe to retry: the
+    second call returns `Stale`.
+    """
+    return Call(
+        RELEASE,
+        (keys.active, keys.job(job_id), keys.base),
+        (job_id, check_token(token), *([b"1"] if not_started else [])),
+        partial(_decode_release, job_id),
+        job_id,
+    )
+
+
+def _decode_release(job_id: JobId, reply: Reply) -> Released | Stale | Gone:
+    match reply:
+        case [b"released"]:
+            return Released(job_id)
+        case [b"stale"]:
+            return Stale(job_id)
+        case [b"gone"]:
+            return Gone(job_id)
+        case _:
+            raise reply_error(RELEASE, job_id, reply)
+
+
+DELAY = Transition(
+    name="delay",
+    keys=("job", "active", "schedule"),
+    args=("id", "token", "mode", "value", "unspent", "unknown"),
+    optional_args=2,
+    idempotent=True,
+)
+
+
+def delay(
+    keys: QueueKeys,
+    job_id: JobId,
+    token: Token,
+    *,
+    delay_ms: int | None = None,
+    at_ms: int | None = None,
+    uncounted: bool = False,
+    unknown_deferrals: int | None = None,
+) -> Call[Delayed | Gone | Stale]:
+    """End an attempt and schedule the job to run again later.
+
+    Safe to retry: the second call returns `Stale`, or delays the job again if it has become ready in the meantime.
+
+    Args:
+        keys: The queue's keys.
+        job_id: The job to delay.
+        token: The fencing token from the claim.
+        delay_ms: Time until the job is due. Pass either this or `at_ms`.
+        at_ms: Unix time at which the job is due.
+        uncounted: Exclude this attempt from the attempt limit.
+        unknown_deferrals: Consecutive deferrals because the task is unknown, including this one.
+    """
+    mode, value = check_due(delay_ms=delay_ms, at_ms=at_ms)
+    args: tuple[Arg, ...] = (job_id, check_token(token), mode, value)
+    if unknown_deferrals is not None:
+        args = (
+            *args,
+            b"1" if uncounted else b"",
+            check_number("unknown_deferrals", unknown_deferrals, minimum=1, maximum=MAX_ATTEMPTS_LIMIT),
+        )
+    elif uncounted:
+        args = (*args, b"1")
+    return Call(DELAY, (keys.job(job_id), keys.active, keys.schedule), args, partial(_decode_delay, job_id), job_id)
+
+
+def _decode_delay(job_id: JobId, reply: Reply) -> Delayed | Gone | Stale:
+    match reply:
+        case int(1):
+            return Delayed(job_id)
+        case ErrorReply(text="EMQSTALE job gone"):
+            return Gone(job_id)
+        case ErrorReply(code="EMQSTALE"):
+            return Stale(job_id)
+        case _:
+            raise reply_error(DELAY, job_id, reply)

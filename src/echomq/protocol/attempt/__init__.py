@@ -1,0 +1,1 @@
+"""What a running attempt does: lease renewal, checkpoints, progress and logs."""

@@ -1,0 +1,282 @@
+"""Transitions used during an attempt: lease renewal, checkpoints, progress and logs.
+
+After `Stale` or `Gone`, the caller no longer holds the job and should stop it without acknowledging.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+
+from echomq._utils.validation import check_number
+from echomq.protocol.attempt.records import AttemptInfo, Extended, Logged, NotExtended
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.decoding import (
+    MalformedReplyError,
+    decode_bytes,
+    decode_int,
+    decode_job_ids,
+    decode_per_job,
+    decode_update_reply,
+)
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Corrupt, Gone, Stale, Token, Updated
+from echomq.protocol.validation import (
+    check_batch,
+    check_bytes,
+    check_checkpoint,
+    check_lease,
+    check_progress,
+    check_token,
+)
+
+__all__ = [
+    "ADD_LOG",
+    "EXTEND",
+    "EXTEND_MANY",
+    "GET_ATTEMPT_INFO",
+    "MARK_STARTED",
+    "SAVE_CHECKPOINT",
+    "UPDATE_PROGRESS",
+    "add_log",
+    "extend",
+    "extend_many",
+    "get_attempt_info",
+    "mark_started",
+    "save_checkpoint",
+    "update_progress",
+]
+
+
+EXTEND = Transition(
+    name="extend",
+    keys=("active", "job"),
+    args=("id", "token", "lease_ms"),
+    idempotent=True,
+)
+
+
+def extend(keys: QueueKeys, job_id: JobId, token: Token, *, lease_ms: int) -> Call[Extended | Gone | Stale]:
+    """Renew a lease so that it expires `lease_ms` from now. Safe to retry."""
+    args = (job_id, check_token(token), check_lease(lease_ms))
+    return Call(EXTEND, (keys.active, keys.job(job_id)), args, partial(_decode_extend, job_id), job_id)
+
+
+def _decode_extend(job_id: JobId, reply: Reply) -> Extended | Gone | Stale:
+    match reply:
+        case int(1):
+            return Extended(job_id)
+        case int(-1):
+            return Gone(job_id)
+        case ErrorReply(code="EMQSTALE"):
+            return Stale(job_id)
+        case _:
+            raise reply_error(EXTEND, job_id, reply)
+
+
+EXTEND_MANY = Transition(
+    name="extend_many",
+    keys=("active",),
+    args=("base", "lease_ms"),
+    more_args=("id", "token"),
+    idempotent=True,
+)
+
+
+def extend_many(keys: QueueKeys, jobs: Sequence[tuple[JobId, Token]], *, lease_ms: int) -> Call[NotExtended]:
+    """Renew several leases and return the ids that could not be renewed. Safe to retry."""
+    check_batch("jobs", jobs)
+    args: list[Arg] = [keys.base, check_lease(lease_ms)]
+    for job_id, token in jobs:
+        args += (JobId.parse(job_id), check_token(token))
+    return Call(EXTEND_MANY, (keys.active,), args, partial(_decode_extend_many, keys.queue), keys.queue)
+
+
+def _decode_extend_many(queue: str, reply: Reply) -> NotExtended:
+    with suppress(MalformedReplyError):
+        return NotExtended(decode_job_ids(reply))
+    raise reply_error(EXTEND_MANY, queue, reply)
+
+
+MARK_STARTED = Transition(
+    name="mark_started",
+    keys=("active", "job"),
+    args=("id", "token"),
+    idempotent=True,
+)
+
+
+def mark_started(keys: QueueKeys, job_id: JobId, token: Token) -> Call[Updated | Gone | Stale]:
+    """Record that an attempt has started, so that a lease expiry now counts against the job.
+
+    Call this just before running a job that was prefetched or whose `AttemptInfo.expired_attempt` is set. Until then, a
+    lease expiry is blamed on another job and is not counted. Safe to retry.
+    """
+    args = (job_id, check_token(token))
+    return Call(MARK_STARTED, (keys.active, keys.job(job_id)), args, partial(_decode_mark_started, job_id), job_id)
+
+
+def _decode_mark_started(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
+    match reply:
+        case [b"begun"]:
+            return Updated(job_id)
+        case [b"gone"]:
+            return Gone(job_id)
+        case [b"stale"]:
+            return Stale(job_id)
+        case _:
+            raise reply_error(MARK_STARTED, job_id, reply)
+
+
+GET_ATTEMPT_INFO = Transition(name="get_attempt_info", keys=("base",), args=(), more_args=("id",), idempotent=True)
+
+_AttemptInfoVerdict = AttemptInfo | Gone | Corrupt
+
+
+def get_attempt_info(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[tuple[AttemptInfo | Gone | Corrupt, ...]]:
+    """Read the state that earlier attempts left behind. A first attempt (token 1) has none.
+
+    Verdicts are in input order. The reply stops after 4 MiB of checkpoints, with at least one verdict; request the
+    remaining jobs again. Read-only.
+    """
+    check_batch("jobs", job_ids)
+    parsed_ids = tuple([JobId.parse(job_id) for job_id in job_ids])
+    return Call(
+        GET_ATTEMPT_INFO,
+        (keys.base,),
+        parsed_ids,
+        partial(_decode_get_attempt_info, keys.queue, parsed_ids),
+        keys.queue,
+    )
+
+
+def _decode_get_attempt_info(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -> tuple[_AttemptInfoVerdict, ...]:
+    with suppress(MalformedReplyError):
+        return decode_per_job(job_ids, reply, _decode_attempt_entry)
+    raise reply_error(GET_ATTEMPT_INFO, queue, reply)
+
+
+def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
+    match entry:
+        case b"gone":
+            return Gone(job_id)
+        case b"broken":
+            return Corrupt(job_id)
+        case [uncounted, checkpoint, cancel, unknown, lease_expired, not_started, crashes, failures, *optional]:
+            limit, awaited, *_ = *optional, None, None
+            awaited_token, *workflows = decode_bytes(awaited or b"0").split(b" ")
+            reason = None if cancel is None else decode_bytes(cancel).decode("utf-8", "replace")
+            checkpoint_data = None if checkpoint is None else decode_bytes(checkpoint)
+            return AttemptInfo(
+                job_id,
+                decode_int(uncounted),
+                checkpoint_data,
+                reason,
+                decode_int(unknown),
+                decode_int(lease_expired),
+                decode_int(not_started),
+                decode_int(crashes),
+                None if failures is None else decode_bytes(failures),
+                None if limit is None else decode_int(limit),
+                tuple(map(JobId.from_server, workflows)),
+                decode_int(awaited_token),
+            )
+        case _:
+            raise MalformedReplyError
+
+
+SAVE_CHECKPOINT = Transition(
+    name="save_checkpoint",
+    keys=("active", "job", "base"),
+    args=("id", "token", "checkpoint"),
+    idempotent=True,
+)
+
+
+def save_checkpoint(keys: QueueKeys, job_id: JobId, token: Token, checkpoint: bytes) -> Call[Updated | Gone | Stale]:
+    """Replace the job's checkpoint (at most 64 KiB), which later attempts read with `get_attempt_info`.
+
+    The checkpoint lasts until the job is deleted. Fails if the server is at `maxmemory`. Safe to retry.
+    """
+    args = (job_id, check_token(token), check_checkpoint(checkpoint))
+    return Call(
+        SAVE_CHECKPOINT,
+        (keys.active, keys.job(job_id), keys.base),
+        args,
+        partial(_decode_save_checkpoint, job_id),
+        job_id,
+    )
+
+
+def _decode_save_checkpoint(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
+    match reply:
+        case [b"saved"]:
+            return Updated(job_id)
+        case [b"gone"]:
+            return Gone(job_id)
+        case [b"stale"]:
+            return Stale(job_id)
+        case _:
+            raise reply_error(SAVE_CHECKPOINT, job_id, reply)
+
+
+UPDATE_PROGRESS = Transition(
+    name="update_progress",
+    keys=("job",),
+    args=("progress", "id", "base", "token"),
+    optional_args=1,
+    idempotent=True,
+)
+
+
+def update_progress(
+    keys: QueueKeys, job_id: JobId, progress: bytes, *, token: Token | None = None
+) -> Call[Updated | Gone | Stale]:
+    """Store a job's progress (at most 4 KiB) and publish it as an event.
+
+    Workers should pass `token`; without it the write is not fenced. Safe to retry, but the event is published again.
+    """
+    args: tuple[Arg, ...] = (check_progress(progress), job_id, keys.base)
+    if token is not None:
+        args = (*args, check_token(token))
+    return Call(
+        UPDATE_PROGRESS, (keys.job(job_id),), args, partial(decode_update_reply, UPDATE_PROGRESS, job_id), job_id
+    )
+
+
+ADD_LOG = Transition(
+    name="add_log",
+    keys=("job", "logs"),
+    args=("line", "keep", "token"),
+    optional_args=1,
+    idempotent=False,
+)
+
+
+def add_log(
+    keys: QueueKeys, job_id: JobId, line: bytes, *, keep: int | None = 1000, token: Token | None = None
+) -> Call[Logged | Gone | Stale]:
+    """Append a line to a job's log and publish it as an event.
+
+    The log keeps the last `keep` lines, or all of them if None. Workers should pass `token`; without it the write is
+    not fenced. Not safe to retry: the line would be appended twice.
+    """
+    args: tuple[Arg, ...] = (
+        check_bytes("line", line),
+        b"" if keep is None else check_number("keep", keep, minimum=1),
+    )
+    if token is not None:
+        args = (*args, check_token(token))
+    return Call(ADD_LOG, (keys.job(job_id), keys.job_logs(job_id)), args, partial(_decode_add_log, job_id), job_id)
+
+
+def _decode_add_log(job_id: JobId, reply: Reply) -> Logged | Gone | Stale:
+    match reply:
+        case int(-1):
+            return Gone(job_id)
+        case int(lines) if lines > 0:
+            return Logged(job_id, lines)
+        case ErrorReply(code="EMQSTALE"):
+            return Stale(job_id)
+        case _:
+            raise reply_error(ADD_LOG, job_id, reply)

@@ -1,0 +1,58 @@
+"""Records for running attempts."""
+
+from msgspec import Struct
+
+from echomq.protocol.ids import JobId
+
+__all__ = ["AttemptInfo", "Extended", "Logged", "NotExtended"]
+
+
+class Extended(Struct, frozen=True):
+    """The lease was renewed."""
+
+    job_id: JobId
+
+
+class NotExtended(Struct, frozen=True):
+    """The jobs whose leases `extend_many` could not renew. Empty if all were renewed."""
+
+    job_ids: tuple[JobId, ...]
+
+
+class AttemptInfo(Struct, frozen=True):
+    """The state that earlier attempts of a job left behind.
+
+    Attributes:
+        uncounted: Attempts that do not count against the attempt limit.
+        checkpoint: The most recently saved checkpoint.
+        cancel_reason: The reason of a pending cancellation request, or None if there is none.
+        unknown_deferrals: How many directly preceding attempts were deferred because the task was unknown.
+        expired_attempt: The attempt whose lease expiry left the job one expiry from being dead-lettered, or 0. If set,
+            call `mark_started` before running the job.
+        not_started: Attempts that were released before the handler started.
+        failures: The encoded record of failed attempts.
+        crashes: Attempts that ended with an expired lease or a crashed process.
+        max_attempts: The job's own attempt limit, if it has one.
+        workflows: The workflows that the job has started with `await_workflow`, in order.
+        awaiting_attempt: The last attempt that ended with `await_workflow`, not counting those in `not_started`, or 0.
+    """
+
+    job_id: JobId
+    uncounted: int
+    checkpoint: bytes | None = None
+    cancel_reason: str | None = None
+    unknown_deferrals: int = 0
+    expired_attempt: int = 0
+    not_started: int = 0
+    crashes: int = 0
+    failures: bytes | None = None
+    max_attempts: int | None = None
+    workflows: tuple[JobId, ...] = ()
+    awaiting_attempt: int = 0
+
+
+class Logged(Struct, frozen=True):
+    """The line was appended. `lines` is the new length of the log."""
+
+    job_id: JobId
+    lines: int

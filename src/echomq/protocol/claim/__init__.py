@@ -1,0 +1,1 @@
+"""Leasing jobs to workers. See docs/protocol/claiming.md."""

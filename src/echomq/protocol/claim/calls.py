@@ -1,0 +1,358 @@
+"""Transitions that lease jobs. Workers use `take`; see docs/protocol/claiming.md.
+
+The caller must acknowledge each job or renew its lease within `lease_ms`. If the reply to a claim is lost, its jobs
+stay leased until they are reaped.
+"""
+
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from echomq._utils.validation import check_number
+from echomq.errors import InvalidOptionError
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.claim.records import Claimed, ClaimedMany, Empty, LongPollResult, Taken
+from echomq.protocol.decoding import (
+    MalformedReplyError,
+    decode_claim,
+    decode_claims,
+    decode_claims_or_paused,
+    decode_int,
+    decode_job_id,
+    decode_job_ids,
+)
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Paused, Token
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.validation import check_lease, check_watcher
+
+__all__ = [
+    "CLAIM",
+    "CLAIM_MANY",
+    "GBCLAIM",
+    "GCLAIM",
+    "GWCLAIM",
+    "MAX_PARK_MS",
+    "TAKE",
+    "TAKE_BLOCKING",
+    "WAKE",
+    "claim",
+    "claim_many",
+    "gbclaim",
+    "gclaim",
+    "gwclaim",
+    "take",
+    "take_blocking",
+    "wake",
+]
+
+
+CLAIM = Transition(
+    name="claim",
+    keys=("pending", "active", "base"),
+    args=("lease_ms",),
+    idempotent=False,
+)
+
+
+def claim(keys: QueueKeys, *, lease_ms: int) -> Call[Claimed | Empty]:
+    """Lease the first job in the flat set.
+
+    This ignores a queue pause, so call `is_paused` first. If the first row is corrupt, the call raises
+    `WrongTypeError` and claims nothing. Not safe to retry.
+    """
+    return Call(
+        CLAIM,
+        (keys.pending, keys.active, keys.base),
+        (check_lease(lease_ms),),
+        partial(_decode_claim, keys.queue),
+        keys.queue,
+    )
+
+
+def _decode_claim(queue: str, reply: Reply) -> Claimed | Empty:
+    match reply:
+        case [bytes(job_id), (bytes() | None) as payload, int(token)]:
+            return Claimed(JobId.from_server(job_id), payload, Token(token))
+        case []:
+            return Empty()
+        case _:
+            raise reply_error(CLAIM, queue, reply)
+
+
+CLAIM_MANY = Transition(
+    name="claim_many",
+    keys=("pending", "active", "meta", "dead", "base"),
+    args=("lease_ms", "size"),
+    idempotent=False,
+)
+
+
+def claim_many(keys: QueueKeys, *, lease_ms: int, size: int) -> Call[ClaimedMany | Paused]:
+    """Lease up to `size` of the first jobs in the flat set. Not safe to retry."""
+    return Call(
+        CLAIM_MANY,
+        (keys.pending, keys.active, keys.meta, keys.dead, keys.base),
+        (check_lease(lease_ms), check_number("size", size, minimum=1, maximum=MAX_BATCH_SIZE)),
+        partial(_decode_claim_many, keys.queue),
+        keys.queue,
+    )
+
+
+def _decode_claim_many(queue: str, reply: Reply) -> ClaimedMany | Paused:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"claimed" | b"empty", int(remaining), corrupt, list(jobs)]:
+                return ClaimedMany(tuple([_decode_flat_claim(job) for job in jobs]), remaining, decode_job_ids(corrupt))
+            case [b"paused"]:
+                return Paused()
+            case _:
+                pass
+    raise reply_error(CLAIM_MANY, queue, reply)
+
+
+def _decode_flat_claim(reply: Reply) -> Claimed:
+    match reply:
+        case [job_id, (bytes() | None) as payload, token]:
+            return Claimed(decode_job_id(job_id), payload, Token(decode_int(token)))
+        case _:
+            raise MalformedReplyError
+
+
+GCLAIM = Transition(
+    name="gclaim",
+    keys=("ring", "active", "meta"),
+    args=("base", "lease_ms"),
+    optional_keys=1,
+    idempotent=False,
+)
+
+
+def gclaim(keys: QueueKeys, *, lease_ms: int) -> Call[Claimed | Empty | Paused]:
+    """Lease the first job of the next lane, ignoring the flat set. Not safe to retry."""
+    return Call(
+        GCLAIM,
+        (keys.ring, keys.active, keys.meta),
+        (keys.base, check_lease(lease_ms)),
+        partial(_decode_gclaim, keys.queue),
+        keys.queue,
+    )
+
+
+def _decode_gclaim(queue: str, reply: Reply) -> Claimed | Empty | Paused:
+    match reply:
+        case [b"paused"]:
+            return Paused()
+        case []:
+            return Empty()
+        case _:
+            try:
+                return decode_claim(reply)
+            except MalformedReplyError:
+                raise reply_error(GCLAIM, queue, reply) from None
+
+
+GWCLAIM = Transition(
+    name="gwclaim",
+    keys=("ring", "active", "meta"),
+    args=("base", "lease_ms"),
+    optional_keys=1,
+    idempotent=False,
+)
+
+
+def gwclaim(keys: QueueKeys, *, lease_ms: int) -> Call[tuple[Claimed, ...] | Paused]:
+    """Lease as many jobs from the next lane as its weight and limit allow. Not safe to retry."""
+    return Call(
+        GWCLAIM,
+        (keys.ring, keys.active, keys.meta),
+        (keys.base, check_lease(lease_ms)),
+        partial(_decode_lane_batch, GWCLAIM, keys.queue),
+        keys.queue,
+    )
+
+
+def _decode_lane_batch(transition: Transition, queue: str, reply: Reply) -> tuple[Claimed, ...] | Paused:
+    try:
+        return decode_claims_or_paused(reply)
+    except MalformedReplyError:
+        raise reply_error(transition, queue, reply) from None
+
+
+GBCLAIM = Transition(
+    name="gbclaim",
+    keys=("ring", "active", "meta"),
+    args=("base", "lease_ms", "cap"),
+    optional_args=1,
+    optional_keys=1,
+    idempotent=False,
+)
+
+
+def gbclaim(keys: QueueKeys, *, lease_ms: int, size: int = 100) -> Call[tuple[Claimed, ...] | Paused]:
+    """Lease up to `size` jobs from the next lane, within its limit. Not safe to retry."""
+    return Call(
+        GBCLAIM,
+        (keys.ring, keys.active, keys.meta),
+        (keys.base, check_lease(lease_ms), check_number("size", size, minimum=1, maximum=MAX_BATCH_SIZE)),
+        partial(_decode_lane_batch, GBCLAIM, keys.queue),
+        keys.queue,
+    )
+
+
+TAKE = Transition(
+    name="take",
+    keys=("ring", "pending", "active", "meta", "wake", "dead", "base"),
+    args=("lease_ms", "size", "worth", "watcher", "park_ms", "prefetch"),
+    optional_args=4,
+    idempotent=False,
+)
+
+TAKE_BLOCKING = replace(TAKE, args=(*TAKE.args, "block", "block_ms"), optional_args=0, blocking=True)
+"""`EMQ.TAKE ... BLOCK`. It has no script, because scripts cannot block."""
+
+MAX_PARK_MS: Final = 3_600_000
+"""The longest a worker may park: one hour."""
+
+
+def take(
+    keys: QueueKeys,
+    *,
+    lease_ms: int,
+    size: int,
+    wakeups: bytes = b"",
+    watcher: str | None = None,
+    park_ms: int = 1000,
+    prefetch: bool = False,
+) -> Call[Taken | Paused]:
+    """Lease jobs from the lanes and the flat set by weighted round-robin.
+
+    Not safe to retry.
+
+    Args:
+        keys: The queue's keys.
+        lease_ms: Lease duration.
+        size: Maximum number of jobs.
+        wakeups: The wake-up token the caller received, `b"beat"` if its wait timed out, or empty. Unused wake-ups are
+            forwarded to other workers.
+        watcher: A unique name for the caller. Among named callers, only one gets a shorter `wait_ms` to cover the next
+            due time. Call `wake` to give up that role.
+        park_ms: The longest the caller is willing to wait when there are no jobs.
+        prefetch: Whether the jobs may wait in the caller before they start. An expired lease then counts neither as an
+            attempt nor as a crash, unless the caller has called `mark_started`.
+    """
+    args = _take_args(lease_ms, size, wakeups, watcher, park_ms)
+    if prefetch:
+        args += (b"1",)
+    return Call(TAKE, _take_keys(keys), args, partial(_decode_take, keys.queue), keys.queue)
+
+
+def take_blocking(
+    keys: QueueKeys,
+    *,
+    lease_ms: int,
+    size: int,
+    wakeups: bytes = b"",
+    watcher: str | None = None,
+    park_ms: int = 1000,
+    block_ms: int,
+) -> Call[LongPollResult]:
+    """Like `take`, but block on the server for up to `block_ms` if there are no jobs.
+
+    Also returns when the caller becomes the watcher, and at the time it watches for. The server consumes wake-up tokens
+    on the caller's behalf. Requires the native module and a dedicated connection. Not safe to retry.
+    """
+    wait = (b"BLOCK", check_number("block_ms", block_ms, minimum=1, maximum=MAX_PARK_MS))
+    args = (*_take_args(lease_ms, size, wakeups, watcher, park_ms), b"", *wait)  # A long poll never prefetches.
+    return Call(TAKE_BLOCKING, _take_keys(keys), args, partial(_decode_take_blocking, keys.queue), keys.queue)
+
+
+def _take_keys(keys: QueueKeys) -> tuple[bytes, ...]:
+    return (keys.ring, keys.pending, keys.active, keys.meta, keys.wake, keys.dead, keys.base)
+
+
+def _take_args(lease_ms: int, size: int, wakeups: bytes, watcher: str | None, park_ms: int) -> tuple[Arg, ...]:
+    return (
+        check_lease(lease_ms),
+        check_number("size", size, minimum=1, maximum=MAX_BATCH_SIZE),
+        _check_wakeups(wakeups),
+        check_watcher(watcher),
+        check_number("park_ms", park_ms, minimum=1, maximum=MAX_PARK_MS),
+    )
+
+
+def _check_wakeups(wakeups: bytes) -> bytes:
+    if not isinstance(wakeups, bytes):
+        raise InvalidOptionError("wakeups", wakeups, "a wake-up token, b'beat' or b''")
+    return wakeups
+
+
+def _decode_take(queue: str, reply: Reply) -> Taken | Paused:
+    try:
+        return _decode_take_fields(reply)
+    except MalformedReplyError:
+        raise reply_error(TAKE, queue, reply) from None
+
+
+def _decode_take_blocking(queue: str, reply: Reply) -> LongPollResult:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"empty", 0, 0, 0, [], [], int(waited_ms)]:
+                # A timeout: a take that ran and found nothing would have set `due` or `wait_ms`.
+                return LongPollResult(None, waited_ms)
+            case [*fields, int(waited_ms)]:
+                return LongPollResult(_decode_take_fields(fields), max(0, waited_ms), can_block=waited_ms >= 0)
+            case ErrorReply(code="UNBLOCKED"):
+                return LongPollResult(None, 0)  # CLIENT UNBLOCK or a failover
+            case _:
+                pass
+    raise reply_error(TAKE_BLOCKING, queue, reply)
+
+
+def _decode_take_fields(reply: Reply) -> Taken | Paused:
+    match reply:
+        case [b"taken" | b"empty" | b"full" as status, 0 | 1 as more, 0 | 1 as due, wait, corrupt, list(jobs)]:
+            return Taken(
+                decode_claims(jobs),
+                more=more == 1,
+                full=status == b"full",
+                due=due == 1,
+                wait_ms=decode_int(wait),
+                corrupt=decode_job_ids(corrupt),
+            )
+        case [b"paused"]:
+            return Paused()
+        case _:
+            raise MalformedReplyError
+
+
+WAKE = Transition(
+    name="wake",
+    keys=("wake", "ring", "pending", "base"),
+    args=("worth", "watcher"),
+    optional_args=1,
+    idempotent=True,
+)
+
+
+def wake(keys: QueueKeys, *, wakeups: int, watcher: str | None = None) -> Call[bool]:
+    """Pass wake-ups and the watcher role on to another worker when the caller stops waiting.
+
+    The verdict is True if a token was pushed, and False if one is already queued or there is no work. Safe to retry.
+    """
+    return Call(
+        WAKE,
+        (keys.wake, keys.ring, keys.pending, keys.base),
+        (check_number("wakeups", wakeups, minimum=1, maximum=MAX_BATCH_SIZE), check_watcher(watcher)),
+        partial(_decode_wake, keys.queue),
+        keys.queue,
+    )
+
+
+def _decode_wake(queue: str, reply: Reply) -> bool:
+    if reply in (0, 1):
+        return reply == 1
+    raise reply_error(WAKE, queue, reply)

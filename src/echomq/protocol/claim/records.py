@@ -1,0 +1,75 @@
+"""Records for claiming jobs."""
+
+from msgspec import Struct
+
+from echomq.protocol.ids import JobId
+from echomq.protocol.records import Paused, Token
+
+__all__ = ["Claimed", "ClaimedMany", "Empty", "LongPollResult", "Taken"]
+
+
+class Claimed(Struct, frozen=True, gc=False):
+    """A job leased to the caller.
+
+    Attributes:
+        payload: The job's payload. None only if another client deleted it.
+        token: The fencing token to pass when renewing or acknowledging.
+        lane: The job's lane, or None for the flat set.
+    """
+
+    job_id: JobId
+    payload: bytes | None
+    token: Token
+    lane: str | None = None
+
+
+class Empty(Struct, frozen=True):
+    """No job is ready."""
+
+
+class ClaimedMany(Struct, frozen=True):
+    """The verdict of `claim_many`.
+
+    Attributes:
+        jobs: The claimed jobs in id order, possibly none. They share one lease deadline.
+        remaining: The number of jobs left in the flat set.
+        corrupt: Corrupt jobs that were dead-lettered instead.
+    """
+
+    jobs: tuple[Claimed, ...]
+    remaining: int
+    corrupt: tuple[JobId, ...] = ()
+
+
+class Taken(Struct, frozen=True):
+    """The verdict of `take`.
+
+    Attributes:
+        jobs: The claimed jobs in rotation order, possibly none. They share one lease deadline.
+        more: More jobs can be claimed right away.
+        full: Nothing was claimed because the queue is at its concurrency limit.
+        due: A job or schedule is due, or a lease has expired. Run maintenance.
+        wait_ms: How long the caller may wait for a wake-up before it calls `take` again.
+        corrupt: Corrupt jobs that were dead-lettered instead.
+    """
+
+    jobs: tuple[Claimed, ...]
+    more: bool
+    full: bool
+    due: bool
+    wait_ms: int
+    corrupt: tuple[JobId, ...] = ()
+
+
+class LongPollResult(Struct, frozen=True):
+    """The verdict of a blocking `take`.
+
+    Attributes:
+        verdict: The result, or None if the call timed out or was unblocked.
+        waited_ms: How long the call blocked on the server.
+        can_block: False if the server does not allow blocking, so that calling again immediately would spin.
+    """
+
+    verdict: Taken | Paused | None
+    waited_ms: int
+    can_block: bool = True

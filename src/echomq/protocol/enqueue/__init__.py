@@ -1,0 +1,1 @@
+"""Creating jobs, including unique jobs and flows. See docs/protocol/unique.md and interoperability.md."""

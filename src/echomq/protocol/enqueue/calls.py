@@ -1,0 +1,513 @@
+"""Transitions that create jobs, including unique jobs and flows.
+
+Enqueuing an existing id changes nothing and returns `Duplicate`. Once a job has completed, its id can be enqueued
+again. `max_attempts` sets the job's own attempt limit; None leaves it to the worker. `priority`, from
+-100 to 100, orders the job within its lane or the flat set: higher runs first.
+At a backlog limit, decoding the reply raises `QueueFullError`.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+from itertools import compress
+from typing import Final, TypeVar, cast
+
+from msgspec.structs import replace
+
+from echomq._utils.validation import check_number
+from echomq.errors import EchoMQError, QueueFullError
+from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
+from echomq.protocol.decoding import decode_job_id
+from echomq.protocol.enqueue.records import Children, Duplicate, Enqueued, FlowNode, NewJob, Scheduled, UniqueKey
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import LaneName, QueueKeys, check_lane
+from echomq.protocol.records import Gone
+from echomq.protocol.states import JobState
+from echomq.protocol.validation import (
+    check_batch,
+    check_bytes,
+    check_due,
+    check_limit,
+    check_max_attempts,
+    check_priority,
+)
+
+__all__ = [
+    "ENQUEUE",
+    "ENQUEUE_FLOW",
+    "ENQUEUE_MANY",
+    "ENQUEUE_UNIQUE",
+    "GENQUEUE",
+    "GET_CHILDREN",
+    "MAX_HOLD_MS",
+    "SCHEDULE",
+    "SWEEP_UNIQUE",
+    "decode_enqueue_many",
+    "enqueue",
+    "enqueue_at",
+    "enqueue_error",
+    "enqueue_flow",
+    "enqueue_in",
+    "enqueue_many",
+    "enqueue_uniform",
+    "enqueue_unique",
+    "genqueue",
+    "get_children",
+    "jobs_in",
+    "select_jobs",
+    "sweep_unique",
+    "verdict_for",
+]
+
+T = TypeVar("T")
+
+
+def enqueue_error(transition: Transition, queue: str, subject: object, reply: Reply) -> EchoMQError:
+    """Like `reply_error`, but also recognize the reply of an enqueue at a backlog limit."""
+    match reply:
+        case [b"full", bytes(group), int(backlog), int(limit)]:
+            lane = group.decode(errors="replace") or None
+            return QueueFullError(queue, lane, backlog, limit, operation=f"{transition.name} of {subject}")
+        case _:
+            return reply_error(transition, subject, reply)
+
+
+ENQUEUE = Transition(
+    name="enqueue",
+    keys=("job", "pending", "wake"),
+    args=("id", "payload", "max_attempts", "priority"),
+    optional_args=2,
+    optional_keys=1,
+    idempotent=True,
+    stores="jobs",
+)
+
+
+def enqueue(
+    keys: QueueKeys, job_id: JobId, payload: bytes, *, max_attempts: int | None = None, priority: int = 0
+) -> Call[Enqueued | Duplicate]:
+    """Add a job to the flat set and wake a worker. Safe to retry until the job completes."""
+    args: tuple[Arg, ...] = (job_id, check_bytes("payload", payload))
+    if priority:
+        args = (*args, _encode_max_attempts(max_attempts), check_priority(priority))
+    elif max_attempts is not None:
+        args = (*args, check_max_attempts(max_attempts))
+    return Call(
+        ENQUEUE, (keys.job(job_id), keys.pending, keys.wake), args, partial(_decode_enqueue, keys.queue, job_id), job_id
+    )
+
+
+def _encode_max_attempts(max_attempts: int | None) -> Arg:
+    return b"" if max_attempts is None else check_max_attempts(max_attempts)
+
+
+def _decode_enqueue(queue: str, job_id: JobId, reply: Reply) -> Enqueued | Duplicate:
+    if reply == 1:
+        return Enqueued(job_id)
+    if reply == 0:
+        return Duplicate(job_id)
+    raise enqueue_error(ENQUEUE, queue, job_id, reply)
+
+
+ENQUEUE_MANY = Transition(
+    name="enqueue_many",
+    keys=("pending", "base"),
+    args=(),
+    more_args=("id", "payload", "max_attempts", "group", "priority"),
+    idempotent=True,
+    stores="jobs",
+)
+
+
+def enqueue_many(keys: QueueKeys, jobs: Sequence[NewJob]) -> Call[tuple[Enqueued | Duplicate, ...]]:
+    """Add several jobs atomically and return one verdict per job, in order.
+
+    An id that appears twice is a `Duplicate` the second time. An invalid id or corrupt key rejects the whole batch.
+    A backlog limit only rejects the jobs that do not fit, and the `QueueFullError` has the `verdicts` of the others.
+    Safe to retry until one of the jobs completes.
+    """
+    check_batch("jobs", jobs)
+    ids = tuple([JobId.parse(new_job.job_id) for new_job in jobs])
+    args: list[Arg] = []
+    for job_id, new_job in zip(ids, jobs, strict=True):
+        attempt_limit = b"" if new_job.max_attempts is None else check_max_attempts(new_job.max_attempts)
+        group = b"" if new_job.lane is None else check_lane(new_job.lane)
+        priority = check_priority(new_job.priority) if new_job.priority else b""
+        args += (job_id, check_bytes("payload", new_job.payload), attempt_limit, group, priority)
+    return Call(
+        ENQUEUE_MANY, (keys.pending, keys.base), args, partial(decode_enqueue_many, keys.queue, ids), keys.queue
+    )
+
+
+def enqueue_uniform(
+    keys: QueueKeys,
+    job_ids: Sequence[JobId],
+    payloads: Sequence[bytes],
+    *,
+    max_attempts: int | None,
+    lane: LaneName | None,
+    priority: int = 0,
+) -> Call[tuple[Enqueued | Duplicate, ...]]:
+    """Faster `enqueue_many` for jobs that differ only in their payload. Safe to retry until one completes."""
+    check_batch("jobs", job_ids)
+    if {*map(type, payloads)} != {bytes}:
+        for payload in payloads:
+            check_bytes("payload", payload)
+    step = len(ENQUEUE_MANY.more_args)
+    args = [b""] * (step * len(job_ids))
+    args[0::step] = job_ids
+    args[1::step] = payloads
+    if max_attempts is not None:
+        args[2::step] = [b"%d" % check_max_attempts(max_attempts)] * len(job_ids)
+    if lane is not None:
+        args[3::step] = [check_lane(lane)] * len(job_ids)
+    if priority:
+        args[4::step] = [b"%d" % check_priority(priority)] * len(job_ids)
+    return Call(
+        ENQUEUE_MANY,
+        (keys.pending, keys.base),
+        args,
+        partial(decode_enqueue_many, keys.queue, tuple(job_ids)),
+        keys.queue,
+    )
+
+
+def decode_enqueue_many(
+    queue: str, job_ids: tuple[JobId, ...], reply: Reply, transition: Transition = ENQUEUE_MANY
+) -> tuple[Enqueued | Duplicate, ...]:
+    """Convert the reply of a batch transition to one verdict per job."""
+    if reply == [1] * len(job_ids):
+        return tuple([Enqueued(job_id) for job_id in job_ids])
+    if isinstance(reply, list) and len(reply) == len(job_ids) and all(status in (0, 1) for status in reply):
+        return tuple(
+            [
+                Enqueued(job_id) if status == 1 else Duplicate(job_id)
+                for job_id, status in zip(job_ids, reply, strict=True)
+            ]
+        )
+    if isinstance(reply, list) and len(reply) == len(job_ids):
+        rejections = [status for status in reply if status not in (0, 1)]
+        error = enqueue_error(transition, queue, queue, rejections[0])
+        if isinstance(error, QueueFullError):
+            error.verdicts = [
+                Enqueued(job_id) if status == 1 else Duplicate(job_id) if status == 0 else None
+                for job_id, status in zip(job_ids, reply, strict=True)
+            ]
+            raise error
+    raise reply_error(transition, queue, reply)
+
+
+GENQUEUE = Transition(
+    name="genqueue",
+    keys=("job", "lane", "ring", "paused", "glimit", "gactive", "wake", "lanes"),
+    args=("id", "payload", "group", "max_attempts", "priority"),
+    optional_args=2,
+    optional_keys=1,
+    idempotent=True,
+    stores="jobs",
+)
+
+
+def genqueue(
+    keys: QueueKeys,
+    job_id: JobId,
+    payload: bytes,
+    *,
+    lane: LaneName,
+    max_attempts: int | None = None,
+    priority: int = 0,
+) -> Call[Enqueued | Duplicate]:
+    """Add a job to a lane, and wake a worker if the lane is serviceable. Safe to retry until the job completes."""
+    args: tuple[Arg, ...] = (job_id, check_bytes("payload", payload), check_lane(lane))
+    if priority:
+        args = (*args, _encode_max_attempts(max_attempts), check_priority(priority))
+    elif max_attempts is not None:
+        args = (*args, check_max_attempts(max_attempts))
+    return Call(
+        GENQUEUE,
+        (
+            keys.job(job_id),
+            keys.lane(lane),
+            keys.ring,
+            keys.paused,
+            keys.group_limit,
+            keys.group_active,
+            keys.wake,
+            keys.lanes,
+        ),
+        args,
+        partial(_decode_genqueue, keys.queue, job_id),
+        job_id,
+    )
+
+
+def _decode_genqueue(queue: str, job_id: JobId, reply: Reply) -> Enqueued | Duplicate:
+    match reply:
+        case int(1):
+            return Enqueued(job_id)
+        case int(0):
+            return Duplicate(job_id)
+        case _:
+            raise enqueue_error(GENQUEUE, queue, job_id, reply)
+
+
+SCHEDULE = Transition(
+    name="schedule",
+    keys=("job", "schedule", "wake"),
+    args=("id", "payload", "mode", "value", "max_attempts", "group", "priority"),
+    optional_args=3,
+    optional_keys=1,
+    idempotent=True,
+    stores="jobs",
+)
+
+
+def enqueue_at(
+    keys: QueueKeys,
+    job_id: JobId,
+    payload: bytes,
+    *,
+    at_ms: int,
+    lane: LaneName | None = None,
+    max_attempts: int | None = None,
+    priority: int = 0,
+) -> Call[Scheduled | Duplicate]:
+    """Add a job that becomes ready at the Unix time `at_ms`. Safe to retry until the job completes."""
+    return _schedule(keys, job_id, payload, check_due(delay_ms=None, at_ms=at_ms), lane, max_attempts, priority)
+
+
+def enqueue_in(
+    keys: QueueKeys,
+    job_id: JobId,
+    payload: bytes,
+    *,
+    delay_ms: int,
+    lane: LaneName | None = None,
+    max_attempts: int | None = None,
+    priority: int = 0,
+) -> Call[Scheduled | Duplicate]:
+    """Add a job that becomes ready after `delay_ms`. Safe to retry until the job completes."""
+    return _schedule(keys, job_id, payload, check_due(delay_ms=delay_ms, at_ms=None), lane, max_attempts, priority)
+
+
+def _schedule(
+    keys: QueueKeys,
+    job_id: JobId,
+    payload: bytes,
+    due: tuple[bytes, int],
+    lane: LaneName | None,
+    max_attempts: int | None,
+    priority: int,
+) -> Call[Scheduled | Duplicate]:
+    args: tuple[Arg, ...] = (job_id, check_bytes("payload", payload), *due)
+    attempt_limit = _encode_max_attempts(max_attempts)
+    if priority:
+        args = (*args, attempt_limit, b"" if lane is None else check_lane(lane), check_priority(priority))
+    elif lane is not None:
+        args = (*args, attempt_limit, check_lane(lane))
+    elif max_attempts is not None:
+        args = (*args, attempt_limit)
+    return Call(
+        SCHEDULE,
+        (keys.job(job_id), keys.schedule, keys.wake),
+        args,
+        partial(_decode_schedule, keys.queue, job_id),
+        job_id,
+    )
+
+
+def _decode_schedule(queue: str, job_id: JobId, reply: Reply) -> Scheduled | Duplicate:
+    match reply:
+        case int(1):
+            return Scheduled(job_id)
+        case int(0):
+            return Duplicate(job_id)
+        case _:
+            raise enqueue_error(SCHEDULE, queue, job_id, reply)
+
+
+# Its handle is in flows.py.
+ENQUEUE_FLOW = Transition(
+    name="enqueue_flow",
+    keys=("pending", "base"),
+    args=(),
+    more_args=("id", "payload", "max_attempts", "group", "children", "parent", "parent_queue", "policy"),
+    idempotent=True,
+    stores="jobs",
+)
+
+# Its handle is in unique.py.
+ENQUEUE_UNIQUE = Transition(
+    name="enqueue_unique",
+    keys=("job", "dedup", "unique", "schedule", "base"),
+    args=(
+        "id",
+        "payload",
+        "max_attempts",
+        "group",
+        "mode",
+        "value",
+        "did",
+        "rule",
+        "period_ms",
+        "max_delay_ms",
+        "priority",
+    ),
+    idempotent=True,
+    stores="jobs",
+)
+
+# The functions below accept the calls of any transition that stores jobs.
+
+
+def jobs_in(call: Call[object]) -> list[tuple[JobId, bytes]]:
+    """Return the id and payload of each job that a call enqueues."""
+    step = len(call.transition.more_args) or len(call.args)
+    return cast("list[tuple[JobId, bytes]]", list(zip(call.args[::step], call.args[1::step], strict=True)))
+
+
+def select_jobs(call: Call[T], selected: Sequence[bool]) -> Call[T]:
+    """Return a call that enqueues only the selected jobs, of which there must be at least one."""
+    if all(selected):
+        return call
+    step = len(call.transition.more_args)
+    args = [
+        arg for start in compress(range(0, len(call.args), step), selected) for arg in call.args[start : start + step]
+    ]
+    job_ids = cast("tuple[JobId, ...]", tuple(args[::step]))
+    return replace(
+        call, args=args, decode=partial(decode_enqueue_many, str(call.subject), job_ids, transition=call.transition)
+    )
+
+
+def verdict_for(call: Call[T], is_new: Sequence[bool]) -> T:
+    """Return the verdict of a call, given which of its jobs are new."""
+    statuses = [int(flag) for flag in is_new]
+    return call.decode(statuses if call.transition.more_args else statuses[0])
+
+
+MAX_HOLD_MS: Final = 10**12
+"""The longest period or debounce delay, about 31 years."""
+
+
+def enqueue_unique(
+    keys: QueueKeys,
+    job_id: JobId,
+    payload: bytes,
+    key: UniqueKey,
+    *,
+    lane: LaneName | None = None,
+    delay_ms: int | None = None,
+    at_ms: int | None = None,
+    max_attempts: int | None = None,
+    priority: int = 0,
+) -> Call[Enqueued | Scheduled | Duplicate]:
+    """Add a job, ready or with a due time, unless another job holds `key`. Safe to retry until the job completes.
+
+    `Duplicate` names the holder, or `job_id` if that id exists.
+    """
+    is_ready = delay_ms is None and at_ms is None
+    due: tuple[Arg, Arg] = (b"", b"") if is_ready else check_due(delay_ms=delay_ms, at_ms=at_ms)
+    return Call(
+        ENQUEUE_UNIQUE,
+        (keys.job(job_id), keys.dedup(key.dedup_id), keys.unique, keys.schedule, keys.base),
+        (
+            job_id,
+            check_bytes("payload", payload),
+            b"" if max_attempts is None else check_max_attempts(max_attempts),
+            b"" if lane is None else check_lane(lane),
+            *due,
+            key.dedup_id.encode(),
+            key.rule.encode(),
+            check_number("period_ms", key.period_ms, maximum=MAX_HOLD_MS),
+            b"" if key.max_delay_ms is None else check_number("max_delay_ms", key.max_delay_ms, maximum=MAX_HOLD_MS),
+            check_priority(priority),
+        ),
+        partial(_decode_enqueue_unique, keys.queue, job_id, Enqueued if is_ready else Scheduled),
+        job_id,
+    )
+
+
+def _decode_enqueue_unique(
+    queue: str, job_id: JobId, created: type[Enqueued | Scheduled], reply: Reply
+) -> Enqueued | Scheduled | Duplicate:
+    if reply == 1:
+        return created(job_id)
+    if reply == 0:
+        return Duplicate(job_id)
+    if isinstance(reply, bytes):
+        return Duplicate(decode_job_id(reply))
+    raise enqueue_error(ENQUEUE_UNIQUE, queue, job_id, reply)
+
+
+SWEEP_UNIQUE = Transition(name="sweep_unique", keys=("unique", "base"), args=("recheck_ms", "limit"), idempotent=True)
+
+
+def sweep_unique(keys: QueueKeys, *, recheck_ms: int, limit: int = 100) -> Call[int]:
+    """Check up to `limit` unique keys, delete those that no job holds, and return how many were checked.
+
+    The others are checked again after `recheck_ms`. Safe to retry.
+    """
+    args = (check_number("recheck_ms", recheck_ms, minimum=1, maximum=MAX_HOLD_MS), check_limit(limit))
+    return Call(SWEEP_UNIQUE, (keys.unique, keys.base), args, partial(_decode_sweep_unique, keys.queue), keys.queue)
+
+
+def _decode_sweep_unique(queue: str, reply: Reply) -> int:
+    if isinstance(reply, int) and reply >= 0:
+        return reply
+    raise reply_error(SWEEP_UNIQUE, queue, reply)
+
+
+def enqueue_flow(keys: QueueKeys, jobs: Sequence[FlowNode]) -> Call[tuple[Enqueued | Duplicate, ...]]:
+    """Add the jobs of a flow that belong to one queue, parents first, and return one verdict per job.
+
+    Safe to retry until the topmost job completes. A job that its parent no longer waits for is a `Duplicate`.
+    """
+    check_batch("jobs", jobs)
+    ids = tuple([JobId.parse(job.job_id) for job in jobs])
+    args: list[Arg] = []
+    for job_id, job in zip(ids, jobs, strict=True):
+        args += (
+            job_id,
+            check_bytes("payload", job.payload),
+            b"" if job.max_attempts is None else check_max_attempts(job.max_attempts),
+            b"" if job.lane is None else check_lane(job.lane),
+            check_number("children", job.children),
+            job.parent or b"",
+            (job.parent_queue or "").encode(),
+            b"id" if job.ignore_failure else b"fp",
+        )
+    return Call(
+        ENQUEUE_FLOW,
+        (keys.pending, keys.base),
+        args,
+        partial(decode_enqueue_many, keys.queue, ids, transition=ENQUEUE_FLOW),
+        keys.queue,
+    )
+
+
+GET_CHILDREN = Transition(name="get_children", keys=("job",), args=(), idempotent=True)
+
+
+def get_children(keys: QueueKeys, job_id: JobId) -> Call[Children | Gone]:
+    """Read the results and errors that a flow parent has received. Read-only."""
+    return Call(GET_CHILDREN, (keys.job(job_id),), (), partial(_decode_get_children, job_id), job_id)
+
+
+def _decode_get_children(job_id: JobId, reply: Reply) -> Children | Gone:
+    match reply:
+        case [b"gone"]:
+            return Gone(job_id)
+        case [bytes(state), int(remaining), list(results), list(ignored), list(failed)]:
+            errors = _by_id([*ignored, *failed])
+            return Children(
+                is_waiting=state == JobState.AWAITING_CHILDREN.encode(),
+                remaining=remaining,
+                results=_by_id(results),
+                errors={child: error.decode(errors="replace") for child, error in errors.items()},
+            )
+        case _:
+            raise reply_error(GET_CHILDREN, job_id, reply)
+
+
+def _by_id(fields: list[bytes]) -> dict[JobId, bytes]:
+    return {JobId.parse(child): value for child, value in zip(fields[::2], fields[1::2], strict=True)}

@@ -1,0 +1,119 @@
+"""Records for enqueuing jobs, unique jobs and flows."""
+
+from collections.abc import Sequence
+from enum import StrEnum
+
+from msgspec import Struct
+
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import LaneName
+
+__all__ = ["Children", "Duplicate", "Enqueued", "FlowJob", "FlowNode", "NewJob", "Scheduled", "UniqueKey", "UniqueRule"]
+
+
+class NewJob(Struct, frozen=True, gc=False):
+    """An item of `enqueue_many`. Without `max_attempts`, the worker's limit applies."""
+
+    job_id: JobId
+    payload: bytes
+    max_attempts: int | None = None
+    lane: LaneName | None = None
+    priority: int = 0
+
+
+class UniqueRule(StrEnum):
+    """How long a job holds its unique key."""
+
+    FINISHED = "finished"
+    STARTED = "started"
+    DEBOUNCE = "debounce"
+    """Like `STARTED`, but a duplicate replaces the payload and the due time of the holder."""
+
+
+class UniqueKey(Struct, frozen=True, gc=False):
+    """The key of a unique job.
+
+    Attributes:
+        dedup_id: The name of the key, which is local to one shard of a queue.
+        rule: How long a job holds the key.
+        period_ms: The key is also held for this long after the enqueue, unless its job is dead or was deleted.
+        max_delay_ms: How long debouncing may postpone the job in total.
+    """
+
+    dedup_id: str
+    rule: UniqueRule = UniqueRule.FINISHED
+    period_ms: int = 0
+    max_delay_ms: int | None = None
+
+
+class Enqueued(Struct, frozen=True, gc=False):
+    """The job was created and is ready to run."""
+
+    job_id: JobId
+
+
+class Scheduled(Struct, frozen=True, gc=False):
+    """The job is waiting for its due time, either as a new job or as a retry."""
+
+    job_id: JobId
+
+
+class Duplicate(Struct, frozen=True, gc=False):
+    """A job with this id already exists and was left unchanged. After a retried enqueue, this means success.
+
+    For a unique job, `job_id` can also be the job that holds the key.
+    """
+
+    job_id: JobId
+
+
+class FlowJob(Struct, frozen=True):
+    """A job for `enqueue_flow`. It runs once its children have finished.
+
+    Attributes:
+        payload: The job's data.
+        children: The jobs to wait for, which may have children of their own.
+        queue: Defaults to the parent's queue.
+        lane: The lane to put the job in.
+        job_id: An id from `mint`. Defaults to a new id.
+        max_attempts: Overrides the worker's maximum number of attempts.
+        ignore_failure: Whether the parent still runs if this job is dead-lettered or deleted. By default the parent is
+            dead-lettered too.
+    """
+
+    payload: bytes
+    children: Sequence["FlowJob"] = ()
+    queue: str | None = None
+    lane: LaneName | None = None
+    job_id: JobId | str | None = None
+    max_attempts: int | None = None
+    ignore_failure: bool = False
+
+
+class FlowNode(Struct, frozen=True, gc=False):
+    """An item of the `enqueue_flow` transition. `parent_queue` is a wire name, or None for the job's own queue."""
+
+    job_id: JobId
+    payload: bytes
+    max_attempts: int | None = None
+    lane: LaneName | None = None
+    children: int = 0
+    parent: JobId | None = None
+    parent_queue: str | None = None
+    ignore_failure: bool = False
+
+
+class Children(Struct, frozen=True, kw_only=True):
+    """What the children of a flow parent have reported.
+
+    Attributes:
+        is_waiting: Whether the parent is still awaiting its children.
+        remaining: The number of children that have neither completed nor failed with `ignore_failure`.
+        results: The results by child id. The id of a child stands in for an empty result.
+        errors: The errors of the children that failed, by id.
+    """
+
+    is_waiting: bool
+    remaining: int
+    results: dict[JobId, bytes]
+    errors: dict[JobId, str]

@@ -1,0 +1,1 @@
+"""Managing existing jobs: cancel, remove, reprocess, reschedule and update."""

@@ -1,0 +1,301 @@
+"""Transitions that manage existing jobs: cancel, remove, reprocess, reschedule and update."""
+
+import re
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from echomq.errors import InvalidOptionError
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.decoding import MalformedReplyError, decode_id_cursor, decode_int, decode_update_reply
+from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.records import (
+    AlreadyDead,
+    Cancelled,
+    CancelRequested,
+    Locked,
+    NotDead,
+    NotScheduled,
+    Promoted,
+    Removed,
+    Reprocessed,
+    ReprocessedMany,
+    Rescheduled,
+)
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Gone, Stale, Token, Updated
+from echomq.protocol.validation import check_bytes, check_due, check_limit, check_token, truncate_utf8
+
+__all__ = [
+    "CANCEL",
+    "MAX_REASON_BYTES",
+    "PROMOTE_NOW",
+    "REMOVE",
+    "REPROCESS",
+    "REPROCESS_MANY",
+    "RESCHEDULE",
+    "UPDATE_DATA",
+    "cancel",
+    "promote_now",
+    "remove",
+    "reprocess",
+    "reprocess_many",
+    "reschedule",
+    "update_data",
+]
+
+
+CANCEL = Transition(
+    name="cancel",
+    keys=("job", "pending", "active", "schedule", "dead", "base"),
+    args=("id", "reason"),
+    idempotent=True,
+)
+
+MAX_REASON_BYTES: Final = 4096
+"""Cancellation reasons are truncated to this many bytes of UTF-8."""
+
+_CancelVerdict = Cancelled | CancelRequested | AlreadyDead | Gone | Locked
+_CANCEL_VERDICTS: Final[dict[bytes, Callable[[JobId], _CancelVerdict]]] = {
+    b"cancelled": Cancelled,
+    b"asked": CancelRequested,
+    b"dead": AlreadyDead,
+    b"gone": Gone,
+    b"locked": Locked,
+}
+
+
+def cancel(
+    keys: QueueKeys, job_id: JobId, *, reason: str = ""
+) -> Call[Cancelled | CancelRequested | AlreadyDead | Gone | Locked]:
+    """Delete a waiting job, or ask the worker to stop an active one.
+
+    For an active job, the request is stored in the row and published on the `cancels` channel. A flow parent treats a
+    cancelled child as failed. A corrupt job raises an error; use `remove` instead.
+
+    Safe to retry: the second call returns `Gone`, or publishes the request again.
+    """
+    sets = (keys.pending, keys.active, keys.schedule, keys.dead)
+    args = (job_id, truncate_utf8("reason", reason, MAX_REASON_BYTES))
+    return Call(CANCEL, (keys.job(job_id), *sets, keys.base), args, partial(_decode_cancel, job_id), job_id)
+
+
+def _decode_cancel(job_id: JobId, reply: Reply) -> _CancelVerdict:
+    match reply:
+        case [bytes() as status] if status in _CANCEL_VERDICTS:
+            return _CANCEL_VERDICTS[status](job_id)
+        case _:
+            raise reply_error(CANCEL, job_id, reply)
+
+
+REMOVE = Transition(
+    name="remove",
+    keys=("job", "pending", "active", "schedule", "dead", "dedup"),
+    args=("id", "did"),
+    idempotent=True,
+)
+
+
+def remove(keys: QueueKeys, job_id: JobId, *, dedup_id: str | None = None) -> Call[Removed | Gone | Locked]:
+    """Delete a job in any state, even a corrupt one, along with its log and stored result.
+
+    A worker that is running it gets `Gone` when it acknowledges. A flow parent is not notified. `dedup_id` is released
+    if it refers to this job. Safe to retry: the second call returns `Gone`.
+    """
+    dedup_key = keys.base + b"de:" if dedup_id is None else keys.dedup(dedup_id)
+    return Call(
+        REMOVE,
+        (keys.job(job_id), keys.pending, keys.active, keys.schedule, keys.dead, dedup_key),
+        (job_id, b"" if dedup_id is None else dedup_id.encode()),
+        partial(_decode_remove, job_id),
+        job_id,
+    )
+
+
+def _decode_remove(job_id: JobId, reply: Reply) -> Removed | Gone | Locked:
+    match reply:
+        case int(1):
+            return Removed(job_id)
+        case int(-1):
+            return Gone(job_id)
+        case ErrorReply(code="EMQLOCK"):
+            return Locked(job_id)
+        case _:
+            raise reply_error(REMOVE, job_id, reply)
+
+
+REPROCESS = Transition(
+    name="reprocess",
+    keys=("job", "dead", "pending"),
+    args=("id", "fresh"),
+    optional_args=1,
+    idempotent=True,
+)
+
+
+def reprocess(keys: QueueKeys, job_id: JobId, *, reset_attempts: bool = False) -> Call[Reprocessed | NotDead | Gone]:
+    """Make a dead job ready again.
+
+    Without `reset_attempts`, a job that had used all its attempts gets only one more. Safe to retry: the second call
+    returns `NotDead`.
+    """
+    args = (job_id, b"1") if reset_attempts else (job_id,)
+    return Call(
+        REPROCESS, (keys.job(job_id), keys.dead, keys.pending), args, partial(_decode_reprocess, job_id), job_id
+    )
+
+
+def _decode_reprocess(job_id: JobId, reply: Reply) -> Reprocessed | NotDead | Gone:
+    match reply:
+        case int(1):
+            return Reprocessed(job_id)
+        case int(-1):
+            return Gone(job_id)
+        case ErrorReply(code="EMQSTATE"):
+            return NotDead(job_id)
+        case _:
+            raise reply_error(REPROCESS, job_id, reply)
+
+
+REPROCESS_MANY = Transition(
+    name="reprocess_many",
+    keys=("dead", "base"),
+    args=("limit", "after", "fresh", "spared"),
+    optional_args=1,
+    idempotent=True,
+)
+
+_REASON_PATTERN: Final = re.compile(r"[a-z]+")
+
+
+def reprocess_many(
+    keys: QueueKeys,
+    *,
+    limit: int = 100,
+    after: JobId | None = None,
+    reset_attempts: bool = False,
+    skip_reasons: Sequence[str] = (),
+) -> Call[ReprocessedMany]:
+    """Reprocess one batch of dead jobs, oldest first.
+
+    Skips corrupt jobs and jobs whose error starts with `<reason>:` for one of `skip_reasons`. Pass the verdict's
+    `after` to the next call until it is None. Safe to retry.
+    """
+    args = (check_limit(limit), b"" if after is None else JobId.parse(after), b"1" if reset_attempts else b"")
+    skip_args = (_encode_skip_reasons(skip_reasons),) if skip_reasons else ()
+    return Call(
+        REPROCESS_MANY,
+        (keys.dead, keys.base),
+        (*args, *skip_args),
+        partial(_decode_reprocess_many, keys.queue),
+        keys.queue,
+    )
+
+
+def _encode_skip_reasons(reasons: Sequence[str]) -> bytes:
+    if isinstance(reasons, str) or not all(
+        isinstance(word, str) and _REASON_PATTERN.fullmatch(word) for word in reasons
+    ):
+        raise InvalidOptionError("skip_reasons", reasons, "a sequence of lowercase words, such as ['cancelled']")
+    return " ".join(reasons).encode()
+
+
+def _decode_reprocess_many(queue: str, reply: Reply) -> ReprocessedMany:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"reprocessed", int(count), after]:
+                return ReprocessedMany(count, decode_id_cursor(after))
+            case _:
+                pass
+    raise reply_error(REPROCESS_MANY, queue, reply)
+
+
+RESCHEDULE = Transition(
+    name="reschedule",
+    keys=("job", "schedule", "wake"),
+    optional_keys=1,
+    args=("id", "mode", "value"),
+    # A delay is relative to when the call arrives, so a retry would move the job again.
+    idempotent=False,
+)
+
+
+def reschedule(
+    keys: QueueKeys, job_id: JobId, *, delay_ms: int | None = None, at_ms: int | None = None
+) -> Call[Rescheduled | NotScheduled | Gone]:
+    """Change the due time of a scheduled job. Pass exactly one of `delay_ms` and `at_ms`.
+
+    Not safe to retry with `delay_ms`, which would restart the delay.
+    """
+    args = (job_id, *check_due(delay_ms=delay_ms, at_ms=at_ms))
+    return Call(
+        RESCHEDULE, (keys.job(job_id), keys.schedule, keys.wake), args, partial(_decode_reschedule, job_id), job_id
+    )
+
+
+def _decode_reschedule(job_id: JobId, reply: Reply) -> Rescheduled | NotScheduled | Gone:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"scheduled", due]:
+                return Rescheduled(job_id, decode_int(due))
+            case [b"not_scheduled"]:
+                return NotScheduled(job_id)
+            case [b"gone"]:
+                return Gone(job_id)
+            case _:
+                pass
+    raise reply_error(RESCHEDULE, job_id, reply)
+
+
+PROMOTE_NOW = Transition(
+    name="promote_now",
+    keys=("job", "schedule", "base"),
+    args=("id",),
+    idempotent=True,
+)
+
+
+def promote_now(keys: QueueKeys, job_id: JobId) -> Call[Promoted | NotScheduled | Gone]:
+    """Make a scheduled job ready immediately. Safe to retry: the second call returns `NotScheduled`."""
+    return Call(
+        PROMOTE_NOW,
+        (keys.job(job_id), keys.schedule, keys.base),
+        (job_id,),
+        partial(_decode_promote_now, job_id),
+        job_id,
+    )
+
+
+def _decode_promote_now(job_id: JobId, reply: Reply) -> Promoted | NotScheduled | Gone:
+    match reply:
+        case [b"promoted"]:
+            return Promoted(job_id)
+        case [b"not_scheduled"]:
+            return NotScheduled(job_id)
+        case [b"gone"]:
+            return Gone(job_id)
+        case _:
+            raise reply_error(PROMOTE_NOW, job_id, reply)
+
+
+UPDATE_DATA = Transition(
+    name="update_data",
+    keys=("job",),
+    args=("payload", "token"),
+    optional_args=1,
+    idempotent=True,
+)
+
+
+def update_data(
+    keys: QueueKeys, job_id: JobId, payload: bytes, *, token: Token | None = None
+) -> Call[Updated | Gone | Stale]:
+    """Replace the payload that the job's next attempt receives.
+
+    Workers should pass `token`; without it the write is not fenced. Safe to retry.
+    """
+    args: tuple[Arg, ...] = (check_bytes("payload", payload),)
+    if token is not None:
+        args = (*args, check_token(token))
+    return Call(UPDATE_DATA, (keys.job(job_id),), args, partial(decode_update_reply, UPDATE_DATA, job_id), job_id)

@@ -1,0 +1,87 @@
+"""Records for managing existing jobs."""
+
+from msgspec import Struct
+
+from echomq.protocol.ids import JobId
+
+__all__ = [
+    "AlreadyDead",
+    "CancelRequested",
+    "Cancelled",
+    "Locked",
+    "NotDead",
+    "NotScheduled",
+    "Promoted",
+    "Removed",
+    "Reprocessed",
+    "ReprocessedMany",
+    "Rescheduled",
+]
+
+
+class Promoted(Struct, frozen=True):
+    """The scheduled job is now ready."""
+
+    job_id: JobId
+
+
+class Rescheduled(Struct, frozen=True):
+    """The job has a new due time."""
+
+    job_id: JobId
+    due_at_ms: int
+
+
+class NotScheduled(Struct, frozen=True):
+    """The job is not scheduled and was left unchanged."""
+
+    job_id: JobId
+
+
+class Removed(Struct, frozen=True):
+    """The job was deleted."""
+
+    job_id: JobId
+
+
+class Cancelled(Struct, frozen=True):
+    """The job was waiting and has been deleted."""
+
+    job_id: JobId
+
+
+class CancelRequested(Struct, frozen=True):
+    """The job is active, and its worker has been asked to stop it."""
+
+    job_id: JobId
+
+
+class AlreadyDead(Struct, frozen=True):
+    """The job is already dead and was left unchanged."""
+
+    job_id: JobId
+
+
+class Locked(Struct, frozen=True):
+    """Another client implementation has locked the job. Try again after the lock expires."""
+
+    job_id: JobId
+
+
+class Reprocessed(Struct, frozen=True):
+    """The dead job is ready again."""
+
+    job_id: JobId
+
+
+class NotDead(Struct, frozen=True):
+    """The job is not dead and was left unchanged."""
+
+    job_id: JobId
+
+
+class ReprocessedMany(Struct, frozen=True):
+    """`count` dead jobs are ready again. Pass `after` to the next call until it is None."""
+
+    count: int
+    after: JobId | None

@@ -1,0 +1,99 @@
+"""Records for inspecting and configuring lanes."""
+
+from msgspec import Struct
+
+from echomq.protocol.ids import JobId
+
+__all__ = [
+    "AlreadyInLane",
+    "LaneInfo",
+    "LanePage",
+    "LaneUpdated",
+    "NotInLane",
+    "Reassigned",
+    "WaitingJobs",
+    "WaitingLane",
+]
+
+
+class LaneUpdated(Struct, frozen=True):
+    """The lane now has the requested paused state, limit or weight."""
+
+    lane: str
+
+
+class Reassigned(Struct, frozen=True):
+    """The job was moved to `lane`."""
+
+    job_id: JobId
+    lane: str
+
+
+class AlreadyInLane(Struct, frozen=True):
+    """The job already belongs to `lane`."""
+
+    job_id: JobId
+    lane: str
+
+
+class NotInLane(Struct, frozen=True):
+    """The job was not moved, because it is active, scheduled or dead."""
+
+    job_id: JobId
+
+
+class LaneInfo(Struct, frozen=True, kw_only=True):
+    """A lane's counts and settings.
+
+    Attributes:
+        depth: The number of waiting jobs.
+        in_flight: The number of active jobs.
+        limit: The maximum number of active jobs, or None for no limit.
+        weight: Jobs served per turn.
+        oldest: The waiting job with the lowest id, among the lane's highest and four lowest priorities.
+    """
+
+    lane: str
+    depth: int
+    in_flight: int
+    limit: int | None
+    weight: int
+    paused: bool
+    oldest: JobId | None
+
+
+class LanePage(Struct, frozen=True):
+    """A page of lanes, possibly empty. Pass `cursor` to the next call until it is None."""
+
+    lanes: tuple[LaneInfo, ...]
+    cursor: str | None
+
+
+class WaitingLane(Struct, frozen=True):
+    """A lane, and when its longest-waiting job became ready."""
+
+    info: LaneInfo
+    since_ms: int | None
+
+
+class WaitingJobs(Struct, frozen=True):
+    """The waiting jobs of a batch of lanes.
+
+    Attributes:
+        count: The number of waiting jobs.
+        after: Pass this to the next call until it is None.
+        lanes: The number of lanes examined.
+        paused: The part of `count` that is in paused lanes.
+        since_ms: When the longest-waiting job outside paused lanes became ready.
+        top: The largest lanes and those that have waited longest, in byte order.
+        limited: The part of `count` outside paused lanes that the lanes' rate limits and timed pauses do not let start
+            within a second. It never includes the first job of a lane.
+    """
+
+    count: int
+    after: bytes | None
+    lanes: int = 0
+    paused: int = 0
+    since_ms: int | None = None
+    top: tuple[WaitingLane, ...] = ()
+    limited: int = 0

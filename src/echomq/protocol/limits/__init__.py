@@ -1,0 +1,1 @@
+"""Rate limits, lane limits, backlog limits and timed pauses. See docs/protocol/limits.md and backlog.md."""

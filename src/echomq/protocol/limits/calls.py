@@ -1,0 +1,334 @@
+"""Transitions that set and read rate limits, default lane limits, backlog limits and timed pauses.
+
+Each call affects one shard. The queue's concurrency limit is set with `queues.set_concurrency`.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from echomq._utils.validation import check_number
+from echomq.errors import InvalidOptionError
+from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
+from echomq.protocol.decoding import MalformedReplyError, decode_optional_int
+from echomq.protocol.keys import LaneName, QueueKeys, check_lane, lane_name
+from echomq.protocol.lanes.records import LaneUpdated
+from echomq.protocol.limits.records import (
+    KEEP,
+    UNLIMITED,
+    BacklogLimits,
+    Keep,
+    LaneLimits,
+    LimitsUpdated,
+    PausedUntil,
+    QueueLimits,
+    RateLimit,
+    Unlimited,
+)
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.validation import check_limit
+
+__all__ = [
+    "GET_LIMITS",
+    "GET_MAX_BACKLOG",
+    "MAX_PAUSE_MS",
+    "PAUSE_FOR",
+    "RECHECK_LANES",
+    "SET_LANE_LIMITS",
+    "SET_LIMITS",
+    "SET_MAX_BACKLOG",
+    "UNLIMITED_CONCURRENCY",
+    "get_limits",
+    "get_max_backlog",
+    "pause_for",
+    "recheck_lanes",
+    "set_lane_limits",
+    "set_limits",
+    "set_max_backlog",
+]
+
+UNLIMITED_CONCURRENCY: Final = 999_999_999_999_999
+"""The value in `glimit`, and so in `LaneInfo.limit`, of a lane that is exempt from the default concurrency limit."""
+
+MAX_PAUSE_MS: Final = 365 * 86_400_000
+"""The longest timed pause: one year."""
+
+
+SET_LIMITS = Transition(
+    name="set_limits",
+    keys=("meta", "base"),
+    args=("rate", "lane_rate", "lane_concurrency"),
+    idempotent=True,
+    stores="settings",
+)
+
+
+def set_limits(
+    keys: QueueKeys,
+    *,
+    rate: RateLimit | Keep | None = KEEP,
+    lane_rate: RateLimit | Keep | None = KEEP,
+    lane_concurrency: int | Keep | None = KEEP,
+) -> Call[LimitsUpdated]:
+    """Set the queue's rate limit and the defaults for its lanes. None removes a limit. Safe to retry.
+
+    Stricter limits apply from the next claim. Lanes that already wait for a default only benefit from a looser one
+    after `recheck_lanes`, or when their wait ends. A changed rate starts with at least one token.
+
+    Args:
+        keys: The queue's keys.
+        rate: The rate limit of all jobs together.
+        lane_rate: The rate limit of each lane that has none of its own.
+        lane_concurrency: The concurrency limit of each lane that has none of its own.
+    """
+    args = (
+        _rate_arg("rate", rate),
+        _rate_arg("lane_rate", lane_rate),
+        _count_arg("lane_concurrency", lane_concurrency),
+    )
+    return Call(SET_LIMITS, (keys.meta, keys.base), args, partial(_decode_updated, SET_LIMITS, keys.queue), keys.queue)
+
+
+def _rate_arg(name: str, rate: object) -> bytes:
+    if isinstance(rate, RateLimit):
+        return rate.encode()
+    if rate is not None and rate != KEEP:
+        raise InvalidOptionError(name, rate, "a RateLimit or None")
+    return b"" if rate is None else b"keep"
+
+
+def _count_arg(name: str, count: int | Keep | None) -> Arg:
+    if count is None or count == KEEP:
+        return b"" if count is None else b"keep"
+    return check_number(name, count, minimum=1, maximum=UNLIMITED_CONCURRENCY)
+
+
+def _decode_updated(transition: Transition, queue: str, reply: Reply) -> LimitsUpdated:
+    if reply in (0, 1):
+        return LimitsUpdated(needs_recheck=reply == 1)
+    raise reply_error(transition, queue, reply)
+
+
+RECHECK_LANES = Transition(name="recheck_lanes", keys=("base",), args=("limit",), idempotent=True)
+
+
+def recheck_lanes(keys: QueueKeys, *, limit: int = 500) -> Call[LimitsUpdated]:
+    """Apply changed defaults to the next `limit` lanes. Call again while `needs_recheck` is true. Safe to retry.
+
+    The server stores the position, so any client can continue an interrupted pass.
+    """
+    decode = partial(_decode_updated, RECHECK_LANES, keys.queue)
+    return Call(RECHECK_LANES, (keys.base,), (check_limit(limit),), decode, keys.queue)
+
+
+SET_LANE_LIMITS = Transition(
+    name="set_lane_limits",
+    keys=("base",),
+    args=("group", "rate", "concurrency"),
+    idempotent=True,
+    stores="settings",
+)
+
+
+def set_lane_limits(
+    keys: QueueKeys,
+    lane: LaneName,
+    *,
+    rate: RateLimit | Unlimited | Keep | None = KEEP,
+    concurrency: int | Unlimited | Keep | None = KEEP,
+) -> Call[LaneUpdated]:
+    """Set a lane's own limits, with immediate effect. Safe to retry.
+
+    None returns a limit to the queue's default for lanes, and `UNLIMITED` exempts the lane from that default. The
+    concurrency limit is the one that `lanes.glimit` sets.
+    """
+    args = (
+        check_lane(lane),
+        b"unlimited" if rate == UNLIMITED else _rate_arg("rate", rate),
+        UNLIMITED_CONCURRENCY if concurrency == UNLIMITED else _count_arg("concurrency", concurrency),
+    )
+    decode = partial(_decode_set_lane_limits, keys.queue, lane_name(lane))
+    return Call(SET_LANE_LIMITS, (keys.base,), args, decode, keys.queue)
+
+
+def _decode_set_lane_limits(queue: str, name: str, reply: Reply) -> LaneUpdated:
+    if reply == 1:
+        return LaneUpdated(name)
+    raise reply_error(SET_LANE_LIMITS, queue, reply)
+
+
+PAUSE_FOR = Transition(
+    name="pause_for",
+    keys=("meta", "base"),
+    args=("duration_ms", "group"),
+    optional_args=1,
+    idempotent=True,
+)
+
+
+def pause_for(keys: QueueKeys, *, duration_ms: int, lane: LaneName | None = None) -> Call[PausedUntil]:
+    """Pause a lane, or else the whole queue, for a time. A duration of 0 ends the timed pause. Safe to retry.
+
+    A timed pause is never shortened by another one, and is independent of `pause` and `gpause`. To return a job to its
+    place without using an attempt, call this first and then `ack.release`.
+    """
+    args = (check_number("duration_ms", duration_ms, maximum=MAX_PAUSE_MS), b"" if lane is None else check_lane(lane))
+    return Call(PAUSE_FOR, (keys.meta, keys.base), args, partial(_decode_pause_for, keys.queue), keys.queue)
+
+
+def _decode_pause_for(queue: str, reply: Reply) -> PausedUntil:
+    if isinstance(reply, int) and reply >= 0:
+        return PausedUntil(reply or None)
+    raise reply_error(PAUSE_FOR, queue, reply)
+
+
+GET_LIMITS = Transition(name="get_limits", keys=("meta", "base"), args=(), more_args=("group",), idempotent=True)
+
+
+def get_limits(keys: QueueKeys, lanes: Sequence[LaneName] = ()) -> Call[QueueLimits]:
+    """Read the limits of the queue and of up to 1000 lanes. Read-only.
+
+    `lanes.lanes` lists every lane that has limits of its own.
+    """
+    if isinstance(lanes, str | bytes) or len(lanes) > MAX_BATCH_SIZE:
+        raise InvalidOptionError("lanes", lanes, f"a sequence of at most {MAX_BATCH_SIZE} lane names")
+    args = [check_lane(lane) for lane in lanes]
+    decode = partial(_decode_get_limits, keys.queue, [lane_name(lane) for lane in lanes])
+    return Call(GET_LIMITS, (keys.meta, keys.base), args, decode, keys.queue)
+
+
+def _decode_get_limits(queue: str, names: Sequence[str], reply: Reply) -> QueueLimits:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [
+                b"limits",
+                int(now_ms),
+                [concurrency, rate, paused_until, limited_until],
+                [lane_concurrency, lane_rate, int(throttled), next_lane],
+                list(lanes),
+            ] if len(lanes) == len(names):
+                return QueueLimits(
+                    now_ms=now_ms,
+                    concurrency=decode_optional_int(concurrency),
+                    rate=_decode_rate(rate),
+                    lane_concurrency=decode_optional_int(lane_concurrency),
+                    lane_rate=_decode_rate(lane_rate),
+                    paused_until_ms=decode_optional_int(paused_until),
+                    limited_until_ms=decode_optional_int(limited_until),
+                    throttled_lanes=throttled,
+                    next_lane_ms=decode_optional_int(next_lane),
+                    lanes=tuple(map(_decode_lane_limits, names, lanes)),
+                )
+            case _:
+                pass
+    raise reply_error(GET_LIMITS, queue, reply)
+
+
+def _decode_lane_limits(name: str, reply: Reply) -> LaneLimits:
+    match reply:
+        case [concurrency, rate, paused_until, limited_until]:
+            return LaneLimits(
+                lane=name,
+                concurrency=UNLIMITED if concurrency == UNLIMITED_CONCURRENCY else decode_optional_int(concurrency),
+                rate=UNLIMITED if rate == b"unlimited" else _decode_rate(rate),
+                paused_until_ms=decode_optional_int(paused_until),
+                limited_until_ms=decode_optional_int(limited_until),
+            )
+        case _:
+            raise MalformedReplyError
+
+
+def _decode_rate(reply: Reply) -> RateLimit | None:
+    if not isinstance(reply, bytes):
+        raise MalformedReplyError
+    try:
+        count, period_ms, burst = map(int, reply.split()) if reply else (0, 0, 0)
+        return RateLimit(count, period_ms, burst) if reply else None
+    except (ValueError, InvalidOptionError):
+        raise MalformedReplyError from None
+
+
+_MAX_LIMIT: Final = 999_999_999_999_999
+
+
+SET_MAX_BACKLOG = Transition(
+    name="set_max_backlog",
+    keys=("backlog", "gbacklog"),
+    args=("scope", "most", "group"),
+    optional_args=1,
+    idempotent=True,
+    stores="settings",
+)
+
+
+def set_max_backlog(
+    keys: QueueKeys, limit: int | Unlimited | None, *, lane: LaneName | None = None, each_lane: bool = False
+) -> Call[None]:
+    """Set or remove the queue's backlog limit. Jobs beyond it stay. Safe to retry.
+
+    Args:
+        keys: The queue's keys.
+        limit: The maximum number of ready jobs. None removes the limit. "unlimited" exempts `lane` from the default.
+        lane: Set this lane's own limit instead.
+        each_lane: Set the default for lanes instead.
+    """
+    if each_lane and lane is not None:
+        raise InvalidOptionError("lane", lane, "omitted when `each_lane` is set")
+    most: Arg = b""
+    if limit == UNLIMITED and lane is not None:
+        most = b"unlimited"
+    elif limit is not None:
+        option = "lane_max_backlog" if each_lane else "max_backlog"
+        most = check_number(option, limit, minimum=1, maximum=_MAX_LIMIT)  # type: ignore[arg-type] # Rejects a string.
+    args = (b"lane_max" if each_lane else b"max", most) if lane is None else (b"lane", most, check_lane(lane))
+    return Call(
+        SET_MAX_BACKLOG,
+        (keys.backlog, keys.group_backlog),
+        args,
+        partial(_decode_set_max_backlog, keys.queue),
+        keys.queue,
+    )
+
+
+def _decode_set_max_backlog(queue: str, reply: Reply) -> None:
+    if reply != 1:
+        raise reply_error(SET_MAX_BACKLOG, queue, reply)
+
+
+GET_MAX_BACKLOG = Transition(
+    name="get_max_backlog", keys=("backlog", "gbacklog"), args=(), more_args=("group",), idempotent=True
+)
+
+
+def get_max_backlog(keys: QueueKeys, lanes: Sequence[LaneName] = ()) -> Call[BacklogLimits]:
+    """Read the backlog limits of the queue and of up to 1000 lanes. Read-only."""
+    if isinstance(lanes, str | bytes) or len(lanes) > MAX_BATCH_SIZE:
+        raise InvalidOptionError("lanes", lanes, f"a sequence of at most {MAX_BATCH_SIZE} lane names")
+    names = [lane_name(lane) for lane in lanes]
+    args = [name.encode() for name in names]
+    return Call(
+        GET_MAX_BACKLOG,
+        (keys.backlog, keys.group_backlog),
+        args,
+        partial(_decode_get_max_backlog, keys.queue, names),
+        keys.queue,
+    )
+
+
+def _decode_get_max_backlog(queue: str, names: Sequence[str], reply: Reply) -> BacklogLimits:
+    match reply:
+        case list(values) if len(values) == len(names) + 2 and all(type(value) is bytes for value in values):
+            own, default, *texts = values
+            lanes: dict[str, int | Unlimited] = {
+                name: _parse_limit(text) or UNLIMITED for name, text in zip(names, texts, strict=True) if text
+            }
+            return BacklogLimits(_parse_limit(own), _parse_limit(default), lanes)
+        case _:
+            raise reply_error(GET_MAX_BACKLOG, queue, reply)
+
+
+def _parse_limit(text: bytes) -> int | None:
+    """Like the server, ignore anything but a canonical positive integer."""
+    is_valid = text.isdigit() and not text.startswith(b"0") and len(text) <= len(str(_MAX_LIMIT))
+    return int(text) if is_valid else None

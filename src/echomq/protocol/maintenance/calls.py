@@ -1,0 +1,196 @@
+"""Maintenance transitions: promote due jobs, reap expired leases, purge dead jobs and repair a queue.
+
+Each call processes one batch.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+
+from echomq._utils.validation import check_number
+from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
+from echomq.protocol.decoding import MalformedReplyError, decode_count_reply, decode_id_cursor, decode_job_ids
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import LaneName, QueueKeys, check_lane
+from echomq.protocol.maintenance.records import PromotedMany, Purged, Reaped, Repaired
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.validation import check_batch, check_cursor, check_limit
+
+__all__ = [
+    "GREAP_GROUP",
+    "PROMOTE",
+    "PURGE",
+    "REAP",
+    "REPAIR",
+    "greap_group",
+    "promote",
+    "purge",
+    "purge_jobs",
+    "reap",
+    "repair",
+]
+
+
+PROMOTE = Transition(
+    name="promote",
+    keys=("schedule", "pending"),
+    args=("base", "limit"),
+    optional_args=1,
+    idempotent=True,
+)
+
+
+def promote(keys: QueueKeys, *, limit: int = 100) -> Call[PromotedMany]:
+    """Make due jobs ready, earliest first. Corrupt jobs are dead-lettered. Safe to retry."""
+    return Call(
+        PROMOTE,
+        (keys.schedule, keys.pending),
+        (keys.base, check_limit(limit)),
+        partial(_decode_promote, keys.queue, limit),
+        keys.queue,
+    )
+
+
+def _decode_promote(queue: str, limit: int, reply: Reply) -> PromotedMany:
+    match reply:
+        case int(count) if count >= 0:
+            return PromotedMany(count, count >= limit)
+        case _:
+            raise reply_error(PROMOTE, queue, reply)
+
+
+REAP = Transition(
+    name="reap",
+    keys=("active", "pending"),
+    # `naming` selects the reply format. The handle always requests ids.
+    args=("base", "limit", "max_attempts", "naming", "begins", "max_crashes"),
+    optional_args=5,
+    idempotent=True,
+    fails_fast=True,  # If it ran just as an outage ends, it would reap leases that workers had no chance to renew.
+)
+
+
+def reap(
+    keys: QueueKeys,
+    *,
+    limit: int = 100,
+    max_attempts: int | None = None,
+    track_starts: bool = False,
+    max_crashes: int | None = None,
+) -> Call[Reaped]:
+    """Make jobs with expired leases ready again. Jobs that are corrupt or out of attempts are dead-lettered.
+
+    Safe to retry.
+
+    Args:
+        keys: The queue's keys.
+        limit: Maximum number of jobs.
+        max_attempts: The attempt limit for jobs without their own. None is unlimited.
+        track_starts: Whether the queue's workers call `mark_started`. If so, a job's last attempt only counts once it
+            has started.
+        max_crashes: Dead-letter a job on this many crashes, even if it has attempts left. Each expiry is one crash.
+            None does not count them.
+    """
+    attempt_limit = b"" if max_attempts is None else check_number("max_attempts", max_attempts, minimum=1)
+    args: tuple[Arg, ...] = (keys.base, check_limit(limit), attempt_limit, b"ids")
+    if max_crashes is not None:
+        args = (*args, b"1" if track_starts else b"", check_number("max_crashes", max_crashes, minimum=1))
+    elif track_starts:
+        args = (*args, b"1")
+    return Call(REAP, (keys.active, keys.pending), args, partial(_decode_reap, keys.queue, limit), keys.queue)
+
+
+def _decode_reap(queue: str, limit: int, reply: Reply) -> Reaped:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"reaped", int(count), recovered, dead, ghosts]:
+                return Reaped(decode_job_ids(recovered), decode_job_ids(dead), decode_job_ids(ghosts), count >= limit)
+            case _:
+                pass
+    raise reply_error(REAP, queue, reply)
+
+
+GREAP_GROUP = Transition(
+    name="greap_group",
+    keys=("active", "base"),
+    args=("group", "limit", "max_attempts"),
+    optional_args=2,
+    idempotent=True,
+)
+
+
+def greap_group(keys: QueueKeys, lane: LaneName, *, limit: int = 100, max_attempts: int | None = None) -> Call[int]:
+    """Reap one lane's jobs among the queue's first `limit` expired leases, and return how many were reaped.
+
+    Expired leases of other lanes stay in place and can hide this lane's; `reap` handles all lanes. Safe to retry.
+    """
+    args: tuple[Arg, ...] = (check_lane(lane), check_limit(limit))
+    if max_attempts is not None:
+        args = (*args, check_number("max_attempts", max_attempts, minimum=1))
+    return Call(
+        GREAP_GROUP, (keys.active, keys.base), args, partial(decode_count_reply, GREAP_GROUP, keys.queue), keys.queue
+    )
+
+
+PURGE = Transition(
+    name="purge",
+    keys=("dead", "base"),
+    args=("age_ms", "limit", "after"),
+    more_args=("id",),
+    idempotent=True,
+)
+
+
+def purge(keys: QueueKeys, *, age_ms: int, limit: int = 100, after: JobId | None = None) -> Call[Purged]:
+    """Delete jobs that have been dead for at least `age_ms`.
+
+    Jobs dead-lettered by other clients have no timestamp, so their id's is used. Pass the verdict's `after` to the next
+    call until it is None. Safe to retry.
+    """
+    args = (check_number("age_ms", age_ms), check_limit(limit), b"" if after is None else JobId.parse(after))
+    return Call(PURGE, (keys.dead, keys.base), args, partial(_decode_purge, keys.queue), keys.queue)
+
+
+def purge_jobs(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[Purged]:
+    """Delete those of up to 1000 jobs that are dead. Safe to retry."""
+    check_batch("jobs", job_ids)
+    args: tuple[Arg, ...] = (0, MAX_BATCH_SIZE, b"", *map(JobId.parse, job_ids))
+    return Call(PURGE, (keys.dead, keys.base), args, partial(_decode_purge, keys.queue), keys.queue)
+
+
+def _decode_purge(queue: str, reply: Reply) -> Purged:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"purged", int(count), after]:
+                return Purged(count, decode_id_cursor(after))
+            case _:
+                pass
+    raise reply_error(PURGE, queue, reply)
+
+
+REPAIR = Transition(
+    name="repair",
+    keys=("base",),
+    args=("cursor", "budget"),
+    idempotent=True,
+)
+
+
+def repair(keys: QueueKeys, *, cursor: str | None = None, budget: int = 1000) -> Call[Repaired]:
+    """Scan about `budget` keys for jobs that are in no set, and put them back.
+
+    Only needed after another application has modified the queue. A full pass scans the server's whole keyspace: pass
+    the verdict's `cursor` to the next call until it is None. Safe to retry.
+    """
+    args = (check_cursor(cursor), check_number("budget", budget, minimum=1, maximum=MAX_BATCH_SIZE))
+    return Call(REPAIR, (keys.base,), args, partial(_decode_repair, keys.queue), keys.queue)
+
+
+def _decode_repair(queue: str, reply: Reply) -> Repaired:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"repaired", bytes(cursor), job_ids] if cursor.isdigit():
+                return Repaired(decode_job_ids(job_ids), None if cursor == b"0" else cursor.decode())
+            case _:
+                pass
+    raise reply_error(REPAIR, queue, reply)

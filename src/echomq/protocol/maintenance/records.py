@@ -1,0 +1,44 @@
+"""Records for queue maintenance."""
+
+from msgspec import Struct
+
+from echomq.protocol.ids import JobId
+
+__all__ = ["PromotedMany", "Purged", "Reaped", "Repaired"]
+
+
+class PromotedMany(Struct, frozen=True):
+    """`count` due jobs left the scheduled set. Call again if `more` is true."""
+
+    count: int
+    more: bool
+
+
+class Reaped(Struct, frozen=True):
+    """The verdict of `reap`.
+
+    Attributes:
+        recovered: Jobs that are ready again.
+        dead: Jobs that were out of attempts or corrupt.
+        ghosts: Ids that were dropped because their job no longer exists.
+        more: The limit was reached, so call again.
+    """
+
+    recovered: tuple[JobId, ...]
+    dead: tuple[JobId, ...]
+    ghosts: tuple[JobId, ...]
+    more: bool
+
+
+class Purged(Struct, frozen=True):
+    """`count` dead jobs were deleted. Pass `after` to the next call until it is None."""
+
+    count: int
+    after: JobId | None
+
+
+class Repaired(Struct, frozen=True):
+    """These jobs were in no set and have been put back. Pass `cursor` to the next call until it is None."""
+
+    job_ids: tuple[JobId, ...]
+    cursor: str | None

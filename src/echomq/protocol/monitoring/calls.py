@@ -1,0 +1,273 @@
+"""Transitions for the queue and worker registries, the series, life-cycle events and the audit log."""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from echomq._utils.validation import check_number
+from echomq.protocol.call import Call, Reply, Transition, reply_error
+from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_count_reply, decode_int
+from echomq.protocol.keys import QUEUES_KEY, QueueKeys, audit_key, task_list_key, worker_key, workers_key
+from echomq.protocol.series import MAX_TASKS, MINUTE_MS, hour_period, minute_period
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.validation import check_bytes
+
+__all__ = [
+    "APPEND_AUDIT",
+    "LIST_QUEUES",
+    "LIST_WORKERS",
+    "MAX_PERIODS_WITH_ALL_TASKS",
+    "MAX_REPORT_TTL_MS",
+    "PUBLISH_EVENTS",
+    "READ_AUDIT",
+    "READ_REPORTS",
+    "READ_SERIES",
+    "RECORD_SERIES",
+    "REGISTER_QUEUES",
+    "REMOVE_WORKER",
+    "REPORT_WORKER",
+    "UNREGISTER_QUEUE",
+    "append_audit",
+    "list_queues",
+    "list_workers",
+    "publish_events",
+    "read_audit",
+    "read_reports",
+    "read_series",
+    "record_series",
+    "register_queues",
+    "remove_worker",
+    "report_worker",
+    "unregister_queue",
+]
+
+MAX_REPORT_TTL_MS: Final = 3_600_000
+MAX_PERIODS_WITH_ALL_TASKS: Final = 20
+
+_QUEUES: Final = "the queue registry"
+_WORKERS: Final = "the worker registry"
+
+REGISTER_QUEUES = Transition(
+    name="register_queues", keys=("queues",), args=(), more_args=("name",), idempotent=True, fails_fast=True
+)
+
+
+def register_queues(queues: Sequence[QueueKeys]) -> Call[int]:
+    """Register up to 1,000 queues, given the keys of any of their shards, and count the new ones. Safe to retry."""
+    check_number("the number of queues", len(queues), maximum=MAX_BATCH_SIZE)
+    decode = partial(decode_count_reply, REGISTER_QUEUES, _QUEUES)
+    return Call(REGISTER_QUEUES, (QUEUES_KEY,), [_registered_name(keys) for keys in queues], decode, _QUEUES)
+
+
+UNREGISTER_QUEUE = Transition(name="unregister_queue", keys=("queues",), args=("name",), idempotent=True)
+
+
+def unregister_queue(keys: QueueKeys) -> Call[int]:
+    """Remove a queue from the registry, and return 1 if it was registered. Safe to retry."""
+    decode = partial(decode_count_reply, UNREGISTER_QUEUE, keys.queue)
+    return Call(UNREGISTER_QUEUE, (QUEUES_KEY,), (_registered_name(keys),), decode, keys.queue)
+
+
+def _registered_name(keys: QueueKeys) -> bytes:
+    return (QueueKeys(keys.queue, keys.namespace) if keys.shard else keys).wire_name.encode()
+
+
+LIST_QUEUES = Transition(name="list_queues", keys=("queues",), args=(), idempotent=True)
+
+
+def list_queues() -> Call[list[bytes]]:
+    """Return the wire names of the registered queues of all namespaces. Read-only."""
+    return Call(LIST_QUEUES, (QUEUES_KEY,), (), _decode_list_queues, _QUEUES)
+
+
+def _decode_list_queues(reply: Reply) -> list[bytes]:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"queues", list(names)]:
+                return [decode_bytes(name) for name in names]
+            case _:
+                pass
+    raise reply_error(LIST_QUEUES, _QUEUES, reply)
+
+
+REPORT_WORKER = Transition(
+    name="report_worker",
+    keys=("workers", "worker", "tasks"),
+    args=("id", "report", "ttl_ms", "task_list"),
+    optional_args=1,
+    idempotent=True,
+    fails_fast=True,
+)
+
+
+def report_worker(
+    namespace: str | None, worker_id: str, report: bytes, *, ttl_ms: int, digest: str, task_list: bytes = b""
+) -> Call[int]:
+    """Store a worker's report, and return 1 if the server has its task list, otherwise 0. Safe to retry.
+
+    Args:
+        namespace: The worker's namespace.
+        worker_id: A name unique to this run of the worker.
+        report: The encoded report.
+        ttl_ms: How long the worker is listed without another report, at most an hour.
+        digest: Identifies the task list, which workers with the same tasks share.
+        task_list: The encoded task list. Only send it after a verdict of 0.
+    """
+    keys = (workers_key(namespace), worker_key(worker_id), task_list_key(digest))
+    ttl_ms = check_number("ttl_ms", ttl_ms, minimum=1, maximum=MAX_REPORT_TTL_MS)
+    args = (worker_id.encode(), check_bytes("report", report), ttl_ms, check_bytes("task_list", task_list))
+    return Call(REPORT_WORKER, keys, args, partial(decode_count_reply, REPORT_WORKER, _WORKERS), _WORKERS)
+
+
+REMOVE_WORKER = Transition(
+    name="remove_worker", keys=("workers", "worker"), args=("id",), idempotent=True, fails_fast=True
+)
+
+
+def remove_worker(namespace: str | None, worker_id: str) -> Call[int]:
+    """Remove a worker from the registry, and return 1 if it was registered. Safe to retry."""
+    keys, decode = (workers_key(namespace), worker_key(worker_id)), partial(decode_count_reply, REMOVE_WORKER, _WORKERS)
+    return Call(REMOVE_WORKER, keys, (worker_id.encode(),), decode, _WORKERS)
+
+
+LIST_WORKERS = Transition(name="list_workers", keys=("workers",), args=(), idempotent=True)
+
+
+def list_workers(namespace: str | None) -> Call[dict[str, int]]:
+    """Return the ids of a namespace's live workers, and when each one's report expires in Unix ms. Read-only."""
+    return Call(LIST_WORKERS, (workers_key(namespace),), (), _decode_list_workers, _WORKERS)
+
+
+def _decode_list_workers(reply: Reply) -> dict[str, int]:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"workers", list(flat)]:
+                return {name: decode_int(expiry) for name, expiry in _decode_pairs(flat).items()}
+            case _:
+                pass
+    raise reply_error(LIST_WORKERS, _WORKERS, reply)
+
+
+READ_REPORTS = Transition(name="read_reports", keys=("report",), more_keys="other", args=(), idempotent=True)
+
+
+def read_reports(keys: Sequence[bytes]) -> Call[list[bytes | None]]:
+    """Return 1 to 1,000 worker reports or task lists by key, with None for those that have expired. Read-only."""
+    check_number("the number of keys", len(keys), minimum=1, maximum=MAX_BATCH_SIZE)
+    return Call(READ_REPORTS, keys, (), partial(_decode_read_reports, len(keys)), _WORKERS)
+
+
+def _decode_read_reports(count: int, reply: Reply) -> list[bytes | None]:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"reports", list(values)] if len(values) == count:
+                return [decode_bytes(value) or None for value in values]
+            case _:
+                pass
+    raise reply_error(READ_REPORTS, _WORKERS, reply)
+
+
+RECORD_SERIES = Transition(
+    name="record_series",
+    keys=("minute", "hour"),
+    args=(),
+    more_args=("task", "record"),
+    idempotent=False,
+    fails_fast=True,
+)
+
+
+def record_series(keys: QueueKeys, records: Mapping[str, bytes], *, at_ms: int) -> Call[int]:
+    """Add records by task name to the series at a time on the server clock, and return their number.
+
+    Not safe to retry: the jobs would be counted twice.
+    """
+    check_number("the number of records", len(records), maximum=MAX_TASKS + 2)
+    minute = check_number("at_ms", at_ms) // MINUTE_MS
+    periods = (keys.series(minute_period(minute)), keys.series(hour_period(minute)))
+    args = [part for task, record in records.items() for part in (task.encode(), check_bytes("record", record))]
+    return Call(RECORD_SERIES, periods, args, partial(decode_count_reply, RECORD_SERIES, keys.queue), keys.queue)
+
+
+READ_SERIES = Transition(
+    name="read_series", keys=("base",), args=("scope", "task"), more_args=("period",), idempotent=True
+)
+
+
+def read_series(keys: QueueKeys, periods: Sequence[bytes], *, task: str | None) -> Call[list[dict[str, bytes]]]:
+    """Return the records of one task for up to 1,000 periods, or those of all tasks for up to 20. Read-only."""
+    maximum = MAX_PERIODS_WITH_ALL_TASKS if task is None else MAX_BATCH_SIZE
+    check_number("the number of periods", len(periods), maximum=maximum)
+    args = (b"all" if task is None else b"one", (task or "").encode(errors="replace"), *periods)
+    return Call(READ_SERIES, (keys.base,), args, partial(_decode_read_series, keys.queue, len(periods)), keys.queue)
+
+
+def _decode_read_series(queue: str, count: int, reply: Reply) -> list[dict[str, bytes]]:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"series", list(periods)] if len(periods) == count:
+                return [{} if flat == [] else _decode_pairs(flat) for flat in periods]
+            case _:
+                pass
+    raise reply_error(READ_SERIES, queue, reply)
+
+
+def _decode_pairs(flat: Reply) -> dict[str, bytes]:
+    if not isinstance(flat, list) or len(flat) % 2:
+        raise MalformedReplyError
+    items = map(decode_bytes, flat)
+    return {name.decode(errors="replace"): value for name, value in zip(items, items, strict=True)}
+
+
+_SUBJECT: Final = "the audit log"
+
+APPEND_AUDIT = Transition(name="append_audit", keys=("audit",), args=("entry", "keep"), idempotent=False)
+
+
+def append_audit(namespace: str | None, entry: bytes, *, keep: int) -> Call[int]:
+    """Add an entry, keep the newest `keep` and return how many are stored. Not safe to retry."""
+    args = (check_bytes("entry", entry), check_number("keep", keep, minimum=1))
+    decode = partial(decode_count_reply, APPEND_AUDIT, _SUBJECT)
+    return Call(APPEND_AUDIT, (audit_key(namespace),), args, decode, _SUBJECT)
+
+
+READ_AUDIT = Transition(name="read_audit", keys=("audit",), args=("start", "count"), idempotent=True)
+
+
+def read_audit(namespace: str | None, *, start: int, count: int) -> Call[tuple[int, list[bytes]]]:
+    """Return the length of the log and up to `count` entries from index `start`, newest first. Safe to retry."""
+    args = (check_number("start", start), check_number("count", count, minimum=1, maximum=MAX_BATCH_SIZE))
+    return Call(READ_AUDIT, (audit_key(namespace),), args, _decode_read_audit, _SUBJECT)
+
+
+def _decode_read_audit(reply: Reply) -> tuple[int, list[bytes]]:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"audit", int(total), list(entries)]:
+                return total, [decode_bytes(entry) for entry in entries]
+            case _:
+                pass
+    raise reply_error(READ_AUDIT, _SUBJECT, reply)
+
+
+PUBLISH_EVENTS = Transition(
+    name="publish_events", keys=("base",), args=(), more_args=("message",), idempotent=True, fails_fast=True
+)
+
+
+def publish_events(keys: QueueKeys, messages: Sequence[bytes]) -> Call[int]:
+    """Publish up to 1,000 messages from `encode_event` in order, and return their number.
+
+    Safe to retry, but the events are published again.
+    """
+    check_number("the number of events", len(messages), maximum=MAX_BATCH_SIZE)
+    return Call(
+        PUBLISH_EVENTS, (keys.base,), messages, partial(_decode_publish_events, keys.queue, len(messages)), keys.queue
+    )
+
+
+def _decode_publish_events(queue: str, count: int, reply: Reply) -> int:
+    if reply != count:
+        raise reply_error(PUBLISH_EVENTS, queue, reply)
+    return count

@@ -1,0 +1,93 @@
+"""Transitions that lease node ids, which keep job ids unique across processes. See docs/protocol/ids.md."""
+
+from contextlib import suppress
+
+from echomq._utils.validation import check_number
+from echomq.errors import InvalidOptionError
+from echomq.protocol.call import Call, Reply, Transition, reply_error
+from echomq.protocol.decoding import MalformedReplyError, decode_int
+from echomq.protocol.ids import MAX_ID_TIMESTAMP_MS, MAX_NODE_ID
+from echomq.protocol.keys import NODE_OWNERS_KEY, NODES_KEY
+from echomq.protocol.nodes.records import NodeLeased, NodeNotHeld, NodeReturned, NoNodeAvailable
+from echomq.protocol.validation import check_bytes, check_lease
+
+__all__ = ["LEASE_NODE", "RETURN_NODE", "check_owner", "lease_node", "return_node"]
+
+
+LEASE_NODE = Transition(
+    name="lease_node",
+    keys=("nodes", "owners"),
+    args=("owner", "node", "mark_ms", "lease_ms", "wish"),
+    optional_args=1,
+    idempotent=False,
+)
+
+_MAX_OWNER_BYTES = 128
+
+
+def lease_node(
+    owner: bytes, *, node: int | None, mark_ms: int, lease_ms: int, preferred: int = 0
+) -> Call[NodeLeased | NoNodeAvailable]:
+    """Lease a node id, or renew the current one.
+
+    If the current node id was lost, the verdict carries a different one. Not safe to retry, except for renewals: a
+    repeated first request occupies a second node id until its lease expires.
+
+    Args:
+        owner: A name unique to this run of the process, 1 to 128 bytes.
+        node: The node id to renew, or None.
+        mark_ms: The requested high-water mark: the latest Unix time the caller wants to mint ids for.
+        lease_ms: Lease duration.
+        preferred: Where to start searching for an unused node id.
+    """
+    args = (
+        check_owner(owner),
+        b"" if node is None else check_number("node", node, maximum=MAX_NODE_ID),
+        check_number("mark_ms", mark_ms, maximum=MAX_ID_TIMESTAMP_MS),
+        check_lease(lease_ms),
+        check_number("preferred", preferred, maximum=MAX_NODE_ID),
+    )
+    return Call(LEASE_NODE, (NODES_KEY, NODE_OWNERS_KEY), args, _decode_lease_node, "a node id")
+
+
+def check_owner(owner: bytes) -> bytes:
+    """Validate the name of a node id's owner."""
+    if not 1 <= len(check_bytes("owner", owner)) <= _MAX_OWNER_BYTES:
+        raise InvalidOptionError("owner", owner, f"1 to {_MAX_OWNER_BYTES} bytes")
+    return owner
+
+
+def _decode_lease_node(reply: Reply) -> NodeLeased | NoNodeAvailable:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"leased", node, after, mark]:
+                return NodeLeased(decode_int(node), decode_int(after), decode_int(mark))
+            case [b"exhausted", wait]:
+                return NoNodeAvailable(decode_int(wait))
+            case _:
+                pass
+    raise reply_error(LEASE_NODE, "a node id", reply)
+
+
+RETURN_NODE = Transition(
+    name="return_node",
+    keys=("nodes", "owners"),
+    args=("owner", "node", "last_ms"),
+    idempotent=True,
+)
+
+
+def return_node(owner: bytes, node: int, *, last_ms: int) -> Call[NodeReturned | NodeNotHeld]:
+    """Release a node id. `last_ms` is the latest Unix time minted with it. Safe to retry."""
+    args = (check_owner(owner), check_number("node", node, maximum=MAX_NODE_ID), check_number("last_ms", last_ms))
+    return Call(RETURN_NODE, (NODES_KEY, NODE_OWNERS_KEY), args, _decode_return_node, "a node id")
+
+
+def _decode_return_node(reply: Reply) -> NodeReturned | NodeNotHeld:
+    match reply:
+        case [b"returned"]:
+            return NodeReturned()
+        case [b"not_held"]:
+            return NodeNotHeld()
+        case _:
+            raise reply_error(RETURN_NODE, "a node id", reply)

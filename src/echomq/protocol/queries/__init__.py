@@ -1,0 +1,1 @@
+"""Read-only inspection of jobs and queues."""

@@ -1,0 +1,471 @@
+"""Read-only transitions for inspecting jobs and queues."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from echomq._utils.validation import check_number
+from echomq.errors import InvalidOptionError
+from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
+from echomq.protocol.decoding import (
+    MalformedReplyError,
+    decode_bytes,
+    decode_int,
+    decode_job_id,
+    decode_lane,
+    decode_optional_int,
+    decode_per_job,
+    decode_priority,
+    decode_state,
+)
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import LaneName, QueueKeys
+from echomq.protocol.queries.records import (
+    BrowsedJob,
+    Counts,
+    JobSummary,
+    Logs,
+    Metrics,
+    Overview,
+    Page,
+    Position,
+    StoredJob,
+)
+from echomq.protocol.records import Absent, Corrupt, Gone
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.states import COUNT_NAMES, SET_NAMES, CountName, JobState, SetName
+from echomq.protocol.validation import check_batch, check_limit
+
+__all__ = [
+    "BROWSE",
+    "COUNTS",
+    "GET_JOB",
+    "GET_POSITION",
+    "GET_STATE",
+    "GET_SUMMARIES",
+    "LOGS",
+    "METRICS",
+    "OVERVIEW",
+    "browse",
+    "check_count_name",
+    "counts",
+    "get_job",
+    "get_position",
+    "get_state",
+    "get_summaries",
+    "logs",
+    "metrics",
+    "overview",
+]
+
+
+BROWSE = Transition(
+    name="browse",
+    keys=("set",),
+    args=("limit", "newest_first", "after_score", "after_id"),
+    idempotent=True,
+)
+
+_UNTIMED_SETS: Final = (SetName.PENDING, SetName.DEAD)
+
+
+def browse(
+    keys: QueueKeys,
+    name: SetName,
+    *,
+    lane: LaneName | None = None,
+    limit: int = 100,
+    newest_first: bool | None = None,
+    after: BrowsedJob | None = None,
+) -> Call[Page]:
+    """List one page of a set of jobs.
+
+    Jobs that stay in place between pages are listed exactly once. Read-only.
+
+    Args:
+        keys: The queue's keys.
+        name: The set to list.
+        lane: List this lane instead of the flat set. Only valid with `pending`.
+        limit: Maximum page size.
+        newest_first: Use descending order. Defaults to True for `pending` and `dead`, and to False otherwise.
+            Pending jobs ascend in the order in which they run: by descending priority, then by id.
+        after: The previous page's `after`. Use the same order for every page.
+    """
+    key, name = _set_key(keys, name, lane), SetName(name)
+    backwards = name in _UNTIMED_SETS if newest_first is None else newest_first
+    cursor = _encode_browse_cursor(after)
+    return Call(
+        BROWSE,
+        (key,),
+        (check_limit(limit), b"1" if backwards else b"", *cursor),
+        partial(_decode_browse, keys.queue, name, limit),
+        keys.queue,
+    )
+
+
+def _set_key(keys: QueueKeys, name: SetName, lane: LaneName | None) -> bytes:
+    if name not in SET_NAMES:
+        raise InvalidOptionError("name", name, f"one of {', '.join(SET_NAMES)}")
+    if lane is not None and name != SetName.PENDING:
+        raise InvalidOptionError("lane", lane, "None unless browsing pending jobs")
+    return {
+        SetName.PENDING: keys.pending if lane is None else keys.lane(lane),
+        SetName.ACTIVE: keys.active,
+        SetName.SCHEDULE: keys.schedule,
+        SetName.DEAD: keys.dead,
+    }[name]
+
+
+def _encode_browse_cursor(after: BrowsedJob | None) -> tuple[Arg, Arg]:
+    if after is None:
+        return b"", b""
+    if not isinstance(after, BrowsedJob):
+        raise InvalidOptionError("after", after, "None or the `after` value of the previous page")
+    job_id = JobId.parse(after.job_id)
+    if after.score is not None:
+        return after.score, job_id
+    return (0 if after.at_ms is None else check_number("at_ms", after.at_ms)), job_id
+
+
+def _decode_browse(queue: str, name: SetName, limit: int, reply: Reply) -> Page:
+    with suppress(MalformedReplyError):
+        if isinstance(reply, list):
+            jobs = tuple([_decode_member(name, member) for member in reply])
+            return Page(name, jobs, jobs[-1] if len(jobs) >= limit else None)
+    raise reply_error(BROWSE, queue, reply)
+
+
+def _decode_member(name: SetName, member: Reply) -> BrowsedJob:
+    match member:
+        case [job_id, score]:
+            return BrowsedJob(
+                decode_job_id(job_id),
+                None if name in _UNTIMED_SETS else _decode_score(score),
+                decode_bytes(score),
+            )
+        case _:
+            raise MalformedReplyError
+
+
+def _decode_score(score: Reply) -> int | None:
+    # Other clients may write fractional or infinite scores.
+    try:
+        return int(float(decode_bytes(score)))
+    except OverflowError:
+        return None
+    except ValueError:
+        raise MalformedReplyError from None
+
+
+GET_POSITION = Transition(name="get_position", keys=("set",), args=("id",), idempotent=True)
+
+
+def get_position(
+    keys: QueueKeys, name: SetName, job_id: JobId, *, lane: LaneName | None = None
+) -> Call[Position | Gone]:
+    """Find a job in one of the sets that `browse` lists. `Gone` means that it is not in that set. Read-only."""
+    decode = partial(_decode_get_position, name, job_id)
+    return Call(GET_POSITION, (_set_key(keys, name, lane),), (JobId.parse(job_id),), decode, job_id)
+
+
+def _decode_get_position(name: SetName, job_id: JobId, reply: Reply) -> Position | Gone:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"position", int(ahead), score, int(lower)]:
+                return Position(ahead, None, lower) if name in _UNTIMED_SETS else Position(ahead, _decode_score(score))
+            case [b"gone"]:
+                return Gone(job_id)
+    raise reply_error(GET_POSITION, job_id, reply)
+
+
+OVERVIEW = Transition(name="overview", keys=("base",), args=(), idempotent=True)
+
+_OVERVIEW_COUNTS: Final = 10
+
+
+def overview(keys: QueueKeys) -> Call[Overview]:
+    """Read a queue's settings and sizes, and how much of its work is due. Read-only."""
+    return Call(OVERVIEW, (keys.base,), (), partial(_decode_overview, keys.queue), keys.queue)
+
+
+def _decode_overview(queue: str, reply: Reply) -> Overview:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"overview", int(now), (0 | 1) as paused, limit, since, list(sizes), startable] if (
+                len(sizes) == _OVERVIEW_COUNTS
+            ):
+                found = Overview(
+                    now, paused == 1, decode_optional_int(limit), decode_optional_int(since), *map(decode_int, sizes)
+                )
+                return replace(found, startable=decode_optional_int(startable))
+    raise reply_error(OVERVIEW, queue, reply)
+
+
+COUNTS = Transition(
+    name="counts",
+    keys=("base",),
+    args=(),
+    more_keys="set",
+    more_args=("metric",),
+    idempotent=True,
+)
+
+_METRICS: Final = (CountName.COMPLETED, CountName.FAILED)
+
+
+def counts(keys: QueueKeys, names: Sequence[CountName | str] = COUNT_NAMES) -> Call[Counts]:
+    """Read set sizes and lifetime counters atomically. `pending` does not include lanes. Read-only."""
+    if isinstance(names, str):
+        raise InvalidOptionError("names", names, "a sequence of names")
+    wanted = dict.fromkeys(check_count_name(name) for name in names)
+    sets = [name for name in wanted if name not in _METRICS]
+    metrics = [name for name in wanted if name in _METRICS]
+    set_keys = {
+        CountName.PENDING: keys.pending,
+        CountName.ACTIVE: keys.active,
+        CountName.SCHEDULE: keys.schedule,
+        CountName.DEAD: keys.dead,
+    }
+    return Call(
+        COUNTS,
+        (keys.base, *[set_keys[name] for name in sets]),
+        [name.encode() for name in metrics],
+        partial(_decode_counts, keys.queue, (*sets, *metrics)),
+        keys.queue,
+    )
+
+
+def check_count_name(name: CountName | str) -> CountName:
+    """Convert a string to a `CountName`, or raise `InvalidOptionError`."""
+    try:
+        return CountName(name)
+    except ValueError:
+        allowed = ", ".join(known.value for known in COUNT_NAMES)
+        raise InvalidOptionError("count name", name, f"one of {allowed}") from None
+
+
+def _decode_counts(queue: str, names: tuple[CountName, ...], reply: Reply) -> Counts:
+    if isinstance(reply, list) and len(reply) == len(names) and all(isinstance(count, int) for count in reply):
+        return Counts(dict(zip(names, reply, strict=True)))
+    raise reply_error(COUNTS, queue, reply)
+
+
+GET_JOB = Transition(name="get_job", keys=("job",), args=(), idempotent=True)
+
+_KNOWN_FIELDS: Final = frozenset(
+    (
+        b"state",
+        b"attempts",
+        b"payload",
+        b"group",
+        b"last_error",
+        b"progress",
+        b"max_attempts",
+        b"priority",
+        b"unspent",
+        b"unbegun",
+        b"died_at",
+        b"ready_at",
+        b"schedule",
+        b"tick",
+        b"checkpoint",
+        b"cancel",
+        b"watchers",
+        b"unique",
+        b"unique_rule",
+        b"duplicates",
+    )
+)
+
+
+def get_job(keys: QueueKeys, job_id: JobId) -> Call[StoredJob | Absent]:
+    """Read a job's row. A missing or partial row is `Absent`.
+
+    The row's state can disagree with the set that holds the job; `get_state` checks the sets. Read-only.
+    """
+    return Call(GET_JOB, (keys.job(job_id),), (), partial(_decode_get_job, job_id), job_id)
+
+
+def _decode_get_job(job_id: JobId, reply: Reply) -> StoredJob | Absent:
+    with suppress(MalformedReplyError):
+        fields = _decode_fields(reply)
+        return _build_stored_job(job_id, fields) if b"attempts" in fields else Absent(job_id)
+    raise reply_error(GET_JOB, job_id, reply)
+
+
+def _decode_fields(reply: Reply) -> dict[bytes, bytes]:
+    if not isinstance(reply, list) or len(reply) % 2:
+        raise MalformedReplyError
+    return {decode_bytes(name): decode_bytes(value) for name, value in zip(reply[::2], reply[1::2], strict=True)}
+
+
+def _build_stored_job(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
+    return StoredJob(
+        job_id=job_id,
+        state=decode_state(fields.get(b"state", b"")),
+        attempts=decode_int(fields[b"attempts"]),
+        payload=fields.get(b"payload"),
+        lane=_optional_str(fields.get(b"group")),
+        last_error=_optional_str(fields.get(b"last_error")),
+        progress=fields.get(b"progress"),
+        max_attempts=_optional_int(fields.get(b"max_attempts")),
+        priority=decode_priority(fields.get(b"priority")),
+        uncounted=_optional_int(fields.get(b"unspent")) or 0,
+        not_started=_optional_int(fields.get(b"unbegun")) or 0,
+        died_at_ms=_optional_int(fields.get(b"died_at")),
+        ready_at_ms=_optional_int(fields.get(b"ready_at")),
+        schedule=_optional_str(fields.get(b"schedule")),
+        tick_ms=_optional_int(fields.get(b"tick")),
+        checkpoint=fields.get(b"checkpoint"),
+        cancel_reason=_optional_str(fields.get(b"cancel")),
+        watchers=tuple((_optional_str(fields.get(b"watchers")) or "").split()),
+        dedup_id=_optional_str(fields.get(b"unique")),
+        unique_rule=_optional_str(fields.get(b"unique_rule")),
+        duplicates=_optional_int(fields.get(b"duplicates")) or 0,
+        extra={name: value for name, value in fields.items() if name not in _KNOWN_FIELDS},
+    )
+
+
+def _optional_str(value: bytes | None) -> str | None:
+    return None if value is None else value.decode("utf-8", "replace")
+
+
+def _optional_int(value: bytes | None) -> int | None:
+    return None if value is None else decode_int(value)
+
+
+GET_STATE = Transition(
+    name="get_state",
+    keys=("pending", "active", "schedule", "dead", "job"),
+    args=("id",),
+    idempotent=True,
+)
+
+
+_STATES: Final = {state.encode(): state for state in JobState if state is not JobState.COMPLETED}
+
+
+def get_state(keys: QueueKeys, job_id: JobId) -> Call[JobState]:
+    """Determine a job's state from the set or lane that holds it.
+
+    `UNKNOWN` means that the row exists but is in no set, which `repair` fixes. `ABSENT` means that the job was
+    completed, removed or never enqueued. Read-only.
+    """
+    return Call(
+        GET_STATE,
+        (keys.pending, keys.active, keys.schedule, keys.dead, keys.job(job_id)),
+        (job_id,),
+        partial(_decode_get_state, job_id),
+        job_id,
+    )
+
+
+def _decode_get_state(job_id: JobId, reply: Reply) -> JobState:
+    if isinstance(reply, bytes) and reply in _STATES:
+        return _STATES[reply]
+    raise reply_error(GET_STATE, job_id, reply)
+
+
+GET_SUMMARIES = Transition(
+    name="get_summaries",
+    keys=("base",),
+    args=("error_bytes", "payload_bytes"),
+    more_args=("id",),
+    idempotent=True,
+)
+
+_SummaryVerdict = JobSummary | Gone | Corrupt
+
+
+def get_summaries(
+    keys: QueueKeys, job_ids: Sequence[JobId], *, error_bytes: int, payload_bytes: int
+) -> Call[tuple[JobSummary | Gone | Corrupt, ...]]:
+    """Read the fields shown in job listings.
+
+    Errors are truncated to `error_bytes`, and payloads longer than `payload_bytes` are omitted. Verdicts are in input
+    order. The reply stops after 4 MiB, with at least one verdict; request the remaining jobs again. Read-only.
+    """
+    check_batch("jobs", job_ids)
+    parsed_ids = tuple([JobId.parse(job_id) for job_id in job_ids])
+    bounds = (check_number("error_bytes", error_bytes), check_number("payload_bytes", payload_bytes))
+    return Call(
+        GET_SUMMARIES,
+        (keys.base,),
+        (*bounds, *parsed_ids),
+        partial(_decode_get_summaries, keys.queue, parsed_ids),
+        keys.queue,
+    )
+
+
+def _decode_get_summaries(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -> tuple[_SummaryVerdict, ...]:
+    with suppress(MalformedReplyError):
+        return decode_per_job(job_ids, reply, _decode_summary)
+    raise reply_error(GET_SUMMARIES, queue, reply)
+
+
+def _decode_summary(job_id: JobId, entry: Reply) -> _SummaryVerdict:
+    match entry:
+        case b"gone":
+            return Gone(job_id)
+        case b"broken":
+            return Corrupt(job_id)
+        case [attempts, group, died_at, error, payload]:
+            return JobSummary(
+                job_id,
+                decode_int(attempts),
+                None if group is None else decode_lane(group),
+                None if died_at is None else decode_int(died_at),
+                None if error is None else decode_bytes(error).decode("utf-8", "replace"),
+                None if payload is None else decode_bytes(payload),
+            )
+        case _:
+            raise MalformedReplyError
+
+
+LOGS = Transition(
+    name="logs",
+    keys=("job", "logs"),
+    args=("start", "count"),
+    idempotent=True,
+)
+
+
+def logs(keys: QueueKeys, job_id: JobId, *, start: int = 0, count: int = 1000) -> Call[Logs | Gone]:
+    """Read up to `count` lines of a job's log. Line 0 is the oldest one still stored. Read-only."""
+    args = (check_number("start", start), check_number("count", count, minimum=1, maximum=MAX_BATCH_SIZE))
+    return Call(LOGS, (keys.job(job_id), keys.job_logs(job_id)), args, partial(_decode_logs, job_id), job_id)
+
+
+def _decode_logs(job_id: JobId, reply: Reply) -> Logs | Gone:
+    match reply:
+        case [b"logs", int(total), list(lines)] if all(isinstance(line, bytes) for line in lines):
+            return Logs(tuple(lines), total)
+        case [b"gone"]:
+            return Gone(job_id)
+        case _:
+            raise reply_error(LOGS, job_id, reply)
+
+
+METRICS = Transition(name="metrics", keys=("metrics", "data"), args=(), idempotent=True)
+
+
+def metrics(keys: QueueKeys, name: CountName) -> Call[Metrics]:
+    """Read the lifetime count of completed or failed jobs. Read-only."""
+    pairs: dict[CountName, tuple[bytes, bytes]] = {
+        CountName.COMPLETED: (keys.metrics_completed, keys.metrics_completed_data),
+        CountName.FAILED: (keys.metrics_failed, keys.metrics_failed_data),
+    }
+    if name not in pairs:
+        raise InvalidOptionError("name", name, " or ".join(pairs))
+    return Call(METRICS, pairs[name], (), partial(_decode_metrics, keys.queue), keys.queue)
+
+
+def _decode_metrics(queue: str, reply: Reply) -> Metrics:
+    match reply:
+        case [int(count), int(length)]:
+            return Metrics(count, length)
+        case _:
+            raise reply_error(METRICS, queue, reply)

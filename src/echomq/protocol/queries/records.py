@@ -1,0 +1,163 @@
+"""Records for inspecting jobs and queues."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from msgspec import Struct
+
+from echomq.protocol.ids import JobId
+from echomq.protocol.states import CountName, JobState, SetName
+
+__all__ = ["BrowsedJob", "Counts", "JobSummary", "Logs", "Metrics", "Overview", "Page", "Position", "StoredJob"]
+
+
+class Logs(Struct, frozen=True):
+    """A range of log lines, oldest first, and the total length of the log."""
+
+    lines: tuple[bytes, ...]
+    total: int
+
+
+class StoredJob(Struct, frozen=True, kw_only=True):
+    """A job as stored on the server.
+
+    Attributes:
+        attempts: The number of claims so far, including uncounted ones.
+        max_attempts: The job's own attempt limit, if it has one.
+        priority: From -100 to 100. Higher runs first within the job's lane.
+        uncounted: Attempts that do not count against the limit.
+        not_started: Those of them that were released before the handler started.
+        died_at_ms: When the job was dead-lettered.
+        ready_at_ms: When the job was last promoted or reprocessed.
+        schedule: The name of the schedule that created the job.
+        tick_ms: The scheduled time that the job represents.
+        cancel_reason: The reason of a pending cancellation request.
+        watchers: The listeners to notify when the job finishes.
+        dedup_id: The key that a unique job was enqueued with.
+        unique_rule: How long it holds that key, as a `UniqueRule` value.
+        duplicates: How many enqueues have returned this job instead of creating one.
+        extra: All other fields of the row, undecoded.
+    """
+
+    job_id: JobId
+    state: JobState
+    attempts: int
+    payload: bytes | None
+    lane: str | None = None
+    last_error: str | None = None
+    progress: bytes | None = None
+    max_attempts: int | None = None
+    priority: int = 0
+    uncounted: int = 0
+    not_started: int = 0
+    died_at_ms: int | None = None
+    ready_at_ms: int | None = None
+    schedule: str | None = None
+    tick_ms: int | None = None
+    checkpoint: bytes | None = None
+    cancel_reason: str | None = None
+    watchers: tuple[str, ...] = ()
+    dedup_id: str | None = None
+    unique_rule: str | None = None
+    duplicates: int = 0
+    extra: Mapping[bytes, bytes] = {}
+
+    @property
+    def started_attempts(self) -> int:
+        """The attempt number that tasks and users see: `attempts` without `not_started`."""
+        return self.attempts - self.not_started
+
+
+class JobSummary(Struct, frozen=True):
+    """The fields shown in job listings. `error` may be truncated, and `payload` is None if it was too large."""
+
+    job_id: JobId
+    attempts: int
+    lane: str | None = None
+    died_at_ms: int | None = None
+    error: str | None = None
+    payload: bytes | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class BrowsedJob:
+    """A member of a browsed set.
+
+    Attributes:
+        at_ms: The due time of a scheduled job or the lease deadline of an active one. None for other sets and for an
+            infinite score.
+        score: The score exactly as the server sent it, for use as a pagination cursor.
+    """
+
+    job_id: JobId
+    at_ms: int | None
+    score: bytes | None = field(default=None, compare=False, repr=False)
+
+
+class Page(Struct, frozen=True):
+    """A page of jobs. Pass `after` to the next call until it is None."""
+
+    name: SetName
+    jobs: tuple[BrowsedJob, ...]
+    after: BrowsedJob | None
+
+
+class Position(Struct, frozen=True):
+    """Where a job is in a set.
+
+    Attributes:
+        ahead: The number of jobs before it.
+        at_ms: As in `BrowsedJob`.
+        higher_priority: For a pending job, how many of those ahead have a higher priority.
+    """
+
+    ahead: int
+    at_ms: int | None
+    higher_priority: int = 0
+
+
+class Counts(Struct, frozen=True):
+    """The requested counts. Index it by name, as in `counts["pending"]`."""
+
+    by_name: Mapping[CountName, int]
+
+    def __getitem__(self, name: CountName | str) -> int:
+        return self.by_name[CountName(name)]
+
+
+class Metrics(Struct, frozen=True):
+    """A lifetime counter, and the length of its time series, which the protocol reserves but does not use."""
+
+    count: int
+    series_length: int
+
+
+class Overview(Struct, frozen=True):
+    """The settings and sizes of a queue or shard at the server time `now_ms`.
+
+    Attributes:
+        since_ms: The earliest time at which a job without a lane became ready, a job became due or a lease expired.
+        pending: The number of pending jobs without a lane.
+        expired: The part of `active` whose leases have expired.
+        due: The part of `scheduled` that is due.
+        lanes: The number of lanes with waiting or active jobs.
+        due_schedules: The number of schedules and repeatable jobs that are due.
+        startable: The number of jobs that the queue's rate limit or timed pause lets start within a second, and at
+            least 1. None if it has neither.
+    """
+
+    now_ms: int
+    paused: bool = False
+    concurrency: int | None = None
+    since_ms: int | None = None
+    pending: int = 0
+    active: int = 0
+    expired: int = 0
+    scheduled: int = 0
+    due: int = 0
+    dead: int = 0
+    completed: int = 0
+    failed: int = 0
+    lanes: int = 0
+    due_schedules: int = 0
+    startable: int | None = None

@@ -1,0 +1,1 @@
+"""Controlling a whole queue: pause, resume, limit, shard, drain and obliterate."""

@@ -1,0 +1,221 @@
+"""Transitions that control a whole queue: pause, resume, limit, shard, drain and obliterate."""
+
+from collections.abc import Sequence
+from functools import partial
+
+from echomq._utils.validation import check_number
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.decoding import decode_drain_reply
+from echomq.protocol.keys import MAX_SHARDS, QueueKeys
+from echomq.protocol.queues.records import (
+    ConcurrencyUpdated,
+    HasActiveJobs,
+    MoreToObliterate,
+    NotPaused,
+    Obliterated,
+    Resumed,
+    ShardCounts,
+)
+from echomq.protocol.records import Drained, Paused
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.validation import check_bytes, check_concurrency_limit, check_cursor, check_limit
+
+__all__ = [
+    "DECLARED_LIMITS",
+    "DRAIN",
+    "IS_PAUSED",
+    "OBLITERATE",
+    "PAUSE",
+    "RESUME",
+    "SET_CONCURRENCY",
+    "SHARD_COUNTS",
+    "declared_limits",
+    "drain",
+    "is_paused",
+    "obliterate",
+    "pause",
+    "resume",
+    "set_concurrency",
+    "shard_counts",
+]
+
+
+PAUSE = Transition(name="pause", keys=("meta",), args=(), idempotent=True, stores="settings")
+
+
+def pause(keys: QueueKeys) -> Call[Paused]:
+    """Pause the queue. Active jobs keep running and new jobs can be enqueued. Safe to retry."""
+    return Call(PAUSE, (keys.meta,), (), partial(_decode_pause, keys.queue), keys.queue)
+
+
+def _decode_pause(queue: str, reply: Reply) -> Paused:
+    if reply == 1:
+        return Paused()
+    raise reply_error(PAUSE, queue, reply)
+
+
+RESUME = Transition(name="resume", keys=("meta", "base"), args=(), optional_keys=1, idempotent=True)
+
+
+def resume(keys: QueueKeys) -> Call[Resumed]:
+    """Resume the queue and wake workers for its jobs. Safe to retry."""
+    return Call(RESUME, (keys.meta, keys.base), (), partial(_decode_resume, keys.queue), keys.queue)
+
+
+def _decode_resume(queue: str, reply: Reply) -> Resumed:
+    if reply == 1:
+        return Resumed()
+    raise reply_error(RESUME, queue, reply)
+
+
+IS_PAUSED = Transition(name="is_paused", keys=("meta",), args=(), idempotent=True)
+
+
+def is_paused(keys: QueueKeys) -> Call[bool]:
+    """Check whether the queue is paused. Only `claim` needs this; the other claims check atomically. Read-only."""
+    return Call(IS_PAUSED, (keys.meta,), (), partial(_decode_is_paused, keys.queue), keys.queue)
+
+
+def _decode_is_paused(queue: str, reply: Reply) -> bool:
+    if reply is None:
+        return False
+    if isinstance(reply, bytes):
+        return True
+    raise reply_error(IS_PAUSED, queue, reply)
+
+
+SET_CONCURRENCY = Transition(
+    name="set_concurrency",
+    keys=("meta", "base"),
+    args=("most",),
+    idempotent=True,
+    stores="settings",
+)
+
+
+def set_concurrency(keys: QueueKeys, limit: int | None) -> Call[ConcurrencyUpdated]:
+    """Set the maximum number of active jobs in the queue, or remove the limit with None.
+
+    `take` and `claim_many` enforce it. Jobs that are already active keep running. Safe to retry.
+    """
+    return Call(
+        SET_CONCURRENCY,
+        (keys.meta, keys.base),
+        (check_concurrency_limit("queue", limit),),
+        partial(_decode_set_concurrency, keys.queue, limit),
+        keys.queue,
+    )
+
+
+def _decode_set_concurrency(queue: str, limit: int | None, reply: Reply) -> ConcurrencyUpdated:
+    if reply == 1:
+        return ConcurrencyUpdated(limit)
+    raise reply_error(SET_CONCURRENCY, queue, reply)
+
+
+DECLARED_LIMITS = Transition(name="declared_limits", keys=("meta",), args=("declaration",), idempotent=True)
+
+
+def declared_limits(keys: QueueKeys, declaration: bytes = b"") -> Call[bytes]:
+    """Return the declaration of limits last applied to a shard, after storing `declaration` if given. Safe to retry."""
+    args = (check_bytes("declaration", declaration),)
+    return Call(DECLARED_LIMITS, (keys.meta,), args, partial(_decode_declared_limits, keys.queue), keys.queue)
+
+
+def _decode_declared_limits(queue: str, reply: Reply) -> bytes:
+    if isinstance(reply, bytes):
+        return reply
+    raise reply_error(DECLARED_LIMITS, queue, reply)
+
+
+SHARD_COUNTS = Transition(name="shard_counts", keys=("meta", "base"), args=("expected", "counts"), idempotent=True)
+
+
+def shard_counts(keys: QueueKeys, *, counts: Sequence[int] = (), expected: Sequence[int] = ()) -> Call[ShardCounts]:
+    """Return the shard counts stored in one shard. If they equal `expected`, store `counts` first. Safe to retry."""
+    args = (_encode_counts(expected), _encode_counts(counts))
+    return Call(SHARD_COUNTS, (keys.meta, keys.base), args, partial(_decode_shard_counts, keys.queue), keys.queue)
+
+
+def _encode_counts(counts: Sequence[int]) -> bytes:
+    return b" ".join(b"%d" % check_number("shards", count, minimum=1, maximum=MAX_SHARDS) for count in counts)
+
+
+def _decode_shard_counts(queue: str, reply: Reply) -> ShardCounts:
+    match reply:
+        case [bytes(text), int(in_use)] if all(word.isdigit() and len(word) <= 3 for word in text.split()):
+            counts = [int(word) for word in text.split()]
+            if counts == sorted(counts) and all(1 <= count <= MAX_SHARDS for count in counts):
+                return ShardCounts(tuple(counts), is_in_use=bool(in_use))
+    raise reply_error(SHARD_COUNTS, queue, reply)
+
+
+DRAIN = Transition(
+    name="drain",
+    # Omitting `schedule` keeps the scheduled jobs.
+    keys=("base", "pending", "schedule"),
+    args=("limit",),
+    optional_args=1,
+    optional_keys=1,
+    idempotent=True,
+)
+
+
+def drain(keys: QueueKeys, *, schedule: bool = False, limit: int = 1000) -> Call[Drained]:
+    """Delete one batch of jobs from the flat set and, if `schedule` is true, from the scheduled jobs.
+
+    Flow parents are not notified. Safe to retry, but each call deletes another batch.
+    """
+    base_keys = (keys.base, keys.pending)
+    return Call(
+        DRAIN,
+        (*base_keys, keys.schedule) if schedule else base_keys,
+        (check_limit(limit),),
+        partial(decode_drain_reply, DRAIN, keys.queue, limit),
+        keys.queue,
+    )
+
+
+OBLITERATE = Transition(
+    name="obliterate",
+    keys=("meta", "base"),
+    args=("force", "budget", "cursor"),
+    optional_args=2,
+    idempotent=True,
+)
+
+
+def obliterate(
+    keys: QueueKeys, *, force: bool = False, budget: int = 1000, cursor: str | None = None
+) -> Call[Obliterated | MoreToObliterate | NotPaused | HasActiveJobs]:
+    """Delete one batch of a paused queue's keys.
+
+    Stop the producers first, or jobs they add may survive. Safe to retry; a fully deleted queue returns `NotPaused`.
+
+    Args:
+        keys: The queue's keys.
+        force: Also delete active jobs. Their workers get `Gone` when they acknowledge.
+        budget: Approximate number of jobs and keys to process.
+        cursor: The cursor of the previous `MoreToObliterate` verdict.
+    """
+    args: tuple[Arg, ...] = (
+        b"force" if force else b"",
+        check_number("budget", budget, minimum=1, maximum=MAX_BATCH_SIZE),
+    )
+    if cursor is not None:
+        args = (*args, check_cursor(cursor))
+    return Call(OBLITERATE, (keys.meta, keys.base), args, partial(_decode_obliterate, keys.queue), keys.queue)
+
+
+def _decode_obliterate(queue: str, reply: Reply) -> Obliterated | MoreToObliterate | NotPaused | HasActiveJobs:
+    match reply:
+        case int(0):
+            return Obliterated()
+        case bytes(cursor) if cursor.isdigit():
+            return MoreToObliterate(cursor.decode())
+        case ErrorReply(text="EMQSTATE not paused"):
+            return NotPaused()
+        case ErrorReply(text="EMQSTATE active jobs present"):
+            return HasActiveJobs()
+        case _:
+            raise reply_error(OBLITERATE, queue, reply)

@@ -1,0 +1,53 @@
+"""Records for controlling a queue."""
+
+from msgspec import Struct
+
+__all__ = [
+    "ConcurrencyUpdated",
+    "HasActiveJobs",
+    "MoreToObliterate",
+    "NotPaused",
+    "Obliterated",
+    "Resumed",
+    "ShardCounts",
+]
+
+
+class Resumed(Struct, frozen=True):
+    """The queue is no longer paused."""
+
+
+class Obliterated(Struct, frozen=True):
+    """The queue has been deleted completely."""
+
+
+class MoreToObliterate(Struct, frozen=True):
+    """Part of the queue was deleted. Call again with `cursor`."""
+
+    cursor: str
+
+
+class NotPaused(Struct, frozen=True):
+    """Nothing was deleted, because the queue must be paused first."""
+
+
+class HasActiveJobs(Struct, frozen=True):
+    """Nothing was deleted, because jobs are active. Wait for them, or pass `force=True`."""
+
+
+class ConcurrencyUpdated(Struct, frozen=True):
+    """The queue's concurrency limit was set, or removed if `limit` is None."""
+
+    limit: int | None
+
+
+class ShardCounts(Struct, frozen=True):
+    """What one shard knows about its queue.
+
+    Attributes:
+        counts: Every shard count that the queue has had, oldest first. Empty if none is stored.
+        is_in_use: Whether the shard has jobs, settings or completions.
+    """
+
+    counts: tuple[int, ...]
+    is_in_use: bool

@@ -1,0 +1,48 @@
+"""Records for job results and the history of completed jobs."""
+
+from msgspec import Struct
+
+from echomq.protocol.ids import JobId
+from echomq.protocol.states import JobState
+
+__all__ = ["Failed", "Finished", "HistoryBatch", "HistoryBatches", "Waiting"]
+
+
+class Finished(Struct, frozen=True):
+    """The stored result of a completed job. If it only has a receipt, `result` is empty and `completed_at_ms` 0."""
+
+    job_id: JobId
+    result: bytes
+    attempts: int
+    completed_at_ms: int
+
+
+class Failed(Struct, frozen=True):
+    """The job is dead. `error` is from its last attempt."""
+
+    job_id: JobId
+    error: str
+    attempts: int
+
+
+class Waiting(Struct, frozen=True):
+    """The job has not finished yet."""
+
+    job_id: JobId
+    state: JobState
+    attempts: int
+
+
+class HistoryBatch(Struct, frozen=True):
+    """Jobs that were completed by one call. `records` may also describe jobs that were rejected; ignore those."""
+
+    number: int
+    job_ids: tuple[JobId, ...]
+    records: bytes
+
+
+class HistoryBatches(Struct, frozen=True):
+    """Batches of the history, newest first. Pass `before` to the next call until it is None."""
+
+    batches: tuple[HistoryBatch, ...]
+    before: int | None

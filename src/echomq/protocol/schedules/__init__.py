@@ -1,0 +1,1 @@
+"""Managing and firing schedules. See docs/protocol/schedules.md."""

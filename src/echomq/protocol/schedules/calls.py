@@ -1,0 +1,583 @@
+"""Transitions that manage schedules and turn due ones into jobs.
+
+Cron ticks are computed on the client from `after_ms`, the caller's estimate of the server time. If that gives the wrong
+tick, the verdict is `StaleReferenceTime`; call again with its `now_ms`.
+"""
+
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, assert_never
+
+from echomq._utils.validation import check_number
+from echomq.errors import InvalidOptionError, ValidationError
+from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
+from echomq.protocol.decoding import (
+    MalformedReplyError,
+    decode_bytes,
+    decode_int,
+    decode_job_id,
+    decode_next_run,
+    decode_schedule,
+    decode_trigger,
+)
+from echomq.protocol.enqueue.calls import MAX_HOLD_MS
+from echomq.protocol.enqueue.records import Duplicate, UniqueKey
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys, check_dedup_id, check_lane, check_schedule
+from echomq.protocol.schedules.records import (
+    DueSchedule,
+    DueSchedules,
+    NewSchedule,
+    Occurrence,
+    OccurrenceOutcome,
+    RepeatsFired,
+    ScheduleChange,
+    ScheduleCursor,
+    ScheduleEarly,
+    ScheduleFired,
+    ScheduleGone,
+    ScheduleMoved,
+    SchedulePage,
+    SchedulePaused,
+    ScheduleRegistered,
+    ScheduleRemoved,
+    ScheduleResumed,
+    StaleReferenceTime,
+    StoredSchedule,
+)
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.timing import Cron, Every, FiringPlan, MisfireMode, MisfirePolicy, Trigger
+from echomq.protocol.validation import (
+    MAX_TIMESTAMP_MS,
+    check_batch,
+    check_bytes,
+    check_limit,
+    check_max_attempts,
+    check_priority,
+)
+
+__all__ = [
+    "DUE_SCHEDULES",
+    "FIRE_REPEATS",
+    "FIRE_SCHEDULE",
+    "LIST_SCHEDULES",
+    "PAUSE_SCHEDULE",
+    "REGISTER_SCHEDULE",
+    "REMOVE_SCHEDULE",
+    "RESUME_SCHEDULE",
+    "RUN_SCHEDULE",
+    "SOURCE_PATTERN",
+    "due_schedules",
+    "fire_repeats",
+    "fire_schedule",
+    "get_schedule",
+    "list_schedules",
+    "pause_schedule",
+    "register_schedule",
+    "remove_schedule",
+    "resume_schedule",
+    "run_schedule",
+]
+
+
+SOURCE_PATTERN: Final = re.compile(r"[!-~]{1,128}")
+"""Valid values of `NewSchedule.source`."""
+
+REGISTER_SCHEDULE = Transition(
+    name="register_schedule",
+    keys=("record", "schedules", "wake"),
+    args=(
+        "name",
+        "every_ms",
+        "phase_ms",
+        "cron",
+        "zone",
+        "skipped",
+        "repeated",
+        "template",
+        "group",
+        "max_attempts",
+        "priority",
+        "missed",
+        "grace_ms",
+        "most",
+        "overlap",
+        "source",
+        "unique",
+        "after_ms",
+        "next_ms",
+    ),
+    idempotent=True,
+    stores="settings",
+)
+
+
+def register_schedule(
+    keys: QueueKeys, schedule: NewSchedule, *, after_ms: int | None = None
+) -> Call[ScheduleRegistered | StaleReferenceTime]:
+    """Create or update a schedule.
+
+    An existing schedule keeps its paused state and statistics, and also its next run if the trigger is unchanged.
+    `after_ms` is only used for cron triggers. Safe to retry.
+    """
+    subject = f"{schedule.name} of {keys.queue}"
+    return Call(
+        REGISTER_SCHEDULE,
+        (keys.schedule_record(schedule.name), keys.schedules, keys.wake),
+        (
+            check_schedule(schedule.name),
+            *_encode_trigger(schedule.trigger),
+            check_bytes("payload", schedule.payload),
+            b"" if schedule.lane is None else check_lane(schedule.lane),
+            b"" if schedule.max_attempts is None else check_max_attempts(schedule.max_attempts),
+            check_priority(schedule.priority) or b"",
+            schedule.misfire.mode.encode(),
+            schedule.misfire.grace_ms,
+            schedule.misfire.max_catch_up,
+            b"allow" if schedule.overlaps else b"skip",
+            _encode_source(schedule.source),
+            _encode_unique(schedule.unique),
+            *_encode_next_tick(schedule.trigger, after_ms),
+        ),
+        partial(_decode_register_schedule, schedule.name, subject),
+        subject,
+    )
+
+
+def _encode_source(source: str | None) -> bytes:
+    if source is None:
+        return b""
+    if not isinstance(source, str) or SOURCE_PATTERN.fullmatch(source) is None:
+        raise InvalidOptionError("source", source, "1 to 128 printable ASCII characters without spaces")
+    return source.encode()
+
+
+def _encode_unique(key: UniqueKey | None) -> bytes:
+    if key is None:
+        return b""
+    period_ms = check_number("period_ms", key.period_ms, maximum=MAX_HOLD_MS)
+    return f"{check_dedup_id(key.dedup_id)} {key.rule} {period_ms}".encode()
+
+
+def _encode_trigger(trigger: Trigger) -> tuple[Arg, ...]:
+    match trigger:
+        case Every(period_ms, phase_ms):
+            return period_ms, b"" if phase_ms is None else phase_ms, b"", b"", b"", b""
+        case Cron(expression, timezone, dst_gap, dst_fold):
+            return b"", b"", expression.encode(), timezone.encode(), dst_gap.encode(), dst_fold.encode()
+        case _:
+            assert_never(trigger)
+
+
+def _encode_next_tick(trigger: Trigger | None, after_ms: int | None) -> tuple[Arg, Arg]:
+    if not isinstance(trigger, Cron):
+        return b"", b""
+    after = check_number("after_ms", 0 if after_ms is None else after_ms, maximum=MAX_TIMESTAMP_MS)
+    return after, next(trigger.runs_after(after))
+
+
+def _decode_register_schedule(name: str, subject: str, reply: Reply) -> ScheduleRegistered | StaleReferenceTime:
+    with suppress(MalformedReplyError, ValueError):
+        match reply:
+            case [b"now", now]:
+                return StaleReferenceTime(name, decode_int(now))
+            case [bytes(change), next_at]:
+                return ScheduleRegistered(name, ScheduleChange(decode_bytes(change).decode()), decode_next_run(next_at))
+            case _:
+                pass
+    raise reply_error(REGISTER_SCHEDULE, subject, reply)
+
+
+REMOVE_SCHEDULE = Transition(name="remove_schedule", keys=("record", "schedules"), args=("name",), idempotent=True)
+
+
+def remove_schedule(keys: QueueKeys, name: str) -> Call[ScheduleRemoved | ScheduleGone]:
+    """Delete a schedule, but not the jobs it has enqueued.
+
+    A schedule declared in code returns when a worker starts, so pause it instead. Safe to retry.
+    """
+    subject = f"{name} of {keys.queue}"
+    return Call(
+        REMOVE_SCHEDULE,
+        (keys.schedule_record(name), keys.schedules),
+        (check_schedule(name),),
+        partial(_decode_remove_schedule, name, subject),
+        subject,
+    )
+
+
+def _decode_remove_schedule(name: str, subject: str, reply: Reply) -> ScheduleRemoved | ScheduleGone:
+    match reply:
+        case [b"removed"]:
+            return ScheduleRemoved(name)
+        case [b"gone"]:
+            return ScheduleGone(name)
+        case _:
+            raise reply_error(REMOVE_SCHEDULE, subject, reply)
+
+
+PAUSE_SCHEDULE = Transition(name="pause_schedule", keys=("record", "schedules"), args=("name",), idempotent=True)
+
+
+def pause_schedule(keys: QueueKeys, name: str) -> Call[SchedulePaused | ScheduleGone]:
+    """Pause a schedule. Ticks during the pause are not caught up. Safe to retry."""
+    subject = f"{name} of {keys.queue}"
+    return Call(
+        PAUSE_SCHEDULE,
+        (keys.schedule_record(name), keys.schedules),
+        (check_schedule(name),),
+        partial(_decode_pause_schedule, name, subject),
+        subject,
+    )
+
+
+def _decode_pause_schedule(name: str, subject: str, reply: Reply) -> SchedulePaused | ScheduleGone:
+    match reply:
+        case [b"paused"]:
+            return SchedulePaused(name)
+        case [b"gone"]:
+            return ScheduleGone(name)
+        case _:
+            raise reply_error(PAUSE_SCHEDULE, subject, reply)
+
+
+RESUME_SCHEDULE = Transition(
+    name="resume_schedule",
+    keys=("record", "schedules", "wake"),
+    args=("name", "after_ms", "next_ms"),
+    idempotent=True,
+)
+
+
+def resume_schedule(
+    keys: QueueKeys, name: str, *, trigger: Trigger | None = None, after_ms: int = 0
+) -> Call[ScheduleResumed | StaleReferenceTime | ScheduleGone]:
+    """Resume a schedule from its next tick. Cron schedules need `trigger` and `after_ms`. Safe to retry."""
+    subject = f"{name} of {keys.queue}"
+    return Call(
+        RESUME_SCHEDULE,
+        (keys.schedule_record(name), keys.schedules, keys.wake),
+        (check_schedule(name), *_encode_next_tick(trigger, after_ms)),
+        partial(_decode_resume_schedule, name, subject),
+        subject,
+    )
+
+
+def _decode_resume_schedule(
+    name: str, subject: str, reply: Reply
+) -> ScheduleResumed | StaleReferenceTime | ScheduleGone:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"resumed", next_at]:
+                return ScheduleResumed(name, decode_int(next_at))
+            case [b"now", now]:
+                return StaleReferenceTime(name, decode_int(now))
+            case [b"gone"]:
+                return ScheduleGone(name)
+            case _:
+                pass
+    raise reply_error(RESUME_SCHEDULE, subject, reply)
+
+
+LIST_SCHEDULES = Transition(
+    name="list_schedules",
+    keys=("schedules",),
+    args=("limit", "after_score", "after_name", "name"),
+    optional_args=1,
+    idempotent=True,
+)
+
+
+def list_schedules(keys: QueueKeys, *, limit: int = 100, after: ScheduleCursor | None = None) -> Call[SchedulePage]:
+    """List one page of schedules, soonest first, with paused and corrupt ones last.
+
+    A page can be short; continue until its `after` is None. A schedule that fires between pages may appear twice.
+    Read-only.
+    """
+    if after is not None and not isinstance(after, ScheduleCursor):
+        raise InvalidOptionError("after", after, "None or the `after` value of the previous page")
+    cursor = (b"", b"") if after is None else (after.score, after.name)
+    return Call(
+        LIST_SCHEDULES,
+        (keys.schedules,),
+        (check_limit(limit), *cursor),
+        partial(_decode_list_schedules, keys.queue),
+        keys.queue,
+    )
+
+
+def get_schedule(keys: QueueKeys, name: str) -> Call[StoredSchedule | ScheduleGone]:
+    """Read one schedule. Read-only."""
+    args, subject = (1, b"", b"", check_schedule(name)), f"{name} of {keys.queue}"
+    return Call(LIST_SCHEDULES, (keys.schedules,), args, partial(_decode_get_schedule, name, subject), subject)
+
+
+def _decode_list_schedules(queue: str, reply: Reply) -> SchedulePage:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"schedules", now, (0 | 1) as more, list(entries)]:
+                after = _decode_cursor(entries[-1]) if more and entries else None
+                return SchedulePage(tuple([decode_schedule(entry) for entry in entries]), decode_int(now), after)
+            case _:
+                pass
+    raise reply_error(LIST_SCHEDULES, queue, reply)
+
+
+def _decode_get_schedule(name: str, subject: str, reply: Reply) -> StoredSchedule | ScheduleGone:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"schedules", _, 0, []]:
+                return ScheduleGone(name)
+            case [b"schedules", _, 0, [entry]]:
+                return decode_schedule(entry)
+            case _:
+                pass
+    raise reply_error(LIST_SCHEDULES, subject, reply)
+
+
+def _decode_cursor(entry: Reply) -> ScheduleCursor:
+    match entry:
+        case [name, score, _]:
+            return ScheduleCursor(decode_bytes(score), decode_bytes(name))
+        case _:
+            raise MalformedReplyError
+
+
+_TRIGGER_FIELD_COUNT = 6
+
+
+DUE_SCHEDULES = Transition(
+    name="due_schedules",
+    keys=("schedules", "repeat"),
+    args=("limit", "after_score", "after_name"),
+    optional_args=2,
+    idempotent=True,
+)
+
+
+def due_schedules(keys: QueueKeys, *, limit: int = 100, after: ScheduleCursor | None = None) -> Call[DueSchedules]:
+    """List the schedules that are due, most overdue first.
+
+    Use `after` to skip schedules that the caller leaves to other workers. Corrupt schedules are disabled and reported
+    once. Safe to retry.
+    """
+    cursor = () if after is None else (after.score, after.name)
+    args = (check_limit(limit), *cursor)
+    return Call(
+        DUE_SCHEDULES, (keys.schedules, keys.repeat), args, partial(_decode_due_schedules, keys.queue), keys.queue
+    )
+
+
+def _decode_due_schedules(queue: str, reply: Reply) -> DueSchedules:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"due", now, next_at, list(due), list(corrupt), int(repeats)]:
+                decoded = [_decode_due_entry(entry) for entry in due]
+                return DueSchedules(
+                    decode_int(now),
+                    tuple([item for item in decoded if isinstance(item, DueSchedule)]),
+                    decode_next_run(next_at),
+                    tuple([_decode_name(name) for name in corrupt]),
+                    tuple([item for item in decoded if not isinstance(item, DueSchedule)]),
+                    repeats,
+                )
+            case _:
+                pass
+    raise reply_error(DUE_SCHEDULES, queue, reply)
+
+
+def _decode_due_entry(entry: Reply) -> DueSchedule | tuple[str, str]:
+    match entry:
+        case [name, score, *trigger_fields, mode, grace, max_catch_up] if len(trigger_fields) == _TRIGGER_FIELD_COUNT:
+            due_at = decode_next_run(score)
+            if due_at is None:
+                raise MalformedReplyError
+            try:
+                misfire = MisfirePolicy(
+                    MisfireMode(decode_bytes(mode).decode()), decode_int(grace), decode_int(max_catch_up)
+                )
+                return DueSchedule(
+                    _decode_name(name),
+                    due_at,
+                    decode_trigger(*[decode_bytes(part) for part in trigger_fields]),
+                    misfire,
+                )
+            except ValidationError as error:  # a cron syntax or time zone that this host does not support
+                return _decode_name(name), str(error)
+            except ValueError:
+                raise MalformedReplyError from None
+        case _:
+            raise MalformedReplyError
+
+
+def _decode_name(name: Reply) -> str:
+    return decode_bytes(name).decode("utf-8", "replace")
+
+
+FIRE_SCHEDULE = Transition(
+    name="fire_schedule",
+    keys=("record", "schedules", "pending", "base"),
+    args=("name", "due_ms", "next_ms", "dropped"),
+    more_args=("id", "tick"),
+    idempotent=True,
+)
+
+
+def fire_schedule(
+    keys: QueueKeys, name: str, *, due_ms: int, jobs: Sequence[JobId], plan: FiringPlan | None = None
+) -> Call[ScheduleFired | ScheduleMoved | ScheduleEarly | ScheduleGone]:
+    """Enqueue a schedule's due occurrences and advance it, atomically.
+
+    Safe to retry: the second call returns `ScheduleMoved`.
+
+    Args:
+        keys: The queue's keys.
+        name: The schedule's name.
+        due_ms: The next run as reported by `due_schedules`. If it has changed, nothing is fired.
+        jobs: A new job id for each tick. An interval schedule that gets too few ids stays due.
+        plan: The ticks to fire. Required for cron schedules; the script computes interval ticks itself.
+    """
+    if len(jobs) > MAX_BATCH_SIZE or (plan is not None and len(jobs) != len(plan.ticks)):
+        expected = f"at most {MAX_BATCH_SIZE}" if plan is None else f"{len(plan.ticks)} (one per tick)"
+        raise InvalidOptionError("the number of jobs", len(jobs), expected)
+    args: list[Arg] = [check_schedule(name), check_number("due_ms", due_ms)]
+    if plan is None:
+        args += (b"", b"")
+        ticks: Sequence[Arg] = (b"",) * len(jobs)
+    else:
+        args += (check_number("next_ms", plan.next_ms), check_number("dropped", plan.dropped))
+        ticks = plan.ticks
+    for job_id, tick in zip(jobs, ticks, strict=True):
+        args += (JobId.parse(job_id), tick)
+    subject = f"{name} of {keys.queue}"
+    return Call(
+        FIRE_SCHEDULE,
+        (keys.schedule_record(name), keys.schedules, keys.pending, keys.base),
+        args,
+        partial(_decode_fire_schedule, name, subject),
+        subject,
+    )
+
+
+def _decode_fire_schedule(
+    name: str, subject: str, reply: Reply
+) -> ScheduleFired | ScheduleMoved | ScheduleEarly | ScheduleGone:
+    with suppress(MalformedReplyError, ValueError):
+        match reply:
+            case [b"fired", next_at, dropped, list(entries)]:
+                return ScheduleFired(
+                    name,
+                    tuple([_decode_occurrence(item) for item in entries]),
+                    decode_int(dropped),
+                    decode_int(next_at),
+                )
+            case [b"moved"]:
+                return ScheduleMoved(name)
+            case [b"early", now]:
+                return ScheduleEarly(name, decode_int(now))
+            case [b"gone"]:
+                return ScheduleGone(name)
+            case _:
+                pass
+    raise reply_error(FIRE_SCHEDULE, subject, reply)
+
+
+def _decode_occurrence(entry: Reply) -> Occurrence:
+    match entry:
+        case [job_id, tick, outcome]:
+            return Occurrence(
+                decode_job_id(job_id), decode_int(tick), OccurrenceOutcome(decode_bytes(outcome).decode())
+            )
+        case _:
+            raise MalformedReplyError
+
+
+RUN_SCHEDULE = Transition(
+    name="run_schedule",
+    keys=("record", "job", "pending", "base"),
+    args=("name", "id", "tick"),
+    optional_args=1,
+    idempotent=True,
+)
+
+
+def run_schedule(
+    keys: QueueKeys, name: str, job_id: JobId, *, tick_ms: int | None = None
+) -> Call[Occurrence | Duplicate | ScheduleGone]:
+    """Enqueue one occurrence now, even if the schedule is paused. Its next run does not change.
+
+    `tick_ms` is the time the occurrence represents, by default now. Safe to retry until the job completes.
+    """
+    tick = () if tick_ms is None else (check_number("tick_ms", tick_ms),)
+    subject = f"{name} of {keys.queue}"
+    return Call(
+        RUN_SCHEDULE,
+        (keys.schedule_record(name), keys.job(job_id), keys.pending, keys.base),
+        (check_schedule(name), job_id, *tick),
+        partial(_decode_run_schedule, name, job_id, subject),
+        subject,
+    )
+
+
+def _decode_run_schedule(name: str, job_id: JobId, subject: str, reply: Reply) -> Occurrence | Duplicate | ScheduleGone:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"enqueued", tick]:
+                return Occurrence(job_id, decode_int(tick))
+            case [b"duplicate", holder]:
+                return Duplicate(decode_job_id(holder))
+            case [b"duplicate"]:
+                return Duplicate(job_id)
+            case [b"gone"]:
+                return ScheduleGone(name)
+            case _:
+                pass
+    raise reply_error(RUN_SCHEDULE, subject, reply)
+
+
+FIRE_REPEATS = Transition(
+    name="fire_repeats",
+    keys=("repeat", "pending", "base"),
+    args=(),
+    more_args=("id",),
+    idempotent=True,
+)
+
+
+def fire_repeats(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[RepeatsFired]:
+    """Enqueue due repeatable jobs that other clients registered, using one new id for each.
+
+    Missed runs collapse into one occurrence. Safe to retry: ids that are already in use are skipped.
+    """
+    check_batch("jobs", job_ids)
+    return Call(
+        FIRE_REPEATS,
+        (keys.repeat, keys.pending, keys.base),
+        [JobId.parse(job_id) for job_id in job_ids],
+        partial(_decode_fire_repeats, keys.queue),
+        keys.queue,
+    )
+
+
+def _decode_fire_repeats(queue: str, reply: Reply) -> RepeatsFired:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"fired", (0 | 1) as more, list(entries), list(corrupt)]:
+                return RepeatsFired(
+                    tuple([_decode_repeat(item) for item in entries]),
+                    more == 1,
+                    tuple([decode_bytes(name) for name in corrupt]),
+                )
+            case _:
+                pass
+    raise reply_error(FIRE_REPEATS, queue, reply)
+
+
+def _decode_repeat(entry: Reply) -> tuple[bytes, JobId]:
+    match entry:
+        case [name, job_id]:
+            return decode_bytes(name), decode_job_id(job_id)
+        case _:
+            raise MalformedReplyError

@@ -1,0 +1,1 @@
+"""Storing, advancing and reading workflows. See docs/protocol/workflows.md."""

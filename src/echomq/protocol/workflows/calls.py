@@ -1,0 +1,461 @@
+"""Transitions that store, advance and read workflows. See docs/protocol/workflows.md."""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import Final
+
+from echomq._utils.validation import check_number
+from echomq.errors import InvalidNameError, InvalidOptionError
+from echomq.protocol.ack.records import Delayed
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_count_reply, decode_int, decode_job_ids
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys, check_lane
+from echomq.protocol.records import Gone, Stale, Token
+from echomq.protocol.shards import ShardLayout
+from echomq.protocol.sizes import split_batches
+from echomq.protocol.validation import (
+    MAX_TIMESTAMP_MS,
+    check_batch,
+    check_bytes,
+    check_limit,
+    check_max_attempts,
+    check_priority,
+    check_token,
+    truncate_utf8,
+)
+from echomq.protocol.workflows.records import (
+    MessageBatch,
+    NewStep,
+    Pumped,
+    StepInfo,
+    StepJob,
+    StepState,
+    Submission,
+    Trigger,
+    WorkflowInfo,
+    WorkflowState,
+)
+
+__all__ = [
+    "AWAIT_WORKFLOW",
+    "CANCEL_WORKFLOW",
+    "COMMIT_WORKFLOW",
+    "DELETE_WORKFLOW",
+    "DELIVER",
+    "GET_STEPS",
+    "GET_WORKFLOW",
+    "LIST_WORKFLOWS",
+    "MAX_AWAITED_WORKFLOWS",
+    "MAX_STEPS",
+    "PUMP",
+    "PUMP_BATCH_SIZE",
+    "RETRY_WORKFLOW",
+    "STAGE_WORKFLOW",
+    "SWEEP_WORKFLOWS",
+    "await_workflow",
+    "cancel_workflow",
+    "commit_workflow",
+    "delete_workflow",
+    "deliver",
+    "get_steps",
+    "get_workflow",
+    "list_workflows",
+    "pump",
+    "retry_workflow",
+    "stage_workflow",
+    "sweep_workflows",
+]
+
+MAX_STEPS: Final = 999_999
+"""The maximum number of steps in a workflow, including joins. Stored indexes have six digits."""
+
+PUMP_BATCH_SIZE: Final = 500
+"""The default number of outbox entries per `pump`."""
+
+_INDEX_WIDTH: Final = 6
+_MAX_NAME_BYTES: Final = 512
+_MAX_REASON_BYTES: Final = 4096
+_SUBMISSIONS: Final[dict[object, Submission]] = {
+    1: Submission.ACCEPTED,
+    0: Submission.DUPLICATE,
+    -1: Submission.INTERRUPTED,
+}
+
+STAGE_WORKFLOW = Transition(
+    name="stage_workflow",
+    keys=("base",),
+    args=("id", "token", "first", "size", "jobs", "retention_ms", "success_ms", "name", "output", "roots"),
+    more_args=("definition", "job", "dependencies", "dependents"),
+    idempotent=True,
+    stores="workflows",
+)
+
+
+def stage_workflow(
+    keys: QueueKeys,
+    workflow_id: JobId,
+    steps: Sequence[NewStep],
+    *,
+    token: bytes,
+    layouts: Mapping[str, ShardLayout],
+    name: str,
+    retention_ms: int,
+    output: bytes,
+    success_retention_ms: int | None = None,
+) -> list[Call[Submission]]:
+    """Return the calls that store a workflow without starting it. Run them in order. Safe to retry.
+
+    Args:
+        keys: The keys of the workflow's home shard.
+        workflow_id: The id of the workflow.
+        steps: The steps, each after its dependencies. The last one decides the outcome.
+        token: Unique to this submission, so that concurrent ones with the same id are not mixed up.
+        layouts: The layout of every queue that a step names.
+        name: A display name.
+        retention_ms: How long to keep the workflow after it has finished.
+        output: Opaque bytes that `get_workflow` returns.
+        success_retention_ms: Replaces `retention_ms` if the workflow completes and no step has failed.
+
+    Raises:
+        ValidationError: A step or an option is invalid.
+    """
+    keys.job(workflow_id)
+    dependents, roots = _invert(workflow_id, steps)
+    encoded = [_encode_step(step, dependents[index], layouts) for index, step in enumerate(steps)]
+    counts = (len(steps), sum(step.job is not None for step in steps))
+    retention_ms = check_number("retention_ms", retention_ms, maximum=MAX_TIMESTAMP_MS)
+    success_ms = retention_ms if success_retention_ms is None else success_retention_ms
+    retentions = (retention_ms, check_number("success_retention_ms", success_ms, maximum=MAX_TIMESTAMP_MS))
+    header = (truncate_utf8("name", name, _MAX_NAME_BYTES), check_bytes("output", output), _encode_indexes(roots))
+    decode = partial(_decode_submission, STAGE_WORKFLOW, workflow_id)
+    calls: list[Call[Submission]] = []
+    first = 0
+    for batch in split_batches(encoded, lambda parts: sum(map(len, parts))):
+        args: list[Arg] = [workflow_id, token, first, *counts, *retentions, *(header if first == 0 else [b""] * 3)]
+        args += [part for parts in batch for part in parts]
+        calls.append(Call(STAGE_WORKFLOW, (keys.base,), args, decode, workflow_id))
+        first += len(batch)
+    return calls
+
+
+def _invert(workflow_id: JobId, steps: Sequence[NewStep]) -> tuple[list[list[int]], list[int]]:
+    """Validate the graph, and return the dependents of each step and the roots."""
+    if not 1 <= len(steps) <= MAX_STEPS:
+        raise InvalidOptionError("the number of steps", len(steps), f"from 1 to {MAX_STEPS}")
+    dependents: list[list[int]] = [[] for _ in steps]
+    ids = {workflow_id}
+    for index, step in enumerate(steps):
+        for earlier in step.dependencies:
+            if type(earlier) is not int or not 0 <= earlier < index or dependents[earlier][-1:] == [index]:
+                raise InvalidOptionError(f"a dependency of step {index}", earlier, "a distinct earlier step's index")
+            dependents[earlier].append(index)
+        if step.job is not None:
+            if step.job.job_id in ids:
+                raise InvalidOptionError(f"the job id of step {index}", step.job.job_id, "unique in the workflow")
+            ids.add(step.job.job_id)
+    return dependents, [index for index, step in enumerate(steps) if not step.dependencies]
+
+
+def _encode_step(step: NewStep, dependents: list[int], layouts: Mapping[str, ShardLayout]) -> tuple[bytes, ...]:
+    job, job_id, target = step.job, b"", ""
+    if job is not None:
+        job_id = JobId.parse(job.job_id)
+        target = layouts[job.queue].for_job(job_id, job.lane).wire_name
+    name = truncate_utf8("name", step.name, _MAX_NAME_BYTES)
+    trigger = Trigger(step.trigger).encode()
+    definition = b"%b\0%d\0%b\0%b\0%b" % (trigger, len(step.dependencies), job_id, target.encode(), name)
+    spec = b"" if job is None else _encode_job(job)
+    return definition, spec, _encode_indexes(step.dependencies), _encode_indexes(dependents)
+
+
+def _encode_job(job: StepJob) -> bytes:
+    return b"%b\0%b\0%d\0%d\0%b" % (
+        b"" if job.lane is None else check_lane(job.lane),
+        b"" if job.max_attempts is None else b"%d" % check_max_attempts(job.max_attempts),
+        check_priority(job.priority),
+        check_number("delay_ms", job.delay_ms, maximum=MAX_TIMESTAMP_MS),
+        check_bytes("payload", job.payload),
+    )
+
+
+def _encode_indexes(indexes: Sequence[int]) -> bytes:
+    return (b"%06d" * len(indexes)) % tuple(indexes)
+
+
+def _decode_submission(transition: Transition, workflow_id: JobId, reply: Reply) -> Submission:
+    if type(reply) is int and reply in _SUBMISSIONS:
+        return _SUBMISSIONS[reply]
+    raise reply_error(transition, workflow_id, reply)
+
+
+COMMIT_WORKFLOW = Transition(
+    name="commit_workflow", keys=("base",), args=("id", "token"), idempotent=True, stores="workflows"
+)
+
+
+def commit_workflow(keys: QueueKeys, workflow_id: JobId, token: bytes) -> Call[Submission]:
+    """Start a workflow that was staged with `token`. The next `pump` releases its roots. Safe to retry."""
+    decode = partial(_decode_submission, COMMIT_WORKFLOW, workflow_id)
+    return Call(COMMIT_WORKFLOW, (keys.base,), (workflow_id, token), decode, workflow_id)
+
+
+AWAIT_WORKFLOW = Transition(
+    name="await_workflow",
+    keys=("job", "active", "base"),
+    args=("id", "token", "workflow", "submission"),
+    idempotent=True,
+)
+
+MAX_AWAITED_WORKFLOWS: Final = 1000
+"""How many workflows one job can start with `await_workflow`."""
+
+
+def await_workflow(
+    keys: QueueKeys, job_id: JobId, token: Token, workflow_id: JobId, submission: bytes = b""
+) -> Call[Delayed | Gone | Stale]:
+    """End an attempt without counting it, and run the job again once a workflow on its shard has ended.
+
+    Safe to retry: the second call returns `Stale`.
+
+    Args:
+        keys: The queue's keys.
+        job_id: The job that waits.
+        token: The fencing token from the claim.
+        workflow_id: A staged workflow, or one that the job has started before.
+        submission: The token that commits a staged workflow.
+    """
+    args = (job_id, check_token(token), JobId.parse(workflow_id), check_bytes("submission", submission))
+    decode = partial(_decode_await_workflow, job_id)
+    return Call(AWAIT_WORKFLOW, (keys.job(job_id), keys.active, keys.base), args, decode, job_id)
+
+
+def _decode_await_workflow(job_id: JobId, reply: Reply) -> Delayed | Gone | Stale:
+    match reply:
+        case int(1):
+            return Delayed(job_id)
+        case ErrorReply(text="EMQSTALE job gone"):
+            return Gone(job_id)
+        case ErrorReply(code="EMQSTALE"):
+            return Stale(job_id)
+        case _:
+            raise reply_error(AWAIT_WORKFLOW, job_id, reply)
+
+
+CANCEL_WORKFLOW = Transition(name="cancel_workflow", keys=("base",), args=("id", "reason"), idempotent=True)
+
+
+def cancel_workflow(keys: QueueKeys, workflow_id: JobId, reason: str = "") -> Call[bool]:
+    """Have the pump cancel a workflow and its jobs. The verdict is whether it was running. Safe to retry."""
+    return _change(CANCEL_WORKFLOW, keys, workflow_id, truncate_utf8("reason", reason, _MAX_REASON_BYTES))
+
+
+RETRY_WORKFLOW = Transition(name="retry_workflow", keys=("base",), args=("id",), idempotent=True)
+
+
+def retry_workflow(keys: QueueKeys, workflow_id: JobId) -> Call[bool]:
+    """Have the pump rerun the steps that did not complete.
+
+    The verdict is False unless the workflow has failed or was cancelled. Safe to retry.
+    """
+    return _change(RETRY_WORKFLOW, keys, workflow_id)
+
+
+DELETE_WORKFLOW = Transition(name="delete_workflow", keys=("base",), args=("id",), idempotent=True)
+
+
+def delete_workflow(keys: QueueKeys, workflow_id: JobId) -> Call[bool]:
+    """Delete a finished workflow. The verdict is whether there was one. Safe to retry."""
+    return _change(DELETE_WORKFLOW, keys, workflow_id)
+
+
+def _change(transition: Transition, keys: QueueKeys, workflow_id: JobId, *args: Arg) -> Call[bool]:
+    def decode(reply: Reply) -> bool:
+        if type(reply) is int and reply in (0, 1):
+            return reply == 1
+        raise reply_error(transition, workflow_id, reply)
+
+    return Call(transition, (keys.base,), (workflow_id, *args), decode, workflow_id)
+
+
+SWEEP_WORKFLOWS = Transition(name="sweep_workflows", keys=("base",), args=("limit",), idempotent=True)
+
+
+def sweep_workflows(keys: QueueKeys, *, limit: int = 100) -> Call[int]:
+    """Delete expired workflows and schedule checks of running ones. The verdict is how many were due. Safe to retry."""
+    decode = partial(decode_count_reply, SWEEP_WORKFLOWS, keys.queue)
+    return Call(SWEEP_WORKFLOWS, (keys.base,), (check_limit(limit),), decode, keys.queue)
+
+
+PUMP = Transition(name="pump", keys=("base",), args=("limit",), more_args=("target", "sequence"), idempotent=True)
+
+
+def pump(keys: QueueKeys, *, delivered: Sequence[MessageBatch] = (), limit: int = PUMP_BATCH_SIZE) -> Call[Pumped]:
+    """Deliver one batch of a shard's outbox and advance its workflows. Safe to retry and to run concurrently.
+
+    Pass each batch of the verdict to `deliver`, and then to the next `pump` as `delivered`. Until then it is returned
+    again.
+    """
+    args: list[Arg] = [check_limit(limit)]
+    for batch in delivered:
+        args += (batch.target.encode(), batch.sequence + len(batch.messages))
+    return Call(PUMP, (keys.base,), args, partial(_decode_pump, keys.queue), keys.queue)
+
+
+def _decode_pump(queue: str, reply: Reply) -> Pumped:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [int(count), int(more), list(batches)]:
+                return Pumped(count, bool(more), tuple(map(_decode_batch, batches)))
+    raise reply_error(PUMP, queue, reply)
+
+
+def _decode_batch(reply: Reply) -> MessageBatch:
+    match reply:
+        case [target, sequence, list(messages)]:
+            return MessageBatch(_decode_text(target), decode_int(sequence), tuple(map(decode_bytes, messages)))
+        case _:
+            raise MalformedReplyError
+
+
+DELIVER = Transition(
+    name="deliver",
+    keys=("base",),
+    args=("source", "sequence"),
+    more_args=("message",),
+    idempotent=True,
+    stores="workflows",
+)
+
+
+def deliver(keys: QueueKeys, source: QueueKeys, batch: MessageBatch) -> Call[int]:
+    """Apply the messages of `source` to their target. The verdict is the length of its outbox. Safe to retry."""
+    args: tuple[Arg, ...] = (source.wire_name.encode(), batch.sequence, *batch.messages)
+    return Call(DELIVER, (keys.base,), args, partial(decode_count_reply, DELIVER, keys.queue), keys.queue)
+
+
+GET_WORKFLOW = Transition(name="get_workflow", keys=("base",), args=("id",), idempotent=True)
+
+
+def get_workflow(keys: QueueKeys, workflow_id: JobId) -> Call[WorkflowInfo | None]:
+    """Read the summary of a workflow, in constant time. Read-only."""
+    return Call(GET_WORKFLOW, (keys.base,), (workflow_id,), partial(_decode_workflow, keys, workflow_id), workflow_id)
+
+
+def _decode_workflow(keys: QueueKeys, workflow_id: JobId, reply: Reply) -> WorkflowInfo | None:
+    with suppress(MalformedReplyError, ValueError):
+        match reply:
+            case []:
+                return None
+            case [state, name, size, bytes(output), created_at, finished_at, failed_step, reason, *counts]:
+                return WorkflowInfo(
+                    workflow_id=workflow_id,
+                    queue=keys.queue,
+                    shard=keys.shard,
+                    name=_decode_text(name),
+                    state=WorkflowState(_decode_text(state)),
+                    size=decode_int(size),
+                    counts={key: decode_int(count or 0) for key, count in zip(StepState, counts, strict=True)},
+                    failed_step=None if failed_step is None else decode_int(failed_step),
+                    cancel_reason=None if reason is None else _decode_text(reason),
+                    output=output,
+                    created_at_ms=decode_int(created_at),
+                    finished_at_ms=None if finished_at is None else decode_int(finished_at),
+                )
+    raise reply_error(GET_WORKFLOW, workflow_id, reply)
+
+
+GET_STEPS = Transition(name="get_steps", keys=("base",), args=("id",), more_args=("index",), idempotent=True)
+
+
+def get_steps(keys: QueueKeys, workflow_id: JobId, indexes: Sequence[int]) -> Call[tuple[StepInfo | None, ...]]:
+    """Read up to 1000 steps in input order, with None for an index that the workflow does not have. Read-only.
+
+    The verdict stops after 4 MiB; request the remaining steps again. It is only empty if the workflow does not exist.
+    """
+    check_batch("steps", indexes)
+    checked = [check_number("index", index) for index in indexes]
+    decode = partial(_decode_steps, workflow_id, checked)
+    return Call(GET_STEPS, (keys.base,), (workflow_id, *checked), decode, workflow_id)
+
+
+def _decode_steps(workflow_id: JobId, indexes: Sequence[int], reply: Reply) -> tuple[StepInfo | None, ...]:
+    with suppress(MalformedReplyError, ValueError, InvalidNameError):
+        if isinstance(reply, list):
+            return tuple(map(_decode_step, indexes, reply))
+    raise reply_error(GET_STEPS, workflow_id, reply)
+
+
+def _decode_step(index: int, reply: Reply) -> StepInfo | None:
+    if not isinstance(reply, list):
+        raise MalformedReplyError
+    definition, edges, status, value = reply
+    if definition is None:
+        return None
+    if not (isinstance(definition, bytes) and isinstance(edges, bytes)):
+        raise MalformedReplyError
+    trigger, _, job_id, rest = definition.split(b"\0", 3)
+    state, cause = _decode_status(b"waiting 0 -1" if status is None else decode_bytes(status))
+    queue, name = _decode_task(rest)
+    value = None if value is None else decode_bytes(value)
+    # A job without a result reports its own id.
+    result = None if value is None or state is not StepState.COMPLETED else b"" if value == job_id else value
+    return StepInfo(
+        index,
+        name,
+        state,
+        _decode_trigger(trigger),
+        tuple([int(edges[at : at + _INDEX_WIDTH]) for at in range(0, len(edges), _INDEX_WIDTH)]) if edges else (),
+        JobId.from_server(job_id) if job_id else None,
+        queue,
+        result,
+        _decode_text(value) if state is StepState.FAILED else None,
+        cause,
+    )
+
+
+# These decoders are cached, because most steps of a large workflow have the same values.
+
+
+@lru_cache(maxsize=len(Trigger))
+def _decode_trigger(trigger: bytes) -> Trigger:
+    return Trigger(trigger.decode())
+
+
+@lru_cache(maxsize=64)
+def _decode_status(status: bytes) -> tuple[StepState, int | None]:
+    state, _, cause = status.split(b" ")
+    return StepState(state.decode()), None if cause == b"-1" else int(cause)
+
+
+@lru_cache(maxsize=1024)
+def _decode_task(fields: bytes) -> tuple[str | None, str]:
+    """Return the queue, which a join does not have, and the name."""
+    target, name = fields.split(b"\0", 1)
+    return QueueKeys.from_key(b"emq:{%b}:" % target).queue if target else None, _decode_text(name)
+
+
+def _decode_text(reply: Reply) -> str:
+    return decode_bytes(reply).decode("utf-8", "replace")
+
+
+LIST_WORKFLOWS = Transition(
+    name="list_workflows", keys=("workflows",), args=("state", "cursor", "limit"), idempotent=True
+)
+
+
+def list_workflows(
+    keys: QueueKeys, state: WorkflowState, *, cursor: JobId | None = None, limit: int = 100
+) -> Call[tuple[JobId, ...]]:
+    """List the ids of the workflows in a state that are smaller than `cursor`, newest first. Read-only."""
+    if state not in tuple(WorkflowState):
+        raise InvalidOptionError("state", state, f"one of {', '.join(WorkflowState)}")
+    args = (state.encode(), cursor or b"", check_limit(limit))
+    return Call(LIST_WORKFLOWS, (keys.workflows,), args, partial(_decode_ids, keys.queue), keys.queue)
+
+
+def _decode_ids(queue: str, reply: Reply) -> tuple[JobId, ...]:
+    with suppress(MalformedReplyError):
+        return decode_job_ids(reply)
+    raise reply_error(LIST_WORKFLOWS, queue, reply)
