@@ -64,7 +64,7 @@ async def _measure(url: str, variant: str, count: int) -> tuple[float, float]:
     task = app.task(single) if variant == "single" else app.batch_task(batch)
     count = count // 10 if variant == "single" else count
     async with app:
-        await task.enqueue_many([(number,) for number in range(count)])
+        await task.aenqueue_many([(number,) for number in range(count)])
         start = time.perf_counter()
         async with Worker(app) as worker:
             while worker.stats.completed < count:  # noqa: ASYNC110 - a counter has no event

@@ -125,14 +125,14 @@ def _measure_memory() -> dict[str, float]:
             sizes[name] = (_memory(server) - before) / count
 
         with measure("waiting", MEMORY_JOBS):
-            notify_task.enqueue_many_sync(items)
+            notify_task.enqueue_many(items)
         with measure("waiting_in_own_lane", MEMORY_JOBS):
-            notify_task.enqueue_many_sync([notify_task.options(lane=item[0]).message(*item) for item in items])
+            notify_task.enqueue_many([notify_task.options(lane=item[0]).message(*item) for item in items])
         # The default history keeps all of these jobs.
         few = items[:5000]
         for name, task in {"receipt": notify_task, "result": quote_task, "history": notify_task}.items():
             server.execute("FLUSHALL")
-            task.enqueue_many_sync(few)
+            task.enqueue_many(few)
             with _worker(server, "--burst", BENCH_HISTORY="1" if name == "history" else "0") as worker:
                 worker.wait()
             with measure(name, -len(few)):
@@ -142,13 +142,13 @@ def _measure_memory() -> dict[str, float]:
 
 
 def _run(producer: EchoMQ, case: str, count: int) -> None:
-    jobs, task = producer.jobs_sync("default"), producer.registry.get("shop.tasks.notify")
+    jobs, task = producer.jobs("default"), producer.registry.get("shop.tasks.notify")
     expected = jobs.metrics("completed").count + count
     if case == "backlog":
-        task.enqueue_many_sync([(number, SUBJECT) for number in range(count)])
+        task.enqueue_many([(number, SUBJECT) for number in range(count)])
     else:
         for number in range(count):
-            (task.options(lane=number % LANES) if case == "lanes" else task).enqueue_sync(number, SUBJECT)
+            (task.options(lane=number % LANES) if case == "lanes" else task).enqueue(number, SUBJECT)
             if case == "quiet":
                 time.sleep(PAUSE_S)
     while jobs.metrics("completed").count < expected:

@@ -144,7 +144,7 @@ async def _measure(layout: Layout, workload: str, jobs: int) -> Cost:
         servers_before, client_before = _server_seconds(layout), time.process_time()
         if is_tuned:
             for start in range(0, jobs, 1_000):
-                await task.enqueue_many([(number, "Welcome") for number in range(start, min(jobs, start + 1_000))])
+                await task.aenqueue_many([(number, "Welcome") for number in range(start, min(jobs, start + 1_000))])
         elif workload == "default":
             await asyncio.to_thread(_enqueue_one_by_one, task, jobs, 0)
         async with worker:
@@ -164,7 +164,7 @@ def _enqueue_one_by_one(task: Task[..., Any], jobs: int, interval_s: float) -> N
     for number in range(jobs):
         if (delay_s := started_s + number * interval_s - time.monotonic()) > 0:
             time.sleep(delay_s)
-        task.enqueue_sync(number, "Welcome")
+        task.enqueue(number, "Welcome")
 
 
 def _server_seconds(layout: Layout) -> list[float]:

@@ -139,7 +139,7 @@ class Site:
     async def clear_cache(self) -> None:
         """Discard all scans, and wait for any batch that the server is still reading."""
         await self.dashboard.aclose()
-        await self.app.is_ready(timeout=60)
+        await self.app.ais_ready(timeout=60)
 
     async def fill_cache(self, url: str) -> float | None:
         """Request a page and return the seconds until its background passes end.
@@ -213,7 +213,7 @@ async def compare_sizes(large_size: Size, rounds: int) -> float:
         await large.clear_cache()
         with pinging(large.server) as samples:
             start = time.perf_counter()
-            deleted = await large.app.history().delete_dead(QUEUE)
+            deleted = await large.app.ahistory().delete_dead(QUEUE)
             elapsed_s = time.perf_counter() - start
         assert deleted == large_size.dead, deleted
         print(f"deleting {deleted:,} dead jobs: {elapsed_s:.1f} s, {describe_pings(samples)}")
@@ -242,7 +242,7 @@ async def seeded_site(size: Size) -> AsyncIterator[Site]:
                 # Serializing each job separately would take most of the time.
                 payloads = [charge.message(lane, f"user{lane}@example.com", fails=fails).payload()]
                 share = len(range(lane, count, size.lanes))
-                jobs = await app.jobs(QUEUE).enqueue_many(payloads * share, lane=f"tenant-{lane}")
+                jobs = await app.ajobs(QUEUE).enqueue_many(payloads * share, lane=f"tenant-{lane}")
             return str(jobs[-1].job_id)
 
         async with app:
@@ -251,18 +251,18 @@ async def seeded_site(size: Size) -> AsyncIterator[Site]:
             async with Worker(app, options=WorkerOptions(concurrency=200)) as worker:
                 while worker.stats.completed + worker.stats.dead < COMPLETED + size.dead:  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
-            await export.enqueue_many([()] * ACTIVE)
+            await export.aenqueue_many([()] * ACTIVE)
             async with Worker(app, options=WorkerOptions(concurrency=ACTIVE, shutdown_timeout=0)) as worker:
                 while worker.running < ACTIVE:  # noqa: ASYNC110 - a counter has no event
                     await asyncio.sleep(0.05)
                 waiting_id = await enqueue(size.waiting)
-                await charge.options(delay=86_400).enqueue_many((n, "later@example.com") for n in range(SCHEDULED))
+                await charge.options(delay=86_400).aenqueue_many((n, "later@example.com") for n in range(SCHEDULED))
                 for number in range(SCHEDULES):
-                    await app.schedule(f"export-{number}", export.message(), every=86_400)
+                    await app.aschedule(f"export-{number}", export.message(), every=86_400)
                 steps = [export.options(queue="workflows").step() for _ in range(STEPS)]
-                workflow = await workflows.group(steps).enqueue()
-                group = (await anext(app.inspector().scan_dead(QUEUE))).groups[0].key
-                backlog = await app.inspector().backlog(QUEUE)
+                workflow = await workflows.group(steps).aenqueue()
+                group = (await anext(app.ainspector().scan_dead(QUEUE))).groups[0].key
+                backlog = await app.ainspector().backlog(QUEUE)
                 assert (backlog.pending, backlog.lanes_total) == (size.waiting, size.lanes), backlog.pending
                 print(f"seeded {size} in {time.perf_counter() - start:.0f} s", flush=True)
 
@@ -339,8 +339,8 @@ def measure_throughput(kind: str, count: int, *, has_metrics: bool) -> float:
         tempfile.TemporaryDirectory() as directory,
         httpx.Client(trust_env=False, timeout=60) as scraper,
     ):
-        app.task_by_name(kind).enqueue_many_sync((number, "Welcome aboard") for number in range(count))
-        jobs, port = app.jobs_sync(QUEUE), free_port() if has_metrics else 0
+        app.task_by_name(kind).enqueue_many((number, "Welcome aboard") for number in range(count))
+        jobs, port = app.jobs(QUEUE), free_port() if has_metrics else 0
         Path(directory, "tasks.py").write_text(WORKER)
         environ = {**os.environ, "ECHOMQ_URL": server.url, "KIND": kind, "PORT": str(port)}
         with subprocess.Popen([sys.executable, "tasks.py"], cwd=directory, env=environ, stdout=subprocess.DEVNULL) as p:
@@ -358,7 +358,7 @@ def measure_throughput(kind: str, count: int, *, has_metrics: bool) -> float:
                         first = completed, now
             finally:
                 p.terminate()
-        recorded = sum(minute.completed for minute in app.inspector_sync().series(QUEUE))
+        recorded = sum(minute.completed for minute in app.inspector().series(QUEUE))
         assert recorded == (count if has_metrics else 0), f"the series has {recorded} of {count} jobs"
     assert first[0] < count, "the run was too short to measure; raise --scale"
     return (count - first[0]) / (now - first[1])

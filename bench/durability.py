@@ -72,7 +72,7 @@ def _measure(
 ) -> tuple[float, float]:
     """Return the jobs per second and the jobs per wait."""
     with EchoMQ(server.tcp_url, durability=level or "memory") as app:
-        app.jobs_sync("bench").enqueue(PAYLOAD)  # Waits for the replica to connect.
+        app.jobs("bench").enqueue(PAYLOAD)  # Waits for the replica to connect.
         server.execute("CONFIG", "RESETSTAT")
         started = time.monotonic()
         if kind == "tasks":
@@ -88,7 +88,7 @@ def _measure(
 
 
 def _run_thread(app: EchoMQ, deadline: float) -> int:
-    jobs, count = app.jobs_sync("bench"), 0
+    jobs, count = app.jobs("bench"), 0
     while time.monotonic() < deadline:
         jobs.enqueue(PAYLOAD)
         count += 1
@@ -96,7 +96,7 @@ def _run_thread(app: EchoMQ, deadline: float) -> int:
 
 
 async def _run_tasks(app: EchoMQ, callers: int, deadline: float) -> int:
-    jobs = app.jobs("bench")
+    jobs = app.ajobs("bench")
 
     async def run() -> int:
         count = 0

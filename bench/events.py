@@ -86,9 +86,9 @@ def _measure(server: RealServer, variant: str, count: int) -> dict[str, Cost]:
     with app:
         with timed("enqueue", count):
             for number in range(count):
-                noop.enqueue_sync(number, "Welcome aboard")
+                noop.enqueue(number, "Welcome aboard")
         with timed("enqueue_many", count):
-            noop.enqueue_many_sync([(number, "Welcome aboard") for number in range(count)])
+            noop.enqueue_many([(number, "Welcome aboard") for number in range(count)])
         asyncio.run(work())
     return costs
 

@@ -91,22 +91,22 @@ def _worker(url: str) -> Iterator[Path]:
 
 async def _measure(deployment: Deployment, directory: Path, fault: str) -> dict[str, float]:
     async with EchoMQ(deployment.url) as app:
-        noop, held = app.task_by_name("noop"), await app.task_by_name("hold").enqueue()
+        noop, held = app.task_by_name("noop"), await app.task_by_name("hold").aenqueue()
         await asyncio.to_thread(wait_until, (directory / "started").exists, "the job to start")
-        await asyncio.to_thread(lambda: noop.enqueue_sync().result_sync(60))
-        timings = {"result": _time(held.result(60)), "result_sync": _time(asyncio.to_thread(held.result_sync, 60))}
+        await asyncio.to_thread(lambda: noop.enqueue().result(60))
+        timings = {"aresult": _time(held.aresult(60)), "result": _time(asyncio.to_thread(held.result, 60))}
         await asyncio.sleep(0.5)  # Let both waiters subscribe.
         deployment.wait_for_replication()
         primary = deployment.owner(QueueKeys("default").base)
         (replica,) = deployment.replicas_of(primary)
 
         primary.freeze() if fault == "freeze" else primary.kill()
-        enqueuing = asyncio.ensure_future(noop.enqueue())
-        timings |= {"enqueue": _time(enqueuing), "enqueue_sync": _time(asyncio.to_thread(noop.enqueue_sync))}
+        enqueuing = asyncio.ensure_future(noop.aenqueue())
+        timings |= {"aenqueue": _time(enqueuing), "enqueue": _time(asyncio.to_thread(noop.enqueue))}
         await asyncio.to_thread(wait_until, lambda: replica.is_primary, "the promotion")
         promoted_at = time.monotonic()
         (directory / "promoted").touch()
-        timings["new_job"] = _time((await enqueuing).result(60))
+        timings["new_job"] = _time((await enqueuing).aresult(60))
         return {name: round(await finished - promoted_at, 2) for name, finished in timings.items()}
 
 

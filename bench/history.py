@@ -87,7 +87,7 @@ async def _measure(server: RealServer, kind: str, variant: str, count: int) -> C
     receipt_ttl_ms = 0 if variant == "no receipts" else DEFAULT_RESULT_TTL_MS
     with patch("echomq.worker.ack.history.DEFAULT_RESULT_TTL_MS", receipt_ttl_ms):
         async with app:
-            await task.enqueue_many([(number, "Welcome aboard") for number in range(count)])
+            await task.aenqueue_many([(number, "Welcome aboard") for number in range(count)])
             before = _counters(server)
             async with worker:
                 while worker.stats.completed < count:  # noqa: ASYNC110 - a counter has no event

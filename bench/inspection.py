@@ -38,7 +38,7 @@ end
 
 def fill(server: RealServer, app: EchoMQ, queue: str, kind: str, count: int) -> None:
     """Add jobs to `pending`, to `dead`, or to one lane each."""
-    base = app.jobs_sync(queue).keys.base.decode()
+    base = app.jobs(queue).keys.base.decode()
     for start in range(0, count, 10_000):
         server.execute("EVAL", _FILL, "0", base, kind, str(start), str(min(start + 10_000, count)))
 
@@ -79,9 +79,9 @@ def main() -> None:
     parser.add_argument("--pending", type=int, default=1_000_000, help="the number of jobs in the large queue")
     options = parser.parse_args()
     with valkey_server() as server, EchoMQ(server.url) as app:
-        inspector, history, size = app.inspector_sync(), app.history_sync(), options.size
+        inspector, history, size = app.inspector(), app.history(), options.size
         fill(server, app, "lanes", "lanes", size)
-        measure(server, f"count the jobs in {size:,} lanes", app.lanes_sync("lanes").waiting)
+        measure(server, f"count the jobs in {size:,} lanes", app.lanes("lanes").waiting)
         measure(server, f"backlog of {size:,} lanes", lambda: inspector.backlog("lanes"))
         fill(server, app, "dead", "dead", size)
         measure(server, f"group {size:,} dead jobs", lambda: list(inspector.scan_dead("dead")))
@@ -93,7 +93,7 @@ def main() -> None:
             def explain_and_remove(queue: str = queue, middle: int = count // 2) -> None:
                 for number in range(middle, middle + 200):
                     inspector.why(f"JOB0NgW{number:07}", queue=queue)
-                    app.jobs_sync(queue).remove(f"JOB0NgW{number:07}")
+                    app.jobs(queue).remove(f"JOB0NgW{number:07}")
 
             measure(server, f"explain and remove 200 jobs amid {count:,}", explain_and_remove)
 

@@ -45,13 +45,13 @@ def work(url: str) -> None:
 
 def measure(app: EchoMQ, task: Task[[], float], rate: Rate, lane: str | None, seconds: float) -> dict[str, float]:
     """Run a backlog that lasts for `seconds` at the rate."""
-    jobs, period_s = app.jobs_sync(QUEUE), rate.period_ms / 1000
+    jobs, period_s = app.jobs(QUEUE), rate.period_ms / 1000
     jobs.pause()
     jobs.set_limits(rate=None if lane else rate, lane_rate=rate if lane else None)
-    handles = task.options(lane=lane).enqueue_many_sync([()] * round(seconds * rate.count / period_s))
+    handles = task.options(lane=lane).enqueue_many([()] * round(seconds * rate.count / period_s))
     jobs.resume()
-    handles[-1].result_sync()
-    starts = sorted(handle.result_sync() for handle in handles)
+    handles[-1].result()
+    starts = sorted(handle.result() for handle in handles)
     peak = max(bisect_left(starts, start + period_s) - index for index, start in enumerate(starts))
     reached = (len(starts) - 1) / (starts[-1] - starts[0]) * period_s
     return {"peak": round(peak / rate.count, 3), "reached": round(reached / rate.count, 3)}
@@ -73,7 +73,7 @@ def main() -> None:
         try:
             for worker in workers:
                 worker.start()
-            while len(app.inspector_sync().workers()) < WORKERS:
+            while len(app.inspector().workers()) < WORKERS:
                 time.sleep(0.1)
             for rate in map(Rate.parse, options.rates.split(",")):
                 for lane in (None, "acme"):

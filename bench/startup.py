@@ -22,7 +22,7 @@ from tests.support.servers import valkey_server
 BENCH = Path(__file__).resolve().parent
 TASK = "@app.task(name='add')\ndef add(a: int, b: int) -> int:\n    return a + b"
 PROGRAMS = {
-    "echomq": ("from echomq import EchoMQ\napp = EchoMQ({url!r})", "add.enqueue_sync(1, 2)"),
+    "echomq": ("from echomq import EchoMQ\napp = EchoMQ({url!r})", "add.enqueue(1, 2)"),
     "celery": ("from celery import Celery\napp = Celery(broker={url!r})", "add.delay(1, 2)"),
 }
 

@@ -89,7 +89,7 @@ def _worker(setup: str, url: str, directory: str) -> Iterator[psutil.Process]:
 
 def _drain(app: EchoMQ, count: int) -> float:
     """Enqueue jobs, wait until they have completed and return the jobs per second."""
-    jobs = app.jobs_sync("default")
+    jobs = app.jobs("default")
     target = jobs.counts(("completed",))["completed"] + count
     started = time.perf_counter()
     jobs.enqueue_many([b'{"task":"noop"}'] * count)

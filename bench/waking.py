@@ -99,7 +99,7 @@ async def _waits_ms(server: RealServer, lane: str | None, samples: int) -> list[
         started.set()
 
     async with EchoMQ(server.url) as producer, EchoMQ(server.url) as consumer:
-        jobs = producer.jobs(queue)
+        jobs = producer.ajobs(queue)
         async with _serving(Worker.raw(consumer, queue, handler)):
             for _ in range(WARM_UP + samples):
                 await _until_parked(server, 1)
@@ -173,7 +173,7 @@ async def _serving_stream(
             all_done.set()
 
     async with EchoMQ(server.url) as producer, EchoMQ(server.url) as consumer:
-        jobs = producer.jobs(queue)
+        jobs = producer.ajobs(queue)
 
         async def produce_from(names: Iterator[int]) -> None:
             for number in names:  # the producers share this iterator

@@ -73,7 +73,7 @@ async def _compare(server: RealServer, rounds: int, total: int) -> dict[str, Cos
             app.registry.add(task)
         for number in range(rounds):
             for name, (handler, slots) in KINDS.items():
-                jobs = app.jobs(f"bench.{number}.{name.replace(' ', '-')}")
+                jobs = app.ajobs(f"bench.{number}.{name.replace(' ', '-')}")
                 count = total if slots > 1 and name != "1 ms" else total // 4
                 await jobs.enqueue_many([PAYLOADS.get(name, b"x" * 100)] * count)
                 before = _counters(server)

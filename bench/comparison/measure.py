@@ -225,7 +225,7 @@ class Bench(ExitStack):
             def refill() -> int:
                 """Restore the backlog, and return the number of jobs completed so far."""
                 while (missing := waiting - server.client.zcard("emq:{default}:pending")) >= REFILL_JOBS:
-                    task.enqueue_many_sync([arguments] * min(missing, 10_000))
+                    task.enqueue_many([arguments] * min(missing, 10_000))
                     if missing < 10_000:
                         break
                 return int(server.client.hget("emq:{default}:metrics:completed", "count") or 0)

@@ -7,12 +7,12 @@ LANES = 1000
 
 app = EchoMQ(URL)
 work = app.task(name="work", **({"executor": "process"} if TASK == "process" else {}))(FUNCTION)
-send = work.enqueue_sync
+send = work.enqueue
 
 
 def send_many(payloads: list[str]) -> None:
     """Enqueue in bulk."""
     if TASK == "lanes":
-        work.enqueue_many_sync([work.options(lane=int(item[:DIGITS]) % LANES).message(item) for item in payloads])
+        work.enqueue_many([work.options(lane=int(item[:DIGITS]) % LANES).message(item) for item in payloads])
     else:
-        work.enqueue_many_sync([(item,) for item in payloads])
+        work.enqueue_many([(item,) for item in payloads])

@@ -24,7 +24,7 @@ def enqueue(lanes: list[str | None]) -> None:
     """Enqueue jobs one call at a time, as a web application does."""
     tasks = itertools.cycle([noop.options(lane=lane) for lane in lanes])
     for number in range(count):
-        next(tasks).enqueue_sync(number)
+        next(tasks).enqueue(number)
 
 
 async def work() -> float:

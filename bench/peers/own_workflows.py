@@ -29,7 +29,7 @@ def run(kind: str, count: int) -> int:
         workflow = group(increment.step(0) for _ in range(count)) | total.step()
     else:
         workflow = chain([increment.step(0), *[increment.step() for _ in range(count - 1)]])
-    return workflow.enqueue_sync().result_sync(timeout=600)
+    return workflow.enqueue().result(timeout=600)
 
 
 if __name__ == "__main__":

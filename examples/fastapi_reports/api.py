@@ -19,7 +19,7 @@ api = FastAPI(lifespan=lifespan)
 
 @api.post("/reports", status_code=202)
 async def create_report(document: Document) -> dict[str, str]:
-    job = await build_report.enqueue(document)
+    job = await build_report.aenqueue(document)
     return {"id": str(job.job_id)}
 
 
@@ -27,7 +27,7 @@ async def create_report(document: Document) -> dict[str, str]:
 async def get_report(job_id: str, response: Response) -> Report | None:
     """Wait briefly for the report. Responds with 202 if it is not ready yet."""
     try:
-        return await build_report.handle(job_id).result(timeout=5)
+        return await build_report.handle(job_id).aresult(timeout=5)
     except ResultTimeoutError:
         response.status_code = 202
         return None

@@ -8,7 +8,7 @@ from tasks import app
 def test_report_counts_words() -> None:
     with memory_app(app) as jobs, TestClient(api) as client:
         job_id = client.post("/reports", json={"text": "to be or not to be"}).json()["id"]
-        jobs.drain_sync()
+        jobs.drain()
         assert client.get(f"/reports/{job_id}").json() == {"words": 6, "most_common": ["to", "be", "or"]}
 
 

@@ -16,14 +16,14 @@ options = parser.parse_args()
 
 paths = sorted(options.directory.resolve().rglob(options.pattern))
 workflow = chain(group(count_words.step(path) for path in paths), most_common.step(limit=options.limit))
-handle = workflow.enqueue_sync(name="word count")
+handle = workflow.enqueue(name="word count")
 
 while True:
     try:
-        words = handle.result_sync(timeout=1)
+        words = handle.result(timeout=1)
         break
     except ResultTimeoutError:
-        print(handle.status_sync(), file=sys.stderr)
+        print(handle.status(), file=sys.stderr)
 
 for word, count in words:
     print(count, word)

@@ -114,7 +114,7 @@ class EchoMQ:
         @app.task(queue="mail")
         async def welcome(user_id: int) -> None: ...
 
-        await welcome.enqueue(42)
+        await welcome.aenqueue(42)
         ```
 
     Args:
@@ -153,12 +153,12 @@ class EchoMQ:
     """
 
     if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
-        send_task = AttributeHint("`app.task_by_name(name).enqueue_sync(...)`")
+        send_task = AttributeHint("`app.task_by_name(name).enqueue(...)`")
         signature = AttributeHint("`app.task_by_name(name).message(...)`")
         autodiscover_tasks = AttributeHint("`app.discover(package, ...)`")
         config_from_object = AttributeHint("the arguments of `EchoMQ(...)` and `@app.task(...)`")
         conf = AttributeHint("the arguments of `EchoMQ(...)` and `@app.task(...)`")
-        add_periodic_task = AttributeHint("`@app.every(...)`, `@app.cron(...)` or `app.schedule_sync(...)`")
+        add_periodic_task = AttributeHint("`@app.every(...)`, `@app.cron(...)` or `app.schedule(...)`")
         AsyncResult = AttributeHint("`task.handle(job_id)`")
         tasks = AttributeHint("`app.registry`")
 
@@ -272,7 +272,7 @@ class EchoMQ:
 
         Example:
             ```py
-            job = app.task_by_name("shop.mail.send", queue="mail").enqueue_sync(42, subject="Welcome")
+            job = app.task_by_name("shop.mail.send", queue="mail").enqueue(42, subject="Welcome")
             ```
 
         Args:
@@ -345,13 +345,13 @@ class EchoMQ:
         """The limits declared with `limits`, by queue."""
         return self._declared_limits
 
-    async def store_limits(self, queue: str, shard: int | None = None) -> None:
+    def store_limits(self, queue: str, shard: int | None = None) -> None:
         """Store the declared limits of a queue, if any, on one shard or on all. Internal: used by workers."""
-        await self._backend.limits.store(queue, shard)
+        self._backend.limits.store(queue, shard)
 
-    def store_limits_sync(self, queue: str, shard: int | None = None) -> None:
-        """Synchronous version of `store_limits`."""
-        self._backend.limits_sync.store(queue, shard)
+    async def astore_limits(self, queue: str, shard: int | None = None) -> None:
+        """Asynchronous version of `store_limits`."""
+        await self._backend.alimits.store(queue, shard)
 
     def cron(
         self,
@@ -408,7 +408,7 @@ class EchoMQ:
             self._periodic_registry, self._task, build_trigger(every=period, offset=offset), options
         )
 
-    async def schedule(
+    def schedule(
         self,
         name: str,
         message: Message[Any],
@@ -417,12 +417,12 @@ class EchoMQ:
         overlaps: bool = True,
         **trigger: Unpack[TriggerOptions],
     ) -> ScheduleRegistered:
-        """Create or update a schedule at run time. Manage it later with `app.schedules(queue)`.
+        """Create or update a schedule at run time. Manage it later with `app.aschedules(queue)`.
 
         Example:
             ```py
-            await app.schedule("digest-42", digest.message(42), every=3600)
-            await app.schedule("report", report.message("eu"), cron="0 8 * * MON", tz="Europe/Berlin")
+            await app.aschedule("digest-42", digest.message(42), every=3600)
+            await app.aschedule("report", report.message("eu"), cron="0 8 * * MON", tz="Europe/Berlin")
             ```
 
         Args:
@@ -440,10 +440,9 @@ class EchoMQ:
             InvalidOptionError: The trigger or an option is invalid.
         """
         schedule = build_schedule(name, message, build_trigger(**trigger), misfire=misfire, overlaps=overlaps)
-        verdicts = await self.schedules(message.definition.queue).register_many([schedule])
-        return verdicts[0]
+        return self.schedules(message.definition.queue).register_many([schedule])[0]
 
-    def schedule_sync(
+    async def aschedule(
         self,
         name: str,
         message: Message[Any],
@@ -452,9 +451,10 @@ class EchoMQ:
         overlaps: bool = True,
         **trigger: Unpack[TriggerOptions],
     ) -> ScheduleRegistered:
-        """Synchronous version of `schedule`."""
+        """Asynchronous version of `schedule`."""
         schedule = build_schedule(name, message, build_trigger(**trigger), misfire=misfire, overlaps=overlaps)
-        return self.schedules_sync(message.definition.queue).register_many([schedule])[0]
+        verdicts = await self.aschedules(message.definition.queue).register_many([schedule])
+        return verdicts[0]
 
     @property
     def server(self) -> str:
@@ -604,7 +604,7 @@ class EchoMQ:
         """
         return self._sessions.async_shards.require_count(queue)
 
-    async def add_shards(self, queue: str, count: int) -> int:
+    def add_shards(self, queue: str, count: int) -> int:
         """Raise the number of shards of a queue on the server, as `echomq queue shard` does.
 
         Jobs stay where they are. Settings are copied and schedules are moved to the shards that now need them. This
@@ -620,42 +620,46 @@ class EchoMQ:
         Raises:
             InvalidOptionError: `count` is below the current number, above 192 or above the queue's concurrency limit.
         """
-        return await self._backend.resharder(queue).grow(count)
+        return self._backend.resharder(queue).grow(count)
 
-    def add_shards_sync(self, queue: str, count: int) -> int:
-        """Synchronous version of `add_shards`."""
-        return self._backend.resharder_sync(queue).grow(count)
+    async def aadd_shards(self, queue: str, count: int) -> int:
+        """Asynchronous version of `add_shards`."""
+        return await self._backend.aresharder(queue).grow(count)
 
-    def jobs(self, queue: str) -> AsyncJobs:
-        """Return the low-level asyncio client for the jobs in `queue`. Does not contact the server."""
+    def jobs(self, queue: str) -> SyncJobs:
+        """Return the low-level client for the jobs in `queue`. Does not contact the server.
+
+        The client is thread-safe.
+        """
         return self._backend.jobs(queue)
 
-    def jobs_sync(self, queue: str) -> SyncJobs:
-        """Synchronous version of `jobs`. The client is thread-safe."""
-        return self._backend.jobs_sync(queue)
+    def ajobs(self, queue: str) -> AsyncJobs:
+        """Asynchronous version of `jobs`."""
+        return self._backend.ajobs(queue)
 
-    def history(self) -> AsyncHistory:
-        """Return the asyncio client for finding jobs and listing finished ones. Does not contact the server."""
+    def history(self) -> SyncHistory:
+        """Return the client for finding jobs and listing finished ones. Does not contact the server.
+
+        The client is thread-safe.
+        """
         return self._backend.history()
 
-    def history_sync(self) -> SyncHistory:
-        """Synchronous version of `history`. The client is thread-safe."""
-        return self._backend.history_sync()
+    def ahistory(self) -> AsyncHistory:
+        """Asynchronous version of `history`."""
+        return self._backend.ahistory()
 
     def events(
-        self,
-        *queues: str,
-        types: Iterable[str] | None = None,
-        on_gap: Callable[[EventGap], object] | None = None,
-        max_buffered: int = 10_000,
-    ) -> AsyncSubscription:
+        self, *queues: str, types: Iterable[str] | None = None, on_gap: Callable[[EventGap], object] | None = None
+    ) -> SyncSubscription:
         """Return a subscription to the life-cycle events of queues. It connects when it is entered or iterated.
 
         Only producers and workers that have `events=True` publish events, and each is delivered at most once.
 
+        The server buffers the unread events.
+
         Example:
             ```py
-            async with app.events("mail", types=["dead"]) as events:
+            async with app.aevents("mail", types=["dead"]) as events:
                 async for event in events:
                     print(event.task, event.job_id)
             ```
@@ -671,22 +675,29 @@ class EchoMQ:
             InvalidNameError: A queue name is invalid.
             InvalidOptionError: There is no queue, or `max_buffered` is not positive.
         """
-        clients = [self.jobs(queue) for queue in queues]
-        return self._backend.subscription(clients, types=types, on_gap=on_gap, max_buffered=max_buffered)
+        return self._backend.subscription([self.jobs(queue) for queue in queues], types=types, on_gap=on_gap)
 
-    def events_sync(
-        self, *queues: str, types: Iterable[str] | None = None, on_gap: Callable[[EventGap], object] | None = None
-    ) -> SyncSubscription:
-        """Synchronous version of `events`. The server buffers the unread events."""
-        return self._backend.subscription_sync([self.jobs_sync(queue) for queue in queues], types=types, on_gap=on_gap)
+    def aevents(
+        self,
+        *queues: str,
+        types: Iterable[str] | None = None,
+        on_gap: Callable[[EventGap], object] | None = None,
+        max_buffered: int = 10_000,
+    ) -> AsyncSubscription:
+        """Asynchronous version of `events`."""
+        clients = [self.ajobs(queue) for queue in queues]
+        return self._backend.asubscription(clients, types=types, on_gap=on_gap, max_buffered=max_buffered)
 
-    def lanes(self, queue: str) -> AsyncLanes:
-        """Return the asyncio client for the lanes of `queue`. Does not contact the server."""
+    def lanes(self, queue: str) -> SyncLanes:
+        """Return the client for the lanes of `queue`. Does not contact the server.
+
+        The client is thread-safe.
+        """
         return self._backend.lanes(queue)
 
-    def lanes_sync(self, queue: str) -> SyncLanes:
-        """Synchronous version of `lanes`. The client is thread-safe."""
-        return self._backend.lanes_sync(queue)
+    def alanes(self, queue: str) -> AsyncLanes:
+        """Asynchronous version of `lanes`."""
+        return self._backend.alanes(queue)
 
     def workflow_handle(self, workflow_id: JobId | str, *, queue: str | None = None) -> WorkflowHandle[Any]:
         """Return a handle for an existing workflow. Does not contact the server.
@@ -702,31 +713,40 @@ class EchoMQ:
         home = None if queue is None else check_queue(queue)
         return self._backend.workflow_handle(JobId.parse(workflow_id), home)
 
-    def workflows(self, queue: str) -> AsyncWorkflows:
-        """Return the low-level asyncio client for the workflows stored on `queue`. Does not contact the server."""
+    def workflows(self, queue: str) -> SyncWorkflows:
+        """Return the low-level client for the workflows stored on `queue`. Does not contact the server.
+
+        The client is thread-safe.
+        """
         return self._backend.workflows(queue)
 
-    def workflows_sync(self, queue: str) -> SyncWorkflows:
-        """Synchronous version of `workflows`. The client is thread-safe."""
-        return self._backend.workflows_sync(queue)
+    def aworkflows(self, queue: str) -> AsyncWorkflows:
+        """Asynchronous version of `workflows`."""
+        return self._backend.aworkflows(queue)
 
-    def inspector(self) -> AsyncInspector:
-        """Return the asyncio client for inspecting queues, workers and jobs. Does not contact the server."""
+    def inspector(self) -> SyncInspector:
+        """Return the client for inspecting queues, workers and jobs. Does not contact the server.
+
+        The client is thread-safe.
+        """
         return self._backend.inspector()
 
-    def inspector_sync(self) -> SyncInspector:
-        """Synchronous version of `inspector`. The client is thread-safe."""
-        return self._backend.inspector_sync()
+    def ainspector(self) -> AsyncInspector:
+        """Asynchronous version of `inspector`."""
+        return self._backend.ainspector()
 
-    def schedules(self, queue: str) -> AsyncSchedules:
-        """Return the asyncio client for the schedules of `queue`. Does not contact the server."""
+    def schedules(self, queue: str) -> SyncSchedules:
+        """Return the client for the schedules of `queue`. Does not contact the server.
+
+        The client is thread-safe.
+        """
         return self._backend.schedules(queue)
 
-    def schedules_sync(self, queue: str) -> SyncSchedules:
-        """Synchronous version of `schedules`. The client is thread-safe."""
-        return self._backend.schedules_sync(queue)
+    def aschedules(self, queue: str) -> AsyncSchedules:
+        """Asynchronous version of `schedules`."""
+        return self._backend.aschedules(queue)
 
-    async def is_ready(self, timeout: Duration = 1) -> bool:  # noqa: ASYNC109 - mirrors the sync version
+    def is_ready(self, timeout: Duration = 1) -> bool:
         """Return whether the server responds, connecting if necessary. Use this for a readiness endpoint.
 
         Args:
@@ -735,13 +755,13 @@ class EchoMQ:
         Raises:
             InvalidOptionError: `timeout` is invalid.
         """
-        return await self.session.is_ready(to_ms("timeout", timeout, minimum=1))
+        return self.session.is_ready(to_ms("timeout", timeout, minimum=1))
 
-    def is_ready_sync(self, timeout: Duration = 1) -> bool:
-        """Synchronous version of `is_ready`."""
-        return self.session.is_ready_sync(to_ms("timeout", timeout, minimum=1))
+    async def ais_ready(self, timeout: Duration = 1) -> bool:  # noqa: ASYNC109 - mirrors the sync version
+        """Asynchronous version of `is_ready`."""
+        return await self.session.ais_ready(to_ms("timeout", timeout, minimum=1))
 
-    async def open(self) -> Self:
+    def open(self) -> Self:
         """Connect now, and unlike `async with app:`, fail if the server is unreachable. Reopens a closed application.
 
         Returns:
@@ -750,35 +770,35 @@ class EchoMQ:
         Raises:
             ConnectionFailedError: The server is unreachable or rejected the connection.
         """
-        await self._sessions.open()
+        self._sessions.open()
         return self
 
-    def open_sync(self) -> Self:
-        """Synchronous version of `open`."""
-        self._sessions.open_sync()
+    async def aopen(self) -> Self:
+        """Asynchronous version of `open`."""
+        await self._sessions.aopen()
         return self
-
-    async def aclose(self) -> None:
-        """Wait for in-flight calls and close all connections, even inside a `with app:` scope. Idempotent."""
-        await self._sessions.aclose()
 
     def close(self) -> None:
-        """Synchronous version of `aclose`."""
+        """Wait for in-flight calls and close all connections, even inside a `with app:` scope. Idempotent."""
         self._sessions.close()
 
+    async def aclose(self) -> None:
+        """Asynchronous version of `close`."""
+        await self._sessions.aclose()
+
     async def __aenter__(self) -> Self:
-        await self._sessions.enter()
+        await self._sessions.aenter()
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        await self._sessions.exit()
+        await self._sessions.aexit()
 
     def __enter__(self) -> Self:
-        self._sessions.enter_sync()
+        self._sessions.enter()
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        self._sessions.exit_sync()
+        self._sessions.exit()
 
 
 def _check_shards(

@@ -251,7 +251,7 @@ class NodeLeaseExpiredError(EchoMQError):
 
     def __init__(self) -> None:
         super().__init__(
-            "Cannot mint an id without a valid node id lease. Use `app.jobs(queue).mint()`, which renews the lease"
+            "Cannot mint an id without a valid node id lease. Use `app.ajobs(queue).mint()`, which renews the lease"
             " automatically."
         )
 

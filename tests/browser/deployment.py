@@ -102,8 +102,8 @@ def seeded_deployment(app: EchoMQ) -> Iterator[Deployment]:  # noqa: C901 - defi
     @app.task(name="shop.import_catalog")
     def import_catalog(ctx: Context, rows: list[str]) -> None:
         for row in rows:
-            ctx.log_sync(row)
-        ctx.progress_sync(0.4, HOSTILE)
+            ctx.log(row)
+        ctx.progress(0.4, HOSTILE)
         has_reported.set()
         while not (release.wait(0.05) or ctx.cancelled):
             pass
@@ -118,26 +118,26 @@ def seeded_deployment(app: EchoMQ) -> Iterator[Deployment]:  # noqa: C901 - defi
 
     @app.task(name="shop.parse_upload", max_attempts=1)
     def parse_upload(ctx: Context, rows: list[str]) -> None:
-        ctx.log_sync(HOSTILE)
+        ctx.log(HOSTILE)
         fail_while_seeding(ValueError(" ".join(rows)))
 
     @app.task(name="shop.build_report", queue="reports")
     def build_report(title: str) -> None: ...
 
     def enqueue_reports(count: int, lane: str | None) -> list[JobId]:
-        return [job.job_id for job in build_report.options(lane=lane).enqueue_many_sync([(HOSTILE,)] * count)]
+        return [job.job_id for job in build_report.options(lane=lane).enqueue_many([(HOSTILE,)] * count)]
 
     hostile = list(HOSTILE_STRINGS)
     seeded = Deployment(
         app=app,
         worker=Worker(app, "default", options=fast_options(shutdown_timeout=0)),
         release=release,
-        completed=[send_email.enqueue_sync(f"user{number}@example.com", HOSTILE).job_id for number in range(3)],
-        active=import_catalog.enqueue_sync(hostile).job_id,
-        scheduled=send_email.options(delay=3600).enqueue_sync("later@example.com", HOSTILE).job_id,
-        retrying=call_webhook.enqueue_sync(HOSTILE).job_id,
-        dead=[charge_card.enqueue_sync(number, "4242424242424242").job_id for number in range(3)],
-        dead_hostile=parse_upload.options(headers={"source": HOSTILE}).enqueue_sync(hostile).job_id,
+        completed=[send_email.enqueue(f"user{number}@example.com", HOSTILE).job_id for number in range(3)],
+        active=import_catalog.enqueue(hostile).job_id,
+        scheduled=send_email.options(delay=3600).enqueue("later@example.com", HOSTILE).job_id,
+        retrying=call_webhook.enqueue(HOSTILE).job_id,
+        dead=[charge_card.enqueue(number, "4242424242424242").job_id for number in range(3)],
+        dead_hostile=parse_upload.options(headers={"source": HOSTILE}).enqueue(hostile).job_id,
         pending=enqueue_reports(3, None),
         lanes={lane: enqueue_reports(count, lane) for lane, count in {"acme": 5, "globex": 2, HOSTILE_LANE: 1}.items()},
     )
@@ -173,18 +173,18 @@ def seed_workflows(app: EchoMQ) -> dict[str, WorkflowHandle[object]]:
     graph = publish.step([*renditions, source], thumbnail).on_error(alert.step())
     parts = group(encode.options(delay=3600 if part < 10 else 0).step(part, 720) for part in range(600))
     handles: dict[str, WorkflowHandle[object]] = {
-        "failed": graph.enqueue_sync(name="<b>Publish</b> the trailer"),
-        "running": chain(parts, publish.step()).enqueue_sync(name="Encode the film"),
+        "failed": graph.enqueue(name="<b>Publish</b> the trailer"),
+        "running": chain(parts, publish.step()).enqueue(name="Encode the film"),
     }
     with running(Worker(app, "video", options=fast_options())):
-        wait_until(lambda: handles["failed"].status_sync().finished_at is not None)
-        wait_until(lambda: handles["running"].status_sync().counts[StepState.COMPLETED] == 590)
+        wait_until(lambda: handles["failed"].status().finished_at is not None)
+        wait_until(lambda: handles["running"].status().counts[StepState.COMPLETED] == 590)
     is_seeded.set()
     return handles
 
 
 def _wait_until_seeded(seeded: Deployment) -> None:
-    jobs, schedules = seeded.app.jobs_sync("default"), seeded.app.schedules_sync("default")
+    jobs, schedules = seeded.app.jobs("default"), seeded.app.schedules("default")
     expected = {"completed": len(seeded.completed), "dead": len(seeded.dead) + 1}
     wait_until(lambda: all(jobs.counts([name])[name] == count for name, count in expected.items()))
     wait_until(lambda: jobs.get_state(seeded.retrying) is JobState.SCHEDULED)

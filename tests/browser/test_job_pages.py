@@ -28,7 +28,7 @@ def press(page: Page, name: str, *, confirm: bool = False) -> None:
 
 
 def state_of(deployment: Deployment, job_id: JobId) -> JobState | None:
-    job = deployment.app.history_sync().get(job_id)
+    job = deployment.app.history().get(job_id)
     return None if job is None else job.state
 
 
@@ -91,13 +91,13 @@ def test_queue_filters_and_settings(page: Page, deployment: Deployment, url: str
     expect(page.get_by_text("Limit 4", exact=True)).to_be_visible()
     press(page, "Pause queue", confirm=True)
     expect(page.get_by_role("heading", level=1)).to_contain_text("Paused")
-    assert deployment.app.jobs_sync("reports").is_paused()
+    assert deployment.app.jobs("reports").is_paused()
     press(page, "Resume queue")
     expect(page.get_by_role("heading", level=1)).to_have_text("reports")
 
 
 def test_lanes_are_searched_paused_and_edited(page: Page, deployment: Deployment, url: str) -> None:
-    lanes = deployment.app.lanes_sync("reports")
+    lanes = deployment.app.lanes("reports")
     page.goto(f"{url}/queues/reports")
     page.get_by_role("link", name="Lanes 3").click()
     expect(page.get_by_role("rowheader")).to_have_text(["acme", "globex", HOSTILE_LANE])
@@ -144,7 +144,7 @@ def test_job_page_shows_hostile_data_as_text(page: Page, deployment: Deployment,
 def test_open_traceback_survives_live_updates(page: Page, deployment: Deployment, url: str) -> None:
     page.goto(f"{url}/jobs/{deployment.dead[0]}")
     page.locator("#attempt-1 summary").press("Enter")
-    deployment.app.jobs_sync("default").add_log(deployment.dead[0], HOSTILE_STRINGS[1].encode())
+    deployment.app.jobs("default").add_log(deployment.dead[0], HOSTILE_STRINGS[1].encode())
     expect(page.locator("#logs")).to_contain_text(HOSTILE_STRINGS[1])
     expect(page.locator("#attempt-1 pre")).to_be_visible()
 
@@ -193,8 +193,8 @@ def test_bulk_run_survives_its_tab_and_can_be_stopped(
         return await purge_each(self, job_ids)
 
     monkeypatch.setattr(AsyncJobs, "purge_each", wait_and_purge)
-    jobs = app.jobs_sync("mail")
-    app.task_by_name("send", queue="mail").enqueue_many_sync([()] * 1500)
+    jobs = app.jobs("mail")
+    app.task_by_name("send", queue="mail").enqueue_many([()] * 1500)
     while isinstance(claimed := jobs.claim(lease_ms=600_000), Claimed):
         jobs.bury(claimed.job_id, claimed.token, error=HOSTILE_STRINGS[1])
     url, first = dashboard(app), new_page()
@@ -219,7 +219,7 @@ def test_bulk_run_survives_its_tab_and_can_be_stopped(
 def test_rows_stay_in_place_while_the_pointer_aims_at_them(
     page: Page, app: EchoMQ, dashboard: Callable[..., str]
 ) -> None:
-    jobs = app.jobs_sync("mail")
+    jobs = app.jobs("mail")
     jobs.enqueue(b"x", lane="small")
     page.goto(f"{dashboard(app)}/queues/mail/lanes")
     page.evaluate("performance.now = () => 0")  # The hold never expires, however slow the machine is.

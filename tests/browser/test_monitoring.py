@@ -53,7 +53,7 @@ def test_overview_counts_jobs_and_follows_changes(page: Page, deployment: Deploy
 
     link = row(page, "reports").get_by_role("link", name="reports")
     link.focus()
-    deployment.app.jobs_sync("reports").pause()
+    deployment.app.jobs("reports").pause()
     deployment.release.set()
     expect(row(page, "reports")).to_contain_text("Paused")
     expect(stat(page, "Completed")).to_have_text("4")
@@ -104,7 +104,7 @@ def test_workers_show_their_tasks_and_jobs(page: Page, deployment: Deployment, d
 
 def test_schedules_can_be_paused_resumed_and_run(page: Page, deployment: Deployment, dashboard: Serve) -> None:
     def stored() -> StoredSchedule:
-        schedule = deployment.app.schedules_sync("default").get("daily-digest")
+        schedule = deployment.app.schedules("default").get("daily-digest")
         assert isinstance(schedule, StoredSchedule)
         return schedule
 
@@ -133,12 +133,12 @@ def test_schedules_can_be_paused_resumed_and_run(page: Page, deployment: Deploym
 def test_schedules_are_paginated_and_can_disappear(
     new_page: Callable[..., Page], app: EchoMQ, dashboard: Serve
 ) -> None:
-    schedules = app.schedules_sync("mail")
+    schedules = app.schedules("mail")
     schedules.register_many(
         NewSchedule(name=f"tenant-{number:03}", trigger=Every(3600 + number), payload=HOSTILE.encode())
         for number in range(101)
     )
-    wait_until(app.inspector_sync().queues)
+    wait_until(app.inspector().queues)
     page = new_page(java_script_enabled=False)
     page.goto(f"{dashboard(app)}/schedules")
     page.get_by_role("link", name="Show all schedules of mail").click()
@@ -155,7 +155,7 @@ def test_outage_is_reported_until_the_server_returns(
     page: Page, monitor: PageMonitor, server: RealServer, app: EchoMQ, dashboard: Serve
 ) -> None:
     monitor.allow("status of 503")
-    app.jobs_sync("mail").enqueue(b"payload")
+    app.jobs("mail").enqueue(b"payload")
     page.goto(dashboard(app))
     expect(row(page, "mail")).to_be_visible()
 
@@ -174,7 +174,7 @@ def test_outage_is_reported_until_the_server_returns(
 
 
 def test_live_updates_keep_input_and_can_be_paused(page: Page, app: EchoMQ, dashboard: Serve) -> None:
-    app.jobs_sync("mail").enqueue(b"payload")
+    app.jobs("mail").enqueue(b"payload")
     page.clock.install()
     page.goto(f"{dashboard(app)}/workers")
     page.get_by_label("Queue", exact=True).select_option("mail")

@@ -45,5 +45,5 @@ def test_large_workflow_is_summarized_and_can_be_cancelled(
     page.get_by_role("button", name="Cancel workflow").click()
     page.get_by_role("dialog").get_by_role("button").last.click()
     expect(page.get_by_role("heading", level=1)).to_contain_text("Cancelled")
-    assert handle.status_sync().state is WorkflowState.CANCELLED
-    assert app.jobs_sync("video").counts(["schedule"])["schedule"] == 0
+    assert handle.status().state is WorkflowState.CANCELLED
+    assert app.jobs("video").counts(["schedule"])["schedule"] == 0

@@ -105,7 +105,7 @@ def _submit_and_die(settings: Settings, numbers: Sequence[int]) -> None:
         application.history.append(Submitting(number, shape, commits=cut in (-1, None), at=time.time()))
         try:
             with contextlib.suppress(EchoMQError):
-                workflow.enqueue_sync(name=str(number))
+                workflow.enqueue(name=str(number))
             end.wait()
         finally:
             end.abort()
@@ -180,25 +180,25 @@ class Producer:
     async def _produce(self, caller: int) -> None:
         for task, numbers, delay_s in self._calls(caller):
             with self._recording(numbers, delay_s):
-                await (task.enqueue(*numbers) if len(numbers) == 1 else task.enqueue_many(zip(numbers)))
+                await (task.aenqueue(*numbers) if len(numbers) == 1 else task.aenqueue_many(zip(numbers)))
             await asyncio.sleep(_PAUSE_S)
 
     def _produce_sync(self, caller: int) -> None:
         for task, numbers, delay_s in self._calls(caller):
             with self._recording(numbers, delay_s):
-                task.enqueue_sync(*numbers) if len(numbers) == 1 else task.enqueue_many_sync(zip(numbers))
+                task.enqueue(*numbers) if len(numbers) == 1 else task.enqueue_many(zip(numbers))
             time.sleep(_PAUSE_S)
 
     async def _submit(self) -> None:
         while not self._stopping_workflows.is_set():
             with self._submitting() as (name, workflow):
-                await workflow.enqueue(name=name)
+                await workflow.aenqueue(name=name)
             await asyncio.sleep(_WORKFLOW_PAUSE_S)
 
     def _submit_sync(self) -> None:
         while not self._stopping_workflows.is_set():
             with self._submitting() as (name, workflow):
-                workflow.enqueue_sync(name=name)
+                workflow.enqueue(name=name)
             self._stopping_workflows.wait(_WORKFLOW_PAUSE_S)
 
     @contextlib.contextmanager

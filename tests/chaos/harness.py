@@ -205,8 +205,8 @@ class Run:
             _make_workflows_due(primary, b"staged", b"completed", b"failed")
         with Application(self._cleanup_settings).app as app:
             for queue in self._cleanup_settings.step_queues:
-                app.workflows_sync(queue).sweep()
-                app.workflows_sync(queue).pump()
+                app.workflows(queue).sweep()
+                app.workflows(queue).pump()
         for primary in primaries:
             for key in _call(primary, "KEYS", "*"):
                 if _WORKFLOW_KEY.search(key) or ids & set(key.split(b":")):

@@ -240,7 +240,7 @@ def test_application_works_with_admin_role(real_server: RealServer) -> None:
     options = ConnectionOptions(client_name="rights")
     try:
         with EchoMQ(url, connection=options) as app:
-            jobs = app.jobs_sync("rights")
+            jobs = app.jobs("rights")
             job = jobs.enqueue(b"x").job_id
             with (
                 SyncConnector(ConnectionOptions(url=url)) as client,

@@ -42,7 +42,7 @@ COMMON = """
     job = json.loads(body)["job"]
     import web_helpers, jobs
     with jobs.app:
-        broken = jobs.app.jobs_sync("web").enqueue(b'{"task": "jobs.shout", "args": []}').job_id
+        broken = jobs.app.jobs("web").enqueue(b'{"task": "jobs.shout", "args": []}').job_id
         failed = web_helpers.make_ticket(broken, "acme")
         absent = web_helpers.make_ticket("JOB0JZGkP8smrw", "acme")
         print(json.dumps({
@@ -152,4 +152,4 @@ def test_flask_tasks_have_an_application_context(executor: str, tmp_path: Path) 
         encoding="utf-8",
     )
     with running_worker(COMMANDS[1], tmp_path, tmp_path / "home"):
-        assert run("import jobs; print(jobs.name.enqueue_sync().result_sync(timeout=60))", tmp_path) == "site_flask\n"
+        assert run("import jobs; print(jobs.name.enqueue().result(timeout=60))", tmp_path) == "site_flask\n"

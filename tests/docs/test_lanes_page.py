@@ -56,7 +56,7 @@ def names(jobs: tuple[Claimed, ...]) -> list[str]:
 
 
 def test_rotation_diagram_matches_server(app: EchoMQ, keys: QueueKeys) -> None:
-    mail, lanes = app.jobs_sync(keys.queue), app.lanes_sync(keys.queue)
+    mail, lanes = app.jobs(keys.queue), app.lanes(keys.queue)
     lanes.pause("dora")
     lanes.set_limits("emil", concurrency=2)
     mail.enqueue_many([b"e-running"] * 2, lane="emil")
@@ -69,7 +69,7 @@ def test_rotation_diagram_matches_server(app: EchoMQ, keys: QueueKeys) -> None:
 
 
 def test_weights_diagram_matches_server(app: EchoMQ, keys: QueueKeys) -> None:
-    mail, lanes = app.jobs_sync(keys.queue), app.lanes_sync(keys.queue)
+    mail, lanes = app.jobs(keys.queue), app.lanes(keys.queue)
     lanes.set_weight("acme", 3)
     for lane in ("acme", "bolt"):
         mail.enqueue_many([f"{lane[0]}{number}".encode() for number in range(1, 20)], lane=lane)

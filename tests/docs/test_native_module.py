@@ -230,7 +230,7 @@ async def test_client_and_worker_use_module_after_reconnecting(keys: QueueKeys) 
             EchoMQ(server.url) as app,
             running_worker(Worker.raw(app, keys.queue, handler, options=fast_options())),
         ):
-            jobs = app.jobs(keys.queue)
+            jobs = app.ajobs(keys.queue)
             await jobs.enqueue(b"lua")
             assert await payloads.get() == b"lua"
             run_transcript(connection, load)
@@ -284,7 +284,7 @@ def test_grant_enables_module_commands(server: RealServer, connection: RawConnec
 
     assert connection.execute(*args) == b"OK"
     with EchoMQ(f"unix://app:secret@{server.unix_path}") as app:
-        jobs = app.jobs_sync(keys.queue)
+        jobs = app.jobs(keys.queue)
         claimed = jobs.claim(lease_ms=10_000)
         assert isinstance(claimed, Claimed)
         assert jobs.complete(claimed.job_id, claimed.token) == Completed(claimed.job_id)
@@ -312,7 +312,7 @@ async def test_worker_survives_module_removal_and_reload(
     off, unload = blocks("valkey-cli", "Remove the module")
     (load,) = blocks("valkey-cli", "Upgrade the module")
     async with EchoMQ(server.url) as app, running_worker(Worker.raw(app, keys.queue, handler, options=fast_options())):
-        jobs = app.jobs(keys.queue)
+        jobs = app.ajobs(keys.queue)
         await jobs.enqueue(b"native")
         assert await payloads.get() == b"native"
         assert "TAKE" in native_calls(connection)
@@ -327,7 +327,7 @@ async def test_worker_survives_module_removal_and_reload(
         assert await payloads.get() == b"still lua"
     connection.execute("CONFIG", "RESETSTAT")
     async with EchoMQ(server.url) as app, running_worker(Worker.raw(app, keys.queue, handler, options=fast_options())):
-        await app.jobs(keys.queue).enqueue(b"native again")
+        await app.ajobs(keys.queue).enqueue(b"native again")
         assert await payloads.get() == b"native again"
     assert {"ENQUEUE", "TAKE"} <= set(native_calls(connection))
 

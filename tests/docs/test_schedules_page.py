@@ -10,5 +10,5 @@ from tests.docs.pages import page, run_echomq
 def test_schedule_next_output(tmp_path: Path) -> None:
     [(command, output)] = re.findall(r"\$ echomq (schedule next .*)\n([^`]+)", page("docs/how-to/schedules.md"))
     with EchoMQ(home=tmp_path, environ={}) as app:
-        app.schedules_sync("periodic").register("nightly", Cron("30 2 * * *", "Europe/Berlin"), b"")
+        app.schedules("periodic").register("nightly", Cron("30 2 * * *", "Europe/Berlin"), b"")
         assert run_echomq(tmp_path, *command.split()).splitlines() == output.splitlines()

@@ -50,14 +50,14 @@ def test_runs_workload_until_interrupted_and_leaves_nothing_behind(tmp_path: Pat
     with start_demo(tmp_path) as process:
         urls = read_urls(process)
         with EchoMQ(urls["server_url"]) as app:
-            history = app.history_sync()
+            history = app.history()
             wait_until(lambda: all(history.completed(queue).jobs for queue in ("orders", "emails", "webhooks")))
             wait_until(lambda: history.dead("emails").jobs)
             assert "in send_receipt" in str(history.dead("emails").jobs[0].error)
-            wait_until(lambda: app.jobs_sync("reports").counts(["active"])["active"] == 2)
-            wait_until(lambda: any(minute.completed for minute in app.inspector_sync().series()))
-            wait_until(lambda: app.workflows_sync("media").list(state=WorkflowState.FAILED).workflows)
-            assert app.lanes_sync("webhooks").get("megamart").limit == 2
+            wait_until(lambda: app.jobs("reports").counts(["active"])["active"] == 2)
+            wait_until(lambda: any(minute.completed for minute in app.inspector().series()))
+            wait_until(lambda: app.workflows("media").list(state=WorkflowState.FAILED).workflows)
+            assert app.lanes("webhooks").get("megamart").limit == 2
         assert httpx.get(urls["url"], timeout=WAIT_TIMEOUT_S, trust_env=False).status_code == 200
 
         process.send_signal(signal.SIGINT)

@@ -40,7 +40,7 @@ async def test_replicated_enqueues_survive_a_failover(freeze: bool) -> None:
             # Its first try fails before the promotion, but a sentinel has confirmed the URL by then.
             options = ConnectionOptions(reply_timeout=0.5)
             late = EchoMQ(deployment.url, durability="replicated", connection=options, enqueue_retry_timeout=PATIENT)
-            late_enqueue = asyncio.ensure_future(define_double(late, "q").enqueue(1))
+            late_enqueue = asyncio.ensure_future(define_double(late, "q").aenqueue(1))
             await asyncio.to_thread(deployment.wait_for_promotion, old)
             await asyncio.to_thread(deployment.rejoin, old)
             accepted.append(await late_enqueue)
@@ -51,9 +51,9 @@ async def test_replicated_enqueues_survive_a_failover(freeze: bool) -> None:
             await producers
 
             assert all(handle.is_new for handle in accepted)
-            rows = await app.jobs("q").get_jobs([handle.job_id for handle in accepted])
+            rows = await app.ajobs("q").get_jobs([handle.job_id for handle in accepted])
             assert all(isinstance(row, StoredJob) for row in rows)
-            assert (await app.jobs("q").counts())["pending"] == len(accepted)
+            assert (await app.ajobs("q").counts())["pending"] == len(accepted)
 
 
 @pytest.fixture(scope="module")
@@ -103,7 +103,7 @@ async def test_enqueue_does_not_depend_on_the_node_that_leases_ids(cluster: Clus
         make_renewal_due(starting)
         handles.append(await call(tasks[1], "enqueue", 1, is_sync=is_sync))
     assert cluster.owner(NODES_KEY).call("ZSCORE", NODES_KEY, handles[-1].job_id.node) is not None
-    assert (await running.jobs(queue).counts())["pending"] == len(handles)
+    assert (await running.ajobs(queue).counts())["pending"] == len(handles)
     for app in (running, starting):
         await app.aclose()
 
@@ -117,10 +117,10 @@ async def test_durable_enqueues_follow_shards_and_moved_slots(cluster: ClusterDe
         task = define_double(app, queue)
         cluster.call_all("CONFIG", "RESETSTAT")
         handles = await call(task, "enqueue_many", [(number,) for number in range(60)], is_sync=is_sync)
-        used = {cluster.owner(app.jobs(queue).shard(handle.shard).keys.base) for handle in handles}
+        used = {cluster.owner(app.ajobs(queue).shard(handle.shard).keys.base) for handle in handles}
         assert all("cmdstat_waitaof" in node.info("commandstats") for node in used)
-        await asyncio.to_thread(cluster.move_slot, app.jobs(queue).shard(1).keys.base)
+        await asyncio.to_thread(cluster.move_slot, app.ajobs(queue).shard(1).keys.base)
         for shard in range(3):
             job_id = next(handle.job_id for handle in handles if handle.shard == shard)
             assert not (await call(task.options(job_id=job_id), "enqueue", 1, is_sync=is_sync)).is_new
-        assert (await app.jobs(queue).counts())["pending"] == 60
+        assert (await app.ajobs(queue).counts())["pending"] == 60

@@ -93,13 +93,13 @@ async def asgi_client(application: ASGIApp, base_url: str = "http://localhost") 
 def add_schedule(app: EchoMQ) -> None:
     """Give the schedules page a Pause button, which is the action that the security tests take."""
     message = app.task_by_name("report", queue="mail").message()
-    app.jobs_sync("mail").enqueue(b"x")
-    app.schedule_sync("daily", message, every=86_400)
-    app.schedules_sync("mail").resume("daily")
+    app.jobs("mail").enqueue(b"x")
+    app.schedule("daily", message, every=86_400)
+    app.schedules("mail").resume("daily")
 
 
 def is_schedule_paused(app: EchoMQ) -> bool:
-    (schedule,) = app.schedules_sync("mail").list_all()
+    (schedule,) = app.schedules("mail").list_all()
     return schedule.paused
 
 

@@ -131,6 +131,6 @@ async def reported_job(app: EchoMQ, job_id: JobId) -> JobDetails:
     """Wait until a worker has reported that it is running a job."""
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         while True:
-            if (details := await app.inspector().job(job_id)) is not None and details.worker is not None:
+            if (details := await app.ainspector().job(job_id)) is not None and details.worker is not None:
                 return details
             await asyncio.sleep(0.02)

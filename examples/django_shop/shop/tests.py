@@ -13,6 +13,6 @@ class OrderTests(TestCase):
         order_id = self.client.post("/orders/", {"email": "ada@example.com"}).json()["id"]
         self.echomq.assert_enqueued_once(create_receipt, order_id)
 
-        self.echomq.drain_sync()
+        self.echomq.drain()
 
         assert self.client.get(f"/orders/{order_id}/").json() == {"receipt": "Thank you, ada@example.com"}

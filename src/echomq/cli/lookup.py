@@ -23,7 +23,7 @@ _MAX_COMPARED_LANES: Final = 5_000  # Reading and comparing this many takes abou
 
 def open_app(url: str | None, namespace: str | None) -> EchoMQ:
     """Connect to the server. Commands have no application, so they adopt the stored shard counts."""
-    return EchoMQ(url, namespace=namespace, shards="stored").open_sync()
+    return EchoMQ(url, namespace=namespace, shards="stored").open()
 
 
 def suggestion(name: str, candidates: Iterable[str]) -> str:
@@ -34,8 +34,8 @@ def suggestion(name: str, candidates: Iterable[str]) -> str:
 
 def warn_if_queue_unknown(app: EchoMQ, queue: str) -> bool:
     """Print a warning and return True if the queue is empty and not registered. Call this before writing to it."""
-    inspector = app.inspector_sync()
-    if any(app.jobs_sync(queue).counts().by_name.values()) or inspector.queue_info(queue).lanes:
+    inspector = app.inspector()
+    if any(app.jobs(queue).counts().by_name.values()) or inspector.queue_info(queue).lanes:
         return False
     try:
         names = inspector.queues()
@@ -51,9 +51,9 @@ def warn_if_lane_unknown(app: EchoMQ, queue: str, info: LaneInfo) -> bool:
     """Print a warning and return True if the lane has neither jobs nor settings."""
     if info.depth or info.in_flight or info.limit is not None or info.weight != 1 or info.paused:
         return False
-    if (limits := app.lanes_sync(queue).get_limits(info.lane)).own or limits.paused_until_ms:
+    if (limits := app.lanes(queue).get_limits(info.lane)).own or limits.paused_until_ms:
         return False
-    names = [other.lane for other in islice(app.lanes_sync(queue).list_all(), _MAX_COMPARED_LANES)]
+    names = [other.lane for other in islice(app.lanes(queue).list_all(), _MAX_COMPARED_LANES)]
     notice(f"lane {info.lane} of queue {queue} has no jobs or settings{suggestion(info.lane, names)}")
     if not names:
         warn_if_queue_unknown(app, queue)

@@ -1,6 +1,6 @@
 """Low-level clients for jobs, lanes and schedules.
 
-Get instances from the application, for example with `app.jobs(queue)` or `app.jobs_sync(queue)`.
+Get instances from the application, for example with `app.ajobs(queue)` or `app.jobs(queue)`.
 """
 
 from echomq.client._async.history import AsyncHistory

@@ -88,7 +88,7 @@ class ClientBackend:
         namespace = sessions.namespace
         lease, shards, shards_sync = sessions.node_lease, sessions.async_shards, sessions.sync_shards
 
-        self.jobs = partial(
+        self.ajobs = partial(
             AsyncJobs,
             executor=aio,
             node_lease=lease,
@@ -97,7 +97,7 @@ class ClientBackend:
             directory=shards,
             publishes_events=publishes_events,
         )
-        self.jobs_sync = partial(
+        self.jobs = partial(
             SyncJobs,
             executor=sync,
             node_lease=lease,
@@ -106,40 +106,49 @@ class ClientBackend:
             directory=shards_sync,
             publishes_events=publishes_events,
         )
-        self.lanes = partial(AsyncLanes, executor=aio, namespace=namespace, directory=shards)
-        self.lanes_sync = partial(SyncLanes, executor=sync, namespace=namespace, directory=shards_sync)
-        self.workflows = cache(partial(AsyncWorkflows, executor=aio, namespace=namespace, directory=shards))
-        self.workflows_sync = cache(partial(SyncWorkflows, executor=sync, namespace=namespace, directory=shards_sync))
-        self.subscription = partial(AsyncSubscription, sessions)
-        self.subscription_sync = partial(SyncSubscription, sessions)
-        self.limits = AsyncLimitDeclarer(aio, shards, sessions.declared_limits, lambda: sessions.current.limits_due_at)
-        self.limits_sync = SyncLimitDeclarer(
+        self.alanes = partial(AsyncLanes, executor=aio, namespace=namespace, directory=shards)
+        self.lanes = partial(SyncLanes, executor=sync, namespace=namespace, directory=shards_sync)
+        self.aworkflows = cache(partial(AsyncWorkflows, executor=aio, namespace=namespace, directory=shards))
+        self.workflows = cache(partial(SyncWorkflows, executor=sync, namespace=namespace, directory=shards_sync))
+        self.asubscription = partial(AsyncSubscription, sessions)
+        self.subscription = partial(SyncSubscription, sessions)
+        self.alimits = AsyncLimitDeclarer(aio, shards, sessions.declared_limits, lambda: sessions.current.limits_due_at)
+        self.limits = SyncLimitDeclarer(
             sync, shards_sync, sessions.declared_limits, lambda: sessions.current.limits_due_at
         )
         # Cached, because building a queue's keys costs more than a call.
+        self._ajobs = ajobs = cache(self.ajobs)
         self._jobs = jobs = cache(self.jobs)
-        self._jobs_sync = jobs_sync = cache(self.jobs_sync)
+        self._ashard = cache(lambda queue, index: ajobs(queue).shard(index))
         self._shard = cache(lambda queue, index: jobs(queue).shard(index))
-        self._shard_sync = cache(lambda queue, index: jobs_sync(queue).shard(index))
-        self._producer = AsyncProducer(
-            jobs,
+        self._aproducer = AsyncProducer(
+            ajobs,
             aio,
+            sessions.aenqueue_time_ms,
+            self,
+            max_payload_bytes=max_payload_bytes,
+            limits=self.alimits,
+            sleep=aio.sleep,
+        )
+        self._producer = SyncProducer(
+            jobs,
+            sync,
             sessions.enqueue_time_ms,
             self,
             max_payload_bytes=max_payload_bytes,
             limits=self.limits,
-            sleep=aio.sleep,
-        )
-        self._producer_sync = SyncProducer(
-            jobs_sync,
-            sync,
-            sessions.enqueue_time_ms_sync,
-            self,
-            max_payload_bytes=max_payload_bytes,
-            limits=self.limits_sync,
             sleep=sync.sleep,
         )
-        self._hooked = AsyncHookedProducer(
+        self._ahooked = AsyncHookedProducer(
+            self._aproducer,
+            middleware,
+            ajobs,
+            self,
+            self._send_deferred,
+            apply_deferral=Deferral.aapply,
+            max_payload_bytes=max_payload_bytes,
+        )
+        self._hooked = SyncHookedProducer(
             self._producer,
             middleware,
             jobs,
@@ -148,21 +157,12 @@ class ClientBackend:
             apply_deferral=Deferral.apply,
             max_payload_bytes=max_payload_bytes,
         )
-        self._hooked_sync = SyncHookedProducer(
-            self._producer_sync,
-            middleware,
-            jobs_sync,
-            self,
-            self._send_deferred,
-            apply_deferral=Deferral.apply_sync,
-            max_payload_bytes=max_payload_bytes,
-        )
-        self.status_reader = AsyncStatusReader(
+        self.astatus_reader = AsyncStatusReader(
             aio,
             lambda channel: sessions.current.aio.command("PUBSUB", "NUMSUB", channel, key=channel),
             sessions.describe_server,
         )
-        self.status_reader_sync = SyncStatusReader(
+        self.status_reader = SyncStatusReader(
             sync,
             lambda channel: sessions.current.sync.command("PUBSUB", "NUMSUB", channel, key=channel),
             sessions.describe_server,
@@ -170,8 +170,8 @@ class ClientBackend:
         self.workflow_backend = ClientWorkflowBackend(
             self,
             registry,
-            list_queues=AsyncActivityReader(aio, sessions.now_ms, namespace=namespace).queues,
-            list_queues_sync=SyncActivityReader(sync, sessions.now_ms_sync, namespace=namespace).queues,
+            list_queues=AsyncActivityReader(aio, sessions.anow_ms, namespace=namespace).queues,
+            list_queues_sync=SyncActivityReader(sync, sessions.now_ms, namespace=namespace).queues,
             max_payload_bytes=max_payload_bytes,
         )
 
@@ -189,102 +189,100 @@ class ClientBackend:
         """Return a handle for an existing workflow, whose queue is `home` if that is known."""
         return WorkflowHandle(workflow_id, home, self.workflow_backend)
 
-    def schedules(self, queue: str) -> AsyncSchedules:
+    def schedules(self, queue: str) -> SyncSchedules:
         """Return a client for the schedules of a queue."""
-        return AsyncSchedules(
-            self.jobs(queue),
-            self.sessions.async_executor,
-            self.sessions.node_lease,
-            max_payload_bytes=self._max_payload_bytes,
-            directory=self.sessions.async_shards,
-        )
-
-    def schedules_sync(self, queue: str) -> SyncSchedules:
-        """Synchronous version of `schedules`."""
         return SyncSchedules(
-            self.jobs_sync(queue),
+            self.jobs(queue),
             self.sessions.sync_executor,
             self.sessions.node_lease,
             max_payload_bytes=self._max_payload_bytes,
             directory=self.sessions.sync_shards,
         )
 
-    def inspector(self) -> AsyncInspector:
-        """Return a client for inspecting queues, workers and jobs."""
-        return AsyncInspector(
+    def aschedules(self, queue: str) -> AsyncSchedules:
+        """Asynchronous version of `schedules`."""
+        return AsyncSchedules(
+            self.ajobs(queue),
             self.sessions.async_executor,
+            self.sessions.node_lease,
+            max_payload_bytes=self._max_payload_bytes,
+            directory=self.sessions.async_shards,
+        )
+
+    def inspector(self) -> SyncInspector:
+        """Return a client for inspecting queues, workers and jobs."""
+        return SyncInspector(
+            self.sessions.sync_executor,
             get_jobs=self.jobs,
             known_queues=lambda: self._registry.used_queues,
             now_ms=self.sessions.now_ms,
             status_reader=self.status_reader,
             namespace=self.sessions.namespace,
-            directory=self.sessions.async_shards,
-        )
-
-    def inspector_sync(self) -> SyncInspector:
-        """Synchronous version of `inspector`."""
-        return SyncInspector(
-            self.sessions.sync_executor,
-            get_jobs=self.jobs_sync,
-            known_queues=lambda: self._registry.used_queues,
-            now_ms=self.sessions.now_ms_sync,
-            status_reader=self.status_reader_sync,
-            namespace=self.sessions.namespace,
             directory=self.sessions.sync_shards,
         )
 
-    def history(self) -> AsyncHistory:
-        """Return a client for finding jobs and listing finished ones."""
-        return AsyncHistory(self.jobs, self.inspector(), lambda: self._registry.used_queues, self.sessions.now_ms)
-
-    def history_sync(self) -> SyncHistory:
-        """Synchronous version of `history`."""
-        return SyncHistory(
-            self.jobs_sync, self.inspector_sync(), lambda: self._registry.used_queues, self.sessions.now_ms_sync
+    def ainspector(self) -> AsyncInspector:
+        """Asynchronous version of `inspector`."""
+        return AsyncInspector(
+            self.sessions.async_executor,
+            get_jobs=self.ajobs,
+            known_queues=lambda: self._registry.used_queues,
+            now_ms=self.sessions.anow_ms,
+            status_reader=self.astatus_reader,
+            namespace=self.sessions.namespace,
+            directory=self.sessions.async_shards,
         )
 
-    def resharder(self, queue: str) -> AsyncResharder:
+    def history(self) -> SyncHistory:
+        """Return a client for finding jobs and listing finished ones."""
+        return SyncHistory(self.jobs, self.inspector(), lambda: self._registry.used_queues, self.sessions.now_ms)
+
+    def ahistory(self) -> AsyncHistory:
+        """Asynchronous version of `history`."""
+        return AsyncHistory(self.ajobs, self.ainspector(), lambda: self._registry.used_queues, self.sessions.anow_ms)
+
+    def resharder(self, queue: str) -> SyncResharder:
         """Return a client for adding shards to a queue."""
         clients = self.jobs(queue), self.lanes(queue), self.schedules(queue)
-        return AsyncResharder(self.sessions.async_executor, self.sessions.async_shards, *clients)
-
-    def resharder_sync(self, queue: str) -> SyncResharder:
-        """Synchronous version of `resharder`."""
-        clients = self.jobs_sync(queue), self.lanes_sync(queue), self.schedules_sync(queue)
         return SyncResharder(self.sessions.sync_executor, self.sessions.sync_shards, *clients)
+
+    def aresharder(self, queue: str) -> AsyncResharder:
+        """Asynchronous version of `resharder`."""
+        clients = self.ajobs(queue), self.alanes(queue), self.aschedules(queue)
+        return AsyncResharder(self.sessions.async_executor, self.sessions.async_shards, *clients)
 
     # TaskBackend. The async methods return the producer's coroutine to avoid wrapping it for every job.
 
-    def send(self, message: Message[R]) -> Coroutine[Any, Any, JobHandle[R]]:
+    def send(self, message: Message[R]) -> JobHandle[R]:
         """Enqueue one job."""
+        self._guard.check("enqueue", "aenqueue")
         return self._select_producer().enqueue(message)
 
-    def send_many(self, messages: Sequence[Message[R]]) -> Coroutine[Any, Any, list[JobHandle[R]]]:
+    def send_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         """Enqueue several jobs."""
+        self._guard.check("enqueue_many", "aenqueue_many")
         return self._select_producer().enqueue_many(messages)
 
     def enqueue_uniform(
         self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
-    ) -> Coroutine[Any, Any, list[JobHandle[Any]]]:
+    ) -> list[JobHandle[Any]]:
         """Enqueue jobs that differ only in their arguments."""
+        self._guard.check("enqueue_many", "aenqueue_many")
         return self._select_producer().enqueue_uniform(definition, arguments, options)
 
-    def send_sync(self, message: Message[R]) -> JobHandle[R]:
-        """Synchronous version of `send`."""
-        self._guard.check("enqueue_sync", "enqueue")
-        return self._select_producer_sync().enqueue(message)
+    def asend(self, message: Message[R]) -> Coroutine[Any, Any, JobHandle[R]]:
+        """Asynchronous version of `send`."""
+        return self._aselect_producer().enqueue(message)
 
-    def send_many_sync(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
-        """Synchronous version of `send_many`."""
-        self._guard.check("enqueue_many_sync", "enqueue_many")
-        return self._select_producer_sync().enqueue_many(messages)
+    def asend_many(self, messages: Sequence[Message[R]]) -> Coroutine[Any, Any, list[JobHandle[R]]]:
+        """Asynchronous version of `send_many`."""
+        return self._aselect_producer().enqueue_many(messages)
 
-    def enqueue_uniform_sync(
+    def aenqueue_uniform(
         self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
-    ) -> list[JobHandle[Any]]:
-        """Synchronous version of `enqueue_uniform`."""
-        self._guard.check("enqueue_many_sync", "enqueue_many")
-        return self._select_producer_sync().enqueue_uniform(definition, arguments, options)
+    ) -> Coroutine[Any, Any, list[JobHandle[Any]]]:
+        """Asynchronous version of `enqueue_uniform`."""
+        return self._aselect_producer().enqueue_uniform(definition, arguments, options)
 
     def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]:
         """Return a handle for an existing job."""
@@ -292,42 +290,17 @@ class ClientBackend:
 
     # HandleBackend
 
-    async def result(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
+    def result(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
         """Wait for the job to finish and return its result."""
-        return _unwrap(handle, timeout_ms, await self.wait(handle, timeout_ms))
+        self._guard.check("result", "aresult")
+        return _unwrap(handle, timeout_ms, self.wait_finished(handle, timeout_ms))
 
-    def result_sync(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
-        """Synchronous version of `result`."""
-        self._guard.check("result_sync", "result")
-        return _unwrap(handle, timeout_ms, self.wait_sync(handle, timeout_ms))
+    async def aresult(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
+        """Asynchronous version of `result`."""
+        return _unwrap(handle, timeout_ms, await self.await_finished(handle, timeout_ms))
 
-    async def wait(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
-        """Return the job's terminal state, or the reason why it has none at the timeout."""
-        timeout_s = None if timeout_ms is None else timeout_ms / 1000
-        timer = None
-        if timeout_s is None or timeout_s > diagnostics.SLOW_WAIT_S:
-            loop = asyncio.get_running_loop()
-            timer = loop.call_later(diagnostics.SLOW_WAIT_S, self._diagnostics.report_slow_wait, handle)
-        state: TerminalState | None = None
-        try:
-            async with asyncio.timeout(timeout_s):
-                if not handle.is_new:
-                    with suppress(*LOOKUP_ERRORS):
-                        await self._check_task(handle)
-                state = await self._wait(handle)
-        except TimeoutError:
-            pass
-        finally:
-            if timer is not None:
-                timer.cancel()
-        outcome = state or await self._final_check(handle)
-        if _needs_history(handle, outcome):
-            record = await find_completed(self._client(handle), handle.job_id)
-            outcome = outcome if record is None else Finished(handle.job_id, b"", record.attempt_count, 0)
-        return outcome
-
-    def wait_sync(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
-        """Synchronous version of `wait`.
+    def wait_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
+        """Return the job's terminal state, or the reason why it has none at the timeout.
 
         A blocking call cannot be interrupted, so once a call fails after the deadline, no further calls are made.
         """
@@ -335,62 +308,87 @@ class ClientBackend:
         deadline = math.inf if timeout_ms is None else now + timeout_ms / 1000
         try:
             if not handle.is_new:
-                self._check_task_sync(handle)
+                self._check_task(handle)
         except LOOKUP_ERRORS as error:
             if is_transient(error) and time.monotonic() >= deadline:
                 return describe_lookup_error(error)
-        outcome = self._wait_sync(handle, min(now + diagnostics.SLOW_WAIT_S, deadline))
+        outcome = self._wait(handle, min(now + diagnostics.SLOW_WAIT_S, deadline))
         if not isinstance(outcome, TerminalState) and time.monotonic() < deadline:
-            self._diagnostics.report_slow_wait_sync(handle, outcome)
+            self._diagnostics.report_slow_wait(handle, outcome)
             if time.monotonic() < deadline:
-                outcome = self._wait_sync(handle, deadline)
-        outcome = outcome or self._final_check_sync(handle)
+                outcome = self._wait(handle, deadline)
+        outcome = outcome or self._final_check(handle)
         if _needs_history(handle, outcome):
-            record = find_completed_sync(self._client_sync(handle), handle.job_id)
+            record = find_completed_sync(self._client(handle), handle.job_id)
             outcome = outcome if record is None else Finished(handle.job_id, b"", record.attempt_count, 0)
         return outcome
 
-    async def status(self, handle: JobHandle[Any]) -> JobStatus:
+    async def await_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
+        """Asynchronous version of `wait_finished`."""
+        timeout_s = None if timeout_ms is None else timeout_ms / 1000
+        timer = None
+        if timeout_s is None or timeout_s > diagnostics.SLOW_WAIT_S:
+            loop = asyncio.get_running_loop()
+            timer = loop.call_later(diagnostics.SLOW_WAIT_S, self._diagnostics.areport_slow_wait, handle)
+        state: TerminalState | None = None
+        try:
+            async with asyncio.timeout(timeout_s):
+                if not handle.is_new:
+                    with suppress(*LOOKUP_ERRORS):
+                        await self._acheck_task(handle)
+                state = await self._await(handle)
+        except TimeoutError:
+            pass
+        finally:
+            if timer is not None:
+                timer.cancel()
+        outcome = state or await self._afinal_check(handle)
+        if _needs_history(handle, outcome):
+            record = await find_completed(self._aclient(handle), handle.job_id)
+            outcome = outcome if record is None else Finished(handle.job_id, b"", record.attempt_count, 0)
+        return outcome
+
+    def status(self, handle: JobHandle[Any]) -> JobStatus:
         """Return the job's current status."""
-        return await self.status_reader.status(self._client(handle), handle.job_id, names=handle.definition.names)
+        return self.status_reader.status(self._client(handle), handle.job_id, names=handle.definition.names)
 
-    def status_sync(self, handle: JobHandle[Any]) -> JobStatus:
-        """Synchronous version of `status`."""
-        return self.status_reader_sync.status(self._client_sync(handle), handle.job_id, names=handle.definition.names)
+    async def astatus(self, handle: JobHandle[Any]) -> JobStatus:
+        """Asynchronous version of `status`."""
+        return await self.astatus_reader.status(self._aclient(handle), handle.job_id, names=handle.definition.names)
 
-    async def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
+    def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
         """Cancel the job."""
         if not handle.is_new:
-            await self._check_task(handle)
-        return await self._client(handle).cancel(handle.job_id, reason=reason)
+            self._check_task(handle)
+        return self._client(handle).cancel(handle.job_id, reason=reason)
 
-    def cancel_sync(self, handle: JobHandle[Any], reason: str) -> CancelResult:
-        """Synchronous version of `cancel`."""
+    async def acancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
+        """Asynchronous version of `cancel`."""
         if not handle.is_new:
-            self._check_task_sync(handle)
-        return self._client_sync(handle).cancel(handle.job_id, reason=reason)
+            await self._acheck_task(handle)
+        return await self._aclient(handle).cancel(handle.job_id, reason=reason)
 
     async def events(self, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
         """Stream the job's events until it finishes."""
-        keys = await self._wait_for_keys(handle)
+        keys = await self._await_for_keys(handle)
         async with aclosing(stream_events(self.sessions.current, keys, handle)) as events:
             async for event in events:
                 yield event
 
-    def _client(self, handle: JobHandle[Any]) -> AsyncJobs:
+    def _aclient(self, handle: JobHandle[Any]) -> AsyncJobs:
         """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""
+        queue = handle.definition.queue
+        return self._ajobs(queue) if handle.shard is None else self._ashard(queue, handle.shard)
+
+    def _client(self, handle: JobHandle[Any]) -> SyncJobs:
         queue = handle.definition.queue
         return self._jobs(queue) if handle.shard is None else self._shard(queue, handle.shard)
 
-    def _client_sync(self, handle: JobHandle[Any]) -> SyncJobs:
-        queue = handle.definition.queue
-        return self._jobs_sync(queue) if handle.shard is None else self._shard_sync(queue, handle.shard)
-
     async def _find_keys(self, handle: JobHandle[Any]) -> QueueKeys:
-        jobs = self._client(handle)
+        jobs = self._aclient(handle)
         return jobs.keys if jobs.declared_shards == 1 else (await jobs.locate(handle.job_id)).keys
 
-    async def _wait_for_keys(self, handle: JobHandle[Any]) -> QueueKeys:
+    async def _await_for_keys(self, handle: JobHandle[Any]) -> QueueKeys:
         """Find the job's shard, waiting out connection failures as the result waiters do."""
         while True:
             try:
@@ -400,9 +398,9 @@ class ClientBackend:
                     raise
             await asyncio.sleep(MAX_POLL_INTERVAL_S)
 
-    def _wait_for_keys_sync(self, handle: JobHandle[Any], deadline: float) -> QueueKeys | str:
+    def _wait_for_keys(self, handle: JobHandle[Any], deadline: float) -> QueueKeys | str:
         """Like `_wait_for_keys`, but return the reason for the last failure at the deadline."""
-        jobs = self._client_sync(handle)
+        jobs = self._client(handle)
         while True:
             try:
                 return jobs.keys if jobs.declared_shards == 1 else jobs.locate(handle.job_id).keys
@@ -413,37 +411,37 @@ class ClientBackend:
                 if time.monotonic() >= deadline:
                     return describe_lookup_error(error)
 
-    def _select_producer(self) -> AsyncProducer | AsyncHookedProducer:
+    def _aselect_producer(self) -> AsyncProducer | AsyncHookedProducer:
+        return self._ahooked if self.middleware.has_producer_hooks else self._aproducer
+
+    def _select_producer(self) -> SyncProducer | SyncHookedProducer:
         return self._hooked if self.middleware.has_producer_hooks else self._producer
 
-    def _select_producer_sync(self) -> SyncProducer | SyncHookedProducer:
-        return self._hooked_sync if self.middleware.has_producer_hooks else self._producer_sync
-
     def _send_deferred(self, messages: Sequence[Message[Any]]) -> list[JobHandle[Any]]:
-        producer = self._hooked_sync
+        producer = self._hooked
         return [producer.send(messages[0])] if len(messages) == 1 else producer.send_many(messages)
 
-    async def _check_task(self, handle: JobHandle[Any]) -> None:
-        _check_row(handle, await self._client(handle).get_job(handle.job_id))
+    async def _acheck_task(self, handle: JobHandle[Any]) -> None:
+        _check_row(handle, await self._aclient(handle).get_job(handle.job_id))
 
-    def _check_task_sync(self, handle: JobHandle[Any]) -> None:
-        _check_row(handle, self._client_sync(handle).get_job(handle.job_id))
+    def _check_task(self, handle: JobHandle[Any]) -> None:
+        _check_row(handle, self._client(handle).get_job(handle.job_id))
 
-    async def _wait(self, handle: JobHandle[Any]) -> TerminalState:
+    async def _await(self, handle: JobHandle[Any]) -> TerminalState:
         """Return the terminal state. Inside a task, check for a deadlock while waiting."""
-        keys = await self._wait_for_keys(handle)
-        waiter = await self.sessions.current.result_waiter(keys)
+        keys = await self._await_for_keys(handle)
+        waiter = await self.sessions.current.aresult_waiter(keys)
         if (deadlock_check := DEADLOCK_CHECK.get()) is None:
             return await waiter.wait(keys, handle.job_id)
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(diagnostics.DEADLOCK_CHECK_INTERVAL_S):
                     return await waiter.wait(keys, handle.job_id)
-            await deadlock_check.check(keys.queue, handle.job_id)
+            await deadlock_check.acheck(keys.queue, handle.job_id)
 
-    def _wait_sync(self, handle: JobHandle[Any], deadline: float) -> TerminalState | str | None:
+    def _wait(self, handle: JobHandle[Any], deadline: float) -> TerminalState | str | None:
         """Return the terminal state. On timeout, return None, or a reason if the server was unreachable."""
-        if isinstance(keys := self._wait_for_keys_sync(handle, deadline), str):
+        if isinstance(keys := self._wait_for_keys(handle, deadline), str):
             return keys
         deadlock_check = DEADLOCK_CHECK.get()
         interval_s = math.inf if deadlock_check is None else diagnostics.DEADLOCK_CHECK_INTERVAL_S
@@ -451,36 +449,36 @@ class ClientBackend:
             until = min(deadline, time.monotonic() + interval_s)
             outcome: TerminalState | str | None
             try:
-                outcome = self.sessions.current.result_waiter_sync(keys).wait(keys, handle.job_id, deadline=until)
+                outcome = self.sessions.current.result_waiter(keys).wait(keys, handle.job_id, deadline=until)
             except EchoMQError as error:
                 if not is_transient(error):
                     raise
                 outcome = describe_lookup_error(error)
             if isinstance(outcome, TerminalState) or deadlock_check is None or until == deadline:
                 return outcome
-            deadlock_check.check_sync(keys.queue, handle.job_id)
+            deadlock_check.check(keys.queue, handle.job_id)
 
-    async def _final_check(self, handle: JobHandle[Any]) -> TerminalState | str:
+    async def _afinal_check(self, handle: JobHandle[Any]) -> TerminalState | str:
         """After a timeout, return the terminal state if there is one by now, or else the reason why not."""
         try:
             async with asyncio.timeout(diagnostics.LOOKUP_TIMEOUT_S):
                 keys = await self._find_keys(handle)
-                waiter = await self.sessions.current.result_waiter(keys)
+                waiter = await self.sessions.current.aresult_waiter(keys)
                 verdict = await waiter.check(keys, handle.job_id)
                 if not isinstance(verdict, Waiting):
                     return verdict
                 with self._diagnostics.lookup_slot() as acquired:
-                    return str(await self.status(handle)) if acquired else f"the job is {verdict.state}"
+                    return str(await self.astatus(handle)) if acquired else f"the job is {verdict.state}"
         except (TimeoutError, *LOOKUP_ERRORS) as error:
             return describe_lookup_error(error)
 
-    def _final_check_sync(self, handle: JobHandle[Any]) -> TerminalState | str:
+    def _final_check(self, handle: JobHandle[Any]) -> TerminalState | str:
         try:
-            verdict = self._client_sync(handle).get_result(handle.job_id)
+            verdict = self._client(handle).get_result(handle.job_id)
             if not isinstance(verdict, Waiting):
                 return verdict
             with self._diagnostics.lookup_slot() as acquired:
-                return str(self.status_sync(handle)) if acquired else f"the job is {verdict.state}"
+                return str(self.status(handle)) if acquired else f"the job is {verdict.state}"
         except LOOKUP_ERRORS as error:
             return describe_lookup_error(error)
 

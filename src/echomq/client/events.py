@@ -221,7 +221,7 @@ class AsyncSubscription(_Subscription):
 
 
 class SyncSubscription(_Subscription):
-    """Synchronous version of `AsyncSubscription`, as returned by `EchoMQ.events_sync`. Use it from one thread.
+    """Synchronous version of `AsyncSubscription`, as returned by `EchoMQ.events`. Use it from one thread.
 
     It starts no thread, so unread events wait in the server's output buffer. If that fills up, the server closes the
     connection, which is reported as a reconnect.

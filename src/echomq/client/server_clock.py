@@ -62,8 +62,22 @@ class ServerClock:
             return None
         return reading.server_ms + age_ms
 
-    async def now_ms(self) -> int:
+    def now_ms(self) -> int:
         """Return the server time, querying the server if there is no recent reading."""
+        cached_ms = self.cached_ms()
+        if cached_ms is not None:
+            return cached_ms
+        for node in self._candidates(self._sync.primaries()):
+            with suppress(EchoMQError):
+                sent_at_ms = self._clock.monotonic_ms()
+                reply = self._sync.connector().command("TIME", node=node, reply_timeout_ms=_NODE_TIMEOUT_MS)
+                self._node = node
+                return self._store_reading(reply, sent_at_ms)
+        sent_at_ms = self._clock.monotonic_ms()
+        return self._store_reading(self._sync.command("TIME"), sent_at_ms)
+
+    async def anow_ms(self) -> int:
+        """Asynchronous version of `now_ms`."""
         cached_ms = self.cached_ms()
         if cached_ms is not None:
             return cached_ms
@@ -76,20 +90,6 @@ class ServerClock:
                 return self._store_reading(reply, sent_at_ms)
         sent_at_ms = self._clock.monotonic_ms()
         return self._store_reading(await self._aio.command("TIME"), sent_at_ms)
-
-    def now_ms_sync(self) -> int:
-        """Synchronous version of `now_ms`."""
-        cached_ms = self.cached_ms()
-        if cached_ms is not None:
-            return cached_ms
-        for node in self._candidates(self._sync.primaries()):
-            with suppress(EchoMQError):
-                sent_at_ms = self._clock.monotonic_ms()
-                reply = self._sync.connector().command("TIME", node=node, reply_timeout_ms=_NODE_TIMEOUT_MS)
-                self._node = node
-                return self._store_reading(reply, sent_at_ms)
-        sent_at_ms = self._clock.monotonic_ms()
-        return self._store_reading(self._sync.command("TIME"), sent_at_ms)
 
     def _candidates(self, primaries: list[Address]) -> list[Address]:
         """Return the nodes to query with a short timeout, starting with the one that replied last."""

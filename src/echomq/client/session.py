@@ -118,10 +118,10 @@ class Session:
             self._sync_writer = SyncDurableManager(address, writer_options)
         self.registrar = QueueRegistrar(self.sync)
         timeout_s = policy.retry_timeout_s
-        self.enqueue_executor = AsyncEnqueueExecutor(
+        self.aenqueue_executor = AsyncEnqueueExecutor(
             address, self.aio, self._aio_writer, self.registrar, asyncio.sleep, timeout_s=timeout_s
         )
-        self.enqueue_executor_sync = SyncEnqueueExecutor(
+        self.enqueue_executor = SyncEnqueueExecutor(
             address, self.sync, self._sync_writer, self.registrar, time.sleep, timeout_s=timeout_s
         )
         self.server_clock = ServerClock(self.aio, self.sync, clock=clock)
@@ -146,8 +146,21 @@ class Session:
         connector = self.aio.existing_connector
         return connector is not None and connector.has_discovery
 
-    async def is_ready(self, timeout_ms: int) -> bool:
-        """Return whether the server replies to PING in time."""
+    def is_ready(self, timeout_ms: int) -> bool:
+        """Return whether the server replies to PING in time.
+
+        Uses its own connection, so that it never waits for other threads.
+        """
+        try:
+            with closing(self.create_sync_connector()) as connector:
+                connector.command("PING", reply_timeout_ms=timeout_ms)
+        except EchoMQError as error:
+            _log.debug("Readiness check failed: %r", error)
+            return False
+        return not self.is_closed
+
+    async def ais_ready(self, timeout_ms: int) -> bool:
+        """Asynchronous version of `is_ready`."""
         try:
             # A short reply timeout would drop the shared connection, and with it the calls of other tasks.
             async with asyncio.timeout(timeout_ms / 1000):
@@ -156,16 +169,6 @@ class Session:
             _log.debug("Readiness check failed: %r", error)
             return False
         return True
-
-    def is_ready_sync(self, timeout_ms: int) -> bool:
-        """Synchronous version of `is_ready`. Uses its own connection, so that it never waits for other threads."""
-        try:
-            with closing(self.create_sync_connector()) as connector:
-                connector.command("PING", reply_timeout_ms=timeout_ms)
-        except EchoMQError as error:
-            _log.debug("Readiness check failed: %r", error)
-            return False
-        return not self.is_closed
 
     def create_sync_connector(self) -> SyncConnector:
         """Return a synchronous connector with its own connection. The caller must close it."""
@@ -183,7 +186,7 @@ class Session:
         """Return a dedicated pub/sub connection, on the owner of `key` if one is given. The caller must close it."""
         return (await self.aio.connector()).pubsub(key)
 
-    async def result_waiter(self, keys: QueueKeys) -> AsyncResultWaiter:
+    async def aresult_waiter(self, keys: QueueKeys) -> AsyncResultWaiter:
         """Return the running event loop's result waiter for the node that owns a queue."""
         connector = await self.aio.connector()
         loop = asyncio.get_running_loop()
@@ -202,7 +205,7 @@ class Session:
         waiters.append((keys.base, waiter))
         return waiter
 
-    def result_waiter_sync(self, keys: QueueKeys) -> SyncResultWaiter:
+    def result_waiter(self, keys: QueueKeys) -> SyncResultWaiter:
         """Return this process's result waiter for the node that owns a queue."""
         waiters = self._waiters_by_pid.setdefault(os.getpid(), [])
         for followed, waiter in waiters:
@@ -211,22 +214,22 @@ class Session:
                     continue
             return waiter
         waiters.append((keys.base, SyncResultWaiter(self.sync, keys)))
-        return self.result_waiter_sync(keys)  # If several threads added one, all use the first.
+        return self.result_waiter(keys)  # If several threads added one, all use the first.
 
-    async def run_after_registrations(self, call: Call[T]) -> T:
+    def run_after_registrations(self, call: Call[T]) -> T:
         """Read or change the queue registry once this process's own registrations have reached it."""
+        self.registrar.wait()
+        if call.transition is UNREGISTER_QUEUE:
+            self.registrar.reset()
+        return self.sync.run(call)
+
+    async def arun_after_registrations(self, call: Call[T]) -> T:
+        """Asynchronous version of `run_after_registrations`."""
         if self.registrar.is_busy:
             await run_in_thread(self.registrar.wait)
         if call.transition is UNREGISTER_QUEUE:
             self.registrar.reset()
         return await self.aio.run(call)
-
-    def run_after_registrations_sync(self, call: Call[T]) -> T:
-        """Synchronous version of `run_after_registrations`."""
-        self.registrar.wait()
-        if call.transition is UNREGISTER_QUEUE:
-            self.registrar.reset()
-        return self.sync.run(call)
 
     async def aclose(self) -> None:
         """Release the node id, wait for in-flight calls and disconnect. Idempotent."""
@@ -300,23 +303,23 @@ class SessionManager:
         """Return the node id lease of the current session."""
         return self.current.node_lease
 
-    async def now_ms(self) -> int:
+    def now_ms(self) -> int:
         """Return the current server's time in Unix milliseconds."""
-        return await self.current.server_clock.now_ms()
+        return self.current.server_clock.now_ms()
 
-    def now_ms_sync(self) -> int:
-        """Synchronous version of `now_ms`."""
-        return self.current.server_clock.now_ms_sync()
+    async def anow_ms(self) -> int:
+        """Asynchronous version of `now_ms`."""
+        return await self.current.server_clock.anow_ms()
 
-    async def enqueue_time_ms(self) -> int:
+    def enqueue_time_ms(self) -> int:
         """Like `now_ms`, but retried as a part of an enqueue."""
         session = self.current
-        return session.server_clock.cached_ms() or await session.enqueue_executor.retry(session.server_clock.now_ms)
+        return session.server_clock.cached_ms() or session.enqueue_executor.retry(session.server_clock.now_ms)
 
-    def enqueue_time_ms_sync(self) -> int:
-        """Synchronous version of `enqueue_time_ms`."""
+    async def aenqueue_time_ms(self) -> int:
+        """Asynchronous version of `enqueue_time_ms`."""
         session = self.current
-        return session.server_clock.cached_ms() or session.enqueue_executor_sync.retry(session.server_clock.now_ms_sync)
+        return session.server_clock.cached_ms() or await session.aenqueue_executor.retry(session.server_clock.anow_ms)
 
     def describe_server(self) -> str:
         """Describe the current server for logs and error messages."""
@@ -324,28 +327,39 @@ class SessionManager:
             return TEST_SERVER
         return f"{self.current.address}{'' if self.namespace is None else f' (namespace {self.namespace})'}"
 
-    async def open(self) -> None:
+    def open(self) -> None:
         """Connect the running event loop, starting a new session if the current one is closed."""
-        await self._ensure_session().aio.connector(connect=True)
-
-    def open_sync(self) -> None:
-        """Synchronous version of `open`."""
         self._ensure_session().sync.connector(connect=True)
 
-    async def aclose(self) -> None:
-        """Close the session regardless of open scopes."""
-        self._reset_scopes()
-        if not self._is_overridden:
-            await self.current.aclose()
+    async def aopen(self) -> None:
+        """Asynchronous version of `open`."""
+        await self._ensure_session().aio.connector(connect=True)
 
     def close(self) -> None:
-        """Synchronous version of `aclose`."""
+        """Close the session regardless of open scopes."""
         self._reset_scopes()
         if not self._is_overridden:
             self.current.close()
 
-    async def enter(self) -> None:
+    async def aclose(self) -> None:
+        """Asynchronous version of `close`."""
+        self._reset_scopes()
+        if not self._is_overridden:
+            await self.current.aclose()
+
+    def enter(self) -> None:
         """Enter a scope and try to connect."""
+        try:
+            if (close_done := self._add_scope()) is not None:
+                close_done.wait(_CLOSE_WAIT_S)
+            with _tolerate_outage():
+                self.open()
+        except BaseException:
+            self.exit()
+            raise
+
+    async def aenter(self) -> None:
+        """Asynchronous version of `enter`."""
         if (close_done := self._add_scope()) is not None:
             try:
                 await run_in_thread(partial(close_done.wait, _CLOSE_WAIT_S))
@@ -354,33 +368,22 @@ class SessionManager:
                 raise
         try:
             with _tolerate_outage():
-                await self.open()
+                await self.aopen()
         except BaseException:
-            await self.exit()
+            await self.aexit()
             raise
 
-    def enter_sync(self) -> None:
-        """Synchronous version of `enter`."""
-        try:
-            if (close_done := self._add_scope()) is not None:
-                close_done.wait(_CLOSE_WAIT_S)
-            with _tolerate_outage():
-                self.open_sync()
-        except BaseException:
-            self.exit_sync()
-            raise
-
-    async def exit(self) -> None:
+    def exit(self) -> None:
         """Exit a scope, and close the session if it was the last one."""
         with self._exit_scope() as should_close:
             if should_close:
-                await self.current.aclose()
+                self.current.close()
 
-    def exit_sync(self) -> None:
-        """Synchronous version of `exit`."""
+    async def aexit(self) -> None:
+        """Asynchronous version of `exit`."""
         with self._exit_scope() as should_close:
             if should_close:
-                self.current.close()
+                await self.current.aclose()
 
     @contextmanager
     def keep_open(self) -> Iterator[None]:
@@ -494,32 +497,32 @@ class _AsyncSessionExecutor:
     def run(self, call: Call[T]) -> Coroutine[Any, Any, T]:
         session = self._sessions.current
         if call.transition.stores == "jobs":
-            return session.enqueue_executor.run(call)
+            return session.aenqueue_executor.run(call)
         if call.transition is LEASE_NODE:
-            return session.enqueue_executor.lease_node_id(call)
+            return session.aenqueue_executor.lease_node_id(call)
         if call.transition.stores == "settings":
-            return session.enqueue_executor.run_setting(call)
+            return session.aenqueue_executor.run_setting(call)
         if call.transition is LIST_QUEUES or call.transition is UNREGISTER_QUEUE:
-            return session.run_after_registrations(call)
+            return session.arun_after_registrations(call)
         return session.aio.run(call)
 
     def run_all(self, calls: Sequence[Call[T]]) -> Coroutine[Any, Any, list[T | EchoMQError]]:
         session = self._sessions.current
         if calls and calls[0].transition.stores == "jobs":
-            return session.enqueue_executor.run_all(calls)
+            return session.aenqueue_executor.run_all(calls)
         if calls and calls[0].transition.stores == "settings":
-            return session.enqueue_executor.run_settings(calls)
+            return session.aenqueue_executor.run_settings(calls)
         if calls and calls[0].transition.stores == "workflows":
-            return session.enqueue_executor.run_workflow_writes(calls)
+            return session.aenqueue_executor.run_workflow_writes(calls)
         if calls and calls[0].transition is PUMP:
-            return session.enqueue_executor.run_pumps(calls)
+            return session.aenqueue_executor.run_pumps(calls)
         return session.aio.run_all(calls)
 
     def command(self, *parts: bytes | str | int, **options: Unpack[CommandOptions]) -> Coroutine[Any, Any, Reply]:
         return self._sessions.current.aio.command(*parts, **options)
 
     def retry(self, operation: Callable[[], Awaitable[T]]) -> Coroutine[Any, Any, T]:
-        return self._sessions.current.enqueue_executor.retry(operation)
+        return self._sessions.current.aenqueue_executor.retry(operation)
 
     def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:
         """Wait for the server to change. The clock of an in-memory server stands still, so that takes no time."""
@@ -539,32 +542,32 @@ class _SyncSessionExecutor:
     def run(self, call: Call[T]) -> T:
         session = self._sessions.current
         if call.transition.stores == "jobs":
-            return session.enqueue_executor_sync.run(call)
+            return session.enqueue_executor.run(call)
         if call.transition is LEASE_NODE:
-            return session.enqueue_executor_sync.lease_node_id(call)
+            return session.enqueue_executor.lease_node_id(call)
         if call.transition.stores == "settings":
-            return session.enqueue_executor_sync.run_setting(call)
+            return session.enqueue_executor.run_setting(call)
         if call.transition is LIST_QUEUES or call.transition is UNREGISTER_QUEUE:
-            return session.run_after_registrations_sync(call)
+            return session.run_after_registrations(call)
         return session.sync.run(call)
 
     def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         session = self._sessions.current
         if calls and calls[0].transition.stores == "jobs":
-            return session.enqueue_executor_sync.run_all(calls)
+            return session.enqueue_executor.run_all(calls)
         if calls and calls[0].transition.stores == "settings":
-            return session.enqueue_executor_sync.run_settings(calls)
+            return session.enqueue_executor.run_settings(calls)
         if calls and calls[0].transition.stores == "workflows":
-            return session.enqueue_executor_sync.run_workflow_writes(calls)
+            return session.enqueue_executor.run_workflow_writes(calls)
         if calls and calls[0].transition is PUMP:
-            return session.enqueue_executor_sync.run_pumps(calls)
+            return session.enqueue_executor.run_pumps(calls)
         return session.sync.run_all(calls)
 
     def command(self, *parts: bytes | str | int, **options: Unpack[CommandOptions]) -> Reply:
         return self._sessions.current.sync.command(*parts, **options)
 
     def retry(self, operation: Callable[[], T]) -> T:
-        return self._sessions.current.enqueue_executor_sync.retry(operation)
+        return self._sessions.current.enqueue_executor.retry(operation)
 
     def sleep(self, seconds: float) -> None:
         time.sleep(0 if self._sessions.current.is_simulated else seconds)

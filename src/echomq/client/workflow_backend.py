@@ -33,16 +33,16 @@ class _JobBackend(Protocol):
     middleware: MiddlewareStack
 
     @property
-    def jobs(self) -> Callable[[str], AsyncJobs]: ...
+    def ajobs(self) -> Callable[[str], AsyncJobs]: ...
     @property
-    def jobs_sync(self) -> Callable[[str], SyncJobs]: ...
+    def jobs(self) -> Callable[[str], SyncJobs]: ...
     @property
-    def workflows(self) -> Callable[[str], AsyncWorkflows]: ...
+    def aworkflows(self) -> Callable[[str], AsyncWorkflows]: ...
     @property
-    def workflows_sync(self) -> Callable[[str], SyncWorkflows]: ...
+    def workflows(self) -> Callable[[str], SyncWorkflows]: ...
     def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]: ...
-    async def wait(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
-    def wait_sync(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
+    async def await_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
+    def wait_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
 
 
 class ClientWorkflowBackend:
@@ -72,77 +72,77 @@ class ClientWorkflowBackend:
             return replace(backend.handle(definition(queue), workflow_id), is_new=True)
 
         self.sync: SyncGraphClient = SyncGraphClient(
-            cache(backend.jobs_sync),
-            backend.workflows_sync,
-            backend.middleware,
-            registry,
-            list_queues=list_queues_sync,
-            wait=lambda queue, workflow_id, timeout_ms: backend.wait_sync(row(queue, workflow_id), timeout_ms),
-            sleep=time.sleep,
-            send_deferred=lambda *arguments: self.sync.send(*arguments),  # noqa: PLW0108 - not assigned yet
-            apply_deferral=Deferral.apply_sync,
-            max_payload_bytes=max_payload_bytes,
-        )
-        self.aio = AsyncGraphClient(
             cache(backend.jobs),
             backend.workflows,
             backend.middleware,
             registry,
-            list_queues=list_queues,
-            wait=lambda queue, workflow_id, timeout_ms: backend.wait(row(queue, workflow_id), timeout_ms),
-            sleep=asyncio.sleep,
-            send_deferred=self.sync.send,
+            list_queues=list_queues_sync,
+            wait=lambda queue, workflow_id, timeout_ms: backend.wait_finished(row(queue, workflow_id), timeout_ms),
+            sleep=time.sleep,
+            send_deferred=lambda *arguments: self.sync.send(*arguments),  # noqa: PLW0108 - not assigned yet
             apply_deferral=Deferral.apply,
             max_payload_bytes=max_payload_bytes,
         )
+        self.aio = AsyncGraphClient(
+            cache(backend.ajobs),
+            backend.aworkflows,
+            backend.middleware,
+            registry,
+            list_queues=list_queues,
+            wait=lambda queue, workflow_id, timeout_ms: backend.await_finished(row(queue, workflow_id), timeout_ms),
+            sleep=asyncio.sleep,
+            send_deferred=self.sync.send,
+            apply_deferral=Deferral.aapply,
+            max_payload_bytes=max_payload_bytes,
+        )
 
-    async def submit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
+    def submit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
         """Submit a workflow."""
-        return WorkflowHandle(await self.aio.submit(request), request.queue, self)
-
-    def submit_sync(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
-        """Synchronous version of `submit`."""
-        self._guard.check("enqueue_sync", "enqueue")
+        self._guard.check("enqueue", "aenqueue")
         return WorkflowHandle(self.sync.submit(request), request.queue, self)
 
-    async def result(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:  # noqa: ASYNC109
-        """Wait for the workflow's result."""
-        return await self.aio.result(handle.queue, handle.workflow_id, to_timeout_ms(timeout))
+    async def asubmit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
+        """Asynchronous version of `submit`."""
+        return WorkflowHandle(await self.aio.submit(request), request.queue, self)
 
-    def result_sync(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:
-        """Synchronous version of `result`."""
-        self._guard.check("result_sync", "result")
+    def result(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:
+        """Wait for the workflow's result."""
+        self._guard.check("result", "aresult")
         return self.sync.result(handle.queue, handle.workflow_id, to_timeout_ms(timeout))
 
-    async def status(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
-        """Return the workflow's status."""
-        return WorkflowStatus.from_info(await self.aio.get(handle.queue, handle.workflow_id))
+    async def aresult(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:  # noqa: ASYNC109
+        """Asynchronous version of `result`."""
+        return await self.aio.result(handle.queue, handle.workflow_id, to_timeout_ms(timeout))
 
-    def status_sync(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
-        """Synchronous version of `status`."""
+    def status(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
+        """Return the workflow's status."""
         return WorkflowStatus.from_info(self.sync.get(handle.queue, handle.workflow_id))
 
-    async def cancel(self, handle: WorkflowHandle[Any], reason: str) -> bool:
-        """Cancel the workflow."""
-        return await self.aio.cancel(handle.queue, handle.workflow_id, reason)
+    async def astatus(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
+        """Asynchronous version of `status`."""
+        return WorkflowStatus.from_info(await self.aio.get(handle.queue, handle.workflow_id))
 
-    def cancel_sync(self, handle: WorkflowHandle[Any], reason: str) -> bool:
-        """Synchronous version of `cancel`."""
+    def cancel(self, handle: WorkflowHandle[Any], reason: str) -> bool:
+        """Cancel the workflow."""
         return self.sync.cancel(handle.queue, handle.workflow_id, reason)
 
-    async def retry(self, handle: WorkflowHandle[Any]) -> bool:
-        """Retry the workflow."""
-        return await self.aio.retry(handle.queue, handle.workflow_id)
+    async def acancel(self, handle: WorkflowHandle[Any], reason: str) -> bool:
+        """Asynchronous version of `cancel`."""
+        return await self.aio.cancel(handle.queue, handle.workflow_id, reason)
 
-    def retry_sync(self, handle: WorkflowHandle[Any]) -> bool:
-        """Synchronous version of `retry`."""
+    def retry(self, handle: WorkflowHandle[Any]) -> bool:
+        """Retry the workflow."""
         return self.sync.retry(handle.queue, handle.workflow_id)
 
-    async def wait_for(self, children: ChildWorkflows, workflow: Workflow[Any], queue: str, shard: int) -> Any:
-        """Return the result of a job's next child workflow, or raise `AwaitWorkflow`."""
-        return await self.aio.wait_for(children, workflow, queue, shard)
+    async def aretry(self, handle: WorkflowHandle[Any]) -> bool:
+        """Asynchronous version of `retry`."""
+        return await self.aio.retry(handle.queue, handle.workflow_id)
 
-    def wait_for_sync(self, children: ChildWorkflows, workflow: Workflow[Any], queue: str, shard: int) -> Any:
-        """Synchronous version of `wait_for`."""
-        self._guard.check("wait_for_sync", "wait_for")
+    def wait_for(self, children: ChildWorkflows, workflow: Workflow[Any], queue: str, shard: int) -> Any:
+        """Return the result of a job's next child workflow, or raise `AwaitWorkflow`."""
+        self._guard.check("wait_for", "await_for")
         return self.sync.wait_for(children, workflow, queue, shard)
+
+    async def await_for(self, children: ChildWorkflows, workflow: Workflow[Any], queue: str, shard: int) -> Any:
+        """Asynchronous version of `wait_for`."""
+        return await self.aio.wait_for(children, workflow, queue, shard)

@@ -96,7 +96,7 @@ class BulkRuns:
         """Return the queue's current run, or one that ended in the last ten minutes."""
         run = await self._load(queue)
         if run is not None and run.is_running:
-            holder = await self._command("GET", self._app.jobs(queue).keys.bulk_lock)
+            holder = await self._command("GET", self._app.ajobs(queue).keys.bulk_lock)
             if holder == _STOP:
                 run.state = "stopping"
             elif holder is None:  # It may have ended between the two reads.
@@ -111,7 +111,7 @@ class BulkRuns:
 
     async def stop(self, queue: str, run_id: str) -> bool:
         """Ask a run to stop, which takes a batch or two. Return False if it has already ended."""
-        run, lock = await self.latest(queue), self._app.jobs(queue).keys.bulk_lock
+        run, lock = await self.latest(queue), self._app.ajobs(queue).keys.bulk_lock
         if run is None or run.id != run_id:
             return False
         return await self._command("SET", lock, _STOP, "XX", "KEEPTTL") is not None
@@ -148,9 +148,9 @@ class BulkRuns:
                 raise _StopRequestedError
             progressed.set()
 
-        history = self._app.history()
+        history = self._app.ahistory()
         try:
-            min_age = max(await self._app.session_manager.now_ms() - run.before_ms, 0) / 1000
+            min_age = max(await self._app.session_manager.anow_ms() - run.before_ms, 0) / 1000
             if run.operation == "delete":
                 await history.delete_dead(queue, group=run.group, min_age=min_age, on_progress=on_progress)
             else:
@@ -172,7 +172,7 @@ class BulkRuns:
 
     async def _report(self, queue: str, run: BulkRun) -> bool:
         """Take or renew the lock and save the progress. Return False if another run or a stop request holds it."""
-        lock = self._app.jobs(queue).keys.bulk_lock
+        lock = self._app.ajobs(queue).keys.bulk_lock
         holder = await self._command("GET", lock)
         if holder == run.id.encode():
             await self._command("PEXPIRE", lock, _LOCK_TTL_MS)
@@ -182,7 +182,7 @@ class BulkRuns:
         return True
 
     async def _finish(self, queue: str, run: BulkRun) -> None:
-        lock = self._app.jobs(queue).keys.bulk_lock
+        lock = self._app.ajobs(queue).keys.bulk_lock
         if run.is_running:
             run.state = "interrupted"
         with suppress(EchoMQError):  # The lock then expires, and readers report the run as interrupted.
@@ -191,10 +191,10 @@ class BulkRuns:
                 await self._command("DEL", lock)
 
     async def _save(self, queue: str, run: BulkRun) -> None:
-        await self._command("SET", self._app.jobs(queue).keys.bulk, msgspec.json.encode(run), "PX", _RECORD_TTL_MS)
+        await self._command("SET", self._app.ajobs(queue).keys.bulk, msgspec.json.encode(run), "PX", _RECORD_TTL_MS)
 
     async def _load(self, queue: str) -> BulkRun | None:
-        stored = await self._command("GET", self._app.jobs(queue).keys.bulk)
+        stored = await self._command("GET", self._app.ajobs(queue).keys.bulk)
         with suppress(msgspec.DecodeError, ValueError):
             return msgspec.json.decode(stored, type=BulkRun) if isinstance(stored, bytes) else None
         return None

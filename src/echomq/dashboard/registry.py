@@ -23,7 +23,7 @@ class Registry:
 
     async def queues(self, request: Request) -> list[str]:
         """Return the registered queues or, if their node has failed, those that this process saw last."""
-        inspector = self._app.inspector()
+        inspector = self._app.ainspector()
         queues = await (_tolerate_outage(request, inspector.queues()) if self._last_queues else inspector.queues())
         if queues is None:
             return self._last_queues
@@ -33,7 +33,7 @@ class Registry:
 
     async def workers(self, request: Request, queue: str | None = None) -> list[WorkerInfo] | None:
         """Return the workers, or None if their node has failed."""
-        return await _tolerate_outage(request, self._app.inspector().workers(queue))
+        return await _tolerate_outage(request, self._app.ainspector().workers(queue))
 
 
 async def _tolerate_outage(request: Request, read: Awaitable[T]) -> T | None:

@@ -188,7 +188,7 @@ def paginate(params: Mapping[str, Any], items: Sequence[T], size: int) -> tuple[
 async def read_backlog(request: Request, queue: str) -> Backlog:
     """Return a queue's backlog from the scan that all pages share. With many lanes, it may be old or incomplete."""
     scans: Scans = request.state.scans
-    inspector = get_app(request).inspector()
+    inspector = get_app(request).ainspector()
     return await scans.latest(("backlog", queue), lambda: inspector.scan_backlog(queue))
 
 

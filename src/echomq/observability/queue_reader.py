@@ -145,17 +145,17 @@ class _Poller:
         return self._interval_s * max(1, 0 if reading is None else reading.info.lanes / _LANES_PER_INTERVAL)
 
     async def _discover_queues(self) -> list[str]:
-        names = await self._app.inspector().queues() if self._discover else []
+        names = await self._app.ainspector().queues() if self._discover else []
         self._track(names)
         for read in self._queues.values():
             read.refresh()
         return names
 
     async def _read_workers(self) -> list[WorkerInfo]:
-        return await self._app.inspector().workers()
+        return await self._app.ainspector().workers()
 
     async def _read_queue(self, name: str) -> QueueReading:
-        inspector = self._app.inspector()
+        inspector = self._app.ainspector()
         try:  # This comes first, so that a queue on a failed node does not take a turn to scan.
             async with self._reads, asyncio.timeout(_RESPONSE_TIMEOUT_S):
                 info = await inspector.queue_info(name)

@@ -96,20 +96,20 @@ class ContextBackend(Protocol):
         """The objects yielded by the app's lifespans, by type."""
         ...
 
-    async def update(self, job: Any, kind: UpdateKind, data: bytes) -> None:
+    def update(self, job: Any, kind: UpdateKind, data: bytes) -> None:
         """Store an encoded progress report, log line or checkpoint."""
         ...
 
-    def update_sync(self, job: Any, kind: UpdateKind, data: bytes) -> None:
-        """Synchronous version of `update`."""
+    async def aupdate(self, job: Any, kind: UpdateKind, data: bytes) -> None:
+        """Asynchronous version of `update`."""
         ...
 
-    async def wait_for(self, job: Any, workflow: "Workflow[Any]") -> Any:
+    def wait_for(self, job: Any, workflow: "Workflow[Any]") -> Any:
         """Return the result of a child workflow, or end the attempt to wait for it."""
         ...
 
-    def wait_for_sync(self, job: Any, workflow: "Workflow[Any]") -> Any:
-        """Synchronous version of `wait_for`."""
+    async def await_for(self, job: Any, workflow: "Workflow[Any]") -> Any:
+        """Asynchronous version of `wait_for`."""
         ...
 
 
@@ -126,7 +126,7 @@ class Context:
         ```py
         @app.task
         async def export(ctx: Context, report_id: int) -> None:
-            await ctx.progress(0.5, "rendering")
+            await ctx.aprogress(0.5, "rendering")
         ```
     """
 
@@ -257,7 +257,7 @@ class Context:
             raise InvalidOptionError("resource_type", resource_type.__name__, expected)
         return cast("T", resource)
 
-    async def progress(self, fraction: float | None = None, message: str | None = None) -> None:
+    def progress(self, fraction: float | None = None, message: str | None = None) -> None:
         """Store the job's progress and publish it to subscribers.
 
         If the server is unreachable or out of memory, the report is dropped.
@@ -270,13 +270,13 @@ class Context:
             InvalidOptionError: `fraction` is not a number from 0 to 1.
             PayloadTooLargeError: The report is too large.
         """
-        await self._backend.update(self._job, "progress", encode_progress(fraction, message))
+        self._backend.update(self._job, "progress", encode_progress(fraction, message))
 
-    def progress_sync(self, fraction: float | None = None, message: str | None = None) -> None:
-        """Synchronous version of `progress`."""
-        self._backend.update_sync(self._job, "progress", encode_progress(fraction, message))
+    async def aprogress(self, fraction: float | None = None, message: str | None = None) -> None:
+        """Asynchronous version of `progress`."""
+        await self._backend.aupdate(self._job, "progress", encode_progress(fraction, message))
 
-    async def log(self, line: str) -> None:
+    def log(self, line: str) -> None:
         """Append a line to the job's log on the server. Only the most recent lines are kept.
 
         If the server is unreachable or out of memory, the line is dropped.
@@ -284,13 +284,13 @@ class Context:
         Raises:
             InvalidOptionError: `line` is not a string.
         """
-        await self._backend.update(self._job, "log", _encode_log_line(line))
+        self._backend.update(self._job, "log", _encode_log_line(line))
 
-    def log_sync(self, line: str) -> None:
-        """Synchronous version of `log`."""
-        self._backend.update_sync(self._job, "log", _encode_log_line(line))
+    async def alog(self, line: str) -> None:
+        """Asynchronous version of `log`."""
+        await self._backend.aupdate(self._job, "log", _encode_log_line(line))
 
-    async def checkpoint(self, value: object) -> None:
+    def checkpoint(self, value: object) -> None:
         """Save a value that later attempts can read from `checkpoint_value`, replacing the previous one.
 
         Args:
@@ -300,13 +300,13 @@ class Context:
             InvalidOptionError: `value` is not JSON-serializable.
             EchoMQError: The checkpoint could not be stored.
         """
-        await self._backend.update(self._job, "checkpoint", _encode_checkpoint(value))
+        self._backend.update(self._job, "checkpoint", _encode_checkpoint(value))
 
-    def checkpoint_sync(self, value: object) -> None:
-        """Synchronous version of `checkpoint`."""
-        self._backend.update_sync(self._job, "checkpoint", _encode_checkpoint(value))
+    async def acheckpoint(self, value: object) -> None:
+        """Asynchronous version of `checkpoint`."""
+        await self._backend.aupdate(self._job, "checkpoint", _encode_checkpoint(value))
 
-    async def wait_for(self, workflow: "Workflow[T]") -> T:
+    def wait_for(self, workflow: "Workflow[T]") -> T:
         """Run a workflow and return its result, without occupying a slot in the meantime.
 
         The first call starts the workflow and ends this attempt, which is not counted. When the workflow has ended,
@@ -321,11 +321,11 @@ class Context:
             WorkflowNotFoundError: The workflow was deleted.
             InvalidWorkflowError: The workflow is invalid, calls overlap, or the job has made 1,000 calls.
         """
-        return cast("T", await self._backend.wait_for(self._job, workflow))
+        return cast("T", self._backend.wait_for(self._job, workflow))
 
-    def wait_for_sync(self, workflow: "Workflow[T]") -> T:
-        """Synchronous version of `wait_for`."""
-        return cast("T", self._backend.wait_for_sync(self._job, workflow))
+    async def await_for(self, workflow: "Workflow[T]") -> T:
+        """Asynchronous version of `wait_for`."""
+        return cast("T", await self._backend.await_for(self._job, workflow))
 
     def snooze(self, delay: Duration) -> NoReturn:
         """Raise `Snooze` to run the job again later, without counting this attempt.

@@ -149,7 +149,7 @@ class BatchTaskDecorator:
         def index(items: list[BatchItem[int]]) -> None:
             search.index([item.value for item in items])
 
-        index.enqueue_sync(42)
+        index.enqueue(42)
         ```
 
     Keyword Args:

@@ -44,21 +44,24 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
     shard: int | None = None
 
     if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
-        get = AttributeHint("`job.result_sync()` or `await job.result()`")
+        get = AttributeHint("`job.result()` or `await job.aresult()`")
         id = AttributeHint("`str(job.job_id)`")
-        state = AttributeHint("`job.status_sync().state` or `(await job.status()).state`")
-        ready = AttributeHint("`job.status_sync().state` or `(await job.status()).state`")
-        revoke = AttributeHint("`job.cancel_sync()` or `await job.cancel()`")
+        state = AttributeHint("`job.status().state` or `(await job.astatus()).state`")
+        ready = AttributeHint("`job.status().state` or `(await job.astatus()).state`")
+        revoke = AttributeHint("`job.cancel()` or `await job.acancel()`")
 
     @property
     def queue(self) -> str:
         """The job's queue."""
         return self.definition.queue
 
-    async def result(self, timeout: Duration | None = None) -> R:  # noqa: ASYNC109 - the error reports the job's status
+    def result(self, timeout: Duration | None = None) -> R:
         """Wait for the job to finish and return its result.
 
         Reconnects automatically. A timeout does not cancel the job.
+
+        A request in progress cannot be interrupted, so an unresponsive server can extend the wait by up to twice the
+        connection's timeout (5 seconds by default).
 
         Args:
             timeout: Maximum wait, in seconds or as a timedelta. None waits indefinitely.
@@ -72,25 +75,21 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             ResultNotFoundError: The job was removed or lost, or its result expired.
             DecodeError: The stored result does not match the task's return type.
         """
-        return await self._require_backend().result(self, to_timeout_ms(timeout))
+        return self._require_backend().result(self, to_timeout_ms(timeout))
 
-    def result_sync(self, timeout: Duration | None = None) -> R:
-        """Synchronous version of `result`.
+    async def aresult(self, timeout: Duration | None = None) -> R:  # noqa: ASYNC109 - the error reports the job's status
+        """Asynchronous version of `result`."""
+        return await self._require_backend().aresult(self, to_timeout_ms(timeout))
 
-        A request in progress cannot be interrupted, so an unresponsive server can extend the wait by up to twice the
-        connection's timeout (5 seconds by default).
-        """
-        return self._require_backend().result_sync(self, to_timeout_ms(timeout))
-
-    async def status(self) -> "JobStatus":
+    def status(self) -> "JobStatus":
         """Return the job's current state, progress and position in the queue."""
-        return await self._require_backend().status(self)
+        return self._require_backend().status(self)
 
-    def status_sync(self) -> "JobStatus":
-        """Synchronous version of `status`."""
-        return self._require_backend().status_sync(self)
+    async def astatus(self) -> "JobStatus":
+        """Asynchronous version of `status`."""
+        return await self._require_backend().astatus(self)
 
-    async def cancel(self, reason: str = "") -> CancelResult:
+    def cancel(self, reason: str = "") -> CancelResult:
         """Cancel the job. Idempotent.
 
         Args:
@@ -100,11 +99,11 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             `Cancelled` if a waiting job was removed, `CancelRequested` if its worker was asked to stop it,
             `AlreadyDead`, `Gone` if the job does not exist, or `Locked` if another client implementation has locked it.
         """
-        return await self._require_backend().cancel(self, reason)
+        return self._require_backend().cancel(self, reason)
 
-    def cancel_sync(self, reason: str = "") -> CancelResult:
-        """Synchronous version of `cancel`."""
-        return self._require_backend().cancel_sync(self, reason)
+    async def acancel(self, reason: str = "") -> CancelResult:
+        """Asynchronous version of `cancel`."""
+        return await self._require_backend().acancel(self, reason)
 
     def events(self) -> AsyncGenerator["JobEvent", None]:
         """Stream the job's state changes, progress and log lines until it finishes.
@@ -139,28 +138,28 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
 class HandleBackend(Protocol):
     """Performs the I/O for a `JobHandle`."""
 
-    async def result(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
+    def result(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
         """Wait for the job's result."""
         ...
 
-    def result_sync(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
-        """Synchronous version of `result`."""
+    async def aresult(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
+        """Asynchronous version of `result`."""
         ...
 
-    async def status(self, handle: JobHandle[Any]) -> "JobStatus":
+    def status(self, handle: JobHandle[Any]) -> "JobStatus":
         """Return the job's status."""
         ...
 
-    def status_sync(self, handle: JobHandle[Any]) -> "JobStatus":
-        """Synchronous version of `status`."""
+    async def astatus(self, handle: JobHandle[Any]) -> "JobStatus":
+        """Asynchronous version of `status`."""
         ...
 
-    async def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
+    def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
         """Cancel the job."""
         ...
 
-    def cancel_sync(self, handle: JobHandle[Any], reason: str) -> CancelResult:
-        """Synchronous version of `cancel`."""
+    async def acancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
+        """Asynchronous version of `cancel`."""
         ...
 
     def events(self, handle: JobHandle[Any]) -> AsyncGenerator["JobEvent", None]:

@@ -162,32 +162,32 @@ class TaskBackend(Protocol):
         """Performs the I/O for the workflows that the task is a step of."""
         ...
 
-    async def send(self, message: Message[R], /) -> JobHandle[R]:
+    def send(self, message: Message[R], /) -> JobHandle[R]:
         """Enqueue one job."""
         ...
 
-    async def send_many(self, messages: Sequence[Message[R]], /) -> list[JobHandle[R]]:
+    def send_many(self, messages: Sequence[Message[R]], /) -> list[JobHandle[R]]:
         """Enqueue jobs and return their handles in order."""
         ...
 
-    async def enqueue_uniform(
+    def enqueue_uniform(
         self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions, /
     ) -> list[JobHandle[Any]]:
         """Enqueue jobs that differ only in their arguments. Requires `options.is_simple`."""
         ...
 
-    def send_sync(self, message: Message[R], /) -> JobHandle[R]:
-        """Synchronous version of `send`."""
+    async def asend(self, message: Message[R], /) -> JobHandle[R]:
+        """Asynchronous version of `send`."""
         ...
 
-    def send_many_sync(self, messages: Sequence[Message[R]], /) -> list[JobHandle[R]]:
-        """Synchronous version of `send_many`."""
+    async def asend_many(self, messages: Sequence[Message[R]], /) -> list[JobHandle[R]]:
+        """Asynchronous version of `send_many`."""
         ...
 
-    def enqueue_uniform_sync(
+    async def aenqueue_uniform(
         self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions, /
     ) -> list[JobHandle[Any]]:
-        """Synchronous version of `enqueue_uniform`."""
+        """Asynchronous version of `enqueue_uniform`."""
         ...
 
     def handle(self, definition: TaskDefinition, job_id: JobId, /) -> JobHandle[Any]:
@@ -247,7 +247,7 @@ def _parse_job_id(value: JobId | str) -> JobId:
     try:
         return JobId.parse(value)
     except InvalidIdError as error:
-        hint = "Create job ids with `app.jobs(queue).mint()` or `app.jobs_sync(queue).mint()`."
+        hint = "Create job ids with `app.ajobs(queue).mint()` or `app.jobs(queue).mint()`."
         raise InvalidIdError(value, f"{error.reason}. {hint}") from None
 
 

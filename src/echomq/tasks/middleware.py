@@ -37,16 +37,16 @@ class Deferral(NamedTuple):
     schedule: Callable[[_Send], object]
     schedule_async: Callable[[_Send], Awaitable[object]] | None
 
-    async def apply(self, send: _Send) -> None:
+    def apply(self, send: _Send) -> None:
         """Hand over the function that sends the jobs."""
+        self.schedule(send)
+
+    async def aapply(self, send: _Send) -> None:
+        """Asynchronous version of `apply`."""
         if self.schedule_async is None:
             self.schedule(send)
         else:
             await self.schedule_async(send)
-
-    def apply_sync(self, send: _Send) -> None:
-        """Synchronous version of `apply`."""
-        self.schedule(send)
 
 
 class EnqueueRequest:
@@ -108,7 +108,7 @@ class EnqueueRequest:
 
         Args:
             schedule: Called once, after all hooks have run, with a sync function that sends the jobs. That function
-                raises the same errors as `enqueue_sync`. If it is never called, nothing is enqueued.
+                raises the same errors as `enqueue`. If it is never called, nothing is enqueued.
             schedule_async: Awaited in place of `schedule` if the caller awaits `enqueue` or `enqueue_many`.
         """
         self._deferral = self._deferral or Deferral(schedule, schedule_async)

@@ -198,7 +198,7 @@ class JobProgressed:
 
 @dataclass(frozen=True, slots=True)
 class JobLogged:
-    """The task wrote a log line. `line` is None if it was too long to publish; read it with `app.jobs(queue).logs`."""
+    """The task wrote a log line. `line` is None if it was too long to publish; read it with `app.ajobs(queue).logs`."""
 
     line: str | None
 
@@ -255,7 +255,7 @@ def _describe_state(status: JobStatus) -> WaitReason:
         case JobState.ABSENT:
             return WaitReason("not_found", "not found: the job was removed or lost, or it is no longer in the history")
         case JobState.UNKNOWN:
-            message = "orphaned: the job exists but is not queued; recover it with `app.jobs(queue).repair()`"
+            message = "orphaned: the job exists but is not queued; recover it with `app.ajobs(queue).repair()`"
             return WaitReason("orphaned", message)
         case _:
             assert_never(status.state)
@@ -331,7 +331,7 @@ def _worker_problems(status: JobStatus) -> Iterator[WaitReason]:
     elif status.has_no_workers:
         hint = f"start one with `echomq worker module:app --queues {status.queue}`"
         if status.server == TEST_SERVER:
-            hint = "run its jobs with `drain()` or `drain_sync()`"
+            hint = "run its jobs with `adrain()` or `drain()`"
         yield WaitReason("no_worker", f"no worker is consuming {queue}", hint)
     elif status.workers_with_task == 0:
         message = f"no worker of queue {status.queue} knows the task {status.task}"

@@ -55,9 +55,9 @@ class Task(Generic[P, R]):
     """
 
     if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
-        delay = AttributeHint("`task.enqueue_sync(...)` or `await task.enqueue(...)`")
-        apply_async = AttributeHint("`task.options(...).enqueue_sync(...)` or `await task.options(...).enqueue(...)`")
-        delay_on_commit = AttributeHint("`task.options(on_commit=True).enqueue_sync(...)`")
+        delay = AttributeHint("`task.enqueue(...)` or `await task.aenqueue(...)`")
+        apply_async = AttributeHint("`task.options(...).enqueue(...)` or `await task.options(...).aenqueue(...)`")
+        delay_on_commit = AttributeHint("`task.options(on_commit=True).enqueue(...)`")
         apply = AttributeHint("`task(...)` to call the function, or `echomq.testing` to run jobs in a test")
         s = AttributeHint("`task.step(...)` in a workflow, or `task.message(...)` for `enqueue_many` or `app.schedule`")
         si = AttributeHint("`task.step(...)` with all of its arguments, which then receives no result")
@@ -99,10 +99,12 @@ class Task(Generic[P, R]):
         """Performs the I/O for the workflows of the task's application. Internal."""
         return self._backend.workflow_backend
 
-    async def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]:
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]:
         """Enqueue a job that calls the function with these arguments.
 
         To set a lane, a delay or other job options, use `task.options(...).enqueue(...)`.
+
+        Does not need an event loop.
 
         Returns:
             A handle to wait for, inspect or cancel the job. The duplicate of a unique job gets the existing one,
@@ -115,13 +117,13 @@ class Task(Generic[P, R]):
             DurabilityError: The server cannot provide the durability level. The job was not enqueued.
             OutcomeUnknownError: The job may have been enqueued. To retry, pass the error's `job_id` as an option.
         """
-        return await self._backend.send(self._build_message(args, kwargs))
+        return self._backend.send(self._build_message(args, kwargs))
 
-    def enqueue_sync(self, /, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]:
-        """Synchronous version of `enqueue`. Does not need an event loop."""
-        return self._backend.send_sync(self._build_message(args, kwargs))
+    async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]:
+        """Asynchronous version of `enqueue`."""
+        return await self._backend.asend(self._build_message(args, kwargs))
 
-    async def enqueue_many(self, items: Iterable[tuple[Any, ...] | Message[R]]) -> list[JobHandle[R]]:
+    def enqueue_many(self, items: Iterable[tuple[Any, ...] | Message[R]]) -> list[JobHandle[R]]:
         """Enqueue many jobs in batches. All items are validated before any is sent.
 
         Args:
@@ -140,16 +142,16 @@ class Task(Generic[P, R]):
         batch = self._check_batch(items)
         arguments = self._encode_uniform(batch)
         if arguments is not None:
-            return await self._backend.enqueue_uniform(self.definition, arguments, self.resolved_options)
-        return await self._backend.send_many([self._to_message(index, item) for index, item in enumerate(batch)])
+            return self._backend.enqueue_uniform(self.definition, arguments, self.resolved_options)
+        return self._backend.send_many([self._to_message(index, item) for index, item in enumerate(batch)])
 
-    def enqueue_many_sync(self, items: Iterable[tuple[Any, ...] | Message[R]]) -> list[JobHandle[R]]:
-        """Synchronous version of `enqueue_many`."""
+    async def aenqueue_many(self, items: Iterable[tuple[Any, ...] | Message[R]]) -> list[JobHandle[R]]:
+        """Asynchronous version of `enqueue_many`."""
         batch = self._check_batch(items)
         arguments = self._encode_uniform(batch)
         if arguments is not None:
-            return self._backend.enqueue_uniform_sync(self.definition, arguments, self.resolved_options)
-        return self._backend.send_many_sync([self._to_message(index, item) for index, item in enumerate(batch)])
+            return await self._backend.aenqueue_uniform(self.definition, arguments, self.resolved_options)
+        return await self._backend.asend_many([self._to_message(index, item) for index, item in enumerate(batch)])
 
     def message(self, /, *args: P.args, **kwargs: P.kwargs) -> Message[R]:
         """Validate and serialize a call without sending it, for use with `enqueue_many` or `app.schedule`.
@@ -181,7 +183,7 @@ class Task(Generic[P, R]):
     def options(self, **options: Unpack[EnqueueOptions]) -> "Task[P, R]":
         """Return a copy of the task that enqueues jobs with these options.
 
-        For example, `await send_email.options(lane="acme", delay=60).enqueue(42)`. Calls can be chained. Durations
+        For example, `await send_email.options(lane="acme", delay=60).aenqueue(42)`. Calls can be chained. Durations
         are seconds or a timedelta.
 
         Keyword Args:
@@ -190,7 +192,7 @@ class Task(Generic[P, R]):
             priority: From -100 to 100. Higher runs first among the jobs of the same lane, or those without a lane.
             delay: How long to wait before the job can run.
             at: When the job can run, as a timezone-aware datetime. Cannot be combined with `delay`.
-            job_id: An id from `app.jobs(queue).mint()`. Enqueueing an id that is still in the queue has no effect.
+            job_id: An id from `app.ajobs(queue).mint()`. Enqueueing an id that is still in the queue has no effect.
             max_attempts: Total number of attempts, including the first.
             timeout: Time limit for each attempt.
             expires_in: Dead-letter the job if it has not started this long after it was due. None disables expiry.
@@ -303,7 +305,7 @@ class TaskFunction(Task[P, R], Generic[P, R, CallP, CallR]):
         if self.overrides is not _NO_OVERRIDES:
             raise TypeError(
                 f"Calling task {self.name} directly would run it here and ignore its options."
-                " Use `task.options(...).enqueue_sync(...)` or `await task.options(...).enqueue(...)`."
+                " Use `task.options(...).enqueue(...)` or `await task.options(...).aenqueue(...)`."
             )
         result: CallR = self.definition.function(*args, **kwargs)
         return result

@@ -4,7 +4,7 @@
 with memory_app(app) as test:
     sign_up("ada@example.com")
     test.assert_enqueued(welcome, 42)
-    test.drain_sync()
+    test.drain()
 ```
 
 With pytest, use the `echomq_app`, `echomq_real_app` and `echomq_server` fixtures instead.

@@ -47,7 +47,7 @@ class AppUnderTest:
         self._clock = clock
         self._rng = rng
 
-    async def drain(
+    def drain(
         self,
         *queues: str,
         raise_errors: bool = True,
@@ -58,6 +58,8 @@ class AppUnderTest:
 
         This includes delayed jobs, retries and schedules that are due, jobs whose lease has expired, and jobs enqueued
         by other jobs. All tasks run in the calling thread, even sync and process tasks.
+
+        Async tasks run on a temporary event loop.
 
         Args:
             *queues: The queues to drain. Defaults to the queues that registered tasks declare or were routed to.
@@ -74,20 +76,20 @@ class AppUnderTest:
             DrainLimitError: Jobs are still ready after `limit` attempts.
         """
         __tracebackhide__ = True
-        report = await self._drain(queues, raise_errors=raise_errors, limit=limit, options=options)
+        report = _run_sync(self._drain(queues, raise_errors=raise_errors, limit=limit, options=options), "drain")
         _raise_errors(report, raise_errors=raise_errors)
         return report
 
-    def drain_sync(
+    async def adrain(
         self,
         *queues: str,
         raise_errors: bool = True,
         limit: int = DEFAULT_DRAIN_LIMIT,
         options: WorkerOptions = _ONE_AT_A_TIME,
     ) -> DrainReport:
-        """Synchronous version of `drain`. Async tasks run on a temporary event loop."""
+        """Asynchronous version of `drain`."""
         __tracebackhide__ = True
-        report = _run_sync(self._drain(queues, raise_errors=raise_errors, limit=limit, options=options), "drain")
+        report = await self._drain(queues, raise_errors=raise_errors, limit=limit, options=options)
         _raise_errors(report, raise_errors=raise_errors)
         return report
 
@@ -158,7 +160,7 @@ class AppUnderTest:
         __tracebackhide__ = True
         self._check_registered(task)
         matcher = JobMatcher(
-            task, args, kwargs, now_ms=self.app.session.server_clock.now_ms_sync(), tolerance_ms=self._tolerance_ms
+            task, args, kwargs, now_ms=self.app.session.server_clock.now_ms(), tolerance_ms=self._tolerance_ms
         )
         jobs = self._list_enqueued(task, None)
         matches = [job for job in jobs if matcher.matches(job)]
@@ -204,7 +206,7 @@ class MemoryApp(AppUnderTest):
         super().__init__(app, clock, NO_JITTER)
         self.clock = clock
 
-    async def run_for(
+    def run_for(
         self,
         duration: Duration,
         *,
@@ -226,11 +228,11 @@ class MemoryApp(AppUnderTest):
             A report of every attempt.
         """
         __tracebackhide__ = True
-        report = await self._run_for(duration, raise_errors=raise_errors, limit=limit, options=options)
+        report = _run_sync(self._run_for(duration, raise_errors=raise_errors, limit=limit, options=options), "run_for")
         _raise_errors(report, raise_errors=raise_errors)
         return report
 
-    def run_for_sync(
+    async def arun_for(
         self,
         duration: Duration,
         *,
@@ -238,9 +240,9 @@ class MemoryApp(AppUnderTest):
         limit: int = DEFAULT_DRAIN_LIMIT,
         options: WorkerOptions = _ONE_AT_A_TIME,
     ) -> DrainReport:
-        """Synchronous version of `run_for`."""
+        """Asynchronous version of `run_for`."""
         __tracebackhide__ = True
-        report = _run_sync(self._run_for(duration, raise_errors=raise_errors, limit=limit, options=options), "run_for")
+        report = await self._run_for(duration, raise_errors=raise_errors, limit=limit, options=options)
         _raise_errors(report, raise_errors=raise_errors)
         return report
 
@@ -262,10 +264,10 @@ class MemoryApp(AppUnderTest):
         """Return the next time at which a job or schedule is due, a lease expires or a limit lets a job start."""
         due: list[int | None] = []
         for queue in self._queues(()):
-            jobs = self.app.jobs(queue)
+            jobs = self.app.ajobs(queue)
             for name in (SetName.SCHEDULE, SetName.ACTIVE):
                 due += [job.at_ms for job in (await jobs.browse(name, limit=_LOOKAHEAD)).jobs]
-            due += [entry.next_at_ms for entry in (await self.app.schedules(queue).list(limit=_LOOKAHEAD)).schedules]
+            due += [entry.next_at_ms for entry in (await self.app.aschedules(queue).list(limit=_LOOKAHEAD)).schedules]
             due += [(await shard.get_limits()).next_start_ms for shard in await jobs.shards()]
         now_ms = self.clock.unix_ms()
         return min((at_ms for at_ms in due if at_ms is not None and at_ms > now_ms), default=end_ms)
@@ -292,7 +294,7 @@ def memory_app(app: EchoMQ | None = None, *, clock: ManualClock | None = None) -
     with app.session_manager.override(fakes=(MemoryAsyncConnector(server), MemorySyncConnector(server)), clock=clock):
         _register_schedules(app)
         for queue in app.declared_limits:
-            app.store_limits_sync(queue)
+            app.store_limits(queue)
         yield MemoryApp(app, clock)
 
 
@@ -317,7 +319,7 @@ def _register_schedules(app: EchoMQ) -> None:
     """Register periodic tasks now, so that their intervals count from the start of the test."""
     for queue in {periodic.queue for periodic in app.periodic_registry}:
         with contextlib.suppress(InvalidTaskError):  # A forward reference; drain() reports it if it persists.
-            app.schedules_sync(queue).register_many(
+            app.schedules(queue).register_many(
                 [periodic.to_schedule() for periodic in app.periodic_registry.for_queue(queue)]
             )
 

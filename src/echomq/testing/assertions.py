@@ -161,7 +161,7 @@ def list_enqueued(app: EchoMQ, queue: str, reference: Task[..., Any] | None = No
     references = TaskRegistry()
     if reference is not None:
         references.add(reference)
-    jobs = app.jobs_sync(queue)
+    jobs = app.jobs(queue)
     enqueued = []
     for entry in _browse_waiting(app, queue):
         row = jobs.get_job(entry.job_id)
@@ -172,9 +172,9 @@ def list_enqueued(app: EchoMQ, queue: str, reference: Task[..., Any] | None = No
 
 
 def _browse_waiting(app: EchoMQ, queue: str) -> Iterator[BrowsedJob]:
-    jobs = app.jobs_sync(queue)
+    jobs = app.jobs(queue)
     sets: list[tuple[SetName, str | None]] = [(SetName.PENDING, None), (SetName.SCHEDULE, None)]
-    sets += [(SetName.PENDING, info.lane) for info in app.lanes_sync(queue).list_all()]
+    sets += [(SetName.PENDING, info.lane) for info in app.lanes(queue).list_all()]
     for name, lane in sets:
         after: BrowsedJob | None = None
         while True:
@@ -190,7 +190,7 @@ def _decode_job(app: EchoMQ, registry: TaskRegistry, queue: str, row: StoredJob,
     try:
         payload = row.payload
         if payload is not None and (step := peek_step(payload)) is not None and step.inputs:
-            payload = load_inputs(app.workflows_sync(step.queue).shard(step.shard), payload, step)
+            payload = load_inputs(app.workflows(step.queue).shard(step.shard), payload, step)
         request = registry.decode(payload)
     except EchoMQError as error:
         decode_error = str(error)

@@ -108,10 +108,10 @@ class _RecordingBackend:
     def lifespan_resources(self) -> Mapping[type, object]:
         return {type(resource): resource for resource in self._job.resources}
 
-    async def wait_for(self, job: FakeJob, workflow: Workflow[Any]) -> object:
-        return self.wait_for_sync(job, workflow)
+    async def await_for(self, job: FakeJob, workflow: Workflow[Any]) -> object:
+        return self.wait_for(job, workflow)
 
-    def wait_for_sync(self, job: FakeJob, workflow: Workflow[Any]) -> object:
+    def wait_for(self, job: FakeJob, workflow: Workflow[Any]) -> object:
         build_graph(workflow)
         job.workflows.append(workflow)
         if len(job.workflows) > len(job.workflow_results):
@@ -122,10 +122,10 @@ class _RecordingBackend:
             raise result
         return result
 
-    async def update(self, job: FakeJob, kind: UpdateKind, data: bytes) -> None:
-        self.update_sync(job, kind, data)
+    async def aupdate(self, job: FakeJob, kind: UpdateKind, data: bytes) -> None:
+        self.update(job, kind, data)
 
-    def update_sync(self, job: FakeJob, kind: UpdateKind, data: bytes) -> None:
+    def update(self, job: FakeJob, kind: UpdateKind, data: bytes) -> None:
         if kind == "progress":
             progress = msgspec.json.decode(data)
             job.progress_updates.append((progress.get("fraction"), progress.get("message")))

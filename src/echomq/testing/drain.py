@@ -249,13 +249,13 @@ class Drain:
         added = [
             _DrainedQueue(app, shard, resources, self._on_finished)
             for name in names
-            for shard in await app.jobs(name).shards()
+            for shard in await app.ajobs(name).shards()
         ]
         self._queues += added
         for name in names:
-            await app.store_limits(name)
+            await app.astore_limits(name)
             if schedules := [periodic.to_schedule() for periodic in app.periodic_registry.for_queue(name)]:
-                await app.schedules(name).register_many(schedules)
+                await app.aschedules(name).register_many(schedules)
         if trackers := [CancellationTracker(queue.jobs, queue.executor) for queue in added]:
             await stack.enter_async_context(CancellationListener(trackers, app.session))
 
@@ -396,7 +396,7 @@ class _DrainedQueue:
         self.executor.batcher.uses_timers = False
         self._options = resources.options
         self._scheduler = Scheduler(
-            app.schedules(name).shard(jobs.keys.shard),
+            app.aschedules(name).shard(jobs.keys.shard),
             resources.stats,
             batch_size=self._options.maintenance_batch_size,
             task_filter=KnownTaskFilter(name, app.registry.names),

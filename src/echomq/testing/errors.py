@@ -30,7 +30,7 @@ class DrainLimitError(EchoMQError):
 
 
 class DrainInLoopError(EchoMQError, RuntimeError):
-    """`drain_sync` or `run_for_sync` was called from a running event loop."""
+    """`drain` or `run_for` was called from a running event loop."""
 
     def __init__(self, method: str) -> None:
-        super().__init__(f"Cannot call `{method}_sync` from a running event loop. Use `await {method}(...)` instead.")
+        super().__init__(f"Cannot call `{method}` from a running event loop. Use `await a{method}(...)` instead.")

@@ -223,12 +223,12 @@ class QueueConsumer:
             has_backlog=lambda: self._fetcher.has_backlog,
         )
         scheduler = Scheduler(
-            app.schedules(queue).shard(shard),
+            app.aschedules(queue).shard(shard),
             stats,
             batch_size=options.maintenance_batch_size,
             task_filter=None if registrar is None else registrar.new_task_filter(),
         )
-        store_limits = partial(app.store_limits, queue, shard) if queue in app.declared_limits else None
+        store_limits = partial(app.astore_limits, queue, shard) if queue in app.declared_limits else None
         self._maintenance = Maintenance(
             jobs,
             options,

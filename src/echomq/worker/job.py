@@ -353,7 +353,7 @@ class QueueResources:
     """The clients and state shared by all jobs of one queue or shard."""
 
     jobs: AsyncJobs
-    jobs_sync: Callable[[], SyncJobs]
+    sync_jobs: Callable[[], SyncJobs]
     workflows: Callable[[str, int], AsyncWorkflows]
     """Returns the client for a queue and a shard."""
     workflow_backend: WorkflowBackend
@@ -370,11 +370,11 @@ class QueueResources:
         @lru_cache(maxsize=1024)
         def workflows(name: str, index: int) -> AsyncWorkflows:
             # A workflow's home may be a queue whose shards this application does not declare.
-            client = app.workflows(name)
+            client = app.aworkflows(name)
             return client.with_layout(ShardLayout([QueueKeys(name, client.keys.namespace, index)]))
 
-        jobs_sync = cache(lambda: app.jobs_sync(queue).shard(shard))
-        return cls(app.jobs(queue).shard(shard), jobs_sync, workflows, app.workflow_backend)
+        sync_jobs = cache(lambda: app.jobs(queue).shard(shard))
+        return cls(app.ajobs(queue).shard(shard), sync_jobs, workflows, app.workflow_backend)
 
 
 CURRENT_JOB: Final[ContextVar[ActiveJob | None]] = ContextVar("echomq_job", default=None)

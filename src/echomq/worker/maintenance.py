@@ -258,7 +258,7 @@ async def warn_about_undeclared_limits(app: EchoMQ, queues: Iterable[str]) -> No
     """Warn about queues whose limits come from a declaration that the application no longer has."""
     for queue in sorted({*queues} - app.declared_limits.keys()):
         with suppress(EchoMQError):  # The fetcher reports connection problems.
-            stored = DeclaredLimits.decode(await app.session.aio.run(declared_limits(app.jobs(queue).keys)))
+            stored = DeclaredLimits.decode(await app.session.aio.run(declared_limits(app.ajobs(queue).keys)))
             if stored is not None and (stored.queue or stored.lanes):
                 message = "Queue %s: limits that are no longer declared still apply; app.limits(%r) removes them"
                 LOG.warning(message, queue, queue)

@@ -85,8 +85,8 @@ class Worker:
     Example:
         ```py
         async with app, Worker(app):
-            handle = await greet.enqueue("world")
-            print(await handle.result())
+            handle = await greet.aenqueue("world")
+            print(await handle.aresult())
         ```
 
     Args:
@@ -392,7 +392,7 @@ class Worker:
 
         def new_executor(queue: QueueResources, on_finished: Callable[[ActiveJob, AckAction], None]) -> Executor:
             executor = Executor(resources, queue, on_finished=on_finished, on_interrupt=on_interrupt, on_stuck=on_stuck)
-            deadlocks.add_executor(app.jobs(queue.jobs.queue), executor)
+            deadlocks.add_executor(app.ajobs(queue.jobs.queue), executor)
             trackers.append(CancellationTracker(queue.jobs, executor, queue.recently_scheduled))
             return executor
 
@@ -442,7 +442,7 @@ class Worker:
 
     def _create_reporters(self, consumers: ConsumerSet, weights: Mapping[str, int]) -> list[Reporter]:
         app, options, is_raw = self._app, self._options, self._raw_invoker is not None
-        queues = [app.jobs(queue).keys for queue in weights]
+        queues = [app.ajobs(queue).keys for queue in weights]
         tasks = [] if is_raw else [task.definition for task in app.registry]
         status = StatusReporter(
             app.session,
@@ -580,7 +580,7 @@ def _scale_poll_interval(options: WorkerOptions, *, queue_count: int, scale: int
 
 def _create_registrar(app: EchoMQ, queue: str) -> ScheduleRegistrar:
     return ScheduleRegistrar(
-        app.schedules(queue),
+        app.aschedules(queue),
         [periodic.to_schedule() for periodic in app.periodic_registry.for_queue(queue)],
         tasks=app.registry.names,
         sources=frozenset(source_module(task) for task in app.registry),

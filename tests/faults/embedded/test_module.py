@@ -51,7 +51,7 @@ def has_module(state_dir: StateDir) -> bool:
 
 def can_process_job(url: str) -> bool:
     with EchoMQ(url) as app:
-        jobs = app.jobs_sync("mail")
+        jobs = app.jobs("mail")
         jobs.enqueue(b"x")
         claimed = jobs.claim(lease_ms=60_000)
         assert isinstance(claimed, Claimed)

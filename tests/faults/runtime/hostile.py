@@ -170,17 +170,17 @@ def fork_in_thread() -> tuple[list[int], int]:
 
 @app.task(max_attempts=1)
 async def async_parent() -> str:
-    return await (await ping.enqueue()).result()
+    return await (await ping.aenqueue()).aresult()
 
 
 @app.task(max_attempts=1)
 def sync_parent() -> str:
-    return ping.enqueue_sync().result_sync()
+    return ping.enqueue().result()
 
 
 @app.task(queue="cpu", executor="process", max_attempts=1)
 def process_parent() -> str:
-    process_id.enqueue_sync().result_sync()
+    process_id.enqueue().result()
     return "pong"
 
 

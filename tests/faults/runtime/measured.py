@@ -21,5 +21,5 @@ async def block() -> None:
 
 @app.lifespan
 async def enqueue_job() -> AsyncIterator[None]:
-    await block.enqueue()
+    await block.aenqueue()
     yield

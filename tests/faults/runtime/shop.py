@@ -92,7 +92,7 @@ def compute_and_leak(mib: int) -> int:
 @app.task(queue="bills")
 async def chain(remaining: int) -> None:
     if remaining:
-        await chain.enqueue(remaining - 1)
+        await chain.aenqueue(remaining - 1)
 
 
 @app.task(queue="mail")

@@ -26,7 +26,7 @@ def server(request: pytest.FixtureRequest) -> Iterator[RealServer]:
 @pytest.mark.sample(2)
 async def test_exits_after_last_job(server: RealServer, shop: ModuleType, queues: str) -> None:
     """The final long poll must end even though no event wakes it."""
-    await shop.greet.enqueue("first")
+    await shop.greet.aenqueue("first")
     async with start_worker(server.url, *JSON_LOGS, "--burst", "--queues", queues) as worker:
         report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0
@@ -35,22 +35,22 @@ async def test_exits_after_last_job(server: RealServer, shop: ModuleType, queues
 
 @pytest.mark.sample(1)
 async def test_ignores_paused_queues_and_future_jobs(server: RealServer, shop: ModuleType) -> None:
-    await shop.app.jobs("bills").pause()
-    await shop.noop.enqueue()
-    await shop.greet.enqueue("now")
-    await shop.greet.options(delay=3_600).enqueue("later")
+    await shop.app.ajobs("bills").pause()
+    await shop.noop.aenqueue()
+    await shop.greet.aenqueue("now")
+    await shop.greet.options(delay=3_600).aenqueue("later")
     async with start_worker(server.url, *JSON_LOGS, "--burst") as worker:
         report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0
     assert report["counts"]["completed"] == 1
-    assert (await shop.app.jobs("bills").counts(("pending",)))["pending"] == 1
-    assert (await shop.app.jobs("mail").counts(("schedule",)))["schedule"] == 1
+    assert (await shop.app.ajobs("bills").counts(("pending",)))["pending"] == 1
+    assert (await shop.app.ajobs("mail").counts(("schedule",)))["schedule"] == 1
 
 
 @pytest.mark.sample(1)
 async def test_waits_for_jobs_that_limits_hold_back(server: RealServer, shop: ModuleType) -> None:
-    await shop.app.lanes("mail").set_limits("slow", rate="1/500ms")
-    await shop.greet.options(lane="slow").enqueue_many([("a",), ("b",), ("c",)])
+    await shop.app.alanes("mail").set_limits("slow", rate="1/500ms")
+    await shop.greet.options(lane="slow").aenqueue_many([("a",), ("b",), ("c",)])
     async with start_worker(server.url, *JSON_LOGS, "--burst") as worker:
         report = parse_report(await worker.wait_for_output("stopped"))
     assert (report["reason"], report["counts"]["completed"]) == ("no jobs left", 3)
@@ -58,23 +58,23 @@ async def test_waits_for_jobs_that_limits_hold_back(server: RealServer, shop: Mo
 
 @pytest.mark.sample(1)
 async def test_runs_jobs_enqueued_by_other_jobs(server: RealServer, shop: ModuleType) -> None:
-    await shop.chain.enqueue(40)
-    await shop.noop.options(delay=0.3).enqueue()  # May or may not become due before the burst ends.
-    await shop.greet.options(delay=3_600).enqueue("later")
+    await shop.chain.aenqueue(40)
+    await shop.noop.options(delay=0.3).aenqueue()  # May or may not become due before the burst ends.
+    await shop.greet.options(delay=3_600).aenqueue("later")
     for number in range(20):
-        await shop.greet.options(lane=f"l{number % 3}").enqueue(str(number))
+        await shop.greet.options(lane=f"l{number % 3}").aenqueue(str(number))
     async with start_worker(server.url, *JSON_LOGS, "--burst") as worker:
         report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0
     assert report["reason"] == "no jobs left"
     assert report["counts"]["completed"] in (61, 62)
-    assert (await shop.app.jobs("mail").counts(("schedule",)))["schedule"] == 1
+    assert (await shop.app.ajobs("mail").counts(("schedule",)))["schedule"] == 1
 
 
 @pytest.mark.sample(1)
 async def test_exits_when_no_job_is_ready(server: RealServer, shop: ModuleType) -> None:
-    await shop.app.jobs("bills").pause()
-    await shop.noop.enqueue()
+    await shop.app.ajobs("bills").pause()
+    await shop.noop.aenqueue()
     async with start_worker(server.url, *JSON_LOGS, "--burst") as worker:
         assert await worker.exit_code() == 0
     assert parse_report(worker.out[-1])["counts"]["claimed"] == 0
@@ -83,7 +83,7 @@ async def test_exits_when_no_job_is_ready(server: RealServer, shop: ModuleType) 
 @pytest.mark.sample(1)
 async def test_supervisor_exits_after_all_processes_finish(server: RealServer, shop: ModuleType) -> None:
     for number in range(50):
-        await shop.greet.enqueue(str(number))
+        await shop.greet.aenqueue(str(number))
     async with start_worker(server.url, *TWO_PROCESSES, "--burst") as worker:
         assert await worker.exit_code() == 0
     assert worker.out[-1].startswith("Worker stopped (no jobs left): 50 completed")

@@ -24,7 +24,7 @@ async def app(server: RealServer) -> AsyncIterator[EchoMQ]:
 
 
 async def enqueue(app: EchoMQ, task: str) -> JobId:
-    return (await app.jobs("stuck").enqueue(f'{{"task": "{task}"}}'.encode())).job_id
+    return (await app.ajobs("stuck").enqueue(f'{{"task": "{task}"}}'.encode())).job_id
 
 
 async def signal_twice(worker: WorkerCommand) -> None:
@@ -42,7 +42,7 @@ async def test_task_that_ignores_cancellation(server: RealServer, app: EchoMQ, p
         assert str(job_id) in await worker.wait_for_log("Forcing exit")
         assert await worker.exit_code() == 1
     assert report["jobs"]["still_running"] == report["jobs"]["released"] == [str(job_id)]
-    assert await app.jobs("stuck").get_state(job_id) is JobState.PENDING
+    assert await app.ajobs("stuck").get_state(job_id) is JobState.PENDING
 
 
 @pytest.mark.parametrize("processes", ["1", pytest.param("2", marks=pytest.mark.extended)])

@@ -81,7 +81,7 @@ async def test_server_outage_fails_readiness_but_not_liveness(private_server: Re
 
 
 async def test_busy_worker_is_healthy_and_reports_statistics(server: RealServer, shop: ModuleType) -> None:
-    await shop.wait.enqueue()
+    await shop.wait.aenqueue()
     async with start_worker(server.url, *HEALTH_FLAGS, "--concurrency", "1", "--queues", "mail") as worker:
         port = await health_port(worker)
         await worker.wait_for_output("waiting")
@@ -93,7 +93,7 @@ async def test_busy_worker_is_healthy_and_reports_statistics(server: RealServer,
 
 
 async def test_blocked_event_loop_fails_liveness(server: RealServer, shop: ModuleType) -> None:
-    await shop.block.enqueue(60.0)
+    await shop.block.aenqueue(60.0)
     async with start_worker(server.url, *HEALTH_FLAGS, "--processes", "2", "--queues", "mail") as worker:
         port = await health_port(worker)
         await worker.wait_for_output("blocking")

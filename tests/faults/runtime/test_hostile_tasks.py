@@ -39,7 +39,7 @@ def run_worker(server: RealServer, *arguments: str, **environ: Any) -> AbstractA
 
 async def failure_of(job: JobHandle[Any]) -> JobFailedError:
     with pytest.raises(JobFailedError) as raised:
-        await job.result(timeout=WAIT_TIMEOUT_S)
+        await job.aresult(timeout=WAIT_TIMEOUT_S)
     return raised.value
 
 
@@ -51,18 +51,18 @@ async def test_retry_never_runs_beside_a_timed_out_thread(
     server: RealServer, tasks: ModuleType, tmp_path: Path
 ) -> None:
     gate = tmp_path / "gate"
-    neighbor, hung = await tasks.neighbor.enqueue(str(gate)), await tasks.hang.enqueue()
+    neighbor, hung = await tasks.neighbor.aenqueue(str(gate)), await tasks.hang.aenqueue()
     async with run_worker(server, "--shutdown-timeout", "3600") as worker:
         first_pid = pid_in(await worker.wait_for_output(f"started {hung.job_id} 1"))
         await worker.wait_for_log(") started", times=2)
         # The replacement is serving jobs, while the old process keeps the hung one until its neighbor has finished.
-        assert await (await tasks.ping.enqueue()).result(timeout=WAIT_TIMEOUT_S) == "pong"
-        assert (await hung.status()).state is JobState.ACTIVE
+        assert await (await tasks.ping.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S) == "pong"
+        assert (await hung.astatus()).state is JobState.ACTIVE
         assert is_running(first_pid)
         gate.touch()
         await worker.wait_for_output(f"started {hung.job_id} 2")
         assert not is_running(first_pid)
-        assert await neighbor.result(timeout=WAIT_TIMEOUT_S) == 1
+        assert await neighbor.aresult(timeout=WAIT_TIMEOUT_S) == 1
         failure = await failure_of(hung)
         await worker.wait_for_output(f"JobTimeoutError {hung.job_id} 2")
     assert failure.attempts == 2
@@ -70,12 +70,12 @@ async def test_retry_never_runs_beside_a_timed_out_thread(
 
 
 async def test_capacity_recovers_when_every_slot_hangs(server: RealServer, tasks: ModuleType) -> None:
-    hung = [await tasks.hang.options(max_attempts=1).enqueue() for _ in range(4)]
-    ping = await tasks.ping.enqueue()
+    hung = [await tasks.hang.options(max_attempts=1).aenqueue() for _ in range(4)]
+    ping = await tasks.ping.aenqueue()
     async with run_worker(server, "--concurrency", "2", "--queues", "default", "--burst") as worker:
         assert await worker.exit_code() == 0
-    assert await ping.result(timeout=0) == "pong"
-    assert [(await job.status()).state for job in hung] == [JobState.DEAD] * 4
+    assert await ping.aresult(timeout=0) == "pong"
+    assert [(await job.astatus()).state for job in hung] == [JobState.DEAD] * 4
     assert sum(line.startswith("started") for line in worker.out) == 4
     assert not any("Stuck job returned" in line or "Ctrl-C" in line for line in worker.log)
 
@@ -83,7 +83,7 @@ async def test_capacity_recovers_when_every_slot_hangs(server: RealServer, tasks
 async def test_timed_out_attempt_fails_even_if_the_next_job_blocks_the_replacement(
     server: RealServer, tasks: ModuleType
 ) -> None:
-    jobs = await tasks.block_loop.enqueue_many([()] * 3)
+    jobs = await tasks.block_loop.aenqueue_many([()] * 3)
     async with run_worker(server, "--lease", "3600") as worker:
         for job in jobs:
             assert "timed out after 0.2s" in (await failure_of(job)).error
@@ -95,8 +95,8 @@ async def test_timed_out_attempt_is_handed_over_again_if_the_successor_dies(
     server: RealServer, tasks: ModuleType, tmp_path: Path
 ) -> None:
     gate = tmp_path / "gate"
-    await tasks.neighbor.enqueue(str(gate))
-    hung = await tasks.hang.options(max_attempts=1).enqueue()
+    await tasks.neighbor.aenqueue(str(gate))
+    hung = await tasks.hang.options(max_attempts=1).aenqueue()
     async with run_worker(server, "--shutdown-timeout", "3600", "--lease", "3600", "--log-level", "debug") as worker:
         first_pid = pid_in(await worker.wait_for_output("started"))
         await worker.wait_for_log(") started", times=2)
@@ -109,18 +109,18 @@ async def test_timed_out_attempt_is_handed_over_again_if_the_successor_dies(
 
 
 async def test_process_job_is_not_blamed_for_a_blocked_event_loop(server: RealServer, tasks: ModuleType) -> None:
-    job = await tasks.timed_survivor.enqueue()
+    job = await tasks.timed_survivor.aenqueue()
     async with run_worker(server) as worker:
         await worker.wait_for_output("waiting")
-        await failure_of(await tasks.block_loop_without_timeout.enqueue())
-        assert await job.result(timeout=WAIT_TIMEOUT_S) == 2  # Its only attempt was not used up.
+        await failure_of(await tasks.block_loop_without_timeout.aenqueue())
+        assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 2  # Its only attempt was not used up.
 
 
 async def test_prompt_on_the_terminal_does_not_suspend_the_worker(server: RealServer, tasks: ModuleType) -> None:
-    job = await tasks.prompt.enqueue()
+    job = await tasks.prompt.aenqueue()
     in_terminal = (sys.executable, "-c", "import pty, sys; pty.spawn(sys.argv[1:])")
     async with run_worker(server, wrapper=in_terminal):
-        assert await job.result(timeout=WAIT_TIMEOUT_S) != 0
+        assert await job.aresult(timeout=WAIT_TIMEOUT_S) != 0
 
 
 @pytest.mark.parametrize("name", ["block_loop", "hang_with_gil", "ignore_cancellation"])
@@ -128,19 +128,19 @@ async def test_unstoppable_job_times_out_and_its_neighbor_is_released(
     server: RealServer, tasks: ModuleType, tmp_path: Path, name: str
 ) -> None:
     gate = tmp_path / "gate"
-    neighbor = await tasks.neighbor.enqueue(str(gate))
+    neighbor = await tasks.neighbor.aenqueue(str(gate))
     async with run_worker(server, "--shutdown-timeout", "0.1", "--lease", "3600") as worker:
         pid = pid_in(await worker.wait_for_output("waiting"))
-        job = await getattr(tasks, name).enqueue()
+        job = await getattr(tasks, name).aenqueue()
         assert "timed out after 0.2s" in (await failure_of(job)).error
         assert not is_running(pid)
         await worker.wait_for_output("waiting", times=2)
         gate.touch()
-        assert await neighbor.result(timeout=WAIT_TIMEOUT_S) == 2  # Its only attempt was not used up.
+        assert await neighbor.aresult(timeout=WAIT_TIMEOUT_S) == 2  # Its only attempt was not used up.
 
 
 async def test_programs_of_a_stuck_job_are_killed(server: RealServer, tasks: ModuleType) -> None:
-    job = await tasks.hang_in_program.enqueue()
+    job = await tasks.hang_in_program.aenqueue()
     async with run_worker(server) as worker:
         pid = pid_in(await worker.wait_for_output("program"))
         await failure_of(job)
@@ -151,7 +151,7 @@ async def test_programs_of_a_stuck_job_are_killed(server: RealServer, tasks: Mod
 async def test_programs_of_an_unfinished_job_do_not_outlive_its_process(
     server: RealServer, tasks: ModuleType, signum: signal.Signals
 ) -> None:
-    await tasks.hang_in_program.options(timeout=3600).enqueue()
+    await tasks.hang_in_program.options(timeout=3600).aenqueue()
     async with run_worker(server, "--shutdown-timeout", "0.1") as worker:
         pid = pid_in(await worker.wait_for_output("program"))
         os.kill(psutil.Process(pid).ppid(), signum)
@@ -161,8 +161,8 @@ async def test_programs_of_an_unfinished_job_do_not_outlive_its_process(
 async def test_job_that_holds_the_gil_keeps_its_lease(server: RealServer, tasks: ModuleType) -> None:
     async with run_worker(server, "--lease", "4", "--processes", "2") as worker:
         await worker.wait_for_log(") started", times=2)
-        job = await tasks.busy_with_gil.enqueue(7)
-        assert await job.result(timeout=WAIT_TIMEOUT_S) == "done"
+        job = await tasks.busy_with_gil.aenqueue(7)
+        assert await job.aresult(timeout=WAIT_TIMEOUT_S) == "done"
     assert sum(line.startswith("started") for line in worker.out) == 1
 
 
@@ -171,22 +171,22 @@ async def test_job_that_holds_the_gil_keeps_its_lease(server: RealServer, tasks:
 async def test_killed_or_suspended_worker_loses_its_leases(
     server: RealServer, tasks: ModuleType, target: str, signum: signal.Signals
 ) -> None:
-    job = await tasks.survivor.enqueue()
+    job = await tasks.survivor.aenqueue()
     async with run_worker(server, "--lease", "1") as first:
         pid = pid_in(await first.wait_for_output("waiting"))
         os.kill(first.pid if target == "supervisor" else pid, signum)
         async with run_worker(server):
-            assert await job.result(timeout=WAIT_TIMEOUT_S) == 2
+            assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 2
         if target == "supervisor" and signum == signal.SIGSTOP:
             first.signal(signal.SIGCONT)
-            assert await (await tasks.ping.enqueue()).result(timeout=WAIT_TIMEOUT_S) == "pong"
+            assert await (await tasks.ping.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S) == "pong"
             assert children_of(first.pid) == [pid]
         elif target == "supervisor":
             assert not is_running(pid)
 
 
 async def test_process_task_can_clean_up_before_its_hard_timeout(server: RealServer, tasks: ModuleType) -> None:
-    polite, stubborn = await tasks.clean_up_on_timeout.enqueue(), await tasks.ignore_timeout.enqueue()
+    polite, stubborn = await tasks.clean_up_on_timeout.aenqueue(), await tasks.ignore_timeout.aenqueue()
     async with run_worker(server, "--burst") as worker:
         assert await worker.exit_code() == 0
     assert any(line.startswith(f"cleanup {polite.job_id}") for line in worker.out)
@@ -196,18 +196,18 @@ async def test_process_task_can_clean_up_before_its_hard_timeout(server: RealSer
 
 
 async def test_task_process_is_replaced_after_max_jobs_per_child(server: RealServer, tasks: ModuleType) -> None:
-    jobs = [await tasks.process_id.enqueue() for _ in range(5)]
+    jobs = [await tasks.process_id.aenqueue() for _ in range(5)]
     async with run_worker(server, "--burst", "--process-pool-size", "1", "--max-jobs-per-child", "2") as worker:
         assert await worker.exit_code() == 0
-    assert list(Counter([await job.result(timeout=0) for job in jobs]).values()) == [2, 2, 1]
+    assert list(Counter([await job.aresult(timeout=0) for job in jobs]).values()) == [2, 2, 1]
 
 
 @pytest.mark.parametrize("name", ["fork_in_process", "fork_in_thread"])
 async def test_forks_get_default_signal_handling(server: RealServer, tasks: ModuleType, name: str) -> None:
-    jobs = await getattr(tasks, name).enqueue_many([()] * 20)
+    jobs = await getattr(tasks, name).aenqueue_many([()] * 20)
     async with run_worker(server, "--concurrency", "1"):
         for job in jobs:
-            assert await job.result(timeout=WAIT_TIMEOUT_S) == ([1, 2], -signal.SIGTERM)
+            assert await job.aresult(timeout=WAIT_TIMEOUT_S) == ([1, 2], -signal.SIGTERM)
 
 
 @pytest.mark.parametrize("count", [2, pytest.param(4, marks=pytest.mark.extended)])
@@ -220,10 +220,10 @@ async def test_process_jobs_are_spread_over_idle_workers(
         worker = await stack.enter_async_context(run_worker(server, *flags))
         probe = await stack.enter_async_context(open_probe(server))
         await probe.wait_for_blocked(count)
-        jobs = await tasks.crunch.enqueue_many([(str(gate),)] * 2 * count)
+        jobs = await tasks.crunch.aenqueue_many([(str(gate),)] * 2 * count)
         await worker.wait_for_output("crunching", times=2 * count)
         gate.touch()
-        workers = Counter([await job.result(timeout=WAIT_TIMEOUT_S) for job in jobs])
+        workers = Counter([await job.aresult(timeout=WAIT_TIMEOUT_S) for job in jobs])
     assert list(workers.values()) == [2] * count
 
 
@@ -238,9 +238,11 @@ async def test_process_jobs_are_spread_over_idle_workers(
 async def test_deadlock_fails_one_parent_and_lets_the_others_finish(
     server: RealServer, tasks: ModuleType, name: str, count: int, flags: tuple[str, ...]
 ) -> None:
-    parents = await getattr(tasks, name).enqueue_many([()] * count)
+    parents = await getattr(tasks, name).aenqueue_many([()] * count)
     async with run_worker(server, *flags, DEADLOCK_CHECK_INTERVAL="0.5"):
-        results = await asyncio.gather(*(job.result(timeout=WAIT_TIMEOUT_S) for job in parents), return_exceptions=True)
+        results = await asyncio.gather(
+            *(job.aresult(timeout=WAIT_TIMEOUT_S) for job in parents), return_exceptions=True
+        )
     (failure,) = [result for result in results if result != "pong"]
     assert isinstance(failure, JobFailedError)
     assert "DeadlockError" in failure.error
@@ -251,7 +253,7 @@ async def test_repeated_sigterm_does_not_cut_the_graceful_shutdown_short(
 ) -> None:
     """Process managers such as systemd signal every process, and the supervisor forwards its signal as well."""
     gate = tmp_path / "gate"
-    job = await tasks.neighbor.enqueue(str(gate))
+    job = await tasks.neighbor.aenqueue(str(gate))
     async with run_worker(server, "--shutdown-timeout", "3600") as worker:
         pid = pid_in(await worker.wait_for_output("waiting"))
         worker.signal(signal.SIGTERM)
@@ -259,14 +261,14 @@ async def test_repeated_sigterm_does_not_cut_the_graceful_shutdown_short(
         os.kill(pid, signal.SIGTERM)
         gate.touch()
         assert await worker.exit_code() == 0
-    assert await job.result(timeout=0) == 1
+    assert await job.aresult(timeout=0) == 1
 
 
 async def test_task_process_imports_the_application_before_the_task(server: RealServer, tmp_path: Path) -> None:
     (tmp_path / "base.py").write_text("from echomq import EchoMQ\napp = EchoMQ(executor='process')\nready = False\n")
     (tmp_path / "jobs.py").write_text("import base\nassert base.ready\n@base.app.task(name='job')\ndef job(): ...\n")
     (tmp_path / "boot.py").write_text(
-        "import base\nbase.ready = True\nimport jobs\njobs.job.enqueue_sync()\napp = base.app\n"
+        "import base\nbase.ready = True\nimport jobs\njobs.job.enqueue()\napp = base.app\n"
     )
     server.execute("FLUSHALL")
     async with start_worker(server.url, app="boot:app", cwd=tmp_path) as worker:
@@ -275,7 +277,7 @@ async def test_task_process_imports_the_application_before_the_task(server: Real
 
 @pytest.mark.parametrize("name", ["hang_in_batch", pytest.param("block_loop_in_batch", marks=pytest.mark.extended)])
 async def test_hard_timeout_fails_every_job_of_a_batch(server: RealServer, tasks: ModuleType, name: str) -> None:
-    jobs = await getattr(tasks, name).enqueue_many([(1,), (2,), (3,)])
+    jobs = await getattr(tasks, name).aenqueue_many([(1,), (2,), (3,)])
     async with run_worker(server):
         failures = [await failure_of(job) for job in jobs]
     assert [(failure.attempts, "timed out" in failure.error) for failure in failures] == [(1, True)] * 3
@@ -283,7 +285,7 @@ async def test_hard_timeout_fails_every_job_of_a_batch(server: RealServer, tasks
 
 @pytest.mark.extended
 async def test_job_that_kills_its_worker_does_not_take_its_batch_along(server: RealServer, tasks: ModuleType) -> None:
-    first, poison, last = await tasks.crash_in_batch.enqueue_many([("a",), ("poison",), ("b",)])
+    first, poison, last = await tasks.crash_in_batch.aenqueue_many([("a",), ("poison",), ("b",)])
     async with run_worker(server, "--lease", "1", "--max-crashes", "2"):
         await failure_of(poison)
-        assert [await job.result(timeout=WAIT_TIMEOUT_S) for job in (first, last)] == [1, 1]
+        assert [await job.aresult(timeout=WAIT_TIMEOUT_S) for job in (first, last)] == [1, 1]

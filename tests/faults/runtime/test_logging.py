@@ -18,7 +18,7 @@ async def fail_jobs(
     server.execute("FLUSHALL")
     async with EchoMQ(server.url) as app:
         payloads = [json.dumps({"task": task, "args": {"order": order}}).encode() for order, task in enumerate(tasks)]
-        verdicts = await app.jobs("logged").enqueue_many(payloads)
+        verdicts = await app.ajobs("logged").enqueue_many(payloads)
     async with start_worker(server.url, *arguments, app="tests.faults.runtime.logged:app", **environ) as worker:  # type: ignore[arg-type]
         await worker.wait_for_log("no attempts left", times=len(tasks))
         worker.signal(signal.SIGTERM)

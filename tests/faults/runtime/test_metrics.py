@@ -27,9 +27,9 @@ async def test_counters_add_up_over_recycled_and_killed_processes(
         assert idle.get("worker_slots") == 6
         assert idle.by("outcome", "worker_attempts_total", task="greet") == {"completed": 0, "failed": 0}
 
-        await shop.fail.enqueue()
+        await shop.fail.aenqueue()
         for number in range(16):  # More than the first two processes can run.
-            await shop.greet.enqueue(str(number))
+            await shop.greet.aenqueue(str(number))
         done = await scrape_until(
             url,
             lambda s: (
@@ -72,7 +72,7 @@ async def test_serves_application_metrics_and_a_blocked_process(server: RealServ
 
 @pytest.mark.extended
 async def test_counts_a_process_that_is_replaced_for_a_stuck_job(shop: ModuleType, server: RealServer) -> None:
-    await shop.sleep.options(timeout=0.1, max_attempts=1).enqueue(600)
+    await shop.sleep.options(timeout=0.1, max_attempts=1).aenqueue(600)
     async with start_worker(server.url, *METRICS) as worker:
         url = await metrics_url(worker)
         replaced = await scrape_until(url, lambda s: s.get("worker_dead_lettered_total", task="sleep") == 1)

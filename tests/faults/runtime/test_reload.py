@@ -37,14 +37,14 @@ async def test_restarts_when_module_changes(server: RealServer, shop: ModuleType
     async with start_worker(
         server.url, "--reload", app="watched:app", cwd=settings.parent, PYTHONDONTWRITEBYTECODE=""
     ) as worker:
-        await shop.greet.enqueue("Ada")
+        await shop.greet.aenqueue("Ada")
         await worker.wait_for_output("hello Ada")
 
         # The same size and possibly the same second, which a bytecode cache would miss.
         await asyncio.to_thread(settings.write_text, "PREFIX = 'salve'\n")
         await worker.wait_for_log("settings.py changed; reloading")
         await worker.wait_for_log(") started", times=2)
-        await shop.greet.enqueue("Cato")
+        await shop.greet.aenqueue("Cato")
         await worker.wait_for_output("salve Cato")
 
         worker.signal(signal.SIGTERM)
@@ -68,7 +68,7 @@ async def test_waits_for_broken_code_to_be_fixed(
         await worker.wait_for_log("waiting for a code change")
 
         await asyncio.to_thread(settings.write_text, "PREFIX = 'hello'\n")
-        await shop.greet.enqueue("Ada")
+        await shop.greet.aenqueue("Ada")
         await worker.wait_for_output("hello Ada")
 
         worker.signal(signal.SIGTERM)

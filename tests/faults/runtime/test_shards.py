@@ -20,12 +20,12 @@ async def tasks(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
     monkeypatch.setenv("ECHOMQ_URL", server.url)
     module = importlib.reload(importlib.import_module(MODULE))
     async with module.app:
-        await module.app.jobs("second").check_shards()
+        await module.app.ajobs("second").check_shards()
         yield module
 
 
 async def test_burst_drains_every_shard(server: RealServer, tasks: ModuleType) -> None:
-    for shard in await tasks.app.jobs("second").shards():
+    for shard in await tasks.app.ajobs("second").shards():
         await shard.enqueue(tasks.in_process.message().payload())
     async with start_worker(
         server.url, "--burst", "--log-format", "json", "--process-pool-size", "1", app=APP
@@ -36,7 +36,7 @@ async def test_burst_drains_every_shard(server: RealServer, tasks: ModuleType) -
 
 @pytest.mark.extended
 async def test_timed_out_attempt_is_failed_on_its_shard(server: RealServer, tasks: ModuleType) -> None:
-    last = (await tasks.app.jobs("second").shards())[-1]
+    last = (await tasks.app.ajobs("second").shards())[-1]
     await last.enqueue(tasks.hang.message().payload())
     async with start_worker(server.url, "--queues", "first,second", "--lease", "3600", app=APP):
         await wait_for_counts(last, active=0, dead=1)
@@ -44,7 +44,7 @@ async def test_timed_out_attempt_is_failed_on_its_shard(server: RealServer, task
 
 @pytest.mark.extended
 async def test_supervisor_renews_leases_on_the_right_shard(server: RealServer, tasks: ModuleType) -> None:
-    last = (await tasks.app.jobs("second").shards())[-1]
+    last = (await tasks.app.ajobs("second").shards())[-1]
     await last.enqueue(tasks.hold_gil.message(4).payload())
     arguments = ("--queues", "first,second", "--lease", "2", "--burst", "--log-format", "json")
     async with start_worker(server.url, *arguments, app=APP) as worker:

@@ -18,7 +18,7 @@ LONG_TIMEOUTS = ("--shutdown-timeout", "3600", "--lease", "300")
 
 
 async def test_releases_unfinished_jobs_after_shutdown_timeout(server: RealServer, shop: ModuleType) -> None:
-    waiting = await shop.wait.enqueue()
+    waiting = await shop.wait.aenqueue()
     async with start_worker(server.url, *JSON_LOGS, "--shutdown-timeout", "0.1") as worker:
         await worker.wait_for_output("waiting")
         worker.signal(signal.SIGTERM)
@@ -26,26 +26,26 @@ async def test_releases_unfinished_jobs_after_shutdown_timeout(server: RealServe
         assert await worker.exit_code() == 0
     assert report["jobs"]["released"] == [str(waiting.job_id)]
     assert report["reason"] == "signal received"
-    assert await shop.app.jobs("mail").get_state(waiting.job_id) is JobState.PENDING
+    assert await shop.app.ajobs("mail").get_state(waiting.job_id) is JobState.PENDING
 
 
 async def test_job_can_be_cancelled_during_graceful_shutdown(server: RealServer, shop: ModuleType) -> None:
-    waiting = await shop.wait.enqueue()
+    waiting = await shop.wait.aenqueue()
     async with start_worker(server.url, *JSON_LOGS, *LONG_TIMEOUTS) as worker, open_probe(server) as probe:
         await worker.wait_for_output("waiting")
         await probe.wait_for_blocked(2)  # One long poll per queue.
         worker.signal(signal.SIGTERM)
         await probe.wait_for_blocked(0)
-        await waiting.cancel("not wanted")
+        await waiting.acancel("not wanted")
         report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0
     assert report["jobs"]["released"] == []
     with pytest.raises(JobFailedError, match="not wanted"):
-        await waiting.result(timeout=WAIT_TIMEOUT_S)
+        await waiting.aresult(timeout=WAIT_TIMEOUT_S)
 
 
 async def test_second_signal_stops_immediately(server: RealServer, shop: ModuleType) -> None:
-    waiting = await shop.wait.enqueue()
+    waiting = await shop.wait.aenqueue()
     async with start_worker(server.url, *LONG_TIMEOUTS) as worker:
         await worker.wait_for_output("waiting")
         worker.signal(signal.SIGINT)
@@ -53,11 +53,11 @@ async def test_second_signal_stops_immediately(server: RealServer, shop: ModuleT
         worker.signal(signal.SIGTERM)
         assert str(waiting.job_id) in await worker.wait_for_output("released at shutdown: ")
         assert await worker.exit_code() == 0
-    assert await shop.app.jobs("mail").get_state(waiting.job_id) is JobState.PENDING
+    assert await shop.app.ajobs("mail").get_state(waiting.job_id) is JobState.PENDING
 
 
 async def test_stuck_sync_task_forces_exit(server: RealServer, shop: ModuleType) -> None:
-    stuck = await shop.sleep.enqueue(3600.0)
+    stuck = await shop.sleep.aenqueue(3600.0)
     async with start_worker(server.url, *JSON_LOGS, "--shutdown-timeout", "0") as worker:
         await worker.wait_for_output("sleeping")
         worker.signal(signal.SIGTERM)
@@ -65,15 +65,15 @@ async def test_stuck_sync_task_forces_exit(server: RealServer, shop: ModuleType)
         assert str(stuck.job_id) in await worker.wait_for_log("Forcing exit")
         assert await worker.exit_code() == 1
     assert report["jobs"]["still_running"] == report["jobs"]["released"] == [str(stuck.job_id)]
-    assert await shop.app.jobs("bills").get_state(stuck.job_id) is JobState.PENDING
+    assert await shop.app.ajobs("bills").get_state(stuck.job_id) is JobState.PENDING
 
 
 async def test_sigterm_to_forked_child_does_not_stop_worker(server: RealServer, shop: ModuleType) -> None:
-    job_id = (await shop.terminate_fork.enqueue()).job_id
+    job_id = (await shop.terminate_fork.aenqueue()).job_id
     async with start_worker(server.url) as worker:
         assert await worker.wait_for_output("fork exited with") == "fork exited with -15"
         await worker.wait_for_job_log("Job completed", job_id)
-        greeted = await shop.greet.enqueue("Ada")
+        greeted = await shop.greet.aenqueue("Ada")
         await worker.wait_for_job_log("Job completed", greeted.job_id)
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
@@ -81,9 +81,9 @@ async def test_sigterm_to_forked_child_does_not_stop_worker(server: RealServer, 
 
 async def test_json_logs_identify_job(server: RealServer, shop: ModuleType) -> None:
     greeted, failed, threaded = (
-        await shop.greet.enqueue("Ada"),
-        await shop.fail.enqueue(),
-        await shop.sleep.enqueue(0.0),
+        await shop.greet.aenqueue("Ada"),
+        await shop.fail.aenqueue(),
+        await shop.sleep.aenqueue(0.0),
     )
     async with start_worker(server.url, *JSON_LOGS) as worker:
         for job_id in (greeted.job_id, threaded.job_id):
@@ -121,13 +121,13 @@ async def test_report_is_logged_if_stdout_is_closed(server: RealServer, shop: Mo
 
 
 async def test_only_consumes_selected_queues(server: RealServer, shop: ModuleType) -> None:
-    skipped = await shop.greet.enqueue("left")
-    consumed = await shop.noop.enqueue()
+    skipped = await shop.greet.aenqueue("left")
+    consumed = await shop.noop.aenqueue()
     async with start_worker(server.url, "--queues", "bills:3") as worker:
         await worker.wait_for_job_log("Job completed", consumed.job_id)
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
-    assert await shop.app.jobs("mail").get_state(skipped.job_id) is JobState.PENDING
+    assert await shop.app.ajobs("mail").get_state(skipped.job_id) is JobState.PENDING
 
 
 async def test_wrong_password_prints_one_line_error(server: RealServer) -> None:

@@ -31,7 +31,7 @@ async def wait_for_two_jobs(worker: WorkerCommand) -> set[int]:
 
 
 async def test_forwards_signal_and_combines_reports(server: RealServer, shop: ModuleType) -> None:
-    jobs = [(await shop.wait.enqueue()).job_id for _ in range(2)]
+    jobs = [(await shop.wait.aenqueue()).job_id for _ in range(2)]
     async with start_worker(server.url, *JSON_LOGS, *TWO_PROCESSES, "--shutdown-timeout", "0.1") as worker:
         pids = await wait_for_two_jobs(worker)
         worker.signal(signal.SIGTERM)
@@ -44,7 +44,7 @@ async def test_forwards_signal_and_combines_reports(server: RealServer, shop: Mo
 
 
 async def test_forwards_second_signal_as_immediate_stop(server: RealServer, shop: ModuleType) -> None:
-    jobs = [(await shop.wait.enqueue()).job_id for _ in range(2)]
+    jobs = [(await shop.wait.aenqueue()).job_id for _ in range(2)]
     async with start_worker(
         server.url, *JSON_LOGS, *TWO_PROCESSES, "--shutdown-timeout", "3600", "--lease", "300"
     ) as worker:
@@ -58,7 +58,7 @@ async def test_forwards_second_signal_as_immediate_stop(server: RealServer, shop
 
 async def test_replaces_killed_process_and_retries_its_job(server: RealServer, shop: ModuleType) -> None:
     for _ in range(2):
-        await shop.wait.enqueue()
+        await shop.wait.aenqueue()
     async with start_worker(server.url, *TWO_PROCESSES, "--shutdown-timeout", "0.1", "--lease", "1") as worker:
         pid = min(await wait_for_two_jobs(worker))
         os.kill(pid, signal.SIGKILL)
@@ -70,13 +70,13 @@ async def test_replaces_killed_process_and_retries_its_job(server: RealServer, s
 
 
 async def test_children_die_when_supervisor_is_killed(server: RealServer, shop: ModuleType) -> None:
-    jobs = [(await shop.wait.enqueue()).job_id for _ in range(2)]
+    jobs = [(await shop.wait.aenqueue()).job_id for _ in range(2)]
     async with start_worker(server.url, *TWO_PROCESSES, "--shutdown-timeout", "0.1", "--lease", "300") as worker:
         await wait_for_two_jobs(worker)
         worker.signal(signal.SIGKILL)
         assert await worker.exit_code() == -signal.SIGKILL  # Also waits for the children to close the pipes.
     for job in jobs:
-        assert await shop.app.jobs("mail").get_state(job) is JobState.ACTIVE  # Until the lease expires.
+        assert await shop.app.ajobs("mail").get_state(job) is JobState.ACTIVE  # Until the lease expires.
 
 
 async def test_usage_error_in_child_stops_supervisor(server: RealServer) -> None:
@@ -87,7 +87,7 @@ async def test_usage_error_in_child_stops_supervisor(server: RealServer) -> None
 
 async def test_replaces_process_at_job_limit_without_delay(server: RealServer, shop: ModuleType) -> None:
     for number in range(6):
-        await shop.greet.enqueue(str(number))
+        await shop.greet.aenqueue(str(number))
     async with start_worker(server.url, *TWO_PROCESSES, "--max-jobs", "2") as worker:
         await worker.wait_for_output("hello", times=6)
         await worker.wait_for_log("exited with code 6; restarting now")
@@ -99,8 +99,8 @@ async def test_replaces_process_at_job_limit_without_delay(server: RealServer, s
 
 @pytest.mark.skipif(not can_be_pid_1(), reason="requires unprivileged PID namespaces")
 async def test_reaps_orphans_as_pid_1(server: RealServer, shop: ModuleType) -> None:
-    job = (await shop.wait.enqueue()).job_id
-    await shop.spawn_orphan.enqueue()
+    job = (await shop.wait.aenqueue()).job_id
+    await shop.spawn_orphan.aenqueue()
     async with start_worker(
         server.url, "--shutdown-timeout", "0.1", "--log-level", "debug", wrapper=NEW_PID_NAMESPACE
     ) as worker:

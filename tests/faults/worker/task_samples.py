@@ -62,10 +62,10 @@ def cpu_task(ctx: Context, mode: str, seconds: str = "") -> str:
         case "exit":
             os._exit(137)
         case "report":
-            ctx.progress_sync(0.5, "half")
-            ctx.log_sync("a line")
+            ctx.progress(0.5, "half")
+            ctx.log("a line")
         case "checkpoint" if ctx.attempt == 1:
-            ctx.checkpoint_sync([1, 2])
+            ctx.checkpoint([1, 2])
             ctx.retry(0)
         case "checkpoint":
             return str(ctx.checkpoint_value)

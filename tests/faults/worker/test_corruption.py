@@ -17,7 +17,7 @@ NON_UTF8_ID = JobId.from_server(b"JOB\xff\xfe")
 async def test_expired_lease_with_non_utf8_id_does_not_block_recovery(
     app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     ran: list[JobId] = []
 
     async def handler(ctx: Context) -> None:
@@ -38,7 +38,7 @@ async def test_expired_lease_with_non_utf8_id_does_not_block_recovery(
 async def test_corrupt_lanes_are_logged_and_resume_after_repair(
     app: EchoMQ, queue: str, probe: ServerProbe, caplog: pytest.LogCaptureFixture
 ) -> None:
-    jobs, total = app.jobs(queue), 300  # more lanes than one fetch examines
+    jobs, total = app.ajobs(queue), 300  # more lanes than one fetch examines
 
     async def handler(ctx: Context) -> None: ...
 
@@ -60,7 +60,7 @@ async def test_corrupt_lanes_are_logged_and_resume_after_repair(
 async def test_job_corrupted_while_running_is_logged_and_does_not_affect_others(
     app: EchoMQ, queue: str, probe: ServerProbe, outcome: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     runs: list[JobId] = []
     all_running, proceed = asyncio.Event(), asyncio.Event()
 
@@ -94,7 +94,7 @@ async def test_job_corrupted_while_running_is_logged_and_does_not_affect_others(
 async def test_corrupt_key_blocks_only_one_maintenance_service_until_repaired(
     app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     ran: list[bytes | None] = []
 
     async def handler(ctx: Context) -> None:

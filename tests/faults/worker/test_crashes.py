@@ -18,7 +18,7 @@ OPTIONS = {"lease": LEASE_MS / 1000, "reap_interval": 0.1, "promote_interval": 0
 
 @pytest.mark.extended
 async def test_job_of_killed_worker_runs_again_after_lease_expires(server: RealServer, app: EchoMQ, queue: str) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(b"first-waits")).job_id
     async with worker_process(server.url, queue, **OPTIONS, result_ttl=3600) as victim:
         await victim.wait_for_line(f"start {job_id} 1")
@@ -44,7 +44,7 @@ async def test_job_of_killed_worker_runs_again_after_lease_expires(server: RealS
 async def test_job_that_kills_its_worker_is_dead_lettered_after_max_attempts(
     server: RealServer, app: EchoMQ, queue: str
 ) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     poison = (await jobs.enqueue(b"die")).job_id
     for attempt in (1, 2):
         async with worker_process(server.url, queue, **OPTIONS, max_attempts=2) as victim:
@@ -72,7 +72,7 @@ async def test_job_delayed_beyond_lease_runs_once_with_three_workers(app: EchoMQ
     options = fast_options(**OPTIONS)
     workers = [Worker.raw(app, queue, handler, options=options) for _ in range(3)]
     due_at_s = time.monotonic() + 2 * LEASE_MS / 1000
-    job_id = (await app.jobs(queue).enqueue_in(b"", delay_ms=2 * LEASE_MS)).job_id
+    job_id = (await app.ajobs(queue).enqueue_in(b"", delay_ms=2 * LEASE_MS)).job_id
     async with (
         running_worker(workers[0]),
         running_worker(workers[1]),
@@ -92,7 +92,7 @@ async def test_job_delayed_beyond_lease_runs_once_with_three_workers(app: EchoMQ
 async def test_all_jobs_complete_after_worker_is_killed(
     server: RealServer, app: EchoMQ, queue: str, kill_at: int
 ) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     # Two jobs hang on their first attempt, so the worker is certain to be killed while it holds jobs.
     job_ids = [verdict.job_id for verdict in await jobs.enqueue_many([b"first-waits"] * 2 + [b"sleep 0.05"] * 58)]
     async with worker_process(server.url, queue, **OPTIONS, concurrency=5) as victim:
@@ -106,7 +106,7 @@ async def test_all_jobs_complete_after_worker_is_killed(
 
 @pytest.mark.sample(1)
 async def test_attempt_of_killed_worker_is_counted(server: RealServer, app: EchoMQ, queue: str) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(b"first-waits")).job_id
     async with worker_process(server.url, queue, **OPTIONS) as victim:
         await victim.wait_for_line(f"start {job_id} 1")

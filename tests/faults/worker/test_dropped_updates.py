@@ -24,10 +24,10 @@ def hand_over(directory: str, step: str) -> None:
 
 def report(ctx: Context, directory: str) -> str:
     hand_over(directory, "started")
-    ctx.log_sync("working")
-    ctx.progress_sync(0.5)
+    ctx.log("working")
+    ctx.progress(0.5)
     try:
-        ctx.checkpoint_sync(1)
+        ctx.checkpoint(1)
     except EchoMQError:
         return "checkpoint failed"
     finally:
@@ -48,10 +48,10 @@ def process(ctx: Context, directory: str) -> str:
 @tasks.task(name="coroutine", max_attempts=1)
 async def coroutine(ctx: Context, directory: str) -> str:
     await asyncio.to_thread(hand_over, directory, "started")
-    await ctx.log("working")
-    await ctx.progress(0.5)
+    await ctx.alog("working")
+    await ctx.aprogress(0.5)
     try:
-        await ctx.checkpoint(1)
+        await ctx.acheckpoint(1)
     except EchoMQError:
         return "checkpoint failed"
     finally:

@@ -73,7 +73,7 @@ async def test_only_slot_keeps_serving_healthy_nodes(
         await gate.wait()
 
     async with EchoMQ(cluster.url, shards=counts) as producer:
-        parts = [part for name in queues for part in await producer.jobs(name).shards()]
+        parts = [part for name in queues for part in await producer.ajobs(name).shards()]
         healthy = [number for number, part in enumerate(parts) if cluster.owner(part.keys.base) is not failed]
         task = producer.task(name="work")(work)
         for number, part in enumerate(parts):
@@ -92,7 +92,7 @@ async def test_only_slot_keeps_serving_healthy_nodes(
             gate.set()
             await poll_until(lambda: all(started[number] == 100 for number in healthy))
             for number in healthy:
-                await wait_for_counts(app.jobs(parts[number].queue).shard(parts[number].keys.shard), completed=100)
+                await wait_for_counts(app.ajobs(parts[number].queue).shard(parts[number].keys.shard), completed=100)
             report = HealthMonitor(app, worker, stall_ms=30_000).report()
             assert (report.liveness_error, report.readiness_error) == (None, None)
         restore(failed)
@@ -104,7 +104,7 @@ async def test_worker_command_starts_and_stops_during_an_outage(cluster: Cluster
     failed = cluster.owner(VERSION_KEY)
     cluster.flush()
     async with EchoMQ(cluster.url, shards={"second": SHARDS}) as app:
-        healthy = [part for part in await app.jobs("second").shards() if cluster.owner(part.keys.base) is not failed]
+        healthy = [part for part in await app.ajobs("second").shards() if cluster.owner(part.keys.base) is not failed]
         for part in healthy:
             await part.enqueue(sharded.hold_gil.message(0).payload())
         getattr(failed, failure)()
@@ -119,7 +119,7 @@ async def test_worker_command_starts_and_stops_during_an_outage(cluster: Cluster
 async def test_worker_returns_to_a_node_that_recovers(cluster: ClusterDeployment, queue: str) -> None:
     failed = cluster.servers[1]
     async with EchoMQ(cluster.url, shards={queue: SHARDS}, connection=ConnectionOptions(reply_timeout=1)) as app:
-        parts = await app.jobs(queue).shards()
+        parts = await app.ajobs(queue).shards()
         async with Worker.raw(app, queue, lambda _: None, options=WorkerOptions(poll_interval=0.02, lease=1)) as worker:
             await poll_until(lambda: [health.is_idle for health in worker.health()] == [True])
             failed.freeze()
@@ -127,7 +127,7 @@ async def test_worker_returns_to_a_node_that_recovers(cluster: ClusterDeployment
             failed.thaw()
             for part in parts:
                 await part.enqueue_many([b""] * 50)
-            await wait_for_counts(app.jobs(queue), completed=50 * SHARDS)
+            await wait_for_counts(app.ajobs(queue), completed=50 * SHARDS)
 
 
 async def test_cancellation_does_not_depend_on_other_nodes(cluster: ClusterDeployment, queue: str) -> None:
@@ -135,7 +135,7 @@ async def test_cancellation_does_not_depend_on_other_nodes(cluster: ClusterDeplo
         await asyncio.Event().wait()
 
     async with EchoMQ(cluster.url, shards={queue: SHARDS}, connection=NO_TIMEOUTS) as app:
-        parts = await app.jobs(queue).shards()
+        parts = await app.ajobs(queue).shards()
         failed = cluster.owner(parts[0].keys.base)
         jobs = [(part, await part.enqueue(b"")) for part in parts if cluster.owner(part.keys.base) is not failed]
         async with Worker.raw(app, queue, wait, options=WorkerOptions(lease=3600, cancel_timeout=0.1)) as worker:

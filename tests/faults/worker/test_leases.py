@@ -42,13 +42,13 @@ async def test_job_that_outlasts_its_lease_runs_once(app: EchoMQ, queue: str, le
         return b"once"
 
     options = fast_options(lease=SHORT_LEASE_MS / 1000, result_ttl=60)
-    job_id = (await app.jobs(queue).enqueue(b"")).job_id
+    job_id = (await app.ajobs(queue).enqueue(b"")).job_id
     first, second = (Worker.raw(app, queue, handler, options=options) for _ in range(2))
     async with running_worker(first), running_worker(second), asyncio.timeout(WAIT_TIMEOUT_S):
         await done.wait()
     assert runs == [1]
     assert first.stats.recovered + second.stats.recovered == 0
-    result = await app.jobs(queue).get_result(job_id)
+    result = await app.ajobs(queue).get_result(job_id)
     assert isinstance(result, Finished)
     assert (result.result, result.attempts) == (b"once", 1)
 
@@ -68,7 +68,7 @@ async def test_handler_blocking_event_loop_keeps_lease_and_is_logged(
         time.sleep(lease_lengths * LEASE_MS / 1000)  # noqa: ASYNC251 - blocks the event loop on purpose
         done.set()
 
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     options = fast_options(lease=LEASE_MS / 1000)
     worker = Worker.raw(app, queue, handler, options=options)
     with caplog.at_level(logging.WARNING, "echomq.worker"):
@@ -102,7 +102,7 @@ async def test_rejected_renewal_cancels_async_handler_and_discards_result(
             cancelled.set()
         return b"late"
 
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=_without_maintenance())
     with caplog.at_level(logging.WARNING, "echomq.worker"):
@@ -133,7 +133,7 @@ async def test_rejected_renewal_is_visible_to_sync_handler_and_discards_result(
             time.sleep(0.01)
         return b"late"
 
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=_without_maintenance())
     async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):
@@ -152,12 +152,12 @@ async def test_rejected_progress_update_marks_lease_lost(app: EchoMQ, queue: str
     async def handler(ctx: Context) -> bytes:
         started.set()
         await proceed.wait()
-        await ctx.progress(0.5)
+        await ctx.aprogress(0.5)
         seen.append(ctx.cancelled is not None)
         done.set()
         return b"late"
 
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     await jobs.enqueue(b"")
     worker = Worker.raw(app, queue, handler, options=_without_maintenance(lease_ms=60_000))
     async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):
@@ -188,7 +188,7 @@ async def test_unresponsive_server_causes_lease_loss_and_rerun(
 
     with valkey_server() as server, caplog.at_level(logging.ERROR, "echomq.worker"):
         async with EchoMQ(server.url) as app, asyncio.timeout(WAIT_TIMEOUT_S):
-            jobs = app.jobs("q")
+            jobs = app.ajobs("q")
             worker = Worker.raw(app, "q", handler, options=fast_options(lease=LEASE_MS / 1000, max_attempts=1_000))
             job_id = (await jobs.enqueue(b"")).job_id
             async with running_worker(worker):

@@ -60,7 +60,7 @@ async def test_stopping_while_jobs_arrive_loses_no_job_or_attempt(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
     """Each round stops the worker at a different point in a stream of jobs from another thread."""
-    jobs, rounds, burst = app.jobs(queue), 40, 20
+    jobs, rounds, burst = app.ajobs(queue), 40, 20
     ran = 0
 
     async def handler(ctx: Context) -> None:
@@ -70,7 +70,7 @@ async def test_stopping_while_jobs_arrive_loses_no_job_or_attempt(
     def produce(pause_s: float) -> None:
         with EchoMQ(server.url) as producer:
             for _ in range(burst):
-                producer.jobs_sync(queue).enqueue(b"")
+                producer.jobs(queue).enqueue(b"")
                 time.sleep(pause_s)  # give the worker time to start another long poll
 
     loop = asyncio.get_running_loop()
@@ -96,16 +96,16 @@ async def test_stops_without_client_unblock_permission(server: RealServer, queue
         async with running_worker(worker):
             await probe.wait_for_blocked(1)
         await probe.wait_for_blocked(0)
-        await app.jobs(queue).enqueue(b"")
-        assert (await app.jobs(queue).counts(("pending",)))["pending"] == 1
-        assert await probe.client.command("EXISTS", app.jobs(queue).keys.watch) == 0
+        await app.ajobs(queue).enqueue(b"")
+        assert (await app.ajobs(queue).counts(("pending",)))["pending"] == 1
+        assert await probe.client.command("EXISTS", app.ajobs(queue).keys.watch) == 0
 
 
 # Killed and suspended workers
 
 
 async def test_killed_worker_receives_no_jobs(server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     async with worker_process(server.url, queue, poll_interval=3600) as victim:
         await probe.wait_for_blocked(1)
         victim.kill()
@@ -119,7 +119,7 @@ async def test_killed_worker_receives_no_jobs(server: RealServer, app: EchoMQ, q
 async def test_worker_suspended_past_lease_does_not_run_delivered_job(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
-    jobs, recorder = app.jobs(queue), RecordingHandler()
+    jobs, recorder = app.ajobs(queue), RecordingHandler()
     async with worker_process(server.url, queue, poll_interval=3600, lease=0.3) as suspended:
         await probe.wait_for_blocked(1)
         suspended.signal(signal.SIGSTOP)
@@ -148,7 +148,7 @@ async def test_worker_adapts_when_module_is_unloaded_and_reloaded(queue: str, ca
     assert module is not None
     with valkey_server("--loadmodule", module, "--enable-module-command", "yes") as server:
         async with EchoMQ(server.url) as app, open_probe(server) as probe:
-            jobs = app.jobs(queue)
+            jobs = app.ajobs(queue)
             async with running_worker(Worker.raw(app, queue, recorder, options=WorkerOptions(poll_interval=0.2))):
                 await jobs.enqueue(b"")
                 await recorder.wait_for_call()
@@ -197,7 +197,7 @@ async def test_disabled_blocking_costs_no_more_than_parking(
 ) -> None:
     poll_interval = 0.2
     if paused:
-        await app.jobs(queue).pause()
+        await app.ajobs(queue).pause()
     options = WorkerOptions(
         poll_interval=poll_interval, reap_interval=3600, promote_interval=3600, schedule_interval=3600
     )
@@ -226,7 +226,7 @@ async def test_parks_without_permission_for_native_take(server: RealServer, queu
         async with running_worker(worker):
             for _ in range(3):
                 await wait_until_blocked_in(probe, "blpop")
-                await app.jobs(queue).enqueue(b"")
+                await app.ajobs(queue).enqueue(b"")
                 await recorder.wait_for_call()
         assert worker.stats.errors == 0
 
@@ -244,9 +244,9 @@ async def test_long_polling_workers_are_served_before_parked_ones(
     ):
         await probe.wait_for_blocked(2)
         for _ in range(10):
-            await app.jobs(queue).enqueue(b"")
+            await app.ajobs(queue).enqueue(b"")
             await eventually(lambda: both_are_blocked(probe))
-        await wait_for_counts(app.jobs(queue), completed=10)
+        await wait_for_counts(app.ajobs(queue), completed=10)
     assert len(long_polling.runs) >= 8
     assert len(long_polling.runs) + len(parked.runs) == 10
 
@@ -263,7 +263,7 @@ async def test_delayed_job_starts_on_time_despite_coarse_server_timer(
     app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
     """The server checks timeouts only every 100 ms, and the delay spans several long polls."""
-    jobs, late_ms = app.jobs(queue), []
+    jobs, late_ms = app.ajobs(queue), []
     recorder = RecordingHandler()
     async with running_worker(Worker.raw(app, queue, recorder, options=WorkerOptions(poll_interval=0.1))):
         for _ in range(12):
@@ -276,7 +276,7 @@ async def test_delayed_job_starts_on_time_despite_coarse_server_timer(
 
 
 async def test_maintenance_runs_on_paused_queue(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
-    jobs, recorder = app.jobs(queue), RecordingHandler()
+    jobs, recorder = app.ajobs(queue), RecordingHandler()
     await jobs.pause()
     options = WorkerOptions(poll_interval=0.1, reap_interval=0.05, promote_interval=0.05)
     async with running_worker(Worker.raw(app, queue, recorder, options=options)):
@@ -292,7 +292,7 @@ async def test_job_due_after_resume_is_run(
     app: EchoMQ, queue: str, probe: ServerProbe, poll_interval: float, promote_interval: float
 ) -> None:
     """Resuming wakes no worker while the job is not due, so polling or periodic promotion has to find it."""
-    jobs, recorder = app.jobs(queue), RecordingHandler()
+    jobs, recorder = app.ajobs(queue), RecordingHandler()
     await jobs.pause()
     options = WorkerOptions(poll_interval=poll_interval, reap_interval=3600, promote_interval=promote_interval)
     async with running_worker(Worker.raw(app, queue, recorder, options=options)):
@@ -306,7 +306,7 @@ async def test_job_due_after_resume_is_run(
 async def test_maintenance_resumes_if_queue_is_paused_during_long_poll(
     app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
-    jobs, recorder = app.jobs(queue), RecordingHandler()
+    jobs, recorder = app.ajobs(queue), RecordingHandler()
     options = WorkerOptions(poll_interval=0.1, reap_interval=0.05, promote_interval=0.05)
     async with running_worker(Worker.raw(app, queue, recorder, options=options)):
         await probe.wait_for_blocked(1)

@@ -35,7 +35,7 @@ async def test_server_restart_loses_no_jobs(how: str, caplog: pytest.LogCaptureF
     options = fast_options(lease=2, concurrency=20, max_attempts=1_000)
     with valkey_server("--appendfsync", "always", persistent=True) as server, caplog.at_level(logging.CRITICAL):
         async with EchoMQ(server.url) as app:
-            jobs = app.jobs("q")
+            jobs = app.ajobs("q")
             ids = {
                 str(verdict.job_id) for verdict in await jobs.enqueue_many([b"held"] * held + [b""] * (total - held))
             }
@@ -66,7 +66,7 @@ async def test_idle_worker_is_woken_after_repeated_connection_resets(server_argu
 
     with valkey_server(*server_arguments) as server, fault_proxy(server.unix_path) as proxy:
         async with EchoMQ(proxy.url) as remote, EchoMQ(server.url) as app:
-            jobs = app.jobs("q")
+            jobs = app.ajobs("q")
             async with running_worker(Worker.raw(remote, "q", handler, options=fast_options(**NO_POLLING))):
                 for _ in range(5):
                     await eventually(is_parked)
@@ -84,7 +84,7 @@ async def test_delayed_jobs_run_when_due_after_server_restart(server_arguments: 
     options = fast_options(**NO_POLLING)
     with valkey_server(*server_arguments, "--appendfsync", "always", persistent=True) as server:
         async with EchoMQ(server.url) as app:
-            jobs = app.jobs("q")
+            jobs = app.ajobs("q")
             async with running_worker(Worker.raw(app, "q", handler, options=options)):
                 for n in range(3):
                     due_ms = int(time.time() * 1000) + 2_000 + 100 * n
@@ -108,7 +108,7 @@ async def test_server_restart_loses_no_schedule_ticks(how: str, caplog: pytest.L
 
     with valkey_server("--appendfsync", "always", persistent=True) as server, caplog.at_level(logging.CRITICAL):
         async with EchoMQ(server.url) as app:
-            schedules = app.schedules("q")
+            schedules = app.aschedules("q")
             workers = [Worker.raw(app, "q", handler, options=fast_options(lease=2)) for _ in range(2)]
             registered = await schedules.register(
                 "s", Every.from_ms(period_ms, 0), b"", misfire=MisfirePolicy.all(max_catch_up=1000)
@@ -125,7 +125,7 @@ async def test_server_restart_loses_no_schedule_ticks(how: str, caplog: pytest.L
                 await schedules.pause("s")
                 schedule = await schedules.get("s")
                 assert isinstance(schedule, StoredSchedule)
-                await wait_for_counts(app.jobs("q"), completed=schedule.fires, pending=0, active=0, dead=0)
+                await wait_for_counts(app.ajobs("q"), completed=schedule.fires, pending=0, active=0, dead=0)
     assert schedule.last_tick_ms is not None
     assert registered.next_at_ms is not None
     assert schedule.fires == (schedule.last_tick_ms - registered.next_at_ms) // period_ms + 1
@@ -139,10 +139,10 @@ async def test_repeated_script_flushes_do_not_affect_jobs(server: RealServer, ap
         if ctx.payload == b"fails" and str(ctx.job_id) not in failed_once:
             failed_once.add(str(ctx.job_id))
             raise ValueError("first time")
-        await ctx.progress(0.5)
+        await ctx.aprogress(0.5)
         return b"x"
 
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     await jobs.enqueue_many([b"fails" if n % 10 == 0 else b"" for n in range(3_000)])
     for _ in range(20):
         await jobs.enqueue_in(b"", delay_ms=200)

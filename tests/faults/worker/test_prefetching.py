@@ -57,7 +57,7 @@ class Workload:
     """Short jobs, followed by long ones that run until `gate` is set."""
 
     def __init__(self, app: EchoMQ, queue: str, max_attempts: int = 1) -> None:
-        self.app, self.jobs = app, app.jobs(queue)
+        self.app, self.jobs = app, app.ajobs(queue)
         self.gate = asyncio.Event()
         self.attempts: list[int] = []
         self.retries: set[int] = set()
@@ -74,7 +74,7 @@ class Workload:
         self.task = work
 
     async def enqueue(self) -> None:
-        await self.task.enqueue_many([(False,)] * SHORT + [(True,)] * LONG)
+        await self.task.aenqueue_many([(False,)] * SHORT + [(True,)] * LONG)
 
     @contextlib.asynccontextmanager
     async def worker(self, **options: Any) -> AsyncIterator[Worker]:
@@ -101,7 +101,7 @@ async def test_releases_prefetched_jobs_when_jobs_become_slow(app: EchoMQ, queue
     assert 0 < worker.stats.released <= 2 * PREFETCHED
     assert max(workload.tokens) > 1
     assert (workload.attempts, workload.retries) == ([1] * LONG, {0})
-    completed = await app.history().completed(queue, limit=SHORT + LONG)
+    completed = await app.ahistory().completed(queue, limit=SHORT + LONG)
     assert [(job.attempt_count, job.attempts[0].number) for job in completed.jobs] == [(1, 1)] * (SHORT + LONG)
 
 
@@ -158,9 +158,9 @@ async def test_rate_limited_lane_starts_no_prefetched_jobs(app: EchoMQ, queue: s
             raise RateLimited(3600)
 
     for lane in ("limited", "other"):
-        await call_api.options(lane=lane).enqueue_many([()] * LONG)
+        await call_api.options(lane=lane).aenqueue_many([()] * LONG)
     async with running_worker(Worker(app, queue, options=fast_options(concurrency=1, max_prefetch=PREFETCHED))):
-        await wait_for_counts(app.jobs(queue), completed=LONG + SHORT - 1, active=0)
+        await wait_for_counts(app.ajobs(queue), completed=LONG + SHORT - 1, active=0)
     assert calls == {"limited": SHORT, "other": LONG}
 
 
@@ -185,7 +185,7 @@ async def test_jobs_of_all_shards_start_in_the_order_of_their_claims(
             await asyncio.sleep(0.001)
 
         for _ in range(LONG):
-            await work.enqueue_many([()] * 3)
+            await work.aenqueue_many([()] * 3)
         async with running_worker(Worker(app, queue, options=fast_options(concurrency=1, max_prefetch=PREFETCHED))):
-            await wait_for_counts(app.jobs(queue), completed=3 * LONG)
+            await wait_for_counts(app.ajobs(queue), completed=3 * LONG)
     assert started == claimed

@@ -29,7 +29,7 @@ OPTIONS = {
 
 async def enqueue(app: EchoMQ, queue: str, task: Task[..., Any], *args: object, times: int = 1) -> list[JobId]:
     payload = task.message(*args).payload()
-    return [verdict.job_id for verdict in await app.jobs(queue).enqueue_many([payload] * times)]
+    return [verdict.job_id for verdict in await app.ajobs(queue).enqueue_many([payload] * times)]
 
 
 def count_events(worker: WorkerProcess, event: str) -> Counter[str]:
@@ -44,13 +44,13 @@ async def test_hundred_jobs_of_killed_worker_each_complete_once(
 ) -> None:
     """Recovery takes one lease plus a poll on the server clock. Half a lease is added for busy machines."""
     options = {**OPTIONS, "lease": 2 * LEASE_MS / 1000, "concurrency": 100}
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job_ids = await enqueue(app, queue, samples.async_task, "first-waits", times=100)
     async with task_worker_process(server.url, queue, **options) as victim:
         await victim.wait_for_line("start", times=100)
         async with task_worker_process(server.url, queue, **options) as survivor:
             victim.kill()
-            killed_ms = await app.session.server_clock.now_ms()
+            killed_ms = await app.session.server_clock.anow_ms()
             await survivor.wait_for_line("end", times=100)
             await wait_for_counts(jobs, completed=100, pending=0, active=0, schedule=0, dead=0)
             assert count_events(survivor, "end") == Counter(map(str, job_ids))
@@ -68,7 +68,7 @@ async def test_hundred_jobs_of_killed_worker_each_complete_once(
 async def test_late_result_of_frozen_worker_is_discarded(
     server: RealServer, app: EchoMQ, queue: str, task: Task[..., Any], mode: str, repetition: int
 ) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     (job_id,) = await enqueue(app, queue, task, mode, "1")
     async with task_worker_process(server.url, queue, **OPTIONS) as frozen:
         await frozen.wait_for_line(f"start {job_id} 1")
@@ -93,7 +93,7 @@ async def test_late_result_of_frozen_worker_is_discarded(
 async def test_task_that_crashes_worker_immediately_is_dead_after_three_crashes(
     server: RealServer, app: EchoMQ, queue: str, slots: int, repetition: int
 ) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     (poison,) = await enqueue(app, queue, samples.async_task, "exit")
     healthy = await enqueue(app, queue, samples.async_task, "sleep", "0.01", times=20)
     for attempt in (1, 2, 3):
@@ -113,7 +113,7 @@ async def test_task_that_crashes_worker_immediately_is_dead_after_three_crashes(
 async def test_poison_job_does_not_dead_letter_jobs_running_alongside_it(
     server: RealServer, app: EchoMQ, queue: str, tmp_path: Path, repetition: int
 ) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     crash_file, finish_file = tmp_path / "crash", tmp_path / "finish"
 
     async def enqueue_healthy() -> list[JobId]:
@@ -148,11 +148,11 @@ async def test_unique_job_of_killed_worker_is_recovered_and_then_frees_its_key(
     server: RealServer, app: EchoMQ, queue: str
 ) -> None:
     task = app.task_by_name("async_task", queue=queue).options(unique=True)
-    job = await task.enqueue("first-waits")
+    job = await task.aenqueue("first-waits")
     async with task_worker_process(server.url, queue, **OPTIONS) as victim:
         await victim.wait_for_line("start")
         victim.kill()
-    assert await task.enqueue("first-waits") == job
+    assert await task.aenqueue("first-waits") == job
     async with task_worker_process(server.url, queue, **OPTIONS):
-        await wait_for_counts(app.jobs(queue), completed=1, pending=0, active=0)
-        assert (await task.enqueue("first-waits")).is_new
+        await wait_for_counts(app.ajobs(queue), completed=1, pending=0, active=0)
+        assert (await task.aenqueue("first-waits")).is_new

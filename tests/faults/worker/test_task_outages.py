@@ -36,9 +36,9 @@ class Producer:
             items = [(next(self._numbers),) for _ in range(self._size)]
             try:
                 if self._size == 1:
-                    handles = [await self._task.enqueue(*items[0])]
+                    handles = [await self._task.aenqueue(*items[0])]
                 else:
-                    handles = await self._task.enqueue_many(items)
+                    handles = await self._task.aenqueue_many(items)
             except EchoMQError:  # These jobs may or may not exist, so they are not checked.
                 await asyncio.sleep(0.01)
             else:
@@ -90,7 +90,7 @@ async def run_traffic(url: str) -> AsyncIterator[Traffic]:
             finally:
                 stop.set()
                 await asyncio.gather(*producing)
-            await wait_for_counts(app.jobs("q"), pending=0, active=0, schedule=0, dead=0)
+            await wait_for_counts(app.ajobs("q"), pending=0, active=0, schedule=0, dead=0)
     assert traffic.acknowledged <= ran
 
 

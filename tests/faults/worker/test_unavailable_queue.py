@@ -53,7 +53,7 @@ class RunningJobs:
         target_ms = now_ms(node) + 2 * LEASE_S * 1000
         await asyncio.to_thread(wait_until, lambda: min(self.deadlines_ms(node), default=0) > target_ms, "renewals")
         self.gates[b"b"].set()
-        await wait_for_counts(self.app.jobs(self.keys.queue), active=0, pending=0)
+        await wait_for_counts(self.app.ajobs(self.keys.queue), active=0, pending=0)
         assert list(self.starts.values()) == [1] * 4
         assert [(worker.stats.lost, worker.stats.recovered) for worker in self.workers] == [(0, 0)] * 3
 
@@ -63,12 +63,12 @@ async def running_jobs(url: str, queue: str) -> AsyncIterator[RunningJobs]:
     async with EchoMQ(url) as app, AsyncExitStack() as stack:
         running = RunningJobs(app, QueueKeys(queue))
         for payload in (b"a", b"a", b"b", b"b"):
-            await app.jobs(queue).enqueue(payload)
+            await app.ajobs(queue).enqueue(payload)
         for concurrency in (4, 1, 1):
             options = fast_options(lease=LEASE_S, concurrency=concurrency, shutdown_timeout=0)
             running.workers.append(Worker.raw(app, queue, running.handle, options=options))
             await stack.enter_async_context(running_worker(running.workers[-1]))
-            await wait_for_counts(app.jobs(queue), active=4)
+            await wait_for_counts(app.ajobs(queue), active=4)
         yield running
 
 
@@ -118,7 +118,7 @@ async def test_dead_workers_job_is_reaped_after_a_migration(cluster: ClusterDepl
         attempts.append(ctx.attempt)
 
     async with EchoMQ(cluster.url) as app:
-        jobs = app.jobs("orphaned")
+        jobs = app.ajobs("orphaned")
         await jobs.enqueue(b"")
         await jobs.take(lease_ms=1, size=1)
         move = cluster.begin_move(jobs.keys.base)
@@ -145,7 +145,7 @@ async def test_resharding_under_load_runs_every_job_once(cluster: ClusterDeploym
         await asyncio.sleep(0.002)
 
     async with EchoMQ(cluster.url) as app:
-        jobs = app.jobs(queue)
+        jobs = app.ajobs(queue)
         worker = Worker.raw(app, queue, handler, options=fast_options(result_ttl=60))
         async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):
             for _ in range(2):
@@ -171,8 +171,8 @@ async def test_supervisor_renews_leases_beside_a_frozen_node(cluster: ClusterDep
     async with EchoMQ(cluster.url) as app:
         with closing(JobTable.create(2)) as table:
             for number, queue in enumerate(queues):
-                await app.jobs(queue).enqueue(b"")
-                taken = await app.jobs(queue).take(lease_ms=60_000, size=1)
+                await app.ajobs(queue).enqueue(b"")
+                taken = await app.ajobs(queue).take(lease_ms=60_000, size=1)
                 assert isinstance(taken, Taken)
                 table.add(taken.jobs[0].job_id, number, taken.jobs[0].token, lease_deadline_ms=1)
             ready = WorkerReady(ConnectionOptions(url=cluster.url), [(queue, 0) for queue in queues], None)

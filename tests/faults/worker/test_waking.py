@@ -73,8 +73,8 @@ class Arrival:
     """One way in which K jobs become claimable. `prepare` runs before the workers start, and `trigger` after."""
 
     def __init__(self, app: EchoMQ, queue: str) -> None:
-        self.jobs = app.jobs(queue)
-        self.lanes = app.lanes(queue)
+        self.jobs = app.ajobs(queue)
+        self.lanes = app.alanes(queue)
 
     async def prepare(self) -> None: ...
 
@@ -242,8 +242,8 @@ async def test_batch_that_fits_one_worker_causes_one_wakeup(app: EchoMQ, queue: 
     workers = [Worker.raw(app, queue, handler, options=options) for _ in range(3)]
     async with running_workers(workers):
         await probe.wait_for_blocked(3)
-        await app.jobs(queue).enqueue_many([b""] * 50)
-        await wait_for_counts(app.jobs(queue), completed=50)
+        await app.ajobs(queue).enqueue_many([b""] * 50)
+        await wait_for_counts(app.ajobs(queue), completed=50)
     assert sum(worker.stats.woken for worker in workers) == 1
     assert len(done) == 50
 
@@ -289,7 +289,7 @@ async def test_queue_concurrency_limit_stays_saturated(app: EchoMQ, queue: str) 
 
     options = WorkerOptions(concurrency=4, poll_interval=3600)
     workers = [Worker.raw(app, queue, handler, options=options) for _ in range(2)]
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     await jobs.set_limits(concurrency=limit)
     for number in range(limit * (rounds + 1)):
         await jobs.enqueue(b"", lane=f"lane-{number % 3}")
@@ -313,7 +313,7 @@ async def test_only_one_worker_watches_for_delayed_job(
     async with running_workers(fleet.workers):
         await probe.wait_for_blocked(3)
         async with record_commands(server, probe) as sent:
-            await app.jobs(queue).enqueue_in(b"", delay_ms=300)
+            await app.ajobs(queue).enqueue_in(b"", delay_ms=300)
             await fleet.wait_until_all_running()
     assert sorted(worker.stats.promoted for worker in fleet.workers) == [0, 0, 1]
     assert fleet.woken <= 2  # the watcher and the worker that runs the job
@@ -342,7 +342,7 @@ async def test_all_delayed_jobs_run_as_watcher_role_moves(app: EchoMQ, queue: st
         if started == total:
             all_started.set()
 
-    jobs, rng = app.jobs(queue), random.Random(7)
+    jobs, rng = app.ajobs(queue), random.Random(7)
     workers = [
         Worker.raw(app, queue, handler, options=WorkerOptions(concurrency=1 + number % 3, poll_interval=3600))
         for number in range(5)
@@ -359,7 +359,7 @@ async def test_all_delayed_jobs_run_as_watcher_role_moves(app: EchoMQ, queue: st
 
 
 async def test_first_due_job_starts_before_all_are_promoted(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
-    jobs, total = app.jobs(queue), 2_000
+    jobs, total = app.ajobs(queue), 2_000
     scheduled_at_first_start: list[int] = []
 
     async def handler(ctx: Context) -> None:
@@ -387,14 +387,14 @@ async def test_worker_tracks_due_time_of_its_own_retries(app: EchoMQ, queue: str
     options = WorkerOptions(poll_interval=3600, promote_interval=3600, backoff=Backoff.fixed(0.05))
     async with running_worker(Worker.raw(app, queue, handler, options=options)):
         await probe.wait_for_blocked(1)
-        await app.jobs(queue).enqueue(b"")
+        await app.ajobs(queue).enqueue(b"")
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             await second.wait()
     assert attempts == [1, 2]
 
 
 async def test_idle_worker_reaps_expired_lease(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     await jobs.enqueue(b"")
     await jobs.claim(lease_ms=300)  # simulates a worker that dies after claiming
     fleet = Fleet(app, queue, size=2, expected=1)
@@ -406,7 +406,7 @@ async def test_idle_worker_reaps_expired_lease(app: EchoMQ, queue: str, probe: S
 async def test_finds_job_enqueued_without_wakeup(
     app: EchoMQ, queue: str, probe: ServerProbe, with_module: bool
 ) -> None:
-    jobs, ran = app.jobs(queue), asyncio.Event()
+    jobs, ran = app.ajobs(queue), asyncio.Event()
 
     async def handler(ctx: Context) -> None:
         ran.set()
@@ -429,9 +429,9 @@ async def test_lane_appears_in_context_and_log(app: EchoMQ, queue: str, caplog: 
         raise ValueError("boom")
 
     async with running_worker(Worker.raw(app, queue, handler, options=WorkerOptions(max_attempts=1))):
-        await app.jobs(queue).enqueue(b"", lane="acme")
-        await app.jobs(queue).enqueue(b"")
-        await wait_for_counts(app.jobs(queue), dead=2)
+        await app.ajobs(queue).enqueue(b"", lane="acme")
+        await app.ajobs(queue).enqueue(b"")
+        await wait_for_counts(app.ajobs(queue), dead=2)
     assert set(lanes) == {"acme", None}
     assert any("Job failed" in message and "lane=acme attempt=1" in message for message in caplog.messages)
 
@@ -454,7 +454,7 @@ async def test_job_runs_even_if_woken_worker_is_killed(
         async with running_worker(worker):
             await probe.wait_for_blocked(2)
             victim.signal(signal.SIGSTOP)  # it has waited longest, so it receives the wake-up
-            await app.jobs(queue).enqueue(b"")
+            await app.ajobs(queue).enqueue(b"")
             victim.kill()
             async with asyncio.timeout(WAIT_TIMEOUT_S):
                 await ran.wait()
@@ -468,7 +468,7 @@ async def test_wakeups_work_after_server_restart(queue: str) -> None:
                 await probe.wait_for_blocked(3)
                 await asyncio.to_thread(server.restart)
                 await probe.wait_for_blocked(3)
-                await app.jobs(queue).enqueue_many([b""] * 3)
+                await app.ajobs(queue).enqueue_many([b""] * 3)
                 await fleet.wait_until_all_running()
 
 
@@ -487,7 +487,7 @@ async def test_blocking_connection_is_reopened_after_being_killed(
                     await probe.client.command("CLIENT", "KILL", "ID", client_id)
         await probe.wait_for_blocked(1)
         assert len(client_ids) == kills
-        await app.jobs(queue).enqueue(b"")
+        await app.ajobs(queue).enqueue(b"")
         await fleet.wait_until_all_running()
     # A lost long poll may have claimed jobs, so it counts as an error. A lost BLPOP is harmless.
     assert fleet.workers[0].stats.errors == (kills if with_module else 0)
@@ -495,7 +495,7 @@ async def test_blocking_connection_is_reopened_after_being_killed(
 
 
 async def test_stopping_idle_worker_loses_no_wakeup(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
-    jobs, ran = app.jobs(queue), asyncio.Event()
+    jobs, ran = app.ajobs(queue), asyncio.Event()
 
     async def handler(ctx: Context) -> None:
         ran.set()
@@ -526,7 +526,7 @@ async def test_stopping_idle_worker_loses_no_wakeup(app: EchoMQ, queue: str, pro
 
 
 async def test_stopping_lingering_worker_strands_no_job(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
-    jobs, rounds, burst = app.jobs(queue), 10, 60
+    jobs, rounds, burst = app.ajobs(queue), 10, 60
 
     async def handler(ctx: Context) -> None: ...
 
@@ -552,7 +552,7 @@ async def test_stream_needs_less_than_one_fetch_command_per_job(
 ) -> None:
     # Widen the window so that a slow machine also produces a stream.
     monkeypatch.setattr("echomq.worker.fetch.batching.MAX_LINGER_MS", 100)
-    jobs, total = app.jobs(queue), 1_000
+    jobs, total = app.ajobs(queue), 1_000
 
     async def handler(ctx: Context) -> None: ...
 
@@ -584,7 +584,7 @@ async def test_falls_back_to_polling_without_blpop_permission(
                 return worker.stats.errors > 0
 
             await eventually(has_failed)
-            await app.jobs(queue).enqueue(b"")
+            await app.ajobs(queue).enqueue(b"")
             async with asyncio.timeout(WAIT_TIMEOUT_S):
                 await ran.wait()
     assert "falling back to polling" in caplog.text

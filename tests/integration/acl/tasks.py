@@ -16,9 +16,9 @@ def create_app(url: str | None = None, shards: int = 1, **options: Any) -> EchoM
 
     @app.task(name="delegate")
     async def delegate(ctx: Context, number: int) -> int:
-        await ctx.log("delegating")
-        await ctx.progress(0.5)
-        return await (await double.enqueue(number)).result()
+        await ctx.alog("delegating")
+        await ctx.aprogress(0.5)
+        return await (await double.aenqueue(number)).aresult()
 
     @app.task(name="notify", result_ttl=None)
     def notify() -> None: ...
@@ -30,7 +30,7 @@ def create_app(url: str | None = None, shards: int = 1, **options: Any) -> EchoM
     @app.task(name="hang")
     async def hang(ctx: Context) -> None:
         while True:
-            await ctx.log("waiting")
+            await ctx.alog("waiting")
             await asyncio.sleep(0.05)
 
     app.every(3600)(notify)

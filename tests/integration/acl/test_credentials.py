@@ -90,10 +90,10 @@ def provider(
 @pytest.fixture(params=["async", "sync"])
 def ping(request: pytest.FixtureRequest) -> Ping:
     async def ping_async(app: EchoMQ) -> object:
-        return await app.jobs("mail").is_paused()
+        return await app.ajobs("mail").is_paused()
 
     async def ping_sync(app: EchoMQ) -> object:
-        return await asyncio.to_thread(app.jobs_sync("mail").is_paused)
+        return await asyncio.to_thread(app.jobs("mail").is_paused)
 
     return ping_async if request.param == "async" else ping_sync
 
@@ -134,7 +134,7 @@ async def test_each_connection_gets_the_current_token_off_the_event_loop(
 def test_password_alone_uses_the_username_in_the_url(provider: Provider) -> None:
     url = provider.server.url.replace("://", "://app:outdated@")
     with EchoMQ(url, credentials=provider.path.read_text) as app:
-        assert app.jobs_sync("mail").is_paused() is False
+        assert app.jobs("mail").is_paused() is False
 
 
 def fail_with_secret() -> str:
@@ -177,7 +177,7 @@ async def test_hanging_callback_is_abandoned(provider: Provider, open_app: Calla
         return provider()
 
     try:
-        assert await open_app(hang_once, connect_timeout=0.3, reply_timeout=60).jobs("mail").is_paused() is False
+        assert await open_app(hang_once, connect_timeout=0.3, reply_timeout=60).ajobs("mail").is_paused() is False
     finally:
         release.set()
 
@@ -236,7 +236,7 @@ async def test_worker_outlasts_failures_and_its_supervisor_renews_leases(provide
         provider.execute("ACL", "SETUSER", "app", "on")
 
         # Only the supervisor can renew this job's lease, with a token that was issued after the start.
-        job = await app.task_by_name("hold_gil").enqueue()
+        job = await app.task_by_name("hold_gil").aenqueue()
         deadlines: set[object] = set()
         while len(deadlines - {None}) < 3:
             deadlines.add(provider.execute("ZSCORE", QueueKeys("default").active.decode(), str(job.job_id)))
@@ -270,8 +270,8 @@ def test_sentinels_use_their_own_user() -> None:
         for resp in (2, 3):
             options = ConnectionOptions(resp=resp, client_name="shop")
             with EchoMQ(url, credentials=lambda: SECRET, connection=options) as app:
-                assert app.jobs_sync("mail").is_paused() is False
-                assert asyncio.run(app.jobs("mail").is_paused()) is False
+                assert app.jobs("mail").is_paused() is False
+                assert asyncio.run(app.ajobs("mail").is_paused()) is False
         doctor_url = url.replace("://", f"://:{SECRET}@")
         checks = cli(f"doctor --url '{doctor_url}' --json", code=None).data["checks"]
         assert [check["facts"]["sentinels"] for check in checks if check["check"] == "sentinel"] == [3]
@@ -292,7 +292,7 @@ def test_invalid_callback_is_rejected_without_quoting_it(value: Any) -> None:
 @pytest.mark.parametrize("path", [f"{SECRET}.token", f"os:{SECRET}"])
 def test_wrong_import_path_is_reported_without_quoting_it(provider: Provider, path: str) -> None:
     with pytest.raises(CredentialsError, match="cannot be imported") as raised:
-        EchoMQ(provider.server.url, environ={"ECHOMQ_CREDENTIALS": path}).open_sync()
+        EchoMQ(provider.server.url, environ={"ECHOMQ_CREDENTIALS": path}).open()
     assert SECRET not in "".join(traceback.format_exception(raised.value))
 
 

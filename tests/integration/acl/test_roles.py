@@ -79,29 +79,29 @@ async def produce(app: EchoMQ) -> str:
     double, delegate, notify, fail, hang = (
         app.task_by_name(name) for name in ("double", "delegate", "notify", "fail", "hang")
     )
-    assert await (await delegate.enqueue(number=2)).result() == 4
-    assert await (await double.options(lane="acme").enqueue(number=3)).result() == 6
-    assert await asyncio.to_thread(lambda: double.options(delay=0.05).enqueue_sync(number=4).result_sync()) == 8
-    for job in await notify.enqueue_many([(), ()]):
-        await job.result()
+    assert await (await delegate.aenqueue(number=2)).aresult() == 4
+    assert await (await double.options(lane="acme").aenqueue(number=3)).aresult() == 6
+    assert await asyncio.to_thread(lambda: double.options(delay=0.05).enqueue(number=4).result()) == 8
+    for job in await notify.aenqueue_many([(), ()]):
+        await job.aresult()
 
-    later = await notify.options(delay=3600).enqueue()
-    await later.status()
+    later = await notify.options(delay=3600).aenqueue()
+    await later.astatus()
     throttled = notify.options(unique=Unique(period=3600), delay=3600)
-    holder = await throttled.enqueue()
-    assert await throttled.enqueue() == holder
-    await holder.cancel()
-    await later.cancel()
-    running = await hang.enqueue()
+    holder = await throttled.aenqueue()
+    assert await throttled.aenqueue() == holder
+    await holder.acancel()
+    await later.acancel()
+    running = await hang.aenqueue()
     async with aclosing(running.events()) as events:
         await anext(events)
-    await running.cancel()
-    failed = await fail.enqueue()
+    await running.acancel()
+    failed = await fail.aenqueue()
     for job in (running, failed):
         with pytest.raises(JobFailedError):
-            await job.result()
-    assert await app.history().get(failed.job_id) is not None
-    await app.schedule("daily", notify.message(), every=86400)
+            await job.aresult()
+    assert await app.ahistory().get(failed.job_id) is not None
+    await app.aschedule("daily", notify.message(), every=86400)
     return str(failed.job_id)
 
 
@@ -136,7 +136,7 @@ def administer(url: str, dead_id: str) -> None:
 async def test_roles_do_their_work_without_a_denial(site: Site) -> None:
     shards = 2 if "cluster" in site.base_url else 1
     async with asyncio.timeout(WAIT_TIMEOUT_S), create_app(site.url("producer"), shards) as app:
-        await (await app.task_by_name("notify").enqueue()).status()  # Counts the workers.
+        await (await app.task_by_name("notify").aenqueue()).astatus()  # Counts the workers.
         async with start_worker(
             site.url("worker"), app="tests.integration.acl.tasks:app", SHARDS=str(shards)
         ) as worker:
@@ -160,12 +160,12 @@ def test_producer_follows_redirects_and_waits_for_a_replica() -> None:
         site = Site([*cluster.servers], cluster.url, has_module=False)
         create_users(site.servers, "")
         with create_app(site.url("producer"), durability="replicated") as app:
-            job = app.task_by_name("notify").enqueue_sync()
+            job = app.task_by_name("notify").enqueue()
             move = cluster.begin_move(keys.base)
             move.migrate(move.remaining())
             assert app.session.sync.command("HLEN", keys.job(job.job_id), key=keys.base)
             move.finish()
-            assert not app.task_by_name("notify").options(job_id=job.job_id).enqueue_sync().is_new
+            assert not app.task_by_name("notify").options(job_id=job.job_id).enqueue().is_new
         assert "cmdstat_asking" in move.target.info("commandstats")
         assert site.denials() == []
 
@@ -177,8 +177,8 @@ def test_producer_stores_declared_limits() -> None:
         with create_app(site.url("producer")) as app:
             own: LaneLimitOptions = {"rate": "1/s", "concurrency": 1, "max_backlog": 1}
             app.limits("mail", concurrency=5, rate="5/s", lane_rate="2/s", max_backlog=9, lanes={"acme": own})
-            app.task_by_name("notify").enqueue_sync()
-            assert app.jobs_sync("mail").get_limits().declared == app.declared_limits["mail"].queue
+            app.task_by_name("notify").enqueue()
+            assert app.jobs("mail").get_limits().declared == app.declared_limits["mail"].queue
         assert site.denials() == []
 
 
@@ -188,8 +188,8 @@ def test_producer_waits_for_fsync() -> None:
         site = Site([server], server.url, has_module=False)
         create_users(site.servers, "")
         with create_app(site.url("producer"), durability="fsync") as app:
-            job = app.task_by_name("notify").enqueue_sync()
-            assert not app.task_by_name("notify").options(job_id=job.job_id).enqueue_sync().is_new
+            job = app.task_by_name("notify").enqueue()
+            assert not app.task_by_name("notify").options(job_id=job.job_id).enqueue().is_new
         assert site.denials() == []
 
 
@@ -233,7 +233,7 @@ def test_command_is_denied_below_its_role(restricted: Site, command: str, lowest
 @pytest.mark.parametrize(("namespace", "queue"), [("shop", "bills"), ("other", "mail"), ("", "mail")])
 def test_other_queues_are_denied(restricted: Site, role: str, namespace: str, queue: str) -> None:
     with EchoMQ(restricted.url(role), namespace=namespace) as app, pytest.raises(NoPermissionError):
-        app.jobs_sync(queue).enqueue(b"x")
+        app.jobs(queue).enqueue(b"x")
 
 
 def test_queue_rules_cover_every_shard_and_no_similar_queue(restricted: Site) -> None:
@@ -251,8 +251,8 @@ def test_queue_rules_cover_every_shard_and_no_similar_queue(restricted: Site) ->
 
 def test_producer_can_drain_its_queue_as_the_guide_warns(restricted: Site) -> None:
     with EchoMQ(restricted.url("producer"), namespace="shop") as app:
-        app.jobs_sync("mail").enqueue(b"x")
-        assert app.jobs_sync("mail").drain().count == 1
+        app.jobs("mail").enqueue(b"x")
+        assert app.jobs("mail").drain().count == 1
 
 
 def test_default_rules_work_in_an_acl_file_and_without_access_to_the_module(tmp_path: Path, module: str) -> None:
@@ -264,8 +264,8 @@ def test_default_rules_work_in_an_acl_file_and_without_access_to_the_module(tmp_
             valkey_server("--aclfile", str(tmp_path / "users.acl"), *arguments) as server,
             EchoMQ(server.url.replace("://", "://producer:secret@")) as app,
         ):
-            app.jobs_sync("mail").enqueue(b"x")
-            assert app.jobs_sync("mail").counts().by_name[CountName.PENDING] == 1
+            app.jobs("mail").enqueue(b"x")
+            assert app.jobs("mail").counts().by_name[CountName.PENDING] == 1
 
 
 def test_applying_rules_replaces_permissions_and_keeps_the_password(server: RealServer) -> None:

@@ -134,8 +134,8 @@ def test_counts_calls(module: str) -> None:
     with valkey_server("--loadmodule", module, persistent=True) as server:
         assert run_doctor(server.url)["calls"].facts == {"by_module": 0, "by_script": 0}
         with EchoMQ(server.url) as app:
-            app.jobs_sync("mail").enqueue(b"x")
-            app.jobs_sync("mail").claim(lease_ms=1000)
+            app.jobs("mail").enqueue(b"x")
+            app.jobs("mail").claim(lease_ms=1000)
         finding = run_doctor(server.url)["calls"]
     assert (finding.level, finding.facts["by_module"]) == (Level.OK, 2)
     assert finding.facts["by_script"], "leasing the node id uses a script"

@@ -36,9 +36,9 @@ async def test_top_and_workers_show_what_is_running(app: EchoMQ) -> None:
         if wait:
             await release.wait()
 
-    await send.enqueue(wait=False)
-    running = await send.enqueue(wait=True)
-    await app.jobs("reports").enqueue(b"x", lane="acme")
+    await send.aenqueue(wait=False)
+    running = await send.aenqueue(wait=True)
+    await app.ajobs("reports").enqueue(b"x", lane="acme")
     # The commands block the event loop, so the worker's report and lease must last.
     worker = Worker(app, options=WorkerOptions(concurrency=1))
     async with asyncio.timeout(WAIT_TIMEOUT_S), running_worker(worker):
@@ -62,7 +62,7 @@ async def test_top_and_workers_show_what_is_running(app: EchoMQ) -> None:
 
 def test_live_view_fits_the_screen_and_survives_an_outage(app: EchoMQ) -> None:
     for number in range(30):
-        app.jobs_sync(f"queue{number:02}").enqueue(b"x")
+        app.jobs(f"queue{number:02}").enqueue(b"x")
     with mock.patch.object(SyncInspector, "workers", side_effect=[[], DisconnectedError("gone"), KeyboardInterrupt]):
         result = cli("top --interval 0.1", terminal=True, LINES="20", COLUMNS="80", TERM="xterm")
     assert "and 18 more" in result.stdout
@@ -70,14 +70,14 @@ def test_live_view_fits_the_screen_and_survives_an_outage(app: EchoMQ) -> None:
 
 
 def test_why_prints_reasons_with_hints(app: EchoMQ) -> None:
-    job_id = app.jobs_sync("mail").enqueue(b"x", lane="acme").job_id
-    app.lanes_sync("mail").pause("acme")
+    job_id = app.jobs("mail").enqueue(b"x", lane="acme").job_id
+    app.lanes("mail").pause("acme")
     assert "echomq lane resume mail acme" in cli(f"job why {job_id}").stdout
     cli("job why JOB0NgWefAEJfs", code=ExitCode.PRECONDITION_FAILED)
 
 
 def test_dead_jobs_are_removed_by_group_after_confirmation(app: EchoMQ) -> None:
-    jobs = app.jobs_sync("mail")
+    jobs = app.jobs("mail")
     for error in ("OSError: port 1", "OSError: port 2", "KeyError: 'a'"):
         jobs.enqueue(b"x")
         job = jobs.claim(lease_ms=60_000)
@@ -97,8 +97,8 @@ def test_dead_jobs_are_removed_by_group_after_confirmation(app: EchoMQ) -> None:
 
 
 def test_why_reports_the_state_of_a_workflow_and_not_that_of_its_row(app: EchoMQ) -> None:
-    handle = app.task_by_name("send").step().enqueue_sync(name="mailing")
-    handle.cancel_sync()
+    handle = app.task_by_name("send").step().enqueue(name="mailing")
+    handle.cancel()
     headline = cli(f"job why {handle.workflow_id}").stdout.splitlines()[0]
     assert "mailing" in headline
     assert headline.endswith("cancelled")

@@ -24,14 +24,14 @@ def define_no_result(app: EchoMQ, queue: str) -> Task[..., None]:
 
 
 def claim_one(app: EchoMQ, queue: str) -> Claimed:
-    taken = app.jobs_sync(queue).take(lease_ms=LEASE_MS, size=1)
+    taken = app.jobs(queue).take(lease_ms=LEASE_MS, size=1)
     assert isinstance(taken, Taken)
     return taken.jobs[0]
 
 
 def run_ready_jobs(app: EchoMQ, queue: str) -> int:
     """Run and complete all pending jobs, and return their number."""
-    jobs = app.jobs_sync(queue)
+    jobs = app.jobs(queue)
     done = 0
     while isinstance(taken := jobs.take(lease_ms=LEASE_MS, size=1000), Taken) and taken.jobs:
         for job in taken.jobs:

@@ -34,7 +34,7 @@ def test_successive_event_loops_leak_nothing(server: RealServer) -> None:
         "from echomq import EchoMQ\n"
         "logging.getLogger('asyncio').setLevel(logging.ERROR)\n"  # Ignore slow-callback warnings.
         "app = EchoMQ(sys.argv[1])\n"
-        "jobs = app.jobs('loops')\n"
+        "jobs = app.ajobs('loops')\n"
         "async def once(): await jobs.enqueue(b'x')\n"
         "asyncio.run(once())\n"
         "files = len(os.listdir('/proc/self/fd'))\n"
@@ -49,7 +49,7 @@ def test_shared_by_event_loops_in_several_threads(server: RealServer) -> None:
     results: list[object] = []
 
     async def enqueue() -> None:
-        results.extend(await asyncio.gather(*(app.jobs("threads").enqueue(b"x") for _ in range(50))))
+        results.extend(await asyncio.gather(*(app.ajobs("threads").enqueue(b"x") for _ in range(50))))
 
     threads = [threading.Thread(target=lambda: asyncio.run(enqueue())) for _ in range(4)]
     for thread in threads:
@@ -61,20 +61,20 @@ def test_shared_by_event_loops_in_several_threads(server: RealServer) -> None:
 
 
 async def test_async_and_sync_calls_fail_after_aclose(server: RealServer) -> None:
-    app = await EchoMQ(server.url).open()
-    jobs, jobs_sync = app.jobs("closed"), app.jobs_sync("closed")
+    app = await EchoMQ(server.url).aopen()
+    jobs, sync_jobs = app.ajobs("closed"), app.jobs("closed")
     await jobs.enqueue(b"x")
     await app.aclose()
     await app.aclose()
     with pytest.raises(ClosedError, match="Reopen it"):
         await jobs.enqueue(b"x")
     with pytest.raises(ClosedError, match="Reopen it"):
-        jobs_sync.enqueue(b"x")
+        sync_jobs.enqueue(b"x")
 
 
 async def test_sync_close_also_closes_async_connections(server: RealServer) -> None:
     app = EchoMQ(server.url)
-    jobs = app.jobs("closed")
+    jobs = app.ajobs("closed")
     await jobs.enqueue(b"x")
     await asyncio.to_thread(app.close)
     with pytest.raises(ClosedError, match="Reopen it"):
@@ -91,32 +91,32 @@ def test_tasks_work_after_reopening(server: RealServer) -> None:
     async def main(number: int) -> None:
         for _ in range(2):  # Also reopen within the same loop.
             async with app, Worker(app):
-                assert await (await double.enqueue(number)).result(timeout=30) == 2 * number
+                assert await (await double.aenqueue(number)).aresult(timeout=30) == 2 * number
             with pytest.raises(ClosedError):
-                await double.enqueue(number)
+                await double.aenqueue(number)
 
     for number in range(2):
         asyncio.run(main(number))
         with app:
-            handle = double.enqueue_sync(number)
-            assert handle.status_sync().state is JobState.PENDING
+            handle = double.enqueue(number)
+            assert handle.status().state is JobState.PENDING
             with pytest.raises(ResultTimeoutError):
-                handle.result_sync(timeout=0.01)
-            handle.cancel_sync()
+                handle.result(timeout=0.01)
+            handle.cancel()
         with pytest.raises(ClosedError):
-            double.enqueue_sync(number)
+            double.enqueue(number)
 
 
 def test_concurrent_reopening_from_threads(server: RealServer) -> None:
     app = EchoMQ(server.url)
-    jobs = app.jobs_sync("opened")
+    jobs = app.jobs("opened")
     jobs.enqueue(b"x")
     app.close()
     barrier = threading.Barrier(8)
 
     def enter() -> int:
         barrier.wait(30)
-        return app.open_sync().jobs_sync("opened").counts()["pending"]
+        return app.open().jobs("opened").counts()["pending"]
 
     with ThreadPoolExecutor(8) as threads:
         assert set(threads.map(lambda _: enter(), range(8))) == {1}
@@ -127,17 +127,17 @@ def test_reopening_reattaches_to_embedded_server(tmp_path: Path) -> None:
     app = EchoMQ(home=tmp_path, environ={})
     for _ in range(2):
         with app:
-            assert app.jobs_sync("q").counts()["pending"] == 0
+            assert app.jobs("q").counts()["pending"] == 0
 
 
 def test_reopening_with_a_fixed_node_id_never_repeats_job_ids(server: RealServer) -> None:
     app = EchoMQ(server.url, node_id=7)
     with app:
-        first_session, first_id = app.session, app.jobs_sync("q").mint()
+        first_session, first_id = app.session, app.jobs("q").mint()
     with app:
         assert app.session is not first_session
         assert app.session.node_lease is first_session.node_lease, "a new minter could repeat ids within a millisecond"
-        assert app.jobs_sync("q").mint() > first_id
+        assert app.jobs("q").mint() > first_id
 
 
 def test_reply_timeout_limits_the_wait_for_an_unreachable_server() -> None:
@@ -150,7 +150,7 @@ def test_reply_timeout_limits_the_wait_for_an_unreachable_server() -> None:
 
         for attempts in (1, 2, 3):
             with pytest.raises(ConnectionFailedError):
-                task.enqueue_sync()
+                task.enqueue()
             (node,) = app.session.sync.connector()._nodes.values()
             assert node.backoff.failures == attempts
 
@@ -158,23 +158,23 @@ def test_reply_timeout_limits_the_wait_for_an_unreachable_server() -> None:
 def test_url_from_argument_options_or_environment(server: RealServer) -> None:
     options = ConnectionOptions(url=server.url)
     with EchoMQ(connection=options) as app:
-        assert app.jobs_sync("q").counts()["pending"] == 0
+        assert app.jobs("q").counts()["pending"] == 0
     with EchoMQ(environ={"ECHOMQ_URL": server.url}) as app:
-        assert app.jobs_sync("q").counts()["pending"] == 0
+        assert app.jobs("q").counts()["pending"] == 0
     with EchoMQ(server.url) as app:
-        assert app.jobs_sync("q").counts()["pending"] == 0
+        assert app.jobs("q").counts()["pending"] == 0
     with pytest.raises(InvalidOptionError, match="either EchoMQ or ConnectionOptions"):
         EchoMQ(server.url, connection=options)
 
 
 def test_open_raises_if_unreachable(tmp_path: Path) -> None:
     with pytest.raises(DisconnectedError):
-        EchoMQ(f"unix://{tmp_path}/nobody.sock").open_sync()
+        EchoMQ(f"unix://{tmp_path}/nobody.sock").open()
 
 
 def test_failed_open_detaches_from_embedded_server(tmp_path: Path) -> None:
     with EchoMQ(home=tmp_path, environ={}) as app:
-        assert app.jobs_sync("q").counts()["pending"] == 0
+        assert app.jobs("q").counts()["pending"] == 0
         other = ConnectionOptions(version="echomq:9.0.0", accepted_versions=("echomq:9.*",))
         with pytest.raises(ProtocolVersionError), EchoMQ(connection=other, home=tmp_path, environ={}):
             pass
@@ -183,7 +183,7 @@ def test_failed_open_detaches_from_embedded_server(tmp_path: Path) -> None:
 
 async def test_cancelled_open_detaches_from_embedded_server(tmp_path: Path) -> None:
     async with EchoMQ(home=tmp_path, environ={}) as app:  # Keep the server running so that attaching is fast.
-        assert (await app.jobs("q").counts())["pending"] == 0
+        assert (await app.ajobs("q").counts())["pending"] == 0
         for _ in range(20):
             opening = asyncio.ensure_future(EchoMQ(home=tmp_path, environ={}).__aenter__())
             await asyncio.sleep(0)
@@ -196,7 +196,7 @@ async def test_cancelled_open_detaches_from_embedded_server(tmp_path: Path) -> N
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_works_in_forked_children(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
-        jobs = app.jobs_sync("forks")
+        jobs = app.jobs("forks")
         jobs.enqueue(b"parent")
         children = []
         for _ in range(4):
@@ -234,7 +234,7 @@ def test_rejects_invalid_url(url: str) -> None:
 def test_restarts_embedded_server_after_daemon_is_killed(tmp_path: Path) -> None:
     options = ConnectionOptions(reconnect_delay=60, max_reconnect_delay=60)  # Give up after one attempt.
     with EchoMQ(connection=options, home=tmp_path, environ={}) as app:
-        jobs = app.jobs_sync("q")
+        jobs = app.jobs("q")
         jobs.enqueue(b"before")
         with app.session.create_sync_connector() as client:
             assert client.command("WAITAOF", 1, 0, 5000) == [1, 0]

@@ -19,13 +19,13 @@ from tests.support.servers import RealServer, valkey_server
 async def test_connect_and_close(server: RealServer) -> None:
     async with saturated_executor():
         app = EchoMQ(server.url)
-        assert isinstance(await app.jobs("busy").enqueue(b"x"), Enqueued)
+        assert isinstance(await app.ajobs("busy").enqueue(b"x"), Enqueued)
         await app.aclose()
 
 
 async def test_aclose_after_sync_use(server: RealServer) -> None:
     app = EchoMQ(server.url)
-    app.jobs_sync("busy").enqueue(b"x")
+    app.jobs("busy").enqueue(b"x")
     async with saturated_executor():
         await app.aclose()
 
@@ -33,13 +33,13 @@ async def test_aclose_after_sync_use(server: RealServer) -> None:
 async def test_hostname_resolution() -> None:
     with valkey_server(tcp=True) as server:
         async with saturated_executor(), EchoMQ(f"valkey://localhost:{server.port}") as app:
-            assert isinstance(await app.jobs("busy").enqueue(b"x"), Enqueued)
+            assert isinstance(await app.ajobs("busy").enqueue(b"x"), Enqueued)
 
 
 async def test_call_times_out_without_server() -> None:
     app = EchoMQ("unix:///nowhere", connection=ConnectionOptions(reply_timeout=0.05))
     async with saturated_executor():
-        for call in (app.jobs("busy").counts(), app.jobs("busy").enqueue(b"x")):
+        for call in (app.ajobs("busy").counts(), app.ajobs("busy").enqueue(b"x")):
             with pytest.raises(DisconnectedError):
                 await call
         await app.aclose()

@@ -108,17 +108,17 @@ async def test_enqueue_waits_for_the_replica_without_delaying_other_calls(
         with pair.lagging():
             enqueue = asyncio.ensure_future(call(task, "enqueue", 1, is_sync=is_sync))
             await asyncio.to_thread(wait_until, pair.is_waiting, "the wait")
-            assert (await app.jobs(queue).counts())["pending"] == 2
+            assert (await app.ajobs(queue).counts())["pending"] == 2
             await asyncio.to_thread(claim_one, app, queue)
             assert not enqueue.done()
         handle = await enqueue
-        assert execute(pair.replica, "EXISTS", app.jobs(queue).keys.job(handle.job_id).decode()) == 1
+        assert execute(pair.replica, "EXISTS", app.ajobs(queue).keys.job(handle.job_id).decode()) == 1
 
 
 async def test_workflow_submission_waits_for_the_replica(pair: Pair, queue: str) -> None:
     async with EchoMQ(pair.primary.url, durability=REPLICATED) as app:
         await warm_up(app, queue, is_sync=False)
-        workflows = app.workflows(queue)
+        workflows = app.aworkflows(queue)
         with pair.lagging():
             submit = asyncio.ensure_future(workflows.submit(WORKFLOW, [step(1, queue=queue)], name="w", retention_ms=0))
             await asyncio.to_thread(wait_until, pair.is_waiting, "the wait")
@@ -136,20 +136,20 @@ async def test_step_is_not_sent_to_another_queue_before_its_release_is_confirmed
     async with EchoMQ(pair.primary.url) as plain, EchoMQ(pair.primary.url, durability=REPLICATED) as app:
         await warm_up(app, queue, is_sync=is_sync)
         steps = [step(1, queue=queue), step(2, 0, queue=queue), step(3, 1, queue=other)]
-        await plain.workflows(queue).submit(WORKFLOW, steps, name="w", retention_ms=0)
+        await plain.aworkflows(queue).submit(WORKFLOW, steps, name="w", retention_ms=0)
 
         async def finish_step_and_pump() -> None:
             claimed = claim_one(plain, queue)
-            await plain.jobs(queue).complete(claimed.job_id, claimed.token)
-            await (asyncio.to_thread(app.workflows_sync(queue).pump) if is_sync else app.workflows(queue).pump())
+            await plain.ajobs(queue).complete(claimed.job_id, claimed.token)
+            await (asyncio.to_thread(app.workflows(queue).pump) if is_sync else app.aworkflows(queue).pump())
 
         with pair.lagging():
             await finish_step_and_pump()  # The second step is on the same shard, so that needs no confirmation.
             pumping = asyncio.ensure_future(finish_step_and_pump())
             await asyncio.to_thread(wait_until, pair.is_waiting, "the wait")
-            assert execute(pair.primary, "ZCARD", plain.jobs(other).keys.pending.decode()) == 0
+            assert execute(pair.primary, "ZCARD", plain.ajobs(other).keys.pending.decode()) == 0
         await pumping
-        assert execute(pair.primary, "ZCARD", plain.jobs(other).keys.pending.decode()) == 1
+        assert execute(pair.primary, "ZCARD", plain.ajobs(other).keys.pending.decode()) == 1
 
 
 @both
@@ -158,11 +158,11 @@ async def test_enqueue_is_confirmed_along_with_a_repeated_registration(
 ) -> None:
     monkeypatch.setattr(registrar, "_INTERVAL_S", 0)
     async with EchoMQ(pair.primary.url, durability=REPLICATED, enqueue_retry_timeout=0) as app:
-        task, jobs = define_double(app, queue), app.jobs(queue)
+        task, jobs = define_double(app, queue), app.ajobs(queue)
         handles = [await call(task, "enqueue", number, is_sync=is_sync) for number in range(3)]
         assert execute(pair.replica, "EXISTS", *(jobs.keys.job(handle.job_id).decode() for handle in handles)) == 3
         assert execute(pair.primary, "EXISTS", jobs.keys.barrier.decode()) == 0
-        assert queue in await app.inspector().queues()
+        assert queue in await app.ainspector().queues()
 
 
 @both
@@ -177,7 +177,7 @@ async def test_concurrent_enqueues_share_a_wait(pair: Pair, queue: str, is_sync:
             await asyncio.to_thread(wait_until, pair.is_waiting, "the wait")
         handles = await calls
         assert pair.waits() - before <= callers // 2
-        rows = await app.jobs(queue).get_jobs([handle.job_id for handle in handles])
+        rows = await app.ajobs(queue).get_jobs([handle.job_id for handle in handles])
         arguments = [app.registry.decode(row.payload).to_call_args({})[1] for row in rows if isinstance(row, StoredJob)]
         assert arguments == [{"number": number} for number in range(callers)]
 
@@ -189,11 +189,11 @@ async def test_unconfirmed_write_has_an_unknown_outcome(
 ) -> None:
     async with EchoMQ(pair.primary.url, durability=IMPATIENT, enqueue_retry_timeout=0) as app:
         task = await warm_up(app, queue, is_sync=is_sync)
-        job_id = await app.jobs(queue).mint()
+        job_id = await app.ajobs(queue).mint()
         with pair.lagging():
             if is_duplicate:  # Then the durable connection has no unreplicated write of its own.
                 async with EchoMQ(pair.primary.url) as other:
-                    await other.jobs(queue).enqueue(b"x", job_id=job_id)
+                    await other.ajobs(queue).enqueue(b"x", job_id=job_id)
             with pytest.raises(OutcomeUnknownError) as caught:
                 await call(task.options(job_id=job_id), "enqueue", 1, is_sync=is_sync)
         assert caught.value.job_id == str(job_id)
@@ -209,7 +209,7 @@ async def test_enqueue_rides_out_a_missing_replica(pair: Pair, queue: str, is_sy
             await asyncio.to_thread(wait_until, lambda: pair.waits() >= before + 3, "a retry")
             assert not enqueue.done()
         assert (await enqueue).is_new
-        assert (await app.jobs(queue).counts())["pending"] == 2
+        assert (await app.ajobs(queue).counts())["pending"] == 2
 
 
 @both
@@ -223,7 +223,7 @@ async def test_connection_lost_during_the_wait_is_retried(pair: Pair, queue: str
             await asyncio.to_thread(wait_until, pair.is_waiting, "the next wait")
             assert not enqueue.done()
         assert (await enqueue).is_new
-        assert (await app.jobs(queue).counts())["pending"] == 2
+        assert (await app.ajobs(queue).counts())["pending"] == 2
 
 
 @both
@@ -241,7 +241,7 @@ async def test_unavailable_level_is_rejected_before_writing(
             with pytest.raises(DurabilityError) as caught:
                 await call(task, method, argument, is_sync=is_sync)
             assert isinstance(caught.value, NotEnoughReplicasError) == (problem == "no-replica")
-    assert (await app.jobs(queue).counts())["pending"] == 0
+    assert (await app.ajobs(queue).counts())["pending"] == 0
 
 
 @both
@@ -270,7 +270,7 @@ async def test_fsync_requires_the_always_policy(queue: str, resp: int, is_sync: 
                     await call(task, "enqueue", 1, is_sync=is_sync)
             execute(server, "CONFIG", "SET", "appendfsync", "always")
             await call(task, "enqueue", 1, is_sync=is_sync)
-            assert (await app.jobs(queue).counts())["pending"] == 1
+            assert (await app.ajobs(queue).counts())["pending"] == 1
 
 
 @both
@@ -284,7 +284,7 @@ async def test_fsync_trusts_a_server_without_config(queue: str, is_sync: bool) -
 
 def test_embedded_server_supports_fsync(tmp_path: Path) -> None:
     with EchoMQ(embedded=True, home=tmp_path, environ={}, durability="fsync", enqueue_retry_timeout=PATIENT) as app:
-        assert define_double(app, "q").enqueue_sync(1).is_new
+        assert define_double(app, "q").enqueue(1).is_new
         [socket_path] = (path for path in tmp_path.rglob("*") if path.is_socket())
         with RawConnection(str(socket_path)) as connection:
             assert connection.execute("CONFIG", "GET", "appendfsync") == [b"appendfsync", b"always"]
@@ -294,9 +294,9 @@ def test_test_helpers_ignore_the_level(server: RealServer, queue: str) -> None:
     app = EchoMQ("valkey://example.invalid", durability="replicated")
     task = define_double(app, queue)
     with memory_app(app):
-        assert task.enqueue_sync(1).is_new
+        assert task.enqueue(1).is_new
     with server_app(server.url, app):
-        assert task.enqueue_sync(1).is_new
+        assert task.enqueue(1).is_new
 
 
 def test_invalid_settings_are_rejected() -> None:
@@ -310,7 +310,7 @@ def test_invalid_settings_are_rejected() -> None:
 
 def test_rolled_back_claim_reissues_its_token_but_completes_once(pair: Pair, queue: str) -> None:
     with EchoMQ(pair.primary.url) as app:
-        jobs, lanes = app.jobs_sync(queue), app.lanes_sync(queue)
+        jobs, lanes = app.jobs(queue), app.lanes(queue)
         lanes.set_limits("a", concurrency=1)
         job_id = jobs.enqueue(b"x", lane="a").job_id
         jobs.enqueue_many([b"y", b"z"], lane="a")
@@ -331,7 +331,7 @@ def test_rolled_back_claim_reissues_its_token_but_completes_once(pair: Pair, que
 
 def test_rolled_back_completion_runs_again_after_the_lease(pair: Pair, queue: str) -> None:
     with EchoMQ(pair.primary.url) as app:
-        jobs = app.jobs_sync(queue)
+        jobs = app.jobs(queue)
         job_id = jobs.enqueue(b"x").job_id
         first = claim_one(app, queue)
         jobs.extend(job_id, first.token, lease_ms=1)
@@ -360,7 +360,7 @@ async def test_worker_that_claims_its_own_rolled_back_job_completes_it_once(pair
         async def has_started(count: int) -> bool:
             return len(attempts) == count
 
-        handle = await hold.enqueue()
+        handle = await hold.aenqueue()
         async with contextlib.AsyncExitStack() as stack:
             with pair.rolled_back():
                 await stack.enter_async_context(running_worker(Worker(app, [queue], options=fast_options(lease=600))))
@@ -368,7 +368,7 @@ async def test_worker_that_claims_its_own_rolled_back_job_completes_it_once(pair
                 await eventually(lambda: has_started(1))
             await eventually(lambda: has_started(2))
             finish.set()
-            assert await handle.result(timeout=PATIENT) == 1
+            assert await handle.aresult(timeout=PATIENT) == 1
         assert attempts == [1, 1]
-        await wait_for_counts(app.jobs(queue), pending=0, active=0, dead=0)
-        assert execute(pair.primary, "HGET", app.jobs(queue).keys.base.decode() + "metrics:completed", "count") == b"1"
+        await wait_for_counts(app.ajobs(queue), pending=0, active=0, dead=0)
+        assert execute(pair.primary, "HGET", app.ajobs(queue).keys.base.decode() + "metrics:completed", "count") == b"1"

@@ -84,13 +84,13 @@ def app_behind(*scripts: Script, timeout: float = PATIENT) -> Iterator[EchoMQ]:
 
 async def call(target: Any, method: str, *args: object, is_sync: bool) -> Any:
     if is_sync:
-        return await asyncio.to_thread(getattr(target, f"{method}_sync"), *args)
-    return await getattr(target, method)(*args)
+        return await asyncio.to_thread(getattr(target, method), *args)
+    return await getattr(target, f"a{method}")(*args)
 
 
 def stored(app: EchoMQ, queue: str) -> int:
-    counts = app.jobs_sync(queue).counts()
-    return counts["pending"] + counts["schedule"] + app.lanes_sync(queue).depth("a")
+    counts = app.jobs(queue).counts()
+    return counts["pending"] + counts["schedule"] + app.lanes(queue).depth("a")
 
 
 Enqueue = Callable[[Callable[..., Awaitable[Any]], Task[..., Any]], Awaitable[Any]]
@@ -124,7 +124,7 @@ async def test_every_path_enqueues_each_job_once(
     handles: list[JobHandle[int]] = result if isinstance(result, list) else [result]
     assert all(handle.is_new for handle in handles)
     assert len({handle.job_id for handle in handles}) == stored(app, queue) == count
-    assert app.jobs_sync(queue).get_job(handles[-1].job_id).payload  # type: ignore[union-attr]
+    assert app.jobs(queue).get_job(handles[-1].job_id).payload  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize("code", ["LOADING", "MASTERDOWN", "BUSY", "NOREPLICAS"])
@@ -133,7 +133,7 @@ def test_transient_error_replies_are_retried_with_a_warning(
 ) -> None:
     replies = iter([f"-{code} rejected by the test\r\n".encode()] * 2)
     with app_behind(proxy(server, lambda forward: next(replies, None) or forward())) as producer:
-        assert define_double(producer, queue).enqueue_sync(1).is_new
+        assert define_double(producer, queue).enqueue(1).is_new
     assert stored(app, queue) == 1
     assert any(record.levelname == "WARNING" and code in record.getMessage() for record in caplog.records)
 
@@ -142,7 +142,7 @@ def test_transient_error_replies_are_retried_with_a_warning(
 def test_steps_before_the_enqueue_are_retried(server: RealServer, app: EchoMQ, queue: str, step: bytes) -> None:
     faulty = proxy(server, lose_reply, when=lambda command: any(arg.endswith(step) for arg in command))
     with app_behind(faulty, proxy(server)) as producer:
-        assert define_double(producer, queue).options(expires_in=600).enqueue_sync(1).is_new
+        assert define_double(producer, queue).options(expires_in=600).enqueue(1).is_new
     assert stored(app, queue) == 1
 
 
@@ -163,11 +163,11 @@ async def test_completed_first_copy_is_not_enqueued_again(
 
 
 def test_only_the_missing_jobs_of_a_batch_are_resent(server: RealServer, app: EchoMQ, queue: str) -> None:
-    jobs = app.jobs_sync(queue)
+    jobs = app.jobs(queue)
     ours, foreign, missing = jobs.mint_many(3)
     jobs.enqueue_many([NewJob(ours, b"raw"), NewJob(foreign, b"another job")])
     with app_behind(proxy(server, lose_request), proxy(server)) as producer:
-        verdicts = producer.jobs_sync(queue).enqueue_many([NewJob(id_, b"raw") for id_ in (ours, foreign, missing)])
+        verdicts = producer.jobs(queue).enqueue_many([NewJob(id_, b"raw") for id_ in (ours, foreign, missing)])
     assert verdicts == [Enqueued(ours), Duplicate(foreign), Enqueued(missing)]
     assert stored(app, queue) == 3
 
@@ -177,11 +177,11 @@ def test_collision_is_detected_despite_a_lost_reply(server: RealServer, app: Ech
 
     def take_id(command: list[bytes]) -> bool:
         if is_enqueue(command):
-            taken.append(app.jobs_sync(queue).enqueue(b"another job", job_id=JobId(command[-2])).job_id)
+            taken.append(app.jobs(queue).enqueue(b"another job", job_id=JobId(command[-2])).job_id)
         return is_enqueue(command)
 
     with app_behind(proxy(server, lose_reply, when=take_id), proxy(server)) as producer:
-        verdict = producer.jobs_sync(queue).enqueue(b"raw")
+        verdict = producer.jobs(queue).enqueue(b"raw")
     assert type(verdict) is Enqueued
     assert verdict.job_id not in taken
     assert stored(app, queue) == 2
@@ -197,14 +197,14 @@ async def test_outcome_stays_unknown_if_later_tries_are_rejected(
         with pytest.raises(OutcomeUnknownError) as caught:
             await call(define_double(producer, queue), "enqueue", 1, is_sync=is_sync)
         await producer.aclose()
-    assert not define_double(app, queue).options(job_id=str(caught.value.job_id)).enqueue_sync(1).is_new
+    assert not define_double(app, queue).options(job_id=str(caught.value.job_id)).enqueue(1).is_new
     assert stored(app, queue) == 1
 
 
 def test_batch_outcome_stays_unknown_if_later_tries_are_rejected(server: RealServer, queue: str) -> None:
     scripts = proxy(server, lose_request), proxy(server, reject("OOM"))
     with app_behind(*scripts) as producer, pytest.raises(PartialEnqueueError) as caught:
-        define_double(producer, queue).enqueue_many_sync([(1,), (2,)])
+        define_double(producer, queue).enqueue_many([(1,), (2,)])
     assert isinstance(caught.value.cause, OutcomeUnknownError)
     assert len(caught.value.remaining) == 2
 
@@ -216,13 +216,13 @@ def test_rejection_is_raised_as_it_is(
     server: RealServer, queue: str, code: str, timeout: float, error: type[Exception]
 ) -> None:
     with app_behind(proxy(server, reject(code)), timeout=timeout) as producer, pytest.raises(error):
-        define_double(producer, queue).enqueue_sync(1)
+        define_double(producer, queue).enqueue(1)
 
 
 def test_zero_timeout_disables_retries(server: RealServer, app: EchoMQ, queue: str) -> None:
     with app_behind(proxy(server, lose_request), proxy(server), timeout=0) as producer:
         with pytest.raises(OutcomeUnknownError) as caught:
-            define_double(producer, queue).enqueue_sync(1)
+            define_double(producer, queue).enqueue(1)
         assert caught.value.job_id is not None
     assert stored(app, queue) == 0
 
@@ -242,9 +242,9 @@ def test_workflow_is_submitted_once(server: RealServer, app: EchoMQ, queue: str,
         return len(command) == 6 and command[4] == WORKFLOW
 
     with app_behind(proxy(server, FAULTS[fault], is_commit), proxy(server)) as producer:
-        assert producer.workflows_sync(queue).submit(WORKFLOW, [step(1, queue=queue)], name="w", retention_ms=1000)
+        assert producer.workflows(queue).submit(WORKFLOW, [step(1, queue=queue)], name="w", retention_ms=1000)
     assert stored(app, queue) == 1
-    assert queue in app.inspector_sync().queues()
+    assert queue in app.inspector().queues()
 
 
 @both
@@ -255,21 +255,21 @@ async def test_resent_unique_job_reports_the_holder(
 ) -> None:
     direct = define_double(app, queue).options(unique=True)
     if exists:
-        await direct.enqueue(1)
+        await direct.aenqueue(1)
     with app_behind(proxy(server, FAULTS[fault]), proxy(server)) as producer:
         handle = await call(define_double(producer, queue).options(unique=True), "enqueue", 1, is_sync=is_sync)
         await producer.aclose()
-    assert (handle.is_new, handle, stored(app, queue)) == (not exists, await direct.enqueue(1), 1)
+    assert (handle.is_new, handle, stored(app, queue)) == (not exists, await direct.aenqueue(1), 1)
 
 
 @pytest.mark.parametrize("meanwhile", ["completed", "debounced"])
 def test_resent_unique_job_is_not_enqueued_again(server: RealServer, app: EchoMQ, queue: str, meanwhile: str) -> None:
     unique = Unique() if meanwhile == "completed" else Unique(by=[], debounce=600)
     direct = define_double(app, queue).options(unique=unique)
-    then = partial(run_ready_jobs, app, queue) if meanwhile == "completed" else partial(direct.enqueue_sync, 2)
+    then = partial(run_ready_jobs, app, queue) if meanwhile == "completed" else partial(direct.enqueue, 2)
     with app_behind(proxy(server, partial(lose_reply, then=then)), proxy(server)) as producer:
-        handle = define_double(producer, queue).options(unique=unique).enqueue_sync(1)
+        handle = define_double(producer, queue).options(unique=unique).enqueue(1)
     assert handle.is_new
-    app.jobs_sync(queue).promote_now(handle.job_id)
+    app.jobs(queue).promote_now(handle.job_id)
     assert run_ready_jobs(app, queue) == (meanwhile == "debounced")
-    assert direct.handle(handle.job_id).result_sync() == (2 if meanwhile == "completed" else 4)
+    assert direct.handle(handle.job_id).result() == (2 if meanwhile == "completed" else 4)

@@ -11,7 +11,7 @@ from tests.support.servers import RealServer
 
 def test_flow_across_queues_can_be_added_again(server: RealServer) -> None:
     with EchoMQ(server.url, namespace="flows") as app:
-        books, pages = app.jobs_sync("books"), app.jobs_sync("pages")
+        books, pages = app.jobs("books"), app.jobs("pages")
         book, first, second = books.mint_many(3)
         flow = FlowJob(b"book", [FlowJob(b"page", queue="pages", job_id=page) for page in (first, second)], job_id=book)
         assert books.enqueue_flow(flow) == [Enqueued(book), Enqueued(first), Enqueued(second)]
@@ -25,7 +25,7 @@ def test_flow_across_queues_can_be_added_again(server: RealServer) -> None:
 @pytest.mark.parametrize("problem", ["repeated id", "too large", "invalid limit"])
 def test_invalid_flow_writes_nothing(server: RealServer, problem: str) -> None:
     with EchoMQ(server.url, namespace="flows") as app:
-        jobs = app.jobs_sync("rejected")
+        jobs = app.jobs("rejected")
         root = jobs.mint()
         children = {
             "repeated id": [FlowJob(b"x", job_id=root)],

@@ -35,9 +35,9 @@ def test_defining_tasks_imports_neither_client_nor_worker(server: RealServer) ->
 def test_producer_does_not_import_worker(server: RealServer) -> None:
     program = """
         import asyncio, echomq.contrib.sentry, echomq.observability.opentelemetry, echomq.workflows
-        ping.enqueue_sync().status_sync()
+        ping.enqueue().status()
         asyncio.run(ping.enqueue())
-        echomq.workflows.chain(ping.step()).enqueue_sync()
+        echomq.workflows.chain(ping.step()).enqueue()
     """
     assert not run(server, APP, program) & {"echomq.worker", "psutil"}
 
@@ -52,7 +52,7 @@ def test_django_producer_does_not_import_worker(server: RealServer) -> None:
         @task(name="ping")
         def ping() -> None: ...
         assert "echomq.client" not in sys.modules
-        ping.enqueue_sync()
+        ping.enqueue()
     """
     assert "echomq.worker" not in run(server, program)
 
@@ -63,7 +63,7 @@ def test_threads_that_race_to_first_use_share_one_session(server: RealServer) ->
         def use():
             barrier.wait()
             sessions.append(app.session)
-            ping.enqueue_sync()
+            ping.enqueue()
         threads = [threading.Thread(target=use) for _ in range(8)]
         for thread in threads: thread.start()
         for thread in threads: thread.join()
@@ -85,11 +85,11 @@ def test_child_forked_during_first_use_can_enqueue(server: RealServer) -> None:
 
         sys.addaudithook(pause_import)
         os.register_at_fork(before=forking.set)
-        threading.Thread(target=ping.enqueue_sync).start()
+        threading.Thread(target=ping.enqueue).start()
         importing.wait()
         if (pid := os.fork()) == 0:
             signal.alarm(30)
-            ping.enqueue_sync()
+            ping.enqueue()
             os._exit(0)
         assert os.waitpid(pid, 0)[1] == 0
     """

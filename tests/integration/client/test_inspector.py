@@ -46,12 +46,12 @@ def payload(task: str) -> bytes:
 
 
 def take_all(app: EchoMQ) -> list[Claimed]:
-    verdicts = [shard.take(lease_ms=HOUR_MS, size=1000) for shard in app.jobs_sync(QUEUE).shards()]
+    verdicts = [shard.take(lease_ms=HOUR_MS, size=1000) for shard in app.jobs(QUEUE).shards()]
     return [job for verdict in verdicts if isinstance(verdict, Taken) for job in verdict.jobs]
 
 
 def bury(app: EchoMQ, task: str, errors: list[str]) -> None:
-    jobs = app.jobs_sync(QUEUE)
+    jobs = app.jobs(QUEUE)
     jobs.enqueue_many([payload(task)] * len(errors))
     for job, error in zip(take_all(app), errors, strict=True):
         jobs.bury(job.job_id, job.token, error=error)
@@ -65,11 +65,11 @@ def pages(read: Callable[..., Any], *args: object, **options: object) -> list[An
 
 
 def test_runnable_counts_lanes_and_due_work_but_nothing_paused(app: EchoMQ) -> None:
-    jobs, inspector = app.jobs_sync(QUEUE), app.inspector_sync()
+    jobs, inspector = app.jobs(QUEUE), app.inspector()
     jobs.enqueue_many([b"x"] * 501, lane="acme")
     jobs.enqueue_many([b"x"] * 7, lane="suspended")
-    app.lanes_sync(QUEUE).pause("suspended")
-    now_ms = app.session_manager.now_ms_sync()
+    app.lanes(QUEUE).pause("suspended")
+    now_ms = app.session_manager.now_ms()
     jobs.enqueue_at(b"x", at_ms=now_ms - HOUR_MS)
     jobs.enqueue_at(b"x", at_ms=now_ms + HOUR_MS)
 
@@ -84,7 +84,7 @@ def test_runnable_counts_lanes_and_due_work_but_nothing_paused(app: EchoMQ) -> N
 
 
 def test_runnable_leaves_out_what_rate_limits_and_timed_pauses_hold_back(app: EchoMQ) -> None:
-    jobs, lanes, inspector = app.jobs_sync(QUEUE), app.lanes_sync(QUEUE), app.inspector_sync()
+    jobs, lanes, inspector = app.jobs(QUEUE), app.lanes(QUEUE), app.inspector()
     for lane in ("free", "limited", "resting"):
         jobs.enqueue_many([b"x"] * 50, lane=lane)
     lanes.set_limits("limited", rate=Rate(3, 1, burst=5))
@@ -100,12 +100,12 @@ def test_runnable_leaves_out_what_rate_limits_and_timed_pauses_hold_back(app: Ec
 
 @pytest.mark.parametrize(("limit", "newest_first"), [(1, False), (4, True), (17, False)])
 def test_pages_of_pending_jobs_cover_every_lane_once(app: EchoMQ, limit: int, newest_first: bool) -> None:
-    jobs, expected = app.jobs_sync(QUEUE), []
+    jobs, expected = app.jobs(QUEUE), []
     for lane, count in ((None, 4), ("a", 4), ("ab", 1), ("b", 6), ("é", 2)):
         ids = [verdict.job_id for verdict in jobs.enqueue_many([b"x"] * count, lane=lane)]
         expected += ids[::-1] if newest_first else ids
 
-    found = pages(app.inspector_sync().jobs, QUEUE, "pending", limit=limit, newest_first=newest_first)
+    found = pages(app.inspector().jobs, QUEUE, "pending", limit=limit, newest_first=newest_first)
 
     assert [job.record.job_id for page in found for job in page.jobs] == expected
     assert len(found) == -(-17 // limit)
@@ -113,11 +113,11 @@ def test_pages_of_pending_jobs_cover_every_lane_once(app: EchoMQ, limit: int, ne
 
 @pytest.mark.parametrize("limit", [1, 3])
 def test_lanes_are_listed_by_name_before_those_with_only_settings(app: EchoMQ, limit: int) -> None:
-    inspector = app.inspector_sync()
+    inspector = app.inspector()
     for lane in ("acme-2", "acme", "ac", "zoo", "acme-1"):
-        app.jobs_sync(QUEUE).enqueue(b"x", lane=lane)
+        app.jobs(QUEUE).enqueue(b"x", lane=lane)
     for lane in ("acme", "acme-0", "idle"):
-        app.lanes_sync(QUEUE).set_weight(lane, 5)
+        app.lanes(QUEUE).set_weight(lane, 5)
 
     found = [lane for page in pages(inspector.lanes, QUEUE, prefix="acme", limit=limit) for lane in page.lanes]
 
@@ -131,7 +131,7 @@ def test_lanes_are_listed_by_name_before_those_with_only_settings(app: EchoMQ, l
 
 
 def test_dead_jobs_are_retried_and_deleted_by_group(app: EchoMQ) -> None:
-    inspector, history = app.inspector_sync(), app.history_sync()
+    inspector, history = app.inspector(), app.history()
     bury(app, "charge", [f"LookupError: order {number} not found\n  File x" for number in range(4)])
     bury(app, "charge", ["KeyError: 'email'"] * 2)
     bury(app, "refund", ["LookupError: order 9 not found"])
@@ -156,7 +156,7 @@ def test_dead_jobs_are_retried_and_deleted_by_group(app: EchoMQ) -> None:
 
 
 async def test_why_follows_a_job_through_its_obstacles(app: EchoMQ) -> None:
-    jobs, lanes, inspector = app.jobs(QUEUE), app.lanes(QUEUE), app.inspector()
+    jobs, lanes, inspector = app.ajobs(QUEUE), app.alanes(QUEUE), app.ainspector()
 
     async def codes() -> list[str]:
         return [reason.code for reason in await inspector.why(job_id)]
@@ -164,7 +164,7 @@ async def test_why_follows_a_job_through_its_obstacles(app: EchoMQ) -> None:
     await jobs.enqueue(b"x", lane="acme")
     job_id = (await jobs.enqueue_in(b"x", delay_ms=HOUR_MS, lane="acme")).job_id
     assert await codes() == ["delayed"]
-    await jobs.reschedule(job_id, at_ms=await app.session_manager.now_ms() - HOUR_MS)
+    await jobs.reschedule(job_id, at_ms=await app.session_manager.anow_ms() - HOUR_MS)
     assert await codes() == ["no_worker", "overdue"]
     await jobs.promote_now(job_id)
     assert await codes() == ["no_worker", "jobs_ahead"]
@@ -188,15 +188,15 @@ async def test_why_follows_a_job_through_its_obstacles(app: EchoMQ) -> None:
 
 async def test_why_uses_what_workers_report(server: RealServer) -> None:
     app, release = EchoMQ(server.url, queue=QUEUE, namespace=next(_namespaces)), asyncio.Event()
-    inspector = app.inspector()
+    inspector = app.ainspector()
 
     @app.task(name="block")
     async def block() -> None:
         await release.wait()
 
     async with asyncio.timeout(WAIT_TIMEOUT_S), app:
-        running, waiting = await block.enqueue(), await block.enqueue()
-        unknown = await app.jobs(QUEUE).enqueue(payload("other"))
+        running, waiting = await block.aenqueue(), await block.aenqueue()
+        unknown = await app.ajobs(QUEUE).enqueue(payload("other"))
         async with running_worker(Worker(app, options=fast_options(concurrency=1, report_interval=0.5))):
             details = await reported_job(app, running.job_id)
             assert details.worker is not None
@@ -204,7 +204,7 @@ async def test_why_uses_what_workers_report(server: RealServer) -> None:
             assert (await inspector.why(waiting.job_id))[0].code == "workers_busy"
             assert (await inspector.why(unknown.job_id))[0].code == "unknown_task"
             release.set()
-            await waiting.result()
+            await waiting.aresult()
         assert [reason.code for reason in await inspector.why(running.job_id)] == ["completed"]
 
 
@@ -212,12 +212,12 @@ def test_lanes_that_span_shards_after_adding_some_are_listed_once(server: RealSe
     namespace, names = next(_namespaces), [f"lane{number}" for number in range(6)]
     for count in (1, 4):
         with EchoMQ(server.url, namespace=namespace, shards={QUEUE: count}) as app:
-            app.add_shards_sync(QUEUE, count)
+            app.add_shards(QUEUE, count)
             for name in names:
-                app.jobs_sync(QUEUE).enqueue(b"x", lane=name)
-                app.lanes_sync(QUEUE).set_weight(f"idle-{name}", 2)
+                app.jobs(QUEUE).enqueue(b"x", lane=name)
+                app.lanes(QUEUE).set_weight(f"idle-{name}", 2)
     with EchoMQ(server.url, namespace=namespace) as other:  # Does not declare the shards.
-        inspector = other.inspector_sync()
+        inspector = other.inspector()
         listed = [(lane.lane, lane.pending) for page in pages(inspector.lanes, QUEUE, limit=4) for lane in page.lanes]
         assert sorted(listed) == sorted([(name, 2) for name in names] + [(f"idle-{name}", 0) for name in names])
         assert [lane.pending for lane in inspector.backlog(QUEUE).largest_lanes] == [2] * 6

@@ -17,45 +17,45 @@ from tests.support.servers import RealServer
 
 async def test_status_tracks_job_lifecycle(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
-        handle = await define_double(app, queue).options(delay=3_600).enqueue(21)
-        scheduled = await handle.status()
+        handle = await define_double(app, queue).options(delay=3_600).aenqueue(21)
+        scheduled = await handle.astatus()
         assert scheduled.state is JobState.SCHEDULED
         assert scheduled.due_at_ms is not None
-        await app.jobs(queue).promote_now(handle.job_id)
-        assert (await handle.status()).state is JobState.PENDING
+        await app.ajobs(queue).promote_now(handle.job_id)
+        assert (await handle.astatus()).state is JobState.PENDING
         claimed = await asyncio.to_thread(claim_one, app, queue)
-        await app.jobs(queue).update_progress(claimed.job_id, b"half", token=claimed.token)
-        running = await asyncio.to_thread(handle.status_sync)
+        await app.ajobs(queue).update_progress(claimed.job_id, b"half", token=claimed.token)
+        running = await asyncio.to_thread(handle.status)
         assert (running.state, running.attempts, running.progress) == (JobState.ACTIVE, 1, b"half")
-        await app.jobs(queue).complete(claimed.job_id, claimed.token, result=b"42", result_ttl_ms=60_000)
-        assert str(await handle.status()) == "completed on attempt 1"
-        gone = await handle_for_missing_job(app, queue).status()
+        await app.ajobs(queue).complete(claimed.job_id, claimed.token, result=b"42", result_ttl_ms=60_000)
+        assert str(await handle.astatus()) == "completed on attempt 1"
+        gone = await handle_for_missing_job(app, queue).astatus()
         assert (gone.state, gone.state.is_terminal) == (JobState.ABSENT, True)
 
 
 def handle_for_missing_job(app: EchoMQ, queue: str) -> JobHandle[int]:
     task = app.registry.get("double")
-    return task.handle(app.jobs_sync(queue).mint())
+    return task.handle(app.jobs(queue).mint())
 
 
 async def test_cancel_deletes_pending_job_and_signals_active_job(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
         task = define_double(app, queue)
-        waiting, running = await task.options(lane="acme").enqueue(1), await task.enqueue(2)
-        assert isinstance(await waiting.cancel("not needed"), Cancelled)
-        assert isinstance(await waiting.cancel(), Gone)
+        waiting, running = await task.options(lane="acme").aenqueue(1), await task.aenqueue(2)
+        assert isinstance(await waiting.acancel("not needed"), Cancelled)
+        assert isinstance(await waiting.acancel(), Gone)
         claimed = await asyncio.to_thread(claim_one, app, queue)
-        assert isinstance(await asyncio.to_thread(running.cancel_sync, "not needed"), CancelRequested)
-        await app.jobs(queue).bury(claimed.job_id, claimed.token, error="cancelled: not needed")
-        assert isinstance(await running.cancel(), AlreadyDead)
+        assert isinstance(await asyncio.to_thread(running.cancel, "not needed"), CancelRequested)
+        await app.ajobs(queue).bury(claimed.job_id, claimed.token, error="cancelled: not needed")
+        assert isinstance(await running.acancel(), AlreadyDead)
         with pytest.raises(JobFailedError, match="cancelled: not needed"):
-            await running.result(timeout=30)
+            await running.aresult(timeout=30)
 
 
 async def test_events_stream_until_completion(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
-        jobs = app.jobs(queue)
-        handle, other = await define_double(app, queue).enqueue_many([(21,), (22,)])
+        jobs = app.ajobs(queue)
+        handle, other = await define_double(app, queue).aenqueue_many([(21,), (22,)])
         updates: list[Any] = []
         states: list[tuple[JobState, int]] = []
         async for event in handle.events():
@@ -81,7 +81,7 @@ async def test_events_stream_until_completion(server: RealServer, queue: str) ->
 
 async def test_events_survive_disconnect_and_report_failure(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
-        handle = await define_double(app, queue).enqueue(21)
+        handle = await define_double(app, queue).aenqueue(21)
         async with aclosing(handle.events()) as events:
             assert isinstance(await anext(events), JobChanged)
             await asyncio.to_thread(server.execute, "CLIENT", "KILL", "TYPE", "pubsub")
@@ -90,7 +90,7 @@ async def test_events_survive_disconnect_and_report_failure(server: RealServer, 
             running = await anext(events)
             assert isinstance(running, JobChanged)
             assert running.status.state is JobState.ACTIVE
-            await app.jobs(queue).bury(claimed.job_id, claimed.token, error="no paper")
+            await app.ajobs(queue).bury(claimed.job_id, claimed.token, error="no paper")
             last = [event async for event in events]
             assert [str(event.status) for event in last if isinstance(event, JobChanged)] == [
                 "dead after 1 attempt (no paper)"
@@ -99,7 +99,7 @@ async def test_events_survive_disconnect_and_report_failure(server: RealServer, 
 
 async def test_events_raise_when_app_is_closed(server: RealServer, queue: str) -> None:
     app = EchoMQ(server.url)
-    handle = await define_double(app, queue).enqueue(21)
+    handle = await define_double(app, queue).aenqueue(21)
     events = handle.events()
     await anext(events)
     await app.aclose()
@@ -107,12 +107,12 @@ async def test_events_raise_when_app_is_closed(server: RealServer, queue: str) -
         async for _ in events:
             pass
     with EchoMQ(server.url) as other:
-        other.jobs_sync(queue).drain()
+        other.jobs(queue).drain()
 
 
 async def test_closing_last_event_stream_unsubscribes(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
-        handle = await define_double(app, queue).enqueue(21)
+        handle = await define_double(app, queue).aenqueue(21)
         async with aclosing(handle.events()) as events, aclosing(handle.events()) as others:
             await anext(events)
             await anext(others)
@@ -122,42 +122,42 @@ async def test_closing_last_event_stream_unsubscribes(server: RealServer, queue:
 
 
 def count_subscribers(server: RealServer, app: EchoMQ, queue: str) -> int:
-    reply = server.execute("PUBSUB", "NUMSUB", app.jobs(queue).keys.events.decode())
+    reply = server.execute("PUBSUB", "NUMSUB", app.ajobs(queue).keys.events.decode())
     return int(reply.rsplit(b":", 1)[1])
 
 
 async def test_handle_for_wrong_task_raises_without_side_effects(app: EchoMQ, queue: str) -> None:
     double, no_result = define_double(app, queue), define_no_result(app, queue)
-    job_id = (await double.enqueue(1)).job_id
+    job_id = (await double.aenqueue(1)).job_id
     wrong = no_result.handle(job_id)
     message = f"Job {job_id} belongs to task double, not no_result"
     for state in (JobState.PENDING, JobState.DEAD):
-        assert (await double.handle(job_id).status()).state is state
-        for method in (wrong.status, wrong.result, wrong.cancel, wrong.events().__anext__):
+        assert (await double.handle(job_id).astatus()).state is state
+        for method in (wrong.astatus, wrong.aresult, wrong.acancel, wrong.events().__anext__):
             with pytest.raises(TaskMismatchError, match=message):
                 await method()
-        for sync_method in (wrong.status_sync, wrong.result_sync, wrong.cancel_sync):
+        for sync_method in (wrong.status, wrong.result, wrong.cancel):
             with pytest.raises(TaskMismatchError, match=message):
                 await asyncio.to_thread(sync_method)
         if state is JobState.PENDING:
             claimed = claim_one(app, queue)
             assert claimed.job_id == job_id
-            await app.jobs(queue).bury(job_id, claimed.token, error="why")
+            await app.ajobs(queue).bury(job_id, claimed.token, error="why")
 
 
 async def test_duplicate_id_of_another_task_raises_on_result(app: EchoMQ, queue: str) -> None:
     double, no_result = define_double(app, queue), define_no_result(app, queue)
-    job_id = (await double.enqueue(1)).job_id
-    duplicate = await no_result.options(job_id=job_id).enqueue(1)
+    job_id = (await double.aenqueue(1)).job_id
+    duplicate = await no_result.options(job_id=job_id).aenqueue(1)
     assert not duplicate.is_new
     with pytest.raises(TaskMismatchError, match="belongs to task double"):
-        await duplicate.result(timeout=10)
+        await duplicate.aresult(timeout=10)
 
 
 async def test_raw_job_matches_any_task(app: EchoMQ, queue: str) -> None:
     double = define_double(app, queue)
-    job_id = (await app.jobs(queue).enqueue(b"raw")).job_id
-    assert (await double.handle(job_id).status()).state is JobState.PENDING
+    job_id = (await app.ajobs(queue).enqueue(b"raw")).job_id
+    assert (await double.handle(job_id).astatus()).state is JobState.PENDING
     with pytest.raises(ResultTimeoutError):
-        await double.handle(job_id).result(timeout=0.01)
-    assert isinstance(await double.handle(job_id).cancel(), Cancelled)
+        await double.handle(job_id).aresult(timeout=0.01)
+    assert isinstance(await double.handle(job_id).acancel(), Cancelled)

@@ -39,19 +39,19 @@ def app(server: RealServer, app: EchoMQ) -> EchoMQ:
 
 
 def lane_of(app: EchoMQ, job: JobId) -> str | None:
-    row = app.jobs_sync("mail").get_job(job)
+    row = app.jobs("mail").get_job(job)
     assert isinstance(row, StoredJob)
     return row.lane
 
 
 def taken_lanes(app: EchoMQ, size: int) -> list[str | None]:
-    taken = app.jobs_sync("mail").take(lease_ms=60_000, size=size)
+    taken = app.jobs("mail").take(lease_ms=60_000, size=size)
     assert isinstance(taken, Taken)
     return [job.lane for job in taken.jobs]
 
 
 def test_every_enqueue_method_accepts_a_lane(app: EchoMQ) -> None:
-    mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
+    mail, lanes = app.jobs("mail"), app.lanes("mail")
     ready = mail.enqueue(b"1", lane="acme", max_attempts=2)
     later = mail.enqueue_in(b"2", delay_ms=60_000, lane="acme")
     due = mail.enqueue_at(b"3", at_ms=0, lane="zoo")
@@ -65,7 +65,7 @@ def test_every_enqueue_method_accepts_a_lane(app: EchoMQ) -> None:
 
 
 def test_enqueue_many_spans_lanes_and_reports_duplicates(app: EchoMQ) -> None:
-    mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
+    mail, lanes = app.jobs("mail"), app.lanes("mail")
     job_id = mail.mint()
 
     results = mail.enqueue_many([b"1", NewJob(job_id, b"2", lane="zoo"), NewJob(mail.mint(), b"3"), b"4"], lane="acme")
@@ -77,7 +77,7 @@ def test_enqueue_many_spans_lanes_and_reports_duplicates(app: EchoMQ) -> None:
 
 
 def test_duplicate_enqueue_keeps_original_lane(app: EchoMQ) -> None:
-    mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
+    mail, lanes = app.jobs("mail"), app.lanes("mail")
     job = mail.enqueue(b"1", lane="acme").job_id
 
     assert mail.enqueue(b"1", job_id=job, lane="zoo") == Duplicate(job)
@@ -103,7 +103,7 @@ class CollidingLease(NodeIdLease):
 
 @pytest.mark.parametrize("lane", ["acme", None])
 def test_id_collision_is_retried_in_the_same_lane(app: EchoMQ, lane: str | None) -> None:
-    existing_id = app.jobs_sync("mail").enqueue(b"theirs", lane="zoo").job_id
+    existing_id = app.jobs("mail").enqueue(b"theirs", lane="zoo").job_id
     single_client = SyncJobs(
         "mail", app.session_manager.sync_executor, cache(lambda: CollidingLease(existing_id)), max_payload_bytes=10
     )
@@ -121,7 +121,7 @@ def test_id_collision_is_retried_in_the_same_lane(app: EchoMQ, lane: str | None)
 
 
 def test_weight_limit_and_pause_change_the_rotation(app: EchoMQ) -> None:
-    mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
+    mail, lanes = app.jobs("mail"), app.lanes("mail")
     mail.enqueue_many([b"x"] * 20, lane="acme")
     mail.enqueue_many([b"x"] * 20, lane="zoo")
     assert taken_lanes(app, 4) == ["acme", "zoo", "acme", "zoo"]
@@ -139,7 +139,7 @@ def test_weight_limit_and_pause_change_the_rotation(app: EchoMQ) -> None:
 
 
 def test_queue_concurrency_limit_covers_all_lanes(app: EchoMQ) -> None:
-    mail = app.jobs_sync("mail")
+    mail = app.jobs("mail")
     mail.enqueue_many([b"x"] * 3, lane="acme")
     mail.enqueue_many([b"x"] * 3)
 
@@ -153,7 +153,7 @@ def test_queue_concurrency_limit_covers_all_lanes(app: EchoMQ) -> None:
 
 
 def test_manual_claims(app: EchoMQ) -> None:
-    mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
+    mail, lanes = app.jobs("mail"), app.lanes("mail")
     assert lanes.claim(lease_ms=1000) == Empty()
     assert lanes.claim_weighted(lease_ms=1000) == ()
     mail.enqueue_many([b"x"] * 9, lane="acme")
@@ -174,7 +174,7 @@ def test_manual_claims(app: EchoMQ) -> None:
 
 
 def test_reap_only_affects_the_given_lane(app: EchoMQ) -> None:
-    mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
+    mail, lanes = app.jobs("mail"), app.lanes("mail")
     mail.enqueue(b"x", lane="acme")
     mail.enqueue(b"x", lane="zoo")
     with app.session.create_sync_connector() as client:
@@ -188,7 +188,7 @@ def test_reap_only_affects_the_given_lane(app: EchoMQ) -> None:
 
 
 def test_reassign(app: EchoMQ) -> None:
-    mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
+    mail, lanes = app.jobs("mail"), app.lanes("mail")
     job = mail.enqueue(b"x", lane="acme").job_id
 
     assert lanes.reassign(str(job), "zoo") == Reassigned(job, "zoo")
@@ -200,7 +200,7 @@ def test_reassign(app: EchoMQ) -> None:
 
 
 def test_drain_works_in_batches_and_keeps_settings(app: EchoMQ) -> None:
-    mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
+    mail, lanes = app.jobs("mail"), app.lanes("mail")
     mail.enqueue_many([b"x"] * 1500, lane="acme")
     lanes.set_weight("acme", 5)
 
@@ -215,7 +215,7 @@ def test_drain_works_in_batches_and_keeps_settings(app: EchoMQ) -> None:
 
 async def test_async_listing_spans_pages(server: RealServer, app: EchoMQ) -> None:
     async with EchoMQ(server.url) as async_app:
-        mail, lanes = async_app.jobs("mail"), async_app.lanes("mail")
+        mail, lanes = async_app.ajobs("mail"), async_app.alanes("mail")
         names = [f"t{n:04}" for n in range(2500)]
         await mail.enqueue_many([NewJob(await mail.mint(), b"x", lane=name) for name in names])
         await asyncio.gather(lanes.pause("t0001"), lanes.set_limits("t0002", concurrency=3))
@@ -228,7 +228,7 @@ async def test_async_listing_spans_pages(server: RealServer, app: EchoMQ) -> Non
             (1, True, None),
             (1, False, 3),
         ]
-        assert (await lanes.waiting(), app.lanes_sync("mail").waiting()) == (2500, 2500)
+        assert (await lanes.waiting(), app.lanes("mail").waiting()) == (2500, 2500)
         page = await lanes.list(limit=10)
         assert (len(page.lanes), page.cursor is None) == (10, False)
         async for info in lanes.list_all():
@@ -237,7 +237,7 @@ async def test_async_listing_spans_pages(server: RealServer, app: EchoMQ) -> Non
 
 
 def test_lists_empty_and_unregistered_lanes_once(app: EchoMQ) -> None:
-    mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
+    mail, lanes = app.jobs("mail"), app.lanes("mail")
     mail.enqueue(b"x", lane="t0007")
     with app.session.create_sync_connector() as client:
         for name in (f"t{n:04}" for n in range(1200)):
@@ -255,9 +255,9 @@ def test_lists_empty_and_unregistered_lanes_once(app: EchoMQ) -> None:
 
 
 def test_page_size_may_change_between_pages(app: EchoMQ) -> None:
-    lanes, names = app.lanes_sync("mail"), [f"t{n:04}" for n in range(3000)]
+    lanes, names = app.lanes("mail"), [f"t{n:04}" for n in range(3000)]
     with app.session.create_sync_connector() as client:
-        client.command("SADD", app.jobs_sync("mail").keys.paused, *names)
+        client.command("SADD", app.jobs("mail").keys.paused, *names)
     pages = [lanes.list()]
     while pages[-1].cursor is not None:
         pages.append(lanes.list(cursor=pages[-1].cursor, limit=50 if len(pages) % 2 else 100))
@@ -265,7 +265,7 @@ def test_page_size_may_change_between_pages(app: EchoMQ) -> None:
 
 
 async def test_get_and_browse(server: RealServer, app: EchoMQ) -> None:
-    mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
+    mail, lanes = app.jobs("mail"), app.lanes("mail")
     ids = [verdict.job_id for verdict in mail.enqueue_many([b"x"] * 5, lane="acme")]
     mail.enqueue(b"x", lane="zoo")
     lanes.set_limits("acme", concurrency=3)
@@ -281,16 +281,16 @@ async def test_get_and_browse(server: RealServer, app: EchoMQ) -> None:
     assert [job.job_id for job in lanes.browse("acme", limit=3, after=page.after).jobs] == [ids[1]]
     assert mail.browse("pending").jobs == ()
     async with EchoMQ(server.url) as async_app:
-        assert await async_app.lanes("mail").get("acme") == expected
-        oldest = await async_app.lanes("mail").browse("acme", newest_first=False)
+        assert await async_app.alanes("mail").get("acme") == expected
+        oldest = await async_app.alanes("mail").browse("acme", newest_first=False)
         assert [job.job_id for job in oldest.jobs] == ids[1:]
-        assert await async_app.jobs("mail").browse("pending", lane="acme", newest_first=False) == oldest
+        assert await async_app.ajobs("mail").browse("pending", lane="acme", newest_first=False) == oldest
         with pytest.raises(InvalidOptionError, match="pending"):
-            await async_app.jobs("mail").browse("dead", lane="acme")
+            await async_app.ajobs("mail").browse("dead", lane="acme")
 
 
 def test_wake_adds_token_only_if_needed(app: EchoMQ) -> None:
-    mail = app.jobs_sync("mail")
+    mail = app.jobs("mail")
     assert mail.wake(wakeups=3) is False, "no pending jobs"
     mail.enqueue_many([b"x"] * 3, lane="acme")
     with app.session.create_sync_connector() as client:
@@ -303,7 +303,7 @@ def test_wake_adds_token_only_if_needed(app: EchoMQ) -> None:
 @pytest.mark.parametrize("name", ["", "a b", "{x}", "x" * 129])
 def test_invalid_lane_name_is_rejected_before_sending(name: str) -> None:
     app = EchoMQ("unix:///nowhere", node_id=1)
-    mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
+    mail, lanes = app.jobs("mail"), app.lanes("mail")
     for call in (
         lambda: mail.enqueue(b"", lane=name),
         lambda: mail.enqueue_at(b"", at_ms=0, lane=name),
@@ -329,7 +329,7 @@ def test_invalid_lane_name_is_rejected_before_sending(name: str) -> None:
 
 def test_invalid_numbers_are_rejected_before_sending() -> None:
     app = EchoMQ("unix:///nowhere", node_id=1)
-    mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
+    mail, lanes = app.jobs("mail"), app.lanes("mail")
     for call in (
         lambda: lanes.set_weight("acme", 0),
         lambda: lanes.set_weight("acme", 1001),
@@ -352,10 +352,10 @@ def test_invalid_numbers_are_rejected_before_sending() -> None:
 
 async def test_calls_fail_after_close(server: RealServer) -> None:
     app = EchoMQ(server.url)
-    lanes, lanes_sync = app.lanes("closed"), app.lanes_sync("closed")
-    assert await lanes.depth("acme") == lanes_sync.depth("acme") == 0
+    lanes, sync_lanes = app.alanes("closed"), app.lanes("closed")
+    assert await lanes.depth("acme") == sync_lanes.depth("acme") == 0
     await app.aclose()
     with pytest.raises(ClosedError, match="Reopen it"):
         await lanes.depth("acme")
     with pytest.raises(ClosedError, match="Reopen it"):
-        lanes_sync.depth("acme")
+        sync_lanes.depth("acme")

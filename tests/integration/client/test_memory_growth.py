@@ -45,7 +45,7 @@ def count_keys(server: RealServer) -> int:
 
 def test_completed_jobs_leave_no_keys(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
-        jobs = app.jobs_sync("q")
+        jobs = app.jobs("q")
         run_round(jobs)
         after_one = count_keys(server)
         for _ in range(3):
@@ -55,7 +55,7 @@ def test_completed_jobs_leave_no_keys(server: RealServer) -> None:
 
 def test_stored_results_expire(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
-        jobs = app.jobs_sync("q")
+        jobs = app.jobs("q")
         run_round(jobs)
         baseline = count_keys(server)
         run_round(jobs, result_ttl_ms=500)
@@ -67,7 +67,7 @@ def test_stored_results_expire(server: RealServer) -> None:
 
 def test_client_does_not_leak(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
-        jobs = app.jobs_sync("q")
+        jobs = app.jobs("q")
         tracemalloc.start()
         try:
             for _ in range(2):
@@ -104,9 +104,9 @@ async def test_worker_does_not_leak(server: RealServer, size: int) -> None:
 
         async def run_round() -> None:
             nonlocal done
-            await noop.enqueue_many([(number,) for number in range(size)])
+            await noop.aenqueue_many([(number,) for number in range(size)])
             done += size
-            await wait_for_counts(app.jobs("q"), completed=done, active=0)
+            await wait_for_counts(app.ajobs("q"), completed=done, active=0)
 
         async with running_worker(Worker(app, options=WorkerOptions(concurrency=100))):
             growth = await measure_growth(run_round)
@@ -125,13 +125,13 @@ async def test_awaiting_results_leaks_no_objects_or_keys(
             return 2 * number
 
         async def run_round() -> None:
-            handles = await double.enqueue_many([(number,) for number in range(size)])
-            results = await asyncio.gather(*[handle.result(timeout=WAIT_TIMEOUT_S) for handle in handles])
+            handles = await double.aenqueue_many([(number,) for number in range(size)])
+            results = await asyncio.gather(*[handle.aresult(timeout=WAIT_TIMEOUT_S) for handle in handles])
             assert results == [2 * number for number in range(size)]
 
         async with running_worker(Worker(app, options=WorkerOptions(concurrency=100))):
-            handle = await double.enqueue(1)
-            await handle.result(timeout=WAIT_TIMEOUT_S)
+            handle = await double.aenqueue(1)
+            await handle.aresult(timeout=WAIT_TIMEOUT_S)
             keys = count_keys(server)
             growth = await measure_growth(run_round)
 

@@ -18,7 +18,7 @@ import sys
 from echomq import EchoMQ
 url, count, path = sys.argv[1], int(sys.argv[2]), sys.argv[3]
 with EchoMQ(url) as app, open(path, "wb") as out:
-    jobs = app.jobs_sync("mint")
+    jobs = app.jobs("mint")
     print("ready", flush=True)
     sys.stdin.readline()
     for _ in range(count):
@@ -68,7 +68,7 @@ FORK = """
 import os, sys
 from echomq import EchoMQ
 with EchoMQ(sys.argv[1]) as app:
-    jobs = app.jobs_sync("fork")
+    jobs = app.jobs("fork")
     parent = [jobs.mint() for _ in range(100)]
     read, write = os.pipe()
     if os.fork() == 0:
@@ -91,7 +91,7 @@ FORK_WHILE_MINTING = """
 import os, signal, sys, threading
 from echomq import EchoMQ
 with EchoMQ(sys.argv[1]) as app:
-    jobs = app.jobs_sync("fork")
+    jobs = app.jobs("fork")
     stop = threading.Event()
     def busy():
         while not stop.is_set():
@@ -123,11 +123,11 @@ def test_concurrent_first_mints_lease_one_node_id() -> None:
 
         async def enqueue_concurrently() -> None:
             async with EchoMQ(server.url) as app:
-                await asyncio.gather(*(app.jobs("q").enqueue(b"x") for _ in range(1500)))
+                await asyncio.gather(*(app.ajobs("q").enqueue(b"x") for _ in range(1500)))
 
         asyncio.run(enqueue_concurrently())
         with EchoMQ(server.url) as app:
-            jobs = app.jobs_sync("q")
+            jobs = app.jobs("q")
             threads = [threading.Thread(target=jobs.mint) for _ in range(50)]
             for thread in threads:
                 thread.start()
@@ -139,13 +139,13 @@ def test_concurrent_first_mints_lease_one_node_id() -> None:
 
 def test_no_job_is_lost_when_server_loses_node_leases() -> None:
     with valkey_server() as server, EchoMQ(server.url) as first, EchoMQ(server.url) as second:
-        first.jobs_sync("q").mint()
+        first.jobs("q").mint()
         server.execute("FLUSHALL")
         # Give the second producer the node id that the first is still using.
         node_id = first.session.node_lease.node_id
         assert node_id is not None
         second.session.node_lease._state._preferred_id = node_id
-        first_jobs, second_jobs = first.jobs_sync("q"), second.jobs_sync("q")
+        first_jobs, second_jobs = first.jobs("q"), second.jobs("q")
         results: list[object] = []
         for _ in range(40):
             results += first_jobs.enqueue_many([b"x"] * 50)

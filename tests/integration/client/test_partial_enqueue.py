@@ -85,7 +85,7 @@ async def test_remaining_messages_can_be_enqueued_after_disconnect(
             inputs = items(note)
             total = len(inputs)
             with pytest.raises(PartialEnqueueError, match=f"{calls * batch_size} of {total} jobs") as caught:
-                await note.enqueue_many(inputs)
+                await note.aenqueue_many(inputs)
             error = caught.value
             assert isinstance(error.cause, OutcomeUnknownError)
             assert error.__cause__ is error.cause
@@ -96,18 +96,18 @@ async def test_remaining_messages_can_be_enqueued_after_disconnect(
                 total - calls * batch_size,
             )
 
-            remaining = await note.enqueue_many(error.remaining)
+            remaining = await note.aenqueue_many(error.remaining)
             duplicates = min(batch_size, len(remaining)) if is_applied else 0
             assert sum(not handle.is_new for handle in remaining) == duplicates
             retried = iter(remaining)
             handles = [handle or next(retried) for handle in error.results]
-            rows = [await app.jobs(queue).get_job(handle.job_id) for handle in handles[:: total // 50]]
+            rows = [await app.ajobs(queue).get_job(handle.job_id) for handle in handles[:: total // 50]]
             numbers = [
                 app.registry.decode(row.payload).to_call_args({})[1] for row in rows if isinstance(row, StoredJob)
             ]
             assert numbers == [{"number": number} for number in range(0, total, total // 50)], "ids must match payloads"
-            counts = await app.jobs(queue).counts()
-            assert counts["pending"] + counts["schedule"] + (await app.lanes(queue).depth("a")) == total
+            counts = await app.ajobs(queue).counts()
+            assert counts["pending"] + counts["schedule"] + (await app.alanes(queue).depth("a")) == total
 
 
 def test_remaining_raw_jobs_can_be_enqueued_after_disconnect(server: RealServer, queue: str) -> None:
@@ -115,7 +115,7 @@ def test_remaining_raw_jobs_can_be_enqueued_after_disconnect(server: RealServer,
         scripted_server(proxy(server, cut_after=1), proxy(server)) as peer,
         EchoMQ(peer.url, connection=OPTIONS, enqueue_retry_timeout=0) as app,
     ):
-        jobs = app.jobs_sync(queue)
+        jobs = app.jobs(queue)
         payloads = [MARKER + b"%d" % number for number in range(TOTAL)]
         with pytest.raises(PartialEnqueueError) as caught:
             jobs.enqueue_many(payloads)
@@ -128,12 +128,12 @@ def test_remaining_raw_jobs_can_be_enqueued_after_disconnect(server: RealServer,
 
 async def test_original_error_is_raised_if_nothing_was_enqueued(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
-        jobs, note = app.jobs(queue), define_note(app, queue)
+        jobs, note = app.ajobs(queue), define_note(app, queue)
         server.execute("SET", jobs.keys.pending.decode(), "no set")
         try:
             for items in ([(1,)] * TOTAL, [note.options(lane="a").message(1), note.message(1)]):
                 with pytest.raises(WrongTypeError):
-                    await note.enqueue_many(items)
+                    await note.aenqueue_many(items)
         finally:
             server.execute("DEL", jobs.keys.pending.decode())
 
@@ -141,11 +141,11 @@ async def test_original_error_is_raised_if_nothing_was_enqueued(server: RealServ
 async def test_failure_on_one_queue_keeps_the_results_of_the_others(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
         note, broken = define_note(app, queue), f"{queue}-broken"
-        server.execute("SET", app.jobs(broken).keys.pending.decode(), "no set")
+        server.execute("SET", app.ajobs(broken).keys.pending.decode(), "no set")
         with pytest.raises(PartialEnqueueError) as caught:
-            await note.enqueue_many([(1,), note.options(queue=broken).message(2), (3,)])
+            await note.aenqueue_many([(1,), note.options(queue=broken).message(2), (3,)])
         assert [handle and handle.queue for handle in caught.value.results] == [queue, None, queue]
 
-        server.execute("DEL", app.jobs(broken).keys.pending.decode())
-        await note.enqueue_many(caught.value.remaining)
-        assert [(await app.jobs(name).counts())["pending"] for name in (queue, broken)] == [2, 1]
+        server.execute("DEL", app.ajobs(broken).keys.pending.decode())
+        await note.aenqueue_many(caught.value.remaining)
+        assert [(await app.ajobs(name).counts())["pending"] for name in (queue, broken)] == [2, 1]

@@ -51,7 +51,7 @@ def test_nested_enqueue_succeeds_or_raises(
     with monkeypatch.context() as patch:
         patch.setattr(session, "LEASE_WAIT_MS", 1)  # Fail quickly if the call does wait.
         app = EchoMQ(server.url)
-        jobs = app.jobs_sync("interrupted")
+        jobs = app.jobs("interrupted")
         outcomes = interrupt_once(patch, cls, method, lambda: jobs.enqueue(b"of the handler"))
         assert isinstance(jobs.enqueue(b"x"), Enqueued)
     (outcome,) = outcomes
@@ -91,10 +91,10 @@ async def test_sync_call_does_not_wait_for_lease_request_on_its_own_loop(
 ) -> None:
     monkeypatch.setattr(session, "LEASE_WAIT_MS", 1)
     async with EchoMQ(server.url) as app:
-        leasing = asyncio.create_task(app.jobs("interrupted").enqueue(b"x"))
+        leasing = asyncio.create_task(app.ajobs("interrupted").enqueue(b"x"))
         while app.session.node_lease._state._in_flight is None:  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0)
-        assert isinstance(app.jobs_sync("interrupted").enqueue(b"x"), Enqueued)
+        assert isinstance(app.jobs("interrupted").enqueue(b"x"), Enqueued)
         assert isinstance(await leasing, Enqueued)
 
 
@@ -111,16 +111,16 @@ def work() -> None: ...
 
 def handle(*_):
     try:
-        outcomes.append(work.enqueue_sync())
+        outcomes.append(work.enqueue())
     except ReentrantCallError as error:
         outcomes.append(error)
 
 signal.signal(signal.SIGALRM, handle)
 signal.setitimer(signal.ITIMER_REAL, 0.0001, 0.0013)
 while len(outcomes) < 300:
-    work.enqueue_sync()
+    work.enqueue()
 signal.setitimer(signal.ITIMER_REAL, 0)
-work.enqueue_sync()
+work.enqueue()
 app.close()
 """
 

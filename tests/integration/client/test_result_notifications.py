@@ -43,7 +43,7 @@ def define_large_result(app: EchoMQ, queue: str) -> Task[[], str]:
 
 def is_watched(app: EchoMQ, handle: JobHandle[Any]) -> bool:
     """Return whether a waiter has registered on the job's row."""
-    row = app.jobs_sync(handle.definition.queue).get_job(handle.job_id)
+    row = app.jobs(handle.definition.queue).get_job(handle.job_id)
     return isinstance(row, StoredJob) and bool(row.watchers)
 
 
@@ -81,9 +81,9 @@ async def test_tasks_share_one_pubsub_connection(server: RealServer, queue: str,
             for name in queues:
                 task = app.task(queue=name, name=name)(_double)
                 other.task(queue=name, name=name)(_double)
-                handles += await task.enqueue_many([(number,) for number in range(per_queue)])
+                handles += await task.aenqueue_many([(number,) for number in range(per_queue)])
             assert count_connections(server, queue) == 1
-            waiting = [asyncio.ensure_future(handle.result()) for handle in handles]
+            waiting = [asyncio.ensure_future(handle.aresult()) for handle in handles]
             await until_watched(other, *handles[::500])
             assert count_connections(server, queue) == 2
             for name in queues:
@@ -107,9 +107,9 @@ def test_threads_share_one_pubsub_connection(server: RealServer, queue: str, mon
         for name in queues:
             task = app.task(queue=name, name=name)(_double)
             other.task(queue=name, name=name)(_double)
-            handles += task.enqueue_many_sync([(number,) for number in range(8)])
+            handles += task.enqueue_many([(number,) for number in range(8)])
         results: list[int] = []
-        targets = [lambda handle=handle: results.append(handle.result_sync()) for handle in handles]
+        targets = [lambda handle=handle: results.append(handle.result()) for handle in handles]
         threads = [threading.Thread(target=target, daemon=True) for target in targets]
         for thread in threads:
             thread.start()
@@ -128,8 +128,8 @@ async def test_async_waiter_rechecks_after_reconnect(server: RealServer, queue: 
     async with EchoMQ(server.url) as app:
         task = define_double(app, queue)
         for number in range(20):
-            handle = await task.enqueue(number)
-            waiting = asyncio.ensure_future(handle.result())
+            handle = await task.aenqueue(number)
+            waiting = asyncio.ensure_future(handle.aresult())
             await until_watched(app, handle)
             await asyncio.to_thread(server.execute, "CLIENT", "KILL", "TYPE", "pubsub")
             await asyncio.to_thread(run_ready_jobs, app, queue)
@@ -142,11 +142,9 @@ def test_sync_waiter_rechecks_after_reconnect(server: RealServer, queue: str) ->
     with EchoMQ(server.url) as app:
         task = define_double(app, queue)
         for number in range(5):
-            handle = task.enqueue_sync(number)
+            handle = task.enqueue(number)
             results: list[int] = []
-            waiting = threading.Thread(
-                target=lambda job=handle, out=results: out.append(job.result_sync()), daemon=True
-            )
+            waiting = threading.Thread(target=lambda job=handle, out=results: out.append(job.result()), daemon=True)
             waiting.start()
             until_watched_sync(app, handle)
             server.execute("CLIENT", "KILL", "TYPE", "pubsub")
@@ -158,8 +156,8 @@ def test_sync_waiter_rechecks_after_reconnect(server: RealServer, queue: str) ->
 @pytest.mark.usefixtures("no_recheck")
 async def test_large_result_is_fetched_separately(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
-        handle = await define_large_result(app, queue).enqueue()
-        waiting = [asyncio.ensure_future(handle.result()), asyncio.ensure_future(asyncio.to_thread(handle.result_sync))]
+        handle = await define_large_result(app, queue).aenqueue()
+        waiting = [asyncio.ensure_future(handle.aresult()), asyncio.ensure_future(asyncio.to_thread(handle.result))]
         await until_watched(app, handle)
         await asyncio.to_thread(run_ready_jobs, app, queue)
         async with asyncio.timeout(TIMEOUT_S):
@@ -183,10 +181,10 @@ async def test_large_result_notification_can_overtake_the_watch_reply(
         notified.set()
 
     async with EchoMQ(server.url) as app:
-        handle = await define_large_result(app, queue).enqueue()
+        handle = await define_large_result(app, queue).aenqueue()
         monkeypatch.setattr(AsyncConnectionManager, "run_all", reply_late)
         monkeypatch.setattr(AsyncResultWaiter, "_handle_message", record_message)
-        waiting = asyncio.ensure_future(handle.result())
+        waiting = asyncio.ensure_future(handle.aresult())
         await until_watched(app, handle)
         await asyncio.to_thread(run_ready_jobs, app, queue)
         assert await asyncio.wait_for(waiting, TIMEOUT_S) == LARGE_RESULT
@@ -208,7 +206,7 @@ def test_large_result_notification_can_overtake_the_watch_reply_sync(
         return verdicts
 
     with EchoMQ(server.url) as app:
-        handle, keys = define_large_result(app, queue).enqueue_sync(), app.jobs_sync(queue).keys
+        handle, keys = define_large_result(app, queue).enqueue(), app.jobs(queue).keys
         monkeypatch.setattr(SyncConnectionManager, "run_all", reply_late)
         with contextlib.closing(SyncResultWaiter(app.session.sync, keys)) as waiter:
             assert isinstance(waiter.wait(keys, handle.job_id, deadline=time.monotonic() + TIMEOUT_S), Finished)
@@ -217,10 +215,10 @@ def test_large_result_notification_can_overtake_the_watch_reply_sync(
 async def test_waiter_is_notified_of_removal(server: RealServer, queue: str) -> None:
     """Without the notification, removal would look like completion for a task that stores no results."""
     async with EchoMQ(server.url) as app:
-        handle = await define_no_result(app, queue).enqueue(1)
-        waiting = asyncio.ensure_future(handle.result())
+        handle = await define_no_result(app, queue).aenqueue(1)
+        waiting = asyncio.ensure_future(handle.aresult())
         await until_watched(app, handle)
-        await handle.cancel()
+        await handle.acancel()
         with pytest.raises(ResultNotFoundError, match="removed"):
             await waiting
 
@@ -232,40 +230,40 @@ async def test_polls_when_pubsub_is_unavailable(queue: str) -> None:
         no_channels = ConnectionOptions(url=f"unix://mute:x@{server.unix_path}")
         for options in (resp2, no_channels):
             async with EchoMQ(connection=options) as app:
-                handle = await define_double(app, queue).enqueue(21)
-                waiting = [asyncio.ensure_future(handle.result(30)), *_in_threads(handle, 2)]
+                handle = await define_double(app, queue).aenqueue(21)
+                waiting = [asyncio.ensure_future(handle.aresult(30)), *_in_threads(handle, 2)]
                 await asyncio.sleep(0.05)
                 await asyncio.to_thread(run_ready_jobs, app, queue)
                 assert await asyncio.gather(*waiting) == [42] * 3
 
 
 def _in_threads(handle: JobHandle[int], count: int) -> list["asyncio.Future[int]"]:
-    return [asyncio.ensure_future(asyncio.to_thread(handle.result_sync, 30)) for _ in range(count)]
+    return [asyncio.ensure_future(asyncio.to_thread(handle.result, 30)) for _ in range(count)]
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_forked_child_uses_its_own_subscription(server: RealServer, queue: str) -> None:
     with EchoMQ(server.url) as app:
         task = define_double(app, queue)
-        first = task.enqueue_sync(1)
+        first = task.enqueue(1)
         with pytest.raises(ResultTimeoutError):
-            first.result_sync(timeout=0.01)
+            first.result(timeout=0.01)
         run_ready_jobs(app, queue)
-        assert first.result_sync() == 2  # Leaves the subscription open.
-        second = task.enqueue_sync(2)
+        assert first.result() == 2  # Leaves the subscription open.
+        second = task.enqueue(2)
         children = []
         for _ in range(3):
             pid = os.fork()
             if pid == 0:
                 status = 1
                 try:
-                    status = int(second.result_sync(timeout=30) != 4)
+                    status = int(second.result(timeout=30) != 4)
                 finally:
                     os._exit(status)
             children.append(pid)
         run_ready_jobs(app, queue)
         assert [os.waitpid(pid, 0)[1] for pid in children] == [0] * 3
-        assert second.result_sync() == 4
+        assert second.result() == 4
 
 
 def test_successive_event_loops_leak_nothing(server: RealServer) -> None:
@@ -277,14 +275,14 @@ def test_successive_event_loops_leak_nothing(server: RealServer) -> None:
         "@app.task(queue='loops')\n"
         "def double(number: int) -> int: return 2 * number\n"
         "async def once():\n"
-        "    try: await (await double.enqueue(1)).result(timeout=0.02)\n"
+        "    try: await (await double.aenqueue(1)).aresult(timeout=0.02)\n"
         "    except ResultTimeoutError: return\n"
         "    raise AssertionError\n"
         "asyncio.run(once())\n"
         "files = len(os.listdir('/proc/self/fd'))\n"
         "for _ in range(10): asyncio.run(once())\n"
         "assert len(os.listdir('/proc/self/fd')) == files, os.listdir('/proc/self/fd')\n"
-        "app.jobs_sync('loops').drain()\n"
+        "app.jobs('loops').drain()\n"
         "gc.collect()\n"
         "loops = [obj for obj in gc.get_objects() if isinstance(obj, asyncio.AbstractEventLoop)]\n"
         "assert len(loops) <= 1, loops\n"

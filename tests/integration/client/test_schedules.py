@@ -66,7 +66,7 @@ def app(url: str, time: LuaBody) -> Iterator[EchoMQ]:
 
 @pytest.fixture
 def schedules(app: EchoMQ) -> SyncSchedules:
-    return app.schedules_sync("mail")
+    return app.schedules("mail")
 
 
 def stored(schedules: SyncSchedules, name: str) -> StoredSchedule:
@@ -80,7 +80,7 @@ def server_now(time: LuaBody) -> int:
 
 
 def row_of(app: EchoMQ, job: JobId) -> StoredJob:
-    row = app.jobs_sync("mail").get_job(job)
+    row = app.jobs("mail").get_job(job)
     assert isinstance(row, StoredJob)
     return row
 
@@ -119,7 +119,7 @@ def test_concurrent_register_many_is_idempotent(app: EchoMQ, time: LuaBody) -> N
     new += [NewSchedule(name=f"p{number}", trigger=Every.from_ms(HOUR + number), payload=b"") for number in range(30)]
 
     async def register() -> list[ScheduleRegistered]:
-        return await app.schedules("mail").register_many(new)
+        return await app.aschedules("mail").register_many(new)
 
     async def register_concurrently() -> list[list[ScheduleRegistered]]:
         return await asyncio.gather(*[register() for _ in range(5)])
@@ -144,7 +144,7 @@ class SkewedClock:
 
 @pytest.mark.parametrize("skew_ms", [-30 * 24 * HOUR, -5 * MINUTE, 5 * MINUTE, 30 * 24 * HOUR])
 def test_register_and_resume_ignore_client_clock_skew(app: EchoMQ, time: LuaBody, skew_ms: int) -> None:
-    jobs = app.jobs_sync("mail")
+    jobs = app.jobs("mail")
     schedules = SyncSchedules(
         jobs,
         app.session_manager.sync_executor,
@@ -162,7 +162,7 @@ def test_register_and_resume_ignore_client_clock_skew(app: EchoMQ, time: LuaBody
 
 
 def test_invalid_arguments_are_rejected(app: EchoMQ) -> None:
-    schedules = app.schedules_sync("mail")
+    schedules = app.schedules("mail")
     for call in (schedules.pause, schedules.resume, schedules.remove, schedules.get, schedules.run_now):
         with pytest.raises(InvalidNameError):
             call("a b")
@@ -217,7 +217,7 @@ def test_list_orders_by_next_run(app: EchoMQ, schedules: SyncSchedules) -> None:
     assert [schedule.name for schedule in schedules.list(after=page.after).schedules] == names[3:]
 
     async def list_names() -> list[str]:
-        return [schedule.name async for schedule in app.schedules("mail").list_all(limit=3)]
+        return [schedule.name async for schedule in app.aschedules("mail").list_all(limit=3)]
 
     assert asyncio.run(list_names()) == names
 
@@ -250,7 +250,7 @@ def test_removing_an_occurrence_does_not_stop_the_schedule(
         time.advance(1)
         result = schedules.fire_due()
         assert [occurrence.outcome for occurrence in result.fired[0].occurrences] == [OccurrenceOutcome.ENQUEUED]
-        app.jobs_sync("mail").remove(result.fired[0].occurrences[0].job_id)
+        app.jobs("mail").remove(result.fired[0].occurrences[0].job_id)
 
 
 def test_fire_due_limits_jobs_per_call(schedules: SyncSchedules, time: LuaBody) -> None:
@@ -281,7 +281,7 @@ def test_failing_schedule_does_not_block_others(app: EchoMQ, schedules: SyncSche
 
 def test_id_collision_does_not_lose_a_tick(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
     """Two processes can mint the same id after the server has lost its node id leases."""
-    existing_id = app.jobs_sync("mail").enqueue(b"another's").job_id
+    existing_id = app.jobs("mail").enqueue(b"another's").job_id
 
     class CollidingJobs(SyncJobs):
         def mint(self) -> JobId:
@@ -346,18 +346,18 @@ def sample_schedules() -> list[NewSchedule]:
 async def test_each_tick_fires_exactly_once_despite_clock_jumps(url: str, time: LuaBody) -> None:
     """Twenty clients fire the same fifty schedules while the clock jumps in both directions."""
     options = ConnectionOptions(url=url, reply_timeout=120)  # The clients compete for one server.
-    apps = [await EchoMQ(connection=options).open() for _ in range(WORKERS)]
+    apps = [await EchoMQ(connection=options).aopen() for _ in range(WORKERS)]
     rng = random.Random(1)
     try:
         new = sample_schedules()
         assert len(new) == SCHEDULES
-        registrations = await asyncio.gather(*[app.schedules("mail").register_many(new) for app in apps])
+        registrations = await asyncio.gather(*[app.aschedules("mail").register_many(new) for app in apps])
         first = {schedule.name: schedule.next_at_ms for schedule in registrations[0]}
         assert all({schedule.name: schedule.next_at_ms for schedule in verdicts} == first for verdicts in registrations)
 
         async def fire(app: EchoMQ) -> int:
             """Fire until the clock has stopped jumping and nothing is due."""
-            schedules, count = app.schedules("mail"), 0
+            schedules, count = app.aschedules("mail"), 0
             while True:
                 ended = jumps_done.is_set()
                 result = await schedules.fire_due(limit=rng.choice([1, 7, 100]))
@@ -374,7 +374,7 @@ async def test_each_tick_fires_exactly_once_despite_clock_jumps(url: str, time: 
         jumps_done.set()
         counts = await asyncio.gather(*firing)
         jobs = [job async for job in pending_jobs(apps[0])]
-        after = {schedule.name: schedule async for schedule in apps[0].schedules("mail").list_all()}
+        after = {schedule.name: schedule async for schedule in apps[0].aschedules("mail").list_all()}
     finally:
         for app in apps:
             await app.aclose()
@@ -402,17 +402,17 @@ async def test_each_tick_fires_exactly_once_despite_clock_jumps(url: str, time: 
 
 async def test_only_one_concurrent_client_fires_each_schedule(url: str, time: LuaBody) -> None:
     options = ConnectionOptions(url=url, reply_timeout=120)  # The clients compete for one server.
-    apps = [await EchoMQ(connection=options).open() for _ in range(WORKERS)]
+    apps = [await EchoMQ(connection=options).aopen() for _ in range(WORKERS)]
     try:
-        await apps[0].schedules("mail").register_many(sample_schedules())
+        await apps[0].aschedules("mail").register_many(sample_schedules())
         time.advance(3)
-        seen = await asyncio.gather(*[app.schedules("mail").due(limit=100) for app in apps])
+        seen = await asyncio.gather(*[app.aschedules("mail").due(limit=100) for app in apps])
         assert {len(due.schedules) for due in seen} == {SCHEDULES}
         results = await asyncio.gather(
             *[fire_all(app, due.schedules, due.now_ms) for app, due in zip(apps, seen, strict=True)]
         )
         assert [sum(column) for column in zip(*results, strict=True)] == [1] * SCHEDULES
-        after = [schedule async for schedule in apps[0].schedules("mail").list_all()]
+        after = [schedule async for schedule in apps[0].aschedules("mail").list_all()]
         jobs = [job async for job in pending_jobs(apps[0])]
         assert (
             len({(job.schedule, job.tick_ms) for job in jobs}) == len(jobs) == sum(schedule.fires for schedule in after)
@@ -424,7 +424,7 @@ async def test_only_one_concurrent_client_fires_each_schedule(url: str, time: Lu
 
 async def fire_all(app: EchoMQ, schedules: Sequence[DueSchedule], now_ms: int) -> list[bool]:
     """Try to fire each schedule, and return whether this client won."""
-    mail, calls = app.jobs("mail"), []
+    mail, calls = app.ajobs("mail"), []
     for schedule in schedules:
         plan = plan_firing(schedule.trigger, schedule.misfire, due_ms=schedule.due_at_ms, now_ms=now_ms)
         ids = [await mail.mint() for _ in plan.ticks]
@@ -434,7 +434,7 @@ async def fire_all(app: EchoMQ, schedules: Sequence[DueSchedule], now_ms: int) -
 
 
 async def pending_jobs(app: EchoMQ) -> AsyncIterator[StoredJob]:
-    mail = app.jobs("mail")
+    mail = app.ajobs("mail")
     for lane in LANES:
         after = None
         while True:

@@ -21,7 +21,7 @@ def app(server: RealServer) -> EchoMQ:
 
 async def request(app: EchoMQ, queue: str) -> None:
     async with app:
-        await app.jobs(queue).enqueue(b"x")
+        await app.ajobs(queue).enqueue(b"x")
 
 
 async def run_iterations(count: int) -> None:
@@ -32,14 +32,14 @@ async def run_iterations(count: int) -> None:
 async def test_cancel_during_node_id_release_still_closes(app: EchoMQ, queue: str) -> None:
     async def cancelled() -> None:
         async with app:
-            await app.jobs(queue).enqueue(b"x")
+            await app.ajobs(queue).enqueue(b"x")
             exiting.cancel()
 
     exiting = asyncio.create_task(cancelled())
     await asyncio.wait([exiting])
     assert exiting.cancelled()
     with pytest.raises(ClosedError):
-        await app.jobs(queue).enqueue(b"x")
+        await app.ajobs(queue).enqueue(b"x")
     await request(app, queue)
 
 
@@ -107,4 +107,4 @@ async def test_cancelled_enter_does_not_start_a_second_close(
     may_finish.set()
     async with app:
         await exiting
-        await app.jobs(queue).enqueue(b"x")
+        await app.ajobs(queue).enqueue(b"x")

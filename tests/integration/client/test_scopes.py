@@ -23,21 +23,21 @@ def app(server: RealServer) -> EchoMQ:
 def test_inner_scope_does_not_close(app: EchoMQ, queue: str) -> None:
     with app:
         with app:
-            app.jobs_sync(queue).enqueue(b"inner")
-        app.jobs_sync(queue).enqueue(b"outer")
+            app.jobs(queue).enqueue(b"inner")
+        app.jobs(queue).enqueue(b"outer")
     with pytest.raises(ClosedError, match="Reopen it"):
-        app.jobs_sync(queue).enqueue(b"after")
+        app.jobs(queue).enqueue(b"after")
 
 
 async def test_async_and_sync_scopes_share_one_count(app: EchoMQ, queue: str) -> None:
     async with app:
         async with app:
             with app:
-                await app.jobs(queue).enqueue(b"inner")
-            await app.jobs(queue).enqueue(b"between")
-        await app.jobs(queue).enqueue(b"outer")
+                await app.ajobs(queue).enqueue(b"inner")
+            await app.ajobs(queue).enqueue(b"between")
+        await app.ajobs(queue).enqueue(b"outer")
     with pytest.raises(ClosedError, match="Reopen it"):
-        await app.jobs(queue).enqueue(b"after")
+        await app.ajobs(queue).enqueue(b"after")
 
 
 def test_scope_in_another_thread_keeps_app_open(app: EchoMQ, queue: str) -> None:
@@ -47,7 +47,7 @@ def test_scope_in_another_thread_keeps_app_open(app: EchoMQ, queue: str) -> None
         with app:
             has_entered.set()
             assert has_left.wait(TIMEOUT_S)
-            app.jobs_sync(queue).enqueue(b"x")
+            app.jobs(queue).enqueue(b"x")
 
     with ThreadPoolExecutor(1) as threads:
         with app:
@@ -56,14 +56,14 @@ def test_scope_in_another_thread_keeps_app_open(app: EchoMQ, queue: str) -> None
         has_left.set()
         done.result(TIMEOUT_S)
     with pytest.raises(ClosedError):
-        app.jobs_sync(queue).enqueue(b"x")
+        app.jobs(queue).enqueue(b"x")
 
 
 def test_concurrent_scopes_never_see_a_closed_app(app: EchoMQ, queue: str) -> None:
     async def in_loop() -> None:
         for _ in range(10):
             async with app:
-                await app.jobs(queue).enqueue(b"x")
+                await app.ajobs(queue).enqueue(b"x")
 
     def in_thread(number: int) -> None:
         if number % 2:
@@ -71,20 +71,20 @@ def test_concurrent_scopes_never_see_a_closed_app(app: EchoMQ, queue: str) -> No
             return
         for _ in range(10):
             with app:
-                app.jobs_sync(queue).enqueue(b"x")
+                app.jobs(queue).enqueue(b"x")
 
     with ThreadPoolExecutor(6) as threads:
         list(threads.map(in_thread, range(6)))
     with app:
-        assert app.jobs_sync(queue).counts()["pending"] == 60
+        assert app.jobs(queue).counts()["pending"] == 60
 
 
 async def test_async_scope_reopens_after_sync_scope(app: EchoMQ, queue: str) -> None:
     with app:
-        await app.jobs(queue).enqueue(b"before")
+        await app.ajobs(queue).enqueue(b"before")
     async with app:
         for _ in range(3):
-            await app.jobs(queue).enqueue(b"after")
+            await app.ajobs(queue).enqueue(b"after")
             assert app.session.is_connected
 
 
@@ -92,11 +92,11 @@ def test_explicit_close_resets_the_count(app: EchoMQ, queue: str) -> None:
     with app:
         app.close()
         with pytest.raises(ClosedError):
-            app.jobs_sync(queue).enqueue(b"x")
+            app.jobs(queue).enqueue(b"x")
     with app, app:
-        app.jobs_sync(queue).enqueue(b"x")
+        app.jobs(queue).enqueue(b"x")
     with pytest.raises(ClosedError):
-        app.jobs_sync(queue).enqueue(b"x")
+        app.jobs(queue).enqueue(b"x")
 
 
 def test_failed_enter_leaves_app_closed(server: RealServer) -> None:
@@ -105,7 +105,7 @@ def test_failed_enter_leaves_app_closed(server: RealServer) -> None:
         with pytest.raises(AuthenticationError), app:
             pass
     with pytest.raises(ClosedError):
-        app.jobs_sync("q").enqueue(b"x")
+        app.jobs("q").enqueue(b"x")
 
 
 PROGRAM = """
@@ -122,29 +122,29 @@ def second(number: int) -> int:
 @app.task
 def in_thread(number: int) -> None:
     with app:
-        second.enqueue_sync(number)
+        second.enqueue(number)
 
 @app.task
 async def in_loop(number: int) -> None:
     async with app:
-        await second.enqueue(number)
+        await second.aenqueue(number)
 
 @app.task(executor="process")
 def in_process(number: int) -> None:
     with app:
-        second.enqueue_sync(number)
+        second.enqueue(number)
 
 @app.task(executor="process")
 def later_in_process(number: int) -> None:
-    second.enqueue_sync(number)
+    second.enqueue(number)
 
 async def main() -> None:
     async with Worker(app, options=WorkerOptions(process_pool_size=1)) as worker:
         for task in (in_thread, in_loop, in_process, later_in_process):
-            print(await (await task.enqueue(1)).result(timeout=60))
+            print(await (await task.aenqueue(1)).aresult(timeout=60))
         while worker.stats.completed < 8:
             await asyncio.sleep(0.01)
-    print(await (await second.enqueue(1)).cancel())
+    print(await (await second.aenqueue(1)).acancel())
 
 if __name__ == "__main__":
     asyncio.run(main())

@@ -55,7 +55,7 @@ def app(open_app: OpenApp) -> EchoMQ:
 
 @pytest.fixture
 def jobs(app: EchoMQ, queue: str) -> SyncJobs:
-    return app.jobs_sync(queue)
+    return app.jobs(queue)
 
 
 def lanes_on(shard: int) -> Iterator[str]:
@@ -93,15 +93,15 @@ def test_client_with_another_count_is_rejected(jobs: SyncJobs, open_app: OpenApp
     other = open_app(declared)
     task = other.task(double)
     operations: list[Callable[[], object]] = [
-        *[lambda lane=lane: task.options(lane=lane).enqueue_sync(1) for lane in range(20)],
-        lambda: task.options(delay=60).enqueue_sync(1),
-        lambda: other.jobs_sync(queue).enqueue_many([b"x"]),
-        lambda: task.handle(job_id).result_sync(5),
-        task.handle(job_id).status_sync,
-        other.jobs_sync(queue).pause,
-        other.jobs_sync(queue).shard(declared - 1).check_shards,
-        lambda: other.lanes_sync(queue).pause("acme"),
-        lambda: other.schedules_sync(queue).register("tick", HOURLY, b"x"),
+        *[lambda lane=lane: task.options(lane=lane).enqueue(1) for lane in range(20)],
+        lambda: task.options(delay=60).enqueue(1),
+        lambda: other.jobs(queue).enqueue_many([b"x"]),
+        lambda: task.handle(job_id).result(5),
+        task.handle(job_id).status,
+        other.jobs(queue).pause,
+        other.jobs(queue).shard(declared - 1).check_shards,
+        lambda: other.lanes(queue).pause("acme"),
+        lambda: other.schedules(queue).register("tick", HOURLY, b"x"),
     ]
     for operation in operations:
         with pytest.raises(ShardCountError) as raised:
@@ -111,7 +111,7 @@ def test_client_with_another_count_is_rejected(jobs: SyncJobs, open_app: OpenApp
 
 
 def test_queue_in_use_is_not_sharded_implicitly(jobs: SyncJobs, open_app: OpenApp, queue: str) -> None:
-    open_app(1).lanes_sync(queue).pause("acme")
+    open_app(1).lanes(queue).pause("acme")
     with pytest.raises(ShardCountError) as raised:
         jobs.enqueue(b"x")
     assert raised.value.stored == 1
@@ -121,9 +121,9 @@ def test_lost_count_is_restored(jobs: SyncJobs, open_app: OpenApp, app: EchoMQ, 
     jobs.enqueue_many([b"x"] * 100)
     for shard in jobs.shards():
         app.session.sync.command("DEL", shard.keys.meta)
-    assert open_app(SHARDS).jobs_sync(queue).counts()["pending"] == 100
+    assert open_app(SHARDS).jobs(queue).counts()["pending"] == 100
     with pytest.raises(ShardCountError):
-        open_app(1).jobs_sync(queue).counts()
+        open_app(1).jobs(queue).counts()
 
 
 @pytest.mark.parametrize("shards", [12, "auto", {"q": 0}, {"q": 193}, {"q": "2"}])
@@ -137,7 +137,7 @@ def test_invalid_declaration_is_rejected(shards: object) -> None:
 
 async def test_bulk_enqueue_keeps_order_and_uses_every_shard(app: EchoMQ, jobs: SyncJobs, queue: str) -> None:
     payloads = [b"%d" % number for number in range(7000)]
-    verdicts = await app.jobs(queue).enqueue_many(payloads)
+    verdicts = await app.ajobs(queue).enqueue_many(payloads)
     rows = jobs.get_summaries([verdict.job_id for verdict in verdicts], payload_bytes=10)
     assert [getattr(row, "payload", None) for row in rows] == payloads
     assert all(shard.counts()["pending"] > 900 for shard in jobs.shards())
@@ -149,7 +149,7 @@ def test_lane_stays_on_one_shard_in_order(app: EchoMQ, jobs: SyncJobs, queue: st
     ids = [jobs.enqueue(b"x", lane=lane).job_id, *[job.job_id for job in jobs.enqueue_many([b"x"] * 5, lane=lane)]]
     ids += [job.job_id for job in jobs.enqueue_many([NewJob(jobs.mint(), b"x", lane=lane) for _ in range(5)])]
     assert holders(jobs, jobs.enqueue_in(b"x", delay_ms=60_000, lane=lane).job_id) == [4]
-    app.lanes_sync(queue).set_limits(lane, concurrency=8)
+    app.lanes(queue).set_limits(lane, concurrency=8)
     assert [job.job_id for job in take_everywhere(jobs)] == ids[:8]
 
 
@@ -179,7 +179,7 @@ def test_failed_shard_leaves_only_its_own_jobs_remaining(app: EchoMQ, jobs: Sync
 def test_handles_know_their_shard(app: EchoMQ, jobs: SyncJobs) -> None:
     task = app.task(double)
     messages = [task.options(lane=n if n % 2 else None, delay=60 if n % 3 else None).message(n) for n in range(24)]
-    handles = [task.enqueue_sync(1), *task.enqueue_many_sync(messages), *task.enqueue_many_sync([(1,)] * 12)]
+    handles = [task.enqueue(1), *task.enqueue_many(messages), *task.enqueue_many([(1,)] * 12)]
     assert [holders(jobs, handle.job_id) for handle in handles] == [[handle.shard] for handle in handles]
 
 
@@ -192,7 +192,7 @@ def test_handles_of_deferred_jobs_know_their_shard(app: EchoMQ, jobs: SyncJobs) 
 
     app.add_middleware(OnCommit())
     task = app.task(double)
-    handles = task.enqueue_many_sync([task.options(lane=n if n % 2 else None).message(n) for n in range(12)])
+    handles = task.enqueue_many([task.options(lane=n if n % 2 else None).message(n) for n in range(12)])
     sends.pop()()
     assert [holders(jobs, handle.job_id) for handle in handles] == [[handle.shard] for handle in handles]
 
@@ -205,22 +205,22 @@ async def test_bare_id_is_found_on_any_shard(app: EchoMQ, server: RealServer, qu
     with server_app(server.url, app) as test:
         kept, cancelled = [], []
         for shard in range(SHARDS):
-            kept.append(task.handle((await task.options(lane=lane_on(shard)).enqueue(shard)).job_id))
-            cancelled.append(task.handle((await task.options(lane=lane_on(shard)).enqueue(shard)).job_id))
+            kept.append(task.handle((await task.options(lane=lane_on(shard)).aenqueue(shard)).job_id))
+            cancelled.append(task.handle((await task.options(lane=lane_on(shard)).aenqueue(shard)).job_id))
         for handle in cancelled:
-            status = await handle.status()
+            status = await handle.astatus()
             assert (status.state, status.ahead) == (JobState.PENDING, 1)
-            assert await handle.cancel() == Cancelled(handle.job_id)
-        await test.drain()
-        assert [await handle.result(30) for handle in kept] == [2 * n for n in range(SHARDS)]
-        assert [(await handle.status()).state for handle in kept] == [JobState.COMPLETED] * SHARDS
-        assert await app.jobs(queue).get_job(cancelled[0].job_id) == Absent(cancelled[0].job_id)
+            assert await handle.acancel() == Cancelled(handle.job_id)
+        await test.adrain()
+        assert [await handle.aresult(30) for handle in kept] == [2 * n for n in range(SHARDS)]
+        assert [(await handle.astatus()).state for handle in kept] == [JobState.COMPLETED] * SHARDS
+        assert await app.ajobs(queue).get_job(cancelled[0].job_id) == Absent(cancelled[0].job_id)
 
 
 def test_history_finds_a_job_in_a_sharded_queue_of_another_application(jobs: SyncJobs, server: RealServer) -> None:
     job_id = jobs.enqueue(b"x", lane=lane_on(3)).job_id
     with EchoMQ(server.url) as other:
-        record = other.history_sync().get(job_id)
+        record = other.history().get(job_id)
     assert record is not None
     assert record.queue == jobs.queue
 
@@ -242,11 +242,11 @@ def test_history_pages_merge_shards_in_the_test_helpers() -> None:
     with memory_app(app) as test:
         ids = []
         for number in range(20):
-            ids.append(task.enqueue_sync(number).job_id)
+            ids.append(task.enqueue(number).job_id)
             assert test.assert_enqueued_once(task, number).job_id == ids[-1]
-            test.drain_sync()
+            test.drain()
             test.clock.advance(1)
-        history = app.history_sync()
+        history = app.history()
         pages = [history.completed("default", limit=3)]
         while pages[-1].cursor is not None:
             pages.append(history.completed("default", limit=3, cursor=pages[-1].cursor))
@@ -271,7 +271,7 @@ def test_pause_and_drain_cover_every_shard(jobs: SyncJobs) -> None:
 def test_concurrency_limit_is_divided_among_shards(app: EchoMQ, jobs: SyncJobs, queue: str) -> None:
     jobs.enqueue_many([b"x"] * 200)
     jobs.set_limits(concurrency=15)
-    assert len(take_everywhere(jobs)) == app.inspector_sync().queue_info(queue).concurrency == 15
+    assert len(take_everywhere(jobs)) == app.inspector().queue_info(queue).concurrency == 15
     with pytest.raises(InvalidOptionError):
         jobs.set_limits(concurrency=SHARDS - 1)
 
@@ -287,7 +287,7 @@ def test_obliterate_deletes_all_shards_or_none(app: EchoMQ, jobs: SyncJobs, queu
     while isinstance(verdict, MoreToObliterate):
         verdict = jobs.obliterate(force=True, cursor=verdict.cursor)
     assert verdict == Obliterated()
-    assert queue not in app.inspector_sync().queues()
+    assert queue not in app.inspector().queues()
 
 
 def test_consumer_methods_need_one_shard(jobs: SyncJobs) -> None:
@@ -297,13 +297,13 @@ def test_consumer_methods_need_one_shard(jobs: SyncJobs) -> None:
 
 def test_lanes_of_all_shards_are_listed(app: EchoMQ, jobs: SyncJobs, queue: str) -> None:
     jobs.enqueue_many([NewJob(jobs.mint(), b"x", lane=n % 30) for n in range(60)])
-    lanes = app.lanes_sync(queue)
+    lanes = app.lanes(queue)
     assert sorted((int(info.lane), info.depth) for info in lanes.list_all(limit=2)) == [(n, 2) for n in range(30)]
-    assert (lanes.waiting(), app.inspector_sync().queue_info(queue).lanes) == (60, 30)
+    assert (lanes.waiting(), app.inspector().queue_info(queue).lanes) == (60, 30)
 
 
 def test_job_is_reassigned_only_within_its_shard(app: EchoMQ, jobs: SyncJobs, queue: str) -> None:
-    same_shard, lanes = lanes_on(2), app.lanes_sync(queue)
+    same_shard, lanes = lanes_on(2), app.lanes(queue)
     job_id = jobs.enqueue(b"x", lane=next(same_shard)).job_id
     assert isinstance(lanes.reassign(job_id, next(same_shard)), Reassigned)
     with pytest.raises(InvalidOptionError):
@@ -318,13 +318,13 @@ def test_schedule_fires_once_on_the_shard_of_its_latest_lane() -> None:
     task = app.task(double)
     with memory_app(app) as test:
         for shard in (1, 4):
-            app.schedule_sync("tick", task.options(lane=lane_on(shard)).message(1), every=60)
-        assert len(test.run_for_sync(150)) == 2
-        assert [shard.counts()["completed"] for shard in app.jobs_sync("default").shards()] == [0, 0, 0, 0, 2, 0]
+            app.schedule("tick", task.options(lane=lane_on(shard)).message(1), every=60)
+        assert len(test.run_for(150)) == 2
+        assert [shard.counts()["completed"] for shard in app.jobs("default").shards()] == [0, 0, 0, 0, 2, 0]
 
 
 def test_schedule_stays_paused_when_it_changes_shards(app: EchoMQ, queue: str) -> None:
-    schedules = app.schedules_sync(queue)
+    schedules = app.schedules(queue)
     schedules.register("tick", HOURLY, b"x", lane=lane_on(1))
     schedules.pause("tick")
     assert schedules.register("tick", HOURLY, b"x", lane=lane_on(2)).next_at_ms is None
@@ -334,7 +334,7 @@ def test_schedule_stays_paused_when_it_changes_shards(app: EchoMQ, queue: str) -
 
 
 def test_schedule_pages_are_ordered_across_shards(app: EchoMQ, queue: str) -> None:
-    schedules, names = app.schedules_sync(queue), [f"s{number:02}" for number in range(20)]
+    schedules, names = app.schedules(queue), [f"s{number:02}" for number in range(20)]
     for hours, name in enumerate(names, 1):
         schedules.register(name, Every(hours * 3_600_000), b"x")
     for name in names[:7]:
@@ -349,20 +349,20 @@ def test_schedule_pages_are_ordered_across_shards(app: EchoMQ, queue: str) -> No
 def test_added_shards_strand_nothing(open_app: OpenApp, queue: str, before: int) -> None:
     old = open_app(before)
     paused, limited = lane_on(3), lane_on(5)
-    ids = [job.job_id for job in old.jobs_sync(queue).enqueue_many([b"x"] * 20)]
-    held = [old.jobs_sync(queue).enqueue(b"x", lane=paused).job_id]
-    old.lanes_sync(queue).pause(paused)
-    old.lanes_sync(queue).set_limits(limited, concurrency=1)
-    old.jobs_sync(queue).set_limits(concurrency=600)
-    old.jobs_sync(queue).pause()
-    old.schedules_sync(queue).register("tick", HOURLY, b"x", lane=limited)
+    ids = [job.job_id for job in old.jobs(queue).enqueue_many([b"x"] * 20)]
+    held = [old.jobs(queue).enqueue(b"x", lane=paused).job_id]
+    old.lanes(queue).pause(paused)
+    old.lanes(queue).set_limits(limited, concurrency=1)
+    old.jobs(queue).set_limits(concurrency=600)
+    old.jobs(queue).pause()
+    old.schedules(queue).register("tick", HOURLY, b"x", lane=limited)
 
-    assert [old.add_shards_sync(queue, SHARDS) for _ in range(2)] == [before, SHARDS]
+    assert [old.add_shards(queue, SHARDS) for _ in range(2)] == [before, SHARDS]
 
     new = open_app(SHARDS)
-    jobs, lanes = new.jobs_sync(queue), new.lanes_sync(queue)
-    assert (jobs.is_paused(), new.inspector_sync().queue_info(queue).concurrency) == (True, 600)
-    has_schedule = [isinstance(shard.get("tick"), StoredSchedule) for shard in new.schedules_sync(queue).shards()]
+    jobs, lanes = new.jobs(queue), new.lanes(queue)
+    assert (jobs.is_paused(), new.inspector().queue_info(queue).concurrency) == (True, 600)
+    has_schedule = [isinstance(shard.get("tick"), StoredSchedule) for shard in new.schedules(queue).shards()]
     assert has_schedule == [False] * 5 + [True]
     jobs.resume()
     held.append(jobs.enqueue(b"x", lane=paused).job_id)
@@ -374,20 +374,20 @@ def test_added_shards_strand_nothing(open_app: OpenApp, queue: str, before: int)
 
 
 def test_running_producer_keeps_working_after_shards_are_added(open_app: OpenApp, queue: str) -> None:
-    running = open_app(1).jobs_sync(queue)
+    running = open_app(1).jobs(queue)
     running.enqueue(b"x")
     new = open_app(SHARDS)
-    new.add_shards_sync(queue, SHARDS)
+    new.add_shards(queue, SHARDS)
     running.enqueue(b"x")
-    assert len(take_everywhere(new.jobs_sync(queue))) == 2
+    assert len(take_everywhere(new.jobs(queue))) == 2
     with pytest.raises(ShardCountError):
-        open_app(1).jobs_sync(queue).enqueue(b"x")
+        open_app(1).jobs(queue).enqueue(b"x")
 
 
 def test_shards_cannot_be_removed(app: EchoMQ, jobs: SyncJobs, queue: str) -> None:
     jobs.check_shards()
     with pytest.raises(InvalidOptionError):
-        app.add_shards_sync(queue, SHARDS - 1)
+        app.add_shards(queue, SHARDS - 1)
 
 
 # The command line

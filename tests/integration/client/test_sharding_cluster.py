@@ -32,15 +32,15 @@ def test_jobs_are_spread_over_the_primaries_and_found_again(cluster: ClusterDepl
     app = EchoMQ(queue="spread", shards={"spread": SHARDS})
     task = app.task(double)
     with server_app(cluster.url, app) as test:
-        task.enqueue_many_sync([(1,)] * 3000)
+        task.enqueue_many([(1,)] * 3000)
         sizes = cluster.call_all("DBSIZE")
         assert max(sizes) / sum(sizes) <= 0.40
         assert cli(f"queue counts spread --url {cluster.url} --json").data["pending"] == 3000
         assert cli(f"queue drain spread --yes --url {cluster.url} --json").data["drained"] == 3000
 
-        ids = [task.options(lane=number).enqueue_sync(number).job_id for number in range(12)]
-        test.drain_sync()
-        assert [task.handle(job_id).result_sync(30) for job_id in ids] == [2 * number for number in range(12)]
+        ids = [task.options(lane=number).enqueue(number).job_id for number in range(12)]
+        test.drain()
+        assert [task.handle(job_id).result(30) for job_id in ids] == [2 * number for number in range(12)]
 
 
 def test_lane_of_a_sharded_queue_runs_in_priority_order(cluster: ClusterDeployment) -> None:
@@ -51,25 +51,25 @@ def test_lane_of_a_sharded_queue_runs_in_priority_order(cluster: ClusterDeployme
         started.append(priority)
 
     with server_app(cluster.url, app) as test:
-        record.enqueue_many_sync([record.options(priority=priority).message(priority) for priority in (0, -1, 9, 3)])
-        test.drain_sync()
+        record.enqueue_many([record.options(priority=priority).message(priority) for priority in (0, -1, 9, 3)])
+        test.drain()
     assert started == [9, 3, 0, -1]
 
 
 async def test_waiters_are_notified_by_every_shard(cluster: ClusterDeployment) -> None:
     async with EchoMQ(cluster.url, queue="waited", shards={"waited": SHARDS}) as app:
         task = app.task(double)
-        jobs = [await task.options(lane=number).enqueue(number) for number in range(24)]
+        jobs = [await task.options(lane=number).aenqueue(number) for number in range(24)]
         # Shorter than the periodic check of the waiters, so only notifications can end these waits in time.
-        waits = [job.result(25) for job in jobs] + [task.handle(job.job_id).result(25) for job in jobs]
-        results = asyncio.gather(*waits, asyncio.to_thread(task.handle(jobs[5].job_id).result_sync, 25))
+        waits = [job.aresult(25) for job in jobs] + [task.handle(job.job_id).aresult(25) for job in jobs]
+        results = asyncio.gather(*waits, asyncio.to_thread(task.handle(jobs[5].job_id).result, 25))
         async with Worker(app):
             assert await results == [2 * number for number in range(24)] * 2 + [10]
 
 
 def test_new_client_does_not_need_the_node_of_the_first_shard(cluster: ClusterDeployment) -> None:
     with EchoMQ(cluster.url, shards={"outage": SHARDS}) as first:
-        first.jobs_sync("outage").check_shards()
+        first.jobs("outage").check_shards()
     owners = [cluster.owner(QueueKeys("outage", None, shard).base) for shard in range(SHARDS)]
     any_id = JobId.parse("JOB0NgWefAEJfs")
     lane = next(lane for lane in range(100) if owners[job_shard(any_id, lane, SHARDS)] is not owners[0])
@@ -81,12 +81,12 @@ def test_new_client_does_not_need_the_node_of_the_first_shard(cluster: ClusterDe
     owners[0].kill()
     try:
         with open_app(SHARDS) as app:
-            job = app.task(double).options(lane=lane).enqueue_sync(1)
-            assert app.jobs_sync("outage").get_state(job.job_id) is JobState.PENDING
+            job = app.task(double).options(lane=lane).enqueue(1)
+            assert app.jobs("outage").get_state(job.job_id) is JobState.PENDING
             with pytest.raises(ConnectionFailedError):
-                app.jobs_sync("outage").counts()
+                app.jobs("outage").counts()
         with open_app(3) as app, pytest.raises(ShardCountError):
-            app.jobs_sync("outage").check_shards()
+            app.jobs("outage").check_shards()
     finally:
         owners[0].start()
         cluster.wait_until_ready()

@@ -31,9 +31,9 @@ def test_next_call_gets_its_own_reply(server: RealServer) -> None:
 
 def test_app_works_after_interrupted_first_call(server: RealServer) -> None:
     apps = [EchoMQ(server.url)]
-    for _ in interrupt_at_every_point(lambda: apps[-1].jobs_sync("interrupted").enqueue(b"x")):
+    for _ in interrupt_at_every_point(lambda: apps[-1].jobs("interrupted").enqueue(b"x")):
         with apps[-1] as app:
-            assert app.jobs_sync("interrupted").enqueue(b"y").job_id
+            assert app.jobs("interrupted").enqueue(b"y").job_id
         apps.append(EchoMQ(server.url))
     apps[-1].close()
 
@@ -47,11 +47,11 @@ def test_interrupted_leader_wakes_a_follower(app: EchoMQ, queue: str, monkeypatc
         return original(self, waiter)
 
     monkeypatch.setattr(SyncResultWaiter, "_try_lead", try_lead)
-    double, keys = define_double(app, queue), app.jobs_sync(queue).keys
-    done = double.enqueue_sync(1)
+    double, keys = define_double(app, queue), app.jobs(queue).keys
+    done = double.enqueue(1)
     run_ready_jobs(app, queue)
     result_waiter = SyncResultWaiter(app.session.sync, keys)
-    follower = WaitingThread(keys, double.enqueue_sync(2).job_id, time.monotonic() + 3_600)
+    follower = WaitingThread(keys, double.enqueue(2).job_id, time.monotonic() + 3_600)
     result_waiter._register(follower)
     for _ in interrupt_at_every_point(lambda: result_waiter.wait(keys, done.job_id, deadline=time.monotonic() + 60)):
         assert result_waiter._leader is None
@@ -64,20 +64,20 @@ def test_interrupted_leader_wakes_a_follower(app: EchoMQ, queue: str, monkeypatc
 def test_notifications_work_after_interrupted_wait(app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sync_waiter, "RECHECK_INTERVAL_S", 3_600.0)
     double = define_double(app, queue)
-    done = double.enqueue_sync(1)
+    done = double.enqueue(1)
     run_ready_jobs(app, queue)
 
     def remove(handle: JobHandle[int]) -> None:
         until_watched_sync(app, handle)
-        app.jobs_sync(queue).remove(handle.job_id)
+        app.jobs(queue).remove(handle.job_id)
 
-    for point in interrupt_at_every_point(lambda: done.result_sync(timeout=60)):
-        handle = double.enqueue_sync(point)
+    for point in interrupt_at_every_point(lambda: done.result(timeout=60)):
+        handle = double.enqueue(point)
 
         remover = threading.Thread(target=remove, args=(handle,))
         remover.start()
         with pytest.raises(ResultNotFoundError):
-            handle.result_sync(timeout=20)
+            handle.result(timeout=20)
         remover.join()
 
 

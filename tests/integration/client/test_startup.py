@@ -97,19 +97,19 @@ async def test_app_and_default_worker_start_while_server_is_down_and_survive_a_r
             return 1
 
         async with app, Worker(app) as worker, asyncio.timeout(2 * WAIT_TIMEOUT_S):
-            assert not await app.is_ready(timeout=0.2)
+            assert not await app.ais_ready(timeout=0.2)
             server.start()
-            await eventually(app.is_ready)
-            running = await hold.enqueue()
+            await eventually(app.ais_ready)
+            running = await hold.aenqueue()
             await started.wait()
 
             server.stop()
             finish.set()
-            assert not await app.is_ready(timeout=0.2)
+            assert not await app.ais_ready(timeout=0.2)
             server.start()
-            await eventually(app.is_ready)
-            assert await running.result() == await (await hold.enqueue()).result() == 1
-            await wait_for_counts(app.jobs("default"), completed=2, dead=0)
+            await eventually(app.ais_ready)
+            assert await running.aresult() == await (await hold.aenqueue()).aresult() == 1
+            await wait_for_counts(app.ajobs("default"), completed=2, dead=0)
             assert not worker.is_stopping
 
 
@@ -118,14 +118,14 @@ def test_sync_scope_starts_while_server_is_down(caplog: pytest.LogCaptureFixture
         server.stop()
         app = EchoMQ(server.url)
         with pytest.raises(DisconnectedError):
-            app.open_sync()
+            app.open()
         with app:
             assert [record.levelno for record in caplog.records] == [logging.WARNING]
-            assert not app.is_ready_sync(timeout=0.05)
+            assert not app.is_ready(timeout=0.05)
             server.start()
-            assert app.is_ready_sync(timeout=WAIT_TIMEOUT_S)
-            assert app.jobs_sync("mail").is_paused() is False
-        assert not app.is_ready_sync()
+            assert app.is_ready(timeout=WAIT_TIMEOUT_S)
+            assert app.jobs("mail").is_paused() is False
+        assert not app.is_ready()
 
 
 @pytest.mark.parametrize(
@@ -140,15 +140,15 @@ async def test_fatal_error_fails_the_start(setup: str, error: type[Exception]) -
         with pytest.raises(error):
             await EchoMQ(server.url).__aenter__()
         app = EchoMQ(server.url)
-        assert not await app.is_ready()
-        assert not app.is_ready_sync()
+        assert not await app.ais_ready()
+        assert not app.is_ready()
         await app.aclose()
 
 
 def test_server_that_quotes_the_password_does_not_expose_it() -> None:
     arguments = ("--rename-command", "AUTH", "", "--rename-command", "HELLO", "")
     with valkey_server(*arguments) as server, pytest.raises(AuthenticationError) as caught:
-        EchoMQ(f"{server.url}?password=TopSecret").open_sync()
+        EchoMQ(f"{server.url}?password=TopSecret").open()
     assert "TopSecret" not in repr(caught.value)
 
 
@@ -160,7 +160,7 @@ async def test_worker_warns_about_eviction_once_the_server_is_up(caplog: pytest.
         server.stop()
         app = EchoMQ(f"{server.url}?socket_timeout=0.2")
         async with app, Worker.raw(app, "mail", lambda _: None):
-            assert not await app.is_ready(timeout=0.3)
+            assert not await app.ais_ready(timeout=0.3)
             server.start()
             await eventually(has_warned)
 
@@ -187,7 +187,7 @@ async def test_eviction_warning_needs_a_policy_that_evicts_jobs(
 def test_daily_cron_tick_is_not_repeated_after_clock_steps_back() -> None:
     """Moves the stored times forward, which is equivalent to moving the server clock back."""
     with valkey_server() as server, EchoMQ(server.url) as app:
-        schedules, keys = app.schedules_sync("mail"), app.jobs_sync("mail").keys
+        schedules, keys = app.schedules("mail"), app.jobs("mail").keys
         tick = datetime.now(UTC).replace(second=0, microsecond=0) + timedelta(minutes=30)
         tick_ms, trigger = int(tick.timestamp() * 1000), Cron(f"{tick.minute} {tick.hour} * * *")
         schedule = NewSchedule(name="s", trigger=trigger, payload=b"p")

@@ -27,7 +27,7 @@ def define_welcome(app: EchoMQ, queue: str) -> Task[..., str]:
 
 
 def row_of(app: EchoMQ, handle: JobHandle[Any]) -> StoredJob:
-    row = app.jobs_sync(handle.definition.queue).get_job(handle.job_id)
+    row = app.jobs(handle.definition.queue).get_job(handle.job_id)
     assert isinstance(row, StoredJob)
     return row
 
@@ -40,7 +40,7 @@ def arguments_in(app: EchoMQ, row: StoredJob) -> tuple[Any, ...]:
 
 def test_enqueue_sync_stores_decodable_job(app: EchoMQ, queue: str) -> None:
     task = define_welcome(app, queue)
-    handle = task.enqueue_sync(42, subject="hi")
+    handle = task.enqueue(42, subject="hi")
     assert handle.is_new
     row = row_of(app, handle)
     assert (row.state, row.lane, row.max_attempts) == ("pending", None, None)
@@ -50,15 +50,15 @@ def test_enqueue_sync_stores_decodable_job(app: EchoMQ, queue: str) -> None:
 async def test_enqueue_stores_decodable_job(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
         task = define_welcome(app, queue)
-        handles = await asyncio.gather(*(task.enqueue(number) for number in range(100)))
-        rows = [await app.jobs(queue).get_job(handle.job_id) for handle in handles]
+        handles = await asyncio.gather(*(task.aenqueue(number) for number in range(100)))
+        rows = [await app.ajobs(queue).get_job(handle.job_id) for handle in handles]
         read = [arguments_in(app, row) for row in rows if isinstance(row, StoredJob)]
     assert read == [((), {"user_id": number}) for number in range(100)]
 
 
 def test_options_are_stored(app: EchoMQ, queue: str) -> None:
     task = define_welcome(app, queue)
-    row = row_of(app, task.options(lane="acme", max_attempts=7, headers={"trace": "1"}, timeout=2.5).enqueue_sync(42))
+    row = row_of(app, task.options(lane="acme", max_attempts=7, headers={"trace": "1"}, timeout=2.5).enqueue(42))
     request = app.registry.decode(row.payload)
     assert (row.lane, row.max_attempts, request.headers, request.timeout_ms) == ("acme", 7, {"trace": "1"}, 2_500)
 
@@ -66,11 +66,11 @@ def test_options_are_stored(app: EchoMQ, queue: str) -> None:
 def test_delay_and_at_schedule_the_job(app: EchoMQ, queue: str) -> None:
     task = define_welcome(app, queue)
     sent_at = time.monotonic()
-    start_ms = app.session.server_clock.now_ms_sync()
+    start_ms = app.session.server_clock.now_ms()
     trip_ms = 1_000 * (time.monotonic() - sent_at) + 1  # The uncertainty of the clock reading.
     due_at = datetime.fromtimestamp(start_ms // 1000 + 7_200, UTC)
-    delayed, timed = task.options(delay=3_600).enqueue_sync(1), task.options(at=due_at).enqueue_sync(2)
-    page = app.jobs_sync(queue).browse("schedule")
+    delayed, timed = task.options(delay=3_600).enqueue(1), task.options(at=due_at).enqueue(2)
+    page = app.jobs(queue).browse("schedule")
     assert [entry.job_id for entry in page.jobs] == [delayed.job_id, timed.job_id]
     due = [entry.at_ms for entry in page.jobs]
     assert due[0] is not None
@@ -80,21 +80,21 @@ def test_delay_and_at_schedule_the_job(app: EchoMQ, queue: str) -> None:
 
 def test_explicit_job_id_makes_enqueue_idempotent(app: EchoMQ, queue: str) -> None:
     task = define_welcome(app, queue)
-    job_id = app.jobs_sync(queue).mint()
-    assert [task.options(job_id=job_id).enqueue_sync(1).is_new for _ in range(2)] == [True, False]
-    assert [task.options(job_id=str(job_id), delay=60).enqueue_sync(1).is_new for _ in range(2)] == [False, False]
-    assert app.jobs_sync(queue).counts()["pending"] == 1
+    job_id = app.jobs(queue).mint()
+    assert [task.options(job_id=job_id).enqueue(1).is_new for _ in range(2)] == [True, False]
+    assert [task.options(job_id=str(job_id), delay=60).enqueue(1).is_new for _ in range(2)] == [False, False]
+    assert app.jobs(queue).counts()["pending"] == 1
 
 
 def test_expiry_counts_from_due_time_on_server_clock(app: EchoMQ, queue: str) -> None:
     task = define_welcome(app, queue)
-    now_ms = app.session.server_clock.now_ms_sync()
+    now_ms = app.session.server_clock.now_ms()
     handles = [
-        task.options(expires_in=60).enqueue_sync(1),
-        task.options(expires_in=60, delay=3_600).enqueue_sync(1),
-        task.options(expires_in=60, at=datetime.fromtimestamp(now_ms / 1000, UTC) + timedelta(hours=2)).enqueue_sync(1),
-        task.options(expires_in=60, at=datetime.fromtimestamp(1, UTC)).enqueue_sync(1),
-        *task.options(expires_in=60).enqueue_many_sync([(1,)]),
+        task.options(expires_in=60).enqueue(1),
+        task.options(expires_in=60, delay=3_600).enqueue(1),
+        task.options(expires_in=60, at=datetime.fromtimestamp(now_ms / 1000, UTC) + timedelta(hours=2)).enqueue(1),
+        task.options(expires_in=60, at=datetime.fromtimestamp(1, UTC)).enqueue(1),
+        *task.options(expires_in=60).enqueue_many([(1,)]),
     ]
     expire_at = [app.registry.decode(row_of(app, handle).payload).envelope.expires_at for handle in handles]
     after_ms = [None if timestamp is None else timestamp - now_ms for timestamp in expire_at]
@@ -124,8 +124,8 @@ async def test_mixed_enqueue_many_is_pipelined_and_ordered(
 ) -> None:
     async with EchoMQ(server.url) as app:
         task = define_welcome(app, queue)
-        existing_id = await app.jobs(queue).mint()
-        await task.options(job_id=existing_id).enqueue(0)
+        existing_id = await app.ajobs(queue).mint()
+        await task.options(job_id=existing_id).aenqueue(0)
         counter = RoundTripCounter(monkeypatch)
         items = [
             [
@@ -135,14 +135,14 @@ async def test_mixed_enqueue_many_is_pipelined_and_ordered(
             ]
             for index in range(400)
         ]
-        handles = await task.enqueue_many(
+        handles = await task.aenqueue_many(
             [*(message for group in items for message in group), task.options(job_id=existing_id).message(9)]
         )
         assert counter.trips == 2  # One for immediate jobs and one for delayed jobs.
         assert [handle.is_new for handle in handles] == [True] * 1_200 + [False]
         assert len({handle.job_id for handle in handles}) == 1_201
         for index in (0, 1, 2, 598, 599, 1_199):
-            row = await app.jobs(queue).get_job(handles[index].job_id)
+            row = await app.ajobs(queue).get_job(handles[index].job_id)
             assert isinstance(row, StoredJob)
             assert arguments_in(app, row)[1] == {"user_id": index}
             assert (row.lane, row.state) == (
@@ -154,36 +154,36 @@ async def test_mixed_enqueue_many_is_pipelined_and_ordered(
 async def test_empty_or_invalid_input_enqueues_nothing(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
         task = define_welcome(app, queue)
-        assert await task.enqueue_many([]) == task.enqueue_many_sync([]) == []
+        assert await task.aenqueue_many([]) == task.enqueue_many([]) == []
         with pytest.raises(InvalidArgumentsError):
-            await task.enqueue_many([(1,), ("x",)])
+            await task.aenqueue_many([(1,), ("x",)])
         with pytest.raises(InvalidOptionError):
-            await task.options(delay=-1).enqueue(1)
-        assert (await app.jobs(queue).counts())["pending"] == 0
+            await task.options(delay=-1).aenqueue(1)
+        assert (await app.ajobs(queue).counts())["pending"] == 0
 
 
 def test_oversized_payload_enqueues_nothing(server: RealServer, queue: str) -> None:
     with EchoMQ(server.url, max_payload_bytes=100) as app:
         task = define_welcome(app, queue)
         for send in (
-            lambda: task.enqueue_sync(1, "x" * 100),
-            lambda: task.options(delay=1).enqueue_sync(1, "x" * 100),
-            lambda: task.enqueue_many_sync([(1,), (1, "x" * 100)]),
-            lambda: task.enqueue_many_sync([task.message(1), task.options(delay=1).message(1, "x" * 100)]),
+            lambda: task.enqueue(1, "x" * 100),
+            lambda: task.options(delay=1).enqueue(1, "x" * 100),
+            lambda: task.enqueue_many([(1,), (1, "x" * 100)]),
+            lambda: task.enqueue_many([task.message(1), task.options(delay=1).message(1, "x" * 100)]),
         ):
             with pytest.raises(PayloadTooLargeError):
                 send()
-        assert app.jobs_sync(queue).counts()["pending"] == 0
+        assert app.jobs(queue).counts()["pending"] == 0
 
 
 def test_id_collision_does_not_lose_a_job(app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A newly minted id that already exists must not be reported as a duplicate."""
     task = define_welcome(app, queue)
-    first = task.enqueue_sync(1)
+    first = task.enqueue(1)
     cls, calls = SyncJobs, [[first.job_id, first.job_id]]
     original = cls.mint_many
     monkeypatch.setattr(cls, "mint_many", lambda jobs, count: calls.pop() if calls else original(jobs, count))
-    handles = task.enqueue_many_sync([task.message(2), task.options(delay=60).message(3)])
+    handles = task.enqueue_many([task.message(2), task.options(delay=60).message(3)])
     assert not calls
     assert all(handle.is_new for handle in handles)
     assert len({handle.job_id for handle in [first, *handles]}) == 3
@@ -192,7 +192,7 @@ def test_id_collision_does_not_lose_a_job(app: EchoMQ, queue: str, monkeypatch: 
 
 def test_handle_can_be_recreated_from_id(app: EchoMQ, queue: str) -> None:
     task = define_welcome(app, queue)
-    handle = task.enqueue_sync(1)
+    handle = task.enqueue(1)
     recreated = task.handle(str(handle.job_id))
     assert (recreated.job_id, recreated.definition) == (handle.job_id, handle.definition)
 
@@ -201,10 +201,10 @@ async def test_unknown_outcome_can_be_retried_with_explicit_job_id(queue: str) -
     with valkey_server(persistent=True) as server:
         async with EchoMQ(server.url, enqueue_retry_timeout=0) as app:
             task = define_welcome(app, queue)
-            job_id = await app.jobs(queue).mint()
-            await task.enqueue(0)
+            job_id = await app.ajobs(queue).mint()
+            await task.aenqueue(0)
             server.freeze()
-            sending = asyncio.ensure_future(task.options(job_id=job_id).enqueue(1))
+            sending = asyncio.ensure_future(task.options(job_id=job_id).aenqueue(1))
             for _ in range(10):  # Let the call be written.
                 await asyncio.sleep(0)
             server.kill()
@@ -212,5 +212,5 @@ async def test_unknown_outcome_can_be_retried_with_explicit_job_id(queue: str) -
                 await sending
             assert caught.value.idempotent
             server.start()
-            assert (await task.options(job_id=job_id).enqueue(1)).job_id == job_id
-            assert not (await task.options(job_id=job_id).enqueue(1)).is_new
+            assert (await task.options(job_id=job_id).aenqueue(1)).job_id == job_id
+            assert not (await task.options(job_id=job_id).aenqueue(1)).is_new

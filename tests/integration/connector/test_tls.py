@@ -83,7 +83,7 @@ def test_redis_py_parameters_control_verification(
     """Unlike an outage, a rejected certificate also fails `with app:`."""
     expectation = contextlib.nullcontext() if connects else pytest.raises(DisconnectedError, match=r"(?i)certificate")
     with expectation, EchoMQ(f"rediss://{host}:{port}?{query.format(ca=certificates.ca)}") as app:
-        assert app.jobs_sync("tls").is_paused() is False
+        assert app.jobs("tls").is_paused() is False
 
 
 async def test_scheme_mismatch_without_reply_suggests_fix(

@@ -77,14 +77,14 @@ def payload(task: str = "send", **arguments: object) -> bytes:
 
 
 async def add(app: EchoMQ, count: int = 1, data: bytes = payload(), lane: str | None = None) -> list[JobId]:
-    jobs = app.jobs("mail")
+    jobs = app.ajobs("mail")
     return [verdict.job_id for verdict in await asyncio.gather(*(jobs.enqueue(data, lane=lane) for _ in range(count)))]
 
 
 async def add_dead(app: EchoMQ, error: str, count: int = 1, data: bytes = payload()) -> list[JobId]:
     """Add dead jobs. `{}` in the error stands for a number. The queue must have no pending jobs."""
     job_ids = await add(app, count, data)
-    for shard in await app.jobs("mail").shards():
+    for shard in await app.ajobs("mail").shards():
         while isinstance(taken := await shard.take(lease_ms=600_000, size=1000), Taken) and taken.jobs:
             await asyncio.gather(
                 *(shard.bury(job.job_id, job.token, error=error.format(n)) for n, job in enumerate(taken.jobs))
@@ -93,7 +93,7 @@ async def add_dead(app: EchoMQ, error: str, count: int = 1, data: bytes = payloa
 
 
 async def counts(app: EchoMQ) -> tuple[int, int]:
-    found = await app.jobs("mail").counts()
+    found = await app.ajobs("mail").counts()
     return found["pending"], found["dead"]
 
 
@@ -149,9 +149,9 @@ async def test_leads_to_failed_jobs_that_will_be_retried(app: EchoMQ, client: ht
     async def flaky() -> None:
         raise Retry(delay=3600)
 
-    job = await flaky.enqueue()
+    job = await flaky.aenqueue()
     async with running_worker(Worker(app, options=fast_options())):
-        await wait_for_counts(app.jobs("mail"), scheduled=1)
+        await wait_for_counts(app.ajobs("mail"), scheduled=1)
 
     assert (await (await visit(client, "/dead")).click("1 in mail")).job_ids == [job.job_id]
     tasks = await (await visit(client, "/tasks")).until("(100%)")
@@ -171,10 +171,10 @@ async def test_search_for_a_rare_job_continues_in_the_background(app: EchoMQ, cl
 async def test_pauses_resumes_and_limits_a_queue(app: EchoMQ, client: httpx.AsyncClient) -> None:
     page = await (await (await visit(client, "/queues/mail")).click("Pause queue")).click("Edit limits")
     page = await page.click("Save", concurrency="3")
-    info = await app.inspector().queue_info("mail")
+    info = await app.ainspector().queue_info("mail")
     assert (info.paused, info.concurrency) == (True, 3)
     await (await (await page.click("Resume queue")).click("Edit limits")).click("Save", concurrency="")
-    info = await app.inspector().queue_info("mail")
+    info = await app.ainspector().queue_info("mail")
     assert (info.paused, info.concurrency) == (False, None)
 
 
@@ -230,18 +230,18 @@ async def test_lane_edits_show_although_the_ranking_is_cached(app: EchoMQ, clien
     await asyncio.gather(*(add(app, lane=f"t{number}") for number in range(1100)))
     page = await (await visit(client, "/queues/mail/lanes")).until("Pending in lanes 1,102 ")
     page = await (await (await page.click("Pause")).click("Edit")).click("Save", weight="5", concurrency="7")
-    lane = await app.lanes("mail").get(LANE)
+    lane = await app.alanes("mail").get(LANE)
     assert (lane.paused, lane.weight, lane.limit) == (True, 5, 7)
     assert re.search(rf"{re.escape(LANE)} Paused 2 \S+ \S+ 0 7 5 Resume", page.text)
     await (await (await page.click("Resume")).click("Edit")).click("Save", weight="", concurrency="")
-    lane = await app.lanes("mail").get(LANE)
+    lane = await app.alanes("mail").get(LANE)
     assert (lane.paused, lane.weight, lane.limit) == (False, 1, None)
 
 
 async def test_shows_and_edits_rate_limits_and_timed_pauses(app: EchoMQ, client: httpx.AsyncClient) -> None:
-    jobs, lanes = app.jobs("limited"), app.lanes("limited")
+    jobs, lanes = app.ajobs("limited"), app.alanes("limited")
     app.limits("limited", rate="100/s")
-    await app.store_limits("limited")
+    await app.astore_limits("limited")
     await jobs.enqueue_many([b"x"] * 2, lane="acme")
     await jobs.pause_for(duration_ms=3_600_000)
     page = await (await (await visit(client, "/queues/limited")).click("Resume queue")).click("Edit limits")
@@ -259,7 +259,7 @@ async def test_shows_and_edits_rate_limits_and_timed_pauses(app: EchoMQ, client:
 
 
 async def test_shows_full_queue_and_lane(app: EchoMQ, client: httpx.AsyncClient) -> None:
-    jobs = app.jobs("bounded")
+    jobs = app.ajobs("bounded")
     await jobs.enqueue_many([b"x"] * 2, lane="acme")
     await jobs.enqueue(b"x", lane="bolt")
     page = await visit(client, "/queues/bounded", edit="limits")
@@ -273,7 +273,7 @@ async def test_shows_full_queue_and_lane(app: EchoMQ, client: httpx.AsyncClient)
 async def test_invalid_lane_setting_changes_nothing(app: EchoMQ, client: httpx.AsyncClient) -> None:
     page = await (await visit(client, "/queues/mail/lanes", edit="acme")).click("Save", weight="5", concurrency="0")
     assert page.response.status_code == 400
-    assert (await app.lanes("mail").get("acme")).weight == 1
+    assert (await app.alanes("mail").get("acme")).weight == 1
 
 
 # Jobs
@@ -285,9 +285,9 @@ async def test_redacts_arguments_headers_and_result(app: EchoMQ, encoding: Any) 
     async def login(user: str, password: str, email: str) -> dict[str, str]:
         return {"greeting": HOSTILE, "access_token": "s3cret"}
 
-    job = await login.options(headers={"cookie": "s3cret", "source": "web"}).enqueue("ada", "s3cret", "s3cret")
+    job = await login.options(headers={"cookie": "s3cret", "source": "web"}).aenqueue("ada", "s3cret", "s3cret")
     async with running_worker(Worker(app, "mail", options=fast_options())):
-        await wait_for_counts(app.jobs("mail"), completed=1)
+        await wait_for_counts(app.ajobs("mail"), completed=1)
     async with dashboard_client(app, redact=lambda _, values: {**values, "email": REDACTED}) as client:
         page = await visit(client, "/jobs", id=f" {job.job_id} ")
         listing = await visit(client, "/queues/mail", state="completed")
@@ -312,15 +312,15 @@ async def test_truncates_oversized_job_data(app: EchoMQ, client: httpx.AsyncClie
     nested = json.loads("[" * 200 + "]" * 200)
     data = payload(text="x" * 300_000, nested=nested, rows=list(range(20_000)))
     (job_id,) = await add_dead(app, f"ValueError: {'y' * 100_000}\n{'z' * 100_000}", data=data)
-    await app.jobs("mail").add_log(job_id, b"\xff" * 500_000)
-    await app.jobs("mail").update_progress(job_id, b'{"fraction": 1e300, "value": %b}' % (b"9" * 4000))
+    await app.ajobs("mail").add_log(job_id, b"\xff" * 500_000)
+    await app.ajobs("mail").update_progress(job_id, b'{"fraction": 1e300, "value": %b}' % (b"9" * 4000))
     for path in (f"/jobs/{job_id}", "/queues/mail?state=dead", "/dead"):
         assert len((await visit(client, path)).response.text) < 80_000
 
 
 async def test_pages_through_logs_from_the_end(app: EchoMQ, client: httpx.AsyncClient) -> None:
     (job_id,) = await add(app)
-    await asyncio.gather(*(app.jobs("mail").add_log(job_id, b"line-%d" % number) for number in range(250)))
+    await asyncio.gather(*(app.ajobs("mail").add_log(job_id, b"line-%d" % number) for number in range(250)))
     pages = [await visit(client, f"/jobs/{job_id}")]
     for label in ("Older lines", "Older lines", "Newer lines", "Newer lines"):
         pages.append(await pages[-1].click(label))
@@ -329,13 +329,13 @@ async def test_pages_through_logs_from_the_end(app: EchoMQ, client: httpx.AsyncC
 
 
 async def test_counts_the_duplicates_of_a_unique_job(app: EchoMQ, client: httpx.AsyncClient) -> None:
-    jobs = await app.task_by_name("send", queue="mail").options(unique=True).enqueue_many([(1,)] * 3)
+    jobs = await app.task_by_name("send", queue="mail").options(unique=True).aenqueue_many([(1,)] * 3)
     assert "2 duplicates" in (await visit(client, f"/jobs/{jobs[0].job_id}")).text
 
 
 async def test_explains_why_a_job_is_waiting(app: EchoMQ, client: httpx.AsyncClient) -> None:
     (job_id,) = await add(app, lane="acme")
-    await app.lanes("mail").pause("acme")
+    await app.alanes("mail").pause("acme")
     assert "echomq lane resume mail acme" in (await visit(client, f"/jobs/{job_id}")).text
 
 
@@ -351,7 +351,7 @@ async def test_explains_why_a_job_is_waiting(app: EchoMQ, client: httpx.AsyncCli
 async def test_job_action_takes_effect_once(
     app: EchoMQ, client: httpx.AsyncClient, state: str, label: str, expected: JobState
 ) -> None:
-    jobs = app.jobs("mail")
+    jobs = app.ajobs("mail")
     if state == "dead":
         (job_id,) = await add_dead(app, "ValueError")
     else:
@@ -366,7 +366,7 @@ async def test_job_action_takes_effect_once(
 async def test_delete_keeps_a_job_that_was_retried_meanwhile(app: EchoMQ, client: httpx.AsyncClient) -> None:
     (job_id,) = await add_dead(app, "ValueError")
     page = await visit(client, f"/jobs/{job_id}")
-    await app.jobs("mail").reprocess(job_id)
+    await app.ajobs("mail").reprocess(job_id)
     assert not (await page.click("Delete")).had_effect
     assert await counts(app) == (1, 0)
 
@@ -396,7 +396,7 @@ async def test_bulk_retry_resets_attempts_on_request(
     (job_id,) = await add_dead(app, "ValueError")
     preview = await (await visit(client, "/dead")).click("Retry…")
     await (await preview.click("Retry 1 job", reset_attempts=checkbox)).until("Retried 1 job")
-    job = await app.jobs("mail").get_job(job_id)
+    job = await app.ajobs("mail").get_job(job_id)
     assert isinstance(job, StoredJob)
     assert job.uncounted == uncounted
 
@@ -446,7 +446,7 @@ async def test_reports_a_bulk_run_whose_process_ended(
     app: EchoMQ, client: httpx.AsyncClient, server: RealServer, batches: asyncio.Semaphore, is_killed: bool
 ) -> None:
     await add_dead(app, "ValueError", 300)
-    key = app.jobs("mail").keys.bulk
+    key = app.ajobs("mail").keys.bulk
     async with dashboard_client(app) as other:
         preview = await (await visit(other, "/dead")).click("Delete all…")
         await (await preview.click("Delete 300 jobs")).until("Deleted 250.")
@@ -489,7 +489,7 @@ async def test_manages_another_applications_sharded_queue_on_a_cluster() -> None
             assert (await (await page.click("Save", concurrency="6")).click("Pause queue")).had_effect
             lanes = await (await visit(client, "/queues/mail/lanes", order="name")).click("Pause")
             assert lanes.lanes == [f"t{number}" for number in range(6)]
-            assert (await app.lanes("mail").get("t0")).paused
+            assert (await app.alanes("mail").get("t0")).paused
             for job_id, label in zip(dead, ("Retry", "Delete"), strict=False):
                 assert (await (await visit(client, "/jobs", id=str(job_id))).click(label)).had_effect
             preview = await (await visit(client, "/dead")).click("Retry…")
@@ -538,7 +538,7 @@ async def test_failed_cluster_node_hides_only_its_own_queues(has_registry: bool)
         lost, kept = cluster.queue_on(failed), cluster.queue_on(healthy)
         async with EchoMQ(cluster.url) as app, dashboard_client(app) as client:
             for queue in (lost, kept):
-                await app.jobs(queue).enqueue(payload())
+                await app.ajobs(queue).enqueue(payload())
             for queue in (lost, kept):
                 await (await visit(client, "/")).until(queue)
             failed.kill()
@@ -551,8 +551,8 @@ async def test_failed_cluster_node_hides_only_its_own_queues(has_registry: bool)
 
 async def test_priorities_are_shown_only_where_a_job_has_one(app: EchoMQ, client: httpx.AsyncClient) -> None:
     (ordinary,) = await add(app)
-    await app.jobs("other").enqueue(payload())
-    urgent = await app.jobs("mail").enqueue(payload(), priority=42)
+    await app.ajobs("other").enqueue(payload())
+    urgent = await app.ajobs("mail").enqueue(payload(), priority=42)
 
     assert "Priority" not in (await visit(client, "/queues/other")).text
     assert 'data-label="Priority">42<' in (await visit(client, "/queues/mail")).response.text

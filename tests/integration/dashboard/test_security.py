@@ -278,11 +278,11 @@ async def test_follows_shard_counts_that_the_application_does_not_declare(
 ) -> None:
     monkeypatch.setattr(session, "_STORED_LAYOUT_TTL_S", 0.01)
     view = app.with_stored_shards()
-    assert len(await view.jobs("mail").shards()) == 1
+    assert len(await view.ajobs("mail").shards()) == 1
     async with EchoMQ(server.url, shards="stored") as other:
-        await other.add_shards("mail", 4)
+        await other.aadd_shards("mail", 4)
     await asyncio.sleep(0.02)
-    assert len(await view.jobs("mail").shards()) == 4
+    assert len(await view.ajobs("mail").shards()) == 4
     async with asgi_client(Dashboard(app, auth="none")) as client:
         form = Document(await client.get("/schedules")).form("Pause")
         await client.post(form.action, data=form.fields)

@@ -84,7 +84,7 @@ def scratch_queue_of(response: httpx.Response) -> str:
 
 async def test_every_step_has_its_verdict_and_key_changes_and_other_keys_are_untouched(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
-        app.task_by_name("report", queue="tour").enqueue_sync()
+        app.task_by_name("report", queue="tour").enqueue()
     before = {key: (call(server, "DUMP", key), call(server, "PEXPIRETIME", key)) for key in queue_keys(server)}
     await assert_every_chapter_works(server.url)
     assert {key: (call(server, "DUMP", key), call(server, "PEXPIRETIME", key)) for key in queue_keys(server)} == before

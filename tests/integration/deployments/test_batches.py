@@ -16,6 +16,6 @@ async def test_lanes_on_every_shard_fill_their_batches(cluster: ClusterDeploymen
             for item in items:
                 item.complete(len(items))
 
-        jobs = [job for lane in range(6) for job in await count.options(lane=lane).enqueue_many([(0,)] * 20)]
+        jobs = [job for lane in range(6) for job in await count.options(lane=lane).aenqueue_many([(0,)] * 20)]
         async with running_worker(Worker(app, options=fast_options())):
-            assert await asyncio.gather(*(job.result(WAIT_TIMEOUT_S) for job in jobs)) == [20] * 120
+            assert await asyncio.gather(*(job.aresult(WAIT_TIMEOUT_S) for job in jobs)) == [20] * 120

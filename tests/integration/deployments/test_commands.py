@@ -54,7 +54,7 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     assert [run(f"job show {job_id}")["queue"] for job_id in job_ids] == queues
 
     with EchoMQ(cluster.url) as app:
-        jobs = app.jobs_sync(queue)
+        jobs = app.jobs(queue)
         job = jobs.claim(lease_ms=3_600_000)
         assert isinstance(job, Claimed)
         jobs.add_log(job.job_id, b"line")
@@ -96,7 +96,7 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
 
     with EchoMQ(cluster.url) as app:
         steps = [app.task_by_name(name, queue=queue).step() for name in ("fetch", "store")]
-        workflow_id = str(chain(steps).enqueue_sync().workflow_id)
+        workflow_id = str(chain(steps).enqueue().workflow_id)
     run(f"workflow cancel {workflow_id} --yes")
     assert [row["workflow_id"] for row in run("workflow list --state cancelled")["workflows"]] == [workflow_id]
     run(f"workflow retry {workflow_id}")
@@ -119,7 +119,7 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
 def test_events_follows_the_stored_shards(cluster: ClusterDeployment) -> None:
     stop = threading.Event()
     with EchoMQ(cluster.url, shards={"wide": 6}, events=True) as app, ThreadPoolExecutor(1) as pool:
-        last_shard = app.jobs_sync("wide").shards()[-1]
+        last_shard = app.jobs("wide").shards()[-1]
 
         def enqueue() -> None:
             while not stop.wait(0.01):
@@ -136,9 +136,9 @@ def test_events_follows_the_stored_shards(cluster: ClusterDeployment) -> None:
 @pytest.mark.extended
 def test_worker_runs_jobs(cluster: ClusterDeployment) -> None:
     with EchoMQ(cluster.url) as app:
-        handle = app.task_by_name("double", queue="web").enqueue_sync(21)
+        handle = app.task_by_name("double", queue="web").enqueue(21)
         run_process(cluster, "worker", "tests.integration.deployments.tasks:app", "--burst")
-        assert handle.result_sync(WAIT_TIMEOUT_S) == 42
+        assert handle.result(WAIT_TIMEOUT_S) == 42
 
 
 def test_dashboard_takes_and_audits_an_action(cluster: ClusterDeployment) -> None:

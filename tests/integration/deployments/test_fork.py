@@ -18,14 +18,14 @@ JOBS = 1000
 
 async def read_back(app: EchoMQ, items: list[tuple[str, bytes]]) -> list[StoredJob | Absent]:
     async def round_trip(queue: str, payload: bytes) -> StoredJob | Absent:
-        jobs = app.jobs(queue)
+        jobs = app.ajobs(queue)
         return await jobs.get_job((await jobs.enqueue(payload)).job_id)
 
     return await asyncio.gather(*(round_trip(*item) for item in items))
 
 
 def read_back_sync(app: EchoMQ, items: list[tuple[str, bytes]]) -> list[StoredJob | Absent]:
-    clients = {queue: app.jobs_sync(queue) for queue in dict(items)}
+    clients = {queue: app.jobs(queue) for queue in dict(items)}
     return [clients[queue].get_job(clients[queue].enqueue(payload).job_id) for queue, payload in items]
 
 
@@ -37,9 +37,9 @@ def check_fork(url: str, queues: list[str]) -> None:
         return 2 * number
 
     def wait_for_result(number: int) -> None:
-        handle = double.options(queue=f"results{number}").enqueue_sync(number)
+        handle = double.options(queue=f"results{number}").enqueue(number)
         run_ready_jobs(app, f"results{number}")
-        assert handle.result_sync(WAIT_TIMEOUT_S) == 2 * number
+        assert handle.result(WAIT_TIMEOUT_S) == 2 * number
 
     def work(number: int) -> None:
         items = [(queues[index % len(queues)], b"%d %d" % (number, index)) for index in range(JOBS)]
@@ -49,13 +49,13 @@ def check_fork(url: str, queues: list[str]) -> None:
 
     with app:
         for queue in queues:
-            app.jobs_sync(queue).enqueue(b"before")
+            app.jobs(queue).enqueue(b"before")
         wait_for_result(0)
         children = [in_child(partial(work, number)) for number in range(1, CHILDREN + 1)]
         work(0)
         assert all_succeeded(children)
         wait_for_result(0)
-        pending = sum(app.jobs_sync(queue).counts()["pending"] for queue in queues)
+        pending = sum(app.jobs(queue).counts()["pending"] for queue in queues)
         assert pending == len(queues) + (CHILDREN + 1) * JOBS
 
 

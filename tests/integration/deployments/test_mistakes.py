@@ -18,7 +18,7 @@ def test_closing_a_loop_without_cancelling_its_tasks_logs_nothing(
     app = EchoMQ(cluster.url)
 
     async def view() -> None:
-        await app.jobs("mail").enqueue(b"x")
+        await app.ajobs("mail").enqueue(b"x")
 
     for _ in range(3):
         loop = asyncio.new_event_loop()
@@ -36,7 +36,7 @@ def test_failing_credentials_callback_is_not_reported_as_unreachable_nodes(clust
 
     app = EchoMQ(cluster.url, credentials=get_token, connection=ConnectionOptions(reply_timeout=1))
     with pytest.raises(CredentialsError):
-        app.jobs_sync("mail").is_paused()
+        app.jobs("mail").is_paused()
     app.close()
 
 

@@ -46,10 +46,10 @@ def slot_mover(move: Callable[[bytes], object], *, every: int) -> Callable[[], o
 
 
 def test_tour_makes_every_public_call(expected: list[Outcome]) -> None:
-    called = {(owner, name.removesuffix("_sync")) for owner, name, _ in expected}
+    called = {(owner, name) for owner, name, _ in expected}
     owners = {owner for owner, _ in called}
     public = {
-        (owner, name.removesuffix("_sync"))
+        (owner, name[1:] if name.startswith("a") and hasattr(owner, name[1:]) else name)
         for owner in owners
         for name, _ in inspect.getmembers(owner, inspect.isfunction)
         if not name.startswith("_")

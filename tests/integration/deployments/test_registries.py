@@ -16,7 +16,7 @@ OPTIONS = fast_options(report_interval=0.05)
 
 async def wait_for_activity(app: EchoMQ, queue: str, *, completed: int) -> None:
     async def is_reported() -> bool:
-        inspector = app.inspector()
+        inspector = app.ainspector()
         workers, series = await inspector.workers(queue), await inspector.series()
         return len(workers) == 1 and sum(minute.completed for minute in series) == completed
 
@@ -25,7 +25,7 @@ async def wait_for_activity(app: EchoMQ, queue: str, *, completed: int) -> None:
 
 @pytest.mark.parametrize(
     "enqueue",
-    ["app.jobs_sync(queue).enqueue(b'x')", "asyncio.run(app.jobs(queue).enqueue(b'x'))"],
+    ["app.jobs(queue).enqueue(b'x')", "asyncio.run(app.ajobs(queue).enqueue(b'x'))"],
     ids=["sync", "async"],
 )
 def test_script_that_enqueues_once_registers_its_queue(cluster: ClusterDeployment, enqueue: str) -> None:
@@ -45,7 +45,7 @@ def test_process_exits_while_a_daemon_thread_enqueues_and_the_registry_does_not_
     script = f"""
 import threading, time, echomq.client.registrar
 echomq.client.registrar._INTERVAL_S, echomq.client.registrar._TIMEOUT_S = 0.1, 0.5
-jobs = echomq.EchoMQ({cluster.node_url(other)!r}, node_id=1).jobs_sync({cluster.queue_on(other)!r})
+jobs = echomq.EchoMQ({cluster.node_url(other)!r}, node_id=1).jobs({cluster.queue_on(other)!r})
 
 def produce():
     while True:
@@ -69,34 +69,34 @@ async def test_jobs_do_not_wait_for_the_node_of_the_registries(
     node, other = cluster.owner(QUEUES_KEY), cluster.other_primary(QUEUES_KEY)
     first, second = cluster.queue_on(other, "first"), cluster.queue_on(other, "second")
     async with EchoMQ(cluster.url, node_id=1) as app:
-        await app.jobs(first).enqueue(b"x")
-        assert await app.inspector().queues() == [first]
+        await app.ajobs(first).enqueue(b"x")
+        assert await app.ainspector().queues() == [first]
         async with running_worker(Worker.raw(app, first, lambda _: None, options=OPTIONS)):
             await wait_for_activity(app, first, completed=1)
             node.call("CLIENT", "PAUSE", int(WAIT_TIMEOUT_S * 1000), "WRITE")
             try:
-                await app.jobs(second).enqueue(b"x")
-                await app.jobs(first).enqueue(b"x")
+                await app.ajobs(second).enqueue(b"x")
+                await app.ajobs(first).enqueue(b"x")
 
                 async def is_counted() -> bool:
-                    return sum(minute.completed for minute in await app.inspector().series(first)) == 2
+                    return sum(minute.completed for minute in await app.ainspector().series(first)) == 2
 
                 await eventually(is_counted)
                 assert app.session.registrar.is_busy
                 assert node.call("ZSCORE", QUEUES_KEY, second) is None
             finally:
                 node.call("CLIENT", "UNPAUSE")
-            assert await app.inspector().queues() == [first, second]
+            assert await app.ainspector().queues() == [first, second]
 
 
 @pytest.mark.extended
 async def test_registries_follow_a_sentinel_failover() -> None:
     with sentinel_deployment() as deployment:
         async with EchoMQ(deployment.url) as app:
-            await app.jobs("mail").enqueue(b"x")
+            await app.ajobs("mail").enqueue(b"x")
             async with running_worker(Worker.raw(app, "mail", lambda _: None, options=OPTIONS)):
                 await wait_for_activity(app, "mail", completed=1)
                 promoted = await asyncio.to_thread(deployment.fail, deployment.primary)
                 promoted.call("FLUSHALL")  # As if nothing had been replicated.
-                await app.jobs("mail").enqueue(b"x")
+                await app.ajobs("mail").enqueue(b"x")
                 await wait_for_activity(app, "mail", completed=1)

@@ -31,11 +31,11 @@ def _disable_rechecks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def enqueue(app: EchoMQ, queue: str) -> JobHandle[Any]:
-    return await app.task_by_name("task", queue=queue).enqueue()
+    return await app.task_by_name("task", queue=queue).aenqueue()
 
 
 async def complete(app: EchoMQ, queue: str) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job = await jobs.claim(lease_ms=3_600_000)
     assert isinstance(job, Claimed)
     await jobs.add_log(job.job_id, b"line")
@@ -43,7 +43,7 @@ async def complete(app: EchoMQ, queue: str) -> None:
 
 
 def start_waits(handle: JobHandle[Any]) -> "asyncio.Future[Any]":
-    return asyncio.gather(handle.result(WAIT_TIMEOUT_S), asyncio.to_thread(handle.result_sync, WAIT_TIMEOUT_S))
+    return asyncio.gather(handle.aresult(WAIT_TIMEOUT_S), asyncio.to_thread(handle.result, WAIT_TIMEOUT_S))
 
 
 async def wait_for_watchers(deployment: Deployment, handle: JobHandle[Any]) -> None:
@@ -71,7 +71,7 @@ async def test_frozen_node_does_not_delay_other_queues(cluster: ClusterDeploymen
                 waits, events = start_waits(handle), handle.events()
                 await wait_for_watchers(cluster, handle)
                 assert isinstance(await anext(events), JobChanged)
-                assert (await asyncio.to_thread(handle.status_sync)).state is JobState.PENDING
+                assert (await asyncio.to_thread(handle.status)).state is JobState.PENDING
                 await complete(app, queue)
                 assert await waits == [42, 42]
                 assert JobLogged("line") in [event async for event in events]
@@ -120,12 +120,12 @@ async def test_status_counts_the_workers_of_a_queue_on_any_node(cluster: Cluster
             await asyncio.Event().wait()
 
         for queue in queues:
-            await app.jobs(queue).set_limits(concurrency=1)
-        pending = [(await task.options(queue=queue).enqueue_many([(), ()]))[1] for queue in queues]
+            await app.ajobs(queue).set_limits(concurrency=1)
+        pending = [(await task.options(queue=queue).aenqueue_many([(), ()]))[1] for queue in queues]
 
         async def is_counted() -> bool:
-            statuses = [await handle.status() for handle in pending]
-            statuses += [await asyncio.to_thread(handle.status_sync) for handle in pending]
+            statuses = [await handle.astatus() for handle in pending]
+            statuses += [await asyncio.to_thread(handle.status) for handle in pending]
             return all(status.workers == 1 for status in statuses)
 
         async with running_worker(Worker(app, queues=queues, options=fast_options(shutdown_timeout=0))):

@@ -20,9 +20,9 @@ app = EchoMQ(sys.argv[1], shards={"default": 4})
 def work(number: int) -> None: ...
 
 def produce():
-    app.jobs_sync("default").mint()
+    app.jobs("default").mint()
     barrier.wait()
-    results.put([(number, str(job.job_id), job.is_new) for number in range(5) for job in [work.enqueue_sync(number)]])
+    results.put([(number, str(job.job_id), job.is_new) for number in range(5) for job in [work.enqueue(number)]])
 
 context = multiprocessing.get_context("fork")
 barrier, results = context.Barrier(20), context.Queue()
@@ -41,7 +41,7 @@ def test_twenty_processes_create_one_job_per_key(cluster: ClusterDeployment) -> 
     assert list(Counter((number, job_id) for number, job_id, _ in results).values()) == [20] * 5
     assert sorted(number for number, _, is_new in results if is_new == "True") == list("01234")
     with EchoMQ(cluster.url, shards={"default": 4}) as app:
-        assert app.jobs_sync("default").counts()["pending"] == 5
+        assert app.jobs("default").counts()["pending"] == 5
 
 
 async def test_duplicates_share_a_result_and_workers_free_the_keys(cluster: ClusterDeployment) -> None:
@@ -52,8 +52,8 @@ async def test_duplicates_share_a_result_and_workers_free_the_keys(cluster: Clus
             return text
 
         tasks = [echo.options(lane=f"t{key}" if key % 2 else None) for key in range(12)]
-        first = await echo.enqueue_many([task.message(key, "first") for key, task in enumerate(tasks)])
-        second = [await task.enqueue(key, "second") for key, task in enumerate(tasks)]
+        first = await echo.aenqueue_many([task.message(key, "first") for key, task in enumerate(tasks)])
+        second = [await task.aenqueue(key, "second") for key, task in enumerate(tasks)]
         assert first == second
         assert len({job.shard for job in second[::2]}) > 1
 
@@ -63,5 +63,5 @@ async def test_duplicates_share_a_result_and_workers_free_the_keys(cluster: Clus
 
         assert unique_keys()
         async with Worker(app, options=WorkerOptions(purge_interval=0.05)):
-            assert await asyncio.gather(*[job.result(WAIT_TIMEOUT_S) for job in second]) == ["first"] * 12
+            assert await asyncio.gather(*[job.aresult(WAIT_TIMEOUT_S) for job in second]) == ["first"] * 12
             await asyncio.to_thread(wait_until, lambda: not unique_keys())

@@ -15,8 +15,8 @@ async def test_jobs_wait_for_children_on_other_queues_and_shards(cluster: Cluste
 
         @app.task(name="sum_squares", queue="parents", max_attempts=1)
         async def sum_squares(ctx: Context, count: int) -> int:
-            return sum(await ctx.wait_for(group(square.step(number) for number in range(count))))
+            return sum(await ctx.await_for(group(square.step(number) for number in range(count))))
 
-        jobs = [await sum_squares.options(lane=count).enqueue(count) for count in range(6)]
+        jobs = [await sum_squares.options(lane=count).aenqueue(count) for count in range(6)]
         async with running_worker(Worker(app, ["parents", "children"], options=fast_options())):
-            assert [await job.result(WAIT_TIMEOUT_S) for job in jobs] == [0, 0, 1, 5, 14, 30]
+            assert [await job.aresult(WAIT_TIMEOUT_S) for job in jobs] == [0, 0, 1, 5, 14, 30]

@@ -25,18 +25,18 @@ def app(cluster: ClusterDeployment) -> Iterator[EchoMQ]:
 
 
 def submit(app: EchoMQ, steps: Sequence[NewStep], workflow_id: JobId = WORKFLOW, shard: int | None = None) -> bool:
-    return app.workflows_sync(HOME).submit(workflow_id, steps, name="flow", retention_ms=HOUR, shard=shard)
+    return app.workflows(HOME).submit(workflow_id, steps, name="flow", retention_ms=HOUR, shard=shard)
 
 
 def run_ready_jobs(app: EchoMQ, queue: str) -> list[Claimed]:
     """Complete the ready jobs with their payloads as results, and pump their shards."""
     ran: list[Claimed] = []
-    for index, jobs in enumerate(app.jobs_sync(queue).shards()):
+    for index, jobs in enumerate(app.jobs(queue).shards()):
         while isinstance(taken := jobs.take(lease_ms=HOUR, size=500), Taken) and taken.jobs:
             for job in taken.jobs:
                 jobs.complete(job.job_id, job.token, result=job.payload or b"")
             ran += taken.jobs
-        app.workflows_sync(queue).pump(index)
+        app.workflows(queue).pump(index)
     return ran
 
 
@@ -49,7 +49,7 @@ def test_chord_across_nodes_runs_each_job_once_with_competing_pumps(app: EchoMQ)
         runs = [pool.submit(run_ready_jobs, app, WIDE) for _ in range(3)]
     assert sorted(job.job_id for run in runs for job in run.result()) == [make_job_id(n) for n in range(size)]
     assert [job.job_id for job in run_ready_jobs(app, "reduce")] == [make_job_id(size)]
-    workflows = app.workflows_sync(HOME)
+    workflows = app.workflows(HOME)
     info = workflows.get(WORKFLOW)
     assert info is not None
     assert (info.state, info.counts[StepState.COMPLETED]) == (WorkflowState.COMPLETED, size + 1)
@@ -61,7 +61,7 @@ def test_workflows_are_found_and_listed_on_any_shard(app: EchoMQ) -> None:
     ids = [make_job_id(100 + n) for n in range(5)]
     for n, workflow_id in enumerate(ids):
         submit(app, [step(n) if n % 2 else join()], workflow_id, shard=n % 3)
-    workflows = app.workflows_sync(HOME)
+    workflows = app.workflows(HOME)
     assert [info and info.shard for info in map(workflows.get, ids)] == [0, 1, 2, 0, 1]
     first = workflows.list(limit=3)
     second = workflows.list(cursor=first.cursor, limit=3)
@@ -74,15 +74,15 @@ def test_workflows_are_found_and_listed_on_any_shard(app: EchoMQ) -> None:
 
 def test_why_describes_a_workflow_rather_than_its_row(app: EchoMQ) -> None:
     submit(app, [step(1), step(2, 0)])
-    inspector = app.inspector_sync()
+    inspector = app.inspector()
     for state in (WorkflowState.RUNNING, WorkflowState.FAILED):
         details = inspector.job(WORKFLOW, queue=HOME)
         assert details is not None
         assert details.status.workflow is not None
         assert details.status.workflow.state is state
         assert [reason.code for reason in inspector.why(WORKFLOW, queue=HOME)] == ["workflow"]
-        app.jobs_sync(HOME).cancel(make_job_id(1))
-        app.workflows_sync(HOME).pump()
+        app.jobs(HOME).cancel(make_job_id(1))
+        app.workflows(HOME).pump()
 
 
 def test_unavailable_queue_delays_only_its_own_jobs(app: EchoMQ, cluster: ClusterDeployment) -> None:
@@ -90,12 +90,12 @@ def test_unavailable_queue_delays_only_its_own_jobs(app: EchoMQ, cluster: Cluste
     cluster.owner(broken).call("SET", broken, "x")
     assert submit(app, [step(1, queue="broken"), step(2, queue="healthy")])
     with pytest.raises(WrongTypeError):
-        app.workflows_sync(HOME).pump()
-    assert app.jobs_sync("healthy").counts()["pending"] == 1
+        app.workflows(HOME).pump()
+    assert app.jobs("healthy").counts()["pending"] == 1
     cluster.owner(broken).call("DEL", broken)
-    assert app.workflows_sync(HOME).pump() > 0
-    assert app.jobs_sync("broken").counts()["pending"] == 1
-    assert app.workflows_sync(HOME).pump() == 0
+    assert app.workflows(HOME).pump() > 0
+    assert app.jobs("broken").counts()["pending"] == 1
+    assert app.workflows(HOME).pump() == 0
 
 
 @pytest.mark.parametrize("namespace", ["victim", None])
@@ -106,7 +106,7 @@ def test_pump_does_not_carry_jobs_out_of_the_namespace(
     node, dispatch = cluster.owner(source.base), source.base + b"workflows:dispatch:" + target.wire_name.encode()
     node.call("RPUSH", dispatch, b"\0".join([b"release", WORKFLOW, make_job_id(1), b"", b"", b"0", b"0", b"forged"]))
     node.call("ZADD", source.base + b"workflows:targets", 0, target.wire_name)
-    app.workflows_sync("source").pump()
+    app.workflows("source").pump()
     assert cluster.owner(target.base).call("EXISTS", target.pending) == 0
     assert node.call("EXISTS", dispatch) == 0
 

@@ -42,9 +42,9 @@ class _Recorded:
         self._tour, self.target = tour, target
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        if self._tour.is_sync and hasattr(self.target, f"{name}_sync"):
-            name += "_sync"
         method = getattr(self.target, name)
+        if not self._tour.is_sync:
+            method = getattr(self.target, f"a{name}", method)
 
         async def call(*args: Any, **kwargs: Any) -> Any:
             await asyncio.to_thread(self._tour.before_call)
@@ -74,14 +74,14 @@ class Tour:
         self.outcomes: list[Outcome] = []
         self._url, self._queue = url, queue
         self._app = app = EchoMQ(url, namespace="tour", shards={SHARDED_QUEUE: SHARDS})
-        suffix = "_sync" if is_sync else ""
+        prefix = "" if is_sync else "a"
         self.app = _Recorded(self, app)
         self.jobs, self.lanes, self.schedules = (
-            _Recorded(self, getattr(app, name + suffix)(queue)) for name in ("jobs", "lanes", "schedules")
+            _Recorded(self, getattr(app, prefix + name)(queue)) for name in ("jobs", "lanes", "schedules")
         )
-        self.workflows = _Recorded(self, getattr(app, "workflows" + suffix)(queue))
+        self.workflows = _Recorded(self, getattr(app, prefix + "workflows")(queue))
         self.history, self.inspector = (
-            _Recorded(self, getattr(app, name + suffix)()) for name in ("history", "inspector")
+            _Recorded(self, getattr(app, prefix + name)()) for name in ("history", "inspector")
         )
 
     async def run(self) -> list[Outcome]:
@@ -243,16 +243,16 @@ class Tour:
     async def _tasks(self) -> None:
         @self._app.task(name="double", queue=self._queue)
         async def double(ctx: Context, number: int) -> int:
-            await ctx.progress(0.5)
-            await ctx.log("line")
-            await ctx.checkpoint(1)
+            await ctx.aprogress(0.5)
+            await ctx.alog("line")
+            await ctx.acheckpoint(1)
             return 2 * number
 
         @self._app.task(name="double_sync", queue=self._queue)
         def double_sync(ctx: Context, number: int) -> int:
-            ctx.progress_sync(0.5)
-            ctx.log_sync("line")
-            ctx.checkpoint_sync(1)
+            ctx.progress(0.5)
+            ctx.log("line")
+            ctx.checkpoint(1)
             return 2 * number
 
         task = _Recorded(self, double_sync if self.is_sync else double)
@@ -269,13 +269,13 @@ class Tour:
     async def _events(self) -> None:
         """Receive the events of every shard."""
         async with EchoMQ(self._url, namespace="tour", shards={SHARDED_QUEUE: SHARDS}, events=True) as producer:
-            jobs, count = producer.jobs(SHARDED_QUEUE), 10 * SHARDS
+            jobs, count = producer.ajobs(SHARDED_QUEUE), 10 * SHARDS
             if self.is_sync:
-                with self._app.events_sync(SHARDED_QUEUE, types=["enqueued"]) as sync_events:
+                with self._app.events(SHARDED_QUEUE, types=["enqueued"]) as sync_events:
                     verdicts = await jobs.enqueue_many([b"x"] * count)
                     received = [sync_events.get(WAIT_TIMEOUT_S) for _ in range(count)]
             else:
-                async with self._app.events(SHARDED_QUEUE, types=["enqueued"]) as events:
+                async with self._app.aevents(SHARDED_QUEUE, types=["enqueued"]) as events:
                     verdicts = await jobs.enqueue_many([b"x"] * count)
                     received = [await events.get(WAIT_TIMEOUT_S) for _ in range(count)]
         assert {event and event.job_id for event in received} == {verdict.job_id for verdict in verdicts}

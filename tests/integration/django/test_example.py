@@ -49,7 +49,7 @@ def test_no_job_is_lost_or_dead_after_outages_and_a_deploy(
     with EchoMQ(valkey.url) as app:
 
         def count(*names: str) -> int:
-            counts = app.jobs_sync("default").counts()
+            counts = app.jobs("default").counts()
             return sum(counts[name] for name in names)
 
         with shop.worker() as worker:

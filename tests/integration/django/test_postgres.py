@@ -31,7 +31,7 @@ def test_terminated_connections_cost_no_attempts(
 
         def run(name: str) -> set[int]:
             task = app.task_by_name(f"demo.tasks.{name}")
-            return {job.result_sync(100)[0] for job in [task.enqueue_sync(text="a") for _ in range(40)]}
+            return {job.result(100)[0] for job in [task.enqueue(text="a") for _ in range(40)]}
 
         for name in ("write", "write_in_process", "write_async"):
             assert run(name) == {1}
@@ -51,11 +51,11 @@ def test_large_idle_pool_recovers_within_one_attempt(project: Project, postgres:
     project.manage("migrate", "--run-syncdb")
     with EchoMQ(valkey.url) as app, project.worker():
         write = app.task_by_name("demo.tasks.write")
-        write.enqueue_sync("a").result_sync(100)
+        write.enqueue("a").result(100)
         wait_until(lambda: len(postgres.query(CLIENTS)) >= 10)
         postgres.terminate_connections()
         time.sleep(1)  # Pools are checked at most once per second.
-        assert write.enqueue_sync("b").result_sync(100)[0] == 1
+        assert write.enqueue("b").result(100)[0] == 1
 
 
 def test_project_tests_pass(project: Project, postgres: Postgres) -> None:

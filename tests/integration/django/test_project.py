@@ -37,7 +37,7 @@ import asyncio
 from django.test.utils import setup_test_environment
 from echomq.contrib.django import app
 with asyncio.Runner() as runner:
-    calls = (lambda: app.jobs_sync("default").counts(), lambda: runner.run(app.jobs("default").counts()))
+    calls = (lambda: app.jobs("default").counts(), lambda: runner.run(app.ajobs("default").counts()))
     for call in calls:
         call()
     setup_test_environment()
@@ -82,7 +82,7 @@ def test_commands_use_the_server_and_namespace_of_the_settings(
     (tmp_path / "extra").mkdir()
     (tmp_path / "extra" / "staging.py").write_text(f"from settings import *\nECHOMQ = {config!r}\n")
     with EchoMQ(valkey.url, namespace="staging") as app:
-        job = app.task_by_name("demo.tasks.audit", queue="web").enqueue_sync()
+        job = app.task_by_name("demo.tasks.audit", queue="web").enqueue()
 
     def echomq(*arguments: str) -> str:
         options = ["--settings=staging", "--pythonpath", "extra"]
@@ -102,8 +102,8 @@ from echomq.contrib.django import app
 from echomq.testing import memory_app
 with memory_app(app) as jobs, transaction.atomic():
     (task,) = app.registry
-    task.enqueue_sync()
-    print([(job.task, app.history_sync().get(job.job_id).headers) for job in jobs.enqueued()])
+    task.enqueue()
+    print([(job.task, app.history().get(job.job_id).headers) for job in jobs.enqueued()])
 """
     assert project.shell(source) == "[('extra.ping', {'stamp': 'yes'})]"
 
@@ -140,7 +140,7 @@ def test_new_project_completes_a_job_with_at_most_ten_lines(tmp_path: Path, valk
     project.python("-m", "django", "startproject", "mysite", ".")
     settings = 'INSTALLED_APPS += ["echomq.contrib.django", "mysite"]\n'
     tasks = "from echomq.contrib.django import task\n\n@task\ndef add(a: int, b: int) -> int:\n    return a + b\n"
-    caller = "from mysite.tasks import add\nprint(add.enqueue_sync(2, 3).result_sync(100))\n"
+    caller = "from mysite.tasks import add\nprint(add.enqueue(2, 3).result(100))\n"
     assert (settings + tasks + caller).count("\n") <= 10
     with (tmp_path / "mysite" / "settings.py").open("a") as file:
         file.write(settings)

@@ -49,7 +49,7 @@ def test_killing_workers_preserves_jobs_limits_and_fairness(server: RealServer, 
         # Hold the jobs back until all workers are up, or the fastest one could finish them alone.
         observe_until(observer, lambda: b"blocked_clients:3" in cast("bytes", connection.execute(b"INFO", b"clients")))
         with EchoMQ(server.url) as app:
-            app.jobs_sync(keys.queue).resume()
+            app.jobs(keys.queue).resume()
         observe_until(observer, lambda: read_int(connection, b"LLEN", STARTS) >= 300)
         victims[0].kill()
         observe_until(observer, lambda: read_int(connection, b"LLEN", STARTS) >= 900)
@@ -73,7 +73,7 @@ def prepare_queue(server: RealServer, queue: str) -> set[str]:
     """Pause the queue, set its limits, fill all lanes and return the job ids."""
     verdicts: list[object] = []
     with EchoMQ(server.url) as app:
-        jobs, lanes = app.jobs_sync(queue), app.lanes_sync(queue)
+        jobs, lanes = app.jobs(queue), app.lanes(queue)
         jobs.pause()
         jobs.set_limits(concurrency=QUEUE_LIMIT)
         for lane, limit in LIMITS.items():

@@ -88,9 +88,9 @@ async def subscribe(app: EchoMQ, *queues: str, is_sync: bool = False, **options:
     reader = Reader()
     async with AsyncExitStack() as stack:
         if is_sync:
-            reader.subscription = stack.enter_context(app.events_sync(*queues, on_gap=reader.gaps.append, **options))
+            reader.subscription = stack.enter_context(app.events(*queues, on_gap=reader.gaps.append, **options))
         else:
-            subscription = app.events(*queues, on_gap=reader.gaps.append, **options)
+            subscription = app.aevents(*queues, on_gap=reader.gaps.append, **options)
             reader.subscription = await stack.enter_async_context(subscription)
         yield reader
 
@@ -103,10 +103,10 @@ def create_user(server: RealServer, role: Role, *more_rules: str) -> str:
 
 
 async def run_mixed_jobs(app: EchoMQ, send: Task[[str], None]) -> None:
-    await send.enqueue_many([send.message(behavior) for behavior in ("succeed", "raise", "snooze")])
-    await (await send.options(delay=60).enqueue("succeed")).cancel()
+    await send.aenqueue_many([send.message(behavior) for behavior in ("succeed", "raise", "snooze")])
+    await (await send.options(delay=60).aenqueue("succeed")).acancel()
     async with running_worker(Worker(app, options=fast_options())):
-        await wait_for_counts(app.jobs("mail"), completed=2, dead=1)
+        await wait_for_counts(app.ajobs("mail"), completed=2, dead=1)
 
 
 @both_clients
@@ -155,8 +155,8 @@ async def test_jobs_run_and_events_stay_bounded_if_publishing_hangs(
     monkeypatch.setattr(worker_events, "MAX_PENDING_EVENTS", 10)
     app, send = create_app(server.url)
     async with app, running_worker(Worker(app, options=fast_options())):
-        await send.enqueue_many([send.message("succeed")] * 50)
-        await wait_for_counts(app.jobs("mail"), completed=50)
+        await send.aenqueue_many([send.message("succeed")] * 50)
+        await wait_for_counts(app.ajobs("mail"), completed=50)
         resume.set()
     assert batches[1] == 10
     assert sum(batches) < 100
@@ -170,20 +170,20 @@ async def test_rejected_acknowledgement_has_no_event(server: RealServer) -> None
         await asyncio.to_thread(execute, server, "HINCRBY", KEYS.job(ctx.job_id), "attempts", "1")
 
     async with app, subscribe(app, "mail") as reader:
-        await vanish.enqueue()
+        await vanish.aenqueue()
         async with running_worker(Worker(app, options=fast_options())):
             assert [event.type for event in await reader.take(2)] == ["enqueued", "started"]
-        marker = await vanish.enqueue()
+        marker = await vanish.aenqueue()
         assert (await reader.take(1))[0].job_id == marker.job_id
 
 
 async def test_interrupted_jobs_are_reported(server: RealServer) -> None:
     app, send = create_app(server.url)
     async with app, subscribe(app, "mail", types=["started", "dead", "requeued"]) as reader:
-        dies = await send.options(max_attempts=1).enqueue("succeed")
-        survives = await send.enqueue("hang")
+        dies = await send.options(max_attempts=1).aenqueue("succeed")
+        survives = await send.aenqueue("hang")
         for _ in range(2):
-            assert isinstance(await app.jobs("mail").claim(lease_ms=1), Claimed)
+            assert isinstance(await app.ajobs("mail").claim(lease_ms=1), Claimed)
         async with running_worker(Worker(app, options=fast_options(shutdown_timeout=0))):
             events = await reader.take(3)
         events += await reader.take(1)
@@ -232,8 +232,8 @@ async def test_revoked_permission_is_raised(server: RealServer, is_sync: bool) -
 
 async def test_closing_the_application_ends_the_iteration(server: RealServer) -> None:
     app, _ = create_app(server.url)
-    async with app.events("mail") as events:
-        with app.events_sync("mail") as sync_events:
+    async with app.aevents("mail") as events:
+        with app.events("mail") as sync_events:
             await app.aclose()
             assert [event async for event in events] == list(sync_events) == []
 
@@ -249,7 +249,7 @@ async def test_subscriptions_cover_all_shards_and_follow_a_failover(topology: st
         async with app, subscribe(app, "mail") as first, subscribe(app, "mail", is_sync=True) as second:
 
             async def check_delivery() -> None:
-                handles = await send.enqueue_many([send.message("succeed")] * 60)
+                handles = await send.aenqueue_many([send.message("succeed")] * 60)
                 assert len({handle.shard for handle in handles}) > 3
                 for reader in (first, second):
                     assert {event.job_id for event in await reader.take(60)} == {handle.job_id for handle in handles}
@@ -285,15 +285,15 @@ async def test_command_prints_events_and_explains_silent_queues(server: RealServ
     def noop() -> None: ...
 
     async def are_registered() -> bool:
-        return len(await app.inspector().workers()) == 2
+        return len(await app.ainspector().workers()) == 2
 
     arguments = ("mail", "quiet", "idle", "--json", "--type", "completed", "--type", "ded", "--limit", "1")
     async with app, quiet, running_worker(Worker(app)), running_worker(Worker(quiet)):
         await eventually(are_registered)
         async with events_command(server.url, *arguments) as command:
-            job = await send.enqueue("succeed")
+            job = await send.aenqueue("succeed")
             assert await command.exit_code() == 0
-        assert (await job.status()).state is JobState.COMPLETED
+        assert (await job.astatus()).state is JobState.COMPLETED
     (record,) = map(json.loads, command.out)
     assert record.pop("received_at")
     assert record == {"queue": "mail", "event": "completed", "job": str(job.job_id), "task": "send", "attempt": "1"}

@@ -28,7 +28,7 @@ FastAPIInstrumentor.instrument_app(api)
 @api.post("/orders")
 async def order():
     for task in (crashes, raises, coroutine, thread, process):
-        await task.enqueue()
+        await task.aenqueue()
 
 async def main():
     headers = {{"traceparent": "00-{TRACE_ID}-00f067aa0ba902b7-01", "baggage": "tenant=acme"}}
@@ -126,7 +126,7 @@ def test_opentelemetry_instrument_configures_worker_and_task_processes(tmp_path:
     (metadata / "entry_points.txt").write_text(CONFIGURATOR)
     launcher = "from opentelemetry.instrumentation.auto_instrumentation import run; run()"
     with valkey_server() as server, EchoMQ(server.url) as app:
-        jobs = [app.task_by_name(name).enqueue_sync() for name in ("thread", "process")]
+        jobs = [app.task_by_name(name).enqueue() for name in ("thread", "process")]
         worker = (sys.executable, "-m", "echomq", "worker", "auto:app", "--burst")
         run(sys.executable, "-c", launcher, *worker, cwd=tmp_path, ECHOMQ_URL=server.url)
-        assert [job.result_sync(WAIT_TIMEOUT_S) for job in jobs] == [True, True]
+        assert [job.result(WAIT_TIMEOUT_S) for job in jobs] == [True, True]

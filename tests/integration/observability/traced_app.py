@@ -45,19 +45,19 @@ def follow_up(kind: str) -> None:
 @app.task(name="coroutine")
 async def coroutine() -> None:
     work("in coroutine")
-    await follow_up.enqueue("coroutine")
+    await follow_up.aenqueue("coroutine")
 
 
 @app.task(name="thread")
 def thread() -> None:
     work("in thread")
-    follow_up.enqueue_sync("thread")
+    follow_up.enqueue("thread")
 
 
 @app.task(name="process", executor="process")
 def process() -> None:
     work("in process")
-    follow_up.enqueue_sync("process")
+    follow_up.enqueue("process")
 
 
 @app.task(name="raises", executor="process", max_attempts=1)

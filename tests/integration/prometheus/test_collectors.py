@@ -49,14 +49,14 @@ def read(app: EchoMQ, *queues: str, **options: Any) -> Scrape:
 
 def enqueue(app: EchoMQ, queue: str, count: int = 1, **options: Any) -> None:
     for _ in range(count):
-        app.task_by_name("send", queue=queue).options(**options).enqueue_sync()
+        app.task_by_name("send", queue=queue).options(**options).enqueue()
 
 
 def test_counts_jobs_in_lanes_while_the_pending_key_is_empty(app: EchoMQ) -> None:
     for number in range(500):
         enqueue(app, "mail", lane=f"tenant-{number % 250}")
     enqueue(app, "mail", lane="tenant-7")
-    assert app.jobs_sync("mail").counts()["pending"] == 0
+    assert app.jobs("mail").counts()["pending"] == 0
 
     metrics = read(app)
 
@@ -68,7 +68,7 @@ def test_counts_jobs_in_lanes_while_the_pending_key_is_empty(app: EchoMQ) -> Non
 
 
 def test_reports_states_settings_and_totals(app: EchoMQ) -> None:
-    jobs = app.jobs_sync("mail")
+    jobs = app.jobs("mail")
     enqueue(app, "mail", 10)
     claimed = [job for _ in range(6) if isinstance(job := jobs.claim(lease_ms=HOUR_MS), Claimed)]
     for job in claimed[:3]:
@@ -87,20 +87,20 @@ def test_reports_states_settings_and_totals(app: EchoMQ) -> None:
     assert metrics.by("queue", "queue_up") == {"mail": 1, "unused": 1}
     assert metrics.get("queue_oldest_wait_seconds", queue="unused") == 0
     assert read(app, "unused", discover=False).by("queue", "queue_up") == {"unused": 1}
-    assert app.inspector_sync().queues() == ["mail"]
+    assert app.inspector().queues() == ["mail"]
 
 
 def test_runnable_jobs_are_what_a_new_worker_would_act_on(app: EchoMQ) -> None:
     enqueue(app, "due", 2, delay=0.001)
     enqueue(app, "due", delay=3600)
     enqueue(app, "expired")
-    app.jobs_sync("expired").claim(lease_ms=1)
-    app.schedule_sync("tick", app.task_by_name("send", queue="schedule").message(), every=1)
+    app.jobs("expired").claim(lease_ms=1)
+    app.schedule("tick", app.task_by_name("send", queue="schedule").message(), every=1)
     enqueue(app, "paused", lane="red")
-    app.jobs_sync("paused").pause()
+    app.jobs("paused").pause()
     enqueue(app, "lanes", 2, lane="red")
     enqueue(app, "lanes", 3, lane="blue")
-    app.lanes_sync("lanes").pause("red")
+    app.lanes("lanes").pause("red")
 
     wait_until(lambda: read(app).get("queue_runnable_jobs", queue="schedule"), "the schedule to be due")
 
@@ -149,7 +149,7 @@ def test_follows_namespaces_added_shards_and_deleted_queues(app: EchoMQ, server:
 
 def test_frequent_and_concurrent_scrapes_share_one_read(app: EchoMQ) -> None:
     enqueue(app, "mail", lane="red")
-    inspector = type(app.inspector())
+    inspector = type(app.ainspector())
     with (
         mock.patch.object(inspector, "backlog", autospec=True, side_effect=inspector.backlog) as backlog,
         mock.patch.object(inspector, "workers", autospec=True, side_effect=inspector.workers) as workers,
@@ -177,7 +177,7 @@ def test_a_queue_with_many_lanes_is_read_less_often(app: EchoMQ) -> None:
 
 
 def test_a_slow_queue_keeps_its_last_values_and_does_not_delay_others(app: EchoMQ) -> None:
-    inspector, blocked = type(app.inspector()), list[str]()
+    inspector, blocked = type(app.ainspector()), list[str]()
     original = inspector.backlog
 
     async def backlog(self: Any, queue: str) -> Any:
@@ -228,10 +228,10 @@ async def test_embedded_workers_are_added_up_and_every_metric_is_documented(app:
         return 1 / number
 
     workers = Worker(app), Worker(app)
-    await app.jobs("mail").set_limits(concurrency=5)
+    await app.ajobs("mail").set_limits(concurrency=5)
     async with workers[0], workers[1], asyncio.timeout(WAIT_TIMEOUT_S):
         for number in range(10):
-            await divide.enqueue(number)
+            await divide.aenqueue(number)
         while collect(WorkerCollector(*workers)).get("worker_attempts_total") != 10:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         while (queues := await asyncio.to_thread(read, app)).get("queue_workers") != 2:  # noqa: ASYNC110

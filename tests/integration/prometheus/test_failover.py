@@ -31,12 +31,12 @@ def test_a_failed_node_hides_only_its_own_queues(fault: str) -> None:
         lost, kept = cluster.queue_on(failed, "lost"), cluster.queue_on(cluster.other_primary(b"{emq}:"), "kept")
         for queue in (lost, kept, "wide"):
             for lane in "abcdef":
-                app.task_by_name("send", queue=queue).options(lane=lane).enqueue_sync()
+                app.task_by_name("send", queue=queue).options(lane=lane).enqueue()
 
         with closing(QueueCollector(monitor, (), cache=0, timeout=0.5)) as collector:
             wait_for(collector, "queue_runnable_jobs", {lost: 6, kept: 6, "wide": 6})
             getattr(failed, fault)()
-            app.task_by_name("send", queue=kept).enqueue_sync()
+            app.task_by_name("send", queue=kept).enqueue()
             metrics = wait_for(collector, "queue_runnable_jobs", {kept: 7}, registry_up=0)
             assert metrics.by("queue", "queue_up") == {lost: 0, kept: 1, "wide": 0}
             assert (metrics.get("up"), metrics.get("queue_workers")) == (1, None)
@@ -56,9 +56,9 @@ def test_follows_a_sentinel_failover() -> None:
         closing(QueueCollector(app, (), cache=0)) as collector,
     ):
         task = app.task_by_name("send", queue="mail").options(lane="red")
-        task.enqueue_sync()
+        task.enqueue()
         wait_for(collector, "queue_runnable_jobs", {"mail": 1})
         deployment.wait_for_replication()
         deployment.fail(deployment.primary)
-        task.enqueue_sync()
+        task.enqueue()
         wait_for(collector, "queue_runnable_jobs", {"mail": 2})

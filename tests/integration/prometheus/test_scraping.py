@@ -148,9 +148,9 @@ async def test_scrapes_a_queue_that_scales_from_zero(prometheus: Prometheus, url
         await prometheus.wait_for(KEDA_QUERY, lambda values: values == [0])
 
         greet = app.task_by_name("greet", queue="mail")
-        await app.jobs("mail").set_limits(concurrency=100)
+        await app.ajobs("mail").set_limits(concurrency=100)
         for number in range(501):
-            await greet.options(lane=f"tenant-{number % 50}").enqueue("world")
+            await greet.options(lane=f"tenant-{number % 50}").aenqueue("world")
         for query in (KEDA_QUERY, HPA_QUERY):
             await prometheus.wait_for(query, lambda values: values == [501])
         await prometheus.wait_for('ALERTS{alertname="EchoMQNoWorkers", queue="mail"}')
@@ -159,7 +159,7 @@ async def test_scrapes_a_queue_that_scales_from_zero(prometheus: Prometheus, url
         async with start_worker(url, *flags) as worker:
             endpoints.append(await metrics_url(worker))
             prometheus.add_target("echomq-workers", endpoints[1])
-            await app.task_by_name(FAIL, queue="mail").enqueue()
+            await app.task_by_name(FAIL, queue="mail").aenqueue()
             for query, expected in {
                 'echomq_worker_attempts_total{task="greet", outcome="completed"}': 501,
                 'echomq_queue_completed_total{queue="mail"}': 501,

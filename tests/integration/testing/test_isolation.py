@@ -18,7 +18,7 @@ QUEUE = "isolation"
 def production_app(real_server: RealServer) -> Iterator[EchoMQ]:
     """An application connected to a server that tests must not touch."""
     with EchoMQ(real_server.url) as app:
-        jobs = app.jobs_sync(QUEUE)
+        jobs = app.jobs(QUEUE)
         yield app
         jobs.pause()
         jobs.obliterate(force=True)
@@ -40,19 +40,19 @@ def private() -> Iterator[PrivateServer]:
 
 def test_other_application_cannot_enqueue(production_app: EchoMQ, send_mail: Task[[int], None]) -> None:
     async def check_async() -> None:
-        await send_mail.enqueue(1)
+        await send_mail.aenqueue(1)
         with memory_app(), pytest.raises(NotUnderTestError):
-            await send_mail.enqueue(2)
+            await send_mail.aenqueue(2)
 
-    send_mail.enqueue_sync(1)
+    send_mail.enqueue(1)
     with memory_app():
-        for call in (lambda: send_mail.enqueue_sync(2), lambda: send_mail.enqueue_many_sync([(3,), (4,)])):
+        for call in (lambda: send_mail.enqueue(2), lambda: send_mail.enqueue_many([(3,), (4,)])):
             with pytest.raises(NotUnderTestError, match="echomq_application"):
                 call()
         with pytest.raises(NotUnderTestError):
             production_app.session.create_sync_connector()
     asyncio.run(check_async())
-    assert production_app.jobs_sync(QUEUE).counts()["pending"] == 2, "only the calls outside memory_app() succeed"
+    assert production_app.jobs(QUEUE).counts()["pending"] == 2, "only the calls outside memory_app() succeed"
 
 
 def test_other_application_cannot_connect() -> None:
@@ -68,8 +68,8 @@ def test_other_application_cannot_connect() -> None:
 
 
 def test_other_application_can_be_closed(real_server: RealServer) -> None:
-    app = EchoMQ(real_server.url).open_sync()
-    app.jobs_sync(QUEUE).mint()
+    app = EchoMQ(real_server.url).open()
+    app.jobs(QUEUE).mint()
     with memory_app():
         app.close()
 
@@ -79,22 +79,22 @@ def test_guard_lasts_until_outermost_scope_exits(send_mail: Task[[int], None]) -
         with memory_app():
             pass
         with pytest.raises(NotUnderTestError):
-            send_mail.enqueue_sync(1)
+            send_mail.enqueue(1)
 
 
 def test_two_applications_can_be_under_test(production_app: EchoMQ, send_mail: Task[[int], None]) -> None:
     with memory_app() as one, memory_app(production_app) as other:
-        one.app.jobs_sync(QUEUE).enqueue(b"")
-        send_mail.enqueue_sync(1)
+        one.app.jobs(QUEUE).enqueue(b"")
+        send_mail.enqueue(1)
         other.assert_enqueued_once(send_mail, 1)
         assert len(one.enqueued(queue=QUEUE)) == 1
 
 
 def test_memory_app_and_server_app_can_be_combined(real_server: RealServer, production_app: EchoMQ) -> None:
     with memory_app(), server_app(real_server.url, production_app) as test:
-        assert test.app.jobs_sync(QUEUE).counts()["pending"] == 0
+        assert test.app.jobs(QUEUE).counts()["pending"] == 0
         with EchoMQ(real_server.url) as other_app:
-            assert other_app.jobs_sync(QUEUE).counts()["pending"] == 0
+            assert other_app.jobs(QUEUE).counts()["pending"] == 0
 
 
 async def test_any_application_can_use_the_private_server(private: PrivateServer) -> None:
@@ -105,11 +105,11 @@ async def test_any_application_can_use_the_private_server(private: PrivateServer
             return 2 * number
 
         async with EchoMQ(private.url) as other_app:
-            assert (await other_app.jobs(QUEUE).counts())["pending"] == 0
+            assert (await other_app.ajobs(QUEUE).counts())["pending"] == 0
             async with Worker(test.app, QUEUE):
-                assert await (await double.enqueue(2)).result(timeout=20) == 4
+                assert await (await double.aenqueue(2)).aresult(timeout=20) == 4
     with memory_app(), EchoMQ(private.url) as other_app:
-        assert other_app.jobs_sync(QUEUE).counts()["pending"] == 0
+        assert other_app.jobs(QUEUE).counts()["pending"] == 0
 
 
 def test_helpers_reject_task_of_another_application(send_mail: Task[[int], None]) -> None:
@@ -118,7 +118,7 @@ def test_helpers_reject_task_of_another_application(send_mail: Task[[int], None]
         @test.app.task(queue=QUEUE, name="send_mail")
         def same_name(user_id: int) -> None: ...
 
-        same_name.enqueue_sync(1)
+        same_name.enqueue(1)
         test.assert_enqueued(same_name.options(lane="a").options(lane=None), 1)
         for helper in (test.enqueued, test.assert_enqueued, test.assert_not_enqueued):
             with pytest.raises(NotUnderTestError, match=r"send_mail .* `echomq_application`"):

@@ -31,7 +31,7 @@ class Project:
 
         self.app = app
         self.double: Task[[int], int] = double
-        self.jobs: SyncJobs = app.jobs_sync(QUEUE)
+        self.jobs: SyncJobs = app.jobs(QUEUE)
 
 
 @pytest.fixture
@@ -46,35 +46,35 @@ def project(real_server: RealServer) -> Iterator[Project]:
 
 
 def test_sync_api_returns_to_the_server(project: Project) -> None:
-    outside = project.double.enqueue_sync(1)
+    outside = project.double.enqueue(1)
     node_id = project.jobs.mint().node
     with memory_app(project.app) as test:
-        assert outside.status_sync().state is JobState.ABSENT
-        inside = project.double.enqueue_sync(2)
-        test.drain_sync()
-        assert inside.result_sync(timeout=1) == 4
+        assert outside.status().state is JobState.ABSENT
+        inside = project.double.enqueue(2)
+        test.drain()
+        assert inside.result(timeout=1) == 4
         test.clock.advance(10**9)
-        assert project.app.session.server_clock.now_ms_sync() == test.clock.unix_ms()
-    assert outside.status_sync().state is JobState.PENDING
-    assert inside.status_sync().state is JobState.ABSENT
+        assert project.app.session.server_clock.now_ms() == test.clock.unix_ms()
+    assert outside.status().state is JobState.PENDING
+    assert inside.status().state is JobState.ABSENT
     assert project.jobs.mint().node == node_id
-    assert abs(project.app.session.server_clock.now_ms_sync() - outside.job_id.minted_at_ms) < 3_600_000
+    assert abs(project.app.session.server_clock.now_ms() - outside.job_id.minted_at_ms) < 3_600_000
 
 
 async def test_async_api_switches_backends_within_one_event_loop(project: Project) -> None:
     async def run_on_server(number: int) -> int:
         async with Worker(project.app, QUEUE):
-            handle = await project.double.enqueue(number)
-            value = await handle.result(timeout=20)
-            assert (await asyncio.to_thread(handle.status_sync)).state is JobState.COMPLETED
+            handle = await project.double.aenqueue(number)
+            value = await handle.aresult(timeout=20)
+            assert (await asyncio.to_thread(handle.status)).state is JobState.COMPLETED
             return value
 
     assert await run_on_server(1) == 2
     with memory_app(project.app) as test:
-        handle = await project.double.enqueue(2)
-        result = asyncio.create_task(handle.result())
-        await handle.status()  # Give the waiter time to subscribe.
-        await test.drain()
+        handle = await project.double.aenqueue(2)
+        result = asyncio.create_task(handle.aresult())
+        await handle.astatus()  # Give the waiter time to subscribe.
+        await test.adrain()
         async with asyncio.timeout(10):  # Shorter than the 30s fallback poll, so a missed notification fails.
             assert await result == 4
     assert await run_on_server(3) == 6
@@ -86,10 +86,10 @@ def test_close_under_test_keeps_real_connections_open(project: Project) -> None:
         asyncio.run(project.app.aclose())
 
     async def enqueue() -> JobState:
-        return (await (await project.double.enqueue(1)).status()).state
+        return (await (await project.double.aenqueue(1)).astatus()).state
 
     assert asyncio.run(enqueue()) is JobState.PENDING
-    assert project.double.enqueue_sync(1).status_sync().state is JobState.PENDING
+    assert project.double.enqueue(1).status().state is JobState.PENDING
 
 
 def test_drain_registers_schedules_declared_in_the_test() -> None:
@@ -99,8 +99,8 @@ def test_drain_registers_schedules_declared_in_the_test() -> None:
         @test.app.task(name="tick", queue=QUEUE)
         def tick() -> None: ...
 
-        test.drain_sync()
-        assert [stored.name for stored in test.app.schedules_sync(QUEUE).list_all()] == ["tick"]
+        test.drain()
+        assert [stored.name for stored in test.app.schedules(QUEUE).list_all()] == ["tick"]
 
 
 class Unregistered:
@@ -115,19 +115,19 @@ def test_drain_reports_type_that_was_never_registered() -> None:
     def tick(number: Unregistered | None = None) -> None: ...
 
     with memory_app(app) as test, pytest.raises(EchoMQError, match="Unregistered"):
-        test.drain_sync()
+        test.drain()
 
 
 def test_private_server_stops_on_exit() -> None:
     threads = set(threading.enumerate())
     with private_server() as server:
         with server_app(server.url) as test:
-            test.app.jobs_sync(QUEUE).enqueue(b"")
+            test.app.jobs(QUEUE).enqueue(b"")
         pid = int(Path(server.url.removeprefix("unix://")).with_name("server.pid").read_text())
         os.kill(pid, 0)
         server.clear()
         with server_app(server.url) as test:
-            assert test.app.jobs_sync(QUEUE).counts()["pending"] == 0
+            assert test.app.jobs(QUEUE).counts()["pending"] == 0
     assert not set(threading.enumerate()) - threads
     with pytest.raises(EchoMQError):
         SyncConnector.connect(ConnectionOptions(url=server.url))

@@ -16,7 +16,7 @@ TASKS = """
 from echomq import EchoMQ
 
 app = EchoMQ("unix:///nowhere/at/all.sock")
-_jobs = app.jobs_sync("mail")
+_jobs = app.jobs("mail")
 
 @app.task(name="welcome", queue="mail", max_attempts=2, backoff=5)
 async def welcome(user_id: int) -> str:
@@ -25,7 +25,7 @@ async def welcome(user_id: int) -> str:
     return f"welcome {user_id}"
 
 def sign_up(user_id):
-    return welcome.enqueue_sync(user_id)
+    return welcome.enqueue(user_id)
 """
 CONFTEST = """
 import pytest
@@ -58,14 +58,14 @@ def test_echomq_app_is_empty_for_each_test(project: pytest.Pytester) -> None:
             assert echomq_app.app is app
             handle = sign_up(user_id)
             echomq_app.assert_enqueued_once(welcome, user_id)
-            echomq_app.drain_sync()
-            assert handle.result_sync(timeout=0) == f"welcome {user_id}"
+            echomq_app.drain()
+            assert handle.result(timeout=0) == f"welcome {user_id}"
 
         @pytest.mark.asyncio
         async def test_asyncio(echomq_app):
-            handle = await welcome.enqueue(3)
-            await echomq_app.drain()
-            assert await handle.result(timeout=1) == "welcome 3"
+            handle = await welcome.aenqueue(3)
+            await echomq_app.adrain()
+            assert await handle.aresult(timeout=1) == "welcome 3"
             echomq_app.clock.advance(60)
         """
     )
@@ -83,7 +83,7 @@ def test_tracebacks_show_only_user_code(project: pytest.Pytester) -> None:
 
         def test_broken(echomq_app):
             sign_up(-1)
-            echomq_app.drain_sync()
+            echomq_app.drain()
         """
     )
     result = project.runpytest_subprocess(*OPTIONS, "-p", "no:randomly")
@@ -120,9 +120,9 @@ def test_private_server_is_shared_and_cleared_between_tests(project: pytest.Pyte
             echomq_real_app.assert_enqueued_once(welcome, user_id)
             with pytest.raises(AssertionError):
                 echomq_real_app.assert_enqueued(welcome, 9)
-            echomq_real_app.drain_sync()
-            assert handle.result_sync(timeout=5) == f"welcome {user_id}"
-            welcome.options(delay=60).enqueue_sync(user_id)
+            echomq_real_app.drain()
+            assert handle.result(timeout=5) == f"welcome {user_id}"
+            welcome.options(delay=60).enqueue(user_id)
             echomq_real_app.assert_enqueued_once(welcome.options(delay=60), user_id)
             assert len(urls) == 1
 
@@ -130,19 +130,19 @@ def test_private_server_is_shared_and_cleared_between_tests(project: pytest.Pyte
         async def test_worker(echomq_real_app):
             worker = Worker(app)
 
-            handle = await welcome.enqueue(3)
+            handle = await welcome.aenqueue(3)
             import asyncio
             running = asyncio.create_task(worker.run())
-            assert await handle.result(timeout=20) == "welcome 3"
+            assert await handle.aresult(timeout=20) == "welcome 3"
             worker.stop()
             await running
 
         @pytest.mark.asyncio
         async def test_drain(echomq_real_app):
-            handle = await welcome.enqueue(-3)
+            handle = await welcome.aenqueue(-3)
             with pytest.raises(LookupError):
-                await echomq_real_app.drain()
-            assert (await handle.status()).state == "scheduled"
+                await echomq_real_app.adrain()
+            assert (await handle.astatus()).state == "scheduled"
             await app.aclose()
         """
     )
@@ -159,9 +159,9 @@ def test_default_application_fixture(pytester: pytest.Pytester, monkeypatch: pyt
             def add(a: int, b: int) -> int:
                 return a + b
 
-            handle = add.enqueue_sync(1, 2)
-            echomq_app.drain_sync()
-            assert handle.result_sync(timeout=0) == 3
+            handle = add.enqueue(1, 2)
+            echomq_app.drain()
+            assert handle.result(timeout=0) == 3
         """
     )
     pytester.runpytest_subprocess(*OPTIONS).assert_outcomes(passed=1)

@@ -18,8 +18,8 @@ QUEUE = "parity"
 
 @app.task(name="flaky", queue=QUEUE, max_attempts=2, backoff=0)
 async def flaky(ctx: Context, word: str) -> str:
-    await ctx.progress(0.5, word)
-    await ctx.log(f"attempt {ctx.attempt}")
+    await ctx.aprogress(0.5, word)
+    await ctx.alog(f"attempt {ctx.attempt}")
     if ctx.attempt == 1:
         raise LookupError(word)
     return word.upper()
@@ -38,7 +38,7 @@ async def count(upto: int) -> AsyncIterator[int]:
 
 @app.task(queue=QUEUE)
 async def delegate(number: int) -> int:
-    return await (await double.enqueue(number)).result(timeout=30)
+    return await (await double.aenqueue(number)).aresult(timeout=30)
 
 
 @pytest.fixture(params=["memory", "server"])
@@ -52,18 +52,18 @@ def test(request: pytest.FixtureRequest) -> Iterator[AppUnderTest]:
         try:
             yield test
         finally:
-            test.app.jobs_sync(QUEUE).pause()
-            test.app.jobs_sync(QUEUE).obliterate(force=True)
+            test.app.jobs(QUEUE).pause()
+            test.app.jobs(QUEUE).obliterate(force=True)
 
 
 def test_sync_workflow(test: AppUnderTest) -> None:
-    handles = [flaky.options(lane="acme").enqueue_sync("hello"), flaky.options(lane="bolt").enqueue_sync("you")]
-    number = double.enqueue_sync(4)
-    count.enqueue_sync(3)
+    handles = [flaky.options(lane="acme").enqueue("hello"), flaky.options(lane="bolt").enqueue("you")]
+    number = double.enqueue(4)
+    count.enqueue(3)
     assert len(test.enqueued()) == 4
     test.assert_enqueued_once(flaky.options(lane="acme"), "hello")
 
-    report = test.drain_sync(raise_errors=False)
+    report = test.drain(raise_errors=False)
     assert {
         task.name: [str(attempt.outcome) for attempt in report.for_task(task)] for task in (flaky, double, count)
     } == {
@@ -71,20 +71,20 @@ def test_sync_workflow(test: AppUnderTest) -> None:
         "double": ["completed"],
         "count": ["completed"],
     }
-    assert [handle.result_sync(timeout=5) for handle in handles] == ["HELLO", "YOU"]
-    assert number.result_sync(timeout=5) == 8
-    assert str(number.status_sync()) == "completed on attempt 1"
+    assert [handle.result(timeout=5) for handle in handles] == ["HELLO", "YOU"]
+    assert number.result(timeout=5) == 8
+    assert str(number.status()) == "completed on attempt 1"
     assert test.enqueued() == []
 
 
 async def test_job_can_wait_for_another_job(test: AppUnderTest) -> None:
-    handle = await delegate.enqueue(21)
-    await test.drain(options=WorkerOptions(concurrency=2))
-    assert await handle.result(timeout=5) == 42
+    handle = await delegate.aenqueue(21)
+    await test.adrain(options=WorkerOptions(concurrency=2))
+    assert await handle.aresult(timeout=5) == 42
 
 
 async def test_event_stream(test: AppUnderTest) -> None:
-    handle = await flaky.enqueue("hello")
+    handle = await flaky.aenqueue("hello")
     events: list[JobEvent] = []
     started = asyncio.Event()
 
@@ -95,7 +95,7 @@ async def test_event_stream(test: AppUnderTest) -> None:
 
     collector = asyncio.create_task(collect())
     await started.wait()
-    await test.drain(raise_errors=False)
+    await test.adrain(raise_errors=False)
     await collector
     event_types = [type(event).__name__ for event in events]
     assert event_types[0] == event_types[-1] == "JobChanged"
@@ -104,4 +104,4 @@ async def test_event_stream(test: AppUnderTest) -> None:
 
 def test_status_of_missing_job(test: AppUnderTest) -> None:
     handle = double.handle(JobId.parse("JOB0SVsEr2G3Qf"))
-    assert str(handle.status_sync()).startswith("not found")
+    assert str(handle.status()).startswith("not found")

@@ -10,11 +10,11 @@ from tests.support.workers import eventually
 
 async def enqueue(app: EchoMQ, queue: str, task: Task[..., Any], *args: object) -> JobId:
     """Enqueue a task on `queue`, regardless of the queue that it was declared with."""
-    return (await app.jobs(queue).enqueue(task.message(*args).payload())).job_id
+    return (await app.ajobs(queue).enqueue(task.message(*args).payload())).job_id
 
 
 async def wait_for_result(app: EchoMQ, queue: str, job_id: JobId) -> Finished | Failed | Gone:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
 
     async def is_finished() -> bool:
         return not isinstance(await jobs.get_result(job_id), Waiting)

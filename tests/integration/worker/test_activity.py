@@ -43,7 +43,7 @@ async def wait_for_worker(app: EchoMQ, matches: Callable[[WorkerInfo], object] =
     found: list[WorkerInfo] = []
 
     async def is_listed() -> bool:
-        found.extend(filter(matches, await app.inspector().workers()))
+        found.extend(filter(matches, await app.ainspector().workers()))
         return bool(found)
 
     await eventually(is_listed)
@@ -51,7 +51,7 @@ async def wait_for_worker(app: EchoMQ, matches: Callable[[WorkerInfo], object] =
 
 
 async def obliterate(app: EchoMQ, queue: str) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     await jobs.pause()
     verdict = await jobs.obliterate()
     while isinstance(verdict, MoreToObliterate):
@@ -60,36 +60,36 @@ async def obliterate(app: EchoMQ, queue: str) -> None:
 
 async def test_every_kind_of_write_registers_its_queue(server: RealServer) -> None:
     async with EchoMQ(server.url, namespace="shop", shards={"sharded": 3}) as app, EchoMQ(server.url) as other:
-        await app.jobs("one").enqueue(b"x")
-        await app.jobs("lane").enqueue(b"x", lane="acme")
-        await app.jobs("later").enqueue_in(b"x", delay_ms=60_000)
-        await app.jobs("sharded").enqueue_many([b"x"] * 20)
-        await app.jobs("paused").pause()
-        await app.jobs("limited").set_limits(concurrency=1)
-        await app.lanes("weighted").set_weight("acme", 2)
-        await app.schedules("periodic").register("daily", Every(86_400), b"x")
-        await asyncio.to_thread(app.jobs_sync("sync").enqueue, b"x")
-        assert [await app.jobs("foreign").register() for _ in range(2)] == [True, False]
-        await app.jobs("only-read").counts()
+        await app.ajobs("one").enqueue(b"x")
+        await app.ajobs("lane").enqueue(b"x", lane="acme")
+        await app.ajobs("later").enqueue_in(b"x", delay_ms=60_000)
+        await app.ajobs("sharded").enqueue_many([b"x"] * 20)
+        await app.ajobs("paused").pause()
+        await app.ajobs("limited").set_limits(concurrency=1)
+        await app.alanes("weighted").set_weight("acme", 2)
+        await app.aschedules("periodic").register("daily", Every(86_400), b"x")
+        await asyncio.to_thread(app.jobs("sync").enqueue, b"x")
+        assert [await app.ajobs("foreign").register() for _ in range(2)] == [True, False]
+        await app.ajobs("only-read").counts()
         execute(server, "ZADD", QUEUES_KEY, "0", "shop..bad name")
 
         names = "foreign lane later limited one paused periodic sharded sync weighted"
-        assert await app.inspector().queues() == names.split()
-        assert (await other.inspector().queues(), await other.inspector().namespaces()) == ([], ["shop"])
+        assert await app.ainspector().queues() == names.split()
+        assert (await other.ainspector().queues(), await other.ainspector().namespaces()) == ([], ["shop"])
 
 
 async def test_queue_is_registered_once_per_interval(
     app: EchoMQ, server: RealServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(registrar, "_INTERVAL_S", 3600)
-    await app.jobs("mail").enqueue(b"x")
+    await app.ajobs("mail").enqueue(b"x")
     assert execute(server, "ZREM", QUEUES_KEY, "mail") == 1
-    await app.jobs("mail").enqueue(b"x")
-    assert await app.inspector().queues() == []
+    await app.ajobs("mail").enqueue(b"x")
+    assert await app.ainspector().queues() == []
 
     await obliterate(app, "mail")  # Does not have to wait for the interval.
-    await app.jobs("mail").enqueue(b"x")
-    assert await app.inspector().queues() == ["mail"]
+    await app.ajobs("mail").enqueue(b"x")
+    assert await app.ainspector().queues() == ["mail"]
 
 
 @pytest.mark.parametrize("loss", ["flush", "obliterate"])
@@ -97,17 +97,17 @@ async def test_running_producer_registers_its_queue_again(
     app: EchoMQ, server: RealServer, monkeypatch: pytest.MonkeyPatch, loss: str
 ) -> None:
     monkeypatch.setattr(registrar, "_INTERVAL_S", 0.05)
-    await app.jobs("mail").enqueue(b"x")
+    await app.ajobs("mail").enqueue(b"x")
     async with EchoMQ(server.url) as operator:
         if loss == "flush":
             server.execute("FLUSHALL")
         else:
             await obliterate(operator, "mail")
-        assert await operator.inspector().queues() == []
+        assert await operator.ainspector().queues() == []
 
         async def is_registered() -> bool:
-            await app.jobs("mail").enqueue(b"x")
-            return await operator.inspector().queues() == ["mail"]
+            await app.ajobs("mail").enqueue(b"x")
+            return await operator.ainspector().queues() == ["mail"]
 
         await eventually(is_registered)
 
@@ -122,7 +122,7 @@ async def test_jobs_run_if_the_acl_forbids_the_registries(server: RealServer) ->
             return 2 * number
 
         async with running_worker(Worker(app, options=OPTIONS)):
-            assert await (await double.enqueue(21)).result(WAIT_TIMEOUT_S) == 42
+            assert await (await double.aenqueue(21)).aresult(WAIT_TIMEOUT_S) == 42
     assert execute(server, "KEYS", "{emq}:[qwt]*") + execute(server, "KEYS", "*series*") == []
 
 
@@ -133,7 +133,7 @@ async def test_worker_reports_its_jobs_until_it_has_stopped(app: EchoMQ) -> None
     async def hold() -> None:
         await release.wait()
 
-    handle = await hold.options(lane="acme").enqueue()
+    handle = await hold.options(lane="acme").aenqueue()
     worker = Worker(app, ["mail", "idle"], options=fast_options(report_interval=0.05, concurrency=3))
     async with running_worker(worker):
         info = await wait_for_worker(app, lambda info: info.jobs and info.jobs[0].task)
@@ -147,23 +147,23 @@ async def test_worker_reports_its_jobs_until_it_has_stopped(app: EchoMQ) -> None
         assert [(job.job_id, job.queue, job.task, job.lane, job.attempt) for job in info.jobs] == [
             (handle.job_id, "mail", "hold", "acme", 1)
         ]
-        assert await app.inspector().queues() == ["idle", "mail"]
-        assert await app.inspector().workers("other") == []
+        assert await app.ainspector().queues() == ["idle", "mail"]
+        assert await app.ainspector().workers("other") == []
         worker.stop()
         await wait_for_worker(app, lambda info: info.state == "stopping")
         release.set()
-        await wait_for_counts(app.jobs("mail"), completed=1)
+        await wait_for_counts(app.ajobs("mail"), completed=1)
 
 
 async def test_clean_stop_removes_the_worker_and_flushes_its_series(app: EchoMQ) -> None:
     worker = Worker.raw(app, "mail", lambda _: None, options=fast_options(report_interval=300))
     for runs in (1, 2):
-        await app.jobs("mail").enqueue(b"x")
+        await app.ajobs("mail").enqueue(b"x")
         async with running_worker(worker):
             assert (await wait_for_worker(app)).is_raw
-            await wait_for_counts(app.jobs("mail"), completed=runs)
-        assert await app.inspector().workers() == []
-        (stats,) = await app.inspector().task_stats()
+            await wait_for_counts(app.ajobs("mail"), completed=runs)
+        assert await app.ainspector().workers() == []
+        (stats,) = await app.ainspector().task_stats()
         assert (stats.task, stats.completed, stats.wait) == ("", runs, None)
 
 
@@ -181,7 +181,7 @@ async def test_worker_registers_again_after_the_server_lost_its_data(app: EchoMQ
 
 
 async def is_registered(app: EchoMQ, queue: str) -> bool:
-    return queue in await app.inspector().queues()
+    return queue in await app.ainspector().queues()
 
 
 async def test_killed_worker_expires(app: EchoMQ, server: RealServer) -> None:
@@ -190,7 +190,7 @@ async def test_killed_worker_expires(app: EchoMQ, server: RealServer) -> None:
         process.kill()
 
         async def is_gone() -> bool:
-            return not await app.inspector().workers() and not execute(server, "KEYS", "{emq}:worker:*")
+            return not await app.ainspector().workers() and not execute(server, "KEYS", "{emq}:worker:*")
 
         await eventually(is_gone)
 
@@ -210,15 +210,15 @@ async def test_series_count_each_attempt_once_across_workers_and_shards(server: 
         async def ok_too() -> None:
             pass
 
-        await ok.enqueue_many([()] * 20)
-        await fails.enqueue()
-        await ok_too.enqueue()
+        await ok.aenqueue_many([()] * 20)
+        await fails.aenqueue()
+        await ok_too.aenqueue()
         workers = [Worker(app, options=OPTIONS) for _ in range(2)]
         async with running_worker(workers[0]), running_worker(workers[1]):
-            await wait_for_counts(app.jobs("mail"), completed=20, dead=1)
-            await wait_for_counts(app.jobs("sms"), completed=1)
+            await wait_for_counts(app.ajobs("mail"), completed=20, dead=1)
+            await wait_for_counts(app.ajobs("sms"), completed=1)
 
-        inspector = app.inspector()
+        inspector = app.ainspector()
         assert [
             (s.queue, s.task, s.completed, s.failed, s.dead, s.wait and s.wait.count, s.run and s.run.count)
             for s in await inspector.task_stats()
@@ -230,19 +230,19 @@ async def test_series_count_each_attempt_once_across_workers_and_shards(server: 
 
 
 async def test_nothing_is_recorded_if_metrics_are_off(app: EchoMQ) -> None:
-    await app.jobs("mail").enqueue(b"x")
+    await app.ajobs("mail").enqueue(b"x")
     worker = Worker.raw(app, "mail", lambda _: None, options=fast_options(record_metrics=False))
     async with running_worker(worker):
-        await wait_for_counts(app.jobs("mail"), completed=1)
+        await wait_for_counts(app.ajobs("mail"), completed=1)
         await wait_for_worker(app)
-    assert (worker.metrics, await app.inspector().task_stats()) == ([], [])
+    assert (worker.metrics, await app.ainspector().task_stats()) == ([], [])
 
 
 async def test_series_are_kept_until_the_server_accepts_them(app: EchoMQ, server: RealServer) -> None:
-    await app.jobs("mail").enqueue_many([b"x"] * 3)
+    await app.ajobs("mail").enqueue_many([b"x"] * 3)
     worker = Worker.raw(app, "mail", lambda _: None, options=OPTIONS)
-    now_ms = await app.session.server_clock.now_ms()
-    hours = [app.jobs("mail").keys.series(b"h%d" % (now_ms // 3_600_000 + ahead)) for ahead in (0, 1)]
+    now_ms = await app.session.server_clock.anow_ms()
+    hours = [app.ajobs("mail").keys.series(b"h%d" % (now_ms // 3_600_000 + ahead)) for ahead in (0, 1)]
     for key in hours:
         execute(server, "SET", key, "not a hash")
     execute(server, "CONFIG", "RESETSTAT")
@@ -251,14 +251,14 @@ async def test_series_are_kept_until_the_server_accepts_them(app: EchoMQ, server
         return b"errorstat_WRONGTYPE" in execute(server, "INFO", "errorstats")
 
     async with running_worker(worker):
-        await wait_for_counts(app.jobs("mail"), completed=3)
+        await wait_for_counts(app.ajobs("mail"), completed=3)
         await eventually(was_rejected)
         execute(server, "DEL", *hours)
-    assert [stats.completed for stats in await app.inspector().task_stats()] == [3]
+    assert [stats.completed for stats in await app.ainspector().task_stats()] == [3]
 
 
 async def test_a_day_is_read_with_its_gaps_filled(app: EchoMQ) -> None:
-    now_ms, inspector = await app.session.server_clock.now_ms(), app.inspector()
+    now_ms, inspector = await app.session.server_clock.anow_ms(), app.ainspector()
     for minutes_ago in (0, 100, 700, 1_400, 1_441):
         records = {"t": b"2 1", "*": b"2 1"}
         await app.session.aio.run(record_series(QueueKeys("mail"), records, at_ms=now_ms - minutes_ago * 60_000))

@@ -23,12 +23,12 @@ def values(items: list[BatchItem[int, Any]]) -> list[int]:
 
 async def error_of(job: JobHandle[Any]) -> JobFailedError:
     with pytest.raises(JobFailedError) as raised:
-        await job.result(timeout=WAIT_TIMEOUT_S)
+        await job.aresult(timeout=WAIT_TIMEOUT_S)
     return raised.value
 
 
 async def results_of(jobs: list[JobHandle[Any]]) -> list[Any]:
-    return await asyncio.gather(*(job.result(timeout=WAIT_TIMEOUT_S) for job in jobs))
+    return await asyncio.gather(*(job.aresult(timeout=WAIT_TIMEOUT_S) for job in jobs))
 
 
 @pytest.mark.parametrize("concurrency", [1, 10])
@@ -49,7 +49,7 @@ async def test_backlog_fills_batches_larger_than_the_concurrency(
         @app.task(queue=f"{queue}-other" if layout == "two queues" else queue)
         def other() -> None: ...
 
-    jobs = await double.enqueue_many([(number,) for number in range(120)])
+    jobs = await double.aenqueue_many([(number,) for number in range(120)])
     async with running_worker(Worker(app, options=fast_options(concurrency=concurrency))):
         assert await results_of(jobs) == [2 * number for number in range(120)]
     assert sorted(batches) == [list(range(start, start + 40)) for start in (0, 40, 80)]
@@ -62,7 +62,7 @@ async def test_partial_batch_runs_after_max_wait(app: EchoMQ, queue: str) -> Non
             item.complete(item.value)
 
     async with running_worker(Worker(app, options=fast_options())):
-        assert await results_of([await echo.enqueue("a"), await echo.enqueue("b")]) == ["a", "b"]
+        assert await results_of([await echo.aenqueue("a"), await echo.aenqueue("b")]) == ["a", "b"]
 
 
 async def test_open_batch_takes_no_slot_and_keeps_its_leases(app: EchoMQ, queue: str) -> None:
@@ -75,18 +75,18 @@ async def test_open_batch_takes_no_slot_and_keeps_its_leases(app: EchoMQ, queue:
     def ping() -> str:
         return "pong"
 
-    jobs = await attempts.enqueue_many([(1,), (2,)])
+    jobs = await attempts.aenqueue_many([(1,), (2,)])
     async with running_worker(Worker(app, options=fast_options(concurrency=1, lease=3, report_interval=0.02))):
-        assert await (await ping.enqueue()).result(timeout=WAIT_TIMEOUT_S) == "pong"
-        first_deadline = (await jobs[0].status()).lease_expires_at_ms
+        assert await (await ping.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S) == "pong"
+        first_deadline = (await jobs[0].astatus()).lease_expires_at_ms
 
         async def is_renewed_and_explained() -> bool:
-            reason = (await app.inspector().why(jobs[0].job_id, queue=queue))[0]
-            is_renewed = (await jobs[0].status()).lease_expires_at_ms != first_deadline
+            reason = (await app.ainspector().why(jobs[0].job_id, queue=queue))[0]
+            is_renewed = (await jobs[0].astatus()).lease_expires_at_ms != first_deadline
             return is_renewed and (reason.code, reason.message) == ("batch_waiting", "waiting in a batch of 2 jobs")
 
         await eventually(is_renewed_and_explained)
-        assert await results_of([*jobs, await attempts.enqueue(3)]) == [1, 1, 1]
+        assert await results_of([*jobs, await attempts.aenqueue(3)]) == [1, 1, 1]
 
 
 async def test_batches_and_jobs_never_exceed_the_concurrency(app: EchoMQ, queue: str) -> None:
@@ -110,7 +110,7 @@ async def test_batches_and_jobs_never_exceed_the_concurrency(app: EchoMQ, queue:
     worker = Worker(app, options=fast_options(concurrency=2))
     async with running_worker(worker):
         for number in range(60):
-            await (batched if number % 3 else single).options(lane=number % 7).enqueue(number)
+            await (batched if number % 3 else single).options(lane=number % 7).aenqueue(number)
         await poll_until(lambda: worker.stats.completed == 60)
     assert (peak, worker.stats.claimed - worker.stats.released) == (2, 60)
 
@@ -122,7 +122,7 @@ async def test_many_lanes_do_not_make_a_worker_claim_the_whole_backlog(app: Echo
     async def block(_items: list[BatchItem[int]]) -> None:
         await gate.wait()
 
-    await block.enqueue_many([block.options(lane=lane).message(0) for lane in range(100)])
+    await block.aenqueue_many([block.options(lane=lane).message(0) for lane in range(100)])
     worker = Worker(app, options=fast_options(concurrency=2))
     async with running_worker(worker):
         await poll_until(lambda: worker.running == 2)
@@ -157,8 +157,8 @@ async def test_each_job_gets_its_own_outcome(app: EchoMQ, queue: str) -> None:
                     item.complete(attempt)
 
     names = ["ok", "retry", "snooze", "fail", "never", "invalid", "forgotten"]
-    jobs = await decide.enqueue_many([(name,) for name in names])
-    undecodable = await app.task_by_name(decide.name, queue=queue).enqueue(7)
+    jobs = await decide.aenqueue_many([(name,) for name in names])
+    undecodable = await app.task_by_name(decide.name, queue=queue).aenqueue(7)
     async with running_worker(Worker(app, options=fast_options())):
         assert await results_of(jobs[:3]) == [1, 2, 3]
         errors = [await error_of(job) for job in (*jobs[3:], undecodable)]
@@ -183,9 +183,9 @@ async def test_exception_fails_only_the_jobs_without_an_outcome(app: EchoMQ, que
 
     function: Any = handle_async if is_async else handle
     task = app.batch_task(queue=queue, max_size=3, max_wait=NEVER, max_attempts=1)(function)
-    first, *others = await task.enqueue_many([(1,), (2,), (3,)])
+    first, *others = await task.aenqueue_many([(1,), (2,), (3,)])
     async with running_worker(Worker(app, options=fast_options())):
-        assert await first.result(timeout=WAIT_TIMEOUT_S) == "done"
+        assert await first.aresult(timeout=WAIT_TIMEOUT_S) == "done"
         assert [(await error_of(job)).error.splitlines()[0] for job in others] == ["ValueError: boom"] * 2
 
 
@@ -200,7 +200,7 @@ async def test_failed_commit_undoes_the_reported_completions(app: EchoMQ, queue:
         for item in items:
             item.complete(db)
 
-    jobs = await save.enqueue_many([(1,), (2,)])
+    jobs = await save.aenqueue_many([(1,), (2,)])
     async with running_worker(Worker(app, options=fast_options())):
         assert ["commit failed" in (await error_of(job)).error for job in jobs] == [True, True]
 
@@ -223,13 +223,13 @@ async def test_middleware_wraps_a_batch_once_and_sees_only_what_its_jobs_share(
     @app.batch_task(queue=queue, max_size=2 if per_lane else 4, max_wait=NEVER, per_lane=per_lane)
     def lanes(ctx: Context, items: list[BatchItem[int, str | None]]) -> None:
         threads.add(threading.get_ident())
-        ctx.log_sync("for all")
+        ctx.log("for all")
         for item in items:
-            assert "for all" in repr(app.jobs_sync(queue).logs(item.context.job_id))
+            assert "for all" in repr(app.jobs(queue).logs(item.context.job_id))
             item.complete(item.context.lane)
 
     jobs = [
-        await lanes.options(lane=lane, headers={"shared": "x", "own": str(index)}).enqueue(0)
+        await lanes.options(lane=lane, headers={"shared": "x", "own": str(index)}).aenqueue(0)
         for index, lane in enumerate("abab")
     ]
     async with running_worker(Worker(app, options=fast_options(max_attempts=1))):
@@ -251,9 +251,9 @@ async def test_timeout_fails_the_jobs_without_an_outcome(app: EchoMQ, queue: str
 
     function: Any = hang_async if is_async else hang
     task = app.batch_task(queue=queue, max_size=3, timeout=0.5, hard_timeout=NEVER, max_attempts=1)(function)
-    first, *others = await task.enqueue_many([(1,), (2,), (3,)])
+    first, *others = await task.aenqueue_many([(1,), (2,), (3,)])
     async with running_worker(Worker(app, options=fast_options())):
-        await first.result(timeout=WAIT_TIMEOUT_S)
+        await first.aresult(timeout=WAIT_TIMEOUT_S)
         assert ["timed out" in (await error_of(job)).error for job in others] == [True, True]
 
 
@@ -266,16 +266,16 @@ async def test_job_that_is_cancelled_or_expires_while_it_waits_is_left_out(app: 
 
     worker = Worker(app, options=fast_options())
     async with running_worker(worker):
-        cancelled, kept = await record.enqueue(1), await record.enqueue(2)
-        await wait_for_counts(app.jobs(queue), active=2)
-        await cancelled.cancel()
+        cancelled, kept = await record.aenqueue(1), await record.aenqueue(2)
+        await wait_for_counts(app.ajobs(queue), active=2)
+        await cancelled.acancel()
         assert (await error_of(cancelled)).error.startswith("cancelled")
-        expired = await record.options(expires_in=0.1).enqueue(3)
+        expired = await record.options(expires_in=0.1).aenqueue(3)
         await poll_until(lambda: worker.stats.claimed == 3)
         await asyncio.sleep(0.15)
-        await record.enqueue_many([(4,), (5,)])
+        await record.aenqueue_many([(4,), (5,)])
         assert (await error_of(expired)).error.startswith("expired")
-        await kept.result(timeout=WAIT_TIMEOUT_S)
+        await kept.aresult(timeout=WAIT_TIMEOUT_S)
     assert batches[0][:2] == [2, 4]
 
 
@@ -287,14 +287,14 @@ async def test_running_batch_is_interrupted_only_when_all_of_its_jobs_are_cancel
         started.extend(items)
         await asyncio.sleep(NEVER)
 
-    jobs = await hang.enqueue_many([(1,), (2,)])
+    jobs = await hang.aenqueue_many([(1,), (2,)])
     worker = Worker(app, options=fast_options())
     async with running_worker(worker):
         await poll_until(lambda: bool(started))
-        await jobs[0].cancel(reason="first")
+        await jobs[0].acancel(reason="first")
         await poll_until(lambda: started[0].context.cancelled is not None)
         assert (started[1].context.cancelled, worker.running) == (None, 1)
-        await jobs[1].cancel(reason="second")
+        await jobs[1].acancel(reason="second")
         assert [(await error_of(job)).error for job in jobs] == ["cancelled: first", "cancelled: second"]
 
 
@@ -302,15 +302,15 @@ async def test_losing_one_lease_does_not_affect_the_other_jobs(app: EchoMQ, queu
     @app.batch_task(queue=queue, max_size=2, max_wait=NEVER, result_ttl=60)
     async def steal(items: list[BatchItem[int]]) -> None:
         lost = items[0].context
-        await app.jobs(queue).complete(lost.job_id, Token(lost.attempt))
-        await lost.progress(0.5)
+        await app.ajobs(queue).complete(lost.job_id, Token(lost.attempt))
+        await lost.aprogress(0.5)
         assert lost.cancelled
         assert not items[1].context.cancelled
 
-    _, kept = await steal.enqueue_many([(1,), (2,)])
+    _, kept = await steal.aenqueue_many([(1,), (2,)])
     worker = Worker(app, options=fast_options(max_attempts=1))
     async with running_worker(worker):
-        await kept.result(timeout=WAIT_TIMEOUT_S)
+        await kept.aresult(timeout=WAIT_TIMEOUT_S)
     assert (worker.stats.lost, worker.stats.completed) == (1, 1)
 
 
@@ -320,7 +320,7 @@ async def test_graceful_shutdown_runs_the_open_batch(app: EchoMQ, queue: str) ->
         for item in items:
             item.complete(len(items))
 
-    jobs = await size.enqueue_many([(0,)] * 5)
+    jobs = await size.aenqueue_many([(0,)] * 5)
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         report = await Worker(app, max_jobs=3, options=fast_options()).run()
     assert await results_of(jobs[:3]) == [3, 3, 3]
@@ -341,7 +341,7 @@ async def test_forced_shutdown_releases_running_and_open_batches(app: EchoMQ, qu
 
     function: Any = hang_async if is_async else hang
     task = app.batch_task(queue=queue, max_size=3, max_wait=NEVER, max_attempts=1)(function)
-    jobs = await task.enqueue_many([(0,)] * 5)
+    jobs = await task.aenqueue_many([(0,)] * 5)
     worker = Worker(app, options=fast_options(shutdown_timeout=0, cancel_timeout=0.05))
     try:
         async with running_worker(worker) as run:
@@ -349,5 +349,5 @@ async def test_forced_shutdown_releases_running_and_open_batches(app: EchoMQ, qu
     finally:
         gate.set()
     assert sorted(run.result().released) == sorted(job.job_id for job in jobs)
-    assert [(await job.status()).state for job in jobs] == [JobState.PENDING] * 5
+    assert [(await job.astatus()).state for job in jobs] == [JobState.PENDING] * 5
     assert calls == [3]

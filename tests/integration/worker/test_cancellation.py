@@ -31,7 +31,7 @@ class FakeExecutor:
 
 async def test_request_that_arrives_before_its_job_applies_only_to_first_attempt(app: EchoMQ, queue: str) -> None:
     executor: Any = FakeExecutor()
-    tracker = CancellationTracker(app.jobs(queue), executor)
+    tracker = CancellationTracker(app.ajobs(queue), executor)
     for job_id in (J1, J2):
         tracker.handle_message(b'{"event":"cancel","job":"%s","reason":"obsolete"}' % str(job_id).encode())
     tracker.handle_message(b"not JSON")
@@ -45,10 +45,10 @@ async def test_request_that_arrives_before_its_job_applies_only_to_first_attempt
 
 async def test_raw_handler_can_be_cancelled(app: EchoMQ, queue: str) -> None:
     async def handler(ctx: Context) -> None:
-        await app.jobs(queue).cancel(ctx.job_id, reason="obsolete")
+        await app.ajobs(queue).cancel(ctx.job_id, reason="obsolete")
         await asyncio.Event().wait()
 
-    job_id = (await app.jobs(queue).enqueue(b"")).job_id
+    job_id = (await app.ajobs(queue).enqueue(b"")).job_id
     async with Worker.raw(app, queue, handler):
         assert await wait_for_result(app, queue, job_id) == Failed(job_id, "cancelled: obsolete", 1)
 
@@ -65,11 +65,11 @@ async def test_cancelling_timed_out_job_buries_it(app: EchoMQ, queue: str) -> No
     worker = Worker(app, queue, options=fast_options(lease=3600, cancel_timeout=3600))
     async with running_worker(worker):
         try:
-            handle = await slow.enqueue()
+            handle = await slow.aenqueue()
             await poll_until(timed_out.is_set)
-            await handle.cancel("enough")
+            await handle.acancel("enough")
             with pytest.raises(JobFailedError, match="enough"):
-                await handle.result(timeout=WAIT_TIMEOUT_S)
+                await handle.aresult(timeout=WAIT_TIMEOUT_S)
         finally:
             proceed.set()
 
@@ -85,7 +85,7 @@ async def test_job_snoozed_just_before_cancellation_is_buried_without_delay(
     @app.task(queue=queue)
     async def cancel_then_snooze(ctx: Context) -> None:
         # The sync call blocks the event loop, so the worker receives the request only after the snooze.
-        assert isinstance(app.jobs_sync(queue).cancel(ctx.job_id, reason="enough"), CancelRequested)
+        assert isinstance(app.jobs(queue).cancel(ctx.job_id, reason="enough"), CancelRequested)
         ctx.snooze(3600)
 
     monkeypatch.setattr(CancellationTracker, "poll", poll)
@@ -93,5 +93,5 @@ async def test_job_snoozed_just_before_cancellation_is_buried_without_delay(
     async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):
         await subscribed.wait()
         with pytest.raises(JobFailedError, match="enough"):
-            await (await cancel_then_snooze.enqueue()).result()
+            await (await cancel_then_snooze.aenqueue()).aresult()
     assert worker.stats.deferred == 1

@@ -42,15 +42,15 @@ async def test_jobs_steps_batches_and_schedules_run(
 
     async with app, running_worker(Worker(app, options=fast_options())), asyncio.timeout(WAIT_TIMEOUT_S):
         jobs = [
-            await add.enqueue(0, TEXT),
-            await asyncio.to_thread(add.enqueue_sync, 0, TEXT),
-            *await add.enqueue_many([(0, TEXT)]),
-            await sizes.enqueue(TEXT),
+            await add.aenqueue(0, TEXT),
+            await asyncio.to_thread(add.enqueue, 0, TEXT),
+            *await add.aenqueue_many([(0, TEXT)]),
+            await sizes.aenqueue(TEXT),
         ]
-        assert [await job.result() for job in jobs] == [5000] * 4
-        workflow = await chain(add.step(0, TEXT), add.step(text=TEXT)).enqueue()
-        assert await workflow.result() == 10_000
-        await app.schedule("tick", tick.message(TEXT), every=0.05)
+        assert [await job.aresult() for job in jobs] == [5000] * 4
+        workflow = await chain(add.step(0, TEXT), add.step(text=TEXT)).aenqueue()
+        assert await workflow.aresult() == 10_000
+        await app.aschedule("tick", tick.message(TEXT), every=0.05)
         await ticked.wait()
 
 
@@ -59,7 +59,7 @@ async def test_process_task_runs_and_bomb_is_dead_lettered(app: EchoMQ, queue: s
     bomb = {"$compressed": {"$echomq": "$compressed", "value": zlib.compress(bytes(9 * 2**20), 1)}}
     payload = msgspec.json.encode({"task": "measure", "compression": "zlib", "args": bomb})
     async with running_worker(Worker(app, queue, options=fast_options(lease=300, process_pool_size=1))):
-        rejected = await wait_for_result(app, queue, (await app.jobs(queue).enqueue(payload)).job_id)
+        rejected = await wait_for_result(app, queue, (await app.ajobs(queue).enqueue(payload)).job_id)
         outcome = await wait_for_result(app, queue, await enqueue(app, queue, samples.measure, TEXT))
     assert isinstance(rejected, Failed)
     assert "decompress to more than" in rejected.error
@@ -73,8 +73,8 @@ def test_command_line_shows_the_arguments(server: RealServer, queue: str) -> Non
         @app.task(name="keep", compression="zlib")
         def keep(text: str) -> None: ...
 
-        job = keep.enqueue_sync(TEXT)
-        app.schedule_sync("keep", keep.message(TEXT), every=3600)
+        job = keep.enqueue(TEXT)
+        app.schedule("keep", keep.message(TEXT), every=3600)
     for command in (f"job show {queue} {job.job_id}", f"schedule show {queue} keep"):
         shown = cli(f"{command} --url {server.url} --json").data
         assert json.loads(shown["payload"]) == {"task": "keep", "args": {"text": TEXT}}

@@ -19,9 +19,9 @@ async def test_worker_runs_for_duration_of_block(app: EchoMQ, queue: str) -> Non
 
     for _ in range(2):  # The app can be reused by another worker.
         async with Worker(app, queue) as worker:
-            assert await (await double.enqueue(21)).result(timeout=30) == 42
+            assert await (await double.aenqueue(21)).aresult(timeout=30) == 42
             with pytest.raises(JobFailedError, match="LookupError: nothing at 7"):
-                await (await fail.enqueue(7)).result(timeout=30)
+                await (await fail.aenqueue(7)).aresult(timeout=30)
         assert worker.running == 0
         assert worker.stats.completed == 1
 
@@ -32,9 +32,9 @@ async def test_many_results_are_delivered_by_notification(app: EchoMQ, queue: st
         return 2 * number
 
     async with Worker(app, queue):
-        handles = await double.enqueue_many([(number,) for number in range(1_000)])
+        handles = await double.aenqueue_many([(number,) for number in range(1_000)])
         async with asyncio.timeout(20):  # Shorter than the interval of the fallback poll.
-            results = await asyncio.gather(*(handle.result() for handle in handles))
+            results = await asyncio.gather(*(handle.aresult() for handle in handles))
     assert results == [2 * number for number in range(1_000)]
 
 

@@ -17,7 +17,7 @@ from tests.support.workers import fast_options, running_worker
 
 async def enqueue_expiring(app: EchoMQ, queue: str, task: str, at_ms: int, **args: str) -> JobId:
     payload = json.dumps({"task": task, "args": args, "expires_at": at_ms})
-    return (await app.jobs(queue).enqueue(payload.encode())).job_id
+    return (await app.ajobs(queue).enqueue(payload.encode())).job_id
 
 
 async def has_expired(app: EchoMQ, queue: str, job_id: JobId) -> bool:

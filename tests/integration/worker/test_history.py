@@ -31,7 +31,7 @@ def found(record: JobRecord | None) -> JobRecord:
 
 async def process(app: EchoMQ, queue: str, **counts: int) -> None:
     async with running_worker(Worker(app, queue, options=fast_options())):
-        await wait_for_counts(app.jobs(queue), **counts)
+        await wait_for_counts(app.ajobs(queue), **counts)
 
 
 @pytest.fixture
@@ -56,11 +56,11 @@ async def test_completed_job_is_found_by_id_with_all_attempts(app: EchoMQ, serve
             raise errors.pop()
         return amount * 2
 
-    job = await charge.options(lane="acme", headers={"trace": "t"}).enqueue(21)
-    assert found(await app.history().get(job.job_id)).state is JobState.PENDING
+    job = await charge.options(lane="acme", headers={"trace": "t"}).aenqueue(21)
+    assert found(await app.ahistory().get(job.job_id)).state is JobState.PENDING
     await process(app, queue, completed=1)
 
-    record = found(await app.history().get(str(job.job_id)))
+    record = found(await app.ahistory().get(str(job.job_id)))
     assert (record.state, record.queue, record.task, record.lane) == (JobState.COMPLETED, queue, "charge", "acme")
     assert (record.arguments, record.headers["trace"], record.result, record.error) == (
         {"amount": 21},
@@ -81,10 +81,10 @@ async def test_completed_job_is_found_by_id_with_all_attempts(app: EchoMQ, serve
 
     def read_without_tasks() -> JobRecord | None:
         with EchoMQ(server.url) as other:
-            return other.history_sync().get(job.job_id)
+            return other.history().get(job.job_id)
 
     assert await asyncio.to_thread(read_without_tasks) == record
-    assert await app.history().get(job.job_id, queues=["elsewhere"]) is None
+    assert await app.ahistory().get(job.job_id, queues=["elsewhere"]) is None
 
 
 async def test_attempts_survive_retrying_a_dead_job(app: EchoMQ, queue: str) -> None:
@@ -95,16 +95,16 @@ async def test_attempts_survive_retrying_a_dead_job(app: EchoMQ, queue: str) -> 
         if errors:
             raise errors.pop()
 
-    job = await flaky.enqueue()
+    job = await flaky.aenqueue()
     async with running_worker(Worker(app, queue, options=fast_options())):
         with pytest.raises(JobFailedError):
-            await job.result(WAIT_TIMEOUT_S)
-        dead = found(await app.history().get(job.job_id))
+            await job.aresult(WAIT_TIMEOUT_S)
+        dead = found(await app.ahistory().get(job.job_id))
         assert (dead.state, dead.error_type, len(dead.attempts)) == (JobState.DEAD, "KeyError", 1)
-        assert await app.history().retry_dead(queue, error="KeyError") == 1
-        await job.result(WAIT_TIMEOUT_S)
-        assert found(await app.history().get(job.job_id)).attempts[0] == dead.attempts[0]
-    assert ((await job.status()).state, (await job.status()).attempts) == (JobState.COMPLETED, 2)
+        assert await app.ahistory().retry_dead(queue, error="KeyError") == 1
+        await job.aresult(WAIT_TIMEOUT_S)
+        assert found(await app.ahistory().get(job.job_id)).attempts[0] == dead.attempts[0]
+    assert ((await job.astatus()).state, (await job.astatus()).attempts) == (JobState.COMPLETED, 2)
 
 
 @pytest.mark.parametrize(
@@ -118,24 +118,24 @@ async def test_lost_job_is_never_reported_as_completed(
     @app.task
     def notify() -> None: ...
 
-    evicted, removed, cancelled, *completed = [await notify.enqueue() for _ in range(13)]
-    server.execute("DEL", app.jobs(queue).keys.job(evicted.job_id).decode())
-    await app.jobs(queue).remove(removed.job_id)
-    await cancelled.cancel()
+    evicted, removed, cancelled, *completed = [await notify.aenqueue() for _ in range(13)]
+    server.execute("DEL", app.ajobs(queue).keys.job(evicted.job_id).decode())
+    await app.ajobs(queue).remove(removed.job_id)
+    await cancelled.acancel()
     await process(app, queue, completed=10)
 
     for job in completed:
-        await job.result(WAIT_TIMEOUT_S)
-        await asyncio.to_thread(job.result_sync, WAIT_TIMEOUT_S)
-        assert (await job.status()).state is JobState.COMPLETED
+        await job.aresult(WAIT_TIMEOUT_S)
+        await asyncio.to_thread(job.result, WAIT_TIMEOUT_S)
+        assert (await job.astatus()).state is JobState.COMPLETED
     for job in (evicted, removed, cancelled):
         with pytest.raises(ResultNotFoundError):
-            await job.result(WAIT_TIMEOUT_S)
+            await job.aresult(WAIT_TIMEOUT_S)
         with pytest.raises(ResultNotFoundError):
-            await asyncio.to_thread(job.result_sync, WAIT_TIMEOUT_S)
-        assert (await job.status()).state is JobState.ABSENT
-        assert await app.history().get(job.job_id) is None
-    assert len((await app.history().completed(queue)).jobs) == kept
+            await asyncio.to_thread(job.result, WAIT_TIMEOUT_S)
+        assert (await job.astatus()).state is JobState.ABSENT
+        assert await app.ahistory().get(job.job_id) is None
+    assert len((await app.ahistory().completed(queue)).jobs) == kept
 
 
 async def test_lookup_stays_within_the_namespace(make_app: Any, queue: str) -> None:
@@ -144,10 +144,10 @@ async def test_lookup_stays_within_the_namespace(make_app: Any, queue: str) -> N
     @app.task
     def notify() -> None: ...
 
-    job = await notify.enqueue()
+    job = await notify.aenqueue()
     await process(app, queue, completed=1)
-    assert found(await make_app(namespace="shop").history().get(job.job_id)).queue == queue
-    assert await make_app().history().get(job.job_id) is None
+    assert found(await make_app(namespace="shop").ahistory().get(job.job_id)).queue == queue
+    assert await make_app().ahistory().get(job.job_id) is None
 
 
 async def test_history_stays_within_its_size_limit(make_app: Any, server: RealServer, queue: str) -> None:
@@ -157,11 +157,11 @@ async def test_history_stays_within_its_size_limit(make_app: Any, server: RealSe
     async def store(text: str) -> None: ...
 
     for _ in range(60):
-        await store.enqueue("x" * 3000)
+        await store.aenqueue("x" * 3000)
     await process(app, queue, completed=60)
-    large = await store.enqueue("x" * 9000)
+    large = await store.aenqueue("x" * 9000)
     await process(app, queue, completed=61)
-    newest, *others = (await app.history().completed(queue)).jobs
+    newest, *others = (await app.ahistory().completed(queue)).jobs
     assert (newest.job_id, newest.task, newest.arguments) == (large.job_id, store.name, None)
     assert 65_536 * 3 // 4 < sum(len(job.payload or b"") for job in others) <= 65_536
 
@@ -177,9 +177,9 @@ async def test_jobs_complete_and_are_recorded_on_a_full_server(server_arguments:
                 if errors:
                     raise errors.pop()
 
-            job = await flaky.enqueue()
+            job = await flaky.aenqueue()
             await process(app, "default", completed=1)
-            assert len(found(await app.history().get(job.job_id)).attempts) == 2
+            assert len(found(await app.ahistory().get(job.job_id)).attempts) == 2
 
 
 def test_history_confirms_completion_until_its_age_limit() -> None:
@@ -189,16 +189,16 @@ def test_history_confirms_completion_until_its_age_limit() -> None:
     def notify() -> None: ...
 
     with memory_app(app) as test:
-        job = notify.enqueue_sync()
-        test.drain_sync()
+        job = notify.enqueue()
+        test.drain()
         test.clock.advance(3599)
-        job.result_sync(0)
-        asyncio.run(job.result(WAIT_TIMEOUT_S))
-        assert job.status_sync().state is JobState.COMPLETED
+        job.result(0)
+        asyncio.run(job.aresult(WAIT_TIMEOUT_S))
+        assert job.status().state is JobState.COMPLETED
         test.clock.advance(1)
-        assert app.history_sync().get(job.job_id) is None
+        assert app.history().get(job.job_id) is None
         with pytest.raises(ResultNotFoundError):
-            job.result_sync(0)
+            job.result(0)
 
 
 def test_result_is_none_if_only_the_producer_expects_one() -> None:
@@ -211,9 +211,9 @@ def test_result_is_none_if_only_the_producer_expects_one() -> None:
     def untyped() -> Any: ...
 
     with memory_app(app) as test:
-        job = notify.enqueue_sync()
-        test.drain_sync()
-        assert replace(job, definition=untyped.definition).result_sync(0) is None
+        job = notify.enqueue()
+        test.drain()
+        assert replace(job, definition=untyped.definition).result(0) is None
 
 
 def test_tasks_can_omit_their_arguments_or_stay_out_of_the_history() -> None:
@@ -227,13 +227,13 @@ def test_tasks_can_omit_their_arguments_or_stay_out_of_the_history() -> None:
     def ping() -> None: ...
 
     with memory_app(app) as test:
-        login.options(headers={"token": "hunter2"}).enqueue_sync("hunter2")
-        unrecorded = ping.enqueue_sync()
-        test.drain_sync()
-        [record] = app.history_sync().completed("default").jobs
+        login.options(headers={"token": "hunter2"}).enqueue("hunter2")
+        unrecorded = ping.enqueue()
+        test.drain()
+        [record] = app.history().completed("default").jobs
         assert (record.task, record.arguments, len(record.attempts)) == (login.name, None, 1)
-        assert "hunter2" not in repr(app.jobs_sync("default").read_history())
-        unrecorded.result_sync(0)
+        assert "hunter2" not in repr(app.jobs("default").read_history())
+        unrecorded.result(0)
 
 
 @pytest.mark.parametrize("encoding", ["json", "msgpack"])
@@ -245,8 +245,8 @@ def test_arguments_keep_only_the_tags_of_registered_types(encoding: Literal["jso
     def split(owners: Any, part: Any) -> None: ...
 
     with memory_app(app):
-        job = split.enqueue_sync({1: UUID(int=1)}, Fraction(1, 3))
-        arguments = found(app.history_sync().get(job.job_id)).arguments
+        job = split.enqueue({1: UUID(int=1)}, Fraction(1, 3))
+        arguments = found(app.history().get(job.job_id)).arguments
     assert arguments == {"owners": {1: UUID(int=1)}, "part": {"$echomq": "Fraction", "value": "1/3"}}
 
 
@@ -258,11 +258,11 @@ def test_only_the_most_recent_failures_are_kept() -> None:
         raise ValueError(os.urandom(random_bytes).hex())
 
     with memory_app(app) as test:
-        repetitive, varied = fail.enqueue_sync(0), fail.enqueue_sync(1000)
-        test.run_for_sync(60, raise_errors=False)
-        attempts = found(app.history_sync().get(repetitive.job_id)).attempts
+        repetitive, varied = fail.enqueue(0), fail.enqueue(1000)
+        test.run_for(60, raise_errors=False)
+        attempts = found(app.history().get(repetitive.job_id)).attempts
         assert [attempt.number for attempt in attempts] == list(range(6, 31))
-        attempts = found(app.history_sync().get(varied.job_id)).attempts
+        attempts = found(app.history().get(varied.job_id)).attempts
         assert 5 < len(attempts) < 25
         assert attempts[-1].number == 30
 
@@ -271,11 +271,11 @@ async def test_pages_of_completed_jobs_neither_skip_nor_repeat(app: EchoMQ, queu
     @app.task(queue=queue)
     async def noop() -> None: ...
 
-    jobs = [await noop.options(lane=f"t{number % 2}").enqueue() for number in range(40)]
+    jobs = [await noop.options(lane=f"t{number % 2}").aenqueue() for number in range(40)]
     await process(app, queue, completed=40)
-    history = app.history()
+    history = app.ahistory()
     page = await history.completed(queue, limit=3, lane="t0")
-    await noop.options(lane="t0").enqueue()
+    await noop.options(lane="t0").aenqueue()
     await process(app, queue, completed=41)
     listed = list(page.jobs)
     while page.cursor is not None:
@@ -296,15 +296,13 @@ def test_dead_jobs_are_listed_and_retried_by_task_lane_error_and_age() -> None:
         raise Fail(reason)
 
     with memory_app(app) as test:
-        old = [charge.options(lane="acme").enqueue_sync().job_id for _ in range(130)]
-        test.drain_sync(raise_errors=False)
+        old = [charge.options(lane="acme").enqueue().job_id for _ in range(130)]
+        test.drain(raise_errors=False)
         test.clock.advance(3600)
-        new = charge.enqueue_sync().job_id
-        shipped, cancelled, expired = (
-            ship.enqueue_sync(text).job_id for text in ("no stock", "cancelled: x", "expired: x")
-        )
-        test.drain_sync(raise_errors=False)
-        history = app.history_sync()
+        new = charge.enqueue().job_id
+        shipped, cancelled, expired = (ship.enqueue(text).job_id for text in ("no stock", "cancelled: x", "expired: x"))
+        test.drain(raise_errors=False)
+        history = app.history()
 
         def dead(**options: Any) -> list[object]:
             return [job.job_id for job in history.dead("default", limit=500, newest_first=False, **options).jobs]
@@ -330,10 +328,10 @@ def test_lane_filter_accepts_the_value_that_the_job_was_enqueued_with(lane: int 
     def notify() -> None: ...
 
     with memory_app(app) as test:
-        job = notify.options(lane=lane).enqueue_sync()
-        notify.options(lane="other").enqueue_sync()
-        test.drain_sync()
-        assert [record.job_id for record in app.history_sync().completed("default", lane=lane).jobs] == [job.job_id]
+        job = notify.options(lane=lane).enqueue()
+        notify.options(lane="other").enqueue()
+        test.drain()
+        assert [record.job_id for record in app.history().completed("default", lane=lane).jobs] == [job.job_id]
 
 
 @pytest.mark.parametrize("limits", [{"max_jobs": 0}, {"max_age": 0}, {"max_bytes": 1000}], ids=str)

@@ -88,7 +88,7 @@ def worker(app: EchoMQ, queue: str) -> Worker:
 def run(app: EchoMQ, queue: str, worker: Worker) -> Run:
     async def run_job(kind: str, behavior: str, **options: Any) -> object:
         payload = app.registry.get(kind).options(**options).message(behavior).payload()
-        job = await app.jobs(queue).enqueue(payload, max_attempts=options.get("max_attempts"))
+        job = await app.ajobs(queue).enqueue(payload, max_attempts=options.get("max_attempts"))
         async with running_worker(worker):
             return await wait_for_result(app, queue, job.job_id)
 
@@ -176,7 +176,7 @@ async def test_failure_hooks_receive_task_process_crash(run: Run, failures: Fail
 async def test_on_failure_runs_for_jobs_that_never_start(
     app: EchoMQ, queue: str, worker: Worker, failures: Failures, payload: bytes, error_type: type[Exception]
 ) -> None:
-    job = await app.jobs(queue).enqueue(payload)
+    job = await app.ajobs(queue).enqueue(payload)
     async with running_worker(worker):
         await wait_for_result(app, queue, job.job_id)
     assert failures.calls == [("failure", 1, error_type)]
@@ -185,7 +185,7 @@ async def test_on_failure_runs_for_jobs_that_never_start(
 async def test_reaping_worker_reports_a_job_that_died_with_its_worker(
     app: EchoMQ, queue: str, worker: Worker, failures: Failures, caplog: pytest.LogCaptureFixture
 ) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job = await jobs.enqueue(hook_tasks.thread.message("return").payload(), max_attempts=1)
     await jobs.take(lease_ms=1, size=1)
     async with running_worker(worker):
@@ -198,7 +198,7 @@ async def test_reaping_worker_reports_a_job_that_died_with_its_worker(
 async def test_is_last_attempt_follows_the_limit_that_the_job_was_enqueued_with(
     app: EchoMQ, queue: str, worker: Worker, events: Any
 ) -> None:
-    job = await app.jobs(queue).enqueue(hook_tasks.thread.message("raise").payload(), max_attempts=3)
+    job = await app.ajobs(queue).enqueue(hook_tasks.thread.message("raise").payload(), max_attempts=3)
     async with running_worker(worker):
         await wait_for_result(app, queue, job.job_id)
     assert [name for name, _, _ in events()] == ["run last=False", "run last=False", "run last=True"]
@@ -210,7 +210,7 @@ async def test_cancellation_is_not_a_failure(
     job_id = await enqueue(app, queue, hook_tasks.thread, "hang")
     async with running_worker(worker):
         await poll_until(lambda: bool(events()))
-        await app.jobs(queue).cancel(job_id)
+        await app.ajobs(queue).cancel(job_id)
         assert isinstance(await wait_for_result(app, queue, job_id), Failed)
     assert failures.calls == []
 

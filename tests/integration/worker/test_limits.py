@@ -35,7 +35,7 @@ def define(app: EchoMQ, queue: str, on_start: Callable[[str], object]) -> Task[[
 
 
 async def server_ms(app: EchoMQ, queue: str) -> float:
-    return (await app.inspector().queue_info(queue)).now.timestamp() * 1000
+    return (await app.ainspector().queue_info(queue)).now.timestamp() * 1000
 
 
 @pytest.mark.parametrize("lane", [None, "acme"])
@@ -47,7 +47,7 @@ async def test_ten_workers_never_exceed_a_rate(server: RealServer, app: EchoMQ, 
         starts.append(await server_ms(app, queue))
 
     task = app.task(name="record", queue=queue)(record)
-    await task.options(lane=lane).enqueue_many([()] * count)  # Before any limit is stored.
+    await task.options(lane=lane).aenqueue_many([()] * count)  # Before any limit is stored.
     before_ms = await server_ms(app, queue)
     async with contextlib.AsyncExitStack() as stack:
         for _ in range(10):
@@ -55,7 +55,7 @@ async def test_ten_workers_never_exceed_a_rate(server: RealServer, app: EchoMQ, 
             own.task(name="record", queue=queue)(record)
             own.limits(queue, rate=None if lane else rate, lane_rate=rate if lane else None)
             await stack.enter_async_context(running_worker(Worker(own, queue, options=without_polling())))
-        await wait_for_counts(app.jobs(queue), completed=count)
+        await wait_for_counts(app.ajobs(queue), completed=count)
     assert len(starts) == count
     for number, at_ms in enumerate(sorted(starts), 1):
         assert number <= 5 + (at_ms - before_ms + 1) * rate.count / 1000
@@ -72,9 +72,9 @@ async def test_limited_and_returned_jobs_keep_their_priority_and_place(app: Echo
     record = define(app, queue, on_start)
     app.limits(queue, rate="200/s burst 1")
     for priority in (1, 2, 3, 4):
-        await record.options(priority=priority).enqueue_many([(f"{priority}.{index}",) for index in range(4)])
+        await record.options(priority=priority).aenqueue_many([(f"{priority}.{index}",) for index in range(4)])
     async with running_worker(Worker(app, queue, options=without_polling(1))):
-        await wait_for_counts(app.jobs(queue), completed=16)
+        await wait_for_counts(app.ajobs(queue), completed=16)
     assert started == [f"{priority}.{index}" for priority in (4, 3, 2, 1) for index in (0, 1, 1, 2, 3)]
 
 
@@ -82,13 +82,13 @@ async def test_worker_wakes_for_the_earlier_of_a_rate_and_a_delayed_job(app: Ech
     started: list[str] = []
     record = define(app, queue, started.append)
     app.limits(queue, rate="1/50ms", lanes={"slow": {"rate": "1/h"}})
-    await record.options(delay=1800).enqueue("late")
-    await record.options(lane="slow").enqueue_many([("slow",)] * 2)
-    await record.enqueue_many([("flat",)] * 4)
+    await record.options(delay=1800).aenqueue("late")
+    await record.options(lane="slow").aenqueue_many([("slow",)] * 2)
+    await record.aenqueue_many([("flat",)] * 4)
     async with running_worker(Worker(app, queue, options=without_polling())):
-        await wait_for_counts(app.jobs(queue), completed=5)
-        await record.options(delay=0.1).enqueue("soon")
-        await wait_for_counts(app.jobs(queue), completed=6)
+        await wait_for_counts(app.ajobs(queue), completed=5)
+        await record.options(delay=0.1).aenqueue("soon")
+        await wait_for_counts(app.ajobs(queue), completed=6)
     assert sorted(started) == [*["flat"] * 4, "slow", "soon"]
 
 
@@ -96,17 +96,17 @@ async def test_limited_lane_is_skipped_without_polling(app: EchoMQ, queue: str) 
     started: list[str] = []
     record = define(app, queue, started.append)
     app.limits(queue, lane_rate="1/h")
-    await record.options(lane="a").enqueue_many([("a",)] * 10_000)
+    await record.options(lane="a").aenqueue_many([("a",)] * 10_000)
     worker = Worker(app, queue, options=without_polling())
     async with running_worker(worker):
-        await wait_for_counts(app.jobs(queue), completed=1)
-        await record.options(lane="b").enqueue("b")
-        await wait_for_counts(app.jobs(queue), completed=2)
+        await wait_for_counts(app.ajobs(queue), completed=1)
+        await record.options(lane="b").aenqueue("b")
+        await wait_for_counts(app.ajobs(queue), completed=2)
         assert (started, worker.stats.claimed) == (["a", "b"], 2)
         assert worker.stats.spurious_wakeups <= 2
 
-        await app.lanes(queue).set_limits("a", rate="1/h burst 4")  # Wakes the worker. One token is used up.
-        await wait_for_counts(app.jobs(queue), completed=5)
+        await app.alanes(queue).set_limits("a", rate="1/h burst 4")  # Wakes the worker. One token is used up.
+        await wait_for_counts(app.ajobs(queue), completed=5)
     assert worker.stats.claimed == 5
 
 
@@ -120,13 +120,13 @@ async def test_rate_limited_stops_the_following_jobs_until_resumed(app: EchoMQ, 
         if len(started) == 1:
             raise ConnectionError
 
-    first, *_ = await call.options(lane=lane).enqueue_many([("a",), ("b",), ("c",)])
+    first, *_ = await call.options(lane=lane).aenqueue_many([("a",), ("b",), ("c",)])
     worker = Worker(app, queue, options=without_polling(1))
     async with running_worker(worker):
         await poll_until(lambda: worker.stats.deferred == 1)
-        assert (await first.status()).reasons[0].code == ("lane_timed_pause" if lane else "queue_timed_pause")
-        await (app.lanes(queue).resume(lane) if lane else app.jobs(queue).resume())
-        await wait_for_counts(app.jobs(queue), completed=3)
+        assert (await first.astatus()).reasons[0].code == ("lane_timed_pause" if lane else "queue_timed_pause")
+        await (app.alanes(queue).resume(lane) if lane else app.ajobs(queue).resume())
+        await wait_for_counts(app.ajobs(queue), completed=3)
     assert started == ["a", "a", "b", "c"]
 
 
@@ -137,7 +137,7 @@ async def test_process_task_can_raise_rate_limited(app: EchoMQ, queue: str) -> N
     worker = Worker(app, queue, options=WorkerOptions(process_pool_size=1))
     async with running_worker(worker):
         await poll_until(lambda: worker.stats.deferred == 1)
-    assert (await app.jobs(queue).get_limits()).paused_until_ms is not None
+    assert (await app.ajobs(queue).get_limits()).paused_until_ms is not None
 
 
 async def test_worker_restores_limits_that_the_server_has_lost(
@@ -148,11 +148,11 @@ async def test_worker_restores_limits_that_the_server_has_lost(
     app.limits(queue, concurrency=3)
 
     async def is_stored() -> bool:
-        return (await app.jobs(queue).get_limits()).concurrency == 3
+        return (await app.ajobs(queue).get_limits()).concurrency == 3
 
     async with running_worker(Worker(app, queue, options=without_polling())):
-        await (await record.enqueue("")).result(WAIT_TIMEOUT_S)
-        server.execute("DEL", app.jobs(queue).keys.meta.decode())
+        await (await record.aenqueue("")).aresult(WAIT_TIMEOUT_S)
+        server.execute("DEL", app.ajobs(queue).keys.meta.decode())
         await eventually(is_stored)
 
 
@@ -161,9 +161,9 @@ async def test_worker_without_a_declaration_keeps_the_limits_and_warns(
 ) -> None:
     async with EchoMQ(server.url) as previous:
         previous.limits(queue, rate="5/s")
-        await previous.store_limits(queue)
+        await previous.astore_limits(queue)
     define(app, queue, str)
     with caplog.at_level(logging.WARNING, "echomq"):
         async with running_worker(Worker(app, queue, options=without_polling())):
             await poll_until(lambda: f"app.limits({queue!r})" in caplog.text)
-    assert (await app.jobs(queue).get_limits()).rate == Rate(5)
+    assert (await app.ajobs(queue).get_limits()).rate == Rate(5)

@@ -50,7 +50,7 @@ class Workload:
         return {self.queues["a"]: a, self.queues["b"]: b, self.queues["c"]: c}
 
     async def add(self, kind: str, jobs: int) -> None:
-        await self.tasks[kind].enqueue_many([()] * jobs)
+        await self.tasks[kind].aenqueue_many([()] * jobs)
 
     async def wait_for_starts(self, jobs: int) -> None:
         async with asyncio.timeout(WAIT_TIMEOUT_S):
@@ -83,7 +83,7 @@ async def test_concurrency_is_shared_across_queues(app: EchoMQ, queue: str) -> N
         workload.gate.set()
         await workload.wait_for_starts(600)
         for kind in "abc":
-            await wait_for_counts(app.jobs(workload.queues[kind]), pending=0, active=0, completed=200)
+            await wait_for_counts(app.ajobs(workload.queues[kind]), pending=0, active=0, completed=200)
     assert Counter(workload.order) == {"a": 200, "b": 200, "c": 200}
     assert workload.peak_running == 7
 
@@ -122,7 +122,7 @@ async def test_job_on_idle_queue_gets_next_free_slot(app: EchoMQ, queue: str) ->
         await workload.add("a", 50)
         await workload.wait_for_starts(2)
         await workload.add("b", 1)
-        await wait_for_counts(app.jobs(workload.queues["b"]), pending=0, active=1)  # claimed and waiting for a slot
+        await wait_for_counts(app.ajobs(workload.queues["b"]), pending=0, active=1)  # claimed and waiting for a slot
         assert workload.running == 2
         workload.gate.set()
         await workload.wait_for_starts(4)
@@ -153,7 +153,7 @@ async def test_simultaneous_jobs_on_all_queues_all_start(app: EchoMQ, queue: str
             )
             running.clear()
             gate.clear()
-            await asyncio.gather(*(task.enqueue() for task in tasks))
+            await asyncio.gather(*(task.aenqueue() for task in tasks))
             await eventually(lambda: _as_awaitable(running == set(queues)))
             gate.set()
 
@@ -165,7 +165,7 @@ async def _as_awaitable(condition: bool) -> bool:
 async def test_queue_with_corrupt_lanes_does_not_hold_slots(app: EchoMQ, server: RealServer, queue: str) -> None:
     workload = Workload(app, queue)
     corrupt_task = workload.tasks["b"]
-    await corrupt_task.enqueue_many([corrupt_task.options(lane=f"lane{number}").message() for number in range(300)])
+    await corrupt_task.aenqueue_many([corrupt_task.options(lane=f"lane{number}").message() for number in range(300)])
     server.execute("SET", f"emq:{{{workload.queues['b']}}}:gactive", "wrong type")
     await workload.add("a", 300)
     worker = Worker(app, workload.weighted(1, 1, 1), options=fast_options(concurrency=2))
@@ -182,12 +182,12 @@ async def test_job_waiting_for_slot_is_released_on_stop(app: EchoMQ, queue: str)
         await workload.add("a", 1)
         await workload.wait_for_starts(1)
         await workload.add("b", 1)
-        await wait_for_counts(app.jobs(workload.queues["b"]), pending=0, active=1)
+        await wait_for_counts(app.ajobs(workload.queues["b"]), pending=0, active=1)
         worker.stop()
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             report = await asyncio.shield(run_task)
     assert len(report.released) == 2
-    await wait_for_counts(app.jobs(workload.queues["b"]), pending=1, active=0)
+    await wait_for_counts(app.ajobs(workload.queues["b"]), pending=1, active=0)
     assert workload.order == ["a"]
 
 
@@ -198,12 +198,12 @@ async def test_job_waiting_for_slot_can_be_cancelled(app: EchoMQ, queue: str) ->
     async with running_worker(worker):
         await workload.add("a", 1)
         await workload.wait_for_starts(1)
-        handle = await workload.tasks["b"].enqueue()
-        await wait_for_counts(app.jobs(workload.queues["b"]), pending=0, active=1)
-        await handle.cancel("not needed")
+        handle = await workload.tasks["b"].aenqueue()
+        await wait_for_counts(app.ajobs(workload.queues["b"]), pending=0, active=1)
+        await handle.acancel("not needed")
         with pytest.raises(JobFailedError, match="not needed"):
-            await handle.result(timeout=WAIT_TIMEOUT_S)
-        await wait_for_counts(app.jobs(workload.queues["b"]), active=0, dead=1)
+            await handle.aresult(timeout=WAIT_TIMEOUT_S)
+        await wait_for_counts(app.ajobs(workload.queues["b"]), active=0, dead=1)
         await workload.add("b", 1)
         workload.gate.set()
         await workload.wait_for_starts(2)
@@ -213,13 +213,13 @@ async def test_job_waiting_for_slot_can_be_cancelled(app: EchoMQ, queue: str) ->
 async def test_paused_queue_does_not_hold_slots(app: EchoMQ, queue: str) -> None:
     workload = Workload(app, queue)
     await workload.add("a", 50)
-    await app.jobs(workload.queues["a"]).pause()
+    await app.ajobs(workload.queues["a"]).pause()
     worker = Worker(app, workload.weighted(100, 1, 1), options=fast_options(concurrency=3))
     async with running_worker(worker):
         await workload.add("b", 60)
         await workload.wait_for_starts(60)
         assert set(workload.order) == {"b"}
-        await app.jobs(workload.queues["a"]).resume()
+        await app.ajobs(workload.queues["a"]).resume()
         await workload.wait_for_starts(110)
 
 
@@ -235,7 +235,7 @@ async def test_cancelling_run_stops_all_queues(app: EchoMQ, queue: str) -> None:
     assert worker.running == 0
 
     async def is_empty() -> bool:
-        return (await app.jobs(workload.queues["a"]).counts(("active",)))["active"] == 0
+        return (await app.ajobs(workload.queues["a"]).counts(("active",)))["active"] == 0
 
     await eventually(is_empty)
 
@@ -258,10 +258,10 @@ async def test_queues_racing_for_slots_complete_all_jobs(app: EchoMQ, queue: str
     async with running_worker(worker):
         for n in range(100):
             for task in tasks.values():
-                await task.enqueue_many([(n + more,) for more in range(n % 2)])
+                await task.aenqueue_many([(n + more,) for more in range(n % 2)])
             await asyncio.sleep(0.01)
         for name in queues:
-            await wait_for_counts(app.jobs(name), pending=0, active=0, completed=50)
+            await wait_for_counts(app.ajobs(name), pending=0, active=0, completed=50)
     assert set(completed.values()) == {50}
 
 
@@ -284,7 +284,7 @@ async def test_context_variables_do_not_leak_to_next_job_in_slot(app: EchoMQ, qu
     async with running_worker(Worker(app, [f"{queue}-{kind}" for kind in "ab"], options=fast_options(concurrency=1))):
         for n in range(60):
             for task in tasks:
-                await task.enqueue(n)
+                await task.aenqueue(n)
             await asyncio.sleep(0.01)
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             while len(seen) < 120:

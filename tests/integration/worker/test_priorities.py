@@ -23,21 +23,21 @@ async def test_worker_starts_jobs_by_priority_however_they_were_enqueued(
         started.append(name)
 
     past = datetime(2025, 1, 1, tzinfo=UTC)
-    last = await record.options(priority=-100).enqueue("last")
-    await record.options(priority=0).enqueue("zero")
-    await record.enqueue("default")
-    await record.options(priority=6).enqueue_many([("uniform 1",), ("uniform 2",)])
-    await record.enqueue_many([record.options(priority=7).message("mixed"), ("default 2",)])
-    await record.options(priority=8, at=past).enqueue("at")
-    await record.options(priority=9, at=past).enqueue_many([("at in a batch",)])
-    await asyncio.to_thread(record.options(priority=10).enqueue_sync, "sync")
-    await app.schedule("hourly", record.options(priority=11).message("schedule"), every=3600)
-    await app.schedules(queue).run_now("hourly")
-    await app.jobs(queue).promote()
+    last = await record.options(priority=-100).aenqueue("last")
+    await record.options(priority=0).aenqueue("zero")
+    await record.aenqueue("default")
+    await record.options(priority=6).aenqueue_many([("uniform 1",), ("uniform 2",)])
+    await record.aenqueue_many([record.options(priority=7).message("mixed"), ("default 2",)])
+    await record.options(priority=8, at=past).aenqueue("at")
+    await record.options(priority=9, at=past).aenqueue_many([("at in a batch",)])
+    await asyncio.to_thread(record.options(priority=10).enqueue, "sync")
+    await app.aschedule("hourly", record.options(priority=11).message("schedule"), every=3600)
+    await app.aschedules(queue).run_now("hourly")
+    await app.ajobs(queue).promote()
 
     # A pause of the machine would release prefetched jobs, and later ones could overtake them.
     async with running_worker(Worker(app, queue, options=fast_options(concurrency=1, max_prefetch=0))):
-        await last.result(WAIT_TIMEOUT_S)
+        await last.aresult(WAIT_TIMEOUT_S)
     urgent = ["schedule", "sync", "at in a batch", "at", "mixed", "uniform 1", "uniform 2"]
     assert started == [*urgent, "default", "default 2", "zero", "last"]
 
@@ -45,18 +45,18 @@ async def test_worker_starts_jobs_by_priority_however_they_were_enqueued(
 async def test_retried_job_overtakes_older_jobs_again(app: EchoMQ, queue: str) -> None:
     @app.task(queue=queue, priority=1)
     async def flaky(ctx: Context) -> None:
-        await app.jobs(queue).pause()
+        await app.ajobs(queue).pause()
         raise Retry(3600)
 
-    older = await flaky.options(priority=0).enqueue()
-    urgent = await flaky.enqueue()
+    older = await flaky.options(priority=0).aenqueue()
+    urgent = await flaky.aenqueue()
     async with running_worker(Worker(app, queue, options=fast_options(concurrency=1))), asyncio.timeout(WAIT_TIMEOUT_S):
         async for _ in urgent.events():
-            if (await urgent.status()).state is JobState.SCHEDULED:
+            if (await urgent.astatus()).state is JobState.SCHEDULED:
                 break
-    await app.jobs(queue).promote_now(urgent.job_id)
+    await app.ajobs(queue).promote_now(urgent.job_id)
 
-    first, second = await urgent.status(), await older.status()
+    first, second = await urgent.astatus(), await older.astatus()
     assert (first.attempts, first.priority, first.ahead) == (1, 1, 0)
     assert (second.attempts, second.ahead, second.higher_priority) == (0, 1, 1)
     assert "lower_priority" in [reason.code for reason in second.reasons]
@@ -72,4 +72,4 @@ async def test_invalid_priority_is_rejected_before_enqueueing(app: EchoMQ, queue
         app.task(noop).options(priority=priority)
     if priority is not None:
         with pytest.raises(InvalidOptionError, match="priority"):
-            await app.jobs(queue).enqueue(b"", priority=priority)
+            await app.ajobs(queue).enqueue(b"", priority=priority)

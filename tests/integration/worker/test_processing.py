@@ -12,7 +12,7 @@ from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, runn
 
 
 async def test_busy_queue_does_not_starve_maintenance(app: EchoMQ, queue: str) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     attempts: dict[bytes, int] = {}
     both_ran = asyncio.Event()
 
@@ -38,7 +38,7 @@ async def test_busy_queue_does_not_starve_maintenance(app: EchoMQ, queue: str) -
 
 
 async def test_worker_reaps_and_promotes_without_separate_process(app: EchoMQ, queue: str) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     ran: list[tuple[bytes | None, int]] = []
     both_ran = asyncio.Event()
 
@@ -58,7 +58,7 @@ async def test_worker_reaps_and_promotes_without_separate_process(app: EchoMQ, q
 
 
 async def test_paused_queue_runs_no_jobs_until_resumed(app: EchoMQ, queue: str) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     await jobs.pause()
     job_id = (await jobs.enqueue(b"")).job_id
     ran: list[object] = []
@@ -99,7 +99,7 @@ async def test_invalid_results_and_exceptions_do_not_affect_worker(app: EchoMQ, 
     async def async_handler(ctx: Context) -> Any:
         return sync_handler(ctx)
 
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     options = fast_options(max_attempts=1, result_ttl=60)
     worker = Worker.raw(app, queue, async_handler if kind == "loop" else sync_handler, options=options)
     invalid = {name: (await jobs.enqueue(name)).job_id for name in (*INVALID_RESULTS, b"exit", b"surrogates", b"large")}
@@ -122,7 +122,7 @@ async def test_invalid_results_and_exceptions_do_not_affect_worker(app: EchoMQ, 
 
 
 async def test_failing_job_is_retried_then_dead_lettered(app: EchoMQ, queue: str) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     attempts: list[int] = []
 
     async def handler(ctx: Context) -> None:
@@ -143,18 +143,18 @@ async def test_failing_job_is_retried_then_dead_lettered(app: EchoMQ, queue: str
 
 @pytest.mark.parametrize("kind", ["loop", "thread"])
 async def test_progress_and_logs_are_stored_on_job(app: EchoMQ, queue: str, kind: str) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     reported, proceed = threading.Event(), threading.Event()
 
     async def async_handler(ctx: Context) -> None:
-        await ctx.progress(0.5)
-        await ctx.log("half")
+        await ctx.aprogress(0.5)
+        await ctx.alog("half")
         reported.set()
         await asyncio.to_thread(proceed.wait, WAIT_TIMEOUT_S)
 
     def sync_handler(ctx: Context) -> None:
-        ctx.progress_sync(0.5)
-        ctx.log_sync("half")
+        ctx.progress(0.5)
+        ctx.log("half")
         reported.set()
         proceed.wait(WAIT_TIMEOUT_S)
 
@@ -177,7 +177,7 @@ async def test_sync_handlers_use_all_slots(app: EchoMQ, queue: str) -> None:
     def handler(ctx: Context) -> None:
         barrier.wait()
 
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     await jobs.enqueue_many([b""] * 12)
     options = fast_options(concurrency=4)
     worker = Worker.raw(app, queue, handler, options=options)
@@ -192,7 +192,7 @@ async def test_purges_old_dead_jobs(app: EchoMQ, queue: str) -> None:
 
     options = fast_options(max_attempts=1, purge_dead_after=0.2, purge_interval=0.02)
     worker = Worker.raw(app, queue, handler, options=options)
-    await app.jobs(queue).enqueue_many([b""] * 5)
+    await app.ajobs(queue).enqueue_many([b""] * 5)
 
     async def all_purged() -> bool:
         return worker.stats.purged == 5
@@ -200,4 +200,4 @@ async def test_purges_old_dead_jobs(app: EchoMQ, queue: str) -> None:
     async with running_worker(worker):
         await eventually(all_purged)
     assert worker.stats.dead == 5
-    await wait_for_counts(app.jobs(queue), dead=0)
+    await wait_for_counts(app.ajobs(queue), dead=0)

@@ -27,34 +27,34 @@ def define_where(app: EchoMQ, queue: str) -> Task[[], tuple[str | None, str, str
 
 async def test_job_runs_on_the_queue_chosen_for_the_call(app: EchoMQ, queue: str) -> None:
     where, urgent = define_where(app, queue), f"{queue}-urgent"
-    routed, unrouted = await where.options(queue=urgent).enqueue(), await where.enqueue()
+    routed, unrouted = await where.options(queue=urgent).aenqueue(), await where.aenqueue()
     assert (routed.queue, unrouted.queue) == (urgent, queue)
-    assert (await routed.status()).queue == urgent
+    assert (await routed.astatus()).queue == urgent
 
     async with running_worker(Worker(app, urgent, options=fast_options())):
-        assert await routed.result(WAIT_TIMEOUT_S) == (None, urgent, None)
+        assert await routed.aresult(WAIT_TIMEOUT_S) == (None, urgent, None)
     recreated = where.handle(str(routed.job_id), queue=urgent)
     assert recreated == routed
-    assert await recreated.result(WAIT_TIMEOUT_S) == (None, urgent, None)
-    assert (await unrouted.status()).state is JobState.PENDING
+    assert await recreated.aresult(WAIT_TIMEOUT_S) == (None, urgent, None)
+    assert (await unrouted.astatus()).state is JobState.PENDING
 
 
 async def test_batch_can_mix_queues(app: EchoMQ, queue: str) -> None:
     where, other = define_where(app, queue), f"{queue}-other"
     routed = where.options(queue=other)
     items: list[Any] = [routed.message(), (), routed.options(delay=0.001).message(), where.message(), routed.message()]
-    handles = [*await where.enqueue_many(items), *await routed.enqueue_many([(), ()])]
+    handles = [*await where.aenqueue_many(items), *await routed.aenqueue_many([(), ()])]
 
     async with running_worker(Worker(app, [queue, other], options=fast_options())):
-        queues = [(await handle.result(WAIT_TIMEOUT_S))[1] for handle in handles]
+        queues = [(await handle.aresult(WAIT_TIMEOUT_S))[1] for handle in handles]
     assert queues == [other, queue, other, queue, other, other, other]
 
 
 async def test_schedule_is_stored_on_the_queue_of_its_message(app: EchoMQ, queue: str) -> None:
     other = f"{queue}-other"
-    await app.schedule("hourly", define_where(app, queue).options(queue=other).message(), every=3600)
+    await app.aschedule("hourly", define_where(app, queue).options(queue=other).message(), every=3600)
 
-    assert [[stored.name async for stored in app.schedules(name).list_all()] for name in (queue, other)] == [
+    assert [[stored.name async for stored in app.aschedules(name).list_all()] for name in (queue, other)] == [
         [],
         ["hourly"],
     ]
@@ -78,15 +78,15 @@ async def test_enqueue_by_name_from_an_application_without_the_task(
         return Receipt("ada", int(amount))
 
     async with EchoMQ(server.url, queue=queue) as producer:
-        job = await producer.task_by_name("billing.charge").options(lane=7).enqueue(user, Decimal("2.50"), at=now)
-        by_alias = await producer.task_by_name("charge").enqueue_many([(str(user), "3")])
-        assert (await job.status()).state is JobState.PENDING
-        assert (await charge.handle(by_alias[0].job_id).status()).state is JobState.PENDING
+        job = await producer.task_by_name("billing.charge").options(lane=7).aenqueue(user, Decimal("2.50"), at=now)
+        by_alias = await producer.task_by_name("charge").aenqueue_many([(str(user), "3")])
+        assert (await job.astatus()).state is JobState.PENDING
+        assert (await charge.handle(by_alias[0].job_id).astatus()).state is JobState.PENDING
 
         async with running_worker(Worker(app, options=fast_options())):
-            assert await job.result(WAIT_TIMEOUT_S) == {"user": "ada", "total": 2}
-            assert await charge.handle(by_alias[0].job_id).result(WAIT_TIMEOUT_S) == Receipt("ada", 3)
-        assert (await producer.task_by_name("billing.charge").handle(job.job_id).status()).state is JobState.COMPLETED
+            assert await job.aresult(WAIT_TIMEOUT_S) == {"user": "ada", "total": 2}
+            assert await charge.handle(by_alias[0].job_id).aresult(WAIT_TIMEOUT_S) == Receipt("ada", 3)
+        assert (await producer.task_by_name("billing.charge").handle(job.job_id).astatus()).state is JobState.COMPLETED
     assert set(calls) == {(user, Decimal("2.50"), now, "7"), (user, Decimal(3), None, None)}
 
 
@@ -98,13 +98,13 @@ async def test_outcomes_of_a_job_enqueued_by_name(app: EchoMQ, queue: str) -> No
 
     reference = app.task_by_name(check.name, queue=queue, version=2)
     async with running_worker(Worker(app, options=fast_options())):
-        assert await (await reference.enqueue(number=1)).result(WAIT_TIMEOUT_S) is None
+        assert await (await reference.aenqueue(number=1)).aresult(WAIT_TIMEOUT_S) is None
         for argument, error in ((-1, "ValueError"), ("one", "number")):
             with pytest.raises(JobFailedError, match=error) as failure:
-                await (await reference.enqueue(argument)).result(WAIT_TIMEOUT_S)
+                await (await reference.aenqueue(argument)).aresult(WAIT_TIMEOUT_S)
             assert failure.value.attempts == 1
     with pytest.raises(ResultNotFoundError):
-        await reference.handle(JobId.from_snowflake(1)).result(WAIT_TIMEOUT_S)
+        await reference.handle(JobId.from_snowflake(1)).aresult(WAIT_TIMEOUT_S)
 
 
 async def test_namespaces_do_not_see_each_other(server: RealServer, app: EchoMQ, queue: str) -> None:
@@ -114,26 +114,26 @@ async def test_namespaces_do_not_see_each_other(server: RealServer, app: EchoMQ,
         EchoMQ(server.url, namespace=f"{name}2", environ={"ECHOMQ_NAMESPACE": name}) as other,
     ):
         where = define_where(staging, queue)
-        waiting = [await define_where(unrelated, queue).enqueue() for unrelated in (app, other)]
-        await staging.schedule("hourly", where.message(), every=3600)
-        await staging.lanes(queue).set_weight("acme", 3)
-        await other.jobs(f"{queue}-other").enqueue(b"")
+        waiting = [await define_where(unrelated, queue).aenqueue() for unrelated in (app, other)]
+        await staging.aschedule("hourly", where.message(), every=3600)
+        await staging.alanes(queue).set_weight("acme", 3)
+        await other.ajobs(f"{queue}-other").enqueue(b"")
 
         async with running_worker(Worker(staging, options=fast_options())):
-            job = await where.options(lane="acme").enqueue()
-            assert await job.result(WAIT_TIMEOUT_S) == (name, queue, "acme")
+            job = await where.options(lane="acme").aenqueue()
+            assert await job.aresult(WAIT_TIMEOUT_S) == (name, queue, "acme")
 
-        assert [(await handle.status()).state for handle in waiting] == [JobState.PENDING] * 2
+        assert [(await handle.astatus()).state for handle in waiting] == [JobState.PENDING] * 2
         for unrelated in (app, other):
-            assert (await unrelated.schedules(queue).list()).schedules == ()
-            assert (await unrelated.lanes(queue).get("acme")).weight == 1
-            assert await unrelated.history().get(job.job_id) is None
-        record = await staging.history().get(job.job_id)
+            assert (await unrelated.aschedules(queue).list()).schedules == ()
+            assert (await unrelated.alanes(queue).get("acme")).weight == 1
+            assert await unrelated.ahistory().get(job.job_id) is None
+        record = await staging.ahistory().get(job.job_id)
         assert record is not None
         assert record.queue == queue
-        assert await staging.inspector().queues() == [queue]
-        assert [found for found in await app.inspector().queues() if f"{queue}-" in found] == []
-        assert {name, f"{name}2"} <= set(await app.inspector().namespaces())
+        assert await staging.ainspector().queues() == [queue]
+        assert [found for found in await app.ainspector().queues() if f"{queue}-" in found] == []
+        assert {name, f"{name}2"} <= set(await app.ainspector().namespaces())
 
 
 async def test_idle_worker_in_a_namespace_is_woken(server: RealServer, queue: str, probe: ServerProbe) -> None:
@@ -141,21 +141,21 @@ async def test_idle_worker_in_a_namespace_is_woken(server: RealServer, queue: st
         where = define_where(app, queue)
         async with running_worker(Worker(app, options=fast_options(poll_interval=3600))):
             await probe.wait_for_blocked(1)
-            assert await (await where.enqueue()).result(WAIT_TIMEOUT_S) == ("idle", queue, None)
+            assert await (await where.aenqueue()).aresult(WAIT_TIMEOUT_S) == ("idle", queue, None)
 
 
 async def test_lanes_that_resemble_keys_stay_separate(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
-    where, lanes, jobs = define_where(app, queue), app.lanes(queue), app.jobs(queue)
+    where, lanes, jobs = define_where(app, queue), app.alanes(queue), app.ajobs(queue)
     names = ["shop.example", "shop.example:42", "shop.example:pending", "g:shop.example", ":", "job:x", "a/b=c", "köln"]
-    handles = {name: await where.options(lane=name).enqueue() for name in names}
+    handles = {name: await where.options(lane=name).aenqueue() for name in names}
     await lanes.pause(names[0])
     assert {info.lane: info.depth async for info in lanes.list_all(limit=1)} == dict.fromkeys(names, 1)
 
     async with running_worker(Worker(app, options=fast_options())):
-        assert [(await handles[name].result(WAIT_TIMEOUT_S))[2] for name in names[1:]] == names[1:]
+        assert [(await handles[name].aresult(WAIT_TIMEOUT_S))[2] for name in names[1:]] == names[1:]
     assert [await lanes.depth(name) for name in names] == [1] + [0] * (len(names) - 1)
 
-    await where.enqueue_many([where.options(lane=name).message() for name in names])
+    await where.aenqueue_many([where.options(lane=name).message() for name in names])
     await jobs.pause()
     verdict = await jobs.obliterate()
     while isinstance(verdict, MoreToObliterate):
@@ -165,11 +165,11 @@ async def test_lanes_that_resemble_keys_stay_separate(app: EchoMQ, queue: str, p
 
 @pytest.mark.parametrize("tenant", [0, UUID(int=42)], ids=["int", "uuid"])
 async def test_primary_key_is_the_same_lane_as_its_string(app: EchoMQ, queue: str, tenant: LaneName) -> None:
-    task, lanes = define_where(app, queue).options(lane=tenant), app.lanes(queue)
-    await task.enqueue()
-    await task.enqueue_many([(), ()])
-    await app.jobs(queue).enqueue(b"", lane=tenant)
-    await app.jobs(queue).enqueue_many([b""], lane=tenant)
+    task, lanes = define_where(app, queue).options(lane=tenant), app.alanes(queue)
+    await task.aenqueue()
+    await task.aenqueue_many([(), ()])
+    await app.ajobs(queue).enqueue(b"", lane=tenant)
+    await app.ajobs(queue).enqueue_many([b""], lane=tenant)
 
     await lanes.set_limits(tenant, concurrency=2)
     info = await lanes.get(tenant)

@@ -26,7 +26,7 @@ def register_tidy_task(app: EchoMQ, queue: str) -> asyncio.Event:
 
 
 async def load_schedules(app: EchoMQ, queue: str) -> dict[str, StoredSchedule]:
-    return {schedule.name: schedule async for schedule in app.schedules(queue).list_all()}
+    return {schedule.name: schedule async for schedule in app.aschedules(queue).list_all()}
 
 
 async def run_until_registered(app: EchoMQ, queue: str, *names: str) -> dict[str, StoredSchedule]:
@@ -73,9 +73,9 @@ async def test_restart_and_option_changes_keep_next_run_time(server: RealServer,
 async def test_restart_keeps_pause_and_manual_schedules(app: EchoMQ, queue: str) -> None:
     register_tidy_task(app, queue)
     app.every(3600)(app.registry.get("tidy"))
-    await app.schedules(queue).register("manual", Every.from_ms(3_600_000), b"")
+    await app.aschedules(queue).register("manual", Every.from_ms(3_600_000), b"")
     await run_until_registered(app, queue, "tidy")
-    await app.schedules(queue).pause("tidy")
+    await app.aschedules(queue).pause("tidy")
     found = await run_until_registered(app, queue, "tidy")
     assert found["tidy"].paused
     assert found["manual"].source is None
@@ -88,7 +88,7 @@ async def test_undeclared_schedule_is_logged_but_kept(
     app.every(3600)(app.registry.get("tidy"))
     app.every(3600, name="obsolete")(app.registry.get("tidy"))
     await run_until_registered(app, queue, "tidy", "obsolete")
-    await app.schedules(queue).register("manual", Every.from_ms(3_600_000), b'{"task": "tidy"}')
+    await app.aschedules(queue).register("manual", Every.from_ms(3_600_000), b'{"task": "tidy"}')
     async with EchoMQ(server.url) as newer:
         register_tidy_task(newer, queue)
         newer.every(3600)(newer.registry.get("tidy"))
@@ -108,7 +108,7 @@ async def test_renamed_task_takes_over_its_schedule(server: RealServer, app: Ech
     app.every(3600)(app.registry.get("tidy"))
     await run_until_registered(app, queue, "tidy")
     if paused:
-        await app.schedules(queue).pause("tidy")
+        await app.aschedules(queue).pause("tidy")
     before = (await load_schedules(app, queue))["tidy"]
     async with EchoMQ(server.url) as newer:
 
@@ -139,7 +139,7 @@ async def test_alias_fires_run_time_schedules_but_not_the_superseded_one(app: Ec
     async def has_run_often() -> bool:
         return len(runs) >= 3
 
-    schedules, often = app.schedules(queue), Every.from_ms(20)
+    schedules, often = app.aschedules(queue), Every.from_ms(20)
     async with running_worker(Worker(app, options=fast_options())):
         await eventually(is_registered)
         payload = b'{"task":"tidy","args":{"origin":"%b"}}'
@@ -154,7 +154,7 @@ async def test_takeover_logs_previous_source(app: EchoMQ, queue: str, caplog: py
     register_tidy_task(app, queue)
     app.every(3600)(app.registry.get("tidy"))
     other = NewSchedule(name="tidy", trigger=Every.from_ms(60_000), payload=b"", source="another.program")
-    await app.schedules(queue).register_many([other])
+    await app.aschedules(queue).register_many([other])
     with caplog.at_level(logging.INFO, "echomq.worker"):
         await run_until_registered(app, queue, "tidy")
     expected = f"schedule tidy retimed (declared in {__name__}, previously in another.program)"
@@ -206,7 +206,7 @@ async def test_schedule_registers_task_with_arguments(app: EchoMQ, queue: str) -
             done.set()
 
     async with running_worker(Worker(app, queue)), asyncio.timeout(WAIT_TIMEOUT_S):
-        await app.schedule("of-42", digest.options(lane="acme").message(42), every=0.05)
+        await app.aschedule("of-42", digest.options(lane="acme").message(42), every=0.05)
         await done.wait()
     found = (await load_schedules(app, queue))["of-42"]
     assert set(ran) == {42}
@@ -219,5 +219,5 @@ def test_schedule_sync_registers_task(server: RealServer, queue: str) -> None:
         @app.task(queue=queue)
         def digest(user_id: int) -> None: ...
 
-        app.schedule_sync("of-7", digest.message(7), cron="0 8 * * MON", tz="Europe/Berlin")
-        assert [schedule.name for schedule in app.schedules_sync(queue).list_all()] == ["of-7"]
+        app.schedule("of-7", digest.message(7), cron="0 8 * * MON", tz="Europe/Berlin")
+        assert [schedule.name for schedule in app.schedules(queue).list_all()] == ["of-7"]

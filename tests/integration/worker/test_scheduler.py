@@ -49,7 +49,7 @@ def make_worker(app: EchoMQ, queue: str, handler: RecordingHandler, **options: f
 
 
 async def load_schedule(app: EchoMQ, queue: str, name: str) -> StoredSchedule:
-    schedule = await app.schedules(queue).get(name)
+    schedule = await app.aschedules(queue).get(name)
     assert isinstance(schedule, StoredSchedule)
     return schedule
 
@@ -64,7 +64,7 @@ async def test_idle_worker_fires_schedule_without_polling(
     async with running_worker(make_worker(app, queue, recorder)):
         await probe.wait_for_blocked(1)
         async with record_commands(server, probe) as commands:
-            await app.schedules(queue).register("s", Every.from_ms(100), b"", misfire=MisfirePolicy.all())
+            await app.aschedules(queue).register("s", Every.from_ms(100), b"", misfire=MisfirePolicy.all())
             await recorder.done()
     schedule = await load_schedule(app, queue, "s")
     assert schedule.dropped == 0
@@ -75,7 +75,7 @@ async def test_idle_worker_fires_schedule_without_polling(
 
 async def test_fires_repeatable_job_of_another_client(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     keys, recorder = QueueKeys(queue), RecordingHandler(5)
-    due_ms = (await app.schedules(queue).list()).now_ms + 100
+    due_ms = (await app.aschedules(queue).list()).now_ms + 100
     await probe.client.command("HSET", keys.repeatable(b"r"), "every_ms", "50", "template", "t")
     await probe.client.command("ZADD", keys.repeat, due_ms, "r")
     worker = make_worker(app, queue, recorder)
@@ -88,7 +88,7 @@ async def wait_for_pending(app: EchoMQ, queue: str, minimum: int = 3) -> None:
     """Wait for at least `minimum` pending jobs. An exact count could be missed while the schedule keeps firing."""
 
     async def has_enough() -> bool:
-        return (await app.jobs(queue).counts())["pending"] >= minimum
+        return (await app.ajobs(queue).counts())["pending"] >= minimum
 
     await eventually(has_enough)
 
@@ -100,17 +100,17 @@ async def test_fires_while_all_slots_are_busy(app: EchoMQ, queue: str) -> None:
         await proceed.wait()
 
     busy = Worker.raw(app, queue, handler, options=WorkerOptions(concurrency=1, schedule_interval=0.02))
-    await app.jobs(queue).enqueue(b"")
+    await app.ajobs(queue).enqueue(b"")
     async with running_worker(busy):
-        await wait_for_counts(app.jobs(queue), active=1)
-        await app.schedules(queue).register("s", Every.from_ms(30), b"")
+        await wait_for_counts(app.ajobs(queue), active=1)
+        await app.aschedules(queue).register("s", Every.from_ms(30), b"")
         await wait_for_pending(app, queue)
         proceed.set()
 
 
 async def test_fires_while_queue_is_paused(app: EchoMQ, queue: str) -> None:
-    await app.jobs(queue).pause()
-    await app.schedules(queue).register("s", Every.from_ms(20), b"")
+    await app.ajobs(queue).pause()
+    await app.aschedules(queue).register("s", Every.from_ms(20), b"")
     async with running_worker(make_worker(app, queue, RecordingHandler(1), schedule_interval=0.01)):
         await wait_for_pending(app, queue)
 
@@ -121,7 +121,7 @@ async def test_fires_while_queue_is_paused(app: EchoMQ, queue: str) -> None:
 async def test_competing_workers_fire_each_tick_once(app: EchoMQ, queue: str) -> None:
     recorder = RecordingHandler(120)
     workers = [make_worker(app, queue, recorder, schedule_interval=(1 + index) / 1000) for index in range(4)]
-    await app.schedules(queue).register("s", Every.from_ms(10), b"", misfire=MisfirePolicy.all(max_catch_up=1000))
+    await app.aschedules(queue).register("s", Every.from_ms(10), b"", misfire=MisfirePolicy.all(max_catch_up=1000))
     async with (
         running_worker(workers[0]),
         running_worker(workers[1]),
@@ -129,7 +129,7 @@ async def test_competing_workers_fire_each_tick_once(app: EchoMQ, queue: str) ->
         running_worker(workers[3]),
     ):
         await recorder.done()
-    await app.schedules(queue).pause("s")
+    await app.aschedules(queue).pause("s")
     schedule = await load_schedule(app, queue, "s")
     assert sum(worker.stats.fired for worker in workers) == schedule.fires
     assert len(set(recorder.ids)) == len(recorder.ids)
@@ -140,7 +140,7 @@ async def test_competing_workers_fire_each_tick_once(app: EchoMQ, queue: str) ->
 async def test_tick_fires_once_if_worker_is_killed_while_firing(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe, moment: int
 ) -> None:
-    schedules = app.schedules(queue)
+    schedules = app.aschedules(queue)
     registered = await schedules.register("s", Every.from_ms(HOUR_MS), b"", misfire=MisfirePolicy.all())
     assert registered.next_at_ms is not None
     await probe.client.command("ZADD", QueueKeys(queue).schedules, registered.next_at_ms - HOUR_MS, "s")
@@ -151,7 +151,7 @@ async def test_tick_fires_once_if_worker_is_killed_while_firing(
     recorder = RecordingHandler(1)
     async with running_worker(make_worker(app, queue, recorder)):
         await recorder.done()
-        await wait_for_counts(app.jobs(queue), completed=1, pending=0)
+        await wait_for_counts(app.ajobs(queue), completed=1, pending=0)
     schedule = await load_schedule(app, queue, "s")
     assert (schedule.fires, schedule.dropped, schedule.next_at_ms) == (1, 0, registered.next_at_ms)
 
@@ -159,7 +159,7 @@ async def test_tick_fires_once_if_worker_is_killed_while_firing(
 @pytest.mark.sample(1)
 async def test_repeated_worker_kills_lose_or_duplicate_no_tick(server: RealServer, app: EchoMQ, queue: str) -> None:
     period_ms, kills = 10, 4
-    schedules, jobs = app.schedules(queue), app.jobs(queue)
+    schedules, jobs = app.aschedules(queue), app.ajobs(queue)
     await schedules.register("s", Every.from_ms(period_ms, 0), b"quiet", misfire=MisfirePolicy.all(max_catch_up=1000))
     first = (await load_schedule(app, queue, "s")).next_at_ms
     assert first is not None
@@ -185,7 +185,7 @@ async def test_repeated_worker_kills_lose_or_duplicate_no_tick(server: RealServe
 
 async def test_long_overdue_schedule_is_fired_at_startup(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     """Fetch replies do not report due times this old, so only the sweep can find it."""
-    registered = await app.schedules(queue).register("s", Every.from_ms(HOUR_MS), b"")
+    registered = await app.aschedules(queue).register("s", Every.from_ms(HOUR_MS), b"")
     assert registered.next_at_ms is not None
     await probe.client.command("ZADD", QueueKeys(queue).schedules, registered.next_at_ms - 30 * HOUR_MS, "s")
     recorder = RecordingHandler(1)
@@ -211,7 +211,7 @@ async def test_schedule_continues_after_failed_or_overlapping_runs(app: EchoMQ, 
         raise ValueError
 
     options = WorkerOptions(**NO_POLLING)  # type: ignore[arg-type]
-    schedules = app.schedules(queue)
+    schedules = app.aschedules(queue)
     await schedules.register("long", Every.from_ms(20), b"long", overlaps=False)
     await schedules.register("fails", Every.from_ms(30), b"fails", max_attempts=1)
     async with running_worker(Worker.raw(app, queue, handler, options=options)):
@@ -220,11 +220,11 @@ async def test_schedule_continues_after_failed_or_overlapping_runs(app: EchoMQ, 
     schedule = await load_schedule(app, queue, "long")
     assert schedule.dropped > 0, "ticks were skipped while the job ran"
     assert (await load_schedule(app, queue, "fails")).fires >= 3
-    assert isinstance(await app.jobs(queue).get_result(failed[0]), Failed)
+    assert isinstance(await app.ajobs(queue).get_result(failed[0]), Failed)
 
 
 async def test_schedule_continues_after_its_job_is_removed(app: EchoMQ, queue: str) -> None:
-    jobs, schedules = app.jobs(queue), app.schedules(queue)
+    jobs, schedules = app.ajobs(queue), app.aschedules(queue)
     await jobs.pause()
     await schedules.register("s", Every.from_ms(50), b"")
     async with running_worker(make_worker(app, queue, RecordingHandler(1), schedule_interval=0.01)):

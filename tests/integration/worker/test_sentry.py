@@ -56,9 +56,9 @@ async def main():
                 sentry_sdk.continue_trace({})
                 with start(name="request"):
                     traces[user] = sentry_sdk.get_traceparent().partition("-")[0]
-                    await task.enqueue(user)
-        await app.jobs("sentry").enqueue(b'{"task":"thread","args":{"user":"late"},"expires_at":1}')
-        while (await app.jobs("sentry").counts(("dead",)))["dead"] < 5:
+                    await task.aenqueue(user)
+        await app.ajobs("sentry").enqueue(b'{"task":"thread","args":{"user":"late"},"expires_at":1}')
+        while (await app.ajobs("sentry").counts(("dead",)))["dead"] < 5:
             await asyncio.sleep(0.01)
     print(json.dumps({"events": events, "spans": spans, "traces": traces}))
 

@@ -23,7 +23,7 @@ async def test_untyped_result_arrives_unchanged(app: EchoMQ, queue: str) -> None
         return {"mean": math.nan, "by_year": dict.fromkeys(years, 1), "raw": b"abc"}
 
     async with running_worker(Worker(app, queue, options=fast_options())):
-        result = await (await summarize.enqueue({2030})).result(timeout=WAIT_TIMEOUT_S)
+        result = await (await summarize.aenqueue({2030})).aresult(timeout=WAIT_TIMEOUT_S)
     assert repr(result) == repr({"mean": math.nan, "by_year": {2030: 1}, "raw": b"abc"})
 
 
@@ -34,10 +34,10 @@ async def test_unannotated_task_completes_although_its_result_cannot_be_stored(a
 
     worker = Worker(app, queue, options=fast_options())
     async with running_worker(worker):
-        handle = await notify.enqueue()
+        handle = await notify.aenqueue()
         with pytest.raises(DecodeError, match=r"\$\['lock'\]"):
-            await handle.result(timeout=WAIT_TIMEOUT_S)
-        assert (await handle.status()).state is JobState.COMPLETED
+            await handle.aresult(timeout=WAIT_TIMEOUT_S)
+        assert (await handle.astatus()).state is JobState.COMPLETED
     assert worker.stats.completed == 1
 
 
@@ -50,12 +50,12 @@ async def test_old_worker_leaves_a_new_argument_for_a_new_worker(app: EchoMQ, qu
 
     async with EchoMQ(app.server) as old_app:
         old_app.task(name="job", queue=queue)(old)
-        handle = await app.task(name="job", queue=queue, max_attempts=1)(new).enqueue(1, fast=True)
+        handle = await app.task(name="job", queue=queue, max_attempts=1)(new).aenqueue(1, fast=True)
         await Worker(old_app, queue, options=fast_options(), max_jobs=1).run()
-    assert (await handle.status()).unknown_task_count == 1
+    assert (await handle.astatus()).unknown_task_count == 1
 
     async with running_worker(Worker(app, queue, options=fast_options())):
-        assert await handle.result(timeout=WAIT_TIMEOUT_S) == "new 1 True"
+        assert await handle.aresult(timeout=WAIT_TIMEOUT_S) == "new 1 True"
 
 
 async def test_registered_type_works_in_a_task_process(app: EchoMQ, queue: str) -> None:

@@ -24,7 +24,7 @@ NO_POLLING: dict[str, Any] = {"poll_interval": 3600, "lease": 3600}
 @pytest.fixture
 async def app(server: RealServer, queue: str) -> AsyncIterator[EchoMQ]:
     async with EchoMQ(server.url, queue=queue, shards={queue: SHARDS}) as opened:
-        await opened.jobs(queue).check_shards()
+        await opened.ajobs(queue).check_shards()
         yield opened
 
 
@@ -32,7 +32,7 @@ class Workload:
     """A task that records the label of each job. Jobs block while `gate` is cleared."""
 
     def __init__(self, app: EchoMQ, queue: str) -> None:
-        self.jobs = app.jobs(queue)
+        self.jobs = app.ajobs(queue)
         self.order: list[int] = []
         self.queues: set[str] = set()
         self.running = self.peak_running = 0
@@ -157,7 +157,7 @@ async def test_weight_applies_to_the_whole_queue(app: EchoMQ, queue: str, strict
     workload, other = Workload(app, queue), f"{queue}-other"
     for shard in range(SHARDS):
         await workload.add(shard, 40)
-    await app.jobs(other).enqueue_many([workload.task.message(-1).payload()] * 200)
+    await app.ajobs(other).enqueue_many([workload.task.message(-1).payload()] * 200)
     worker = Worker(app, {queue: 3, other: 1}, strict_priority=strict, options=WorkerOptions(concurrency=2))
     async with running_worker(worker):
         await workload.wait_for_starts(200)
@@ -216,14 +216,14 @@ async def test_schedules_fire_on_every_shard(app: EchoMQ, queue: str) -> None:
         app.every(0.1, name=f"s{number}", args=(number,))(workload.task)
     async with Worker(app, options=WorkerOptions(**NO_POLLING)):
         await poll_until(lambda: set(workload.order) == set(names))
-    assert all([(await app.schedules(queue).shard(shard).list()).schedules for shard in range(SHARDS)])
+    assert all([(await app.aschedules(queue).shard(shard).list()).schedules for shard in range(SHARDS)])
 
 
 async def test_results_checkpoints_and_cancellation_reach_the_right_shard(app: EchoMQ, queue: str) -> None:
     @app.task(backoff=0)
     def resume(ctx: Context) -> object:
         if ctx.attempt == 1:
-            ctx.checkpoint_sync(ctx.lane)
+            ctx.checkpoint(ctx.lane)
             raise ValueError
         return ctx.checkpoint_value
 
@@ -233,14 +233,14 @@ async def test_results_checkpoints_and_cancellation_reach_the_right_shard(app: E
 
     lanes = [f"lane{number}" for number in range(12)]
     async with Worker(app, options=WorkerOptions(concurrency=12, **NO_POLLING)) as worker:
-        resumed = [await resume.options(lane=lane).enqueue() for lane in lanes]
+        resumed = [await resume.options(lane=lane).aenqueue() for lane in lanes]
         await poll_until(lambda: worker.stats.completed == len(lanes))
-        assert [await job.result(timeout=WAIT_TIMEOUT_S) for job in resumed] == lanes
-        waiting = [await wait.options(lane=lane).enqueue() for lane in lanes]
+        assert [await job.aresult(timeout=WAIT_TIMEOUT_S) for job in resumed] == lanes
+        waiting = [await wait.options(lane=lane).aenqueue() for lane in lanes]
         await poll_until(lambda: worker.running == len(lanes))
         for job in waiting:
-            await job.cancel()
-        await wait_for_counts(app.jobs(queue), dead=len(lanes))
+            await job.acancel()
+        await wait_for_counts(app.ajobs(queue), dead=len(lanes))
     assert worker.stats.dead == len(lanes)
 
 

@@ -44,7 +44,7 @@ async def hang(ctx: Context) -> None:
 async def test_sigterm_releases_only_running_jobs_and_restart_completes_all(
     server: RealServer, app: EchoMQ, queue: str
 ) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     running = {(await jobs.enqueue(b"first-waits", max_attempts=1)).job_id for _ in range(2)}
     async with worker_process(server.url, queue, **OPTIONS, shutdown_timeout=0.2) as stopped:
         for job_id in running:
@@ -65,7 +65,7 @@ async def test_sigterm_releases_only_running_jobs_and_restart_completes_all(
 
 
 async def test_signal_storm_under_load_loses_no_jobs(server: RealServer, app: EchoMQ, queue: str) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     total = 6_000
     await jobs.enqueue_many([b"quiet"] * 1_000 + [b"storm 200"] + [b"quiet"] * (total - 1_001))
     async with worker_process(server.url, queue, **OPTIONS, concurrency=100) as worker:
@@ -86,7 +86,7 @@ async def test_signal_storm_under_load_loses_no_jobs(server: RealServer, app: Ec
 async def test_keyboard_interrupt_fails_attempt_but_sigint_stops_worker(
     server: RealServer, app: EchoMQ, queue: str
 ) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     poison = (await jobs.enqueue(b"interrupt")).job_id
     healthy = (await jobs.enqueue(b"ok")).job_id
     async with worker_process(server.url, queue, **OPTIONS, max_attempts=1, shutdown_timeout=0.1) as worker:
@@ -103,7 +103,7 @@ async def test_keyboard_interrupt_fails_attempt_but_sigint_stops_worker(
 
 
 async def test_ctrl_c_without_signal_handler_releases_job(server: RealServer, app: EchoMQ, queue: str) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(b"first-waits")).job_id
     async with worker_process(server.url, queue, **OPTIONS, plain_run=1) as worker:
         await worker.wait_for_line(f"start {job_id}")
@@ -118,7 +118,7 @@ async def test_ctrl_c_without_signal_handler_releases_job(server: RealServer, ap
 async def test_keyboard_interrupt_without_signal_handler_stops_worker_and_uses_attempt(
     server: RealServer, app: EchoMQ, queue: str
 ) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(b"interrupt")).job_id
     async with worker_process(server.url, queue, **OPTIONS, plain_run=1, max_attempts=1) as worker:
         assert await worker.exit_code() == -signal.SIGINT
@@ -138,7 +138,7 @@ async def test_keyboard_interrupt_is_raised_by_run_after_all_queues_have_stopped
         await started.wait()
         raise KeyboardInterrupt
 
-    blocked, interrupted = await block.enqueue(), await interrupt.enqueue()
+    blocked, interrupted = await block.aenqueue(), await interrupt.aenqueue()
     worker = Worker(app, options=fast_options(**OPTIONS))
     with pytest.raises(KeyboardInterrupt):
         await worker.run()
@@ -169,7 +169,7 @@ async def test_graceful_stop_finishes_running_jobs_and_claims_no_more(app: EchoM
         await proceed.wait()
         assert ctx.stopping
 
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     first = (await jobs.enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=fast_options(concurrency=1, **OPTIONS))
     async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
@@ -190,7 +190,7 @@ async def test_job_failing_during_shutdown_is_reported_as_failed(app: EchoMQ, qu
         await proceed.wait()
         raise ValueError("boom")
 
-    job_id = (await app.jobs(queue).enqueue(b"")).job_id
+    job_id = (await app.ajobs(queue).enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler)
     async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
         await started.wait()
@@ -207,7 +207,7 @@ async def test_second_stop_releases_jobs_immediately(app: EchoMQ, queue: str) ->
         started.set()
         await asyncio.Event().wait()
 
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=WorkerOptions(shutdown_timeout=3600))
     async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
@@ -231,7 +231,7 @@ async def test_second_stop_does_not_wait_for_threads(app: EchoMQ, queue: str, sh
         started.set()
         proceed.wait(WAIT_TIMEOUT_S)
 
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(b"")).job_id
     options = WorkerOptions(shutdown_timeout=shutdown_timeout, cancel_timeout=3600)
     worker = Worker.raw(app, queue, handler, options=options)
@@ -264,7 +264,7 @@ async def test_second_stop_lets_cancelled_coroutines_clean_up(app: EchoMQ, queue
             await proceed.wait()
             steps.append("cleaned up")
 
-    job_id = (await app.jobs(queue).enqueue(b"")).job_id
+    job_id = (await app.ajobs(queue).enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=WorkerOptions(cancel_timeout=3600))
     async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
         await started.wait()
@@ -287,13 +287,13 @@ async def test_stop_from_another_thread(app: EchoMQ, queue: str) -> None:
 
 
 async def test_stop_before_run_applies_to_next_run(app: EchoMQ, queue: str) -> None:
-    job_id = (await app.jobs(queue).enqueue(b"")).job_id
+    job_id = (await app.ajobs(queue).enqueue(b"")).job_id
     worker = Worker.raw(app, queue, hang)
     worker.stop()
     worker.stop()
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         await worker.run()
-    assert await app.jobs(queue).get_state(job_id) is JobState.PENDING
+    assert await app.ajobs(queue).get_state(job_id) is JobState.PENDING
 
 
 async def test_stuck_thread_is_released_and_reported(app: EchoMQ, queue: str) -> None:
@@ -306,7 +306,7 @@ async def test_stuck_thread_is_released_and_reported(app: EchoMQ, queue: str) ->
         reasons.append(ctx.cancelled)
         return b"late"
 
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=WorkerOptions(shutdown_timeout=0, cancel_timeout=0.05))
     try:
@@ -336,7 +336,7 @@ async def test_coroutine_that_ignores_cancellation_is_released_and_reported(app:
                 continue
         return b"late"
 
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=WorkerOptions(shutdown_timeout=0, cancel_timeout=0.05))
     async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
@@ -355,7 +355,7 @@ async def test_cancelling_run_releases_jobs(app: EchoMQ, queue: str) -> None:
         started.set()
         await asyncio.Event().wait()
 
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(b"")).job_id
     task = asyncio.ensure_future(Worker.raw(app, queue, handler).run())
     async with asyncio.timeout(WAIT_TIMEOUT_S):
@@ -369,9 +369,9 @@ async def test_cancelling_run_releases_jobs(app: EchoMQ, queue: str) -> None:
 async def test_closing_app_stops_worker_with_closed_error(server: RealServer, queue: str) -> None:
     app = EchoMQ(server.url)
     worker = Worker.raw(app, queue, hang, options=fast_options(**OPTIONS))
-    await app.open()
+    await app.aopen()
     task = asyncio.ensure_future(worker.run())
-    await wait_for_counts(app.jobs(queue), pending=0)
+    await wait_for_counts(app.ajobs(queue), pending=0)
     await app.aclose()
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         with pytest.raises(ClosedError):
@@ -379,7 +379,7 @@ async def test_closing_app_stops_worker_with_closed_error(server: RealServer, qu
 
 
 async def test_worker_can_run_again_but_not_concurrently(app: EchoMQ, queue: str) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
 
     async def handler(ctx: Context) -> None: ...
 
@@ -398,7 +398,7 @@ async def test_restarts_leak_no_tasks_threads_or_sockets(app: EchoMQ, queue: str
     async def handler(ctx: Context) -> None:
         await asyncio.sleep(0)
 
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     worker = Worker.raw(
         app,
         queue,

@@ -77,7 +77,7 @@ async def test_base_exception_while_decoding_fails_only_that_job(
         check(arguments["number"])
         return arguments
 
-    bad, *good = await app.jobs(queue).enqueue_many([PAYLOADS[source] % number for number in (BAD, *GOOD)])
+    bad, *good = await app.ajobs(queue).enqueue_many([PAYLOADS[source] % number for number in (BAD, *GOOD)])
     async with running_worker(worker):
         for job in good:
             assert isinstance(await wait_for_result(app, queue, job.job_id), Finished)

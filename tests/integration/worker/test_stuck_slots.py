@@ -24,16 +24,16 @@ async def test_timed_out_thread_keeps_its_lease_until_it_returns(app: EchoMQ, qu
     async def ping() -> str:
         return "pong"
 
-    job = await hang_once.options(timeout=1).enqueue()
+    job = await hang_once.options(timeout=1).aenqueue()
     worker = Worker(app, queue, options=fast_options(lease=3600))
     async with running_worker(worker):
         try:
             await wait_until(lambda: worker.stats.stuck == 1)
-            await (await ping.enqueue()).result(timeout=WAIT_TIMEOUT_S)
-            assert (await job.status()).state is JobState.ACTIVE
+            await (await ping.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S)
+            assert (await job.astatus()).state is JobState.ACTIVE
         finally:
             proceed.set()
-        assert await job.result(timeout=WAIT_TIMEOUT_S) == "result of run 2"
+        assert await job.aresult(timeout=WAIT_TIMEOUT_S) == "result of run 2"
     assert events == ["start", "end", "start", "end"]
 
 
@@ -44,7 +44,7 @@ async def test_shutdown_does_not_release_a_timed_out_thread(app: EchoMQ, queue: 
     def hang() -> None:
         proceed.wait(WAIT_TIMEOUT_S)
 
-    job = await hang.enqueue()
+    job = await hang.aenqueue()
     worker = Worker(app, queue, options=fast_options(lease=3600, shutdown_timeout=3600))
     run = asyncio.create_task(worker.run())
     try:
@@ -54,4 +54,4 @@ async def test_shutdown_does_not_release_a_timed_out_thread(app: EchoMQ, queue: 
     finally:
         proceed.set()
     assert report.abandoned == report.still_running == (job.job_id,)
-    assert (await job.status()).state is JobState.ACTIVE
+    assert (await job.astatus()).state is JobState.ACTIVE

@@ -54,7 +54,7 @@ async def test_subprocess_crash_fails_only_its_own_job(app: EchoMQ, queue: str, 
 
 
 async def test_subprocess_crashes_are_counted_separately_from_failures(app: EchoMQ, queue: str, worker: Worker) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(samples.cpu_task.message("exit").payload(), max_attempts=25)).job_id
     for crashed in (False, True, False, False, True):
         claimed = await jobs.claim(lease_ms=60_000)
@@ -68,7 +68,7 @@ async def test_subprocess_crashes_are_counted_separately_from_failures(app: Echo
 
 
 async def test_unknown_task_count_is_shared_between_workers(app: EchoMQ, queue: str) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(b'{"task": "missing"}')).job_id
     claimed = await jobs.claim(lease_ms=60_000)
     assert isinstance(claimed, Claimed)
@@ -95,13 +95,13 @@ async def test_sync_task_resumes_from_checkpoint(app: EchoMQ, queue: str) -> Non
     @app.task(queue=queue)
     def resume(ctx: Context) -> list[object]:
         previous = ctx.checkpoint_value
-        ctx.checkpoint_sync(ctx.attempt)
+        ctx.checkpoint(ctx.attempt)
         if previous is None:
             ctx.snooze(0)
         return [previous, ctx.checkpoint_value]
 
     async with Worker(app, queue, options=fast_options()):
-        assert await (await resume.enqueue()).result(timeout=WAIT_TIMEOUT_S) == [1, 2]
+        assert await (await resume.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S) == [1, 2]
 
 
 async def test_error_of_msgpack_task_is_stored_as_text(app: EchoMQ, queue: str) -> None:
@@ -116,10 +116,10 @@ async def test_error_of_msgpack_task_is_stored_as_text(app: EchoMQ, queue: str) 
         raise OddError
 
     async with running_worker(Worker(app, queue, options=fast_options())):
-        handle = await odd.enqueue(b"\xff")
+        handle = await odd.aenqueue(b"\xff")
         with pytest.raises(JobFailedError) as failed:
-            await handle.result(timeout=WAIT_TIMEOUT_S)
-    row = await app.jobs(queue).get_job(handle.job_id)
+            await handle.aresult(timeout=WAIT_TIMEOUT_S)
+    row = await app.ajobs(queue).get_job(handle.job_id)
     assert isinstance(row, StoredJob)
     assert row.last_error == failed.value.error
     assert "OddError: ('odd', <object object at" in failed.value.error.splitlines()[0]
@@ -133,7 +133,7 @@ async def test_cancelling_running_job_interrupts_and_buries_it(
     async with running_worker(worker):
         job_id = await enqueue(app, queue, task, "wait")
         await poll_until(lambda: worker.running == 1)
-        await app.jobs(queue).cancel(job_id, reason="not wanted")
+        await app.ajobs(queue).cancel(job_id, reason="not wanted")
         outcome = await wait_for_result(app, queue, job_id)
     (record,) = [vars(record) for record in caplog.records if hasattr(record, "event")]
     assert (record["event"], record["job_id"], record["queue"]) == ("cancelled", str(job_id), queue)
@@ -146,7 +146,7 @@ async def test_sync_task_sees_cancellation_in_context(app: EchoMQ, queue: str, w
     async with running_worker(worker):
         job_id = await enqueue(app, queue, samples.poll_cancelled, str(tmp_path / "started"))
         await poll_until((tmp_path / "started").exists)
-        await app.jobs(queue).cancel(job_id, reason="enough")
+        await app.ajobs(queue).cancel(job_id, reason="enough")
         outcome = await wait_for_result(app, queue, job_id)
     assert isinstance(outcome, Finished)
     assert outcome.result == b'"cancelled: enough"'
@@ -163,7 +163,7 @@ async def test_cancellation_falls_back_to_polling_without_pubsub(
     async with running_worker(worker):
         job_id = await enqueue(app, queue, samples.async_task, "wait")
         await poll_until(lambda: worker.running == 1)
-        await app.jobs(queue).cancel(job_id)
+        await app.ajobs(queue).cancel(job_id)
         outcome = await wait_for_result(app, queue, job_id)
     assert isinstance(outcome, Failed)
     assert outcome.error == "cancelled"
@@ -179,7 +179,7 @@ async def test_generator_task_completes_without_result(app: EchoMQ, queue: str, 
 async def test_job_cancelled_during_earlier_attempt_is_buried_without_running(
     app: EchoMQ, queue: str, worker: Worker, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job_id = await enqueue(app, queue, samples.async_task, "run")
     claimed = await jobs.claim(lease_ms=60_000)
     assert isinstance(claimed, Claimed)
@@ -203,7 +203,7 @@ async def test_retry_strategy_does_not_count_released_attempts(app: EchoMQ, queu
     async def fail() -> None:
         raise ValueError("boom")
 
-    jobs = app.jobs(queue)
+    jobs = app.ajobs(queue)
     job_id = await enqueue(app, queue, fail)
     for _ in range(3):
         claimed = await jobs.claim(lease_ms=60_000)
@@ -227,7 +227,7 @@ async def test_shutdown_releases_running_job_without_using_attempt(
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             report = await running
     assert report.released == (job_id,)
-    stored = await app.jobs(queue).get_job(job_id)
+    stored = await app.ajobs(queue).get_job(job_id)
     assert isinstance(stored, StoredJob)
     assert stored.state is JobState.PENDING
     assert stored.attempts == stored.uncounted > 0, "a long poll in flight may claim and release it once more"
@@ -238,16 +238,16 @@ async def test_task_is_cancelled_when_server_rejects_its_update(app: EchoMQ, que
 
     @app.task(queue=queue)
     async def report(ctx: Context) -> None:
-        await app.jobs(queue).remove(ctx.job_id)
+        await app.ajobs(queue).remove(ctx.job_id)
         try:
-            await ctx.progress(0.5)
+            await ctx.aprogress(0.5)
             await asyncio.Event().wait()
         finally:
             cancelled.set()
 
     worker = Worker(app, queue, options=fast_options(lease=3600, shutdown_timeout=0))
     async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):
-        await report.enqueue()
+        await report.aenqueue()
         await cancelled.wait()
     assert worker.stats.lost == 1
 
@@ -256,17 +256,17 @@ async def test_task_is_cancelled_when_server_rejects_its_update(app: EchoMQ, que
 async def test_claim_released_before_its_start_is_not_an_attempt(
     app: EchoMQ, queue: str, worker: Worker, task: Task[[], str]
 ) -> None:
-    jobs, job_id = app.jobs(queue), await enqueue(app, queue, task)
+    jobs, job_id = app.ajobs(queue), await enqueue(app, queue, task)
     claimed = await jobs.claim(lease_ms=60_000)
     assert isinstance(claimed, Claimed)
     await jobs.release(job_id, claimed.token, not_started=True)
-    details = await app.inspector().job(job_id)
+    details = await app.ainspector().job(job_id)
     assert details is not None
     assert details.record.attempt_count == 0
 
     async with running_worker(worker):
         await wait_for_result(app, queue, job_id)
-    record = await app.history().get(job_id, queues=[queue])
+    record = await app.ahistory().get(job_id, queues=[queue])
     assert record is not None
     assert record.result == b'"attempt 2, token 3, retries 1"'
     assert [attempt.number for attempt in record.attempts] == [1, 2]
@@ -286,6 +286,6 @@ async def test_arguments_that_refer_back_to_their_job_are_collected(app: EchoMQ,
         vars(order)["context"] = ctx
 
     async with running_worker(Worker(app, queue, options=fast_options())):
-        await (await ship.enqueue(Order(1))).result(WAIT_TIMEOUT_S)
+        await (await ship.aenqueue(Order(1))).aresult(WAIT_TIMEOUT_S)
     gc.collect()
     assert [order() for order in orders] == [None]

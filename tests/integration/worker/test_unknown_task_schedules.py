@@ -28,7 +28,7 @@ def make_worker(app: EchoMQ, queue: str, *, expected: int, **options: float) -> 
 
 
 async def fire_count(app: EchoMQ, queue: str, name: str) -> int:
-    stored = await app.schedules(queue).get(name)
+    stored = await app.aschedules(queue).get(name)
     assert isinstance(stored, StoredSchedule)
     return stored.fires
 
@@ -36,7 +36,7 @@ async def fire_count(app: EchoMQ, queue: str, name: str) -> int:
 async def test_schedule_is_fired_only_by_worker_with_its_task(
     server: RealServer, app: EchoMQ, queue: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    schedules = app.schedules(queue)
+    schedules = app.aschedules(queue)
     await schedules.register("old", Every.from_ms(20), b'{"task": "renamed"}')
     await schedules.register("new", Every.from_ms(20), b'{"task": "known"}')
     await schedules.register("none", Every.from_ms(20), b"no envelope")
@@ -63,7 +63,7 @@ async def test_schedule_is_fired_only_by_worker_with_its_task(
 
 
 async def test_many_skipped_schedules_do_not_block_others(app: EchoMQ, queue: str) -> None:
-    schedules = app.schedules(queue)
+    schedules = app.aschedules(queue)
     for number in range(25):
         await schedules.register(f"old-{number}", Every.from_ms(1), b'{"task": "renamed"}')
     await schedules.register("new", Every.from_ms(20), b'{"task": "known"}', misfire=MisfirePolicy.all())
@@ -78,7 +78,7 @@ async def test_idle_worker_does_not_spin_on_skipped_schedule(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe, overdue_ms: int, max_checks: int
 ) -> None:
     """Fetch replies report the schedule as due for a minute, during which the worker must back off."""
-    schedules = app.schedules(queue)
+    schedules = app.aschedules(queue)
     await schedules.register("old", Every.from_ms(HOUR_MS), b'{"task": "renamed"}')
     due_ms = (await schedules.list()).now_ms - overdue_ms
     await probe.client.command("ZADD", schedules.keys.schedules, due_ms, "old")

@@ -45,7 +45,7 @@ class Shop:
 
     async def run(self, workflow: Workflow[Any]) -> Any:
         async with running_worker(Worker(self.app, self.queue, options=fast_options())):
-            return await (await workflow.enqueue()).result(WAIT_TIMEOUT_S)
+            return await (await workflow.aenqueue()).aresult(WAIT_TIMEOUT_S)
 
 
 @pytest.fixture
@@ -69,14 +69,14 @@ async def test_graph_across_queues_and_lanes_passes_typed_results(shop: Shop) ->
 
 async def test_sync_handle_can_be_recreated_from_its_id(shop: Shop) -> None:
     def run() -> None:
-        submitted = (shop.check.step(1) | shop.check.step()).enqueue_sync(name="pair")
+        submitted = (shop.check.step(1) | shop.check.step()).enqueue(name="pair")
         handle = shop.app.workflow_handle(str(submitted.workflow_id), queue=submitted.queue)
         assert handle == submitted
-        assert handle.result_sync(WAIT_TIMEOUT_S) == 3
-        status = handle.status_sync()
+        assert handle.result(WAIT_TIMEOUT_S) == 3
+        status = handle.status()
         assert (status.name, status.state, status.total, status.progress) == ("pair", WorkflowState.COMPLETED, 2, 1)
-        assert not handle.cancel_sync()
-        assert not handle.retry_sync()
+        assert not handle.cancel()
+        assert not handle.retry()
 
     async with running_worker(Worker(shop.app, shop.queue, options=fast_options())):
         await asyncio.to_thread(run)
@@ -124,41 +124,41 @@ async def test_step_fails_if_its_worker_may_not_read_its_inputs(shop: Shop, serv
     other = f"{shop.queue}-other"
     with RawConnection(server.unix_path) as admin:
         admin.execute("ACL", "SETUSER", other, "on", ">secret", *acl_rules(Role.WORKER, queues=[other]))
-    await (group(shop.check.step(1)) | shop.collect.options(queue=other).step()).enqueue()
+    await (group(shop.check.step(1)) | shop.collect.options(queue=other).step()).aenqueue()
     await Worker(shop.app, shop.queue, options=fast_options(), max_jobs=1).run()
     async with EchoMQ(server.url, credentials=lambda: (other, "secret")) as limited:
         Shop(limited, other)
         async with running_worker(Worker(limited, other, options=fast_options())):
-            await wait_for_counts(shop.app.jobs(other), dead=1)
+            await wait_for_counts(shop.app.ajobs(other), dead=1)
 
 
 async def test_retry_runs_only_what_did_not_complete(shop: Shop) -> None:
     shop.broken = {2}
-    handle = await chain(shop.check.step(1), shop.check.step(), shop.check.step()).enqueue()
+    handle = await chain(shop.check.step(1), shop.check.step(), shop.check.step()).aenqueue()
     async with running_worker(Worker(shop.app, shop.queue, options=fast_options())):
         with pytest.raises(WorkflowFailedError):
-            await handle.result(WAIT_TIMEOUT_S)
-        counts = (await handle.status()).counts
+            await handle.aresult(WAIT_TIMEOUT_S)
+        counts = (await handle.astatus()).counts
         assert (counts[StepState.COMPLETED], counts[StepState.FAILED], counts[StepState.SKIPPED]) == (1, 1, 1)
         shop.broken.clear()
-        assert await handle.retry()
-        assert await handle.result(WAIT_TIMEOUT_S) == 4
+        assert await handle.aretry()
+        assert await handle.aresult(WAIT_TIMEOUT_S) == 4
     assert shop.calls == [1, 2, 2, 3]
 
 
 async def test_cancelled_workflow_runs_nothing_until_it_is_retried(shop: Shop) -> None:
-    handle = await (shop.check.step(1) | shop.check.step()).on_error(shop.alert.step()).enqueue()
+    handle = await (shop.check.step(1) | shop.check.step()).on_error(shop.alert.step()).aenqueue()
     with pytest.raises(ResultTimeoutError):
-        await handle.result(0.01)
-    assert await handle.cancel()
+        await handle.aresult(0.01)
+    assert await handle.acancel()
     assert await shop.run(shop.check.step(7)) == 8
     with pytest.raises(WorkflowFailedError) as caught:
-        await handle.result(WAIT_TIMEOUT_S)
+        await handle.aresult(WAIT_TIMEOUT_S)
     assert (caught.value.job_id, shop.calls, shop.failures) == (None, [7], [])
 
-    assert await handle.retry()
+    assert await handle.aretry()
     async with running_worker(Worker(shop.app, shop.queue, options=fast_options())):
-        assert await handle.result(WAIT_TIMEOUT_S) == 3
+        assert await handle.aresult(WAIT_TIMEOUT_S) == 3
 
 
 async def test_step_after_an_empty_group_receives_an_empty_list(shop: Shop) -> None:
@@ -166,18 +166,18 @@ async def test_step_after_an_empty_group_receives_an_empty_list(shop: Shop) -> N
 
 
 async def test_submitting_an_id_twice_runs_the_workflow_once(shop: Shop) -> None:
-    workflow_id = await shop.app.jobs(shop.queue).mint()
+    workflow_id = await shop.app.ajobs(shop.queue).mint()
     async with running_worker(Worker(shop.app, shop.queue, options=fast_options())):
         for _ in range(2):
-            handle = await shop.check.step(1).enqueue(workflow_id=workflow_id)
-            assert await handle.result(WAIT_TIMEOUT_S) == 2
+            handle = await shop.check.step(1).aenqueue(workflow_id=workflow_id)
+            assert await handle.aresult(WAIT_TIMEOUT_S) == 2
     assert shop.calls == [1]
 
 
 async def test_oversized_step_submits_nothing(shop: Shop) -> None:
     with pytest.raises(PayloadTooLargeError):
-        await (shop.check.step(1) | shop.collect.step([1_000_000] * 200_000)).enqueue()
-    assert not (await shop.app.workflows(shop.queue).list()).workflows
+        await (shop.check.step(1) | shop.collect.step([1_000_000] * 200_000)).aenqueue()
+    assert not (await shop.app.aworkflows(shop.queue).list()).workflows
 
 
 async def test_middleware_adds_headers_and_defers_the_whole_workflow(shop: Shop) -> None:
@@ -200,22 +200,22 @@ async def test_middleware_adds_headers_and_defers_the_whole_workflow(shop: Shop)
         return f"{ctx.job_id} {ctx.headers['user']} {number}"
 
     shop.app.add_middleware(Transaction())
-    handle = await (shop.check.step(1) | describe.step()).enqueue()
+    handle = await (shop.check.step(1) | describe.step()).aenqueue()
     with pytest.raises(WorkflowNotFoundError):
-        await handle.status()
+        await handle.astatus()
     (commit,) = deferred
     await asyncio.to_thread(commit)
     async with running_worker(Worker(shop.app, shop.queue, options=fast_options())):
-        assert await handle.result(WAIT_TIMEOUT_S) == f"{sent[1]} ada 2"
+        assert await handle.aresult(WAIT_TIMEOUT_S) == f"{sent[1]} ada 2"
 
 
 @pytest.mark.parametrize(("broken", "hours"), [(set(), 1), ({1}, 24)])
 async def test_default_retention_depends_on_whether_a_step_failed(shop: Shop, broken: set[int], hours: int) -> None:
     shop.broken = broken
-    handle = await chain(shop.check.step(1).optional(), shop.check.step(5)).enqueue()
+    handle = await chain(shop.check.step(1).optional(), shop.check.step(5)).aenqueue()
     async with running_worker(Worker(shop.app, shop.queue, options=fast_options())):
-        await handle.result(WAIT_TIMEOUT_S)
-    workflows = shop.app.workflows(shop.queue)
+        await handle.aresult(WAIT_TIMEOUT_S)
+    workflows = shop.app.aworkflows(shop.queue)
     info = await workflows.get(handle.workflow_id)
     assert info is not None
     key = workflows.keys.base + b"workflows:due"
@@ -225,6 +225,6 @@ async def test_default_retention_depends_on_whether_a_step_failed(shop: Shop, br
 
 
 async def test_handle_finds_a_workflow_on_a_queue_that_no_task_uses(shop: Shop) -> None:
-    queue, workflow_id = f"{shop.queue}-other", await shop.app.jobs(shop.queue).mint()
-    await shop.app.workflows(queue).submit(workflow_id, [step(1, queue=queue)], name="w", retention_ms=1000)
-    assert (await shop.app.workflow_handle(workflow_id).status()).queue == queue
+    queue, workflow_id = f"{shop.queue}-other", await shop.app.ajobs(shop.queue).mint()
+    await shop.app.aworkflows(queue).submit(workflow_id, [step(1, queue=queue)], name="w", retention_ms=1000)
+    assert (await shop.app.workflow_handle(workflow_id).astatus()).queue == queue

@@ -30,8 +30,8 @@ async def test_steps_follow_each_other_without_the_periodic_pump(
     add, other = define_add(app, queue, result_ttl=None), f"{queue}-other"
     steps = [add.options(queue=[queue, other][number % 2], lane="a").step(1) for number in range(10)]
     async with running_worker(Worker(app, [queue, other], options=fast_options(poll_interval=600))):
-        handle = await chain([add.step(0, 0), *steps]).enqueue()
-        assert await handle.result(WAIT_TIMEOUT_S) == 10
+        handle = await chain([add.step(0, 0), *steps]).aenqueue()
+        assert await handle.aresult(WAIT_TIMEOUT_S) == 10
 
 
 async def test_steps_of_a_chain_are_fetched_without_a_wakeup_each(
@@ -41,16 +41,16 @@ async def test_steps_of_a_chain_are_fetched_without_a_wakeup_each(
     add = define_add(app, queue)
     worker = Worker(app, queue, options=fast_options(batch_window=0.5))
     async with running_worker(worker):
-        handle = await chain([add.step(0, 0), *[add.step(1) for _ in range(30)]]).enqueue()
-        assert await handle.result(WAIT_TIMEOUT_S) == 30
+        handle = await chain([add.step(0, 0), *[add.step(1) for _ in range(30)]]).aenqueue()
+        assert await handle.aresult(WAIT_TIMEOUT_S) == 30
     assert worker.stats.woken < 10
 
 
 async def test_stopping_worker_releases_the_next_step(app: EchoMQ, queue: str) -> None:
     add = define_add(app, queue)
-    await chain(add.step(1, 1), add.options(queue=f"{queue}-next").step(1)).enqueue()
+    await chain(add.step(1, 1), add.options(queue=f"{queue}-next").step(1)).aenqueue()
     await Worker(app, queue, options=fast_options(), max_jobs=1).run()
-    assert (await app.jobs(f"{queue}-next").counts())["pending"] == 1
+    assert (await app.ajobs(f"{queue}-next").counts())["pending"] == 1
 
 
 async def test_error_callback_learns_of_the_step_that_failed(app: EchoMQ, queue: str) -> None:
@@ -64,23 +64,23 @@ async def test_error_callback_learns_of_the_step_that_failed(app: EchoMQ, queue:
     async def alert(failure: StepFailure) -> None:
         failures.append(failure)
 
-    handle = await chain(broken.step(), add.step(1), add.step(2)).on_error(alert.step()).enqueue()
+    handle = await chain(broken.step(), add.step(1), add.step(2)).on_error(alert.step()).aenqueue()
     async with running_worker(Worker(app, queue, options=fast_options())):
         with pytest.raises(WorkflowFailedError):
-            await handle.result(WAIT_TIMEOUT_S)
+            await handle.aresult(WAIT_TIMEOUT_S)
     assert [(failure.task, "no paper" in failure.error) for failure in failures] == [("broken", True)]
 
 
 async def test_flow_parent_runs_after_children_on_another_queue(app: EchoMQ, queue: str) -> None:
     async def handle(ctx: Context) -> bytes:
-        children = await app.jobs(ctx.queue).get_children(ctx.job_id)
+        children = await app.ajobs(ctx.queue).get_children(ctx.job_id)
         assert isinstance(children, Children)
         return b"%b %d %d" % (ctx.payload or b"", len(children.results), len(children.errors))
 
     other = f"{queue}-other"
     children = [FlowJob(b"child", queue=other), FlowJob(b"removed", queue=other, ignore_failure=True)]
-    parent, _, removed = await app.jobs(queue).enqueue_flow(FlowJob(b"parent", children))
-    await app.jobs(other).remove(removed.job_id)
+    parent, _, removed = await app.ajobs(queue).enqueue_flow(FlowJob(b"parent", children))
+    await app.ajobs(other).remove(removed.job_id)
     first, second = (Worker.raw(app, name, handle, options=fast_options(result_ttl=60)) for name in (queue, other))
     async with running_worker(first), running_worker(second):
         assert getattr(await wait_for_result(app, queue, parent.job_id), "result", None) == b"parent 1 1"
@@ -91,12 +91,12 @@ async def test_waiting_jobs_need_no_slot_and_no_attempts(app: EchoMQ, queue: str
 
     @app.task(name="count_leaves", queue=queue, max_attempts=1)
     def count_leaves(ctx: Context, depth: int) -> int:
-        below = ctx.wait_for_sync(group(count_leaves.step(depth - 1) for _ in range(2 if depth else 0)))
-        return ctx.wait_for_sync(add.step(sum(below), 0 if depth else 1))
+        below = ctx.wait_for(group(count_leaves.step(depth - 1) for _ in range(2 if depth else 0)))
+        return ctx.wait_for(add.step(sum(below), 0 if depth else 1))
 
-    job = await count_leaves.options(lane="acme").enqueue(3)
+    job = await count_leaves.options(lane="acme").aenqueue(3)
     async with running_worker(Worker(app, queue, options=fast_options(concurrency=1))):
-        assert await job.result(WAIT_TIMEOUT_S) == 8
+        assert await job.aresult(WAIT_TIMEOUT_S) == 8
 
 
 async def test_retry_of_the_job_continues_its_failed_workflow(app: EchoMQ, queue: str) -> None:
@@ -112,20 +112,20 @@ async def test_retry_of_the_job_continues_its_failed_workflow(app: EchoMQ, queue
     @app.task(name="parent", queue=queue, max_attempts=2, backoff=0)
     async def parent(ctx: Context) -> list[str]:
         try:
-            return await ctx.wait_for(group(child.step("solid"), child.step("flaky")))
+            return await ctx.await_for(group(child.step("solid"), child.step("flaky")))
         except WorkflowFailedError:
             calls.append("raised")
             raise
 
-    job = await parent.enqueue()
+    job = await parent.aenqueue()
     async with running_worker(Worker(app, queue, options=fast_options())):
-        assert await job.result(WAIT_TIMEOUT_S) == ["solid", "flaky"]
+        assert await job.aresult(WAIT_TIMEOUT_S) == ["solid", "flaky"]
     assert sorted(calls) == ["flaky", "flaky", "raised", "solid"]
 
 
 async def test_release_of_a_resumed_job_does_not_retry_its_failed_workflow(app: EchoMQ, queue: str) -> None:
     calls: list[str] = []
-    jobs, other = app.jobs(queue), f"{queue}-other"
+    jobs, other = app.ajobs(queue), f"{queue}-other"
 
     @app.task(name="child", queue=other, max_attempts=1)
     async def child() -> None:
@@ -135,7 +135,7 @@ async def test_release_of_a_resumed_job_does_not_retry_its_failed_workflow(app: 
     @app.task(name="parent", queue=queue)
     async def parent(ctx: Context) -> None:
         with pytest.raises(WorkflowFailedError):
-            await ctx.wait_for(child.step())
+            await ctx.await_for(child.step())
 
     async def release_unstarted() -> None:
         """Do what a worker does with a prefetched job that gets no slot."""
@@ -144,13 +144,13 @@ async def test_release_of_a_resumed_job_does_not_retry_its_failed_workflow(app: 
         await jobs.release(job.job_id, taken.jobs[0].token, not_started=True)
 
     async def is_resumed() -> bool:
-        await app.workflows(queue).pump()
+        await app.aworkflows(queue).pump()
         return await jobs.get_state(job.job_id) is JobState.PENDING
 
     async def is_waiting() -> bool:
         return await jobs.get_state(job.job_id) is JobState.AWAITING_CHILDREN
 
-    job = await parent.enqueue()
+    job = await parent.aenqueue()
     await release_unstarted()
     async with running_worker(Worker(app, queue, options=fast_options())):
         await eventually(is_waiting)
@@ -158,7 +158,7 @@ async def test_release_of_a_resumed_job_does_not_retry_its_failed_workflow(app: 
         await eventually(is_resumed)
         await release_unstarted()
         async with running_worker(Worker(app, queue, options=fast_options())):
-            await job.result(WAIT_TIMEOUT_S)
+            await job.aresult(WAIT_TIMEOUT_S)
     assert calls == ["child"]
 
 
@@ -172,23 +172,23 @@ async def test_cancelling_a_waiting_job_interrupts_its_children(app: EchoMQ, que
 
     @app.task(name="parent", queue=queue)
     async def parent(ctx: Context) -> None:
-        await ctx.wait_for(child.step())
+        await ctx.await_for(child.step())
 
-    job = await parent.enqueue()
+    job = await parent.aenqueue()
     async with running_worker(Worker(app, queue, options=fast_options())):
         await asyncio.wait_for(started.wait(), WAIT_TIMEOUT_S)
-        status = await job.status()
+        status = await job.astatus()
         assert status.state is JobState.AWAITING_CHILDREN
         assert status.awaited_workflow is not None
         workflow = app.workflow_handle(status.awaited_workflow, queue=queue)
         assert str(workflow.workflow_id) in str(status)
-        await job.cancel()
+        await job.acancel()
 
         async def is_child_dead() -> bool:
-            return (await app.jobs(queue).counts())["dead"] == 1
+            return (await app.ajobs(queue).counts())["dead"] == 1
 
         await eventually(is_child_dead)
-        assert (await workflow.status()).state is WorkflowState.CANCELLED
+        assert (await workflow.astatus()).state is WorkflowState.CANCELLED
 
 
 async def test_overlapping_calls_are_rejected(app: EchoMQ, queue: str) -> None:
@@ -196,9 +196,9 @@ async def test_overlapping_calls_are_rejected(app: EchoMQ, queue: str) -> None:
 
     @app.task(name="parent", queue=queue, max_attempts=1)
     async def parent(ctx: Context) -> None:
-        await asyncio.gather(ctx.wait_for(add.step(1, 1)), ctx.wait_for(add.step(2, 2)))
+        await asyncio.gather(ctx.await_for(add.step(1, 1)), ctx.await_for(add.step(2, 2)))
 
-    job = await parent.enqueue()
+    job = await parent.aenqueue()
     async with running_worker(Worker(app, queue, options=fast_options())):
         with pytest.raises(JobFailedError, match="InvalidWorkflowError"):
-            await job.result(WAIT_TIMEOUT_S)
+            await job.aresult(WAIT_TIMEOUT_S)

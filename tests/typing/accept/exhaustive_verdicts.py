@@ -7,7 +7,7 @@ from echomq.protocol import Claimed, Completed, Duplicate, Empty, Enqueued, Gone
 
 
 async def enqueue_and_claim(app: EchoMQ) -> JobId | None:
-    jobs = app.jobs("mail")
+    jobs = app.ajobs("mail")
     match await jobs.enqueue(b"payload", max_attempts=3):
         case Enqueued(job) | Duplicate(job):
             pass
@@ -23,7 +23,7 @@ async def enqueue_and_claim(app: EchoMQ) -> JobId | None:
 
 
 async def acknowledge(app: EchoMQ, job: JobId, token: Token) -> JobId | None:
-    match await app.jobs("mail").complete(job, token, result=b"done", result_ttl_ms=1000):
+    match await app.ajobs("mail").complete(job, token, result=b"done", result_ttl_ms=1000):
         case Completed():
             return job
         case Gone() | Stale():

@@ -21,7 +21,7 @@ from echomq.protocol import (
 
 
 async def serve(app: EchoMQ) -> list[str | None]:
-    mail = app.jobs("mail")
+    mail = app.ajobs("mail")
     await mail.enqueue(b"1", lane="acme")
     await mail.enqueue_at(b"2", at_ms=0, lane="acme")
     await mail.enqueue_in(b"3", delay_ms=10, lane=None)
@@ -39,7 +39,7 @@ async def serve(app: EchoMQ) -> list[str | None]:
 
 
 async def move(app: EchoMQ, job: JobId) -> str | None:
-    match await app.lanes("mail").reassign(job, "zoo"):
+    match await app.alanes("mail").reassign(job, "zoo"):
         case Reassigned(_, lane) | AlreadyInLane(_, lane):
             return lane
         case NotInLane() | Gone():
@@ -50,13 +50,13 @@ async def move(app: EchoMQ, job: JobId) -> str | None:
 
 async def total_depth(app: EchoMQ) -> int:
     waiting = 0
-    async for info in app.lanes("mail").list_all():
+    async for info in app.alanes("mail").list_all():
         waiting += info.depth
     return waiting
 
 
 def use_sync_api(app: EchoMQ) -> list[LaneInfo]:
-    lanes: SyncLanes = app.lanes_sync("mail")
+    lanes: SyncLanes = app.lanes("mail")
     done: LaneUpdated = lanes.set_weight("acme", 3)
     lanes.set_limits(done.lane, concurrency=None)
     match lanes.claim(lease_ms=1000):
@@ -71,6 +71,6 @@ def use_sync_api(app: EchoMQ) -> list[LaneInfo]:
         print([job.token for job in batch])
     page = lanes.list(cursor=None, limit=10)
     waiting: Page = lanes.browse("acme", limit=10, newest_first=False, after=None)
-    more: Page = app.jobs_sync("mail").browse("pending", lane="acme", after=waiting.after)
+    more: Page = app.jobs("mail").browse("pending", lane="acme", after=waiting.after)
     print(len(more.jobs))
     return [*page.lanes, *lanes.list_all(), lanes.get("acme")]

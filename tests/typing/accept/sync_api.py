@@ -6,7 +6,7 @@ from echomq.protocol import Claimed, NewJob, Page
 
 
 def use(app: EchoMQ) -> int:
-    jobs: SyncJobs = app.jobs_sync("mail")
+    jobs: SyncJobs = app.jobs("mail")
     job_id = jobs.mint()
     jobs.enqueue_many([b"one", NewJob(job_id, b"two", max_attempts=2)])
     page: Page = jobs.browse("pending")

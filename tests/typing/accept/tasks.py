@@ -35,34 +35,34 @@ async def declare(task: TaskDecorator, context: Context) -> None:
     async def welcome(ctx: Context, user_id: int) -> str:
         return f"{user_id}"
 
-    handle = await welcome.enqueue(42)
+    handle = await welcome.aenqueue(42)
     assert_type(handle, JobHandle[str])
     assert_type(handle.decode(b""), str)
-    await welcome.options(lane="acme", delay=60).enqueue(42)
+    await welcome.options(lane="acme", delay=60).aenqueue(42)
     await welcome.options(
         lane=None, delay=timedelta(minutes=1), job_id="JOB0JZGkP8smrw", headers={"trace": "1"}
-    ).enqueue(42)
-    await welcome.options(at=datetime.now(UTC), expires_in=60, timeout=2.5, max_attempts=1).enqueue(42)
-    assert_type(welcome.options(lane="acme").enqueue_sync(42), JobHandle[str])
-    assert_type(await welcome.options(lane="acme").enqueue_many([(1,), (2,)]), list[JobHandle[str]])
-    assert_type(await welcome.enqueue_many([welcome.message(1), (2,)]), list[JobHandle[str]])
-    assert_type(welcome.enqueue_many_sync((number,) for number in range(3)), list[JobHandle[str]])
+    ).aenqueue(42)
+    await welcome.options(at=datetime.now(UTC), expires_in=60, timeout=2.5, max_attempts=1).aenqueue(42)
+    assert_type(welcome.options(lane="acme").enqueue(42), JobHandle[str])
+    assert_type(await welcome.options(lane="acme").aenqueue_many([(1,), (2,)]), list[JobHandle[str]])
+    assert_type(await welcome.aenqueue_many([welcome.message(1), (2,)]), list[JobHandle[str]])
+    assert_type(welcome.enqueue_many((number,) for number in range(3)), list[JobHandle[str]])
     assert_type(welcome.options(lane="acme").message(42), Message[str])
-    await welcome.options(lane="acme").options(delay=1).enqueue(42)
+    await welcome.options(lane="acme").options(delay=1).aenqueue(42)
     assert_type(await welcome(context, 42), str)
 
     @task
     async def with_defaults(ctx: Context, user_id: int, subject: str = "", *, copies: int = 1) -> bytes:
         return subject.encode() * copies
 
-    assert_type(await with_defaults.enqueue(42), JobHandle[bytes])
-    await with_defaults.enqueue(user_id=42, subject="hello", copies=2)
-    await with_defaults.options(lane="acme").enqueue(42)
-    await with_defaults.options(lane="acme", delay=60).enqueue(42, "hello")
-    await with_defaults.enqueue_many([(1, "a"), (2, "b")])
-    await with_defaults.options(lane="acme").enqueue_many([(1,), (2,)])
-    await with_defaults.enqueue_many([with_defaults.message(1, copies=2)])
-    await with_defaults.options(lane="acme", delay=60).enqueue(42, copies=2)
+    assert_type(await with_defaults.aenqueue(42), JobHandle[bytes])
+    await with_defaults.aenqueue(user_id=42, subject="hello", copies=2)
+    await with_defaults.options(lane="acme").aenqueue(42)
+    await with_defaults.options(lane="acme", delay=60).aenqueue(42, "hello")
+    await with_defaults.aenqueue_many([(1, "a"), (2, "b")])
+    await with_defaults.options(lane="acme").aenqueue_many([(1,), (2,)])
+    await with_defaults.aenqueue_many([with_defaults.message(1, copies=2)])
+    await with_defaults.options(lane="acme", delay=60).aenqueue(42, copies=2)
     assert_type(await with_defaults(context, user_id=42), bytes)
 
     @task(
@@ -74,8 +74,8 @@ async def declare(task: TaskDecorator, context: Context) -> None:
     )
     async def no_context(user_id: int, subject: str = "") -> None: ...
 
-    await no_context.options(lane="acme").enqueue(42)
-    await no_context.enqueue(subject="hello", user_id=42)
+    await no_context.options(lane="acme").aenqueue(42)
+    await no_context.aenqueue(subject="hello", user_id=42)
 
     @no_context.upgrade(from_version=1)
     def upgrade(arguments: dict[str, Any]) -> dict[str, Any]:
@@ -85,15 +85,15 @@ async def declare(task: TaskDecorator, context: Context) -> None:
     def sync_task(data: bytes, level: float = 0.5) -> int:
         return len(data)
 
-    assert_type(await sync_task.options(lane="acme").enqueue(b""), JobHandle[int])
-    assert_type(sync_task.enqueue_sync(b"", 0.1), JobHandle[int])
+    assert_type(await sync_task.options(lane="acme").aenqueue(b""), JobHandle[int])
+    assert_type(sync_task.enqueue(b"", 0.1), JobHandle[int])
     assert_type(sync_task(b""), int)
 
     @task
     def sync_with_context(ctx: Context, data: bytes) -> int:
         return len(data)
 
-    assert_type(sync_with_context.enqueue_sync(b""), JobHandle[int])
+    assert_type(sync_with_context.enqueue(b""), JobHandle[int])
     assert_type(sync_with_context(context, b""), int)
 
     await stream(task)
@@ -102,14 +102,14 @@ async def declare(task: TaskDecorator, context: Context) -> None:
 
 
 async def use_handles(text: JobHandle[str], number: JobHandle[int]) -> None:
-    assert_type(await text.result(), str)
-    assert_type(await text.result(timeout=10), str)
-    assert_type(await text.result(timedelta(seconds=10)), str)
-    assert_type(number.result_sync(timeout=0.5), int)
-    assert_type(await text.status(), JobStatus)
-    assert_type(number.status_sync().state, JobState)
-    assert_type(await text.cancel("not needed"), CancelResult)
-    match number.cancel_sync():
+    assert_type(await text.aresult(), str)
+    assert_type(await text.aresult(timeout=10), str)
+    assert_type(await text.aresult(timedelta(seconds=10)), str)
+    assert_type(number.result(timeout=0.5), int)
+    assert_type(await text.astatus(), JobStatus)
+    assert_type(number.status().state, JobState)
+    assert_type(await text.acancel("not needed"), CancelResult)
+    match number.cancel():
         case Cancelled() | CancelRequested() | AlreadyDead() | Gone() | Locked() as verdict:
             print(verdict.job_id)
         case other:
@@ -140,8 +140,8 @@ async def stream(task: TaskDecorator) -> None:
         for at in range(total):
             yield at / total
 
-    assert_type(await counts.enqueue(total=3), JobHandle[None])
-    assert_type(await counts_with_context.options(lane="acme").enqueue(3), JobHandle[None])
+    assert_type(await counts.aenqueue(total=3), JobHandle[None])
+    assert_type(await counts_with_context.options(lane="acme").aenqueue(3), JobHandle[None])
     async for fraction in counts(3):
         assert_type(fraction, float)
 
@@ -173,18 +173,18 @@ async def unusual_signatures(task: TaskDecorator) -> None:
     @task
     async def seven(a: int, b: int, c: int, d: int, e: int, f: int, g: int = 0) -> None: ...
 
-    await nothing.enqueue()
-    await nothing.options(lane="acme").enqueue()
-    await only_context.options(lane="acme").enqueue()
-    await optional_context.enqueue(1)
-    await rest.enqueue(1, 2, 3, word="x")
-    await takes_lane.enqueue(lane=1, delay="x")
-    await takes_lane.options(lane="acme", delay=1).enqueue(1)
-    await anything.enqueue("x")
-    await anything_last.enqueue(1)
-    await anything_last.options(lane="acme").enqueue(1)
-    await seven.enqueue(1, 2, 3, 4, 5, 6)
-    await seven.options(lane="acme").enqueue(1, 2, 3, 4, 5, 6, 7)
+    await nothing.aenqueue()
+    await nothing.options(lane="acme").aenqueue()
+    await only_context.options(lane="acme").aenqueue()
+    await optional_context.aenqueue(1)
+    await rest.aenqueue(1, 2, 3, word="x")
+    await takes_lane.aenqueue(lane=1, delay="x")
+    await takes_lane.options(lane="acme", delay=1).aenqueue(1)
+    await anything.aenqueue("x")
+    await anything_last.aenqueue(1)
+    await anything_last.options(lane="acme").aenqueue(1)
+    await seven.aenqueue(1, 2, 3, 4, 5, 6)
+    await seven.options(lane="acme").aenqueue(1, 2, 3, 4, 5, 6, 7)
     tasks: list[Task[..., Any]] = [nothing, only_context, optional_context, rest]
     print(tasks)
 
@@ -198,7 +198,7 @@ def reusable_decorator(task: TaskDecorator) -> TaskDecorator:
     @mail(timeout=3)
     async def other(user_id: int) -> None: ...
 
-    started: Coroutine[Any, Any, JobHandle[None]] = one.enqueue(1)
+    started: Coroutine[Any, Any, JobHandle[None]] = one.aenqueue(1)
     started.close()
     return mail
 
@@ -208,8 +208,8 @@ async def with_application(app: EchoMQ) -> str:
     async def welcome(user_id: int) -> str:
         return f"{user_id}"
 
-    results: list[str] = [await handle.result() for handle in await welcome.enqueue_many([(1,), (2,)])]
-    return results[0] + welcome.enqueue_sync(3).result_sync(timeout=10)
+    results: list[str] = [await handle.aresult() for handle in await welcome.aenqueue_many([(1,), (2,)])]
+    return results[0] + welcome.enqueue(3).result(timeout=10)
 
 
 async def schedule(app: EchoMQ) -> None:
@@ -218,7 +218,7 @@ async def schedule(app: EchoMQ) -> None:
     async def nightly(region: str = "eu") -> int:
         return len(region)
 
-    assert_type(await nightly.enqueue("us"), JobHandle[int])
+    assert_type(await nightly.aenqueue("us"), JobHandle[int])
     assert_type(await nightly(), int)
 
     @app.every(60)
@@ -226,15 +226,15 @@ async def schedule(app: EchoMQ) -> None:
     async def with_context(ctx: Context, region: str) -> int:
         return len(region)
 
-    assert_type(await with_context.options(delay=5).enqueue("us"), JobHandle[int])
+    assert_type(await with_context.options(delay=5).aenqueue("us"), JobHandle[int])
 
     @app.every(timedelta(minutes=5), offset=30, name="five", args=("eu",), lane=None)
     async def often(region: str) -> str:
         return region
 
     assert_type(await often("us"), str)
-    assert_type(await app.schedule("n", nightly.message("eu"), every=60, overlaps=False), ScheduleRegistered)
-    assert_type(app.schedule_sync("n", nightly.message("eu"), cron="@daily", tz="UTC"), ScheduleRegistered)
+    assert_type(await app.aschedule("n", nightly.message("eu"), every=60, overlaps=False), ScheduleRegistered)
+    assert_type(app.schedule("n", nightly.message("eu"), cron="@daily", tz="UTC"), ScheduleRegistered)
 
 
 async def declare_batches(app: EchoMQ) -> None:
@@ -247,6 +247,6 @@ async def declare_batches(app: EchoMQ) -> None:
     async def score(ctx: Context, items: list[BatchItem[str, float]], db: str = "") -> None:
         items[0].complete(0.5)
 
-    assert_type(index.enqueue_sync(1), JobHandle[None])
-    assert_type(await score.options(lane="acme").enqueue("text"), JobHandle[float])
+    assert_type(index.enqueue(1), JobHandle[None])
+    assert_type(await score.options(lane="acme").aenqueue("text"), JobHandle[float])
     index([BatchItem(1)])

@@ -17,10 +17,10 @@ async def misuse(app: EchoMQ, claimed: Claimed, event: BrandedId) -> None:
     enqueue(keys, claimed.job_id, "text")  # error: arg-type
     complete(keys, claimed.job_id, 7)  # error: arg-type
     claimed.token = claimed.token  # error: misc
-    await app.jobs("mail").enqueue(b"", None)  # error: call-arg
-    app.jobs_sync("mail").claim()  # error: call-arg
-    job_id: JobId = await app.jobs("mail").enqueue(b"")  # error: assignment
-    match await app.jobs("mail").claim(lease_ms=1):
+    await app.ajobs("mail").enqueue(b"", None)  # error: call-arg
+    app.jobs("mail").claim()  # error: call-arg
+    job_id: JobId = await app.ajobs("mail").enqueue(b"")  # error: assignment
+    match await app.ajobs("mail").claim(lease_ms=1):
         case Claimed() | Empty():
             pass
         case unhandled:

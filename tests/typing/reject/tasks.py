@@ -8,23 +8,23 @@ async def misuse(task: TaskDecorator, context: Context) -> None:
     async def welcome(ctx: Context, user_id: int) -> str:
         return f"{user_id}"
 
-    await welcome.enqueue("x")  # error: arg-type
-    await welcome.options(lane="acme").enqueue("x")  # error: arg-type
-    await welcome.enqueue()  # error: call-arg
-    await welcome.enqueue(42, context)  # error: call-arg
-    await welcome.options(lane=7.5).enqueue(42)  # error: arg-type
-    await welcome.enqueue(42, lane="acme")  # error: call-arg
-    welcome.enqueue_sync("x")  # error: arg-type
+    await welcome.aenqueue("x")  # error: arg-type
+    await welcome.options(lane="acme").aenqueue("x")  # error: arg-type
+    await welcome.aenqueue()  # error: call-arg
+    await welcome.aenqueue(42, context)  # error: call-arg
+    await welcome.options(lane=7.5).aenqueue(42)  # error: arg-type
+    await welcome.aenqueue(42, lane="acme")  # error: call-arg
+    welcome.enqueue("x")  # error: arg-type
     welcome.message("x")  # error: arg-type
-    await welcome.enqueue_many([welcome.message("x")])  # error: arg-type
-    await welcome.enqueue_many([42])  # error: list-item
+    await welcome.aenqueue_many([welcome.message("x")])  # error: arg-type
+    await welcome.aenqueue_many([42])  # error: list-item
     await welcome(context, "x")  # error: arg-type
-    number: int = (await welcome.enqueue(42)).decode(b"")  # error: assignment
-    handle = await welcome.enqueue(42)
-    number = await handle.result()  # error: assignment
-    number = handle.result_sync(timeout=10)  # error: assignment
-    handle.result_sync(timeout="10")  # error: arg-type
-    handle.cancel_sync(7)  # error: arg-type
+    number: int = (await welcome.aenqueue(42)).decode(b"")  # error: assignment
+    handle = await welcome.aenqueue(42)
+    number = await handle.aresult()  # error: assignment
+    number = handle.result(timeout=10)  # error: assignment
+    handle.result(timeout="10")  # error: arg-type
+    handle.cancel(7)  # error: arg-type
     welcome.handle(7)  # error: arg-type
     renamed: JobHandle[int] = handle  # error: assignment
 
@@ -32,20 +32,20 @@ async def misuse(task: TaskDecorator, context: Context) -> None:
     async def with_default(ctx: Context, user_id: int, subject: str = "") -> str:
         return subject
 
-    await with_default.enqueue("x")  # error: arg-type
-    await with_default.options(lane="acme").enqueue("x")  # error: arg-type
-    await with_default.enqueue(42, 43)  # error: arg-type
-    await with_default.enqueue(context, 42)  # error: arg-type, arg-type
-    await with_default.enqueue(user_id="x")  # error: arg-type
-    await with_default.enqueue(user=42)  # error: call-arg
+    await with_default.aenqueue("x")  # error: arg-type
+    await with_default.options(lane="acme").aenqueue("x")  # error: arg-type
+    await with_default.aenqueue(42, 43)  # error: arg-type
+    await with_default.aenqueue(context, 42)  # error: arg-type, arg-type
+    await with_default.aenqueue(user_id="x")  # error: arg-type
+    await with_default.aenqueue(user=42)  # error: call-arg
     await with_default(42)  # error: arg-type, call-arg
 
     @task
     def sync_task(data: bytes) -> int:
         return number
 
-    sync_task.enqueue_sync("x")  # error: arg-type
-    await sync_task.enqueue()  # error: call-arg
+    sync_task.enqueue("x")  # error: arg-type
+    await sync_task.aenqueue()  # error: call-arg
     text: str = sync_task(b"")  # error: assignment
 
     @task(queue=7)  # error: call-overload, untyped-decorator
@@ -67,5 +67,5 @@ def misuse_batches(batch_task: BatchTaskDecorator) -> None:
     def score(items: list[BatchItem[str, float]]) -> None:
         items[0].complete("high")  # error: arg-type
 
-    score.enqueue_sync(["text"])  # error: arg-type
+    score.enqueue(["text"])  # error: arg-type
     score("text")  # error: arg-type

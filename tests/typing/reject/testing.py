@@ -30,5 +30,5 @@ def check(test: MemoryApp, real: AppUnderTest) -> None:
     test.assert_enqueued(two, 1, lane="acme")  # error: call-arg
     test.assert_not_enqueued(42)  # error: call-overload
     real.clock.advance(60)  # error: attr-defined
-    real.drain_sync(7)  # error: arg-type
-    test.drain_sync(raise_errors="no")  # error: arg-type
+    real.drain(7)  # error: arg-type
+    test.drain(raise_errors="no")  # error: arg-type

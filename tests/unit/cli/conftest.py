@@ -16,9 +16,9 @@ def app(monkeypatch: pytest.MonkeyPatch) -> FakeApp:
 
 @pytest.fixture
 def jobs(app: FakeApp) -> SyncJobs:
-    return app.jobs_sync("mail")
+    return app.jobs("mail")
 
 
 @pytest.fixture
 def lanes(app: FakeApp) -> SyncLanes:
-    return app.lanes_sync("mail")
+    return app.lanes("mail")

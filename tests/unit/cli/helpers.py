@@ -38,7 +38,7 @@ class FakeApp:
         self.lose_replies_to: set[str] = set()
         self.denied: set[str] = set()
 
-    def open_sync(self) -> Self:
+    def open(self) -> Self:
         return self
 
     def __enter__(self) -> Self:
@@ -47,26 +47,26 @@ class FakeApp:
     def __exit__(self, *exc_info: object) -> None:
         pass
 
-    def jobs_sync(self, queue: str) -> SyncJobs:
+    def jobs(self, queue: str) -> SyncJobs:
         return SyncJobs(queue, self, lambda: self.node_lease, max_payload_bytes=MAX_PAYLOAD_BYTES)
 
-    def lanes_sync(self, queue: str) -> SyncLanes:
+    def lanes(self, queue: str) -> SyncLanes:
         return SyncLanes(queue, self)
 
-    def schedules_sync(self, queue: str) -> SyncSchedules:
-        return SyncSchedules(self.jobs_sync(queue), self, lambda: self.node_lease, max_payload_bytes=MAX_PAYLOAD_BYTES)
+    def schedules(self, queue: str) -> SyncSchedules:
+        return SyncSchedules(self.jobs(queue), self, lambda: self.node_lease, max_payload_bytes=MAX_PAYLOAD_BYTES)
 
-    def inspector_sync(self) -> SyncInspector:
+    def inspector(self) -> SyncInspector:
         return SyncInspector(
             self,
-            get_jobs=self.jobs_sync,
+            get_jobs=self.jobs,
             known_queues=tuple,
             now_ms=lambda: self.keyspace.now_ms,
             status_reader=SyncStatusReader(self, lambda channel: [channel, 0], lambda: self.server),
         )
 
-    def history_sync(self) -> SyncHistory:
-        return SyncHistory(self.jobs_sync, self.inspector_sync(), tuple, lambda: self.keyspace.now_ms)
+    def history(self) -> SyncHistory:
+        return SyncHistory(self.jobs, self.inspector(), tuple, lambda: self.keyspace.now_ms)
 
     def run(self, call: Call[T]) -> T:
         self.round_trips.append(call.transition.name)

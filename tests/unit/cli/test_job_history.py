@@ -25,8 +25,8 @@ class Shop:
         self.refund: Task[..., None] = test.app.task(name="refund")(call_gateway)
 
     def run(self, task: Task[..., None], order: int = 1, *, max_attempts: int = 1, **options: Any) -> str:
-        job = task.options(max_attempts=max_attempts, **options).enqueue_sync(order)
-        self.test.run_for_sync(600 * (max_attempts - 1), raise_errors=False)
+        job = task.options(max_attempts=max_attempts, **options).enqueue(order)
+        self.test.run_for(600 * (max_attempts - 1), raise_errors=False)
         return str(job.job_id)
 
 
@@ -43,7 +43,7 @@ def test_retried_job_without_result_is_shown_as_completed(shop: Shop) -> None:
     assert ["state", "dead"] in cli(f"job show {job_id}").words
     cli(f"job retry {job_id}")
     shop.is_down = False
-    shop.test.run_for_sync(86_400)
+    shop.test.run_for(86_400)
 
     data = cli(f"job show {job_id} --json").data
     assert (data["queue"], data["task"], data["state"], data["attempts"]) == ("billing", "charge", "completed", 3)
@@ -62,7 +62,7 @@ def test_retried_job_without_result_is_shown_as_completed(shop: Shop) -> None:
 
 @pytest.mark.parametrize("command", ["show", "state", "logs", "cancel", "remove --yes"])
 def test_queue_is_found_from_the_id(shop: Shop, command: str) -> None:
-    job_id = shop.test.app.jobs_sync("other").enqueue(b"x").job_id
+    job_id = shop.test.app.jobs("other").enqueue(b"x").job_id
     assert cli(f"job {command} {job_id} --json").data["queue"] == "other"
     cli(f"job {command} {UNKNOWN_ID}", code=ExitCode.PRECONDITION_FAILED)
 

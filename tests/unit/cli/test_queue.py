@@ -173,7 +173,7 @@ def test_obliterate_with_active_jobs_requires_force(app: FakeApp, jobs: SyncJobs
 def test_list_includes_queues_without_jobs(app: FakeApp, jobs: SyncJobs) -> None:
     pending_job(jobs)
     pending_job(jobs, lane="acme")
-    app.jobs_sync("news").pause()
+    app.jobs("news").pause()
 
     data = cli("queue list --json").data
 

@@ -21,7 +21,7 @@ HOUR_MS = 3_600_000
 def schedules(app: FakeApp) -> SyncSchedules:
     """An hourly and a nightly schedule, with the clock stopped at 2026-01-01T00:00Z."""
     app.keyspace.now_ms = START_MS
-    client = app.schedules_sync("mail")
+    client = app.schedules("mail")
     client.register("hourly", Every.from_ms(HOUR_MS, 0), b'{"task": "digest"}')
     cli(
         "schedule add mail nightly --cron '30 2 * * *' --timezone Europe/Berlin --payload raw --lane acme"

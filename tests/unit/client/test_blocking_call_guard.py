@@ -20,8 +20,8 @@ def new_app() -> tuple[EchoMQ, Any]:
 
 
 CALLS: list[tuple[str, Callable[[Any], object]]] = [
-    ("enqueue_sync", lambda task: task.enqueue_sync(1)),
-    ("enqueue_many_sync", lambda task: task.enqueue_many_sync([(1,)])),
+    ("enqueue", lambda task: task.enqueue(1)),
+    ("enqueue_many", lambda task: task.enqueue_many([(1,)])),
 ]
 
 
@@ -33,16 +33,16 @@ async def test_enqueue_sync_warns_once(
     with memory_app(app):
         for _ in range(3):
             call(task)
-    assert [record.args for record in caplog.records] == [(name, name.removesuffix("_sync"))]
+    assert [record.args for record in caplog.records] == [(name, f"a{name}")]
 
 
 async def test_result_sync_warns(caplog: pytest.LogCaptureFixture) -> None:
     app, task = new_app()
     with memory_app(app):
-        handle = await task.enqueue(1)
+        handle = await task.aenqueue(1)
         with pytest.raises(ResultTimeoutError):
-            handle.result_sync(timeout=0)
-    assert [record.args for record in caplog.records] == [("result_sync", "result")]
+            handle.result(timeout=0)
+    assert [record.args for record in caplog.records] == [("result", "aresult")]
 
 
 @pytest.mark.parametrize(("name", "call"), CALLS)
@@ -53,5 +53,5 @@ def test_no_warning_outside_event_loop(
     with memory_app(app):
         call(task)
         with pytest.raises(ResultTimeoutError):
-            task.enqueue_sync(1).result_sync(timeout=0)
+            task.enqueue(1).result(timeout=0)
     assert not caplog.records, name

@@ -32,7 +32,7 @@ def app(memory: MemoryApp) -> EchoMQ:
 
 
 def bury(app: EchoMQ, count: int) -> list[JobId]:
-    jobs = app.jobs_sync(QUEUE)
+    jobs = app.jobs(QUEUE)
     ids = [verdict.job_id for verdict in jobs.enqueue_many([b"x"] * count)]
     while isinstance(claimed := jobs.claim_many(lease_ms=1000, size=1000), ClaimedMany) and claimed.jobs:
         for job in claimed.jobs:
@@ -46,7 +46,7 @@ def dead(error: str, task: str = "charge") -> JobRecord:
 
 @pytest.mark.parametrize("lane", [None, "acme"])
 def test_delayed_job_waits_only_since_it_became_ready(memory: MemoryApp, app: EchoMQ, lane: str | None) -> None:
-    jobs, inspector = app.jobs_sync(QUEUE), app.inspector_sync()
+    jobs, inspector = app.jobs(QUEUE), app.inspector()
     jobs.enqueue_in(b"x", delay_ms=DAY_S * 1000, lane=lane)
     assert inspector.backlog(QUEUE).oldest_wait is None
     memory.clock.advance(DAY_S - 10)
@@ -60,16 +60,16 @@ def test_delayed_job_waits_only_since_it_became_ready(memory: MemoryApp, app: Ec
 def test_retried_dead_job_waits_only_since_the_retry(memory: MemoryApp, app: EchoMQ) -> None:
     bury(app, 1)
     memory.clock.advance(DAY_S)
-    app.history_sync().retry_dead(QUEUE)
+    app.history().retry_dead(QUEUE)
     memory.clock.advance(2)
-    assert app.inspector_sync().backlog(QUEUE).oldest_wait == 2
+    assert app.inspector().backlog(QUEUE).oldest_wait == 2
 
 
 def test_expired_leases_and_due_schedules_are_runnable_without_a_worker(memory: MemoryApp, app: EchoMQ) -> None:
-    jobs, inspector = app.jobs_sync(QUEUE), app.inspector_sync()
+    jobs, inspector = app.jobs(QUEUE), app.inspector()
     job_id = jobs.enqueue(b"x").job_id
     jobs.claim(lease_ms=1000)
-    app.schedules_sync(QUEUE).register("daily", Every(DAY_S), b"x")
+    app.schedules(QUEUE).register("daily", Every(DAY_S), b"x")
     assert inspector.backlog(QUEUE).runnable == 0
     memory.clock.advance(DAY_S + 1)
     backlog = inspector.backlog(QUEUE)
@@ -78,14 +78,14 @@ def test_expired_leases_and_due_schedules_are_runnable_without_a_worker(memory: 
 
 
 def test_backlog_is_scanned_in_batches_and_ranked_across_them(memory: MemoryApp, app: EchoMQ) -> None:
-    jobs = app.jobs_sync(QUEUE)
+    jobs = app.jobs(QUEUE)
     jobs.enqueue(b"x", lane="z-slow")
     memory.clock.advance(60)
     jobs.enqueue_many([b"x"] * 3, lane="a-large")
     for number in range(500):
         jobs.enqueue(b"x", lane=f"m{number}")
 
-    first, last = app.inspector_sync().scan_backlog(QUEUE)
+    first, last = app.inspector().scan_backlog(QUEUE)
 
     assert (first.lanes_scanned, first.lanes_total, first.pending, first.is_complete) == (500, 502, 502, False)
     assert (last.lanes_scanned, last.pending, last.oldest_wait, last.is_complete) == (502, 504, 60, True)
@@ -101,13 +101,13 @@ def test_filtered_page_examines_a_bounded_number_of_jobs(memory: MemoryApp, app:
     @app.task(name="rare")
     async def rare() -> None: ...
 
-    wanted = rare.enqueue_sync()
-    common.enqueue_many_sync([()] * 1300)
+    wanted = rare.enqueue()
+    common.enqueue_many([()] * 1300)
     if state == "completed":
-        memory.drain_sync(limit=2000)
+        memory.drain(limit=2000)
 
-    first = app.inspector_sync().jobs(QUEUE, state, task="rare")
-    second = app.inspector_sync().jobs(QUEUE, state, task="rare", cursor=first.cursor)
+    first = app.inspector().jobs(QUEUE, state, task="rare")
+    second = app.inspector().jobs(QUEUE, state, task="rare", cursor=first.cursor)
 
     assert (first.jobs, first.cursor is None) == ((), False)
     assert ([job.record.job_id for job in second.jobs], second.cursor) == ([wanted.job_id], None)
@@ -115,7 +115,7 @@ def test_filtered_page_examines_a_bounded_number_of_jobs(memory: MemoryApp, app:
 
 @pytest.mark.parametrize("cursor", ["", "x", "nan,JOB1", "9:", "0:x"])
 def test_invalid_cursor_is_rejected(app: EchoMQ, cursor: str) -> None:
-    inspector = app.inspector_sync()
+    inspector = app.inspector()
     for state in ("pending", "dead", "completed"):
         with pytest.raises(InvalidOptionError):
             inspector.jobs(QUEUE, state, cursor=cursor)
@@ -133,10 +133,10 @@ def test_bulk_delete_reports_each_batch_and_can_be_stopped(app: EchoMQ) -> None:
             raise InterruptedError
 
     with pytest.raises(InterruptedError):
-        app.history_sync().delete_dead(QUEUE, on_progress=stop_after_two_batches)
+        app.history().delete_dead(QUEUE, on_progress=stop_after_two_batches)
 
     assert [(done.scanned, done.total, done.affected) for done in seen] == [(250, 600, 250), (500, 600, 500)]
-    assert app.inspector_sync().queue_info(QUEUE).dead == 100
+    assert app.inspector().queue_info(QUEUE).dead == 100
 
 
 def test_bulk_operation_ends_although_jobs_keep_dying(app: EchoMQ) -> None:
@@ -145,7 +145,7 @@ def test_bulk_operation_ends_although_jobs_keep_dying(app: EchoMQ) -> None:
     def bury_more(_: BulkProgress) -> None:
         bury(app, 250)
 
-    assert app.history_sync().delete_dead(QUEUE, on_progress=bury_more) == 260
+    assert app.history().delete_dead(QUEUE, on_progress=bury_more) == 260
 
 
 @pytest.mark.parametrize(

@@ -64,19 +64,19 @@ def test_extrapolates_from_one_reading() -> None:
     clocks = FakeClocks()
     clock = make_clock(clocks)
     assert clock.cached_ms() is None
-    assert clock.now_ms_sync() == SERVER_MS
+    assert clock.now_ms() == SERVER_MS
     clocks.advance(MAX_READING_AGE_MS - 1)
-    assert asyncio.run(clock.now_ms()) == clock.cached_ms() == SERVER_MS + MAX_READING_AGE_MS - 1
+    assert asyncio.run(clock.anow_ms()) == clock.cached_ms() == SERVER_MS + MAX_READING_AGE_MS - 1
     assert clocks.queries == 1
 
 
 def test_reading_expires() -> None:
     clocks = FakeClocks()
     clock = make_clock(clocks)
-    asyncio.run(clock.now_ms())
+    asyncio.run(clock.anow_ms())
     clocks.advance(MAX_READING_AGE_MS)
     assert clock.cached_ms() is None
-    clock.now_ms_sync()
+    clock.now_ms()
     assert clocks.queries == 2
 
 
@@ -84,18 +84,18 @@ def test_reading_expires() -> None:
 def test_wall_clock_jump_invalidates_reading(jump_ms: int) -> None:
     clocks = FakeClocks()
     clock = make_clock(clocks)
-    clock.now_ms_sync()
+    clock.now_ms()
     clocks.wall += jump_ms
     assert clock.cached_ms() is None
 
 
 def test_adds_half_the_round_trip() -> None:
     clock = make_clock(FakeClocks(round_trip_ms=40))
-    assert clock.now_ms_sync() == SERVER_MS + 20
+    assert clock.now_ms() == SERVER_MS + 20
     assert clock.cached_ms() == SERVER_MS + 20
 
 
 @pytest.mark.parametrize("reply", [b"1900000000", [b"1900000000"], [b"x", b"1"], [1, 2]])
 def test_invalid_reply_raises(reply: Reply) -> None:
     with pytest.raises(UnexpectedReplyError, match="TIME"):
-        make_clock(FakeClocks(reply)).now_ms_sync()
+        make_clock(FakeClocks(reply)).now_ms()

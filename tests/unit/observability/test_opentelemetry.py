@@ -42,7 +42,7 @@ class Traced:
             if behavior == "snooze":
                 ctx.snooze(3600)
             if behavior == "cancel":
-                await app.jobs("mail").cancel(ctx.job_id)
+                await app.ajobs("mail").cancel(ctx.job_id)
             if behavior:
                 await asyncio.Event().wait()
             return {"baggage": dict(baggage.get_all()), "headers": dict(ctx.headers)}
@@ -55,7 +55,7 @@ class Traced:
     def drain(self) -> None:
         """Run the jobs and their retries."""
         for _ in range(2):
-            self.memory.drain_sync(raise_errors=False)
+            self.memory.drain(raise_errors=False)
             self.memory.clock.advance(60)
 
     def start(self, stack: ExitStack) -> "Traced":
@@ -80,7 +80,7 @@ def set_baggage(stack: ExitStack) -> None:
 
 def test_spans_follow_the_messaging_conventions(traced: Traced) -> None:
     with traced.span("request") as request:
-        job = traced.send.options(lane="acme").enqueue_sync()
+        job = traced.send.options(lane="acme").enqueue()
     traced.drain()
     (send,), (process,) = traced.spans("send"), traced.spans("process")
     common = {
@@ -117,7 +117,7 @@ def test_spans_follow_the_messaging_conventions(traced: Traced) -> None:
 def test_each_attempt_has_one_span_and_only_failures_are_errors(
     traced: Traced, behavior: str, error_types: list[str | None]
 ) -> None:
-    traced.send.options(timeout=0.01 if behavior == "hang" else 600).enqueue_sync(behavior)
+    traced.send.options(timeout=0.01 if behavior == "hang" else 600).enqueue(behavior)
     traced.drain()
     (send,), attempts = traced.spans("send"), traced.spans("process")
     assert [span.attributes.get("error.type") for span in attempts] == error_types
@@ -126,7 +126,7 @@ def test_each_attempt_has_one_span_and_only_failures_are_errors(
 
 
 def test_job_that_never_reaches_its_task_has_an_error_span(traced: Traced) -> None:
-    traced.app.task_by_name("send").enqueue_sync(["not", "a", "string"])
+    traced.app.task_by_name("send").enqueue(["not", "a", "string"])
     traced.drain()
     (send,), (process,) = traced.spans("send"), traced.spans("process")
     assert process.attributes["error.type"] == "echomq.errors.DecodeError"
@@ -136,8 +136,8 @@ def test_job_that_never_reaches_its_task_has_an_error_span(traced: Traced) -> No
 @pytest.mark.parametrize(("other_queue", "name"), [("mail", "send mail"), ("sms", "send")])
 def test_batch_has_one_producer_span(traced: Traced, other_queue: str, name: str) -> None:
     task = traced.send
-    task.enqueue_many_sync([task.message(), task.options(queue=other_queue).message()])
-    task.enqueue_many_sync([])
+    task.enqueue_many([task.message(), task.options(queue=other_queue).message()])
+    task.enqueue_many([])
     traced.drain()
     (send,) = traced.spans("send")
     assert (send.name, send.attributes["messaging.batch.message_count"]) == (name, 2)
@@ -155,8 +155,8 @@ def test_deferred_job_is_traced_when_it_is_sent_under_the_span_that_enqueued_it(
     traced.app.add_middleware(OnCommit())
     with traced.span("request"):
         with traced.span("place order") as caller:
-            job = traced.send.enqueue_sync()
-            traced.send.enqueue_sync()  # Rolled back.
+            job = traced.send.enqueue()
+            traced.send.enqueue()  # Rolled back.
         assert traced.spans("send") == []
         sends[0]()
     traced.drain()
@@ -169,7 +169,7 @@ async def test_failed_enqueue_is_an_error_of_the_producer_span() -> None:
     traced = Traced("unix:///nonexistent/server.sock?socket_timeout=0.05")
     async with traced.app:
         with pytest.raises(ConnectionFailedError) as caught:
-            await traced.send.enqueue()
+            await traced.send.aenqueue()
     (send,) = traced.spans("send")
     assert send.status.status_code is StatusCode.ERROR
     assert send.attributes["error.type"] == f"echomq.errors.{caught.type.__name__}"
@@ -179,33 +179,33 @@ def test_link_option_starts_a_new_trace_and_keeps_baggage(stack: ExitStack) -> N
     traced = Traced(propagation="link", span_names="task").start(stack)
     with ExitStack() as request:
         set_baggage(request)
-        job = traced.send.enqueue_sync()
+        job = traced.send.enqueue()
     with traced.span("test"):
         traced.drain()
     (send,), (process,) = traced.spans("send"), traced.spans("process")
     assert (send.name, process.name, process.parent) == ("send send", "process send", None)
     assert [link.context.span_id for link in process.links] == [send.context.span_id]
-    assert job.result_sync()["baggage"] == {"tenant": "acme"}
+    assert job.result()["baggage"] == {"tenant": "acme"}
 
 
 def test_untraced_job_does_not_inherit_the_context_of_its_worker(traced: Traced, stack: ExitStack) -> None:
-    job_id = traced.app.jobs_sync("mail").enqueue(traced.send.message().payload()).job_id
+    job_id = traced.app.jobs("mail").enqueue(traced.send.message().payload()).job_id
     set_baggage(stack)
     with traced.span("worker"):
         traced.drain()
     assert [span.parent for span in traced.spans("process")] == [None]
-    assert traced.send.handle(job_id).result_sync()["baggage"] == {}
+    assert traced.send.handle(job_id).result()["baggage"] == {}
 
 
 def test_baggage_of_other_middleware_is_kept(traced: Traced, stack: ExitStack) -> None:
     set_baggage(stack)
-    job = traced.send.options(headers={"baggage": "sentry-release=1"}).enqueue_sync()
+    job = traced.send.options(headers={"baggage": "sentry-release=1"}).enqueue()
     traced.drain()
-    assert job.result_sync()["baggage"] == {"tenant": "acme", "sentry-release": "1"}
+    assert job.result()["baggage"] == {"tenant": "acme", "sentry-release": "1"}
 
 
 def test_trace_context_set_by_the_caller_is_kept(traced: Traced) -> None:
-    traced.send.options(headers={"traceparent": f"00-{7:032x}-{9:016x}-01"}).enqueue_sync()
+    traced.send.options(headers={"traceparent": f"00-{7:032x}-{9:016x}-01"}).enqueue()
     traced.drain()
     (send,), (process,) = traced.spans("send"), traced.spans("process")
     assert (process.parent.trace_id, process.parent.span_id) == (7, 9)
@@ -214,9 +214,9 @@ def test_trace_context_set_by_the_caller_is_kept(traced: Traced) -> None:
 
 def test_jobs_get_no_headers_without_an_sdk(stack: ExitStack) -> None:
     traced = Traced(tracer_provider=NoOpTracerProvider()).start(stack)
-    job = traced.send.enqueue_sync()
+    job = traced.send.enqueue()
     traced.drain()
-    assert job.result_sync()["headers"] == {}
+    assert job.result()["headers"] == {}
 
 
 @pytest.mark.parametrize("option", ["propagation", "span_names"])

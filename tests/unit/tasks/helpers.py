@@ -22,28 +22,28 @@ class FakeBackend:
     middleware: MiddlewareStack = field(default_factory=MiddlewareStack)
     workflow_backend: Any = field(default_factory=object)
 
-    async def send(self, message: Message[R]) -> JobHandle[R]:
-        return self.send_sync(message)
+    async def asend(self, message: Message[R]) -> JobHandle[R]:
+        return self.send(message)
 
-    async def send_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
-        return self.send_many_sync(messages)
+    async def asend_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
+        return self.send_many(messages)
 
-    async def enqueue_uniform(
+    async def aenqueue_uniform(
         self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
     ) -> list[JobHandle[Any]]:
-        return self.enqueue_uniform_sync(definition, arguments, options)
+        return self.enqueue_uniform(definition, arguments, options)
 
-    def send_sync(self, message: Message[R]) -> JobHandle[R]:
+    def send(self, message: Message[R]) -> JobHandle[R]:
         self.sent.append(message)
         return JobHandle(JOB_ID, message.definition)
 
-    def send_many_sync(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
-        return [self.send_sync(message) for message in messages]
+    def send_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
+        return [self.send(message) for message in messages]
 
-    def enqueue_uniform_sync(
+    def enqueue_uniform(
         self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
     ) -> list[JobHandle[Any]]:
-        return [self.send_sync(Message[Any](definition, encoded, options)) for encoded in arguments]
+        return [self.send(Message[Any](definition, encoded, options)) for encoded in arguments]
 
     def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]:
         return JobHandle(job_id, definition, False)

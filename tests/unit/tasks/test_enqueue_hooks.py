@@ -20,12 +20,12 @@ from echomq.testing.fakes import MemoryServer
 Enqueue = Callable[[Task[..., Any]], list[JobHandle[Any]]]
 
 PATHS: dict[str, Enqueue] = {
-    "one sync": lambda task: [task.enqueue_sync("a"), task.enqueue_sync("b")],
-    "one async": lambda task: [asyncio.run(task.enqueue("a")), asyncio.run(task.enqueue("b"))],
-    "uniform sync": lambda task: task.enqueue_many_sync([("a",), ("b",)]),
-    "uniform async": lambda task: asyncio.run(task.enqueue_many([("a",), ("b",)])),
-    "messages sync": lambda task: task.enqueue_many_sync([task.message("a"), task.options(delay=0).message("b")]),
-    "messages async": lambda task: asyncio.run(task.enqueue_many([task.message("a"), task.message("b")])),
+    "one sync": lambda task: [task.enqueue("a"), task.enqueue("b")],
+    "one async": lambda task: [asyncio.run(task.aenqueue("a")), asyncio.run(task.aenqueue("b"))],
+    "uniform sync": lambda task: task.enqueue_many([("a",), ("b",)]),
+    "uniform async": lambda task: asyncio.run(task.aenqueue_many([("a",), ("b",)])),
+    "messages sync": lambda task: task.enqueue_many([task.message("a"), task.options(delay=0).message("b")]),
+    "messages async": lambda task: asyncio.run(task.aenqueue_many([task.message("a"), task.message("b")])),
 }
 every_path = pytest.mark.parametrize("enqueue", PATHS.values(), ids=PATHS)
 
@@ -67,16 +67,16 @@ def test_hook_sees_each_job_and_adds_headers(test: MemoryApp, task: Task[..., An
 
     test.app.add_middleware(Hook(describe))
     handles = enqueue(task)
-    test.drain_sync()
+    test.drain()
     expected = [{"text": text, "seen": f"echo mail acme {text}"} for text in "ab"]
-    assert [handle.result_sync(0) for handle in handles] == expected
+    assert [handle.result(0) for handle in handles] == expected
 
 
 def test_hook_sees_values_instead_of_type_tags(test: MemoryApp) -> None:
     seen: list[object] = []
     test.app.register_type(Fraction, encode=str, decode=Fraction)
     test.app.add_middleware(Hook(lambda request: seen.append(request.arguments)))
-    test.app.task_by_name("split").enqueue_sync(Fraction(1, 3), tenant=UUID(int=1))
+    test.app.task_by_name("split").enqueue(Fraction(1, 3), tenant=UUID(int=1))
     assert seen == [{"*": [Fraction(1, 3)], "tenant": UUID(int=1)}]
 
 
@@ -84,9 +84,9 @@ def test_hooks_keep_the_callers_headers_and_run_in_order(test: MemoryApp, task: 
     test.app.add_middleware(Hook(lambda request: request.headers.update(first=request.headers["own"])))
     test.app.add_middleware(Hook(lambda request: request.headers.update(second=request.headers["first"])))
     with_headers = task.options(headers={"own": "1"})
-    handle = with_headers.enqueue_sync("a")
-    test.drain_sync()
-    assert handle.result_sync(0) == {"text": "a", "own": "1", "first": "1", "second": "1"}
+    handle = with_headers.enqueue("a")
+    test.drain()
+    assert handle.result(0) == {"text": "a", "own": "1", "first": "1", "second": "1"}
     assert with_headers.resolved_options.headers == {"own": "1"}
 
 
@@ -96,7 +96,7 @@ def test_invalid_header_rejects_the_call(test: MemoryApp, task: Task[..., Any], 
     test.app.add_middleware(Hook(lambda request: request.headers.update(invalid)))
     with pytest.raises(InvalidOptionError):
         enqueue(task)
-    assert not test.drain_sync()
+    assert not test.drain()
 
 
 @every_path
@@ -104,19 +104,19 @@ def test_deferred_jobs_are_sent_once_with_the_ids_of_their_handles(
     test: MemoryApp, task: Task[..., Any], deferred: list[Callable[[], None]], enqueue: Enqueue
 ) -> None:
     handles = enqueue(task)
-    assert not test.drain_sync()
+    assert not test.drain()
     for send in deferred:
         send()
-    assert {attempt.job_id for attempt in test.drain_sync()} == {handle.job_id for handle in handles}
-    assert [handle.result_sync(0)["text"] for handle in handles] == ["a", "b"]
+    assert {attempt.job_id for attempt in test.drain()} == {handle.job_id for handle in handles}
+    assert [handle.result(0)["text"] for handle in handles] == ["a", "b"]
     deferred[0]()
-    assert not test.drain_sync()
+    assert not test.drain()
 
 
 def test_deferred_batch_is_one_server_call(
     task: Task[..., Any], deferred: list[Callable[[], None]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    task.enqueue_many_sync([(str(number),) for number in range(50)])
+    task.enqueue_many([(str(number),) for number in range(50)])
     calls: list[Call[Any]] = []
     reply = MemoryServer.reply
     monkeypatch.setattr(MemoryServer, "reply", lambda server, call: calls.append(call) or reply(server, call))  # type: ignore[func-returns-value]
@@ -127,20 +127,20 @@ def test_deferred_batch_is_one_server_call(
 
 def test_deferred_job_is_validated_at_call_time(task: Task[..., Any], deferred: list[Callable[[], None]]) -> None:
     with pytest.raises(InvalidArgumentsError):
-        task.enqueue_sync(7)
+        task.enqueue(7)
     with pytest.raises(PayloadTooLargeError):
-        task.enqueue_sync("x" * 2_000_000)
+        task.enqueue("x" * 2_000_000)
     assert deferred == []
 
 
 def test_deferred_job_survives_an_id_collision(
     test: MemoryApp, task: Task[..., Any], deferred: list[Callable[[], None]]
 ) -> None:
-    handle = task.enqueue_sync("mine")
-    jobs: SyncJobs = test.app.jobs_sync("mail")
+    handle = task.enqueue("mine")
+    jobs: SyncJobs = test.app.jobs("mail")
     jobs.enqueue(task.message("theirs").payload(), job_id=handle.job_id)
     deferred[0]()
-    assert len(test.drain_sync()) == 2
+    assert len(test.drain()) == 2
 
 
 def test_on_commit_option_reaches_the_hook(test: MemoryApp) -> None:
@@ -154,7 +154,7 @@ def test_on_commit_option_reaches_the_hook(test: MemoryApp) -> None:
     def immediate() -> None: ...
 
     for task in (unset, immediate, immediate.options(on_commit=True), unset.options(on_commit=False)):
-        task.enqueue_sync()
+        task.enqueue()
     assert seen == [None, False, True, False]
 
 
@@ -190,12 +190,12 @@ def test_around_send_sets_headers_and_sees_job_ids(
     for send in sends:
         send()
     assert hook.seen == [handle.job_id for handle in handles]
-    test.drain_sync()
-    assert [handle.result_sync() for handle in handles] == [{"text": text, "sent": "yes"} for text in "ab"]
+    test.drain()
+    assert [handle.result() for handle in handles] == [{"text": text, "sent": "yes"} for text in "ab"]
 
 
 def test_around_send_sees_errors_but_cannot_suppress_them(test: MemoryApp, task: Task[..., Any]) -> None:
     test.app.add_middleware(hook := SendHook())
     with pytest.raises(PayloadTooLargeError) as caught:
-        task.enqueue_sync("x" * MAX_PAYLOAD_BYTES)
+        task.enqueue("x" * MAX_PAYLOAD_BYTES)
     assert hook.seen == [caught.value]

@@ -16,40 +16,40 @@ def charge(user_id: int) -> int:
 
 
 @pytest.mark.parametrize("autospec", [None, True])
-def test_patch_replaces_and_restores_enqueue_sync(autospec: bool | None) -> None:
+def test_patch_replaces_and_restores_enqueue(autospec: bool | None) -> None:
     app.backend.sent.clear()
-    with mock.patch(f"{__name__}.charge.enqueue_sync", autospec=autospec) as enqueue:
-        charge.enqueue_sync(1)
-        charge.options(delay=5).enqueue_sync(2)
+    with mock.patch(f"{__name__}.charge.enqueue", autospec=autospec) as enqueue:
+        charge.enqueue(1)
+        charge.options(delay=5).enqueue(2)
     assert (enqueue.call_args_list, app.backend.sent) == ([mock.call(1), mock.call(2)], [])
 
-    charge.enqueue_sync(3)
+    charge.enqueue(3)
     assert len(app.backend.sent) == 1
 
 
 async def test_patch_object_replaces_enqueue_with_an_async_mock() -> None:
-    with mock.patch.object(charge, "enqueue") as enqueue:
-        await charge.enqueue(1)
+    with mock.patch.object(charge, "aenqueue") as enqueue:
+        await charge.aenqueue(1)
     enqueue.assert_awaited_once_with(1)
 
 
 async def test_autospec_of_a_whole_task_has_its_methods_and_no_others() -> None:
     with mock.patch(f"{__name__}.charge", autospec=True) as task:
-        charge.enqueue_sync(1)
-        await charge.enqueue(2)
-        charge.options(lane=1).enqueue_sync(3)
-    task.enqueue_sync.assert_called_once_with(1)
-    task.enqueue.assert_awaited_once_with(2)
-    task.options.return_value.enqueue_sync.assert_called_once_with(3)
+        charge.enqueue(1)
+        await charge.aenqueue(2)
+        charge.options(lane=1).enqueue(3)
+    task.enqueue.assert_called_once_with(1)
+    task.aenqueue.assert_awaited_once_with(2)
+    task.options.return_value.enqueue.assert_called_once_with(3)
     assert not hasattr(task, "enqueue_later")
 
 
 def test_monkeypatch_does_not_affect_options_after_undo(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[Any] = []
     with monkeypatch.context() as patch:
-        patch.setattr(charge, "enqueue_sync", calls.append)
-        charge.enqueue_sync(1)
-    charge.options(lane="acme").enqueue_sync(2)
+        patch.setattr(charge, "enqueue", calls.append)
+        charge.enqueue(1)
+    charge.options(lane="acme").enqueue(2)
 
     assert calls == [1]
     assert app.backend.sent[-1].options.lane == "acme"

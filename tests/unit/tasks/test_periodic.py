@@ -208,7 +208,7 @@ def test_rejects_task_in_place_of_message(app: EchoMQ) -> None:
     def send_mail(user_id: int) -> None: ...
 
     with pytest.raises(InvalidOptionError) as exc_info:
-        app.schedule_sync("x", send_mail, cron="@daily")  # type: ignore[arg-type]
+        app.schedule("x", send_mail, cron="@daily")  # type: ignore[arg-type]
     assert "`send_mail.message(...)`" in exc_info.value.expected
     with pytest.raises(InvalidOptionError, match=r"the result of `task\.message"):
         build_schedule("x", "send_mail", Every.from_ms(1))  # type: ignore[arg-type]

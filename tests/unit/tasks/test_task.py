@@ -27,7 +27,7 @@ async def test_enqueue() -> None:
     app = make_app()
     task = app.task(name="welcome", queue="mail")(welcome)
 
-    assert await task.enqueue(42) == JobHandle(JOB_ID, task.definition)
+    assert await task.aenqueue(42) == JobHandle(JOB_ID, task.definition)
     [message] = app.backend.sent
     assert (message.definition, message.options) == (task.definition, ResolvedOptions())
     assert message.payload() == b'{"task":"welcome","args":{"user_id":42}}'
@@ -37,7 +37,7 @@ def test_enqueue_sync() -> None:
     app = make_app()
     task = app.task(name="welcome")(welcome)
 
-    assert task.enqueue_sync(user_id=42, subject="a") == JobHandle(JOB_ID, task.definition)
+    assert task.enqueue(user_id=42, subject="a") == JobHandle(JOB_ID, task.definition)
     assert app.backend.sent[0].payload() == b'{"task":"welcome","args":{"user_id":42,"subject":"a"}}'
 
 
@@ -45,20 +45,20 @@ async def test_invalid_arguments_raise_on_await_and_send_nothing() -> None:
     app = make_app()
     task: Task[..., str] = app.task(welcome)
 
-    coroutine = task.enqueue("x")
+    coroutine = task.aenqueue("x")
     with pytest.raises(InvalidArgumentsError):
         await coroutine
     with pytest.raises(InvalidArgumentsError):
-        task.enqueue_sync("x")
+        task.enqueue("x")
     assert app.backend.sent == []
 
 
 async def test_unawaited_coroutine_warning_names_the_public_method() -> None:
     task = make_app().task(welcome)
     coroutines: list[tuple[Coroutine[Any, Any, object], str]] = [
-        (task.enqueue(42), "Task.enqueue"),
-        (task.enqueue_many([(42,)]), "Task.enqueue_many"),
-        (Context.progress(cast("Context", None), 0.5), "Context.progress"),
+        (task.aenqueue(42), "Task.aenqueue"),
+        (task.aenqueue_many([(42,)]), "Task.aenqueue_many"),
+        (Context.aprogress(cast("Context", None), 0.5), "Context.aprogress"),
     ]
     for coroutine, name in coroutines:
         assert cast("CoroutineType[Any, Any, object]", coroutine).__qualname__ == name
@@ -112,10 +112,10 @@ async def test_options_apply_to_the_copy_only(options: Any, expected: ResolvedOp
     task: Task[..., str] = app.task(welcome)
 
     configured = task.options(**options)
-    await configured.enqueue(42)
-    configured.enqueue_sync(42)
-    task.enqueue_many_sync([configured.message(42)])
-    await task.enqueue(42)
+    await configured.aenqueue(42)
+    configured.enqueue(42)
+    task.enqueue_many([configured.message(42)])
+    await task.aenqueue(42)
     assert [message.options for message in app.backend.sent] == [expected] * 3 + [ResolvedOptions()]
 
 
@@ -125,8 +125,8 @@ async def test_options_apply_to_enqueue_many(options: Any) -> None:
     task: Task[..., str] = app.task(welcome)
 
     configured = task.options(**options)
-    await configured.enqueue_many([(42,), (43,)])
-    configured.enqueue_many_sync([(44,)])
+    await configured.aenqueue_many([(42,), (43,)])
+    configured.enqueue_many([(44,)])
     assert [message.options for message in app.backend.sent] == [configured.message(42).options] * 3
 
 
@@ -191,7 +191,7 @@ def test_parameters_can_share_names_with_options() -> None:
         ({"delay": -1}, InvalidOptionError, "delay"),
         ({"at": 5}, InvalidOptionError, "at"),
         ({"delay": 1, "at": datetime(2030, 1, 1, tzinfo=UTC)}, InvalidOptionError, "omitted when `delay` is set"),
-        ({"job_id": "x"}, InvalidIdError, r"`app\.jobs_sync\(queue\)\.mint\(\)`"),
+        ({"job_id": "x"}, InvalidIdError, r"`app\.jobs\(queue\)\.mint\(\)`"),
         ({"lame": "acme"}, InvalidOptionError, "Did you mean `lane`"),
         ({"queue": "a b"}, InvalidNameError, "queue name"),
         ({"backoff": 1}, InvalidOptionError, r"`@app\.task\(backoff="),
@@ -212,7 +212,7 @@ def test_option_passed_as_argument_points_to_options() -> None:
     app = make_app()
     task: Task[..., str] = app.task(welcome)
     with pytest.raises(InvalidArgumentsError, match=r"\.options\(lane="):
-        task.enqueue_sync(42, lane="acme")
+        task.enqueue(42, lane="acme")
     assert app.backend.sent == []
 
 
@@ -221,12 +221,12 @@ async def test_enqueue_many_validates_all_items_before_sending() -> None:
     task: Task[..., str] = app.task(welcome)
 
     with pytest.raises(InvalidArgumentsError, match="in item 2: Expected `int`") as exc_info:
-        await task.enqueue_many([(1,), (2, "a"), ("x",)])
+        await task.aenqueue_many([(1,), (2, "a"), ("x",)])
     assert (exc_info.value.index, exc_info.value.parameter) == (2, "user_id")
     assert app.backend.sent == []
 
     items: list[Any] = [(1,), (2, "a"), task.options(lane="acme").message(3)]
-    handles = await task.options(delay=1).enqueue_many(iter(items))
+    handles = await task.options(delay=1).aenqueue_many(iter(items))
     assert [handle.job_id for handle in handles] == [JOB_ID] * 3
     assert [(message.arguments, message.options) for message in app.backend.sent] == [
         (b'{"user_id":1}', ResolvedOptions(delay_ms=1_000)),
@@ -240,8 +240,8 @@ def test_enqueue_many_rejects_shared_job_id() -> None:
     task: Task[..., str] = app.task(welcome)
 
     with pytest.raises(InvalidOptionError, match="job_id must be unset"):
-        task.options(job_id=OTHER_ID).enqueue_many_sync([(1,), (2,)])
-    task.enqueue_many_sync([task.options(job_id=OTHER_ID).message(1), (2,)])
+        task.options(job_id=OTHER_ID).enqueue_many([(1,), (2,)])
+    task.enqueue_many([task.options(job_id=OTHER_ID).message(1), (2,)])
     assert [message.options.job_id for message in app.backend.sent] == [OTHER_ID, None]
 
 
@@ -257,7 +257,7 @@ def test_enqueue_many_rejects_shared_job_id() -> None:
 def test_enqueue_many_reports_index_of_invalid_item(item: Any, expected: str) -> None:
     task: Task[..., str] = make_app().task(welcome)
     with pytest.raises(InvalidArgumentsError, match=expected) as exc_info:
-        task.enqueue_many_sync([(1,), item])
+        task.enqueue_many([(1,), item])
     assert exc_info.value.index == 1
 
 
@@ -265,7 +265,7 @@ def test_enqueue_many_reports_index_of_invalid_item(item: Any, expected: str) ->
 def test_enqueue_many_rejects_non_iterable(items: Any) -> None:
     task: Task[..., str] = make_app().task(welcome)
     with pytest.raises(InvalidArgumentsError, match=f"expects an iterable .*, got {type(items).__name__}"):
-        task.enqueue_many_sync(items)
+        task.enqueue_many(items)
 
 
 def test_enqueue_many_rejects_message_of_another_task() -> None:
@@ -273,7 +273,7 @@ def test_enqueue_many_rejects_message_of_another_task() -> None:
     task: Task[..., str] = app.task(welcome)
     other: Task[..., None] = app.task(takes_lane)
     with pytest.raises(InvalidArgumentsError, match=f"belongs to task {__name__}.takes_lane"):
-        task.enqueue_many_sync([other.message("x")])  # type: ignore[list-item]
+        task.enqueue_many([other.message("x")])  # type: ignore[list-item]
 
 
 def test_decorator_with_options_is_reusable() -> None:
@@ -289,13 +289,13 @@ def test_decorator_with_options_is_reusable() -> None:
 
 
 def test_handle_decodes_result() -> None:
-    handle: JobHandle[str] = make_app().task(welcome).enqueue_sync(1)
+    handle: JobHandle[str] = make_app().task(welcome).enqueue(1)
     assert handle.decode(b'"welcome 1"') == "welcome 1"
 
 
 @pytest.mark.parametrize("method", ["delay", "apply_async"])
 def test_celery_method_suggests_enqueue(method: str) -> None:
-    with pytest.raises(AttributeError, match="enqueue_sync"):
+    with pytest.raises(AttributeError, match="enqueue"):
         getattr(make_app().task(welcome), method)
 
 
@@ -306,17 +306,17 @@ def test_celery_option_suggests_replacement(option: str, replacement: str) -> No
         make_app().task(**options)(welcome)
 
 
-@pytest.mark.parametrize(("name", "replacement"), [("get", "result_sync"), ("id", "job_id")])
+@pytest.mark.parametrize(("name", "replacement"), [("get", "result"), ("id", "job_id")])
 def test_celery_result_attribute_suggests_replacement(name: str, replacement: str) -> None:
     with pytest.raises(AttributeError, match=replacement):
-        getattr(make_app().task(welcome).enqueue_sync(1), name)
+        getattr(make_app().task(welcome).enqueue(1), name)
 
 
 @pytest.mark.parametrize("options", [{"delay": 60}, {"queue": "urgent"}, {}])
 def test_calling_a_task_with_options_does_not_run_it(options: dict[str, Any]) -> None:
     task: Any = make_app().task(welcome).options(**options)
 
-    with pytest.raises(TypeError, match="enqueue_sync"):
+    with pytest.raises(TypeError, match="enqueue"):
         task(1)
 
 

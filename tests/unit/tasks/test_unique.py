@@ -63,11 +63,11 @@ def test_keys_are_scoped_by_task_lane_and_queue(app: EchoMQ, test: MemoryApp) ->
     def other(number: int) -> None: ...
 
     tasks = [one, other, one.options(lane="a"), one.options(lane="b"), one.options(queue="q")]
-    first = [task.options(unique_key=7).enqueue_sync(1) for task in tasks]
-    second = [task.options(unique_key="7").enqueue_sync(2) for task in tasks]
+    first = [task.options(unique_key=7).enqueue(1) for task in tasks]
+    second = [task.options(unique_key="7").enqueue(2) for task in tasks]
     assert [job.is_new for job in first + second] == [True] * 5 + [False] * 5
     assert first == second
-    assert one.options(unique_key=7).options(unique=False).enqueue_sync(1).is_new
+    assert one.options(unique_key=7).options(unique=False).enqueue(1).is_new
     test.assert_enqueued_once(other.options(unique_key=7))
     test.assert_not_enqueued(other.options(unique_key=8))
     test.assert_not_enqueued(other.options(unique=False))
@@ -81,13 +81,13 @@ def test_duplicate_during_an_attempt_that_fails(app: EchoMQ, test: MemoryApp, un
     def work(ctx: Context) -> None:
         attempts.append(ctx.job_id)
         if len(attempts) == 1:
-            work.enqueue_sync()
+            work.enqueue()
             raise OSError
 
-    job = work.enqueue_sync()
-    test.run_for_sync(60, raise_errors=False)
+    job = work.enqueue()
+    test.run_for(60, raise_errors=False)
     assert (len(attempts), attempts.count(job.job_id)) == (runs, 2)
-    assert work.enqueue_sync().is_new
+    assert work.enqueue().is_new
 
 
 def test_period_throttles_completed_jobs_but_not_dead_or_cancelled_ones(app: EchoMQ, test: MemoryApp) -> None:
@@ -97,14 +97,14 @@ def test_period_throttles_completed_jobs_but_not_dead_or_cancelled_ones(app: Ech
             raise Fail("empty")
         return text
 
-    alert.enqueue_sync("a", "cancelled").cancel_sync()
-    alert.enqueue_sync("a", "")
-    test.drain_sync(raise_errors=False)
-    alert.enqueue_sync("a", "first")
-    test.run_for_sync(59)
-    assert alert.enqueue_sync("a", "second").result_sync() == "first"
-    test.run_for_sync(2)
-    assert alert.enqueue_sync("a", "third").is_new
+    alert.enqueue("a", "cancelled").cancel()
+    alert.enqueue("a", "")
+    test.drain(raise_errors=False)
+    alert.enqueue("a", "first")
+    test.run_for(59)
+    assert alert.enqueue("a", "second").result() == "first"
+    test.run_for(2)
+    assert alert.enqueue("a", "third").is_new
 
 
 def test_debounce_runs_the_latest_arguments_by_max_delay(app: EchoMQ, test: MemoryApp) -> None:
@@ -115,12 +115,12 @@ def test_debounce_runs_the_latest_arguments_by_max_delay(app: EchoMQ, test: Memo
         saved.append(version)
 
     for version in range(6):
-        save.enqueue_sync(version)
-        test.run_for_sync(3)
+        save.enqueue(version)
+        test.run_for(3)
     assert saved == [3]
-    status = save.handle(test.assert_enqueued_once(save).job_id).status_sync()
+    status = save.handle(test.assert_enqueued_once(save).job_id).status()
     assert (status.duplicates, [reason.code for reason in status.reasons]) == (1, ["delayed", "debounced"])
-    test.run_for_sync(2)
+    test.run_for(2)
     assert saved == [3, 5]
 
 
@@ -128,13 +128,13 @@ async def test_enqueue_many_drops_duplicates_among_its_items(app: EchoMQ, test: 
     @app.task(unique=True)
     def work(number: int) -> None: ...
 
-    existing = await work.enqueue(1)
-    jobs = await work.enqueue_many([(1,), (2,), (2,)])
-    jobs += await work.enqueue_many([work.options(delay=5).message(2), work.options(unique=False).message(2)])
+    existing = await work.aenqueue(1)
+    jobs = await work.aenqueue_many([(1,), (2,), (2,)])
+    jobs += await work.aenqueue_many([work.options(delay=5).message(2), work.options(unique=False).message(2)])
     assert [job.is_new for job in jobs] == [False, True, False, False, True]
     assert jobs[:4] == [existing, jobs[1], jobs[1], jobs[1]]
     assert len(test.enqueued(work)) == 3
-    status = await jobs[1].status()
+    status = await jobs[1].astatus()
     assert (status.duplicates, status.reasons[-1].code) == (2, "unique")
 
 
@@ -151,13 +151,13 @@ def test_deferred_duplicate_switches_to_the_existing_job(app: EchoMQ, test: Memo
     def work() -> int:
         return 1
 
-    first, second = work.enqueue_sync(), work.enqueue_sync()
+    first, second = work.enqueue(), work.enqueue()
     for send in pending:
         send()
     assert (first.is_new, second.is_new, second) == (True, False, first)
-    assert first.status_sync().duplicates == 1
-    test.drain_sync()
-    assert second.result_sync() == 1
+    assert first.status().duplicates == 1
+    test.drain()
+    assert second.result() == 1
 
 
 def test_schedule_skips_ticks_while_the_key_is_held_and_continues(app: EchoMQ) -> None:
@@ -169,14 +169,14 @@ def test_schedule_skips_ticks_while_the_key_is_held_and_continues(app: EchoMQ) -
         runs.append(1)
 
     with memory_app(app) as test:
-        manual = refresh.options(delay=5.5).enqueue_sync()
-        assert app.schedules_sync("default").run_now("refresh") == Duplicate(manual.job_id)
-        test.run_for_sync(5)
+        manual = refresh.options(delay=5.5).enqueue()
+        assert app.schedules("default").run_now("refresh") == Duplicate(manual.job_id)
+        test.run_for(5)
         assert runs == []
-        test.run_for_sync(3)
+        test.run_for(3)
         assert len(runs) == 4
-        app.schedules_sync("default").run_now("refresh")
-        assert not refresh.enqueue_sync().is_new
+        app.schedules("default").run_now("refresh")
+        assert not refresh.enqueue().is_new
 
 
 @pytest.mark.parametrize(
@@ -208,8 +208,8 @@ def test_invalid_options_are_rejected_before_anything_is_enqueued(app: EchoMQ, t
         lambda: task.options(unique_key=""),
         lambda: task.options(unique_key=1.5),
         lambda: task.options(unique_key="key", unique=False),
-        lambda: task.options(unique_key="key").enqueue_many_sync([(1,), (2,)]),
-        lambda: task.enqueue_many_sync([(1,), task.options(unique=Unique(by=["ctx"])).message(2)]),
+        lambda: task.options(unique_key="key").enqueue_many([(1,), (2,)]),
+        lambda: task.enqueue_many([(1,), task.options(unique=Unique(by=["ctx"])).message(2)]),
     ]
     for mistake in mistakes:
         with pytest.raises(InvalidOptionError):

@@ -242,7 +242,7 @@ def test_oversized_workflow_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_empty_workflow_cannot_be_enqueued() -> None:
     with pytest.raises(InvalidWorkflowError):
-        group().enqueue_sync()
+        group().enqueue()
 
 
 @pytest.mark.parametrize("args", [(), ("a",), (1, "a"), (1, 2, 3)])

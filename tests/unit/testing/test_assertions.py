@@ -38,10 +38,10 @@ def test() -> Iterator[MemoryApp]:
 
 
 def test_enqueued_lists_jobs_oldest_first(test: MemoryApp) -> None:
-    welcome.options(lane="acme").enqueue_sync(1)
-    welcome.options(delay=60).enqueue_sync(2)
-    goodbye.enqueue_sync(["ada"])
-    welcome.options(lane="bolt").enqueue_sync(3, loud=True)
+    welcome.options(lane="acme").enqueue(1)
+    welcome.options(delay=60).enqueue(2)
+    goodbye.enqueue(["ada"])
+    welcome.options(lane="bolt").enqueue(3, loud=True)
     found = test.enqueued(welcome)
     assert [job.arguments for job in found] == [{"user_id": 1}, {"user_id": 2}, {"user_id": 3, "loud": True}]
     assert [job.lane for job in found] == ["acme", None, "bolt"]
@@ -51,13 +51,13 @@ def test_enqueued_lists_jobs_oldest_first(test: MemoryApp) -> None:
 
 
 def test_enqueued_pages_through_a_large_queue(test: MemoryApp) -> None:
-    welcome.enqueue_many_sync([(number,) for number in range(2500)])
+    welcome.enqueue_many([(number,) for number in range(2500)])
     assert [job.arguments["user_id"] for job in test.enqueued(welcome)] == list(range(2500))
 
 
 class TestAssertEnqueued:
     def test_matches_positional_and_keyword_arguments(self, test: MemoryApp) -> None:
-        welcome.enqueue_sync(1, loud=True)
+        welcome.enqueue(1, loud=True)
         assert len(test.assert_enqueued(welcome, 1, loud=True)) == 1
         test.assert_enqueued(welcome, user_id=1, loud=True)
         test.assert_enqueued(welcome)
@@ -67,14 +67,12 @@ class TestAssertEnqueued:
         test.assert_not_enqueued(goodbye)
 
     def test_omitted_argument_matches_its_default(self, test: MemoryApp) -> None:
-        welcome.enqueue_sync(1)
+        welcome.enqueue(1)
         test.assert_enqueued(welcome, 1, loud=False)
         test.assert_not_enqueued(welcome, 1, loud=True)
 
     def test_matches_only_the_given_options(self, test: MemoryApp) -> None:
-        job_id = (
-            welcome.options(lane="acme", delay=60, max_attempts=4, timeout=5, headers={"a": "b"}).enqueue_sync(1).job_id
-        )
+        job_id = welcome.options(lane="acme", delay=60, max_attempts=4, timeout=5, headers={"a": "b"}).enqueue(1).job_id
         test.assert_enqueued(
             welcome.options(lane="acme", delay=60, max_attempts=4, timeout=5, headers={"a": "b"}, job_id=job_id), 1
         )
@@ -95,14 +93,14 @@ class TestAssertEnqueued:
             test.assert_not_enqueued(welcome.options(**options), 1)
 
     def test_delay_is_measured_from_creation_or_from_now(self, test: MemoryApp) -> None:
-        welcome.options(delay=60).enqueue_sync(1)
+        welcome.options(delay=60).enqueue(1)
         test.clock.advance(20)
         test.assert_enqueued(welcome.options(delay=60))
         test.assert_enqueued(welcome.options(delay=40))
         test.assert_not_enqueued(welcome.options(delay=50))
 
     def test_number_of_matches(self, test: MemoryApp) -> None:
-        welcome.enqueue_many_sync([(1,), (1,), (2,)])
+        welcome.enqueue_many([(1,), (1,), (2,)])
         assert len(test.assert_enqueued(welcome, 1)) == 2
         assert len(test.assert_enqueued(welcome)) == 3
         assert test.assert_enqueued_once(welcome, 2).arguments == {"user_id": 2}
@@ -112,9 +110,9 @@ class TestAssertEnqueued:
             test.assert_not_enqueued(welcome, 2)
 
     def test_failure_lists_the_enqueued_jobs(self, test: MemoryApp) -> None:
-        welcome.options(lane="acme").enqueue_sync(41)
-        goodbye.options(delay=60).enqueue_sync(["ada"])
-        test.app.jobs_sync("mail").enqueue(b"???")
+        welcome.options(lane="acme").enqueue(41)
+        goodbye.options(delay=60).enqueue(["ada"])
+        test.app.jobs("mail").enqueue(b"???")
         with pytest.raises(AssertionError) as exc_info:
             test.assert_enqueued(welcome.options(lane="acme"), 42)
         first, *listing = str(exc_info.value).splitlines()
@@ -128,7 +126,7 @@ class TestAssertEnqueued:
     def test_failure_handles_empty_and_long_listings(self, test: MemoryApp) -> None:
         with pytest.raises(AssertionError, match=r"Enqueued jobs:\n  none "):
             test.assert_enqueued(goodbye)
-        welcome.enqueue_many_sync([(number,) for number in range(30)])
+        welcome.enqueue_many([(number,) for number in range(30)])
         with pytest.raises(AssertionError, match=r"\n  welcome\(user_id=19\)\n  and 10 more$"):
             test.assert_enqueued(goodbye)
 
@@ -141,16 +139,16 @@ class TestAssertEnqueued:
             test.assert_enqueued(welcome.options(delay=-1))
 
     def test_matches_var_kwargs(self, test: MemoryApp) -> None:
-        takes_kwargs.enqueue_sync(lane="fast", color="red")
+        takes_kwargs.enqueue(lane="fast", color="red")
         test.assert_enqueued(takes_kwargs, lane="fast", color="red")
         test.assert_not_enqueued(takes_kwargs, lane="fast", color="blue")
 
     def test_parameters_can_share_names_with_options(self, test: MemoryApp) -> None:
-        takes_option_names.enqueue_sync("fast", NOON)
+        takes_option_names.enqueue("fast", NOON)
         test.assert_enqueued(takes_option_names, lane="fast", delay=NOON)
         test.assert_not_enqueued(takes_option_names, lane="slow", delay=NOON)
 
     def test_ignores_completed_jobs(self, test: MemoryApp) -> None:
-        welcome.enqueue_sync(1)
-        test.drain_sync()
+        welcome.enqueue(1)
+        test.drain()
         test.assert_not_enqueued(welcome)

@@ -71,11 +71,11 @@ def test_values_are_validated_and_decoded_by_the_item_type(test: MemoryApp) -> N
             item.complete(Point(-item.value.x))
 
     with pytest.raises(InvalidArgumentsError):
-        mirror.enqueue_sync([Point(1)])  # type: ignore[arg-type]
-    job = mirror.enqueue_sync(Point(1))
+        mirror.enqueue([Point(1)])  # type: ignore[arg-type]
+    job = mirror.enqueue(Point(1))
     test.assert_enqueued(mirror, Point(1))
-    test.drain_sync()
-    assert job.result_sync() == Point(-1)
+    test.drain()
+    assert job.result() == Point(-1)
 
 
 def test_results_are_stored_only_if_items_have_a_result_type(test: MemoryApp) -> None:
@@ -97,9 +97,9 @@ def test_drain_fills_batches_across_other_jobs_without_waiting(test: MemoryApp) 
     def other() -> None: ...
 
     for number in range(5):
-        record.enqueue_sync(number)
-        other.enqueue_sync()
-    assert test.drain_sync().outcomes == {AttemptOutcome.COMPLETED: 10}
+        record.enqueue(number)
+        other.enqueue()
+    assert test.drain().outcomes == {AttemptOutcome.COMPLETED: 10}
     assert batches == [[0, 1, 2], [3, 4]]
 
 
@@ -111,8 +111,8 @@ def test_jobs_with_different_timeouts_are_not_batched_together(test: MemoryApp) 
         batches.append((ctx.timeout, len(items)))
 
     for task in (record, record.options(timeout=60), record):
-        task.enqueue_sync(0)
-    test.drain_sync()
+        task.enqueue(0)
+    test.drain()
     assert batches == [(None, 2), (60, 1)]
 
 
@@ -122,10 +122,10 @@ def test_drain_raises_the_exception_of_a_batch_once_and_returns_collected_jobs(t
         raise LookupError
 
     collected = test.app.batch_task(valid)
-    collected.enqueue_sync(0)
-    broken.enqueue_many_sync([(1,), (2,)])
+    collected.enqueue(0)
+    broken.enqueue_many([(1,), (2,)])
     with pytest.raises(LookupError) as raised:
-        test.drain_sync()
+        test.drain()
     assert len(raised.value.__notes__) == 1
     assert (len(test.enqueued(broken)), len(test.enqueued(collected))) == (2, 1)
 
@@ -139,9 +139,9 @@ def test_workflow_steps_run_in_batches_and_pass_on_their_results(test: MemoryApp
         for item in items:
             item.complete(2 * item.value)
 
-    handle = group(double.step(number) | double.step() for number in (1, 2, 3)).enqueue_sync()
-    test.drain_sync()
-    assert (handle.result_sync(), sizes) == ([4, 8, 12], [3, 3])
+    handle = group(double.step(number) | double.step() for number in (1, 2, 3)).enqueue()
+    test.drain()
+    assert (handle.result(), sizes) == ([4, 8, 12], [3, 3])
 
 
 def test_rate_limited_batch_returns_its_jobs_without_using_an_attempt(test: MemoryApp) -> None:
@@ -154,8 +154,8 @@ def test_rate_limited_batch_returns_its_jobs_without_using_an_attempt(test: Memo
             items[0].complete()
             raise RateLimited(30)
 
-    send.options(lane="acme").enqueue_many_sync([(1,), (2,), (2,), (3,)])
-    test.drain_sync()
+    send.options(lane="acme").enqueue_many([(1,), (2,), (2,), (3,)])
+    test.drain()
     assert calls == [[1, 2, 3]]
-    test.run_for_sync(31)
+    test.run_for(31)
     assert calls == [[1, 2, 3], [2, 3]]

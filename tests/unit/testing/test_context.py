@@ -21,16 +21,16 @@ async def test_records_progress_logs_and_checkpoints() -> None:
     job = FakeJob(checkpoint=initial)
     ctx = job.context
     assert ctx.checkpoint_value == [1], job
-    await ctx.progress(0.5, "half")
-    ctx.progress_sync(message="more")
-    await ctx.log("one")
-    ctx.log_sync("two")
-    await ctx.checkpoint({"row": (1, 2)})
+    await ctx.aprogress(0.5, "half")
+    ctx.progress(message="more")
+    await ctx.alog("one")
+    ctx.log("two")
+    await ctx.acheckpoint({"row": (1, 2)})
     assert job.progress_updates == [(0.5, "half"), (None, "more")]
     assert job.logs == ["one", "two"]
     saved: object = ctx.checkpoint_value
     assert saved == {"row": [1, 2]}, "checkpoints are converted to JSON values"
-    ctx.checkpoint_sync(3)
+    ctx.checkpoint(3)
     assert job.checkpoint == 3
 
 
@@ -61,13 +61,13 @@ def test_provides_lifespan_resources() -> None:
 def test_validates_reports_like_a_worker() -> None:
     ctx = FakeJob().context
     with pytest.raises(InvalidOptionError, match="0 to 1"):
-        ctx.progress_sync(2)
+        ctx.progress(2)
     with pytest.raises(InvalidOptionError, match="`message=`"):
-        ctx.progress_sync("half")  # type: ignore[arg-type]
+        ctx.progress("half")  # type: ignore[arg-type]
     with pytest.raises(InvalidOptionError, match="JSON"):
-        ctx.checkpoint_sync(object())
+        ctx.checkpoint(object())
     with pytest.raises(InvalidOptionError, match="a str"):
-        ctx.log_sync(5)  # type: ignore[arg-type]
+        ctx.log(5)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -86,6 +86,6 @@ def test_control_flow_methods_raise(decide: "object", expected: type[BaseExcepti
 
 def test_instances_are_independent() -> None:
     one, other = FakeJob(), FakeJob()
-    one.context.log_sync("line")
+    one.context.log("line")
     assert other.logs == []
     assert isinstance(one.context, Context)

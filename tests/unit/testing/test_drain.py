@@ -36,7 +36,7 @@ def test() -> Iterator[MemoryApp]:
 
 
 def drain_outcomes(test: MemoryApp, *, raise_errors: bool = True) -> list[AttemptOutcome]:
-    return [attempt.outcome for attempt in test.drain_sync(raise_errors=raise_errors)]
+    return [attempt.outcome for attempt in test.drain(raise_errors=raise_errors)]
 
 
 class TestOutcomes:
@@ -45,14 +45,14 @@ class TestOutcomes:
         async def broken(word: str) -> None:
             raise LookupError(word)
 
-        handle = broken.enqueue_sync("why")
+        handle = broken.enqueue("why")
         with pytest.raises(LookupError, match="why") as exc_info:
-            test.drain_sync()
+            test.drain()
         assert exc_info.traceback[-1].name == "broken"
         assert exc_info.value.__notes__ == [
             f"echomq: broken {handle.job_id} attempt 1: retried (next attempt in 5s): LookupError: why"
         ]
-        assert handle.status_sync().state is JobState.SCHEDULED
+        assert handle.status().state is JobState.SCHEDULED
         test.assert_enqueued(broken.options(delay=5), "why")
 
     def test_errors_are_reported_when_not_raised(self, test: MemoryApp) -> None:
@@ -60,8 +60,8 @@ class TestOutcomes:
         def broken() -> None:
             raise LookupError("why")
 
-        broken.enqueue_sync()
-        report = test.drain_sync(raise_errors=False)
+        broken.enqueue()
+        report = test.drain(raise_errors=False)
         (attempt,) = report
         assert (attempt.outcome, attempt.attempt, attempt.retry_in_ms, attempt.task) == (
             AttemptOutcome.RETRIED,
@@ -84,8 +84,8 @@ class TestOutcomes:
         def broken() -> None:
             raise LookupError
 
-        broken.enqueue_sync()
-        (attempt,) = test.drain_sync(raise_errors=False)
+        broken.enqueue()
+        (attempt,) = test.drain(raise_errors=False)
         assert attempt.retry_in_ms == 1000
 
     def test_snooze_retry_and_fail_are_not_errors(self, test: MemoryApp) -> None:
@@ -99,8 +99,8 @@ class TestOutcomes:
                 case _:
                     ctx.fail("no use")
 
-        handles = [decide.enqueue_sync(action) for action in ("snooze", "retry", "fail")]
-        report = test.drain_sync()
+        handles = [decide.enqueue(action) for action in ("snooze", "retry", "fail")]
+        report = test.drain()
         assert [(attempt.outcome, attempt.retry_in_ms) for attempt in report] == [
             (AttemptOutcome.DEFERRED, 60_000),
             (AttemptOutcome.RETRIED, 30_000),
@@ -108,7 +108,7 @@ class TestOutcomes:
         ]
         assert report.errors == ()
         with pytest.raises(JobFailedError, match="no use"):
-            handles[2].result_sync(timeout=0)
+            handles[2].result(timeout=0)
 
     def test_stops_after_an_error_and_next_drain_resumes(self, test: MemoryApp) -> None:
         @test.app.task(max_attempts=1)
@@ -116,10 +116,10 @@ class TestOutcomes:
             if fails:
                 raise LookupError
 
-        maybe_fail.enqueue_sync(fails=True)
-        maybe_fail.enqueue_sync(fails=False)
+        maybe_fail.enqueue(fails=True)
+        maybe_fail.enqueue(fails=False)
         with pytest.raises(LookupError):
-            test.drain_sync()
+            test.drain()
         assert len(test.enqueued(maybe_fail)) == 1
         assert drain_outcomes(test) == [AttemptOutcome.COMPLETED]
 
@@ -131,9 +131,9 @@ class TestOutcomes:
             await barrier.wait()
             raise LookupError
 
-        broken.enqueue_many_sync([(), ()])
+        broken.enqueue_many([(), ()])
         with pytest.raises(BaseExceptionGroup, match="2 jobs failed") as exc_info:
-            test.drain_sync(options=TWO_SLOTS)
+            test.drain(options=TWO_SLOTS)
         assert [type(error) for error in exc_info.value.exceptions] == [LookupError, LookupError]
 
     def test_unserializable_result_raises(self, test: MemoryApp) -> None:
@@ -141,19 +141,19 @@ class TestOutcomes:
         def unserializable() -> object:
             return object()
 
-        unserializable.enqueue_sync()
+        unserializable.enqueue()
         with pytest.raises(Exception, match="unserializable"):
-            test.drain_sync()
+            test.drain()
 
     def test_invalid_payload_raises_and_is_dead_lettered(self, test: MemoryApp) -> None:
         @test.app.task(name="square")
         def square(number: int) -> int:
             return number * number
 
-        jobs = test.app.jobs_sync("default")
+        jobs = test.app.jobs("default")
         jobs.enqueue(b'{"task":"square","args":{"number":"two"}}')
         with pytest.raises(DecodeError, match="number"):
-            test.drain_sync()
+            test.drain()
         assert jobs.counts()["dead"] == 1
 
     def test_timeout_raises(self, test: MemoryApp) -> None:
@@ -161,28 +161,28 @@ class TestOutcomes:
         async def slow() -> None:
             await asyncio.sleep(60)
 
-        slow.enqueue_sync()
+        slow.enqueue()
         with pytest.raises(TimeoutError, match="timed out"):
-            test.drain_sync()
+            test.drain()
 
     def test_expired_job_is_dead_lettered_without_raising(self, test: MemoryApp) -> None:
         @test.app.task(expires_in=60)
         def late() -> None:
             raise AssertionError("it must not run")
 
-        late.enqueue_sync()
+        late.enqueue()
         test.assert_enqueued(late.options(expires_in=60))
         test.clock.advance(61)
-        (attempt,) = test.drain_sync()
+        (attempt,) = test.drain()
         assert (attempt.outcome, attempt.error) == (AttemptOutcome.DEAD, None)
         assert (attempt.error_text or "").startswith("expired")
 
     def test_job_removed_while_running_is_lost(self, test: MemoryApp) -> None:
         @test.app.task
         def remove(ctx: Context) -> None:
-            assert isinstance(test.app.jobs_sync("default").remove(ctx.job_id), Removed)
+            assert isinstance(test.app.jobs("default").remove(ctx.job_id), Removed)
 
-        remove.enqueue_sync()
+        remove.enqueue()
         assert drain_outcomes(test) == [AttemptOutcome.LOST]
 
     async def test_running_job_can_be_cancelled(self, test: MemoryApp) -> None:
@@ -193,10 +193,10 @@ class TestOutcomes:
             started.set()
             await asyncio.sleep(3600)
 
-        handle = await endless.enqueue()
-        draining = asyncio.create_task(test.drain())
+        handle = await endless.aenqueue()
+        draining = asyncio.create_task(test.adrain())
         await started.wait()
-        assert isinstance(await handle.cancel("enough"), CancelRequested)
+        assert isinstance(await handle.acancel("enough"), CancelRequested)
         (attempt,) = await draining
         assert (attempt.outcome, attempt.error_text) == (AttemptOutcome.DEAD, "cancelled: enough")
 
@@ -213,22 +213,22 @@ class TestExecution:
         def second() -> None:
             calls.append("second")
 
-        first.enqueue_many_sync([(), ()])
-        second.enqueue_many_sync([(), ()])
-        test.drain_sync("two")
+        first.enqueue_many([(), ()])
+        second.enqueue_many([(), ()])
+        test.drain("two")
         assert calls == ["second", "second"]
-        second.enqueue_many_sync([(), ()])
-        test.drain_sync()
+        second.enqueue_many([(), ()])
+        test.drain()
         assert calls[2:] == ["first", "second", "first", "second"]
 
     def test_runs_jobs_enqueued_by_jobs(self, test: MemoryApp) -> None:
         @test.app.task(name="countdown")
         async def countdown(left: int) -> None:
             if left:
-                await countdown.enqueue(left - 1)
+                await countdown.aenqueue(left - 1)
 
-        countdown.enqueue_sync(3)
-        assert len(test.drain_sync()) == 4
+        countdown.enqueue(3)
+        assert len(test.drain()) == 4
 
     def test_rotates_lanes_and_skips_paused_lane(self, test: MemoryApp) -> None:
         calls: list[str | None] = []
@@ -237,11 +237,11 @@ class TestExecution:
         def record_lane(ctx: Context) -> None:
             calls.append(ctx.lane)
 
-        lanes = test.app.lanes_sync("default")
+        lanes = test.app.lanes("default")
         for lane in ("acme", "acme", "bolt", "bolt", "paused"):
-            record_lane.options(lane=lane).enqueue_sync()
+            record_lane.options(lane=lane).enqueue()
         lanes.pause("paused")
-        test.drain_sync()
+        test.drain()
         assert calls == ["acme", "bolt", "acme", "bolt"]
         test.assert_enqueued_once(record_lane.options(lane="paused"))
 
@@ -249,17 +249,17 @@ class TestExecution:
         @test.app.task
         def task() -> None: ...
 
-        test.app.jobs_sync("default").pause()
-        task.enqueue_sync()
+        test.app.jobs("default").pause()
+        task.enqueue()
         assert drain_outcomes(test) == []
-        test.app.jobs_sync("default").resume()
+        test.app.jobs("default").resume()
         assert drain_outcomes(test) == [AttemptOutcome.COMPLETED]
 
     def test_delayed_job_runs_after_clock_advances(self, test: MemoryApp) -> None:
         @test.app.task
         def task() -> None: ...
 
-        task.options(delay=60).enqueue_sync()
+        task.options(delay=60).enqueue()
         assert drain_outcomes(test) == []
         test.clock.advance(60)
         assert drain_outcomes(test) == [AttemptOutcome.COMPLETED]
@@ -269,13 +269,13 @@ class TestExecution:
         def task(ctx: Context) -> int:
             return ctx.attempt
 
-        handle = task.enqueue_sync()
-        claimed = test.app.jobs_sync("default").claim(lease_ms=1000)
+        handle = task.enqueue()
+        claimed = test.app.jobs("default").claim(lease_ms=1000)
         assert isinstance(claimed, Claimed)
         assert drain_outcomes(test) == []
         test.clock.advance(1)
-        test.drain_sync()
-        assert handle.result_sync(timeout=0) == 2
+        test.drain()
+        assert handle.result(timeout=0) == 2
 
     def test_schedules_start_when_memory_app_is_entered(self) -> None:
         app = EchoMQ("unix:///nowhere/at/all.sock")
@@ -288,12 +288,12 @@ class TestExecution:
 
         with memory_app(app, clock=ManualClock(NOON)) as test:
             test.clock.advance(299)
-            test.drain_sync()
+            test.drain()
             assert calls == []
             test.clock.advance(1)
-            test.drain_sync()
+            test.drain()
             assert calls == ["tick"]
-            test.run_for_sync(3000)
+            test.run_for(3000)
             assert len(calls) == 11
 
     def test_run_for_stops_at_each_due_time(self, test: MemoryApp) -> None:
@@ -304,8 +304,8 @@ class TestExecution:
             run_times.append((test.clock.now - NOON).total_seconds())
             raise LookupError
 
-        broken.options(delay=5).enqueue_sync()
-        report = test.run_for_sync(60, raise_errors=False)
+        broken.options(delay=5).enqueue()
+        report = test.run_for(60, raise_errors=False)
         assert run_times == [5, 15, 25]
         assert report.outcomes == {AttemptOutcome.RETRIED: 2, AttemptOutcome.DEAD: 1}
         assert (test.clock.now - NOON).total_seconds() == 60
@@ -318,27 +318,27 @@ class TestExecution:
             threads.append(threading.current_thread())
             return asyncio.run(asyncio.sleep(0, 7))
 
-        handle = sync_task.enqueue_sync()
+        handle = sync_task.enqueue()
         before = set(threading.enumerate())
-        test.drain_sync()
+        test.drain()
         assert threads == [threading.current_thread()]
         assert not set(threading.enumerate()) - before
-        assert handle.result_sync(timeout=0) == 7
+        assert handle.result(timeout=0) == 7
 
     def test_cpu_task_runs_in_test_process(self) -> None:
         with memory_app(cpu_app) as test:
-            handle = compute.enqueue_sync()
-            test.drain_sync()
-            assert handle.result_sync(timeout=0) == os.getpid()
+            handle = compute.enqueue()
+            test.drain()
+            assert handle.result(timeout=0) == os.getpid()
 
     async def test_sync_task_sees_no_event_loop_in_async_test(self, test: MemoryApp) -> None:
         @test.app.task
         def sync_task() -> int:
             return asyncio.run(asyncio.sleep(0, 7))
 
-        handle = await sync_task.enqueue()
-        await test.drain()
-        assert await handle.result(timeout=1) == 7
+        handle = await sync_task.aenqueue()
+        await test.adrain()
+        assert await handle.aresult(timeout=1) == 7
         assert asyncio.current_task() is not None
 
     def test_concurrency_lets_a_job_wait_for_another(self, test: MemoryApp) -> None:
@@ -348,11 +348,11 @@ class TestExecution:
 
         @test.app.task(name="parent")
         async def parent() -> int:
-            return await (await child.enqueue()).result(timeout=10)
+            return await (await child.aenqueue()).aresult(timeout=10)
 
-        handle = parent.enqueue_sync()
-        test.drain_sync(options=TWO_SLOTS)
-        assert handle.result_sync(timeout=0) == 42
+        handle = parent.enqueue()
+        test.drain(options=TWO_SLOTS)
+        assert handle.result(timeout=0) == 42
 
     def test_applies_lifespans_dependencies_and_middleware(self, test: MemoryApp) -> None:
         calls: list[str] = []
@@ -380,9 +380,9 @@ class TestExecution:
             return type(pool).__name__
 
         test.app.add_middleware(Recorder())
-        handle = use.enqueue_sync()
-        test.drain_sync()
-        assert handle.result_sync(timeout=0) == "Pool"
+        handle = use.enqueue()
+        test.drain()
+        assert handle.result(timeout=0) == "Pool"
         assert calls == ["open", "before use", "close"]
 
 
@@ -390,22 +390,22 @@ class TestLimits:
     def test_limit_stops_self_enqueueing_task(self, test: MemoryApp) -> None:
         @test.app.task(name="again")
         async def again() -> None:
-            await again.enqueue()
+            await again.aenqueue()
 
-        again.enqueue_sync()
+        again.enqueue()
         with pytest.raises(DrainLimitError, match="after 5 attempts"):
-            test.drain_sync(limit=5)
+            test.drain(limit=5)
         (job,) = test.enqueued(again)
         assert job.attempts == 1, "the job was claimed and released"
 
     def test_limit_applies_across_run_for(self, test: MemoryApp) -> None:
         @test.app.task(name="again")
         async def again() -> None:
-            await again.options(delay=1).enqueue()
+            await again.options(delay=1).aenqueue()
 
-        again.enqueue_sync()
+        again.enqueue()
         with pytest.raises(DrainLimitError, match="after 5 attempts"):
-            test.run_for_sync(60, limit=5)
+            test.run_for(60, limit=5)
 
     def test_advancing_the_clock_skips_a_frequent_schedule(self, test: MemoryApp) -> None:
         @test.app.every(10)
@@ -413,16 +413,16 @@ class TestLimits:
         def tick() -> None: ...
 
         with pytest.raises(DrainLimitError, match=r"clock\.advance"):
-            test.run_for_sync(timedelta(days=1), limit=5)
-        test.drain_sync()
+            test.run_for(timedelta(days=1), limit=5)
+        test.drain()
         test.clock.advance(timedelta(days=1))
-        assert len(test.drain_sync()) == 1
+        assert len(test.drain()) == 1
 
     async def test_sync_methods_reject_running_loop(self, test: MemoryApp) -> None:
-        with pytest.raises(DrainInLoopError, match="await drain"):
-            test.drain_sync()
+        with pytest.raises(DrainInLoopError, match="await adrain"):
+            test.drain()
         with pytest.raises(DrainInLoopError, match="run_for"):
-            test.run_for_sync(1)
+            test.run_for(1)
 
     async def test_cancelled_drain_releases_running_jobs(self, test: MemoryApp) -> None:
         started = asyncio.Event()
@@ -432,21 +432,21 @@ class TestLimits:
             started.set()
             await asyncio.sleep(3600)
 
-        handle = await endless.enqueue()
-        draining = asyncio.create_task(test.drain())
+        handle = await endless.aenqueue()
+        draining = asyncio.create_task(test.adrain())
         await started.wait()
         draining.cancel()
         with pytest.raises(asyncio.CancelledError):
             await draining
-        assert (await handle.status()).state is JobState.PENDING
+        assert (await handle.astatus()).state is JobState.PENDING
 
     def test_leaves_no_threads(self, test: MemoryApp) -> None:
         @test.app.task
         async def task() -> None: ...
 
-        task.enqueue_sync()
+        task.enqueue()
         before = set(threading.enumerate())
-        test.drain_sync()
+        test.drain()
         assert set(threading.enumerate()) == before
 
     def test_keyboard_interrupt_is_always_raised(self, test: MemoryApp) -> None:
@@ -454,9 +454,9 @@ class TestLimits:
         def interrupted() -> None:
             raise KeyboardInterrupt
 
-        interrupted.enqueue_sync()
+        interrupted.enqueue()
         with pytest.raises(KeyboardInterrupt):
-            test.drain_sync(raise_errors=False)
+            test.drain(raise_errors=False)
 
 
 async def test_worker_falls_back_to_polling_in_memory(test: MemoryApp) -> None:
@@ -467,6 +467,6 @@ async def test_worker_falls_back_to_polling_in_memory(test: MemoryApp) -> None:
         worker.stop()
         return "done"
 
-    handle = await task.enqueue()
+    handle = await task.aenqueue()
     await worker.run()
-    assert await handle.result(timeout=1) == "done"
+    assert await handle.aresult(timeout=1) == "done"

@@ -25,10 +25,10 @@ async def send(ctx: Context, behavior: str = "succeed") -> str:
         case "snooze":
             ctx.snooze(5)
         case "report":
-            await ctx.progress(0.5)
-            await ctx.log("line")
+            await ctx.aprogress(0.5)
+            await ctx.alog("line")
         case "cancel":
-            await app.jobs("mail").cancel(ctx.job_id, reason="secret")
+            await app.ajobs("mail").cancel(ctx.job_id, reason="secret")
             await asyncio.Event().wait()
     return "secret"
 
@@ -41,7 +41,7 @@ def memory() -> Iterator[MemoryApp]:
 
 @pytest.fixture
 def events(memory: MemoryApp) -> Iterator[SyncSubscription]:
-    with app.events_sync("mail", "wide") as subscription:
+    with app.events("mail", "wide") as subscription:
         yield subscription
 
 
@@ -56,8 +56,8 @@ def summary(events: SyncSubscription) -> list[tuple[str, dict[str, str]]]:
 
 
 def test_successful_job_is_enqueued_started_and_completed(memory: MemoryApp, events: SyncSubscription) -> None:
-    job = send.options(lane=7).enqueue_sync()
-    memory.drain_sync()
+    job = send.options(lane=7).enqueue()
+    memory.drain()
     known = {"task": "send", "lane": "7"}
     assert read(events) == [
         QueueEvent("enqueued", "mail", job.job_id, {**known, "state": "pending"}),
@@ -67,11 +67,11 @@ def test_successful_job_is_enqueued_started_and_completed(memory: MemoryApp, eve
 
 
 def test_every_failed_attempt_is_reported_and_the_last_one_is_dead(memory: MemoryApp, events: SyncSubscription) -> None:
-    send.enqueue_sync("raise")
-    memory.drain_sync(raise_errors=False)
+    send.enqueue("raise")
+    memory.drain(raise_errors=False)
     assert summary(events)[1:] == [("started", {}), ("failed", {"state": "scheduled"})]
     memory.clock.advance(60)
-    memory.drain_sync(raise_errors=False)
+    memory.drain(raise_errors=False)
     assert summary(events) == [("started", {}), ("failed", {"state": "dead"}), ("dead", {"reason": "failed"})]
 
 
@@ -84,22 +84,22 @@ def test_every_failed_attempt_is_reported_and_the_last_one_is_dead(memory: Memor
     ],
 )
 def test_outcome_of_an_attempt(memory: MemoryApp, events: SyncSubscription, behavior: str, expected: Any) -> None:
-    send.enqueue_sync(behavior)
-    memory.drain_sync(raise_errors=False)
+    send.enqueue(behavior)
+    memory.drain(raise_errors=False)
     assert summary(events)[2:] == expected
 
 
 def test_expired_job_is_dead_without_an_attempt(memory: MemoryApp, events: SyncSubscription) -> None:
-    send.options(expires_in=1).enqueue_sync()
+    send.options(expires_in=1).enqueue()
     memory.clock.advance(60)
-    memory.drain_sync()
+    memory.drain()
     assert summary(events)[1:] == [("dead", {"reason": "expired"})]
 
 
 def test_waiting_job_is_cancelled_once(events: SyncSubscription) -> None:
-    job = send.options(delay=60).enqueue_sync()
-    job.cancel_sync()
-    job.cancel_sync()
+    job = send.options(delay=60).enqueue()
+    job.cancel()
+    job.cancel()
     assert summary(events) == [("enqueued", {"state": "scheduled"}), ("cancelled", {})]
 
 
@@ -107,18 +107,18 @@ def test_waiting_job_is_cancelled_once(events: SyncSubscription) -> None:
 def test_expired_lease_is_reported(
     memory: MemoryApp, events: SyncSubscription, max_attempts: int, expected: str
 ) -> None:
-    send.options(max_attempts=max_attempts).enqueue_sync()
-    assert isinstance(app.jobs_sync("mail").claim(lease_ms=1000), Claimed)
+    send.options(max_attempts=max_attempts).enqueue()
+    assert isinstance(app.jobs("mail").claim(lease_ms=1000), Claimed)
     memory.clock.advance(60)
-    memory.drain_sync()
+    memory.drain()
     assert summary(events)[1] == (expected, {"reason": "lease_expired"})
 
 
 @pytest.mark.parametrize("queue", ["mail", "wide"])
 def test_every_way_to_enqueue_publishes_each_new_job_once(events: SyncSubscription, queue: str) -> None:
-    task, jobs = send.options(queue=queue), app.jobs_sync(queue)
+    task, jobs = send.options(queue=queue), app.jobs(queue)
     mixed = [task.message(), task.options(delay=5).message(), task.options(lane="a", delay=5).message()]
-    handles = [*task.enqueue_many_sync([task.message()] * 1001), *task.enqueue_many_sync(mixed)]
+    handles = [*task.enqueue_many([task.message()] * 1001), *task.enqueue_many(mixed)]
     ids = [handle.job_id for handle in handles]
     ids += [jobs.enqueue(b"raw").job_id, jobs.enqueue_at(b"raw", at_ms=1).job_id]
     ids += [verdict.job_id for verdict in jobs.enqueue_many([b"raw"] * 8)]
@@ -133,41 +133,41 @@ def test_every_way_to_enqueue_publishes_each_new_job_once(events: SyncSubscripti
 
 
 def test_jobs_of_schedules_are_published(memory: MemoryApp, events: SyncSubscription) -> None:
-    app.schedule_sync("digest", send.message(), every=60)
-    manual = app.schedules_sync("mail").run_now("digest")
+    app.schedule("digest", send.message(), every=60)
+    manual = app.schedules("mail").run_now("digest")
     assert isinstance(manual, Occurrence)
     memory.clock.advance(61)
-    report = memory.drain_sync()
+    report = memory.drain()
     enqueued = {event.job_id: event.fields["schedule"] for event in read(events) if event.type == "enqueued"}
     assert len(report) == 2
     assert enqueued == {attempt.job_id: "digest" for attempt in report}
 
 
 async def test_types_select_events(memory: MemoryApp) -> None:
-    async with app.events("mail", types=[EventType.PROGRESS, "log"]) as events:
-        await send.enqueue("report")
-        await memory.drain()
+    async with app.aevents("mail", types=[EventType.PROGRESS, "log"]) as events:
+        await send.aenqueue("report")
+        await memory.adrain()
         assert [event and event.type for event in [await events.get(0) for _ in range(3)]] == ["progress", "log", None]
 
 
 async def test_full_buffer_drops_the_oldest_events_and_reports_how_many(memory: MemoryApp) -> None:
     gaps: list[EventGap] = []
-    async with app.events("mail", max_buffered=2, on_gap=gaps.append) as events:
-        handles = await send.enqueue_many([send.message()] * 5)
+    async with app.aevents("mail", max_buffered=2, on_gap=gaps.append) as events:
+        handles = await send.aenqueue_many([send.message()] * 5)
         received = [await events.get(0) for _ in range(3)]
     assert [event and event.job_id for event in received] == [handles[3].job_id, handles[4].job_id, None]
     assert gaps == [EventGap("overflow", 3)]
 
 
 async def test_gap_is_logged_by_default(memory: MemoryApp, caplog: pytest.LogCaptureFixture) -> None:
-    async with app.events("mail", max_buffered=1) as events:
-        await send.enqueue_many([send.message()] * 2)
+    async with app.aevents("mail", max_buffered=1) as events:
+        await send.aenqueue_many([send.message()] * 2)
         await events.get()
     assert [(record.name, record.levelname) for record in caplog.records] == [("echomq.events", "WARNING")]
 
 
 async def test_closing_ends_the_iteration(memory: MemoryApp) -> None:
-    subscription = app.events("mail")
+    subscription = app.aevents("mail")
 
     async def collect() -> list[QueueEvent]:
         return [event async for event in subscription]
@@ -192,8 +192,8 @@ def test_invalid_settings_are_rejected() -> None:
     for call in (
         lambda: EchoMQ(environ={"ECHOMQ_EVENTS": "maybe"}),
         lambda: EchoMQ(events="yes"),  # type: ignore[arg-type]
-        app.events,
-        lambda: app.events("mail", max_buffered=0),
+        app.aevents,
+        lambda: app.aevents("mail", max_buffered=0),
     ):
         with pytest.raises(InvalidOptionError):
             call()

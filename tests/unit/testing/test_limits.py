@@ -29,7 +29,7 @@ def redeclare(app: EchoMQ, **limits: Any) -> None:
     """Act as a new deployment of the application."""
     app.session_manager.declared_limits.clear()
     app.limits("default", **limits)
-    app.store_limits_sync("default")
+    app.store_limits("default")
 
 
 @pytest.mark.parametrize(("text", "most"), [("3/m", 3), ("20/s", 20), ("70/s", 70), ("6/m burst 4", 9)])
@@ -38,8 +38,8 @@ def test_no_period_exceeds_the_rate_and_nearly_all_of_it_is_used(text: str, most
     with memory_app() as test:
         test.app.limits("default", rate=text)
         record, starts = recorder(test)
-        record.enqueue_many_sync([("",)] * (3 * most))
-        test.run_for_sync(2 * rate.period_ms / 1000)
+        record.enqueue_many([("",)] * (3 * most))
+        test.run_for(2 * rate.period_ms / 1000)
     times = [at_ms for _, at_ms in starts]
     assert max(sum(first <= at_ms < first + rate.period_ms for at_ms in times) for first in times) == most
     assert len(times) >= 0.95 * 2 * rate.count
@@ -49,9 +49,9 @@ def test_rate_and_delayed_job_each_wake_the_worker() -> None:
     with memory_app() as test:
         test.app.limits("default", rate="1/2s")
         record, starts = recorder(test)
-        record.options(delay=30).enqueue_sync("delayed")
-        record.enqueue_many_sync([("a",), ("b",), ("c",)])
-        test.run_for_sync(60)
+        record.options(delay=30).enqueue("delayed")
+        record.enqueue_many([("a",), ("b",), ("c",)])
+        test.run_for(60)
     assert starts == [("a", 0), ("b", 2000), ("c", 4000), ("delayed", 30_000)]
 
 
@@ -62,8 +62,8 @@ def test_each_lane_gets_the_default_or_its_override(shards: int) -> None:
     with memory_app(app) as test:
         record, starts = recorder(test)
         for lane in ("a", "b", "paid", "own", None):
-            record.options(lane=lane).enqueue_many_sync([(str(lane),)] * 8)
-        test.run_for_sync(59)
+            record.options(lane=lane).enqueue_many([(str(lane),)] * 8)
+        test.run_for(59)
     assert Counter(name for name, _ in starts) == {"a": 2, "b": 2, "paid": 5, "own": 8, "None": 8}
 
 
@@ -71,7 +71,7 @@ def test_each_lane_gets_the_default_or_its_override(shards: int) -> None:
 def test_limits_read_back_unchanged_when_shards_are_added(rate: str) -> None:
     with memory_app(EchoMQ(shards="stored")) as test:
         app = test.app
-        jobs, lanes = app.jobs_sync("default"), app.lanes_sync("default")
+        jobs, lanes = app.jobs("default"), app.lanes("default")
         redeclare(app, concurrency=50, rate="5/s", lane_rate=rate, lane_concurrency=2, max_backlog=1000)
         jobs.set_limits(rate=rate)
         for lane in "abcdef":
@@ -79,8 +79,8 @@ def test_limits_read_back_unchanged_when_shards_are_added(rate: str) -> None:
         before = jobs.get_limits(), lanes.get_limits_many([*"abcdefg"])
         assert before[0].rate == before[0].lane_rate == before[1]["a"].own["rate"] == Rate.parse(rate)
         for count in (3, 12):
-            app.add_shards_sync("default", count)
-            app.store_limits_sync("default")
+            app.add_shards("default", count)
+            app.store_limits("default")
             assert (jobs.get_limits(), lanes.get_limits_many([*"abcdefg"])) == before
 
 
@@ -88,13 +88,13 @@ def test_sharded_queue_shares_one_rate() -> None:
     app = EchoMQ(shards={"default": 4})
     app.limits("default", rate="20/m")
     with memory_app(app) as test:
-        recorder(test)[0].enqueue_many_sync([("",)] * 200)
-        assert len(test.run_for_sync(59)) == 20
+        recorder(test)[0].enqueue_many([("",)] * 200)
+        assert len(test.run_for(59)) == 20
 
 
 def test_most_recent_change_of_each_limit_wins() -> None:
     with memory_app() as test:
-        jobs, lanes = test.app.jobs_sync("default"), test.app.lanes_sync("default")
+        jobs, lanes = test.app.jobs("default"), test.app.lanes("default")
         redeclare(test.app, rate="30/m", concurrency=5, lanes={"a": {"rate": "1/s"}, "b": {"concurrency": 1}})
         jobs.set_limits(rate="10/m", concurrency=None, lane_concurrency=3)
         lanes.set_limits("a", rate="2/s")
@@ -111,7 +111,7 @@ def test_most_recent_change_of_each_limit_wins() -> None:
 
 def test_invalid_limit_changes_none_of_the_others() -> None:
     with memory_app(EchoMQ(shards={"default": 3})) as test:
-        jobs, lanes = test.app.jobs_sync("default"), test.app.lanes_sync("default")
+        jobs, lanes = test.app.jobs("default"), test.app.lanes("default")
         with pytest.raises(InvalidOptionError):
             jobs.set_limits(rate="1/s", concurrency=2)
         with pytest.raises(InvalidOptionError):
@@ -122,10 +122,10 @@ def test_invalid_limit_changes_none_of_the_others() -> None:
 
 def test_looser_default_releases_every_waiting_lane() -> None:
     with memory_app() as test:
-        jobs = test.app.jobs_sync("default")
+        jobs = test.app.jobs("default")
         jobs.set_limits(lane_rate="1/h")
         record, _ = recorder(test)
-        record.enqueue_many_sync([record.options(lane=lane % 510).message("") for lane in range(1020)])
+        record.enqueue_many([record.options(lane=lane % 510).message("") for lane in range(1020)])
         jobs.take(lease_ms=60_000, size=510)
         assert jobs.get_limits().throttled_lanes == 510  # More than one batch.
         jobs.set_limits(lane_rate=None)
@@ -136,12 +136,12 @@ def test_looser_default_releases_every_waiting_lane() -> None:
 def test_producer_stores_a_backlog_limit_before_its_first_enqueue(method: str) -> None:
     with memory_app() as test:
         record, _ = recorder(test)
-        record.enqueue_sync("")
+        record.enqueue("")
         test.app.limits("default", max_backlog=1)
         enqueue: Callable[[], object] = {
-            "one": lambda: record.enqueue_sync(""),
-            "uniform": lambda: record.enqueue_many_sync([("",)]),
-            "messages": lambda: record.enqueue_many_sync([record.message("")]),
+            "one": lambda: record.enqueue(""),
+            "uniform": lambda: record.enqueue_many([("",)]),
+            "messages": lambda: record.enqueue_many([record.message("")]),
         }[method]
         with pytest.raises(QueueFullError):
             enqueue()
@@ -158,16 +158,16 @@ def test_rate_limited_pauses_the_lane_or_queue_without_using_attempts(lane: str 
             if refusals:
                 raise RateLimited(retry_after=refusals.pop(0))
 
-        job = call.options(lane=lane).enqueue_sync()
-        [attempt] = test.drain_sync()
+        job = call.options(lane=lane).enqueue()
+        [attempt] = test.drain()
         assert (attempt.outcome, attempt.retry_in_ms) == (AttemptOutcome.DEFERRED, 30_000)
-        assert job.status_sync().reasons[0].code == ("lane_timed_pause" if lane else "queue_timed_pause")
+        assert job.status().reasons[0].code == ("lane_timed_pause" if lane else "queue_timed_pause")
         for other in "abcdef":
-            record.options(lane=other).enqueue_sync(other)
-        report = test.run_for_sync(49)
+            record.options(lane=other).enqueue(other)
+        report = test.run_for(49)
         assert [attempt.outcome for attempt in report.for_task(call)] == [AttemptOutcome.DEFERRED]
         assert min(at_ms for _, at_ms in starts) == (0 if lane else 30_000)
-        assert [attempt.outcome for attempt in test.run_for_sync(1).for_task(call)] == [AttemptOutcome.COMPLETED]
+        assert [attempt.outcome for attempt in test.run_for(1).for_task(call)] == [AttemptOutcome.COMPLETED]
 
 
 def test_retry_after_accepts_both_forms_of_the_header() -> None:
@@ -205,7 +205,7 @@ def test_retry_after_duration_is_exact() -> None:
 def test_status_names_the_limit_that_holds_a_job_back(limits: dict[str, Any], code: str) -> None:
     with memory_app() as test:
         redeclare(test.app, **limits)
-        _, second = recorder(test)[0].options(lane="a").enqueue_many_sync([("",), ("",)])
-        assert [reason.code for reason in second.status_sync().reasons] == ["no_worker", "jobs_ahead"]
-        test.app.jobs_sync("default").take(lease_ms=60_000, size=2)
-        assert [reason.code for reason in second.status_sync().reasons] == [code, "ready"]
+        _, second = recorder(test)[0].options(lane="a").enqueue_many([("",), ("",)])
+        assert [reason.code for reason in second.status().reasons] == ["no_worker", "jobs_ahead"]
+        test.app.jobs("default").take(lease_ms=60_000, size=2)
+        assert [reason.code for reason in second.status().reasons] == [code, "ready"]

@@ -24,7 +24,7 @@ NOWHERE = "unix:///nowhere/at/all.sock"
 NOON = datetime(2030, 5, 1, 12, tzinfo=UTC)
 
 app = EchoMQ(NOWHERE)
-mail = app.jobs_sync("mail")  # Created before memory_app(), as in application code.
+mail = app.jobs("mail")  # Created before memory_app(), as in application code.
 
 
 @app.task(queue="mail")
@@ -44,33 +44,33 @@ def test() -> Iterator[MemoryApp]:
 
 
 def test_enqueue_drain_and_result_sync(test: MemoryApp) -> None:
-    handle = welcome.enqueue_sync(42)
-    assert handle.status_sync().state is JobState.PENDING
-    test.drain_sync()
-    assert handle.result_sync(timeout=0) == "welcome 42"
-    assert welcome.handle(str(handle.job_id)).result_sync(timeout=0) == "welcome 42"
+    handle = welcome.enqueue(42)
+    assert handle.status().state is JobState.PENDING
+    test.drain()
+    assert handle.result(timeout=0) == "welcome 42"
+    assert welcome.handle(str(handle.job_id)).result(timeout=0) == "welcome 42"
 
 
 async def test_enqueue_drain_and_result_async(test: MemoryApp) -> None:
-    handles = await welcome.enqueue_many([(1,), (2,)])
-    await test.drain()
-    assert [await handle.result(timeout=1) for handle in handles] == ["welcome 1", "welcome 2"]
+    handles = await welcome.aenqueue_many([(1,), (2,)])
+    await test.adrain()
+    assert [await handle.aresult(timeout=1) for handle in handles] == ["welcome 1", "welcome 2"]
 
 
 async def test_drain_wakes_waiting_coroutine(test: MemoryApp) -> None:
-    handle = await welcome.enqueue(7)
-    result = asyncio.create_task(handle.result(timeout=10))
+    handle = await welcome.aenqueue(7)
+    result = asyncio.create_task(handle.aresult(timeout=10))
     await asyncio.sleep(0)
-    await test.drain()
+    await test.adrain()
     assert await result == "welcome 7"
 
 
 def test_drain_wakes_waiting_thread(test: MemoryApp) -> None:
-    handle = welcome.enqueue_sync(7)
+    handle = welcome.enqueue(7)
     results: list[str] = []
-    thread = threading.Thread(target=lambda: results.append(handle.result_sync(timeout=10)))
+    thread = threading.Thread(target=lambda: results.append(handle.result(timeout=10)))
     thread.start()
-    test.drain_sync()
+    test.drain()
     thread.join()
     assert results == ["welcome 7"]
 
@@ -93,21 +93,21 @@ def test_serializes_calls_from_multiple_threads(test: MemoryApp, monkeypatch: py
 
 
 def _enqueue_many(_: int) -> list[JobId]:
-    return [welcome.enqueue_sync(number).job_id for number in range(50)]
+    return [welcome.enqueue(number).job_id for number in range(50)]
 
 
 def test_result_of_failed_job_raises(test: MemoryApp) -> None:
-    handle = broken.enqueue_sync()
-    test.drain_sync(raise_errors=False)
+    handle = broken.enqueue()
+    test.drain(raise_errors=False)
     with pytest.raises(JobFailedError, match="it is broken"):
-        handle.result_sync(timeout=0)
+        handle.result(timeout=0)
 
 
 def test_result_times_out_without_drain(test: MemoryApp) -> None:
-    handle = welcome.enqueue_sync(1)
-    with pytest.raises(ResultTimeoutError, match=r"0 jobs ahead.*drain_sync"):
-        handle.result_sync(timeout=0)
-    assert isinstance(handle.cancel_sync(), Cancelled)
+    handle = welcome.enqueue(1)
+    with pytest.raises(ResultTimeoutError, match=r"0 jobs ahead.*drain"):
+        handle.result(timeout=0)
+    assert isinstance(handle.cancel(), Cancelled)
     assert not test.enqueued()
 
 
@@ -115,34 +115,34 @@ def test_existing_clients_are_redirected(test: MemoryApp) -> None:
     verdict = mail.enqueue(b"raw", lane="acme")
     assert isinstance(verdict, Enqueued)
     assert isinstance(mail.enqueue(b"raw", job_id=verdict.job_id), Duplicate)
-    (lane,) = test.app.lanes_sync("mail").list_all()
+    (lane,) = test.app.lanes("mail").list_all()
     assert (lane.lane, lane.depth) == ("acme", 1)
-    test.app.schedules_sync("mail").register("hourly", Every.from_ms(3_600_000), b"raw")
-    (schedule,) = test.app.schedules_sync("mail").list_all()
+    test.app.schedules("mail").register("hourly", Every.from_ms(3_600_000), b"raw")
+    (schedule,) = test.app.schedules("mail").list_all()
     assert schedule.next_at_ms == (NOON + timedelta(hours=1)).timestamp() * 1000
 
 
 def test_each_memory_app_starts_empty() -> None:
     with memory_app(app):
-        welcome.enqueue_sync(1)
+        welcome.enqueue(1)
     with memory_app(app) as test:
         assert test.enqueued() == []
 
 
 def test_innermost_memory_app_wins() -> None:
     with memory_app(app) as outer:
-        welcome.enqueue_sync(1)
+        welcome.enqueue(1)
         with memory_app(app) as inner:
             assert inner.enqueued() == []
         assert len(outer.enqueued(welcome)) == 1
 
 
 def test_ids_and_server_time_follow_the_manual_clock(test: MemoryApp) -> None:
-    handle = welcome.enqueue_sync(1)
+    handle = welcome.enqueue(1)
     assert handle.job_id.minted_at_ms == NOON.timestamp() * 1000
     test.clock.advance(timedelta(days=3))
-    assert welcome.enqueue_sync(1).job_id.minted_at_ms == (NOON + timedelta(days=3)).timestamp() * 1000
-    assert app.session.server_clock.now_ms_sync() == test.clock.unix_ms()
+    assert welcome.enqueue(1).job_id.minted_at_ms == (NOON + timedelta(days=3)).timestamp() * 1000
+    assert app.session.server_clock.now_ms() == test.clock.unix_ms()
 
 
 def test_ids_stay_unique_when_sequence_overflows_on_frozen_clock(test: MemoryApp) -> None:
@@ -154,16 +154,16 @@ def test_ids_stay_unique_when_sequence_overflows_on_frozen_clock(test: MemoryApp
 
 def test_explicit_node_id_is_preserved() -> None:
     with memory_app(EchoMQ(NOWHERE, node_id=7)) as test:
-        assert test.app.jobs_sync("mail").mint().node == 7
+        assert test.app.jobs("mail").mint().node == 7
 
 
 def test_close_is_ignored_under_test(test: MemoryApp) -> None:
     with test.app:
-        welcome.enqueue_sync(1)
+        welcome.enqueue(1)
     asyncio.run(test.app.aclose())
-    test.drain_sync()
+    test.drain()
     with memory_app(app) as nested:
-        welcome.enqueue_sync(2)
+        welcome.enqueue(2)
         nested.assert_enqueued(welcome, 2)
 
 
@@ -171,7 +171,7 @@ def test_original_session_is_restored() -> None:
     other_app = EchoMQ(NOWHERE)
     node_lease = other_app.session.node_lease
     with memory_app(other_app):
-        other_app.jobs_sync("mail").mint()
+        other_app.jobs("mail").mint()
     assert other_app.session.node_lease is node_lease
     assert other_app.session.server_clock.cached_ms() is None
 
@@ -183,37 +183,37 @@ def test_creates_an_application_by_default() -> None:
         def add(a: int, b: int) -> int:
             return a + b
 
-        handle = add.enqueue_sync(1, 2)
-        test.drain_sync()
-        assert handle.result_sync(timeout=0) == 3
+        handle = add.enqueue(1, 2)
+        test.drain()
+        assert handle.result(timeout=0) == 3
 
 
 async def test_long_polling_requires_a_server(test: MemoryApp) -> None:
     with pytest.raises(RequiresServerError, match="drain"):
-        await test.app.session.create_long_poll(test.app.jobs("mail").keys)
+        await test.app.session.create_long_poll(test.app.ajobs("mail").keys)
 
 
 def test_stores_progress_logs_and_checkpoints(test: MemoryApp) -> None:
     @test.app.task(queue="progress", max_attempts=2)
     def report(ctx: Context) -> int:
         if ctx.checkpoint_value is None:
-            ctx.progress_sync(0.5, "half")
-            ctx.log_sync("started")
-            ctx.checkpoint_sync({"row": 10})
+            ctx.progress(0.5, "half")
+            ctx.log("started")
+            ctx.checkpoint({"row": 10})
             ctx.retry(60)
         assert isinstance(ctx.checkpoint_value, dict)
         return int(ctx.checkpoint_value["row"])
 
-    handle = report.enqueue_sync()
-    test.drain_sync()
-    assert handle.status_sync().progress == b'{"fraction":0.5,"message":"half"}'
-    logs = test.app.jobs_sync("progress").logs(handle.job_id)
+    handle = report.enqueue()
+    test.drain()
+    assert handle.status().progress == b'{"fraction":0.5,"message":"half"}'
+    logs = test.app.jobs("progress").logs(handle.job_id)
     assert isinstance(logs, Logs)
     assert logs.lines == (b"started",)
 
     test.clock.advance(60)
-    test.drain_sync()
-    assert handle.result_sync(timeout=0) == 10
+    test.drain()
+    assert handle.result(timeout=0) == 10
 
 
 class TestManualClock:
@@ -235,7 +235,7 @@ class TestManualClock:
 
 
 def test_explicit_job_id_is_idempotent(test: MemoryApp) -> None:
-    handle = welcome.options(job_id=JobId.parse("JOB0SVsEr2G3Qf")).enqueue_sync(1)
+    handle = welcome.options(job_id=JobId.parse("JOB0SVsEr2G3Qf")).enqueue(1)
     assert handle.is_new
-    assert not welcome.options(job_id="JOB0SVsEr2G3Qf").enqueue_sync(1).is_new
+    assert not welcome.options(job_id="JOB0SVsEr2G3Qf").enqueue(1).is_new
     assert len(test.enqueued(welcome)) == 1

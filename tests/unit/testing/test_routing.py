@@ -14,24 +14,24 @@ def test_drain_follows_jobs_to_other_queues(namespace: str | None) -> None:
     def hop(ctx: Context, remaining: int) -> None:
         queues.append(ctx.queue)
         if remaining:
-            hop.options(queue=f"hop-{remaining}", delay=remaining % 2).enqueue_sync(remaining - 1)
+            hop.options(queue=f"hop-{remaining}", delay=remaining % 2).enqueue(remaining - 1)
 
     with memory_app(app) as test:
-        hop.options(queue="urgent").enqueue_sync(2)
-        test.drain_sync("default")
+        hop.options(queue="urgent").enqueue(2)
+        test.drain("default")
         assert queues == []
-        test.drain_sync()
+        test.drain()
         assert queues == ["urgent", "hop-2"]
-        test.run_for_sync(1)
+        test.run_for(1)
         assert queues == ["urgent", "hop-2", "hop-1"]
 
 
 def test_job_of_another_service_can_be_asserted_and_is_not_drained() -> None:
     with memory_app() as test:
         remote = test.app.task_by_name("mail.send", queue="mail")
-        remote.enqueue_sync(42, subject="Welcome")
+        remote.enqueue(42, subject="Welcome")
 
-        assert len(test.drain_sync()) == 0
+        assert len(test.drain()) == 0
         test.assert_enqueued_once(test.app.task_by_name("mail.send", queue="mail"), 42, subject="Welcome")
         test.assert_not_enqueued(remote, 43, subject="Welcome")
         test.assert_not_enqueued(test.app.task_by_name("mail.other", queue="mail"))
@@ -44,11 +44,11 @@ def test_job_enqueued_by_name_is_a_job_of_the_registered_task() -> None:
         def double(number: int) -> int:
             return 2 * number
 
-        job = test.app.task_by_name(double.name, queue="urgent").enqueue_sync(21)
+        job = test.app.task_by_name(double.name, queue="urgent").enqueue(21)
 
         test.assert_enqueued_once(double, number=21)
-        test.drain_sync()
-        assert job.result_sync() == 42
+        test.drain()
+        assert job.result() == 42
 
 
 def test_assertions_match_the_queue_only_if_it_is_given() -> None:
@@ -57,7 +57,7 @@ def test_assertions_match_the_queue_only_if_it_is_given() -> None:
         @test.app.task
         def send(user_id: int) -> None: ...
 
-        send.options(queue="urgent", lane=7).enqueue_sync(1)
+        send.options(queue="urgent", lane=7).enqueue(1)
 
         assert test.assert_enqueued_once(send, 1).queue == "urgent"
         test.assert_enqueued_once(send.options(queue="urgent", lane=7), 1)

@@ -50,7 +50,7 @@ def events(
     count, was_connected = 0, True
     with (
         open_app(url, namespace) as app,
-        app.events_sync(*queues, types=selected, on_gap=lambda gap: notice(str(gap))) as subscription,
+        app.events(*queues, types=selected, on_gap=lambda gap: notice(str(gap))) as subscription,
     ):
         _explain_silence(app, queues)
         notice(f"listening to {', '.join(queues)}; press Ctrl-C to stop")
@@ -67,7 +67,7 @@ def _explain_silence(app: EchoMQ, queues: Sequence[str]) -> None:
     """Warn about the queues whose workers do not publish events, which is the default."""
     for queue in queues:
         try:
-            workers = app.inspector_sync().workers(queue)
+            workers = app.inspector().workers(queue)
         except EchoMQError as error:  # The registry's node may be down while the queue's is up.
             notice(f"cannot check whether workers publish events ({error}); to enable them, {_HOW_TO_ENABLE}")
             return

@@ -126,7 +126,7 @@ def add(
     """
     delay_ms = None if delay is None else parse_duration_ms("--delay", delay)
     with open_app(url, namespace) as app:
-        jobs, data = app.jobs_sync(queue), read_payload(payload)
+        jobs, data = app.jobs(queue), read_payload(payload)
         job_id = jobs.mint() if raw_id is None else JobId.parse(raw_id)
         verdict: Enqueued | Scheduled | Duplicate
         with suggest_idempotent_retry(job_id):
@@ -160,7 +160,7 @@ def show(
                 **bytes_fields("payload", decompress_payload(found.payload)),
                 **bytes_fields("result", found.result),
             }
-        elif isinstance(job := app.jobs_sync(queue).get_job(job_id), StoredJob):
+        elif isinstance(job := app.jobs(queue).get_job(job_id), StoredJob):
             if found.state is JobState.SCHEDULED:
                 record["due_at"] = format_datetime(details.due_at)
             elif found.state is JobState.ACTIVE:
@@ -225,9 +225,9 @@ def state(
     """Print the state of a job."""
     queue, job_id = _parse_target(target)
     with open_app(url, namespace) as app:
-        if queue is None and (found := app.history_sync().get(job_id)) is not None:
+        if queue is None and (found := app.history().get(job_id)) is not None:
             queue = found.queue
-        job_state = str(JobState.ABSENT) if queue is None else _get_state(app.jobs_sync(queue), job_id)
+        job_state = str(JobState.ABSENT) if queue is None else _get_state(app.jobs(queue), job_id)
     if json:
         print_json({"queue": queue, "job_id": str(job_id), "state": job_state})
     else:
@@ -272,7 +272,7 @@ def logs(
     queue, job_id = _parse_target(target)
     with open_app(url, namespace) as app:
         queue = queue or _find_job(app, None, job_id).record.queue
-        jobs = app.jobs_sync(queue)
+        jobs = app.jobs(queue)
         page = jobs.logs(job_id, count=1)
         if isinstance(page, Logs):
             page = jobs.logs(job_id, start=max(page.total - limit, 0), count=min(limit, MAX_BATCH_SIZE))
@@ -327,7 +327,7 @@ def list_jobs(
     if listed_state is JobState.COMPLETED and newest_first is False:
         raise ValidationError("completed jobs can only be listed newest first")
     with open_app(url, namespace) as app:
-        inspector, cursor = app.inspector_sync(), None
+        inspector, cursor = app.inspector(), None
         rows: list[Record] = []
         while len(rows) < limit:
             size = min(limit - len(rows), _MAX_PAGE_SIZE)
@@ -346,7 +346,7 @@ def list_jobs(
             if listed_state is JobState.PENDING and lane is None and (lanes := inspector.queue_info(queue).lanes):
                 notice(f"jobs in {pluralize(lanes, 'lane')} are listed last; see `echomq lane list {queue}`")
         elif not rows and lane and used == {"lane"} and listed_state is JobState.PENDING:
-            if not warn_if_lane_unknown(app, queue, app.lanes_sync(queue).get(lane)):
+            if not warn_if_lane_unknown(app, queue, app.lanes(queue).get(lane)):
                 notice(f"no pending jobs in lane {lane} of queue {queue}")
         elif not rows:
             notice(f"no {'matching ' if used else ''}{job_state} jobs in queue {queue}")
@@ -416,7 +416,7 @@ def errors(
     """
     with open_app(url, namespace) as app:
         with progress_bar("Reading dead jobs") as report:
-            for summary in app.inspector_sync().scan_dead(queue):
+            for summary in app.inspector().scan_dead(queue):
                 report(summary.scanned, summary.total)
         rows: list[Record] = [
             {
@@ -457,7 +457,7 @@ def cancel(
     queue, job_id = _parse_target(target)
     with open_app(url, namespace) as app:
         queue = queue or _find_job(app, None, job_id).record.queue
-        jobs = app.jobs_sync(queue)
+        jobs = app.jobs(queue)
         match verdict := jobs.cancel(job_id, reason=reason):
             case Cancelled():
                 status, detail = "cancelled", "the job was deleted and will not run"
@@ -503,7 +503,7 @@ def remove(
         _remove_one(target, yes=yes, url=url, namespace=namespace, json=json)
         return
     with open_app(url, namespace) as app:
-        delete = partial(app.history_sync().delete_dead, target[0], **filters)
+        delete = partial(app.history().delete_dead, target[0], **filters)
         matched, removed = _update_dead("delete", delete, target[0], limit=None, dry_run=dry_run, yes=yes)
     print_record({"queue": target[0], "matched": matched, "removed": removed}, json=json)
 
@@ -532,7 +532,7 @@ def _remove_one(target: Sequence[str], *, yes: bool, url: str | None, namespace:
     queue, job_id = _parse_target(target)
     with open_app(url, namespace) as app:
         queue = queue or _find_job(app, None, job_id).record.queue
-        jobs = app.jobs_sync(queue)
+        jobs = app.jobs(queue)
         job_state = _get_state(jobs, job_id)
         if job_state == JobState.ABSENT:
             raise job_not_found(app, queue, job_id)
@@ -591,9 +591,9 @@ def retry(
     with open_app(url, namespace) as app:
         if not (dry_run or limit or any(value is not None for value in filters.values())):
             skip_reasons = (EXPIRED,) if cancelled else (CANCELLED, EXPIRED)
-            _retry_all(app.jobs_sync(queue), skip_reasons, reset_attempts=reset_attempts, yes=yes, json=json)
+            _retry_all(app.jobs(queue), skip_reasons, reset_attempts=reset_attempts, yes=yes, json=json)
             return
-        revive = partial(app.history_sync().retry_dead, cancelled=cancelled, reset_attempts=reset_attempts, **filters)
+        revive = partial(app.history().retry_dead, cancelled=cancelled, reset_attempts=reset_attempts, **filters)
         matched, retried = _update_dead("retry", partial(revive, queue), queue, limit=limit, dry_run=dry_run, yes=yes)
     print_record({"queue": queue, "matched": matched, "retried": retried}, json=json)
 
@@ -604,7 +604,7 @@ def _retry_one(
     queue, job_id = _parse_target(target)
     with open_app(url, namespace) as app:
         queue = queue or _find_job(app, None, job_id).record.queue
-        jobs = app.jobs_sync(queue)
+        jobs = app.jobs(queue)
         verdict = jobs.reprocess(job_id, reset_attempts=reset_attempts)
         if isinstance(verdict, NotDead) or (isinstance(verdict, Gone) and _has_completed(jobs, job_id)):
             raise CommandError(f"job {job_id} is {_get_state(jobs, job_id)}; only dead jobs can be retried")
@@ -688,7 +688,7 @@ def _is_job_id(text: str) -> bool:
 
 def _find_job(app: EchoMQ, queue: str | None, job_id: JobId) -> JobDetails:
     """Look up a job in one queue or in all of them."""
-    found = app.inspector_sync().job(job_id, queue=queue)
+    found = app.inspector().job(job_id, queue=queue)
     if found is None:
         raise job_not_found(app, queue, job_id)
     return found

@@ -94,7 +94,7 @@ def list_lanes(
 ) -> None:
     """List the lanes that have jobs or settings."""
     with open_app(url, namespace) as app:
-        lanes = app.lanes_sync(queue)
+        lanes = app.lanes(queue)
         is_in_order = sort is _SortOrder.NAME and len(lanes.shards()) == 1
         scan_limit = limit if is_in_order and not (paused or limited) else _MAX_SCANNED_LANES
         scanned = list(islice(lanes.list_all(limit=min(scan_limit + 1, MAX_BATCH_SIZE)), scan_limit + 1))
@@ -132,7 +132,7 @@ def list_lanes(
             lane_count = sum(bool(info.depth or info.in_flight) for info in scanned)
             pending = sum(info.depth for info in scanned)
         else:
-            lane_count, pending = app.inspector_sync().queue_info(queue).lanes, lanes.waiting()
+            lane_count, pending = app.inspector().queue_info(queue).lanes, lanes.waiting()
         notice(f"total: {pluralize(lane_count, 'lane')} with jobs, {pluralize(pending, 'job')} pending")
 
 
@@ -147,7 +147,7 @@ def show(
 ) -> ExitCode:
     """Show a lane's job counts and settings."""
     with open_app(url, namespace) as app:
-        lanes = app.lanes_sync(queue)
+        lanes = app.lanes(queue)
         info, limits = lanes.get(lane), lanes.get_limits(lane)
         if warn_if_lane_unknown(app, queue, info):
             return ExitCode.PRECONDITION_FAILED
@@ -155,7 +155,7 @@ def show(
         print_record({"queue": queue, **_lane_row(info, limits, json=json), **others}, json=json)
 
         # Queue-wide settings can also explain why a lane is not making progress.
-        settings = app.inspector_sync().queue_info(queue)
+        settings = app.inspector().queue_info(queue)
         if settings.paused:
             notice(f"the queue is paused; resume it with `echomq queue resume {queue}`")
         if (limit := settings.concurrency) is not None and settings.active >= limit:
@@ -264,9 +264,9 @@ def move(
     """Move a pending job from its lane to another one."""
     job_id = JobId.parse(raw_id)
     with open_app(url, namespace) as app:
-        verdict = app.lanes_sync(queue).reassign(job_id, lane)
+        verdict = app.lanes(queue).reassign(job_id, lane)
         if isinstance(verdict, NotInLane | Gone):
-            state = app.jobs_sync(queue).get_state(job_id)
+            state = app.jobs(queue).get_state(job_id)
             if state is JobState.ABSENT:
                 raise job_not_found(app, queue, job_id)
             problem = f"is {state}" if isinstance(verdict, NotInLane) else "has no lane"
@@ -287,7 +287,7 @@ def drain(
 ) -> None:
     """Delete a lane's pending jobs. Active jobs and settings are kept."""
     with open_app(url, namespace) as app:
-        lanes = app.lanes_sync(queue)
+        lanes = app.lanes(queue)
         if count := lanes.depth(lane):
             confirm(f"delete {pluralize(count, 'pending job')} from lane {lane} of queue {queue}", yes=yes)
         else:
@@ -308,7 +308,7 @@ def _change_setting(
     """Connect, and warn if the lane is unknown. `undo` is None when the change restores a default."""
     # An unknown lane is not an error, because a lane can be configured before its first job arrives.
     with open_app(url, namespace) as app:
-        lanes = app.lanes_sync(queue)
+        lanes = app.lanes(queue)
         is_unknown = warn_if_lane_unknown(app, queue, lanes.get(lane))
         yield lanes
     if is_unknown:

@@ -46,7 +46,7 @@ def workers(
     A worker that was killed stays listed for about 20 seconds. --json adds each worker's tasks and running jobs.
     """
     with open_app(url, namespace) as app:
-        found = app.inspector_sync().workers(queue)
+        found = app.inspector().workers(queue)
         now = _server_time(app)
         rows = [_worker_fields(worker) if json else _worker_row(worker, now) for worker in found]
         print_table("workers", rows, {}, json=json, fit_last_column=True)
@@ -144,7 +144,7 @@ def _watch(app: EchoMQ, queues: Sequence[str], snapshot: _Snapshot, interval_s: 
 
 
 def _read(app: EchoMQ, queues: Sequence[str]) -> _Snapshot:
-    inspector = app.inspector_sync()
+    inspector = app.inspector()
     found = [worker for worker in inspector.workers() if not queues or {*queues} & {*worker.queues}]
     rows, errors = [], []
     for queue in queues or inspector.queues():
@@ -228,7 +228,7 @@ def _worker_fields(worker: WorkerInfo) -> Record:
 
 
 def _server_time(app: EchoMQ) -> datetime:
-    return datetime.fromtimestamp(app.session_manager.now_ms_sync() / 1000, UTC)
+    return datetime.fromtimestamp(app.session_manager.now_ms() / 1000, UTC)
 
 
 def _age(moment: datetime, now: datetime) -> str:

@@ -63,10 +63,10 @@ def list_queues(*, url: UrlOption = None, namespace: NamespaceOption = None, jso
     Jobs, schedules, settings and workers register a queue. See also `echomq queue register`.
     """
     with open_app(url, namespace) as app:
-        names = app.inspector_sync().queues()
+        names = app.inspector().queues()
         print_table("queues", [_queue_row(*_read_queue(app, name)) for name in names], {}, json=json)
         if not names:
-            namespaces = app.inspector_sync().namespaces()
+            namespaces = app.inspector().namespaces()
             hint = f"; use --namespace to list those of {', '.join(namespaces)}" if namespaces else ""
             notice(f"no queues found on {app.server}{hint}")
 
@@ -80,7 +80,7 @@ def register(
     This is only necessary if no echomq producer or worker uses the queue, but other implementations do.
     """
     with open_app(url, namespace) as app:
-        print_record({"queue": queue, "registered": True, "is_new": app.jobs_sync(queue).register()}, json=json)
+        print_record({"queue": queue, "registered": True, "is_new": app.jobs(queue).register()}, json=json)
 
 
 @command(group, "counts", examples=["echomq queue counts mail", "echomq queue counts mail --json | jq .pending"])
@@ -100,7 +100,7 @@ def show_counts(
         record = _queue_row(info, backlog)
         record |= {"runnable": backlog.runnable, "oldest_wait": format_seconds(backlog.oldest_wait, json=json)}
         record |= {"concurrency": format_limit(info.concurrency, json=json), "paused": info.paused}
-        limits = describe_limits(app.jobs_sync(queue).get_limits(), json=True)
+        limits = describe_limits(app.jobs(queue).get_limits(), json=True)
         record |= {name: value for name, value in limits.items() if value is not None}
         if info.shards > 1:
             record["shards"] = info.shards
@@ -120,7 +120,7 @@ def pause(
     """Pause a queue. Its active jobs continue to run."""
     duration_ms = None if duration is None else parse_pause_ms(duration)
     with open_app(url, namespace) as app:
-        jobs, is_unknown = app.jobs_sync(queue), warn_if_queue_unknown(app, queue)
+        jobs, is_unknown = app.jobs(queue), warn_if_queue_unknown(app, queue)
         state: Record = {"paused": True}
         if duration_ms is None:
             jobs.pause()
@@ -138,7 +138,7 @@ def resume(
     """Resume a paused queue."""
     with open_app(url, namespace) as app:
         warn_if_queue_unknown(app, queue)
-        app.jobs_sync(queue).resume()
+        app.jobs(queue).resume()
         print_record({"queue": queue, "paused": False, **_backlog(app, queue)}, json=json)
 
 
@@ -177,7 +177,7 @@ def set_limits(
     changes |= parse_limits(lane_concurrency=lane_concurrency, lane_rate=lane_rate, lane_max_backlog=lane_max_backlog)
     check_queue_limits(changes)
     with open_app(url, namespace) as app:
-        jobs, is_unknown = app.jobs_sync(queue), warn_if_queue_unknown(app, queue)
+        jobs, is_unknown = app.jobs(queue), warn_if_queue_unknown(app, queue)
         active = jobs.counts()["active"]
         jobs.set_limits(**changes)
         limits = jobs.get_limits()
@@ -207,12 +207,12 @@ def shard(
     If the command is interrupted, run it again.
     """
     with open_app(url, namespace) as app:
-        previous = len(app.jobs_sync(queue).shards())
+        previous = len(app.jobs(queue).shards())
         if count > previous:
             warn_if_queue_unknown(app, queue)
             action = f"give queue {queue} {count} shards, which cannot be undone and stops its current workers"
             confirm(action, yes=yes)
-        app.add_shards_sync(queue, count)
+        app.add_shards(queue, count)
     print_record({"queue": queue, "shards": count, "previous": previous}, json=json)
     if count > previous:
         notice(f"now deploy your workers and then your producers with shards={{{queue!r}: {count}}}")
@@ -233,7 +233,7 @@ def drain(
     Active jobs, dead jobs and the settings of lanes are kept.
     """
     with open_app(url, namespace) as app:
-        jobs, lanes = app.jobs_sync(queue), app.lanes_sync(queue)
+        jobs, lanes = app.jobs(queue), app.lanes(queue)
         counts, depths = jobs.counts(), {info.lane: info.depth for info in lanes.list_all() if info.depth}
         others, in_lanes = counts["pending"] + (counts["schedule"] if scheduled else 0), sum(depths.values())
         if total := others + in_lanes:
@@ -272,14 +272,14 @@ def obliterate(
     If a failover or resharding moves the queue meanwhile, some keys may remain. Run the command again to delete them.
     """
     with open_app(url, namespace) as app:
-        jobs = app.jobs_sync(queue)
+        jobs = app.jobs(queue)
         warn_if_queue_unknown(app, queue)
         counts = jobs.counts()
         if counts["active"] and not force:
             raise CommandError(
                 f"queue {queue} has {pluralize(counts['active'], 'active job')}; pause it and wait, or pass --force"
             )
-        in_lanes = sum(info.depth for info in islice(app.lanes_sync(queue).list_all(), _MAX_COUNTED_LANES))
+        in_lanes = sum(info.depth for info in islice(app.lanes(queue).list_all(), _MAX_COUNTED_LANES))
         total = sum(counts[name] for name in _JOB_SETS) + in_lanes
         detail = f" ({in_lanes:,} in lanes)" if in_lanes else ""
         confirm(f"delete queue {queue} with {pluralize(total, 'job')}{detail} and all results and counters", yes=yes)
@@ -296,7 +296,7 @@ def obliterate(
 
 
 def _read_queue(app: EchoMQ, queue: str) -> tuple[QueueInfo, Backlog]:
-    inspector = app.inspector_sync()
+    inspector = app.inspector()
     return inspector.queue_info(queue), inspector.backlog(queue)
 
 

@@ -66,7 +66,7 @@ def list_schedules(
 ) -> None:
     """List a queue's schedules, soonest first."""
     with open_app(url, namespace) as app:
-        client = app.schedules_sync(queue)
+        client = app.schedules(queue)
         now_ms = _server_time_ms(client)
         schedules = list(islice(client.list_all(limit=min(limit + 1, MAX_BATCH_SIZE)), limit + 1))
         schedules, is_complete = schedules[:limit], len(schedules) <= limit
@@ -101,7 +101,7 @@ def show(
     """Show a schedule's settings and statistics."""
     with open_app(url, namespace) as app:
         schedule = _get_schedule(app, queue, name)
-        now_ms = _server_time_ms(app.schedules_sync(queue))
+        now_ms = _server_time_ms(app.schedules(queue))
     record: Record = {
         "queue": queue,
         **_schedule_row(schedule, now_ms, is_orphaned=False, json=json),
@@ -133,7 +133,7 @@ def next_runs(
     after_ms = None if after is None else parse_timestamp_ms("--after", after)
     with open_app(url, namespace) as app:
         schedule = _get_schedule(app, queue, name)
-        now_ms = _server_time_ms(app.schedules_sync(queue))
+        now_ms = _server_time_ms(app.schedules(queue))
     runs_ms = schedule.next_runs(count, after_ms=after_ms)
     rows = describe_runs(schedule.trigger, runs_ms, now_ms if after_ms is None else after_ms)
     if not json:
@@ -217,7 +217,7 @@ def add(
         overlaps=not no_overlap,
     )
     with open_app(url, namespace) as app:
-        (verdict,) = app.schedules_sync(queue).register_many([schedule])
+        (verdict,) = app.schedules(queue).register_many([schedule])
     next_at = format_timestamp(verdict.next_at_ms)
     print_record({"queue": queue, "schedule": name, "status": str(verdict.change), "next_at": next_at}, json=json)
     if verdict.next_at_ms is None:
@@ -257,7 +257,7 @@ def pause(
     The pause survives worker restarts. Runs that fall within the pause are skipped.
     """
     with open_app(url, namespace) as app:
-        if isinstance(app.schedules_sync(queue).pause(name), ScheduleGone):
+        if isinstance(app.schedules(queue).pause(name), ScheduleGone):
             _raise_not_found(app, queue, name)
     print_record({"queue": queue, "schedule": name, "paused": True}, json=json)
 
@@ -273,7 +273,7 @@ def resume(
 ) -> None:
     """Resume a paused schedule at its next future run."""
     with open_app(url, namespace) as app:
-        verdict = app.schedules_sync(queue).resume(name)
+        verdict = app.schedules(queue).resume(name)
         if isinstance(verdict, ScheduleGone):
             _raise_not_found(app, queue, name)
     next_at = format_timestamp(verdict.next_at_ms)
@@ -292,9 +292,9 @@ def run(
 ) -> None:
     """Enqueue a schedule's job now. Regular runs are not affected."""
     with open_app(url, namespace) as app:
-        job_id = app.jobs_sync(queue).mint() if raw_id is None else JobId.parse(raw_id)
+        job_id = app.jobs(queue).mint() if raw_id is None else JobId.parse(raw_id)
         with suggest_idempotent_retry(job_id):
-            verdict = app.schedules_sync(queue).run_now(name, job_id=job_id)
+            verdict = app.schedules(queue).run_now(name, job_id=job_id)
         if isinstance(verdict, ScheduleGone):
             _raise_not_found(app, queue, name)
         status = "duplicate" if isinstance(verdict, Duplicate) else "enqueued"
@@ -318,20 +318,20 @@ def remove(
     with open_app(url, namespace) as app:
         _get_schedule(app, queue, name)
         confirm(f"delete schedule {name} from queue {queue}", yes=yes)
-        if isinstance(app.schedules_sync(queue).remove(name), ScheduleGone):
+        if isinstance(app.schedules(queue).remove(name), ScheduleGone):
             _raise_not_found(app, queue, name)
     print_record({"queue": queue, "schedule": name, "removed": True}, json=json)
 
 
 def _get_schedule(app: EchoMQ, queue: str, name: str) -> StoredSchedule:
-    schedule = app.schedules_sync(queue).get(name)
+    schedule = app.schedules(queue).get(name)
     if isinstance(schedule, ScheduleGone):
         _raise_not_found(app, queue, name)
     return schedule
 
 
 def _raise_not_found(app: EchoMQ, queue: str, name: str) -> NoReturn:
-    schedules = islice(app.schedules_sync(queue).list_all(limit=MAX_BATCH_SIZE), MAX_BATCH_SIZE)
+    schedules = islice(app.schedules(queue).list_all(limit=MAX_BATCH_SIZE), MAX_BATCH_SIZE)
     names = [schedule.name for schedule in schedules]
     if not names:
         warn_if_queue_unknown(app, queue)

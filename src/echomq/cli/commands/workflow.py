@@ -41,7 +41,7 @@ def list_workflows(
     """List workflows, newest first."""
     found: list[WorkflowInfo] = []
     with open_app(url, namespace) as app:
-        for name in app.inspector_sync().queues() if queue is None else [queue]:
+        for name in app.inspector().queues() if queue is None else [queue]:
             found += _newest(app, name, state, limit + 1)
         found.sort(key=lambda info: info.workflow_id, reverse=True)
         rows = [_summary(info, json=json) for info in found[:limit]]
@@ -70,8 +70,8 @@ def show(
     """
     with open_app(url, namespace) as app:
         info = _find(app, workflow_id, queue)
-        *_, outline = app.inspector_sync().scan_workflow(info)
-        failed = app.workflows_sync(info.queue).steps(info.workflow_id, info.reported_failures)
+        *_, outline = app.inspector().scan_workflow(info)
+        failed = app.workflows(info.queue).steps(info.workflow_id, info.reported_failures)
     record: Record = {
         **_summary(info, json=json),
         "cancel_reason": info.cancel_reason,
@@ -106,7 +106,7 @@ def cancel(
         info = _find(app, workflow_id, queue)
         if info.state is WorkflowState.RUNNING:
             confirm(f"cancel {_describe(info)}", yes=yes)
-        if not app.workflows_sync(info.queue).cancel(info.workflow_id, reason):
+        if not app.workflows(info.queue).cancel(info.workflow_id, reason):
             raise CommandError(f"workflow {info.workflow_id} has already finished")
     print_record({"queue": info.queue, "workflow_id": str(info.workflow_id), "status": "cancelled"}, json=json)
 
@@ -123,7 +123,7 @@ def retry(
     """Continue a failed or cancelled workflow. Completed steps do not run again."""
     with open_app(url, namespace) as app:
         info = _find(app, workflow_id, queue)
-        if not app.workflows_sync(info.queue).retry(info.workflow_id):
+        if not app.workflows(info.queue).retry(info.workflow_id):
             raise CommandError(f"workflow {info.workflow_id} is {info.state}, not failed or cancelled")
     print_record({"queue": info.queue, "workflow_id": str(info.workflow_id), "status": "retried"}, json=json)
 
@@ -142,7 +142,7 @@ def delete(
     with open_app(url, namespace) as app:
         info = _find(app, workflow_id, queue)
         confirm(f"delete {_describe(info)}", yes=yes)
-        if not app.workflows_sync(info.queue).delete(info.workflow_id):
+        if not app.workflows(info.queue).delete(info.workflow_id):
             raise CommandError(f"workflow {info.workflow_id} is still being cancelled, or is gone; try again")
     print_record({"queue": info.queue, "workflow_id": str(info.workflow_id), "status": "deleted"}, json=json)
 
@@ -151,7 +151,7 @@ def _newest(app: EchoMQ, queue: str, state: WorkflowState | None, count: int) ->
     found: list[WorkflowInfo] = []
     cursor = None
     while len(found) < count:
-        page = app.workflows_sync(queue).list(state=state, cursor=cursor, limit=min(count, MAX_BATCH_SIZE))
+        page = app.workflows(queue).list(state=state, cursor=cursor, limit=min(count, MAX_BATCH_SIZE))
         found += page.workflows
         if (cursor := page.cursor) is None:
             break
@@ -159,7 +159,7 @@ def _newest(app: EchoMQ, queue: str, state: WorkflowState | None, count: int) ->
 
 
 def _find(app: EchoMQ, workflow_id: str, queue: str | None) -> WorkflowInfo:
-    info = app.inspector_sync().workflow(JobId.parse(workflow_id), queue=queue)
+    info = app.inspector().workflow(JobId.parse(workflow_id), queue=queue)
     if info is None:
         where = "any registered queue" if queue is None else f"queue {queue}"
         raise CommandError(f"workflow {workflow_id} not found in {where} on {app.server}; it may have expired")

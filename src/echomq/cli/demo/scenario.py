@@ -83,14 +83,12 @@ def run_demo(url: str, options: DemoOptions, display: Display) -> DemoReport:
         display.log(message)
     queue = f"demo-{secrets.token_hex(4)}"
     remove_stale_directories()
-    with EchoMQ(url).open_sync() as app, scratch_directory() as directory:
-        jobs = app.jobs_sync(queue)
+    with EchoMQ(url).open() as app, scratch_directory() as directory:
+        jobs = app.jobs(queue)
         config = DemoWorkerConfig(url=url, queue=queue)
         processes = ProcessManager(config, directory, command=options.worker_command)
         try:
-            report = _Scenario(
-                jobs, app.lanes_sync(queue), processes, file_set, display, FileEnqueuer(jobs, file_set)
-            ).run()
+            report = _Scenario(jobs, app.lanes(queue), processes, file_set, display, FileEnqueuer(jobs, file_set)).run()
         finally:
             with defer_signals():
                 processes.close()

@@ -50,7 +50,7 @@ def _add_tax(amount: str, country: str) -> Decimal:
 def charge_card(ctx: Context, order_id: int, amount: str, country: str, card_token: str) -> dict[str, str]:
     """Charge an order. Fails for a country without a tax rate."""
     total = _add_tax(amount, country)
-    ctx.log_sync(f"Charging {total} for order {order_id}")
+    ctx.log(f"Charging {total} for order {order_id}")
     try:
         _request("payments.example.com", median_s=0.25, failure_rate=0.06)
     except ConnectionError as error:
@@ -106,14 +106,14 @@ def resize_image(path: str, widths: list[int]) -> list[str]:
 @app.task(name="media.import_catalog", queue="media", max_attempts=1, result_ttl=600)
 def import_catalog(ctx: Context, filename: str, rows: int) -> dict[str, int]:
     """Import products, reporting progress. Fails halfway through a file that is not UTF-8."""
-    ctx.log_sync(f"Reading {filename}")
+    ctx.log(f"Reading {filename}")
     for done in range(100, rows + 1, 100):
         time.sleep(_duration(0.8))
         if ctx.cancelled:
             return {"imported": done - 100}
         row = "Café crème,4.50".encode("latin-1" if "legacy" in filename and done > rows / 2 else "utf-8")
-        ctx.log_sync(f"Imported rows up to {done:,}, ending with {row.decode()!r}")
-        ctx.progress_sync(done / rows, f"{done:,} of {rows:,} products")
+        ctx.log(f"Imported rows up to {done:,}, ending with {row.decode()!r}")
+        ctx.progress(done / rows, f"{done:,} of {rows:,} products")
     return {"imported": rows}
 
 
@@ -136,7 +136,7 @@ def launch_catalog(ctx: Context, filename: str, rows: int) -> None:
     imported = import_catalog.options(lane=ctx.lane).step(filename, rows)
     photos = [resize_image.options(lane=ctx.lane).step(f"{ctx.lane}/catalog/{n}.jpg", [320, 1280]) for n in range(12)]
     published = publish_listing.options(lane=ctx.lane).step(photos, imported)
-    published.on_error(report_failure.step()).enqueue_sync(name=f"Launch {filename} for {ctx.lane}")
+    published.on_error(report_failure.step()).enqueue(name=f"Launch {filename} for {ctx.lane}")
 
 
 @app.cron("*/5 * * * *", name="recent-sales", args=("last-5-minutes",))
@@ -147,7 +147,7 @@ async def build_sales_report(ctx: Context, period: str) -> str:
     """Build a report in several long steps."""
     steps = ("Loading orders", "Loading refunds", "Converting currencies", "Grouping by product", "Writing the PDF")
     for index, step in enumerate(steps):
-        await ctx.progress(index / len(steps), step)
-        await ctx.log(step)
+        await ctx.aprogress(index / len(steps), step)
+        await ctx.alog(step)
         await asyncio.sleep(_duration(7))
     return f"reports/{ctx.lane or 'all'}/{period}.pdf"

@@ -36,12 +36,12 @@ class Traffic:
 
     def start(self) -> None:
         """Configure the queues and enqueue one of each rare kind of job, so that no page starts out empty."""
-        lanes = self._app.lanes_sync("webhooks")
+        lanes = self._app.lanes("webhooks")
         lanes.set_limits("megamart", concurrency=2)
         lanes.pause("oak-street")
         lanes.set_weight("blue-harbor", 3)
-        self._app.jobs_sync("webhooks").set_limits(concurrency=4)
-        self._app.jobs_sync("reports").set_limits(concurrency=2)
+        self._app.jobs("webhooks").set_limits(concurrency=4)
+        self._app.jobs("reports").set_limits(concurrency=2)
         for _ in range(3):
             self._order(country="BR")
         for _ in range(5):
@@ -72,7 +72,7 @@ class Traffic:
             deliver = self._app.task_by_name("webhooks.deliver", queue="webhooks")
             for tenant, share in zip(_TENANTS, _TENANT_SHARES, strict=True):
                 products = range(round(_LARGEST_BURST * share * _load_at(time.time())))
-                deliver.options(lane=tenant).enqueue_many_sync(("price.updated", {"product_id": n}) for n in products)
+                deliver.options(lane=tenant).enqueue_many(("price.updated", {"product_id": n}) for n in products)
 
     def _order(self, *, country: str = "US", domain: str = "example.com") -> None:
         rng, order_id, tenant = self._rng, next(self._ids), self._tenant()
@@ -91,4 +91,4 @@ class Traffic:
 
     def _enqueue(self, name: str, lane: str | None, *args: Any, delay: float | None = None, **kwargs: Any) -> None:
         task = self._app.task_by_name(name, queue=name.partition(".")[0])
-        task.options(lane=lane, delay=delay).enqueue_sync(*args, **kwargs)
+        task.options(lane=lane, delay=delay).enqueue(*args, **kwargs)

@@ -44,7 +44,7 @@ class _Entry(NamedTuple):
 
 
 class AsyncHistory:
-    """Reads job records. Returned by `EchoMQ.history` (asyncio) or `EchoMQ.history_sync`.
+    """Reads job records. Returned by `EchoMQ.ahistory` (asyncio) or `EchoMQ.history`.
 
     Methods make as many small requests as they need, so they never block the server for long, and their results are
     not atomic snapshots. They can raise `ConnectionFailedError`, `OutcomeUnknownError` and `ServerError`.

@@ -48,7 +48,7 @@ _LISTED_STATES: Final = (JobState.PENDING, JobState.ACTIVE, JobState.SCHEDULED, 
 
 
 class AsyncInspector(AsyncActivityReader):
-    """Reads the state of queues, workers and jobs. Returned by `EchoMQ.inspector` (asyncio) or `EchoMQ.inspector_sync`.
+    """Reads the state of queues, workers and jobs. Returned by `EchoMQ.ainspector` (asyncio) or `EchoMQ.inspector`.
 
     The methods change nothing and work for any queue of the namespace, whether or not the application declares it. They
     make several small requests, so they never block the server for long, and their results are not atomic snapshots.

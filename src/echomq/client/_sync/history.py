@@ -45,7 +45,7 @@ class _Entry(NamedTuple):
 
 
 class SyncHistory:
-    """Reads job records. Returned by `EchoMQ.history` (asyncio) or `EchoMQ.history_sync`.
+    """Reads job records. Returned by `EchoMQ.ahistory` (asyncio) or `EchoMQ.history`.
 
     Methods make as many small requests as they need, so they never block the server for long, and their results are
     not atomic snapshots. They can raise `ConnectionFailedError`, `OutcomeUnknownError` and `ServerError`.

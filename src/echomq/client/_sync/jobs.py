@@ -111,7 +111,7 @@ T = TypeVar("T")
 
 
 class SyncJobs(SyncFlowEnqueuer):
-    """The jobs of one queue. Returned by `EchoMQ.jobs` (asyncio) or `EchoMQ.jobs_sync`.
+    """The jobs of one queue. Returned by `EchoMQ.ajobs` (asyncio) or `EchoMQ.jobs`.
 
     Job ids may be `JobId` objects or strings. Payloads and results are bytes, and durations are milliseconds.
 

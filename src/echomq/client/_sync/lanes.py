@@ -42,7 +42,7 @@ __all__ = ["SyncLanes"]
 
 
 class SyncLanes(SyncQueueBase):
-    """The lanes of one queue. Returned by `EchoMQ.lanes` (asyncio) or `EchoMQ.lanes_sync`.
+    """The lanes of one queue. Returned by `EchoMQ.alanes` (asyncio) or `EchoMQ.lanes`.
 
     A lane usually holds the jobs of one tenant. Lanes are served round-robin, so one tenant's backlog does not delay
     the others. They are created by enqueueing with `lane=`, and their settings persist while they are empty.

@@ -67,7 +67,7 @@ _MAX_CLOCK_RETRIES = 8
 
 
 class SyncSchedules(SyncQueueBase):
-    """The schedules of one queue. Returned by `EchoMQ.schedules` (asyncio) or `EchoMQ.schedules_sync`.
+    """The schedules of one queue. Returned by `EchoMQ.aschedules` (asyncio) or `EchoMQ.schedules`.
 
     Schedule names are 1 to 128 characters from `A-Z a-z 0-9 . _ @ + - :`. Other names raise `InvalidNameError`. Every
     method can also raise `ConnectionFailedError`, `OutcomeUnknownError` or `ServerError`. All are safe to retry, except

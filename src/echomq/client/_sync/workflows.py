@@ -50,7 +50,7 @@ _log: Final = logging.getLogger("echomq.workflows")
 
 
 class SyncWorkflows(SyncQueueBase):
-    """The workflows whose home is one queue. Returned by `EchoMQ.workflows` (asyncio) or `EchoMQ.workflows_sync`.
+    """The workflows whose home is one queue. Returned by `EchoMQ.aworkflows` (asyncio) or `EchoMQ.workflows`.
 
     This is the low-level client, which deals in encoded payloads. The workers of the home queue keep its workflows
     moving and free them, so that queue needs a worker even if every step runs elsewhere.

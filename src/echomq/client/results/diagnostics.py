@@ -46,12 +46,12 @@ DEADLOCK_CHECK_INTERVAL_S: Final = 5.0
 class DeadlockCheck(Protocol):
     """Called at regular intervals while a task waits for the result of another job."""
 
-    async def check(self, queue: str, job_id: JobId) -> None:
+    def check(self, queue: str, job_id: JobId) -> None:
         """Raise `DeadlockError` if the awaited job cannot start."""
         ...
 
-    def check_sync(self, queue: str, job_id: JobId) -> None:
-        """Synchronous version of `check`."""
+    async def acheck(self, queue: str, job_id: JobId) -> None:
+        """Asynchronous version of `check`."""
         ...
 
 
@@ -83,24 +83,24 @@ class WaitDiagnostics:
             if self._lookup_owner.get(pid) is caller:
                 del self._lookup_owner[pid]
 
-    def report_slow_wait(self, handle: JobHandle[Any]) -> None:
+    def areport_slow_wait(self, handle: JobHandle[Any]) -> None:
         """Log the job's status from a background task, unless its queue was reported recently."""
         if self._should_log(handle.definition.queue):
             task = asyncio.create_task(self._log_status(handle), name="echomq slow result")
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    def report_slow_wait_sync(self, handle: JobHandle[Any], reason: str | None) -> None:
+    def report_slow_wait(self, handle: JobHandle[Any], reason: str | None) -> None:
         """Log `reason` or the job's status, unless its queue was reported recently."""
         if self._should_log(handle.definition.queue):
             try:
-                _log_slow_wait(handle, reason or handle.status_sync())
+                _log_slow_wait(handle, reason or handle.status())
             except EchoMQError as error:
                 _log_slow_wait(handle, describe_lookup_error(error))
 
     async def _log_status(self, handle: JobHandle[Any]) -> None:
         try:
-            _log_slow_wait(handle, await handle.status())
+            _log_slow_wait(handle, await handle.astatus())
         except EchoMQError as error:
             _log_slow_wait(handle, describe_lookup_error(error))
 

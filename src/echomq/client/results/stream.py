@@ -31,7 +31,7 @@ _MAX_BUFFERED_EVENTS: Final = 10_000
 async def stream_events(session: Session, keys: QueueKeys, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
     """Yield a job's state changes, progress updates and log lines until it finishes."""
     buffer = _EventBuffer(keys.queue, handle.job_id)
-    waiter = await session.result_waiter(keys)
+    waiter = await session.aresult_waiter(keys)
     waiter.pubsub.add_handler(keys.events, buffer.handle_message)
     finished = asyncio.ensure_future(waiter.wait(keys, handle.job_id))
     finished.add_done_callback(lambda _: buffer.changed.set())
@@ -98,7 +98,7 @@ class _EventBuffer:
 
 async def _read_status(handle: JobHandle[Any]) -> JobStatus | None:
     try:
-        return await handle.status()
+        return await handle.astatus()
     except EchoMQError as error:
         if not is_transient(error):
             raise

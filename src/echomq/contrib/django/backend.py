@@ -84,7 +84,7 @@ class EchoMQBackend(BaseTaskBackend):
             call["run_after"] = task.run_after.isoformat()
             at = task.run_after if timezone.is_aware(task.run_after) else timezone.make_aware(task.run_after)
         configured = _REGISTRATIONS[task.module_path].task.options(queue=task.queue_name, priority=priority, at=at)
-        handle = configured.enqueue_sync(**call)
+        handle = configured.enqueue(**call)
         enqueued_at = datetime.fromtimestamp(handle.job_id.minted_at_ms / 1000, UTC)
         result = _build_result(task, call, str(handle.job_id), _Status.READY, enqueued_at=enqueued_at)
         notify = partial(signals.task_enqueued.send, EchoMQBackend, task_result=result)
@@ -102,7 +102,7 @@ class EchoMQBackend(BaseTaskBackend):
             TaskResultDoesNotExist: The id is unknown, or the job or its return value has left the history.
         """
         try:
-            record = get_app().history_sync().get(result_id, queues=sorted(self.queues) or None)
+            record = get_app().history().get(result_id, queues=sorted(self.queues) or None)
         except InvalidIdError:
             record = None
         if record is not None and record.task not in _REGISTRATIONS:

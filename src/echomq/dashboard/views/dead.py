@@ -81,7 +81,7 @@ async def _preview_page(request: Request) -> Response:
     """Show which jobs a bulk operation would change, and ask for confirmation."""
     queue, params = request.path_params["queue"], request.query_params
     operation, key = choice_param(params, "operation", ("retry", "delete")), text_param(params, "group")
-    info = await get_app(request).inspector().queue_info(queue)
+    info = await get_app(request).ainspector().queue_info(queue)
     summary, counted_at, run, _ = await _read(request, queue)
     groups = [group for group in summary.groups if key in (None, group.key)]
     skipped = [group for group in groups if operation == "retry" and not _is_retryable(group, is_chosen=bool(key))]
@@ -124,7 +124,7 @@ async def _stop_bulk(request: Request, form: FormData) -> ActionResult:
 
 async def _read(request: Request, queue: str) -> _DeadQueue:
     run = await request.state.bulk_runs.latest(queue)  # First, because the end of a run invalidates the summary.
-    inspector = get_app(request).inspector()
+    inspector = get_app(request).ainspector()
     scan = await request.state.scans.latest(("dead", queue), lambda: _scan(inspector, queue))
     return _DeadQueue(scan.summary, scan.started_at, run, (await inspector.queue_info(queue)).scheduled)
 

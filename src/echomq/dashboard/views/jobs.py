@@ -57,7 +57,7 @@ async def _find_job(request: Request) -> Response:
     """Redirect from the search box to the page of a job or workflow in any queue."""
     if (job_id := text_param(request.query_params, "id")) is None:
         raise HTTPException(HTTPStatus.BAD_REQUEST, "Enter the id of a job, such as JOB0NgWefAEJfs.")
-    if (workflow := await get_app(request).inspector().workflow(job_id)) is not None:
+    if (workflow := await get_app(request).ainspector().workflow(job_id)) is not None:
         target = url(request, "workflow", workflow_id=workflow.workflow_id, queue=workflow.queue)
         return RedirectResponse(target, HTTPStatus.SEE_OTHER)
     job = (await _find(request, job_id, None)).record
@@ -74,7 +74,7 @@ async def _job_page(request: Request) -> Response:
     return render(
         request,
         "job.html",
-        now=from_unix_ms(await app.session_manager.now_ms()),
+        now=from_unix_ms(await app.session_manager.anow_ms()),
         details=details,
         job=job,
         error=None if job.error is None or job.state is JobState.COMPLETED else split_error(job.error),
@@ -84,7 +84,7 @@ async def _job_page(request: Request) -> Response:
         fraction=None if progress.fraction is None else min(max(progress.fraction, 0), 1),
         progress_message=progress.message,
         progress_value=progress.value is not None and format_value(redact.value(job.task, "progress", progress.value)),
-        log=await _read_log(app.jobs(job.queue), job.job_id, log_start),
+        log=await _read_log(app.ajobs(job.queue), job.job_id, log_start),
     )
 
 
@@ -127,7 +127,7 @@ async def _delete_job(request: Request, form: FormData) -> ActionResult:
 
 
 async def _find(request: Request, job_id: str, queue: str | None) -> JobDetails:
-    if (details := await get_app(request).inspector().job(job_id, queue=queue)) is None:
+    if (details := await get_app(request).ainspector().job(job_id, queue=queue)) is None:
         where = "any queue" if queue is None else f"queue {queue}"
         message = f"There is no job {job_id} in {where}. It was deleted, or it completed and is not in the history."
         raise HTTPException(HTTPStatus.NOT_FOUND, message)
@@ -146,7 +146,7 @@ async def _read_log(jobs: AsyncJobs, job_id: JobId, start: int | None) -> _LogPa
 
 
 def _target(request: Request, form: FormData) -> tuple[AsyncJobs, JobId]:
-    return get_app(request).jobs(text_param(form, "queue") or ""), JobId.parse(request.path_params["job_id"])
+    return get_app(request).ajobs(text_param(form, "queue") or ""), JobId.parse(request.path_params["job_id"])
 
 
 def _changed(request: Request, jobs: AsyncJobs, message: str, *, state: str | None = None) -> ActionResult:

@@ -38,7 +38,7 @@ async def _lanes_page(request: Request) -> Response:
     queue, params = request.path_params["queue"], request.query_params
     order, prefix, edit = choice_param(params, "order", _ORDERS), text_param(params, "q"), text_param(params, "edit")
     order = "name" if prefix else order
-    inspector, jobs = get_app(request).inspector(), get_app(request).jobs(queue)
+    inspector, jobs = get_app(request).ainspector(), get_app(request).ajobs(queue)
     info, limits, backlog = await asyncio.gather(
         inspector.queue_info(queue),
         jobs.get_limits(),
@@ -61,7 +61,7 @@ async def _lanes_page(request: Request) -> Response:
         queue=queue,
         info=info,
         limits=limits,
-        lane_limits=await get_app(request).lanes(queue).get_limits_many(names),
+        lane_limits=await get_app(request).alanes(queue).get_limits_many(names),
         limit_labels=LIMIT_LABELS,
         from_unix_ms=from_unix_ms,
         backlog=backlog,
@@ -80,14 +80,14 @@ async def _lanes_page(request: Request) -> Response:
 async def _pause_lane(request: Request, form: FormData) -> ActionResult:
     """Stop workers from claiming a lane's jobs."""
     lane = _lane_param(form)
-    await get_app(request).lanes(request.path_params["queue"]).pause(lane)
+    await get_app(request).alanes(request.path_params["queue"]).pause(lane)
     return _changed(request, lane, f"Paused lane {lane}. Its active jobs keep running.")
 
 
 async def _resume_lane(request: Request, form: FormData) -> ActionResult:
     """Resume a paused lane."""
     lane = _lane_param(form)
-    await get_app(request).lanes(request.path_params["queue"]).resume(lane)
+    await get_app(request).alanes(request.path_params["queue"]).resume(lane)
     return _changed(request, lane, f"Resumed lane {lane}.")
 
 
@@ -96,7 +96,7 @@ async def _configure_lane(request: Request, form: FormData) -> ActionResult:
     lane = _lane_param(form)
     weight = int_param(form, "weight", minimum=1, maximum=MAX_LANE_WEIGHT, default=1)
     limits = limit_params(form, LaneLimitOptions.__annotations__)
-    lanes = get_app(request).lanes(request.path_params["queue"])
+    lanes = get_app(request).alanes(request.path_params["queue"])
     await lanes.set_limits(lane, **limits)  # First, because it validates them.
     await lanes.set_weight(lane, None if weight == 1 else weight)
     described = describe_limits(limits, otherwise="the default limits")

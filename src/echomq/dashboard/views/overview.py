@@ -27,7 +27,7 @@ class _QueueRow:
 
 async def _overview(request: Request) -> Response:
     """Show totals, charts and a row per queue."""
-    inspector, period = get_app(request).inspector(), period_param(request.query_params)
+    inspector, period = get_app(request).ainspector(), period_param(request.query_params)
 
     async def read_row(queue: str) -> _QueueRow:
         backlog = await read_backlog(request, queue)

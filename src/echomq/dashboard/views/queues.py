@@ -69,7 +69,7 @@ async def _queue_page(request: Request) -> Response:
         error=text_param(params, "error"),
         group=text_param(params, "group"),
     )
-    inspector, jobs = get_app(request).inspector(), get_app(request).jobs(queue)
+    inspector, jobs = get_app(request).ainspector(), get_app(request).ajobs(queue)
     info, limits, backlog, workers, search = await asyncio.gather(
         inspector.queue_info(queue),
         jobs.get_limits(),
@@ -101,21 +101,21 @@ async def _queue_page(request: Request) -> Response:
 async def _pause_queue(request: Request, _: FormData) -> ActionResult:
     """Stop workers from claiming the queue's jobs."""
     queue = request.path_params["queue"]
-    await get_app(request).jobs(queue).pause()
+    await get_app(request).ajobs(queue).pause()
     return _changed(request, queue, f"Paused queue {queue}. Active jobs keep running.")
 
 
 async def _resume_queue(request: Request, _: FormData) -> ActionResult:
     """Resume a paused queue."""
     queue = request.path_params["queue"]
-    await get_app(request).jobs(queue).resume()
+    await get_app(request).ajobs(queue).resume()
     return _changed(request, queue, f"Resumed queue {queue}.")
 
 
 async def _limit_queue(request: Request, form: FormData) -> ActionResult:
     """Set the queue's limits. An empty field removes one."""
     queue, limits = request.path_params["queue"], limit_params(form, LimitOptions.__annotations__)
-    await get_app(request).jobs(queue).set_limits(**limits)
+    await get_app(request).ajobs(queue).set_limits(**limits)
     return _changed(request, queue, f"Queue {queue} now has {describe_limits(limits, otherwise='no limits')}.")
 
 

@@ -30,10 +30,10 @@ async def _schedules(request: Request) -> Response:
     limit = _SCHEDULES_PER_QUEUE if queue is None else _SCHEDULES_PER_PAGE
 
     async def read_page(name: str) -> SchedulePage:
-        return await app.schedules(name).list(after=after, limit=limit)
+        return await app.aschedules(name).list(after=after, limit=limit)
 
     pages, unreachable = await read_each(names, read_page)
-    now_ms = await app.session_manager.now_ms()
+    now_ms = await app.session_manager.anow_ms()
     return render(
         request,
         "schedules.html",
@@ -72,7 +72,7 @@ async def _run_now(request: Request, form: FormData) -> ActionResult:
 
 
 def _target(request: Request, form: FormData) -> tuple[AsyncSchedules, str]:
-    return get_app(request).schedules(request.path_params["queue"]), text_param(form, "schedule") or ""
+    return get_app(request).aschedules(request.path_params["queue"]), text_param(form, "schedule") or ""
 
 
 def _result(request: Request, verdict: object, message: str) -> ActionResult:

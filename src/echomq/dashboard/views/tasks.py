@@ -32,7 +32,7 @@ _SORT_KEYS: Final[dict[str, Callable[[TaskStats], float]]] = {
 
 async def _tasks(request: Request) -> Response:
     """List the tasks that ran in the selected period, with charts for one task or for all."""
-    inspector, params = get_app(request).inspector(), request.query_params
+    inspector, params = get_app(request).ainspector(), request.query_params
     period, sort = period_param(params), choice_param(params, "sort", _SORT_KEYS)
     queue, task = text_param(params, "queue"), text_param(params, "task")
     queues = await request.state.registry.queues(request)

@@ -18,14 +18,14 @@ _MAX_JOBS: Final = 100
 async def _workers(request: Request) -> Response:
     """List the worker processes, and the jobs that have been running longest."""
     app, queue = get_app(request), text_param(request.query_params, "queue")
-    inspector = app.inspector()
+    inspector = app.ainspector()
     all_workers = await inspector.workers(queue)
     rows, next_page = paginate(request.query_params, all_workers, _WORKERS_PER_PAGE)
     jobs = [(job, worker) for worker in all_workers for job in worker.jobs if queue in (None, job.queue)]
     return render(
         request,
         "workers.html",
-        now=from_unix_ms(await app.session_manager.now_ms()),
+        now=from_unix_ms(await app.session_manager.anow_ms()),
         queue=queue,
         queues=await inspector.queues(),
         all_workers=all_workers,

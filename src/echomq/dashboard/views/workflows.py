@@ -44,7 +44,7 @@ async def _workflows(request: Request) -> Response:
 
     async def read_page(name: str) -> WorkflowPage:
         wanted = None if state == "all" else WorkflowState(state)
-        return await app.workflows(name).list(state=wanted, cursor=cursor, limit=_PAGE_SIZE)
+        return await app.aworkflows(name).list(state=wanted, cursor=cursor, limit=_PAGE_SIZE)
 
     pages, unreachable = await read_each(queues[:_MAX_QUEUES] if queue is None else [queue], read_page)
     found = [info for page in pages.values() for info in page.workflows]
@@ -53,7 +53,7 @@ async def _workflows(request: Request) -> Response:
     return render(
         request,
         "workflows.html",
-        now=from_unix_ms(await app.session_manager.now_ms()),
+        now=from_unix_ms(await app.session_manager.anow_ms()),
         queue=queue,
         queues=queues,
         is_partial=queue is None and len(queues) > _MAX_QUEUES,
@@ -68,11 +68,11 @@ async def _workflows(request: Request) -> Response:
 async def _workflow(request: Request) -> Response:
     """Show a workflow's progress, its graph and a page of its steps."""
     app, params, workflow_id = get_app(request), request.query_params, JobId.parse(request.path_params["workflow_id"])
-    inspector = app.inspector()
+    inspector = app.ainspector()
     if (info := await inspector.workflow(workflow_id, queue=text_param(params, "queue"))) is None:
         message = f"There is no workflow {workflow_id}. It was deleted, or its retention has passed."
         raise HTTPException(HTTPStatus.NOT_FOUND, message)
-    client = app.workflows(info.queue)
+    client = app.aworkflows(info.queue)
     outline = await request.state.scans.latest(
         ("workflow", info.queue, workflow_id, info.state), lambda: inspector.scan_workflow(info)
     )
@@ -81,7 +81,7 @@ async def _workflow(request: Request) -> Response:
     return render(
         request,
         "workflow.html",
-        now=from_unix_ms(await app.session_manager.now_ms()),
+        now=from_unix_ms(await app.session_manager.anow_ms()),
         workflow=WorkflowStatus.from_info(info),
         cancel_reason=info.cancel_reason,
         failed=failed[0] if failed else None,
@@ -118,7 +118,7 @@ async def _delete(request: Request, form: FormData) -> ActionResult:
 
 
 def _target(request: Request, form: FormData) -> tuple[AsyncWorkflows, JobId]:
-    return get_app(request).workflows(text_param(form, "queue") or ""), JobId.parse(request.path_params["workflow_id"])
+    return get_app(request).aworkflows(text_param(form, "queue") or ""), JobId.parse(request.path_params["workflow_id"])
 
 
 def _result(request: Request, client: AsyncWorkflows, outcome: str, *, ok: bool) -> ActionResult:

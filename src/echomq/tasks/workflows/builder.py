@@ -51,8 +51,8 @@ class Workflow(Generic[R_co]):
     _result: "_Result"
 
     if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
-        delay = AttributeHint("`workflow.enqueue_sync()` or `await workflow.enqueue()`")
-        apply_async = AttributeHint("`workflow.enqueue_sync()` or `await workflow.enqueue()`")
+        delay = AttributeHint("`workflow.enqueue()` or `await workflow.aenqueue()`")
+        apply_async = AttributeHint("`workflow.enqueue()` or `await workflow.aenqueue()`")
         link_error = AttributeHint("`workflow.on_error(task.step())`, which returns a new workflow")
         set = AttributeHint("`task.options(...).step(...)`")
 
@@ -82,7 +82,7 @@ class Workflow(Generic[R_co]):
         """
         return _Guarded(self, *_check_members("on_error", (callback,), allow_iterable=False))
 
-    async def enqueue(
+    def enqueue(
         self,
         *,
         name: str | None = None,
@@ -95,7 +95,7 @@ class Workflow(Generic[R_co]):
             name: A label for the CLI and the dashboard. Defaults to the name of the first task.
             retention: How long to keep the workflow and its results after it has finished. Defaults to one hour,
                 or one day if a step has failed or the workflow was cancelled.
-            workflow_id: An id from `app.jobs(queue).mint()`. Submitting an id that is still stored has no effect.
+            workflow_id: An id from `app.ajobs(queue).mint()`. Submitting an id that is still stored has no effect.
 
         Returns:
             A handle to wait for, inspect, cancel or retry the workflow.
@@ -106,18 +106,18 @@ class Workflow(Generic[R_co]):
             OutcomeUnknownError: It may have been submitted. To retry, pass the error's `job_id` as `workflow_id`.
         """
         backend, request = self._prepare(name, retention, workflow_id)
-        return await backend.submit(request)
+        return backend.submit(request)
 
-    def enqueue_sync(
+    async def aenqueue(
         self,
         *,
         name: str | None = None,
         retention: Duration | None = None,
         workflow_id: JobId | str | None = None,
     ) -> WorkflowHandle[R_co]:
-        """Synchronous version of `enqueue`."""
+        """Asynchronous version of `enqueue`."""
         backend, request = self._prepare(name, retention, workflow_id)
-        return backend.submit_sync(request)
+        return await backend.asubmit(request)
 
     def _prepare(
         self, name: str | None, retention: Duration | None, workflow_id: JobId | str | None

@@ -126,12 +126,12 @@ class WorkflowHandle(Generic[R_co]):
     backend: "WorkflowBackend" = field(compare=False, repr=False)
 
     if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
-        get = AttributeHint("`handle.result_sync()` or `await handle.result()`")
+        get = AttributeHint("`handle.result()` or `await handle.aresult()`")
         id = AttributeHint("`str(handle.workflow_id)`")
-        ready = AttributeHint("`handle.status_sync().state` or `(await handle.status()).state`")
-        revoke = AttributeHint("`handle.cancel_sync()` or `await handle.cancel()`")
+        ready = AttributeHint("`handle.status().state` or `(await handle.astatus()).state`")
+        revoke = AttributeHint("`handle.cancel()` or `await handle.acancel()`")
 
-    async def result(self, timeout: Duration | None = None) -> R_co:  # noqa: ASYNC109 - the error reports the progress
+    def result(self, timeout: Duration | None = None) -> R_co:
         """Wait until every step has finished, and return the workflow's result.
 
         Args:
@@ -142,90 +142,90 @@ class WorkflowHandle(Generic[R_co]):
             ResultTimeoutError: It did not finish in time.
             DecodeError: A stored result does not match its task's return type.
         """
-        result: R_co = await self.backend.result(self, timeout)
+        result: R_co = self.backend.result(self, timeout)
         return result
 
-    def result_sync(self, timeout: Duration | None = None) -> R_co:
-        """Synchronous version of `result`."""
-        result: R_co = self.backend.result_sync(self, timeout)
+    async def aresult(self, timeout: Duration | None = None) -> R_co:  # noqa: ASYNC109 - the error reports the progress
+        """Asynchronous version of `result`."""
+        result: R_co = await self.backend.aresult(self, timeout)
         return result
 
-    async def status(self) -> WorkflowStatus:
+    def status(self) -> WorkflowStatus:
         """Return the workflow's state and progress. The cost does not depend on its size."""
-        return await self.backend.status(self)
+        return self.backend.status(self)
 
-    def status_sync(self) -> WorkflowStatus:
-        """Synchronous version of `status`."""
-        return self.backend.status_sync(self)
+    async def astatus(self) -> WorkflowStatus:
+        """Asynchronous version of `status`."""
+        return await self.backend.astatus(self)
 
-    async def cancel(self, reason: str = "") -> bool:
+    def cancel(self, reason: str = "") -> bool:
         """Cancel every unfinished step, like `JobHandle.cancel`. Returns False if the workflow was not running."""
-        return await self.backend.cancel(self, reason)
+        return self.backend.cancel(self, reason)
 
-    def cancel_sync(self, reason: str = "") -> bool:
-        """Synchronous version of `cancel`."""
-        return self.backend.cancel_sync(self, reason)
+    async def acancel(self, reason: str = "") -> bool:
+        """Asynchronous version of `cancel`."""
+        return await self.backend.acancel(self, reason)
 
-    async def retry(self) -> bool:
+    def retry(self) -> bool:
         """Continue a failed or cancelled workflow. Completed steps keep their results and do not run again.
 
         Returns:
             False if the workflow is running or has completed.
         """
-        return await self.backend.retry(self)
+        return self.backend.retry(self)
 
-    def retry_sync(self) -> bool:
-        """Synchronous version of `retry`."""
-        return self.backend.retry_sync(self)
+    async def aretry(self) -> bool:
+        """Asynchronous version of `retry`."""
+        return await self.backend.aretry(self)
 
 
 class WorkflowBackend(Protocol):
     """Performs the I/O for `Workflow` and `WorkflowHandle`, which document the methods."""
 
-    async def submit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
+    def submit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
         """Submit a workflow."""
         ...
 
-    def submit_sync(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
-        """Synchronous version of `submit`."""
+    async def asubmit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
+        """Asynchronous version of `submit`."""
         ...
 
-    async def result(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:  # noqa: ASYNC109
+    def result(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:
         """Wait for the workflow's result."""
         ...
 
-    def result_sync(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:
-        """Synchronous version of `result`."""
+    async def aresult(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:  # noqa: ASYNC109
+        """Asynchronous version of `result`."""
         ...
 
-    async def status(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
+    def status(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
         """Return the workflow's status."""
         ...
 
-    def status_sync(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
-        """Synchronous version of `status`."""
+    async def astatus(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
+        """Asynchronous version of `status`."""
         ...
 
-    async def cancel(self, handle: WorkflowHandle[Any], reason: str) -> bool:
+    def cancel(self, handle: WorkflowHandle[Any], reason: str) -> bool:
         """Cancel the workflow."""
         ...
 
-    def cancel_sync(self, handle: WorkflowHandle[Any], reason: str) -> bool:
-        """Synchronous version of `cancel`."""
+    async def acancel(self, handle: WorkflowHandle[Any], reason: str) -> bool:
+        """Asynchronous version of `cancel`."""
         ...
 
-    async def retry(self, handle: WorkflowHandle[Any]) -> bool:
+    def retry(self, handle: WorkflowHandle[Any]) -> bool:
         """Retry the workflow."""
         ...
 
-    def retry_sync(self, handle: WorkflowHandle[Any]) -> bool:
-        """Synchronous version of `retry`."""
+    async def aretry(self, handle: WorkflowHandle[Any]) -> bool:
+        """Asynchronous version of `retry`."""
         ...
 
-    async def wait_for(self, children: ChildWorkflows, workflow: "Workflow[Any]", queue: str, shard: int) -> Any:
+    def wait_for(self, children: ChildWorkflows, workflow: "Workflow[Any]", queue: str, shard: int) -> Any:
         """Return the result of a job's next child workflow, or raise `AwaitWorkflow`."""
         ...
 
-    def wait_for_sync(self, children: ChildWorkflows, workflow: "Workflow[Any]", queue: str, shard: int) -> Any:
-        """Synchronous version of `wait_for`."""
+    async def await_for(self, children: ChildWorkflows, workflow: "Workflow[Any]", queue: str, shard: int) -> Any:
+        """Asynchronous version of `wait_for`."""
         ...

@@ -41,10 +41,25 @@ class LocalContextBackend:
         """Whether the worker is shutting down."""
         return self._queue.is_stopping
 
-    async def update(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
+    def update(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
         """Send an update. If the server rejects the fencing token, mark the job as lost."""
         if isinstance(job, ActiveBatch):
-            await asyncio.gather(*(self.update(member, kind, data) for member in job.members))
+            for member in job.members:
+                self.update(member, kind, data)
+            return
+        jobs = self._queue.sync_jobs()
+        if kind == "checkpoint":
+            _check_lease(job, jobs.save_checkpoint(job.job_id, job.token, data))
+            job.checkpoint_data = data
+        elif not self._is_backing_off():
+            send = jobs.update_progress if kind == "progress" else jobs.add_log
+            with self._drop_on_outage(job):
+                _check_lease(job, send(job.job_id, data, token=job.token))
+
+    async def aupdate(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
+        """Asynchronous version of `update`."""
+        if isinstance(job, ActiveBatch):
+            await asyncio.gather(*(self.aupdate(member, kind, data) for member in job.members))
             return
         jobs = self._queue.jobs
         if kind == "checkpoint":
@@ -55,35 +70,20 @@ class LocalContextBackend:
             with self._drop_on_outage(job):
                 _check_lease(job, await send(job.job_id, data, token=job.token))
 
-    def update_sync(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
-        """Synchronous version of `update`."""
-        if isinstance(job, ActiveBatch):
-            for member in job.members:
-                self.update_sync(member, kind, data)
-            return
-        jobs = self._queue.jobs_sync()
-        if kind == "checkpoint":
-            _check_lease(job, jobs.save_checkpoint(job.job_id, job.token, data))
-            job.checkpoint_data = data
-        elif not self._is_backing_off():
-            send = jobs.update_progress if kind == "progress" else jobs.add_log
-            with self._drop_on_outage(job):
-                _check_lease(job, send(job.job_id, data, token=job.token))
-
-    async def wait_for(self, job: ActiveJob, workflow: Workflow[Any]) -> Any:
+    def wait_for(self, job: ActiveJob, workflow: Workflow[Any]) -> Any:
         """Return the result of a child workflow, or end the attempt to wait for it."""
         queue = self._queue
-        return await queue.workflow_backend.wait_for(_children(job), workflow, job.queue, queue.jobs.keys.shard)
+        return queue.workflow_backend.wait_for(_children(job), workflow, job.queue, queue.jobs.keys.shard)
 
-    def wait_for_sync(self, job: ActiveJob, workflow: Workflow[Any]) -> Any:
-        """Synchronous version of `wait_for`."""
+    async def await_for(self, job: ActiveJob, workflow: Workflow[Any]) -> Any:
+        """Asynchronous version of `wait_for`."""
         queue = self._queue
-        return queue.workflow_backend.wait_for_sync(_children(job), workflow, job.queue, queue.jobs.keys.shard)
+        return await queue.workflow_backend.await_for(_children(job), workflow, job.queue, queue.jobs.keys.shard)
 
     async def forward_update(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
         """Send an update on behalf of a task process."""
         try:
-            await self.update(job, request.kind, request.data)
+            await self.aupdate(job, request.kind, request.data)
         except EchoMQError as error:
             return UpdateReply(error=str(error))
         return UpdateReply(abort_reason=job.lost_reason or job.abort_reason)
@@ -129,19 +129,19 @@ class IpcContextBackend:
         self._workflow_backend = workflow_backend
         self._shard = shard
 
-    async def wait_for(self, job: ActiveJob, workflow: Workflow[Any]) -> Any:
-        """Like `wait_for_sync`, for a task that runs its own event loop."""
-        return await self._workflow_backend.wait_for(_children(job), workflow, job.queue, self._shard)
+    async def await_for(self, job: ActiveJob, workflow: Workflow[Any]) -> Any:
+        """Like `wait_for`, for a task that runs its own event loop."""
+        return await self._workflow_backend.await_for(_children(job), workflow, job.queue, self._shard)
 
-    def wait_for_sync(self, job: ActiveJob, workflow: Workflow[Any]) -> Any:
+    def wait_for(self, job: ActiveJob, workflow: Workflow[Any]) -> Any:
         """Return the result of a child workflow, or end the attempt. Uses this process's own connection."""
-        return self._workflow_backend.wait_for_sync(_children(job), workflow, job.queue, self._shard)
+        return self._workflow_backend.wait_for(_children(job), workflow, job.queue, self._shard)
 
-    async def update(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
+    async def aupdate(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
         """Send an update from a task that runs its own event loop. Blocks that loop until the worker replies."""
-        self.update_sync(job, kind, data)
+        self.update(job, kind, data)
 
-    def update_sync(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
+    def update(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
         """Send an update and wait for the worker's reply."""
         reply = self._send(UpdateRequest(self._run_id, kind, data))
         if reply.error is not None:

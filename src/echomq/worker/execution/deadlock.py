@@ -40,7 +40,7 @@ class DeadlockDetector:
         """Register the executor of a queue or of one of its shards. `jobs` is the client for the whole queue."""
         self._queues.setdefault(jobs.queue, (jobs, []))[1].append(executor)
 
-    async def check(self, queue: str, job_id: JobId) -> None:
+    async def acheck(self, queue: str, job_id: JobId) -> None:
         """Record that the current job is waiting, and raise `DeadlockError` if the awaited job cannot start."""
         if (job := CURRENT_JOB.get()) is None or queue not in self._queues:
             return
@@ -49,7 +49,7 @@ class DeadlockDetector:
         else:  # A sync task is running its own event loop.
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._check(job, queue, job_id), self._loop))
 
-    def check_sync(self, queue: str, job_id: JobId) -> None:
+    def check(self, queue: str, job_id: JobId) -> None:
         """Synchronous version of `check`, for a job's thread."""
         if (job := CURRENT_JOB.get()) is not None and job.in_thread and queue in self._queues:
             asyncio.run_coroutine_threadsafe(self._check(job, queue, job_id), self._loop).result()

@@ -65,25 +65,25 @@ class Injector:
             return self._resources
         return {self._context_parameter: context, **self._resources}
 
-    async def resolve(self, context: Context, stack: AsyncExitStack) -> Mapping[str, object]:
+    def resolve(self, context: Context, stack: ExitStack) -> Mapping[str, object]:
         """Return all injected values by parameter name. Generator providers resume when `stack` closes."""
+        values = dict(self.static_values(context))
+        for provider in self._providers.values():
+            value = provider.call(context)
+            if provider.is_generator:
+                value = stack.enter_context(value)
+            for name in provider.parameters:
+                values[name] = value
+        return values
+
+    async def aresolve(self, context: Context, stack: AsyncExitStack) -> Mapping[str, object]:
+        """Asynchronous version of `resolve`."""
         values = dict(self.static_values(context))
         for provider in self._providers.values():
             value = provider.call(context)
             if provider.is_async:
                 value = await (stack.enter_async_context(value) if provider.is_generator else value)
             elif provider.is_generator:
-                value = stack.enter_context(value)
-            for name in provider.parameters:
-                values[name] = value
-        return values
-
-    def resolve_sync(self, context: Context, stack: ExitStack) -> Mapping[str, object]:
-        """Synchronous version of `resolve`."""
-        values = dict(self.static_values(context))
-        for provider in self._providers.values():
-            value = provider.call(context)
-            if provider.is_generator:
                 value = stack.enter_context(value)
             for name in provider.parameters:
                 values[name] = value

@@ -122,7 +122,7 @@ class TaskInvoker:
         if self._can_call_directly:
             return _reject_awaitable(job.task_name, self._call(job, self._injector.static_values(context)))
         with ExitStack() as stack:
-            return _reject_awaitable(job.task_name, self._call(job, self._injector.resolve_sync(context, stack)))
+            return _reject_awaitable(job.task_name, self._call(job, self._injector.resolve(context, stack)))
         return None  # type: ignore[unreachable]  # A provider suppressed the task's exception.
 
     def encode_result(self, job: ActiveJob, value: object) -> bytes | None:
@@ -154,7 +154,7 @@ class TaskInvoker:
         self, job: ActiveJob, context: Context, backend: LocalContextBackend
     ) -> object:
         async with AsyncExitStack() as stack:
-            result = self._call(job, await self._injector.resolve(context, stack))
+            result = self._call(job, await self._injector.aresolve(context, stack))
             if self.kind is TaskKind.COROUTINE:
                 return await result
             await _stream_progress(job, result, backend)
@@ -295,7 +295,7 @@ def _reject_awaitable(name: str, value: object) -> object:
 async def _stream_progress(job: ActiveJob, values: AsyncIterator[object], backend: LocalContextBackend) -> None:
     try:
         async for value in values:
-            await backend.update(job, "progress", _encode_yielded(job.task_name, value))
+            await backend.aupdate(job, "progress", _encode_yielded(job.task_name, value))
     finally:
         if (aclose := getattr(values, "aclose", None)) is not None:
             await aclose()

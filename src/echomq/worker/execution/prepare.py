@@ -146,7 +146,7 @@ class JobPreparer:
         expires_at_ms = None if job.request is None else job.request.envelope.expires_at
         if expires_at_ms is not None and not _may_have_run(job, info):
             if (now_ms := self._server_clock.cached_ms()) is None:
-                now_ms = await _retry(job, "read the server clock", self._server_clock.now_ms)
+                now_ms = await _retry(job, "read the server clock", self._server_clock.anow_ms)
             _check_expiry(job, expires_at_ms - now_ms)
         if info is not None and info.expired_attempt:
             await self._isolate_suspect(job, invoker, attempts_since_crash=job.token - info.expired_attempt)

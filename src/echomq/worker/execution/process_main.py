@@ -326,10 +326,10 @@ class _WorkerChannel:
     def send_started(self, run_id: int) -> None:
         self._socket.sendall(encode_frame(RunStarted(run_id)))
 
-    async def check(self, queue: str, job_id: JobId) -> None:
-        self.check_sync(queue, job_id)
+    async def acheck(self, queue: str, job_id: JobId) -> None:
+        self.check(queue, job_id)
 
-    def check_sync(self, queue: str, job_id: JobId) -> None:
+    def check(self, queue: str, job_id: JobId) -> None:
         """Implement `DeadlockCheck` by forwarding to the worker."""
         if (run_id := self._run_id) is not None:
             reply = self.send_update(WaitReport(run_id, queue, str(job_id)))

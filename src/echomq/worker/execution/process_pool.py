@@ -242,7 +242,7 @@ class ProcessPool:
             process.close()
         for process in (*self._processes, *self._exiting.values()):
             with contextlib.suppress(subprocess.TimeoutExpired):  # It is blocked in the kernel and will exit later.
-                process.wait_sync(_EXIT_TIMEOUT_S)
+                process.wait_finished(_EXIT_TIMEOUT_S)
         self._processes.clear()
         self._idle.clear()
 
@@ -307,7 +307,7 @@ class ProcessPool:
     def _discard(self, process: "TaskProcess") -> None:
         """Kill a process and reap it in the background."""
         process.close()
-        self._remove(process, process.wait())
+        self._remove(process, process.await_finished())
 
     def _retire(self, process: "TaskProcess") -> None:
         """Stop an idle process gracefully in the background."""
@@ -422,16 +422,19 @@ class TaskProcess:
                 await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
         finally:
             self.close()
-        await self.wait()
+        await self.await_finished()
 
-    async def wait(self) -> None:
-        """Wait for the process to exit, and reap it."""
+    def wait_finished(self, timeout: float) -> None:
+        """Wait for the process to exit, and reap it.
+
+        Raises `subprocess.TimeoutExpired` after `timeout` seconds.
+        """
+        self._popen.wait(timeout)
+
+    async def await_finished(self) -> None:
+        """Asynchronous version of `wait_finished`."""
         while self._popen.poll() is None:  # noqa: ASYNC110 - there is no portable exit notification
             await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
-
-    def wait_sync(self, timeout: float) -> None:
-        """Synchronous version of `wait`. Raises `subprocess.TimeoutExpired` after `timeout` seconds."""
-        self._popen.wait(timeout)
 
     def _interrupt(self) -> None:
         self.was_interrupted = True
@@ -479,7 +482,7 @@ class TaskProcess:
 async def _check_deadlock(report: WaitReport) -> UpdateReply:
     try:
         if (deadlock_check := DEADLOCK_CHECK.get()) is not None:
-            await deadlock_check.check(report.queue, JobId.parse(report.job_id))
+            await deadlock_check.acheck(report.queue, JobId.parse(report.job_id))
     except DeadlockError as error:
         return UpdateReply(exhausted_resource=error.resource)
     return UpdateReply()

@@ -192,7 +192,7 @@ class SeriesWriter(Reporter):
         self._collect()
         if not self._unsent:
             return
-        now_ms = await self._session.server_clock.now_ms()
+        now_ms = await self._session.server_clock.anow_ms()
         records = {**self._unsent, ALL_TASKS: encode_record(merge_records(self._unsent.values()))}
         try:
             await self._session.aio.run(record_series(self._keys, records, at_ms=now_ms))

@@ -75,9 +75,9 @@ async def stop_when_idle(app: EchoMQ, worker: Worker, reason: ExitReason) -> Non
 async def _has_limited_jobs(app: EchoMQ, queues: Iterable[str]) -> bool:
     try:
         for queue in queues:
-            limits = await app.jobs(queue).get_limits()
+            limits = await app.ajobs(queue).get_limits()
             if (limits.rate or limits.lane_rate or limits.next_start_ms) and (
-                await app.inspector().backlog(queue)
+                await app.ainspector().backlog(queue)
             ).runnable:
                 return True
     except EchoMQError:  # The fetcher reports the error. Check again after its next success.

@@ -105,10 +105,10 @@ def test_dashboard_shows_arguments_but_does_not_summarize_large_ones(encoding: E
 def test_testing_helpers_see_the_arguments(encoding: Encoding) -> None:
     app, task = define(encoding)
     with memory_app(app) as test:
-        job = task.enqueue_sync(TEXT)
+        job = task.enqueue(TEXT)
         test.assert_enqueued_once(task, TEXT)
-        test.drain_sync()
-        assert job.result_sync(0) == TEXT
+        test.drain()
+        assert job.result(0) == TEXT
 
 
 def test_unknown_format_is_rejected(encoding: Encoding) -> None:

@@ -96,11 +96,11 @@ def test_batch_encoding_matches_individual_encoding(encoding: Encoding, data: st
             break
 
     if rejection is None:
-        task.enqueue_many_sync([(value,) for value in values])
+        task.enqueue_many([(value,) for value in values])
         assert [message.arguments for message in app.backend.sent] == individual
     else:
         with pytest.raises(InvalidArgumentsError) as exc_info:
-            task.enqueue_many_sync([(value,) for value in values])
+            task.enqueue_many([(value,) for value in values])
         assert (exc_info.value.index, exc_info.value.reason) == rejection
 
 

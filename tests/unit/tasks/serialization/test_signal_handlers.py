@@ -42,8 +42,8 @@ def work(value: Slow) -> None: ...
 
 
 CHECKS: list[Callable[[Task[..., Any], Slow], object]] = [
-    lambda task, slow: task.enqueue_sync(slow),
-    lambda task, slow: task.enqueue_many_sync([(slow,)]),
+    lambda task, slow: task.enqueue(slow),
+    lambda task, slow: task.enqueue_many([(slow,)]),
     lambda _, slow: ResultCodec("work", Slow, "json", TypeRegistry()).decode(b'{"number":%d}' % slow.number),
 ]
 

@@ -101,9 +101,9 @@ def hang_holding_gil(path: str) -> None:
 @app.task(name="report", executor="process")
 def report(ctx: Context) -> list[object]:
     initial_checkpoint = ctx.checkpoint_value
-    ctx.progress_sync(0.5, "half")
-    ctx.log_sync("a line")
-    ctx.checkpoint_sync({"row": 7})
+    ctx.progress(0.5, "half")
+    ctx.log("a line")
+    ctx.checkpoint({"row": 7})
     assert current_job() == ctx.job_id
     return [initial_checkpoint, ctx.checkpoint_value, str(ctx.job_id), ctx.attempt, ctx.lane, ctx.queue, ctx.task]
 
@@ -112,7 +112,7 @@ def report(ctx: Context) -> list[object]:
 def report_from_threads(ctx: Context) -> None:
     def report_repeatedly() -> None:
         for _ in range(50):
-            ctx.progress_sync(0.5)
+            ctx.progress(0.5)
 
     threads = [threading.Thread(target=report_repeatedly) for _ in range(8)]
     for thread in threads:
@@ -126,7 +126,7 @@ def leak_reporting_thread(ctx: Context) -> str:
     def report_until_rejected() -> None:
         with contextlib.suppress(EchoMQError):
             while True:
-                ctx.log_sync("still here")
+                ctx.log("still here")
 
     threading.Thread(target=report_until_rejected, daemon=True).start()
     return "done"
@@ -162,7 +162,7 @@ def report_from_fork(ctx: Context) -> str:
 
     def report_until_stopped() -> None:
         while not stop.is_set():
-            ctx.progress_sync(0.5)
+            ctx.progress(0.5)
             reporting.set()
 
     thread = threading.Thread(target=report_until_stopped)
@@ -171,7 +171,7 @@ def report_from_fork(ctx: Context) -> str:
     read_fd, write_fd = os.pipe()
     if os.fork() == 0:
         try:
-            ctx.progress_sync(0.9)
+            ctx.progress(0.9)
         except EchoMQError as error:
             os.write(write_fd, str(error).encode())
         os._exit(0)
@@ -216,7 +216,7 @@ def close_fd(fd: int) -> int:
 
 
 def logging_provider(ctx: Context) -> int:
-    ctx.log_sync("provider called")
+    ctx.log("provider called")
     return os.getpid()
 
 

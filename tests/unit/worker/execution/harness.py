@@ -57,7 +57,7 @@ class ExecutorHarness:
             lifespan_resources=self.lifespan_resources,
             middleware=self.app.middleware,
         )
-        queue = make_resources(self.app.jobs("mail"))
+        queue = make_resources(self.app.ajobs("mail"))
         return Executor(resources, queue, on_finished=self._record, on_interrupt=self.interrupts.append)
 
     def close(self) -> None:

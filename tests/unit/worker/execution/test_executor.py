@@ -97,13 +97,13 @@ async def test_traceback_starts_at_task_and_keeps_deeper_frames(
     harness: ExecutorHarness, kind: str, with_middleware: bool
 ) -> None:
     def body(ctx: Context) -> None:
-        ctx.progress_sync(7)  # Raises inside echomq.
+        ctx.progress(7)  # Raises inside echomq.
 
     if with_middleware:
         harness.app.add_middleware(NoopMiddleware())
     action = await harness.run(harness.task(kind, body))
     assert isinstance(action, RetryAction)
-    assert frame_names(action.error) == [kind, "body", "progress_sync", "encode_progress"]
+    assert frame_names(action.error) == [kind, "body", "progress", "encode_progress"]
 
 
 async def test_subprocess_traceback_starts_at_task(harness: ExecutorHarness) -> None:
@@ -115,7 +115,7 @@ async def test_subprocess_traceback_starts_at_task(harness: ExecutorHarness) -> 
 @async_and_sync
 async def test_log_line_must_be_string(harness: ExecutorHarness, kind: str) -> None:
     line: Any = {"total": 1}
-    action = await harness.run(harness.task(kind, lambda ctx: ctx.log_sync(line)))
+    action = await harness.run(harness.task(kind, lambda ctx: ctx.log(line)))
     assert isinstance(action, RetryAction)
     assert "line must be a string" in action.error
 

@@ -51,7 +51,7 @@ class FlakyServerClock:
         self.requests = 0
         self._failures = failures
         monkeypatch.setattr(prepare, "_RETRY_DELAY_S", 0.001)
-        monkeypatch.setattr(ServerClock, "now_ms", self.now_ms)
+        monkeypatch.setattr(ServerClock, "anow_ms", self.now_ms)
 
     async def now_ms(self) -> int:
         self.requests += 1
@@ -218,7 +218,7 @@ async def test_checkpoint_is_loaded_from_attempt_info(
 
 
 @pytest.mark.parametrize(
-    ("target", "method", "attempt"), [(AsyncJobs, "get_attempt_info", 2), (ServerClock, "now_ms", 1)]
+    ("target", "method", "attempt"), [(AsyncJobs, "get_attempt_info", 2), (ServerClock, "anow_ms", 1)]
 )
 async def test_bug_during_preparation_fails_jobs_and_frees_slots(
     harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch, target: type, method: str, attempt: int

@@ -30,7 +30,7 @@ class BackendTests(TestCase):
         assert (waiting.status, waiting.args, waiting.kwargs) == (TaskResultStatus.READY, [1], {"b": 2})
         assert (waiting.attempts, waiting.started_at, waiting.enqueued_at) == (0, None, result.enqueued_at)
         self.jobs.clock.advance(5)
-        self.jobs.drain_sync()
+        self.jobs.drain()
         result.refresh()
         assert (result.status, result.return_value) == (TaskResultStatus.SUCCESSFUL, {"sum": [3]})
         assert (result.attempts, result.errors) == (1, [])
@@ -45,7 +45,7 @@ class BackendTests(TestCase):
     async def test_async_task_and_api(self):
         await Note.objects.acreate(text="a")
         result = await count_notes.aenqueue()
-        await self.jobs.drain("mail")
+        await self.jobs.adrain("mail")
         await result.arefresh()
         assert result.return_value == 1
 
@@ -58,19 +58,19 @@ class BackendTests(TestCase):
     def test_run_after_defers_the_job(self):
         run_after = timezone.now().replace(microsecond=0) + timedelta(hours=1)
         result = add.using(run_after=run_after).enqueue(1)
-        assert len(self.jobs.run_for_sync(3500)) == 0
+        assert len(self.jobs.run_for(3500)) == 0
         assert add.get_result(result.id).task.run_after == run_after
-        assert len(self.jobs.run_for_sync(200)) == 1
+        assert len(self.jobs.run_for(200)) == 1
 
     def test_queue_can_be_chosen_per_call(self):
         result = add.using(queue_name="mail").enqueue(1)
-        assert len(self.jobs.drain_sync("default")) == 0
-        assert len(self.jobs.drain_sync("mail")) == 1
+        assert len(self.jobs.drain("default")) == 0
+        assert len(self.jobs.drain("mail")) == 1
         assert add.get_result(result.id).task.queue_name == "mail"
 
     def test_context_reports_the_attempt(self):
         result = standard.flaky.enqueue()
-        self.jobs.run_for_sync(1, raise_errors=False)
+        self.jobs.run_for(1, raise_errors=False)
         result.refresh()
         assert (result.return_value, result.attempts) == ([2, result.id], 2)
         assert [error.exception_class for error in result.errors] == [KeyError]
@@ -78,10 +78,10 @@ class BackendTests(TestCase):
 
     def test_failure_is_reported_once_attempts_run_out(self):
         result = standard.divide.enqueue(1, 0)
-        self.jobs.drain_sync(raise_errors=False)
+        self.jobs.drain(raise_errors=False)
         result.refresh()
         assert result.status == TaskResultStatus.READY
-        self.jobs.run_for_sync(1, raise_errors=False)
+        self.jobs.run_for(1, raise_errors=False)
         result.refresh()
         assert result.status == TaskResultStatus.FAILED
         assert [error.exception_class for error in result.errors] == [ZeroDivisionError] * 2
@@ -90,7 +90,7 @@ class BackendTests(TestCase):
 
     def test_fail_finishes_the_task_without_a_retry(self):
         result = standard.give_up.enqueue()
-        self.jobs.drain_sync()
+        self.jobs.drain()
         assert self.signals(result) == ["READY", "RUNNING", "FAILED"]
         assert issubclass(standard.give_up.get_result(result.id).errors[0].exception_class, Exception)
 
@@ -109,13 +109,13 @@ class BackendTests(TestCase):
         assert self.signals(result) == ["READY"]
 
     def test_unknown_ids_do_not_exist(self):
-        for result_id in ("", "nonsense", "JOB0JZGkP8smrw", str(write.enqueue_sync("a").job_id)):
+        for result_id in ("", "nonsense", "JOB0JZGkP8smrw", str(write.enqueue("a").job_id)):
             with self.assertRaises(exceptions.TaskResultDoesNotExist):
                 default_task_backend.get_result(result_id)
 
     def test_only_small_return_values_outlive_the_result_ttl(self):
         small, large = add.enqueue(1), add.enqueue("a" * 100_000, "b")
-        self.jobs.drain_sync()
+        self.jobs.drain()
         assert len(add.get_result(large.id).return_value["sum"][0]) == 100_001
         self.jobs.clock.advance(timedelta(hours=25))
         assert add.get_result(small.id).return_value == {"sum": [1]}
@@ -131,7 +131,7 @@ class BackendTests(TestCase):
             standard.urgent.using(priority=0),
         ]
         results = [task.enqueue(1) for task in tasks]
-        self.jobs.drain_sync()
+        self.jobs.drain()
         notes = Note.objects.using("other").filter(text__contains="RUNNING").order_by("pk")
         assert [note.text.split()[0] for note in notes] == [results[index].id for index in (3, 2, 1, 4, 0)]
         stored = [default_task_backend.get_result(result.id) for result in results]
@@ -147,8 +147,8 @@ class BackendTests(TestCase):
         add.enqueue(1)
         (job,) = self.jobs.enqueued()
         for name in (b"demo.standard.not_a_task", b"os.abort"):
-            payload = app.jobs_sync("default").get_job(job.job_id).payload
-            app.jobs_sync("default").enqueue(payload.replace(b"demo.standard.add", name).replace(b"[1]", b"[]"))
-        report = self.jobs.drain_sync(raise_errors=False)
+            payload = app.jobs("default").get_job(job.job_id).payload
+            app.jobs("default").enqueue(payload.replace(b"demo.standard.add", name).replace(b"[1]", b"[]"))
+        report = self.jobs.drain(raise_errors=False)
         assert report.outcomes == {AttemptOutcome.COMPLETED: 1, AttemptOutcome.DEFERRED: 2}
         assert not Note.objects.exists()

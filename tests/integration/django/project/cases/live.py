@@ -25,39 +25,39 @@ class WorkerTests(unittest.TestCase):
     def test_every_executor_can_use_models(self):
         pids = []
         for task in (tasks.write, tasks.write_async, tasks.write_in_process):
-            attempt, pid = task.enqueue_sync(task.name).result_sync(100)
+            attempt, pid = task.enqueue(task.name).result(100)
             assert (attempt, Note.objects.filter(text=task.name).count()) == (1, 1)
             pids.append(pid)
         assert pids[0] == pids[1] != pids[2]
 
     def test_batch_task_can_use_models(self):
         with transaction.atomic():
-            handles = [tasks.write_many.enqueue_sync("batch") for _ in range(3)]
+            handles = [tasks.write_many.enqueue("batch") for _ in range(3)]
         for handle in handles:
-            handle.result_sync(100)
+            handle.result(100)
         assert Note.objects.filter(text="batch").count() == 3
 
     def test_only_committed_jobs_run(self):
         for text in ("rolled back", "committed"):
             with transaction.atomic():
-                handle = tasks.write.enqueue_sync(text)
+                handle = tasks.write.enqueue(text)
                 transaction.set_rollback(text == "rolled back")
-        handle.result_sync(100)
+        handle.result(100)
         assert not Note.objects.filter(text="rolled back").exists()
 
     def test_query_log_does_not_grow(self):
-        assert {tasks.count_logged_queries.enqueue_sync().result_sync(100) for _ in range(6)} == {1}
+        assert {tasks.count_logged_queries.enqueue().result(100) for _ in range(6)} == {1}
 
     def test_abandoned_transaction_does_not_affect_later_jobs(self):
         for _ in range(3):
-            tasks.leave_transaction_open.enqueue_sync().result_sync(100)
-            assert tasks.write.enqueue_sync("after").result_sync(100)[0] == 1
+            tasks.leave_transaction_open.enqueue().result(100)
+            assert tasks.write.enqueue("after").result(100)[0] == 1
         assert Note.objects.filter(text="after").count() == 3
         assert not Note.objects.filter(text="uncommitted").exists()
 
     def test_async_jobs_do_not_share_one_orm_thread(self):
-        for handle in tasks.meet.enqueue_many_sync([(), ()]):
-            handle.result_sync(100)
+        for handle in tasks.meet.enqueue_many([(), ()]):
+            handle.result(100)
 
     def test_standard_tasks(self):
         assert finished(standard.add.using(queue_name="mail").enqueue(1, 2)).return_value == {"sum": [3]}

@@ -26,7 +26,7 @@ class OnCommitCases:
 
     def test_job_is_sent_on_commit_with_the_id_of_its_handle(self):
         with transaction.atomic():
-            handle = write.enqueue_sync("a")
+            handle = write.enqueue("a")
             self.jobs.assert_not_enqueued(write)
         assert self.jobs.assert_enqueued_once(write, "a").job_id == handle.job_id
 
@@ -40,20 +40,20 @@ class OnCommitCases:
 
         with mock.patch.object(app.middleware, "_send_hooks", [around_send]), transaction.atomic():
             span.set("inner")
-            handle = write.enqueue_sync("a")
+            handle = write.enqueue("a")
             span.set("outer")
             assert seen == []
         assert seen == [("inner", handle.job_id)]
 
     def test_job_is_sent_immediately_outside_a_transaction(self):
-        write.enqueue_sync("a")
+        write.enqueue("a")
         self.jobs.assert_enqueued_once(write)
 
     def test_rollback_discards_jobs(self):
         with suppress(KeyError), transaction.atomic():
-            write.enqueue_sync("a")
-            write.enqueue_many_sync([("b",), ("c",)])
-            write.options(delay=5).enqueue_sync("d")
+            write.enqueue("a")
+            write.enqueue_many([("b",), ("c",)])
+            write.options(delay=5).enqueue("d")
             raise KeyError
         with transaction.atomic():
             pass
@@ -62,9 +62,9 @@ class OnCommitCases:
     def test_savepoint_rollback_discards_only_its_own_jobs(self):
         with transaction.atomic():
             with transaction.atomic():
-                write.enqueue_sync("kept")
+                write.enqueue("kept")
             with suppress(KeyError), transaction.atomic():
-                write.enqueue_sync("dropped")
+                write.enqueue("dropped")
                 raise KeyError
             self.jobs.assert_not_enqueued(write)
         self.jobs.assert_enqueued_once(write)
@@ -74,29 +74,29 @@ class OnCommitCases:
         for outer, inner in (("default", "other"), ("other", "default")):
             with transaction.atomic(outer):
                 with transaction.atomic(inner):
-                    write.enqueue_sync(outer)
+                    write.enqueue(outer)
                 self.jobs.assert_not_enqueued(write, outer)
             self.jobs.assert_enqueued_once(write, outer)
 
     def test_rollback_of_any_database_discards_the_job(self):
         for alias in self.databases:
             with transaction.atomic("default"), transaction.atomic("other"):
-                write.enqueue_sync("a")
+                write.enqueue("a")
                 transaction.set_rollback(True, alias)
         self.jobs.assert_not_enqueued(write)
 
     def test_task_or_call_can_opt_out(self):
         with transaction.atomic():
-            audit.enqueue_sync()
-            audit.options(on_commit=True).enqueue_sync()
-            write.options(on_commit=False).enqueue_sync("a")
+            audit.enqueue()
+            audit.options(on_commit=True).enqueue()
+            write.options(on_commit=False).enqueue("a")
             transaction.set_rollback(True)
         self.jobs.assert_enqueued_once(audit)
         self.jobs.assert_enqueued_once(write)
 
     def test_invalid_arguments_fail_before_the_commit(self):
         with transaction.atomic(), self.assertRaises(InvalidArgumentsError):
-            write.enqueue_sync(Note(text="a"))
+            write.enqueue(Note(text="a"))
 
     def test_rollback_in_a_concurrent_coroutine_keeps_the_job(self):
         opened, enqueueing = threading.Event(), threading.Event()
@@ -110,7 +110,7 @@ class OnCommitCases:
 
         async def enqueue():
             await asyncio.to_thread(opened.wait, 100)
-            job = asyncio.ensure_future(write.enqueue("a"))
+            job = asyncio.ensure_future(write.aenqueue("a"))
             await asyncio.wait([job], timeout=0.1)  # It may wait for the other transaction to end.
             enqueueing.set()
             await job
@@ -124,7 +124,7 @@ class OnCommitCases:
     def test_async_code_inside_a_transaction_waits_for_it(self):
         for text in ("kept", "dropped"):
             with transaction.atomic():
-                async_to_sync(write.enqueue)(text)
+                async_to_sync(write.aenqueue)(text)
                 self.jobs.assert_not_enqueued(write, text)
                 transaction.set_rollback(text == "dropped")
         self.jobs.assert_enqueued_once(write)
@@ -143,37 +143,37 @@ class OnCommitCases:
     def test_drained_jobs_share_the_database_with_the_test(self):
         Note.objects.create(text="test")
         for task in (write, write_async, write_in_process, chain):
-            task.enqueue_sync("job")
-        self.jobs.drain_sync()
+            task.enqueue("job")
+        self.jobs.drain()
         assert Note.objects.count() == 5
 
     async def test_drain_in_an_async_test(self):
         await Note.objects.acreate(text="test")
-        await asyncio.gather(*(task.enqueue("job") for task in (write, write_async, chain)))
-        await self.jobs.drain()
+        await asyncio.gather(*(task.aenqueue("job") for task in (write, write_async, chain)))
+        await self.jobs.adrain()
         assert await Note.objects.acount() == 4
 
 
 class RealCommitTests(OnCommitCases, TransactionTestCase):
     def test_full_lane_does_not_discard_the_other_jobs_of_the_transaction(self):
-        app.lanes_sync(write.definition.queue).set_limits("full", max_backlog=1)
+        app.lanes(write.definition.queue).set_limits("full", max_backlog=1)
         full, called = write.options(lane="full"), []
-        full.enqueue_sync("first")
+        full.enqueue("first")
         with self.assertLogs("echomq.django") as logs, self.assertRaises(QueueFullError), transaction.atomic():
-            full.enqueue_sync("rejected")
+            full.enqueue("rejected")
             with suppress(KeyError), transaction.atomic():
-                write.enqueue_sync("rolled back")
+                write.enqueue("rolled back")
                 raise KeyError
-            full.enqueue_many_sync([("rejected",)])
-            write.options(lane="other").enqueue_sync("kept")
+            full.enqueue_many([("rejected",)])
+            write.options(lane="other").enqueue("kept")
             transaction.on_commit(lambda: called.append(True))
         self.jobs.assert_enqueued_once(write, "kept")
         assert (len(self.jobs.enqueued(write)), len(logs.records), called) == (2, 2, [True])
 
     def test_full_lane_is_reported_after_a_final_savepoint_rollback(self):
-        app.lanes_sync(write.definition.queue).set_limits("full", max_backlog=1)
+        app.lanes(write.definition.queue).set_limits("full", max_backlog=1)
         with self.assertRaises(PartialEnqueueError), transaction.atomic():
-            write.options(lane="full").enqueue_many_sync([("a",), ("b",)])
+            write.options(lane="full").enqueue_many([("a",), ("b",)])
             with transaction.atomic():
                 transaction.set_rollback(True)
 
@@ -182,7 +182,7 @@ class RealCommitTests(OnCommitCases, TransactionTestCase):
         self.addCleanup(transaction.set_autocommit, True)
         self.addCleanup(transaction.rollback)
         with transaction.atomic():
-            write.enqueue_sync("a")
+            write.enqueue("a")
         self.jobs.assert_enqueued_once(write)
 
 
@@ -190,34 +190,34 @@ class TestCaseTests(OnCommitCases, TestCase):
     @classmethod
     def setUpTestData(cls):
         with transaction.atomic():
-            write.enqueue_sync("fixture")
+            write.enqueue("fixture")
 
     def test_capturing_callbacks_does_not_send_twice(self):
         with self.captureOnCommitCallbacks(execute=True):
-            transaction.on_commit(lambda: write.enqueue_sync("manual"))
+            transaction.on_commit(lambda: write.enqueue("manual"))
             with transaction.atomic():
-                write.enqueue_sync("automatic")
-            self.jobs.drain_sync()
+                write.enqueue("automatic")
+            self.jobs.drain()
         self.jobs.assert_enqueued_once(write)
         self.jobs.assert_enqueued(write, "manual")
 
     def test_drain_keeps_the_connection_open(self):
         raw = connection.connection
-        write.enqueue_sync("a")
-        self.jobs.drain_sync()
+        write.enqueue("a")
+        self.jobs.drain()
         assert connection.connection is raw
         assert not connection.closed_in_transaction
 
     async def test_async_job_uses_the_test_transaction(self):
-        await write_async.enqueue("a")
-        await self.jobs.drain()
+        await write_async.aenqueue("a")
+        await self.jobs.adrain()
         assert await sync_to_async(lambda: connection.in_atomic_block and Note.objects.exists())()
 
 
 class IsolationTests(SimpleTestCase):
     def test_jobs_of_an_unaware_test_are_accepted(self):
-        assert write.enqueue_sync("a").status_sync().state == "pending"
+        assert write.enqueue("a").status().state == "pending"
 
     def test_other_applications_cannot_connect(self):
         with self.assertRaises(NotUnderTestError):
-            EchoMQ().open_sync()
+            EchoMQ().open()

@@ -12,7 +12,7 @@ from echomq.errors import NotUnderTestError
 @pytest.mark.django_db
 def test_calls_other_than_enqueue_cannot_connect():
     with pytest.raises(NotUnderTestError):
-        app.jobs_sync("default").counts()
+        app.jobs("default").counts()
 
 
 @pytest.mark.django_db
@@ -24,10 +24,10 @@ def test_unaware_test_can_enqueue(client):
 def test_fixture_uses_the_project_app(echomq_app, request, database):
     request.getfixturevalue(database)
     with transaction.atomic():
-        write.enqueue_sync("a")
-        write_async.enqueue_sync("b")
+        write.enqueue("a")
+        write_async.enqueue("b")
     echomq_app.assert_enqueued_once(write)
-    echomq_app.drain_sync()
+    echomq_app.drain()
     assert Note.objects.count() == 2
 
 
@@ -38,6 +38,6 @@ def double(number):
 
 def test_task_without_queries_needs_no_database_access(echomq_app):
     """The earlier tests have left a connection open."""
-    job = double.enqueue_sync(2)
-    echomq_app.drain_sync()
-    assert job.result_sync(timeout=0) == 4
+    job = double.enqueue(2)
+    echomq_app.drain()
+    assert job.result(timeout=0) == 4

@@ -44,7 +44,7 @@ def audit() -> None: ...
 @task
 def chain(text: str) -> None:
     with transaction.atomic():
-        write.enqueue_sync(text)
+        write.enqueue(text)
 
 
 @task

@@ -8,13 +8,13 @@ from demo.tasks import write
 
 @transaction.atomic
 def sync_view(request):
-    write.enqueue_sync("view")
+    write.enqueue("view")
     transaction.set_rollback("rollback" in request.GET)
     return HttpResponse()
 
 
 async def async_view(request):
-    await write.enqueue("view")
+    await write.aenqueue("view")
     return HttpResponse()
 
 
