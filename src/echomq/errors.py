@@ -91,7 +91,19 @@ __all__ = [
 
 
 class EchoMQError(Exception):
-    """Base class for all echomq errors."""
+    """Base class for all echomq errors.
+
+    Attributes:
+        is_transient: The same call may succeed later without anyone's intervention, for example after a failover.
+        is_unreachable: The server could not be reached, and nothing was executed.
+        is_outcome_unknown: The server may have applied the call despite the error.
+        is_fatal: No call can succeed, because the client is closed or the server rejected the handshake.
+    """
+
+    is_transient = False
+    is_unreachable = False
+    is_outcome_unknown = False
+    is_fatal = False
 
 
 # Invalid input
@@ -284,6 +296,10 @@ class NodeIdsExhaustedError(EchoMQError):
 
 # Error replies
 
+_TRANSIENT_CODES: Final = frozenset(
+    {"BUSY", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "NOREPLICAS", "READONLY", "TRYAGAIN"}
+)
+
 
 class ServerError(EchoMQError):
     """The server replied with an error.
@@ -295,14 +311,18 @@ class ServerError(EchoMQError):
         reply: The full error reply.
         code: The first word of the reply, such as `WRONGTYPE`.
         operation: The transition and the job or key it was applied to.
+        is_server_wide: The error describes the state of the server or the user, rather than a particular job.
     """
 
+    is_server_wide = False
     advice = "Unless the reply names an invalid argument or key, check the job with `get_state` before retrying."
 
     def __init__(self, reply: str, *, operation: str, advice: str | None = None) -> None:
         super().__init__(f"{operation} was rejected by the server ({reply}). {advice or self.advice}")
         self.reply = reply
         self.code = reply.split(" ", 1)[0]
+        self.is_transient |= self.code in _TRANSIENT_CODES
+        self.is_server_wide |= self.is_transient or self.code in ("MISCONF", "NOAUTH")
         self.operation = operation
 
 
@@ -321,6 +341,7 @@ class WrongTypeError(ServerError):
 class OutOfMemoryError(ServerError):
     """The server has reached `maxmemory` and rejects writes that need more memory."""
 
+    is_server_wide = True
     advice = "Raise maxmemory or let workers empty the queue, then retry; nothing was written."
 
 
@@ -354,12 +375,14 @@ class QueueFullError(ServerError):
 class ReadOnlyError(ServerError):
     """The server is a read-only replica."""
 
+    is_transient = True
     advice = "Connect to the primary; nothing was written."
 
 
 class ServerLoadingError(ServerError):
     """The server is still loading its dataset after a restart."""
 
+    is_transient = True
     advice = "Retry when the server has finished loading; nothing was written."
 
 
@@ -369,6 +392,7 @@ class NoPermissionError(ServerError):
     After `NOPERM`, nothing was written. After `ACL failure in script`, the script's earlier writes remain.
     """
 
+    is_server_wide = True
     advice = "Use another user, or grant the ACL permissions that `echomq doctor` reports as missing."
 
     def __init__(self, reply: str, *, operation: str, advice: str | None = None) -> None:
@@ -387,9 +411,13 @@ class ConnectionFailedError(EchoMQError):
 class ConnectTimeoutError(ConnectionFailedError):
     """The connection was not established within `connect_timeout`."""
 
+    is_transient = is_unreachable = True
+
 
 class DisconnectedError(ConnectionFailedError):
     """The client is disconnected and could not reconnect in time."""
+
+    is_transient = is_unreachable = True
 
 
 class ClusterDownError(DisconnectedError):
@@ -407,9 +435,13 @@ class DiscoveryError(ConnectionFailedError):
 class OverloadedError(ConnectionFailedError):
     """`max_in_flight` requests are already waiting for a reply."""
 
+    is_transient = True
+
 
 class ClosedError(ConnectionFailedError):
     """The client has been closed."""
+
+    is_fatal = True
 
 
 class RequiresResp3Error(ConnectionFailedError):
@@ -419,6 +451,8 @@ class RequiresResp3Error(ConnectionFailedError):
 class AuthenticationError(ConnectionFailedError):
     """The server rejected the username or password in the URL. The client does not retry."""
 
+    is_fatal = True
+
 
 class CredentialsError(DisconnectedError):
     """The `credentials` callback failed, or the server rejected what it returned. The client calls it again."""
@@ -426,6 +460,8 @@ class CredentialsError(DisconnectedError):
 
 class HandshakeError(ConnectionFailedError):
     """The server rejected a handshake step, such as selecting the database. The client does not retry."""
+
+    is_fatal = True
 
     def __init__(self, step: str, reply: str) -> None:
         advice = "Check the connection settings."
@@ -439,6 +475,8 @@ class HandshakeError(ConnectionFailedError):
 class UnexpectedHelloError(ConnectionFailedError):
     """The handshake reply did not come from a Valkey or Redis server. The client does not retry."""
 
+    is_fatal = True
+
     def __init__(self, reply: object) -> None:
         if isinstance(reply, bytes) and reply[:2] == b"\x15\x03":  # TLS alert record
             advice = "The port expects TLS; use a valkeys:// URL."
@@ -450,6 +488,8 @@ class UnexpectedHelloError(ConnectionFailedError):
 
 class ProtocolVersionError(ConnectionFailedError):
     """The protocol version stored on the server is not supported. The client does not retry."""
+
+    is_fatal = True
 
     def __init__(self, found: bytes, accepted: tuple[str, ...]) -> None:
         super().__init__(
@@ -475,6 +515,8 @@ class DurabilityError(EchoMQError):
 class NotEnoughReplicasError(DurabilityError):
     """Too few replicas are connected and up to date. This is normal for a while after a failover."""
 
+    is_transient = True
+
 
 class ReentrantCallError(EchoMQError, RuntimeError):
     """A signal handler or `__del__` method called echomq while another call was in progress on the same thread."""
@@ -496,6 +538,7 @@ class OutcomeUnknownError(EchoMQError):
         job_id: The id of the job, if the request was to enqueue one. Pass it as `job_id` to retry.
     """
 
+    is_transient = is_outcome_unknown = True
     job_id: str | None = None
 
     def __init__(self, operation: str, *, idempotent: bool, reason: str) -> None:
@@ -532,6 +575,8 @@ class PartialEnqueueError(EchoMQError):
 
 class ProtocolError(EchoMQError):
     """The server sent malformed data. The client closes the connection and reconnects."""
+
+    is_outcome_unknown = True
 
 
 class UnexpectedReplyError(ProtocolError):

@@ -36,7 +36,7 @@ from echomq.client._sync.status import SyncStatusReader
 from echomq.client._sync.workflows import SyncWorkflows
 from echomq.client.events import AsyncSubscription, SyncSubscription
 from echomq.client.results import diagnostics
-from echomq.client.results.common import MAX_POLL_INTERVAL_S, TerminalState, is_transient
+from echomq.client.results.common import MAX_POLL_INTERVAL_S, TerminalState
 from echomq.client.results.diagnostics import DEADLOCK_CHECK, LOOKUP_ERRORS, WaitDiagnostics, describe_lookup_error
 from echomq.client.results.stream import stream_events
 from echomq.client.session import SessionManager
@@ -310,7 +310,7 @@ class ClientBackend:
             if not handle.is_new:
                 self._check_task(handle)
         except LOOKUP_ERRORS as error:
-            if is_transient(error) and time.monotonic() >= deadline:
+            if error.is_transient and time.monotonic() >= deadline:
                 return describe_lookup_error(error)
         outcome = self._wait(handle, min(now + diagnostics.SLOW_WAIT_S, deadline))
         if not isinstance(outcome, TerminalState) and time.monotonic() < deadline:
@@ -394,7 +394,7 @@ class ClientBackend:
             try:
                 return await self._find_keys(handle)
             except EchoMQError as error:
-                if not is_transient(error):
+                if not error.is_transient:
                     raise
             await asyncio.sleep(MAX_POLL_INTERVAL_S)
 
@@ -405,7 +405,7 @@ class ClientBackend:
             try:
                 return jobs.keys if jobs.declared_shards == 1 else jobs.locate(handle.job_id).keys
             except EchoMQError as error:
-                if not is_transient(error):
+                if not error.is_transient:
                     raise
                 time.sleep(max(0, min(MAX_POLL_INTERVAL_S, deadline - time.monotonic())))
                 if time.monotonic() >= deadline:
@@ -451,7 +451,7 @@ class ClientBackend:
             try:
                 outcome = self.sessions.current.result_waiter(keys).wait(keys, handle.job_id, deadline=until)
             except EchoMQError as error:
-                if not is_transient(error):
+                if not error.is_transient:
                     raise
                 outcome = describe_lookup_error(error)
             if isinstance(outcome, TerminalState) or deadlock_check is None or until == deadline:

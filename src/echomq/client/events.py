@@ -20,7 +20,6 @@ from echomq._utils.text import pluralize
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._sync.jobs import SyncJobs
-from echomq.client.results.common import is_transient
 from echomq.client.session import SessionManager
 from echomq.connector.aio.pubsub import AsyncPubSub
 from echomq.connector.sync.pubsub import SyncPubSub
@@ -210,7 +209,7 @@ class AsyncSubscription(_Subscription):
             try:
                 previous, generation = generation, await pubsub.subscribe()
             except EchoMQError as error:
-                if not is_transient(error):
+                if not error.is_transient:
                     return error
                 await asyncio.sleep(_RETRY_INTERVAL_S)
                 continue
@@ -281,7 +280,7 @@ class SyncSubscription(_Subscription):
             try:
                 message = pubsub.get(timeout_ms=max(math.ceil(wait_s * 1000), 1), return_on_reconnect=True)
             except EchoMQError as error:
-                if not is_transient(error):
+                if not error.is_transient:
                     raise
                 time.sleep(_RETRY_INTERVAL_S)
             if pubsub.reconnects != reconnects:

@@ -9,9 +9,7 @@ from typing import Final, TypeVar
 from echomq.errors import (
     EchoMQError,
     InvalidPayloadError,
-    OutcomeUnknownError,
     PayloadTooLargeError,
-    ProtocolError,
     QueueFullError,
 )
 
@@ -21,7 +19,6 @@ __all__ = [
     "MAX_PAYLOAD_BYTES",
     "check_size",
     "check_sizes",
-    "is_outcome_unknown",
     "select_batch_error",
     "split_batches",
 ]
@@ -69,12 +66,7 @@ def select_batch_error(results: Sequence[object]) -> EchoMQError | None:
     """Return the error to report for a list of batch results, preferring one whose outcome is unknown."""
     errors = [result for result in results if isinstance(result, EchoMQError)]
     errors.sort(key=lambda error: isinstance(error, QueueFullError))  # Waiting for capacity fixes nothing else.
-    return next(filter(is_outcome_unknown, errors), errors[0]) if errors else None
-
-
-def is_outcome_unknown(error: EchoMQError) -> bool:
-    """Return whether the server may have applied the call despite the error."""
-    return isinstance(error, OutcomeUnknownError | ProtocolError)
+    return next((error for error in errors if error.is_outcome_unknown), errors[0]) if errors else None
 
 
 def _count_fitting(items: Sequence[Item], size_of: Callable[[Item], int]) -> int:

@@ -24,7 +24,7 @@ from echomq.worker.ack.outcome import is_cancellation
 from echomq.worker.execution.executor import Executor
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG
-from echomq.worker.service import Service, is_fatal
+from echomq.worker.service import Service
 
 __all__ = ["CancellationListener", "CancellationTracker"]
 
@@ -200,7 +200,7 @@ class _Subscriber(Service):
                 self._log_error("Pub/sub is unavailable, polling for job cancellations instead", error)
                 await self._poll_temporarily()
             except EchoMQError as error:
-                if is_fatal(error):
+                if error.is_fatal:
                     return  # The fetcher gets the same error and stops the worker.
                 self._log_error("Failed to subscribe to job cancellations, retrying", error)
                 await self._sleep(_CHECK_INTERVAL_MS)
@@ -251,7 +251,7 @@ class _Subscriber(Service):
             for tracker in self._trackers:
                 await operation(tracker)
         except EchoMQError as error:
-            if is_fatal(error):
+            if error.is_fatal:
                 raise
             self._log_error("Failed to check for job cancellations", error)
             return False

@@ -30,7 +30,7 @@ from echomq.worker.execution.tracebacks import format_thread_stack
 from echomq.worker.job import ActiveJob, ActiveJobSet
 from echomq.worker.log import LOG
 from echomq.worker.options import WorkerOptions
-from echomq.worker.service import Service, is_fatal
+from echomq.worker.service import Service
 from echomq.worker.stats import WorkerStats
 
 __all__ = ["Heartbeat", "LoopLagMonitor", "renewal_timeout_ms"]
@@ -191,7 +191,7 @@ class Heartbeat(Service):
                 self._mark_lost(queue, job, "the renewal was rejected because the job was removed or claimed again")
 
     def _record_error(self, queue: _QueueLeases, error: EchoMQError, sent_ms: int) -> None:
-        if is_fatal(error):
+        if error.is_fatal:
             raise error
         if isinstance(error, SlotMigratingError):
             for job in queue.active.snapshot():

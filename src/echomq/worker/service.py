@@ -14,18 +14,8 @@ from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.errors import (
-    AuthenticationError,
-    ClosedError,
-    ConnectTimeoutError,
-    DisconnectedError,
     EchoMQError,
-    HandshakeError,
-    OutcomeUnknownError,
-    ProtocolVersionError,
-    ReadOnlyError,
-    ServerLoadingError,
     ServiceCrashedError,
-    UnexpectedHelloError,
 )
 from echomq.worker.log import LOG
 from echomq.worker.stats import WorkerStats
@@ -36,7 +26,6 @@ __all__ = [
     "OutageLogger",
     "PeriodicService",
     "Service",
-    "is_fatal",
     "wait_for_first_crash",
 ]
 
@@ -44,13 +33,6 @@ MAX_OUTAGE_BACKOFF_MS: Final = 500
 """The longest delay, before jitter, between retries during an outage. It adds to the duration of a failover."""
 
 _MAX_RETRY_DELAY_MS: Final = 10_000
-_FATAL_ERRORS: Final = (AuthenticationError, ClosedError, HandshakeError, ProtocolVersionError, UnexpectedHelloError)
-_OUTAGE_ERRORS: Final = (ConnectTimeoutError, DisconnectedError, OutcomeUnknownError, ReadOnlyError, ServerLoadingError)
-
-
-def is_fatal(error: EchoMQError) -> bool:
-    """Return whether retrying is pointless because the client is closed or the server rejected the handshake."""
-    return isinstance(error, _FATAL_ERRORS)
 
 
 class Service(ABC):
@@ -147,7 +129,7 @@ class OutageLogger:
 
     def report(self, queue: str, operation: str, error: EchoMQError) -> bool:
         """Log `error` if it means that the server is unreachable. Return False if the caller should log it instead."""
-        if not isinstance(error, ConnectTimeoutError | DisconnectedError):
+        if not error.is_unreachable:
             return False
         now_ms = self._clock.monotonic_ms()
         if not self._failing:
@@ -293,7 +275,7 @@ class PeriodicService(Service):
         try:
             result = await self._step()
         except Exception as error:
-            if isinstance(error, EchoMQError) and is_fatal(error):
+            if isinstance(error, EchoMQError) and error.is_fatal:
                 raise
             self._record_failure(error)
             return None
@@ -305,7 +287,7 @@ class PeriodicService(Service):
     def _record_failure(self, error: Exception) -> None:
         self._stats.errors += 1
         self._failures += 1
-        self._is_outage = isinstance(error, _OUTAGE_ERRORS)
+        self._is_outage = isinstance(error, EchoMQError) and error.is_transient
         if isinstance(error, EchoMQError):
             if self._outage.report(self._queue, self.name, error):
                 return

@@ -15,7 +15,7 @@ from echomq.errors import (
     OutcomeUnknownError,
     ReadOnlyError,
 )
-from echomq.worker.service import OutageLogger, Service, is_fatal, wait_for_first_crash
+from echomq.worker.service import OutageLogger, Service, wait_for_first_crash
 from tests.support.fakes import FakeClock
 
 
@@ -120,10 +120,10 @@ async def test_stopping_at_any_point_leaks_no_task() -> None:
 
 
 def test_is_fatal() -> None:
-    assert is_fatal(ClosedError("x"))
-    assert is_fatal(AuthenticationError("x"))
-    assert not is_fatal(DisconnectedError("x"))
-    assert not is_fatal(IdNamespaceError("EMQKIND", operation="x"))
+    assert ClosedError("x").is_fatal
+    assert AuthenticationError("x").is_fatal
+    assert not DisconnectedError("x").is_fatal
+    assert not IdNamespaceError("EMQKIND", operation="x").is_fatal
 
 
 def test_outage_is_logged_once_for_all_services_at_growing_intervals(caplog: pytest.LogCaptureFixture) -> None:

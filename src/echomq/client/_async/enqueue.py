@@ -37,7 +37,6 @@ from echomq.protocol.sizes import (
     MAX_BATCH_SIZE,
     check_size,
     check_sizes,
-    is_outcome_unknown,
     select_batch_error,
     split_batches,
 )
@@ -341,7 +340,7 @@ class AsyncEnqueuer(AsyncQueueBase):
             await self._publish_enqueued((verdict, job.payload, job.lane) for verdict, job in pairs if verdict)
         if (failure := select_batch_error(results)) is None:
             return cast("list[Enqueued | Duplicate]", verdicts)
-        if not any(verdicts) and not is_outcome_unknown(failure):
+        if not any(verdicts) and not failure.is_outcome_unknown:
             raise failure
         remaining = [job for job, verdict in zip(build_jobs(), verdicts, strict=True) if verdict is None]
         raise PartialEnqueueError(verdicts, remaining, failure) from failure

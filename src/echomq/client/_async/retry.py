@@ -31,10 +31,9 @@ from echomq.errors import (
     ConnectTimeoutError,
     DisconnectedError,
     EchoMQError,
-    NotEnoughReplicasError,
     OutcomeUnknownError,
+    OverloadedError,
     ReadOnlyError,
-    ServerError,
 )
 from echomq.protocol import Duplicate, Finished, Gone, StoredJob
 from echomq.protocol.call import Call
@@ -53,10 +52,6 @@ T = TypeVar("T")
 
 _INITIAL_DELAY_MS: Final = 25
 _MAX_DELAY_MS: Final = 250
-_TRANSIENT_ERRORS: Final = (DisconnectedError, ConnectTimeoutError, OutcomeUnknownError, NotEnoughReplicasError)
-_TRANSIENT_CODES: Final = frozenset(
-    {"BUSY", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "NOREPLICAS", "READONLY", "TRYAGAIN"}
-)
 
 _log: Final = logging.getLogger("echomq.connector")
 
@@ -344,7 +339,7 @@ def _is_held_by_other_job(call: Call[Any], verdict: object) -> bool:
 
 
 def _is_transient(error: EchoMQError) -> bool:
-    return isinstance(error, _TRANSIENT_ERRORS) or (isinstance(error, ServerError) and error.code in _TRANSIENT_CODES)
+    return error.is_transient and not isinstance(error, OverloadedError)
 
 
 async def _run_all(runner: _Writer, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:

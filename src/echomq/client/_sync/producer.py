@@ -20,7 +20,7 @@ from echomq.protocol.enqueue.calls import enqueue_at, enqueue_in, enqueue_unique
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.shards import job_shard
-from echomq.protocol.sizes import check_sizes, is_outcome_unknown, select_batch_error, split_batches
+from echomq.protocol.sizes import check_sizes, select_batch_error, split_batches
 from echomq.tasks import HandleBackend, JobHandle, Message, ResolvedOptions, TaskDefinition
 
 __all__ = ["SyncProducer"]
@@ -139,7 +139,7 @@ class SyncProducer:
         verdicts: dict[int, _Verdict] = {}
         failure = self._send_all(ready_by_queue, singles, verdicts)
         if failure is not None:
-            if not verdicts and not is_outcome_unknown(failure):
+            if not verdicts and not failure.is_outcome_unknown:
                 raise failure
             raise self._partial_error(messages, ids, verdicts, failure) from failure
         handles = [self._handle(message, verdicts[index], unique_keys[index]) for index, message in enumerate(messages)]

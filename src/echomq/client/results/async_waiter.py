@@ -30,7 +30,6 @@ from echomq.client.results.common import (
     RECHECK_INTERVAL_S,
     TerminalState,
     corrupt_job_error,
-    is_transient,
     parse_notification,
 )
 from echomq.connector.aio.pubsub import AsyncPubSub
@@ -165,7 +164,7 @@ class AsyncResultWaiter:
             while self._unchecked:
                 await self._check_jobs()
         except EchoMQError as error:
-            if not is_transient(error):
+            if not error.is_transient:
                 raise
             return False
         return True
@@ -191,7 +190,7 @@ class AsyncResultWaiter:
         try:
             generation = await self.pubsub.subscribe()
         except (RequiresResp3Error, ServerError) as error:
-            if is_transient(error):
+            if error.is_transient:
                 raise
             self._use_polling = True
             _log.warning("Pub/sub is unavailable, polling for results instead: %s", error)
@@ -232,7 +231,7 @@ class AsyncResultWaiter:
             if not isinstance(result, EchoMQError):
                 for watched, verdict in zip(batch, result, strict=False):
                     self._apply_verdict(watched, verdict)
-            elif is_transient(result):
+            elif result.is_transient:
                 transient_error = result
             else:
                 for watched in batch:

@@ -3,13 +3,7 @@
 from typing import Final
 
 from echomq.errors import (
-    ConnectTimeoutError,
-    DisconnectedError,
     EchoMQError,
-    OutcomeUnknownError,
-    OverloadedError,
-    ReadOnlyError,
-    ServerLoadingError,
     WrongTypeError,
 )
 from echomq.protocol import Failed, Finished, Gone, Removed
@@ -24,7 +18,6 @@ __all__ = [
     "RECHECK_INTERVAL_S",
     "TerminalState",
     "corrupt_job_error",
-    "is_transient",
     "parse_notification",
 ]
 
@@ -41,20 +34,6 @@ MIN_POLL_INTERVAL_S: Final = 0.02
 """The initial polling interval when pub/sub is unavailable. Doubles up to `MAX_POLL_INTERVAL_S`."""
 
 MAX_POLL_INTERVAL_S: Final = 1.0
-
-_TRANSIENT_ERRORS: Final = (
-    ConnectTimeoutError,
-    DisconnectedError,
-    OverloadedError,
-    OutcomeUnknownError,
-    ServerLoadingError,
-    ReadOnlyError,
-)
-
-
-def is_transient(error: EchoMQError) -> bool:
-    """Return whether retrying may succeed."""
-    return isinstance(error, _TRANSIENT_ERRORS)
 
 
 def parse_notification(message: bytes) -> TerminalState | JobId | None:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any, Final, assert_never
 
 from echomq._utils.aio import wait_event
-from echomq.client.results.common import TerminalState, is_transient
+from echomq.client.results.common import TerminalState
 from echomq.client.session import Session
 from echomq.errors import EchoMQError
 from echomq.protocol import Failed, Finished, Gone, Removed
@@ -100,7 +100,7 @@ async def _read_status(handle: JobHandle[Any]) -> JobStatus | None:
     try:
         return await handle.astatus()
     except EchoMQError as error:
-        if not is_transient(error):
+        if not error.is_transient:
             raise
         return None
 

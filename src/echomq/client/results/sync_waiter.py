@@ -24,7 +24,6 @@ from echomq.client.results.common import (
     RECHECK_INTERVAL_S,
     TerminalState,
     corrupt_job_error,
-    is_transient,
     parse_notification,
 )
 from echomq.connector.sync.pubsub import SyncPubSub
@@ -153,7 +152,7 @@ class SyncResultWaiter:
                 self._connections.command("PUBLISH", self._home_channel, b"", key=self._home_channel)
             except (ConnectionFailedError, OutcomeUnknownError, ServerError) as error:
                 # The leader also wakes up periodically.
-                if is_transient(error) and waiter.is_timed_out:
+                if error.is_transient and waiter.is_timed_out:
                     raise
 
     def _unregister(self, waiter: WaitingThread) -> None:
@@ -178,7 +177,7 @@ class SyncResultWaiter:
             else:
                 waiter.sleep(remaining_s)
         except EchoMQError as error:
-            if not is_transient(error) or waiter.is_timed_out:
+            if not error.is_transient or waiter.is_timed_out:
                 raise
             waiter.sleep(min(_RETRY_DELAY_S, remaining_s))
 
@@ -204,7 +203,7 @@ class SyncResultWaiter:
         try:
             subscription = self._subscribe()
         except EchoMQError as error:
-            if is_transient(error):
+            if error.is_transient:
                 raise
             if isinstance(error, RequiresResp3Error | ServerError):
                 self._use_polling = True
@@ -296,7 +295,7 @@ class SyncResultWaiter:
         sent_at = time.monotonic()
         for batch, result in zip(batches, self._connections.run_all(calls), strict=True):
             if isinstance(result, EchoMQError):
-                if is_transient(result):
+                if result.is_transient:
                     raise result
                 for waiter in batch:
                     self._notify(waiter.key, result)
@@ -352,7 +351,7 @@ class SyncResultWaiter:
                 if not isinstance(result, Waiting):
                     return result
             except EchoMQError as error:
-                if not is_transient(error) or time.monotonic() >= deadline:
+                if not error.is_transient or time.monotonic() >= deadline:
                     raise
             delay_s = min(delay_s, deadline - time.monotonic())
             if delay_s <= 0:

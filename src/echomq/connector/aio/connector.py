@@ -17,7 +17,7 @@ from echomq.connector.commands import CommandArg, command_call, decode_or_error
 from echomq.connector.dispatch import AnyCall, DispatcherFactory, ModuleDispatcher
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.topology.delivery import Delivery, Hop
-from echomq.connector.topology.router import NotSentError, Router, is_unreachable
+from echomq.connector.topology.router import NotSentError, Router
 from echomq.errors import ClosedError, EchoMQError
 from echomq.protocol.call import Call, ErrorReply, Reply
 
@@ -216,7 +216,7 @@ class AsyncConnector:
             try:
                 return await self._node(address).connect()
             except EchoMQError as error:
-                if not is_unreachable(error):
+                if not error.is_unreachable:
                     raise
                 errors.append(error)
         raise errors[0]

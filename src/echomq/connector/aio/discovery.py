@@ -10,7 +10,7 @@ from echomq.connector.address import Address
 from echomq.connector.aio.connection import AsyncConnection, PendingCall
 from echomq.connector.aio.reconnect import ReconnectingConnection
 from echomq.connector.commands import command_call
-from echomq.connector.topology.router import Query, Router, is_unreachable
+from echomq.connector.topology.router import Query, Router
 from echomq.errors import ClosedError, ConnectTimeoutError, DisconnectedError, EchoMQError
 from echomq.protocol.call import Reply
 
@@ -99,7 +99,7 @@ class AsyncDiscovery:
             self._on_refresh()
             refreshed, self._refreshed = self._refreshed, asyncio.Event()
             refreshed.set()
-            if self._error is not None and not is_unreachable(self._error):
+            if self._error is not None and not self._error.is_unreachable:
                 return  # Repeating a configuration error is pointless. The next call starts a new task.
 
     async def _refresh(self) -> None:

@@ -43,7 +43,7 @@ _RETIRE_GRACE_S: Final = 0.25
 
 def _is_fatal(error: EchoMQError) -> bool:
     """Return whether the server rejected the handshake, so that reconnecting cannot help until it is reconfigured."""
-    return not isinstance(error, DisconnectedError | ConnectTimeoutError | ClosedError | ProtocolError)
+    return not (error.is_unreachable or isinstance(error, ClosedError | ProtocolError))
 
 
 class ConnectionFactory(Protocol):

@@ -23,7 +23,7 @@ from echomq.connector.sync.discovery import SyncDiscovery
 from echomq.connector.sync.durable import SyncDurableConnection
 from echomq.connector.sync.pubsub import SyncPubSub
 from echomq.connector.topology.delivery import Delivery, Hop
-from echomq.connector.topology.router import NotSentError, Router, is_unreachable
+from echomq.connector.topology.router import NotSentError, Router
 from echomq.errors import (
     ClosedError,
     ConnectionFailedError,
@@ -204,7 +204,7 @@ class SyncConnector:
             try:
                 self._node(address).connection = self._open_node(address)
             except EchoMQError as error:
-                if not is_unreachable(error):
+                if not error.is_unreachable:
                     raise
                 errors.append(error)
             else:
@@ -340,7 +340,7 @@ class SyncConnector:
             try:
                 connection = node.connection = self._open_node(node.address, deadline)
             except ConnectionFailedError as error:
-                if self._router.is_dynamic or not is_unreachable(error):
+                if self._router.is_dynamic or not error.is_unreachable:
                     raise
                 self._back_off(node, deadline, error)
             else:

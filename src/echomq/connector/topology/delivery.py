@@ -13,7 +13,7 @@ from echomq._utils.clock import RandomSource
 from echomq.connector.address import Address
 from echomq.connector.dispatch import AnyCall
 from echomq.connector.topology.cluster import CLUSTER_CODES, Cluster
-from echomq.connector.topology.router import UNAVAILABLE_CODES, NotSentError, Router, is_unreachable
+from echomq.connector.topology.router import UNAVAILABLE_CODES, NotSentError, Router
 from echomq.errors import ClusterDownError, ConnectionFailedError, DisconnectedError, EchoMQError, SlotMigratingError
 from echomq.protocol.call import ErrorReply, Reply
 
@@ -104,7 +104,9 @@ class Delivery:
                 self._results[index] = self._undelivered_error(self.calls[index], hop.node, result)
                 follow_ups.setdefault(self._follow(hop, result), []).append(index)
                 should_wait |= result.code not in ("MOVED", "ASK")
-            elif isinstance(result, NotSentError) or (self._router.is_dynamic and is_unreachable(result)):
+            elif isinstance(result, NotSentError) or (
+                self._router.is_dynamic and isinstance(result, EchoMQError) and result.is_unreachable
+            ):
                 follow_ups.setdefault(None, []).append(index)
         if not follow_ups or self._should_fail_fast(hop):
             return []

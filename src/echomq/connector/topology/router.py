@@ -26,13 +26,12 @@ from echomq.errors import (
     DisconnectedError,
     EchoMQError,
     OutcomeUnknownError,
-    ProtocolError,
     ProtocolVersionError,
 )
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.keys import VERSION_KEY
 
-__all__ = ["UNAVAILABLE_CODES", "Discovery", "NotSentError", "Query", "Router", "is_unreachable"]
+__all__ = ["UNAVAILABLE_CODES", "Discovery", "NotSentError", "Query", "Router"]
 
 _log: Final = logging.getLogger("echomq.connector")
 
@@ -47,11 +46,6 @@ _FAILED_REFRESH_PAUSE_FACTOR: Final = 10
 
 class NotSentError(DisconnectedError):
     """The connection was lost or replaced before the call was written, so it is safe to send on another connection."""
-
-
-def is_unreachable(error: object) -> bool:
-    """Return whether an error means that a node could not be reached, and that nothing was executed."""
-    return isinstance(error, DisconnectedError | ConnectTimeoutError)
 
 
 class Query(Struct, frozen=True):
@@ -286,7 +280,7 @@ def _discovery_error(source_name: str, errors: list[EchoMQError]) -> EchoMQError
     for error in errors:
         if isinstance(error, AuthenticationError) and source_name == Sentinel.source_name:
             return AuthenticationError(f"{error} For sentinels, these are sentinel_username and sentinel_password.")
-        if not is_unreachable(error) and not isinstance(error, OutcomeUnknownError | ProtocolError):
+        if not (error.is_unreachable or error.is_outcome_unknown):
             return error
     if all(isinstance(error, CredentialsError) for error in errors):
         return errors[0]

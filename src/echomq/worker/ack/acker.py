@@ -28,11 +28,7 @@ from echomq.client._async.jobs import AsyncJobs
 from echomq.errors import (
     ConnectionFailedError,
     EchoMQError,
-    NoPermissionError,
-    OutOfMemoryError,
-    ReadOnlyError,
     ServerError,
-    ServerLoadingError,
     UnexpectedReplyError,
     ValidationError,
     WrongTypeError,
@@ -57,10 +53,6 @@ MAX_ACK_BATCH_BYTES: Final = 4 * 1024 * 1024
 
 _INITIAL_BACKOFF_MS: Final = 50
 _MAX_BACKOFF_MS: Final = 5_000
-
-# Errors that describe the state of the server rather than a problem with a particular job.
-_SERVER_WIDE_ERRORS: Final = (NoPermissionError, OutOfMemoryError, ReadOnlyError, ServerLoadingError)
-_SERVER_WIDE_CODES: Final = ("BUSY", "CLUSTERDOWN", "MASTERDOWN", "MISCONF", "NOAUTH", "NOREPLICAS", "TRYAGAIN")
 
 AckVerdict = Completed | Gone | Stale | Corrupt | Scheduled | Dead | Released | Delayed
 
@@ -356,7 +348,7 @@ async def _send_action(jobs: AsyncJobs, ack: PendingAck, history: HistoryWriter)
 
 def _may_be_caused_by_job(error: EchoMQError) -> bool:
     if isinstance(error, ServerError):
-        return not isinstance(error, _SERVER_WIDE_ERRORS) and error.code not in _SERVER_WIDE_CODES
+        return not error.is_server_wide
     return isinstance(error, UnexpectedReplyError)
 
 

@@ -41,7 +41,7 @@ from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.maintenance import Maintenance
 from echomq.worker.options import WorkerOptions
-from echomq.worker.service import MAX_OUTAGE_BACKOFF_MS, OutageLogger, Service, is_fatal
+from echomq.worker.service import MAX_OUTAGE_BACKOFF_MS, OutageLogger, Service
 from echomq.worker.slots import SlotAllocation
 from echomq.worker.stats import WorkerStats
 
@@ -217,7 +217,7 @@ class Fetcher(Service):
                     else:
                         await self._wait_for_jobs(size, wait)
                 except EchoMQError as error:
-                    if is_fatal(error):
+                    if error.is_fatal:
                         raise
                     await self._handle_error(error)
                 if self._slots.takes_turns:

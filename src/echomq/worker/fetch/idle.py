@@ -23,7 +23,6 @@ from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import TAKE_BLOCKING
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.log import LOG
-from echomq.worker.service import is_fatal
 from echomq.worker.stats import WorkerStats
 
 __all__ = ["NOT_WOKEN", "DueTimer", "IdleWaiter", "parse_wakeup_count"]
@@ -137,7 +136,7 @@ class IdleWaiter:
         return self._connection
 
     async def _sleep_after_error(self, error: EchoMQError, deadline_s: float) -> None:
-        if is_fatal(error):
+        if error.is_fatal:
             await self.close()  # the next wait opens a new connection
             if isinstance(error, ClosedError):
                 return  # the whole client is closed, which the next fetch reports
