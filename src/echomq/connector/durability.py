@@ -14,8 +14,9 @@ wait here, has confirmed it:
 """
 
 import re
+from collections.abc import Generator, Iterable
 from dataclasses import dataclass, fields
-from typing import Final
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from echomq.connector.commands import command_call
 from echomq.connector.options import ConnectionOptions, Durability
@@ -25,23 +26,15 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import REGISTER_QUEUES
 from echomq.protocol.workflows.calls import DELIVER, PUMP
 
-__all__ = [
-    "MAY_READ_POLICY",
-    "DurableOptions",
-    "barrier_call",
-    "check_available",
-    "check_confirmed",
-    "check_policy",
-    "durable_options",
-    "needs_barrier",
-    "policy_call",
-    "unconfirmed_error",
-    "wait_call",
-]
+__all__ = ["Confirmation", "Confirmer", "DurableOptions", "Steps", "durable_options", "unconfirmed_error"]
 
-MAY_READ_POLICY: Final = command_call((b"EVAL", b"return redis.acl_check_cmd('CONFIG', 'GET', 'appendfsync')", 0))
-"""Replies 1 if `policy_call` is allowed. Unlike trying it, this leaves no denial in the ACL log."""
+T = TypeVar("T")
 
+Steps: TypeAlias = Generator[list[Call[object]], list[Reply], T]
+"""Yields raw commands to pipeline and receives their replies, until it returns a result."""
+
+# Replies 1 if the policy may be read. Unlike trying it, this leaves no denial in the ACL log.
+_MAY_READ_POLICY: Final = command_call((b"EVAL", b"return redis.acl_check_cmd('CONFIG', 'GET', 'appendfsync')", 0))
 _BARRIER_TTL_MS: Final = 60_000
 # Replies of a node that is not a working primary. The write itself then gets an error that the connector can act on.
 _NOT_PRIMARY: Final = re.compile(
@@ -64,21 +57,63 @@ def durable_options(options: ConnectionOptions, durability: Durability, *, is_em
     return DurableOptions(**values, durability=durability, is_embedded=is_embedded)
 
 
-def wait_call(durability: Durability) -> Call[object]:
-    """Return the raw command that waits for the earlier writes of its connection."""
-    if durability.level == "fsync":
-        return command_call((b"WAITAOF", 1, 0, durability.timeout_ms))
-    return command_call((b"WAIT", durability.replicas, durability.timeout_ms))
+class Confirmation(NamedTuple):
+    """The result of a wait. `problem` is None if it succeeded, and `barrier_reply` if no barrier preceded it."""
+
+    problem: str | None
+    barrier_reply: Reply
+
+    def applies_to(self, call: Call[object], reply: Reply) -> bool:
+        """Return whether this decides a call whose reply arrived during the wait. If not, it needs another one."""
+        return self.problem is not None or self.barrier_reply is not None or not _needs_barrier(call, reply)
+
+    def error_for(self, call: Call[object], reply: Reply) -> OutcomeUnknownError | None:
+        """Return the error for a call that ran before the wait, or None if it is confirmed."""
+        if self.problem is not None:
+            return unconfirmed_error(call, self.problem)
+        if self.barrier_reply != b"OK" and _needs_barrier(call, reply):
+            return unconfirmed_error(call, f"it could not be confirmed ({self.barrier_reply})")
+        return None
 
 
-def policy_call(options: DurableOptions) -> Call[object]:
-    """Return the raw command that reads the `appendfsync` policy, or that sets it on the embedded server."""
-    parts = (b"SET", b"appendfsync", b"always") if options.is_embedded else (b"GET", b"appendfsync")
-    return command_call((b"CONFIG", *parts))
+class Confirmer:
+    """The confirmation sequence of one connection, which sends the commands.
+
+    Attributes:
+        is_available: Whether the last wait succeeded. If not, `check` must precede the next write.
+    """
+
+    def __init__(self, options: ConnectionOptions, server: str) -> None:
+        assert isinstance(options, DurableOptions)
+        self.is_available = False
+        self._server = server
+        self._durability = durability = options.durability
+        wait = (b"WAITAOF", 1, 0) if durability.level == "fsync" else (b"WAIT", durability.replicas)
+        self._wait = command_call((*wait, durability.timeout_ms))
+        policy = (b"SET", b"appendfsync", b"always") if options.is_embedded else (b"GET", b"appendfsync")
+        self._policy = command_call((b"CONFIG", *policy))
+
+    def check(self) -> Steps[DurabilityError | None]:
+        """Return an error if the server cannot provide the level."""
+        reads_policy = self._durability.level == "fsync" and (yield [_MAY_READ_POLICY]) == [1]
+        *policy, reply = yield [self._policy, self._wait] if reads_policy else [self._wait]
+        error = _check_available(self._durability, reply, self._server)
+        if error is None and policy:
+            error = _check_policy(policy[0], self._server)
+        self.is_available = error is None and _check_confirmed(self._durability, reply) is None
+        return error
+
+    def confirm(self, writes: Iterable[tuple[Call[object], Reply]]) -> Steps[Confirmation]:
+        """Wait for calls that have their final replies."""
+        no_ops = [call for call, reply in writes if _needs_barrier(call, reply)]
+        *barrier, reply = yield [*map(_barrier_call, no_ops[-1:]), self._wait]
+        problem = _check_confirmed(self._durability, reply)
+        self.is_available = problem is None
+        return Confirmation(problem, barrier[0] if barrier else None)
 
 
-def check_policy(reply: Reply, server: str) -> DurabilityError | None:
-    """Return an error if the reply to `policy_call` shows that the server does not sync every write."""
+def _check_policy(reply: Reply, server: str) -> DurabilityError | None:
+    """Return an error if the reply to `CONFIG GET` shows that the server does not sync every write."""
     match reply:
         case {b"appendfsync": bytes(policy)} | [b"appendfsync", bytes(policy)] if policy != b"always":
             reason = f"it cannot confirm a sync with `appendfsync {policy.decode()}`. Set `appendfsync always`"
@@ -87,7 +122,7 @@ def check_policy(reply: Reply, server: str) -> DurabilityError | None:
             return None
 
 
-def needs_barrier(call: Call[object], reply: Reply) -> bool:
+def _needs_barrier(call: Call[object], reply: Reply) -> bool:
     """Return whether an enqueue may have written nothing. It replies 1 for each job that it creates."""
     if call.transition is REGISTER_QUEUES:  # It is pipelined with enqueues, but need not be durable.
         return False
@@ -96,15 +131,15 @@ def needs_barrier(call: Call[object], reply: Reply) -> bool:
     return not (reply == 1 or (isinstance(reply, list) and 1 in reply))
 
 
-def barrier_call(call: Call[object]) -> Call[object]:
+def _barrier_call(call: Call[object]) -> Call[object]:
     """Return a raw command that writes to the slot of `call`."""
     return command_call((b"SET", QueueKeys.from_key(call.keys[0]).barrier, 1, b"PX", _BARRIER_TTL_MS))
 
 
-def check_available(durability: Durability, reply: Reply, server: str) -> DurabilityError | None:
+def _check_available(durability: Durability, reply: Reply, server: str) -> DurabilityError | None:
     """Return an error if the reply to a wait shows that the server cannot provide the level."""
     if not isinstance(reply, ErrorReply):
-        if durability.level == "replicated" and (problem := check_confirmed(durability, reply)):
+        if durability.level == "replicated" and (problem := _check_confirmed(durability, reply)):
             return NotEnoughReplicasError(durability.level, server, f"{problem}. Add a replica or repair replication")
         return None
     if _NOT_PRIMARY.match(reply.text):
@@ -121,7 +156,7 @@ def check_available(durability: Durability, reply: Reply, server: str) -> Durabi
     return DurabilityError(durability.level, server, reason)
 
 
-def check_confirmed(durability: Durability, reply: Reply) -> str | None:
+def _check_confirmed(durability: Durability, reply: Reply) -> str | None:
     """Return why the reply to a wait does not confirm the writes before it, or None if it does."""
     within = f"within {durability.timeout_ms / 1000:g}s"
     match reply:
@@ -131,6 +166,8 @@ def check_confirmed(durability: Durability, reply: Reply) -> str | None:
             return f"the server did not sync its append-only file {within}"
         case int() | [1, _]:
             return None
+        case OutcomeUnknownError(reason=reason):
+            return reason
         case _:
             return f"the wait for the confirmation failed ({reply})"
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from echomq.connector.aio.connection import (
     AsyncConnection,
@@ -11,19 +11,7 @@ from echomq.connector.aio.connection import (
     PendingCall,
     PendingInternal,
 )
-from echomq.connector.dispatch import AnyCall
-from echomq.connector.durability import (
-    MAY_READ_POLICY,
-    DurableOptions,
-    barrier_call,
-    check_available,
-    check_confirmed,
-    check_policy,
-    needs_barrier,
-    policy_call,
-    unconfirmed_error,
-    wait_call,
-)
+from echomq.connector.durability import Confirmation, Confirmer, Steps, unconfirmed_error
 from echomq.connector.resp import pack
 from echomq.connector.topology.router import NotSentError
 from echomq.errors import EchoMQError
@@ -31,6 +19,7 @@ from echomq.protocol.call import ErrorReply, Reply
 
 __all__ = ["AsyncDurableConnection"]
 
+T = TypeVar("T")
 _Write = PendingCall | PendingBatchItem
 
 
@@ -39,36 +28,28 @@ class AsyncDurableConnection(AsyncConnection):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        assert isinstance(self._options, DurableOptions)
-        self._durability = self._options.durability
-        self._policy_call = policy_call(self._options)
-        self._policy_error: EchoMQError | None = None
-        self._is_available = False
+        self._confirmer = Confirmer(self._options, self._name)
         self._is_waiting = False
-        self._barrier_reply: Reply = None  # None unless a barrier precedes the current wait.
         self._unsent: list[tuple[list[_Write], Callable[[], None]]] = []  # Calls that await the availability check.
         self._held: list[tuple[_Write, Reply]] = []
 
     def submit(self, pending: PendingCall | PendingBatchItem) -> None:
         """Queue a call, once the server is known to provide the level."""
-        if self._is_available or pending.is_raw:
+        if self._confirmer.is_available or pending.is_raw:
             super().submit(pending)
         else:
             self._submit_later([pending], partial(super().submit, pending))
 
     def submit_all(self, batch: list[PendingBatchItem]) -> None:
         """Queue the calls of a batch, once the server is known to provide the level."""
-        if self._is_available:
+        if self._confirmer.is_available:
             super().submit_all(batch)
         else:
             self._submit_later([*batch], partial(super().submit_all, batch))
 
     def _submit_later(self, writes: list[_Write], submit: Callable[[], None]) -> None:
-        if not self._is_waiting and self._durability.level == "fsync":
-            self._send_internal(MAY_READ_POLICY, self._check_policy)
-            self._is_waiting = True
-        elif not self._is_waiting:
-            self._send_wait()
+        if not self._is_waiting:
+            self._run_steps(self._confirmer.check(), self._submit_unsent)
         self._unsent.append((writes, submit))
 
     def _deliver(self, replies: list[tuple[Pending | None, Reply]]) -> None:
@@ -79,49 +60,49 @@ class AsyncDurableConnection(AsyncConnection):
                 pending.fail(unconfirmed_error(pending.call, str(self.protocol.error)))
             else:
                 self._held.append((pending, reply))
-        if self._held and not self._is_waiting and not self.protocol.is_dead:
-            if no_ops := [write.call for write, reply in self._held if needs_barrier(write.call, reply)]:
-                self._send_internal(barrier_call(no_ops[-1]), self._on_barrier)
-            self._send_wait()
+        if self._is_waiting or self.protocol.is_dead:
+            return
+        if self._held:
+            self._run_steps(self._confirmer.confirm((write.call, reply) for write, reply in self._held), self._release)
+        elif self._unsent:
+            self._run_steps(self._confirmer.check(), self._submit_unsent)
 
-    def _send_wait(self) -> None:
-        self._send_internal(wait_call(self._durability), self._on_wait)
-        self._is_waiting = True
+    def _run_steps(self, steps: Steps[T], on_result: Callable[[T], None], replies: list[Reply] | None = None) -> None:
+        """Send the next commands of the steps, and continue when their replies have arrived."""
+        try:
+            commands = next(steps) if replies is None else steps.send(replies)
+        except StopIteration as stop:
+            self._is_waiting = False
+            on_result(stop.value)
+            return
+        if replies is not None and self.protocol.is_dead:
+            return
+        received: list[Reply] = []
 
-    def _send_internal(self, call: AnyCall, callback: Callable[[Reply], None]) -> None:
+        def on_reply(reply: Reply) -> None:
+            received.append(reply)
+            if len(received) == len(commands):
+                self._run_steps(steps, on_result, received)
+
         deadline = self._loop.time() + self._reply_timeout
-        self.protocol.send_internal(PendingInternal(deadline, callback), pack(call.args))
+        for command in commands:
+            self.protocol.send_internal(PendingInternal(deadline, on_reply), pack(command.args))
+        self._is_waiting = True
         self._set_timer(min(deadline, self._timer_at))
         self._flush_soon()
 
-    def _check_policy(self, may_read: Reply) -> None:
-        if not self.protocol.is_dead:
-            if may_read == 1:
-                self._send_internal(self._policy_call, self._on_policy)
-            self._send_wait()
-
-    def _on_policy(self, reply: Reply) -> None:
-        self._policy_error = check_policy(reply, self._name)
-
-    def _on_barrier(self, reply: Reply) -> None:
-        self._barrier_reply = reply
-
-    def _on_wait(self, wait_reply: Reply) -> None:
-        """Resolve or fail the held calls. Their replies came before this one, so they ran before the wait did."""
-        barrier_reply, self._barrier_reply, self._is_waiting = self._barrier_reply, None, False
-        problem = check_confirmed(self._durability, wait_reply)
-        self._is_available = problem is None and self._policy_error is None
+    def _release(self, confirmation: Confirmation) -> None:
+        """Resolve or fail the held calls. Their replies came before that of the wait, so they ran before it did."""
         held, self._held = self._held, []
         for write, reply in held:
-            if problem is not None:
-                write.fail(unconfirmed_error(write.call, problem))
-            elif barrier_reply == b"OK" or not needs_barrier(write.call, reply):
-                write.resolve(reply)
-            elif barrier_reply is None:
+            if not confirmation.applies_to(write.call, reply):
                 self._held.append((write, reply))
+            elif (error := confirmation.error_for(write.call, reply)) is None:
+                write.resolve(reply)
             else:
-                write.fail(unconfirmed_error(write.call, f"it could not be confirmed ({barrier_reply})"))
-        unavailable_error = check_available(self._durability, wait_reply, self._name) or self._policy_error
+                write.fail(error)
+
+    def _submit_unsent(self, unavailable_error: EchoMQError | None) -> None:
         unsent, self._unsent = self._unsent, []
         for writes, submit in unsent:
             error = unavailable_error or self._try_submit(submit)

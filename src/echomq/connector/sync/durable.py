@@ -6,23 +6,12 @@
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import cached_property
 from typing import Any, TypeVar
 
 from echomq._utils.locks import NonReentrantLock
 from echomq.connector.dispatch import AnyCall
-from echomq.connector.durability import (
-    MAY_READ_POLICY,
-    DurableOptions,
-    barrier_call,
-    check_available,
-    check_confirmed,
-    check_policy,
-    needs_barrier,
-    policy_call,
-    unconfirmed_error,
-    wait_call,
-)
-from echomq.connector.options import Durability
+from echomq.connector.durability import Confirmer, Steps, unconfirmed_error
 from echomq.connector.sync.connection import StaleConnectionError, SyncConnection
 from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError
 from echomq.protocol.call import Call, ErrorReply, Reply
@@ -35,7 +24,9 @@ T = TypeVar("T")
 class SyncDurableConnection(SyncConnection):
     """Ends every exchange with `WAIT` or `WAITAOF`."""
 
-    _is_available = False
+    @cached_property
+    def _confirmer(self) -> Confirmer:
+        return Confirmer(self._options, str(self.address))
 
     def exchange(
         self, calls: Sequence[AnyCall], deadline: float, timeout_s: float, *, is_raw: bool, asking: bool = False
@@ -43,45 +34,31 @@ class SyncDurableConnection(SyncConnection):
         """Like `SyncConnection.exchange`, but a call that is not confirmed gets an `OutcomeUnknownError`."""
         if is_raw:
             return super().exchange(calls, deadline, timeout_s, is_raw=True, asking=asking)
-        assert isinstance(self._options, DurableOptions)
-        durability = self._options.durability
-        if not self._is_available:
-            reads_policy = durability.level == "fsync" and self._run_raw([MAY_READ_POLICY], timeout_s) == [1]
-            checks = [policy_call(self._options)] if reads_policy else []
-            *policy, reply = self._run_raw([*checks, wait_call(durability)], timeout_s)
-            if isinstance(reply, EchoMQError):
-                reason = reply.reason if isinstance(reply, OutcomeUnknownError) else str(reply)
+        if not self._confirmer.is_available:
+            unavailable_error, last_reply = self._run_steps(self._confirmer.check(), timeout_s)
+            if isinstance(last_reply, EchoMQError):
+                reason = last_reply.reason if isinstance(last_reply, OutcomeUnknownError) else str(last_reply)
                 raise StaleConnectionError(DisconnectedError(reason))
-            unavailable_error = check_available(durability, reply, str(self.address))
-            if policy and unavailable_error is None:
-                unavailable_error = check_policy(policy[0], str(self.address))
             if unavailable_error is not None:
                 return [unavailable_error] * len(calls)
-            self._is_available = check_confirmed(durability, reply) is None
         results = super().exchange(calls, deadline, timeout_s, is_raw=False, asking=asking)
-        error_replies = list(self.error_replies)
-        self._confirm(durability, calls, results, timeout_s)
-        self.error_replies = error_replies + [reply for reply in self.error_replies if reply not in error_replies]
+        if ran := [index for index, result in enumerate(results) if not isinstance(result, ErrorReply | EchoMQError)]:
+            error_replies = list(self.error_replies)
+            confirmation, _ = self._run_steps(self._confirmer.confirm((calls[i], results[i]) for i in ran), timeout_s)
+            self.error_replies = error_replies + [reply for reply in self.error_replies if reply not in error_replies]
+            for index in ran:
+                results[index] = confirmation.error_for(calls[index], results[index]) or results[index]
         return results
 
-    def _confirm(
-        self, durability: Durability, calls: Sequence[AnyCall], results: list[Reply | EchoMQError], timeout_s: float
-    ) -> None:
-        """Wait for the calls that have run, and replace the results of those that are not confirmed."""
-        ran = [index for index, result in enumerate(results) if not isinstance(result, ErrorReply | EchoMQError)]
-        if not ran:
-            return
-        no_ops = [index for index in ran if needs_barrier(calls[index], results[index])]
-        barrier = [barrier_call(calls[index]) for index in no_ops[-1:]]
-        *barrier_replies, reply = self._run_raw([*barrier, wait_call(durability)], timeout_s)
-        problem = reply.reason if isinstance(reply, OutcomeUnknownError) else check_confirmed(durability, reply)
-        self._is_available = problem is None
-        if problem is not None:
-            for index in ran:
-                results[index] = unconfirmed_error(calls[index], problem)
-        elif barrier_replies != [b"OK"]:
-            for index in no_ops:
-                results[index] = unconfirmed_error(calls[index], f"it could not be confirmed ({barrier_replies[0]})")
+    def _run_steps(self, steps: Steps[T], timeout_s: float) -> tuple[T, Reply]:
+        """Return the result of the steps, and the last reply or connection error."""
+        commands = next(steps)
+        while True:
+            replies = self._run_raw(commands, timeout_s)
+            try:
+                commands = steps.send(replies)
+            except StopIteration as stop:
+                return stop.value, replies[-1]
 
     def _run_raw(self, calls: Sequence[AnyCall], timeout_s: float) -> list[Reply | EchoMQError]:
         """Run raw commands with a deadline of their own, and return any error instead of raising it."""
