@@ -5,7 +5,6 @@ from dataclasses import dataclass, field, replace
 
 from echomq.connector.credentials import fetch_credentials
 from echomq.connector.options import ConnectionOptions
-from echomq.connector.topology.cluster import CLUSTER_CODES
 from echomq.errors import (
     AuthenticationError,
     CredentialsError,
@@ -15,7 +14,7 @@ from echomq.errors import (
     ProtocolVersionError,
     UnexpectedHelloError,
 )
-from echomq.protocol.call import ErrorReply, Reply
+from echomq.protocol.call import CLUSTER_CODES, ErrorReply, Reply
 from echomq.protocol.keys import VERSION_KEY
 
 __all__ = ["Command", "HandshakeSettings", "ServerInfo", "ServerNotReadyError", "auth_error", "handshake"]

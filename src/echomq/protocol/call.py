@@ -22,7 +22,10 @@ from echomq.errors import (
     WrongTypeError,
 )
 
-__all__ = ["Arg", "Call", "ErrorReply", "Reply", "Transition", "reply_error"]
+__all__ = ["CLUSTER_CODES", "Arg", "Call", "ErrorReply", "Reply", "Transition", "reply_error"]
+
+CLUSTER_CODES: Final = frozenset({"MOVED", "ASK", "TRYAGAIN", "CLUSTERDOWN"})
+"""Error codes that only a cluster node sends. Each one means that the command was not executed."""
 
 
 class ErrorReply(Exception):  # noqa: N818 - returned as a value, like any other reply

@@ -23,9 +23,8 @@ from echomq.connector.aio.reconnect import ConnectionFactory
 from echomq.connector.commands import command_call
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import pack
-from echomq.connector.topology.cluster import CLUSTER_CODES
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError, UnexpectedReplyError
-from echomq.protocol.call import Call, ErrorReply, Reply, Transition
+from echomq.protocol.call import CLUSTER_CODES, Call, ErrorReply, Reply, Transition
 
 __all__ = ["LongPollConnection"]
 

@@ -10,10 +10,7 @@ from echomq.errors import ClusterDownError, DisconnectedError, DiscoveryError
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.keys import SLOT_COUNT, key_slot
 
-__all__ = ["CLUSTER_CODES", "Cluster"]
-
-CLUSTER_CODES: Final = frozenset({"MOVED", "ASK", "TRYAGAIN", "CLUSTERDOWN"})
-"""Error codes that only a cluster node sends. Each one means that the command was not executed."""
+__all__ = ["Cluster"]
 
 _REPAIR_ADVICE: Final = "Run `valkey-cli --cluster check` on one of its nodes."
 

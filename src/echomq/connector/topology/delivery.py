@@ -12,10 +12,10 @@ from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import RandomSource
 from echomq.connector.address import Address
 from echomq.connector.dispatch import AnyCall
-from echomq.connector.topology.cluster import CLUSTER_CODES, Cluster
+from echomq.connector.topology.cluster import Cluster
 from echomq.connector.topology.router import UNAVAILABLE_CODES, NotSentError, Router
 from echomq.errors import ClusterDownError, ConnectionFailedError, DisconnectedError, EchoMQError, SlotMigratingError
-from echomq.protocol.call import ErrorReply, Reply
+from echomq.protocol.call import CLUSTER_CODES, ErrorReply, Reply
 
 __all__ = ["Delivery", "Hop"]
 

@@ -17,7 +17,7 @@ from echomq._utils.clock import RandomSource
 from echomq.connector.address import Address, Endpoint
 from echomq.connector.handshake import ServerInfo, ServerNotReadyError
 from echomq.connector.topology.base import DynamicTopology, Standalone, Topology
-from echomq.connector.topology.cluster import CLUSTER_CODES, Cluster
+from echomq.connector.topology.cluster import Cluster
 from echomq.connector.topology.sentinel import Sentinel
 from echomq.errors import (
     AuthenticationError,
@@ -28,7 +28,7 @@ from echomq.errors import (
     OutcomeUnknownError,
     ProtocolVersionError,
 )
-from echomq.protocol.call import ErrorReply, Reply
+from echomq.protocol.call import CLUSTER_CODES, ErrorReply, Reply
 from echomq.protocol.keys import VERSION_KEY
 
 __all__ = ["UNAVAILABLE_CODES", "Discovery", "NotSentError", "Query", "Router"]

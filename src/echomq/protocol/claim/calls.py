@@ -16,12 +16,10 @@ from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply
 from echomq.protocol.claim.records import Claimed, ClaimedMany, Empty, LongPollResult, Taken
 from echomq.protocol.decoding import (
     MalformedReplyError,
-    decode_claim,
-    decode_claims,
-    decode_claims_or_paused,
     decode_int,
     decode_job_id,
     decode_job_ids,
+    decode_lane,
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -150,7 +148,7 @@ def _decode_gclaim(queue: str, reply: Reply) -> Claimed | Empty | Paused:
             return Empty()
         case _:
             try:
-                return decode_claim(reply)
+                return _decode_claimed(reply)
             except MalformedReplyError:
                 raise reply_error(GCLAIM, queue, reply) from None
 
@@ -177,7 +175,7 @@ def gwclaim(keys: QueueKeys, *, lease_ms: int) -> Call[tuple[Claimed, ...] | Pau
 
 def _decode_lane_batch(transition: Transition, queue: str, reply: Reply) -> tuple[Claimed, ...] | Paused:
     try:
-        return decode_claims_or_paused(reply)
+        return _decode_claims_or_paused(reply)
     except MalformedReplyError:
         raise reply_error(transition, queue, reply) from None
 
@@ -316,7 +314,7 @@ def _decode_take_fields(reply: Reply) -> Taken | Paused:
     match reply:
         case [b"taken" | b"empty" | b"full" as status, 0 | 1 as more, 0 | 1 as due, wait, corrupt, list(jobs)]:
             return Taken(
-                decode_claims(jobs),
+                _decode_claims(jobs),
                 more=more == 1,
                 full=status == b"full",
                 due=due == 1,
@@ -356,3 +354,39 @@ def _decode_wake(queue: str, reply: Reply) -> bool:
     if reply in (0, 1):
         return reply == 1
     raise reply_error(WAKE, queue, reply)
+
+
+def _decode_claimed(reply: Reply) -> Claimed:
+    """Decode `[id, payload, token, group]`. An empty group means the flat set."""
+    match reply:
+        case [job_id, (bytes() | None) as payload, token, group]:
+            return Claimed(decode_job_id(job_id), payload, Token(decode_int(token)), decode_lane(group) or None)
+        case _:
+            raise MalformedReplyError
+
+
+def _decode_claims(reply: list[Reply]) -> tuple[Claimed, ...]:
+    """Decode a list of claims.
+
+    This runs for every job, so it inlines the common case of `_decode_claimed`, which is three times faster.
+    """
+    claims: list[Claimed] = []
+    new, id_type, claimed = bytes.__new__, JobId, Claimed
+    for item in reply:
+        if type(item) is list and len(item) == 4:
+            job_id, payload, token, group = item
+            if type(job_id) is type(payload) is type(group) is bytes and type(token) is int:
+                name = group.decode("utf-8", "replace") if group else None
+                claims.append(claimed(new(id_type, job_id), payload, token, name))  # type: ignore[arg-type]  # a `Token` is an int
+                continue
+        claims.append(_decode_claimed(item))
+    return tuple(claims)
+
+
+def _decode_claims_or_paused(reply: Reply) -> tuple[Claimed, ...] | Paused:
+    """Decode a list of claims, or the reply of a paused queue."""
+    if reply == [b"paused"]:
+        return Paused()
+    if not isinstance(reply, list):
+        raise MalformedReplyError
+    return _decode_claims(reply)

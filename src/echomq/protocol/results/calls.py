@@ -16,7 +16,7 @@ from echomq.protocol.decoding import (
     decode_bytes,
     decode_int,
     decode_per_job,
-    decode_result,
+    decode_state,
     decode_update_reply,
 )
 from echomq.protocol.ids import JobId
@@ -57,7 +57,7 @@ def get_result(keys: QueueKeys, job_id: JobId) -> Call[Finished | Failed | Waiti
 
 def _decode_get_result(job_id: JobId, reply: Reply) -> Finished | Failed | Waiting | Gone:
     with suppress(MalformedReplyError):
-        return decode_result(job_id, reply)
+        return _decode_result(job_id, reply)
     raise reply_error(GET_RESULT, job_id, reply)
 
 
@@ -151,11 +151,11 @@ def _decode_watch_entry(job_id: JobId, entry: Reply) -> _WatchVerdict:
             return Corrupt(job_id)
         case [b"completed" | b"dead" | b"waiting", bytes(), bytes()] | [b"completed", bytes(), bytes(), bytes()]:
             try:
-                return decode_result(job_id, entry)
+                return _decode_result(job_id, entry)
             except MalformedReplyError:  # a corrupt counter must not fail the other jobs in the batch
                 return Corrupt(job_id)
         case _:
-            return decode_result(job_id, entry)
+            return _decode_result(job_id, entry)
 
 
 MAX_FAILURES_BYTES: Final = 16 * 1024
@@ -208,3 +208,18 @@ def save_failures(keys: QueueKeys, job_id: JobId, token: Token, failures: bytes)
     check_size("failures", failures, MAX_FAILURES_BYTES)
     decode = partial(decode_update_reply, SAVE_FAILURES, job_id)
     return Call(SAVE_FAILURES, (keys.job(job_id),), (check_token(token), failures), decode, job_id)
+
+
+def _decode_result(job_id: JobId, reply: Reply) -> Finished | Failed | Waiting | Gone:
+    """Decode a reply of `get_result`."""
+    match reply:
+        case [b"completed", bytes(result), attempts, completed_at]:
+            return Finished(job_id, result, decode_int(attempts), decode_int(completed_at))
+        case [b"dead", bytes(error), attempts]:
+            return Failed(job_id, error.decode("utf-8", "replace"), decode_int(attempts))
+        case [b"waiting", bytes(state), attempts]:
+            return Waiting(job_id, decode_state(state), decode_int(attempts))
+        case [b"gone"]:
+            return Gone(job_id)
+        case _:
+            raise MalformedReplyError

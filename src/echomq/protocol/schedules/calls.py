@@ -13,19 +13,12 @@ from typing import Final, assert_never
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError, ValidationError
 from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
-from echomq.protocol.decoding import (
-    MalformedReplyError,
-    decode_bytes,
-    decode_int,
-    decode_job_id,
-    decode_next_run,
-    decode_schedule,
-    decode_trigger,
-)
+from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_int, decode_job_id
 from echomq.protocol.enqueue.calls import MAX_HOLD_MS
 from echomq.protocol.enqueue.records import Duplicate, UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_dedup_id, check_lane, check_schedule
+from echomq.protocol.schedules.decoding import decode_next_run, decode_schedule, decode_trigger
 from echomq.protocol.schedules.records import (
     DueSchedule,
     DueSchedules,

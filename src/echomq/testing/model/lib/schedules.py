@@ -7,7 +7,7 @@ from math import inf
 from typing import Final
 
 from echomq.protocol import UniqueKey
-from echomq.protocol.decoding import parse_unique_key
+from echomq.protocol.schedules.decoding import parse_unique_key
 from echomq.protocol.timing import MAX_CATCH_UP, MAX_PERIOD_MS, Every, MisfireMode, MisfirePolicy
 from echomq.protocol.timing.misfire import MAX_GRACE_MS
 from echomq.protocol.timing.triggers import MAX_PHASE_MS

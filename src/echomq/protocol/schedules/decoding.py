@@ -1,0 +1,117 @@
+"""Decoders for the fields of a stored schedule, which other implementations may have written."""
+
+import re
+
+from echomq.errors import ValidationError
+from echomq.protocol.call import Reply
+from echomq.protocol.decoding import (
+    MalformedReplyError,
+    decode_bytes,
+    decode_priority,
+)
+from echomq.protocol.enqueue.records import UniqueKey, UniqueRule
+from echomq.protocol.ids import JobId
+from echomq.protocol.schedules.records import StoredSchedule
+from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfireMode, MisfirePolicy, Trigger
+
+__all__ = ["decode_next_run", "decode_schedule", "decode_trigger", "parse_unique_key"]
+
+
+def decode_next_run(reply: Reply) -> int | None:
+    """Decode a schedule's score. An empty or infinite score means that there is no next run."""
+    try:
+        return int(float(decode_bytes(reply) or b"inf"))
+    except OverflowError:
+        return None
+    except ValueError:
+        raise MalformedReplyError from None
+
+
+def decode_trigger(
+    every_ms: bytes, phase_ms: bytes, cron: bytes, zone: bytes, skipped: bytes, repeated: bytes
+) -> Trigger:
+    """Build a trigger from the fields of a schedule record. Missing fields are empty.
+
+    Raises:
+        ValidationError: This host does not support the cron expression or time zone.
+        ValueError: A field is malformed.
+    """
+    if every_ms:
+        return Every.from_ms(int(every_ms), int(phase_ms))
+    return Cron(cron.decode(), zone.decode(), DstGapPolicy(skipped.decode()), DstFoldPolicy(repeated.decode()))
+
+
+def decode_schedule(reply: Reply) -> StoredSchedule:
+    """Decode `[name, score, fields]`. A corrupt record is decoded as far as possible, with `error` set."""
+    match reply:
+        case [name, score, list(parts)] if len(parts) % 2 == 0:
+            fields = {
+                decode_bytes(field): decode_bytes(value) for field, value in zip(parts[::2], parts[1::2], strict=True)
+            }
+            return _build_schedule(decode_bytes(name).decode("utf-8", "replace"), decode_next_run(score), fields)
+        case _:
+            raise MalformedReplyError
+
+
+def _build_schedule(name: str, next_at_ms: int | None, fields: dict[bytes, bytes]) -> StoredSchedule:
+    misfire, misfire_error = _read_misfire_policy(fields)
+    trigger, trigger_error = _read_trigger(fields)
+    template_error = None if b"template" in fields else "the record has no template"
+    group = fields.get(b"group")
+    last_id = fields.get(b"last_id")
+    source = fields.get(b"source")
+    unique = parse_unique_key(fields.get(b"unique", b""))
+    unique_error = "the record has an invalid unique key" if unique is None and b"unique" in fields else None
+    return StoredSchedule(
+        name=name,
+        next_at_ms=next_at_ms,
+        trigger=trigger,
+        payload=fields.get(b"template"),
+        lane=None if group is None else group.decode("utf-8", "replace"),
+        max_attempts=_read_int(fields, b"max_attempts"),
+        priority=decode_priority(fields.get(b"priority")),
+        misfire=misfire,
+        overlaps=fields.get(b"overlap") != b"skip",
+        paused=b"paused" in fields,
+        fires=_read_int(fields, b"fires") or 0,
+        dropped=_read_int(fields, b"dropped") or 0,
+        last_job_id=None if last_id is None else JobId.from_server(last_id),
+        last_tick_ms=_read_int(fields, b"last_tick"),
+        last_at_ms=_read_int(fields, b"last_at"),
+        source=None if source is None else source.decode("utf-8", "replace"),
+        declared_at_ms=_read_int(fields, b"declared_at"),
+        unique=unique,
+        error=(template_error if fields else "the record is missing or not a hash")
+        or trigger_error
+        or misfire_error
+        or unique_error,
+    )
+
+
+def parse_unique_key(text: bytes) -> UniqueKey | None:
+    """Parse the `unique` field of a schedule record, or return None if it is invalid."""
+    match = re.fullmatch(rb"([\w.-]{1,255}) (finished|started|debounce) (\d{1,13})", text)
+    return None if match is None else UniqueKey(match[1].decode(), UniqueRule(match[2].decode()), int(match[3]))
+
+
+def _read_trigger(fields: dict[bytes, bytes]) -> tuple[Trigger | None, str | None]:
+    names = (b"every_ms", b"phase_ms", b"cron", b"zone", b"skipped", b"repeated")
+    try:
+        return decode_trigger(*[fields.get(name, b"") for name in names]), None
+    except ValidationError as error:
+        return None, str(error)
+    except ValueError:
+        return None, "the record has no valid trigger"
+
+
+def _read_misfire_policy(fields: dict[bytes, bytes]) -> tuple[MisfirePolicy, str | None]:
+    try:
+        mode = MisfireMode(fields[b"missed"].decode())
+        return MisfirePolicy(mode, int(fields[b"grace_ms"]), int(fields[b"most"])), None
+    except (LookupError, ValueError):
+        return MisfirePolicy(), "the record has no valid misfire policy"
+
+
+def _read_int(fields: dict[bytes, bytes], name: bytes) -> int | None:
+    value = fields.get(name, b"")
+    return int(value) if value.isdigit() else None
