@@ -9,9 +9,9 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import Collector
 
 from echomq.observability.prometheus import worker_families
-from echomq.worker.monitoring.metrics_report import MetricsReport
 from echomq.worker.runtime.log_config import LOG
 from echomq.worker.runtime.main import main as supervise
+from echomq.worker.runtime.metrics_report import MetricsReport
 
 __all__ = ["main"]
 

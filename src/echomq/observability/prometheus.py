@@ -20,7 +20,7 @@ from echomq.observability.queue_reader import QueueReader, QueueReading, Reading
 from echomq.protocol.keys import check_queue
 from echomq.protocol.series import BUCKET_BOUNDS
 from echomq.worker import Histogram, Worker
-from echomq.worker.monitoring.metrics_report import MetricsReport
+from echomq.worker.runtime.metrics_report import MetricsReport
 
 __all__ = ["QueueCollector", "WorkerCollector", "worker_families"]
 
@@ -244,7 +244,7 @@ def worker_families(report: MetricsReport) -> Iterator[Metric]:
         exits.add_metric([cause.value], count)
     yield from (attempts, dead, wait, run, events, exits)
     yield GaugeMetricFamily("echomq_worker_running_jobs", "Jobs that are running.", report.running)
-    yield GaugeMetricFamily("echomq_worker_slots", "Jobs that can run at a time.", report.slots)
+    yield GaugeMetricFamily("echomq.worker.fetch.slots", "Jobs that can run at a time.", report.slots)
     yield GaugeMetricFamily("echomq_worker_processes", "Running worker processes.", report.processes)
     yield GaugeMetricFamily("echomq_worker_memory_bytes", "Resident memory of the worker processes.", report.rss_bytes)
 

@@ -29,7 +29,6 @@ from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.testing.errors import DrainLimitError
 from echomq.worker.ack.acker import AckVerdict, PendingAck, send_ack
 from echomq.worker.ack.history import HistoryWriter
-from echomq.worker.ack.outcome import AckAction, BuryAction, DeferAction, DropAction, RetryAction, resolve_action
 from echomq.worker.cancellation import CancellationListener, CancellationTracker
 from echomq.worker.execution.dependencies import enter_lifespans
 from echomq.worker.execution.executor import Executor, WorkerResources
@@ -38,6 +37,7 @@ from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.job import ActiveJob, QueueResources
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.options import WorkerOptions
+from echomq.worker.outcome import AckAction, BuryAction, DeferAction, DropAction, RetryAction, resolve_action
 from echomq.worker.scheduler import KnownTaskFilter, Scheduler
 from echomq.worker.stats import WorkerStats
 

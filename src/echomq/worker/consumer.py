@@ -29,10 +29,10 @@ from echomq.tasks.definition import TaskKind
 from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.worker.ack.acker import Acker, AckRecorder, PendingAck, involves_workflow
 from echomq.worker.ack.history import HistoryWriter
-from echomq.worker.ack.outcome import AckAction, BuryAction, DeferAction, DropAction, ReleaseAction, resolve_action
 from echomq.worker.execution.executor import Executor
 from echomq.worker.fetch.fetcher import Fetcher
 from echomq.worker.fetch.prefetch import PrefetchLimit, StallDetector
+from echomq.worker.fetch.slots import JobLimit, SlotAllocation
 from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveBatch, ActiveJob, ActiveJobSet, QueueResources
 from echomq.worker.log import LOG, describe_shard, log_ack, log_job_event
@@ -40,10 +40,10 @@ from echomq.worker.maintenance import Maintenance, RecoveryWindow
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.monitoring.metrics import QueueMetrics
 from echomq.worker.options import WorkerOptions
+from echomq.worker.outcome import AckAction, BuryAction, DeferAction, DropAction, ReleaseAction, resolve_action
 from echomq.worker.scheduler import Scheduler, ScheduleRegistrar
 from echomq.worker.service import OutageLogger, Service, wait_for_first_crash
 from echomq.worker.shutdown import ShutdownReport, ShutdownReportBuilder
-from echomq.worker.slots import JobLimit, SlotAllocation
 from echomq.worker.stats import ConsumerHealth, WorkerStats
 from echomq.worker.workflows import WorkflowPump
 

@@ -8,10 +8,10 @@ from echomq.protocol import Token
 from echomq.protocol.ids import JobId
 from echomq.worker.consumer import QueueConsumer
 from echomq.worker.fetch.prefetch import PrefetchLimit
+from echomq.worker.fetch.slots import ExclusiveSlots, ShardRotation, ShardSlots, SharedSlots, SlotAllocation, SlotPool
 from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob
 from echomq.worker.shutdown import ShutdownReport, log_report, merge_reports
-from echomq.worker.slots import ExclusiveSlots, ShardRotation, ShardSlots, SharedSlots, SlotAllocation, SlotPool
 from echomq.worker.stats import ConsumerHealth, merge_health
 
 __all__ = ["ConsumerSet"]

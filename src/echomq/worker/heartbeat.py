@@ -26,12 +26,12 @@ from echomq.protocol.attempt.calls import extend_many
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queues.calls import is_paused
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.worker.execution.tracebacks import format_thread_stack
 from echomq.worker.job import ActiveJob, ActiveJobSet
 from echomq.worker.log import LOG
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import Service
 from echomq.worker.stats import WorkerStats
+from echomq.worker.tracebacks import format_thread_stack
 
 __all__ = ["Heartbeat", "LoopLagMonitor", "renewal_timeout_ms"]
 

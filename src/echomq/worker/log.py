@@ -20,9 +20,9 @@ from echomq.protocol import Completed, Dead, Delayed, Released, Scheduled
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.tasks.retry import Retry
-from echomq.worker.ack.outcome import AckAction, BuryAction, DeferAction, RetryAction
-from echomq.worker.execution.tracebacks import truncate, user_traceback
 from echomq.worker.job import CURRENT_JOB, ActiveJob
+from echomq.worker.outcome import AckAction, BuryAction, DeferAction, RetryAction
+from echomq.worker.tracebacks import truncate, user_traceback
 
 __all__ = [
     "COMPLETED_LOG",

@@ -8,9 +8,9 @@ from echomq._utils.aio import wait_event
 from echomq._utils.log_throttle import LogThrottle
 from echomq.app import EchoMQ
 from echomq.errors import EchoMQError, InvalidOptionError, ServerError, ShardCountError
+from echomq.worker.fetch.slots import MAX_WORKER_SHARDS
 from echomq.worker.log import LOG
 from echomq.worker.service import Service
-from echomq.worker.slots import MAX_WORKER_SHARDS
 
 __all__ = ["ShardCountMonitor", "list_shards", "poll_scale"]
 

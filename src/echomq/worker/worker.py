@@ -21,7 +21,6 @@ from echomq.protocol.keys import check_queue
 from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.periodic import source_module
-from echomq.worker.ack.outcome import AckAction
 from echomq.worker.cancellation import CancellationListener, CancellationTracker
 from echomq.worker.consumer import QueueConsumer
 from echomq.worker.consumer_set import ConsumerSet
@@ -34,6 +33,7 @@ from echomq.worker.execution.process_main import is_task_process
 from echomq.worker.execution.process_pool import ProcessPool, available_cpus, check_process_tasks, locate_app
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.fetch.prefetch import PrefetchLimit
+from echomq.worker.fetch.slots import JobLimit, SlotAllocation, check_weights
 from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.worker.job_table import JobTable, TableField
@@ -42,11 +42,11 @@ from echomq.worker.maintenance import warn_about_eviction, warn_about_undeclared
 from echomq.worker.monitoring.metrics import MetricsRecorder, TaskMetrics
 from echomq.worker.monitoring.reporter import Reporter, SeriesWriter, StatusReporter, run_reporters
 from echomq.worker.options import WorkerOptions
+from echomq.worker.outcome import AckAction
 from echomq.worker.scheduler import ScheduleRegistrar
 from echomq.worker.service import OutageLogger
 from echomq.worker.shards import ShardCountMonitor, list_shards, poll_scale
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport
-from echomq.worker.slots import JobLimit, SlotAllocation, check_weights
 from echomq.worker.stats import ConsumerHealth, WorkerStats
 from echomq.worker.subprocesses import STOP_SIGNALS, default_signals_in_forks
 

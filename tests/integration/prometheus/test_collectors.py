@@ -23,7 +23,7 @@ from echomq.cli.permissions import Role
 from echomq.errors import ValidationError
 from echomq.observability.prometheus import QueueCollector, WorkerCollector, worker_families
 from echomq.protocol import Claimed
-from echomq.worker.monitoring.metrics_report import MetricsAggregator, MetricsReport
+from echomq.worker.runtime.metrics_report import MetricsAggregator, MetricsReport
 from tests.integration.prometheus.helpers import GUIDE, start_exporter
 from tests.support.acl import role_rules
 from tests.support.cli import cli

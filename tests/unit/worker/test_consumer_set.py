@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from echomq.worker.consumer import QueueConsumer
 from echomq.worker.consumer_set import ConsumerSet
-from echomq.worker.slots import SlotAllocation
+from echomq.worker.fetch.slots import SlotAllocation
 
 
 class FakeConsumer:

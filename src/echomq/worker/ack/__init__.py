@@ -1,4 +1,4 @@
 """Acknowledges finished attempts.
 
-`outcome` decides what happens to a job, `history` encodes the record of the attempt, and `acker` sends both.
+`history` encodes the record of an attempt, and `acker` sends it with the action that `worker.outcome` has chosen.
 """

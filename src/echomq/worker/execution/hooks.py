@@ -15,11 +15,11 @@ from typing import Any
 from echomq.errors import JobFailedError
 from echomq.tasks.context import Context, ContextBackend
 from echomq.tasks.middleware import MiddlewareStack
-from echomq.worker.ack.outcome import AckAction, BuryAction, RetryAction, is_cancellation
 from echomq.worker.execution.thread_pool import ThreadPool
-from echomq.worker.execution.tracebacks import user_traceback
 from echomq.worker.job import CURRENT_JOB, ActiveJob
 from echomq.worker.log import LOG
+from echomq.worker.outcome import AckAction, BuryAction, RetryAction, is_cancellation
+from echomq.worker.tracebacks import user_traceback
 
 __all__ = ["FailureHooks", "ProcessHooks"]
 

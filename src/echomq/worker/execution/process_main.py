@@ -33,7 +33,6 @@ from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.retry import RetryPolicy
 from echomq.tasks.task import Task
-from echomq.worker.ack.outcome import BuryAction, action_for_error, describe_timeout
 from echomq.worker.execution.context import IpcContextBackend
 from echomq.worker.execution.hooks import ProcessHooks
 from echomq.worker.execution.invoke import MiddlewareChain, TaskResolver
@@ -51,6 +50,7 @@ from echomq.worker.execution.ipc import (
 from echomq.worker.execution.remote_errors import capture_exception
 from echomq.worker.job import CURRENT_JOB, ActiveJob
 from echomq.worker.log import finish_logging_setup
+from echomq.worker.outcome import BuryAction, action_for_error, describe_timeout
 from echomq.worker.stats import rss_bytes
 from echomq.worker.subprocesses import STOP_SIGNALS, default_signals_in_forks, exit_with_parent, kill_own_group
 

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
-from echomq.worker.execution.tracebacks import truncate, user_traceback
+from echomq.worker.tracebacks import truncate, user_traceback
 
 __all__ = ["ExceptionInfo", "capture_exception", "rebuild_exception"]
 

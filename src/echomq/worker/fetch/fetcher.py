@@ -37,12 +37,12 @@ from echomq.protocol.claim.calls import MAX_PARK_MS, take_blocking
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.fetch.batching import Capacity, Linger
 from echomq.worker.fetch.idle import NOT_WOKEN, DueTimer, IdleWaiter, parse_wakeup_count
+from echomq.worker.fetch.slots import SlotAllocation
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.maintenance import Maintenance
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import MAX_OUTAGE_BACKOFF_MS, OutageLogger, Service
-from echomq.worker.slots import SlotAllocation
 from echomq.worker.stats import WorkerStats
 
 __all__ = ["Fetcher"]

@@ -8,9 +8,9 @@ from typing import Final
 from echomq._utils.validation import check_number, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import check_queue
+from echomq.worker.fetch.slots import check_weights
 from echomq.worker.options import WorkerOptions
 from echomq.worker.runtime.log_config import LogFormat
-from echomq.worker.slots import check_weights
 
 __all__ = ["RuntimeConfig", "parse_queues", "parse_size"]
 

@@ -25,9 +25,9 @@ import msgspec
 from echomq.connector.credentials import Credentials
 from echomq.connector.options import ConnectionOptions
 from echomq.worker.execution.ipc import encode_frame, recv_frame
-from echomq.worker.monitoring.metrics_report import MetricsReport
 from echomq.worker.runtime.exit import ExitReport
 from echomq.worker.runtime.health import HealthReport
+from echomq.worker.runtime.metrics_report import MetricsReport
 
 __all__ = [
     "ControlChannel",

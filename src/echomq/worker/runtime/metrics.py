@@ -5,9 +5,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from http import HTTPStatus
 from typing import Final, TypeAlias
 
-from echomq.worker.monitoring.metrics_report import MetricsReport
 from echomq.worker.runtime.http import encode_response, parse_request, serve_http
 from echomq.worker.runtime.log_config import LOG
+from echomq.worker.runtime.metrics_report import MetricsReport
 
 __all__ = ["MetricsRenderer", "serve_metrics"]
 

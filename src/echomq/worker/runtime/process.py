@@ -26,7 +26,6 @@ from echomq.errors import CredentialsError, EchoMQError, InvalidOptionError
 from echomq.protocol import Token
 from echomq.protocol.ids import JobId
 from echomq.worker.job_table import NO_POSITION, JobTable, TableField
-from echomq.worker.monitoring.metrics_report import MetricsReport
 from echomq.worker.runtime.config import RuntimeConfig
 from echomq.worker.runtime.control import (
     ControlChannel,
@@ -39,6 +38,7 @@ from echomq.worker.runtime.exit import ExitReason, ExitReport, ForceExitTimer, W
 from echomq.worker.runtime.health import HealthMonitor
 from echomq.worker.runtime.loader import check_queues, load_app, wrap_lifespan
 from echomq.worker.runtime.log_config import configure_logging
+from echomq.worker.runtime.metrics_report import MetricsReport
 from echomq.worker.runtime.monitors import Monitor, enforce_memory_limit, run_monitors, stop_when_idle
 from echomq.worker.runtime.watchdog import is_suspended
 from echomq.worker.shards import list_shards, poll_scale

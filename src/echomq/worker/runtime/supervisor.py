@@ -27,8 +27,8 @@ from echomq.errors import ValidationError
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.consumer import MAX_PENDING_ACKS
 from echomq.worker.execution.ipc import encode_frame, read_frame
+from echomq.worker.fetch.slots import MAX_WORKER_SHARDS
 from echomq.worker.job_table import JobTable, TableField
-from echomq.worker.monitoring.metrics_report import ExitCause, MetricsAggregator, MetricsReport
 from echomq.worker.runtime import process
 from echomq.worker.runtime.config import RuntimeConfig
 from echomq.worker.runtime.control import (
@@ -44,8 +44,8 @@ from echomq.worker.runtime.exit import REASON_IDLE, REASON_SIGNAL, ExitReport, W
 from echomq.worker.runtime.health import HealthReport, serve_health
 from echomq.worker.runtime.log_config import LOG
 from echomq.worker.runtime.metrics import MetricsRenderer, serve_metrics
+from echomq.worker.runtime.metrics_report import ExitCause, MetricsAggregator, MetricsReport
 from echomq.worker.runtime.watchdog import Watchdog, is_suspended
-from echomq.worker.slots import MAX_WORKER_SHARDS
 from echomq.worker.subprocesses import STOP_SIGNALS, ChildInterpreter, describe_exit
 
 __all__ = ["Supervisor"]

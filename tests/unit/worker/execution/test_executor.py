@@ -10,8 +10,8 @@ from echomq import Context, Fail, JobId, Retry
 from echomq.client import AsyncJobs
 from echomq.errors import DisconnectedError
 from echomq.protocol import Completion
-from echomq.worker.ack import outcome
-from echomq.worker.ack.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction
+from echomq.worker import outcome
+from echomq.worker.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction
 from tests.unit.worker.execution import cpu_tasks
 from tests.unit.worker.execution.harness import ExecutorHarness, NoopMiddleware, completion, logged_events, payload_for
 

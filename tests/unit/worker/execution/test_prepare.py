@@ -11,7 +11,8 @@ from echomq.client import AsyncJobs
 from echomq.client.server_clock import ServerClock
 from echomq.errors import DisconnectedError
 from echomq.protocol import Completion
-from echomq.worker.ack.outcome import (
+from echomq.worker.execution import prepare
+from echomq.worker.outcome import (
     MAX_UNKNOWN_TASK_ATTEMPTS,
     AckAction,
     BuryAction,
@@ -19,7 +20,6 @@ from echomq.worker.ack.outcome import (
     ReleaseAction,
     RetryAction,
 )
-from echomq.worker.execution import prepare
 from tests.unit.worker.execution.harness import (
     ExecutorHarness,
     payload_for,

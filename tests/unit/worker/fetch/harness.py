@@ -13,10 +13,10 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.worker import maintenance
 from echomq.worker.fetch.fetcher import Fetcher
+from echomq.worker.fetch.slots import ExclusiveSlots
 from echomq.worker.job import ActiveJob
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import OutageLogger
-from echomq.worker.slots import ExclusiveSlots
 from echomq.worker.stats import WorkerStats
 from tests.support.fakes import FakeClock, FixedRandom
 from tests.unit.worker.helpers import FakeLongPoll, make_claimed, wait_until

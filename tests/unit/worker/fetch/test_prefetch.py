@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from echomq.worker.fetch.prefetch import PrefetchLimit
-from echomq.worker.slots import ExclusiveSlots, SlotPool
+from echomq.worker.fetch.slots import ExclusiveSlots, SlotPool
 
 
 class Measured:

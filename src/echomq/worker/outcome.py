@@ -25,8 +25,8 @@ from echomq.tasks.retry import (
     find_control_flow,
 )
 from echomq.tasks.workflows.children import AwaitWorkflow
-from echomq.worker.execution.tracebacks import format_error, truncate
 from echomq.worker.job import ActiveJob
+from echomq.worker.tracebacks import format_error, truncate
 
 __all__ = [
     "MAX_UNKNOWN_TASK_ATTEMPTS",

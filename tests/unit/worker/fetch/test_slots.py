@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from echomq.errors import InvalidNameError, InvalidOptionError
-from echomq.worker.slots import ShardRotation, ShardSlots, SlotPool, check_weights
+from echomq.worker.fetch.slots import ShardRotation, ShardSlots, SlotPool, check_weights
 
 WEIGHTS = {"critical": 6, "default": 3, "low": 1}
 

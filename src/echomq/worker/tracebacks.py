@@ -30,7 +30,7 @@ _MAX_TRACEBACK_LENGTH: Final = 8_000
 _MAX_STACK_LENGTH: Final = 4_000
 
 _UNQUALIFIED_MODULES: Final = ("builtins", "__main__", "__mp_main__")
-_EXECUTION_DIR: Final = os.path.dirname(__file__) + os.sep  # noqa: PTH120 - must match co_filename exactly
+_EXECUTION_DIR: Final = os.path.join(os.path.dirname(__file__), "execution", "")  # noqa: PTH118, PTH120 - as in co_filename
 
 
 def format_error(error: BaseException) -> str:

@@ -2,7 +2,7 @@
 
 from echomq.protocol.series import BUCKET_BOUNDS, MAX_TASKS, OTHER_TASKS
 from echomq.worker import Histogram, TaskMetrics
-from echomq.worker.monitoring.metrics_report import ExitCause, MetricsAggregator, MetricsReport
+from echomq.worker.runtime.metrics_report import ExitCause, MetricsAggregator, MetricsReport
 
 
 def report(*names: str, completed: int = 1, seconds: float = 0.0) -> MetricsReport:

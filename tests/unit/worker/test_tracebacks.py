@@ -3,7 +3,7 @@
 import pytest
 
 from echomq import Fail, Retry
-from echomq.worker.execution.tracebacks import format_error
+from echomq.worker.tracebacks import format_error
 
 
 class RaisingStrError(Exception):
