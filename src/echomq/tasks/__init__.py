@@ -13,12 +13,12 @@ from echomq.tasks.decorator import BatchTaskDecorator, TaskDecorator
 from echomq.tasks.definition import TaskDefinition, TaskKind, TaskOptions
 from echomq.tasks.handle import CancelResult, HandleBackend, JobHandle, unwrap_result
 from echomq.tasks.limits import LaneLimitOptions, LimitOptions, Rate
-from echomq.tasks.message import EnqueueOptions, Message, ResolvedOptions, TaskBackend
+from echomq.tasks.message import EnqueueOptions, Message, ResolvedOptions
 from echomq.tasks.middleware import EnqueueRequest, Middleware
 from echomq.tasks.periodic import PeriodicRegistry, PeriodicTask, ScheduleDecorator, ScheduleOptions, TriggerOptions
 from echomq.tasks.registry import TaskRegistry, TaskRequest
 from echomq.tasks.retry import Backoff, ControlFlow, Fail, RateLimited, Retry, RetryPolicy, Snooze, decide_retry
-from echomq.tasks.task import Task, TaskFunction
+from echomq.tasks.task import Task, TaskBackend, TaskFunction
 from echomq.tasks.unique import Unique
 
 if TYPE_CHECKING:

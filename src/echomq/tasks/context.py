@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Literal, NoReturn, Protocol, TypeVar, cast
+from typing import Any, Literal, NoReturn, Protocol, TypeVar, cast
 
 import msgspec
 
@@ -13,14 +13,37 @@ from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.tasks.retry import Fail, Retry, Snooze
 
-if TYPE_CHECKING:
-    from echomq.tasks.workflows.builder import Workflow
-
-__all__ = ["Context", "ContextBackend", "ContextJob", "Depends", "UpdateKind", "encode_progress", "find_resource"]
+__all__ = [
+    "Context",
+    "ContextBackend",
+    "ContextJob",
+    "Depends",
+    "UpdateKind",
+    "WorkflowLike",
+    "encode_progress",
+    "find_resource",
+]
 
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 
 UpdateKind = Literal["progress", "log", "checkpoint"]
+
+
+class _HasResult(Protocol[T_co]):
+    def result(self) -> T_co: ...
+
+
+class WorkflowLike(Protocol[T_co]):
+    """The shape of a `Workflow`, which is built on tasks and therefore cannot be imported here."""
+
+    def enqueue(self) -> _HasResult[T_co]:
+        """Submit the workflow."""
+        ...
+
+    def optional(self) -> object:
+        """Distinguishes a workflow from a task, which can also be enqueued."""
+        ...
 
 
 class ContextJob(Protocol):
@@ -104,11 +127,11 @@ class ContextBackend(Protocol):
         """Asynchronous version of `update`."""
         ...
 
-    def wait_for(self, job: Any, workflow: "Workflow[Any]") -> Any:
+    def wait_for(self, job: Any, workflow: Any) -> Any:
         """Return the result of a child workflow, or end the attempt to wait for it."""
         ...
 
-    async def await_for(self, job: Any, workflow: "Workflow[Any]") -> Any:
+    async def await_for(self, job: Any, workflow: Any) -> Any:
         """Asynchronous version of `wait_for`."""
         ...
 
@@ -306,7 +329,7 @@ class Context:
         """Asynchronous version of `checkpoint`."""
         await self._backend.aupdate(self._job, "checkpoint", _encode_checkpoint(value))
 
-    def wait_for(self, workflow: "Workflow[T]") -> T:
+    def wait_for(self, workflow: WorkflowLike[T]) -> T:
         """Run a workflow and return its result, without occupying a slot in the meantime.
 
         The first call starts the workflow and ends this attempt, which is not counted. When the workflow has ended,
@@ -323,7 +346,7 @@ class Context:
         """
         return cast("T", self._backend.wait_for(self._job, workflow))
 
-    async def await_for(self, workflow: "Workflow[T]") -> T:
+    async def await_for(self, workflow: WorkflowLike[T]) -> T:
         """Asynchronous version of `wait_for`."""
         return cast("T", await self._backend.await_for(self._job, workflow))
 

@@ -7,9 +7,8 @@ from echomq._utils.validation import Duration
 from echomq.tasks.batch import BATCH_OPTIONS, BatchItem, BatchPolicy
 from echomq.tasks.context import Context
 from echomq.tasks.definition import ExecutorName, TaskOptions, check_executor, check_options, define_task
-from echomq.tasks.message import TaskBackend
 from echomq.tasks.registry import TaskRegistry
-from echomq.tasks.task import TaskFunction
+from echomq.tasks.task import TaskBackend, TaskFunction
 
 __all__ = ["BatchTaskDecorator", "BatchTaskOptions", "TaskDecorator"]
 

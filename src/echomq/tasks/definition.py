@@ -27,8 +27,8 @@ from echomq.tasks.serialization.hints import (
     returns_none,
 )
 from echomq.tasks.serialization.results import ResultCodec
+from echomq.tasks.serialization.signature import TaskSignature, batch_returns_none, inspect_signature
 from echomq.tasks.serialization.tags import TypeRegistry
-from echomq.tasks.signature import TaskSignature, batch_returns_none, inspect_signature
 from echomq.tasks.unique import Unique, check_unique
 
 __all__ = [

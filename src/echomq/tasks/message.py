@@ -1,8 +1,8 @@
 """Enqueue options, and the serialized form of a job that has not been sent yet."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypedDict, TypeVar
+from typing import Any, Final, Generic, TypedDict, TypeVar
 from uuid import UUID
 
 import msgspec
@@ -15,15 +15,10 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.validation import check_max_attempts, check_priority
 from echomq.tasks.definition import TaskDefinition, TaskOptions, check_on_commit
-from echomq.tasks.handle import JobHandle
 from echomq.tasks.serialization.envelope import StepLink
 from echomq.tasks.unique import Unique, check_unique, check_unique_key
 
-if TYPE_CHECKING:
-    from echomq.tasks.middleware import MiddlewareStack
-    from echomq.tasks.workflows.handle import WorkflowBackend
-
-__all__ = ["EnqueueOptions", "Message", "ResolvedOptions", "TaskBackend", "resolve_options", "unexpected_keyword_error"]
+__all__ = ["EnqueueOptions", "Message", "ResolvedOptions", "resolve_options", "unexpected_keyword_error"]
 
 R = TypeVar("R")
 
@@ -150,49 +145,6 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
             headers=options.headers,
             workflow=workflow,
         )
-
-
-class TaskBackend(Protocol):
-    """Performs the I/O for a `Task`."""
-
-    middleware: "MiddlewareStack"
-
-    @property
-    def workflow_backend(self) -> "WorkflowBackend":
-        """Performs the I/O for the workflows that the task is a step of."""
-        ...
-
-    def send(self, message: Message[R], /) -> JobHandle[R]:
-        """Enqueue one job."""
-        ...
-
-    def send_many(self, messages: Sequence[Message[R]], /) -> list[JobHandle[R]]:
-        """Enqueue jobs and return their handles in order."""
-        ...
-
-    def enqueue_uniform(
-        self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions, /
-    ) -> list[JobHandle[Any]]:
-        """Enqueue jobs that differ only in their arguments. Requires `options.is_simple`."""
-        ...
-
-    async def asend(self, message: Message[R], /) -> JobHandle[R]:
-        """Asynchronous version of `send`."""
-        ...
-
-    async def asend_many(self, messages: Sequence[Message[R]], /) -> list[JobHandle[R]]:
-        """Asynchronous version of `send_many`."""
-        ...
-
-    async def aenqueue_uniform(
-        self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions, /
-    ) -> list[JobHandle[Any]]:
-        """Asynchronous version of `enqueue_uniform`."""
-        ...
-
-    def handle(self, definition: TaskDefinition, job_id: JobId, /) -> JobHandle[Any]:
-        """Return a handle for an existing job, without contacting the server."""
-        ...
 
 
 def resolve_options(base: ResolvedOptions, options: Mapping[str, Any]) -> ResolvedOptions:

@@ -14,8 +14,8 @@ from echomq.tasks.discovery import import_task_modules
 from echomq.tasks.naming import check_task_name
 from echomq.tasks.serialization.arguments import ArgumentCodec, Arguments
 from echomq.tasks.serialization.envelope import Envelope, decode_envelope
+from echomq.tasks.serialization.signature import InjectedParameter
 from echomq.tasks.serialization.tags import TypeRegistry
-from echomq.tasks.signature import InjectedParameter
 from echomq.tasks.task import Task
 
 __all__ = ["TaskRegistry", "TaskRequest"]

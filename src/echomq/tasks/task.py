@@ -1,8 +1,8 @@
 """The object returned by `@app.task`."""
 
 import functools
-from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack, cast
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast
 
 from echomq._utils.lazy import LazyModule
 from echomq._utils.text import AttributeHint
@@ -14,7 +14,6 @@ from echomq.tasks.message import (
     EnqueueOptions,
     Message,
     ResolvedOptions,
-    TaskBackend,
     resolve_options,
     unexpected_keyword_error,
 )
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
 else:
     builder = LazyModule("echomq.tasks.workflows.builder")
 
-__all__ = ["Task", "TaskFunction"]
+__all__ = ["Task", "TaskBackend", "TaskFunction"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -40,6 +39,49 @@ _NO_OVERRIDES: Final[Mapping[str, object]] = {}  # Distinguishes a task from the
 _STEP_OPTIONS: Final = frozenset(
     {"queue", "lane", "priority", "delay", "max_attempts", "timeout", "headers", "on_commit"}
 )
+
+
+class TaskBackend(Protocol):
+    """Performs the I/O for a `Task`."""
+
+    middleware: MiddlewareStack
+
+    @property
+    def workflow_backend(self) -> "WorkflowBackend":
+        """Performs the I/O for the workflows that the task is a step of."""
+        ...
+
+    def send(self, message: Message[R], /) -> JobHandle[R]:
+        """Enqueue one job."""
+        ...
+
+    def send_many(self, messages: Sequence[Message[R]], /) -> list[JobHandle[R]]:
+        """Enqueue jobs and return their handles in order."""
+        ...
+
+    def enqueue_uniform(
+        self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions, /
+    ) -> list[JobHandle[Any]]:
+        """Enqueue jobs that differ only in their arguments. Requires `options.is_simple`."""
+        ...
+
+    async def asend(self, message: Message[R], /) -> JobHandle[R]:
+        """Asynchronous version of `send`."""
+        ...
+
+    async def asend_many(self, messages: Sequence[Message[R]], /) -> list[JobHandle[R]]:
+        """Asynchronous version of `send_many`."""
+        ...
+
+    async def aenqueue_uniform(
+        self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions, /
+    ) -> list[JobHandle[Any]]:
+        """Asynchronous version of `enqueue_uniform`."""
+        ...
+
+    def handle(self, definition: TaskDefinition, job_id: JobId, /) -> JobHandle[Any]:
+        """Return a handle for an existing job, without contacting the server."""
+        ...
 
 
 class Task(Generic[P, R]):

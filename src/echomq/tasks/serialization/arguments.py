@@ -30,9 +30,9 @@ from echomq.tasks.serialization.codecs import (
     split_map,
 )
 from echomq.tasks.serialization.hints import name_actual_class
+from echomq.tasks.serialization.signature import SUPPLIED_HINT, InjectedParameter, PayloadParameter, TaskSignature
 from echomq.tasks.serialization.tags import TAG_KEY, TypeRegistry, find_tag
 from echomq.tasks.serialization.values import ValueCodec, decode_hook
-from echomq.tasks.signature import SUPPLIED_HINT, InjectedParameter, PayloadParameter, TaskSignature
 
 __all__ = ["ArgumentCodec", "Arguments", "OpenArgument", "fill_arguments"]
 

@@ -13,9 +13,6 @@ from echomq.protocol.workflows.records import StepState, WorkflowInfo, WorkflowS
 from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.tasks.workflows.graph import Graph
 
-if TYPE_CHECKING:
-    from echomq.tasks.workflows.builder import Workflow
-
 __all__ = ["WorkflowBackend", "WorkflowHandle", "WorkflowRequest", "WorkflowStatus"]
 
 R_co = TypeVar("R_co", covariant=True)
@@ -222,10 +219,10 @@ class WorkflowBackend(Protocol):
         """Asynchronous version of `retry`."""
         ...
 
-    def wait_for(self, children: ChildWorkflows, workflow: "Workflow[Any]", queue: str, shard: int) -> Any:
+    def wait_for(self, children: ChildWorkflows, workflow: Any, queue: str, shard: int) -> Any:
         """Return the result of a job's next child workflow, or raise `AwaitWorkflow`."""
         ...
 
-    async def await_for(self, children: ChildWorkflows, workflow: "Workflow[Any]", queue: str, shard: int) -> Any:
+    async def await_for(self, children: ChildWorkflows, workflow: Any, queue: str, shard: int) -> Any:
         """Asynchronous version of `wait_for`."""
         ...

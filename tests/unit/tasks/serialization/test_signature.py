@@ -9,8 +9,8 @@ import pytest
 
 from echomq.tasks import Context, Depends
 from echomq.tasks.serialization.hints import UnresolvedHintError, UnsupportedHintError
+from echomq.tasks.serialization.signature import InjectedParameter, PayloadParameter, inspect_signature
 from echomq.tasks.serialization.tags import TypeRegistry
-from echomq.tasks.signature import InjectedParameter, PayloadParameter, inspect_signature
 from tests.unit.tasks import forward_refs
 
 
