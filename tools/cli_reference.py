@@ -70,8 +70,8 @@ def render_row(parameter: Any) -> str:
 def syntax(parameter: Any) -> str:
     """Return how a parameter is written on the command line."""
     if parameter.param_type_name == "argument":
-        name: str = parameter.metavar.strip("[]")
-        return name if parameter.required else f"[{name}]"
+        name: str = parameter.metavar
+        return name if parameter.required or name.startswith("[") else f"[{name}]"
     flags = ", ".join([*parameter.opts, *parameter.secondary_opts])
     if parameter.is_flag:
         return flags

@@ -37,3 +37,9 @@ def test_every_exit_code_is_documented() -> None:
 def test_deployment_guide_names_tested_servers() -> None:
     text = " ".join(page("docs/how-to/deployment.md").split())
     assert all(name in text for name in TESTED_SERVERS)
+
+
+def test_usage_lines_have_balanced_brackets() -> None:
+    usages = re.findall(r"^echomq .* \[OPTIONS\]$", page("docs/reference/cli.md"), re.MULTILINE)
+    assert "echomq job show [QUEUE] ID [OPTIONS]" in usages
+    assert [usage for usage in usages if not re.fullmatch(r"(?:[^][]|\[[^][]+\])+", usage)] == []

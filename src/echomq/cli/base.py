@@ -66,7 +66,7 @@ def require_extra(extra: str, *, needed_by: str = "the command") -> None:
     if missing := [name for name in _MODULES_BY_EXTRA[extra] if find_spec(name) is None]:
         raise CommandError(
             f'{needed_by} requires the "{extra}" extra (missing: {", ".join(missing)}).'
-            f' Install it with: pip install "echomq[{extra}]"',
+            f' In a checkout of the echomq repository, run: pip install ".[{extra}]"',
             ExitCode.FAILED,
         )
 

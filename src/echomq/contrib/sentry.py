@@ -1,4 +1,4 @@
-"""Sentry integration for sentry-sdk 2 and 3. Install it with `pip install "echomq[sentry]"`."""
+"""Sentry integration for sentry-sdk 2 and 3. Requires the `sentry` extra."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,4 +1,4 @@
-"""OpenTelemetry tracing. Install it with `pip install "echomq[opentelemetry]"`.
+"""OpenTelemetry tracing. Requires the `opentelemetry` extra.
 
 Span names, kinds and attributes follow the semantic conventions for messaging systems.
 """

@@ -211,4 +211,4 @@ def test_command_reports_a_port_in_use() -> None:
 
 def test_command_names_the_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base, "find_spec", lambda name: None if name == "jinja2" else Path())
-    assert "echomq[dashboard]" in cli("dashboard", code=ExitCode.FAILED).stderr
+    assert ".[dashboard]" in cli("dashboard", code=ExitCode.FAILED).stderr

@@ -291,7 +291,7 @@ def test_exporter_rejects_bad_arguments(arguments: str) -> None:
 @pytest.mark.parametrize("command", ["exporter", "worker jobs:app --metrics-port 0"])
 def test_commands_name_the_missing_extra(command: str) -> None:
     with mock.patch.dict(sys.modules, prometheus_client=None):
-        assert "echomq[prometheus]" in cli(command, code=ExitCode.FAILED).stderr
+        assert ".[prometheus]" in cli(command, code=ExitCode.FAILED).stderr
 
 
 def test_collectors_reject_bad_arguments(app: EchoMQ) -> None:

@@ -1,0 +1,31 @@
+"""Installation instructions work although the package is not published."""
+
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+SOURCES = ("README.md", "CONTRIBUTING.md", "docs/**/*.md", "examples/**/*.md", "examples/**/*.py", "src/**/*.py")
+
+
+@pytest.fixture(scope="module")
+def texts() -> dict[Path, str]:
+    return {path: path.read_text("utf-8") for pattern in SOURCES for path in ROOT.glob(pattern)}
+
+
+def test_nothing_installs_the_package_by_name(texts: dict[Path, str]) -> None:
+    by_name = re.compile(r"""echomq\[|(?:pip install|uv add|poetry add)(?: -\S+)* ["']?echomq\b""")
+    assert [path for path, text in texts.items() if by_name.search(text)] == []
+
+
+def test_documented_extras_exist(texts: dict[Path, str]) -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    lists = [names for text in texts.values() for names in re.findall(r'"\.\[([\w,]+)\]"', text)]
+    assert {"all"} <= {name for names in lists for name in names.split(",")} <= set(project["optional-dependencies"])
+
+
+def test_extras_are_not_counted(texts: dict[Path, str]) -> None:
+    count = re.compile(r"\b(?:\d+|two|three|four|five|six|seven|eight|nine|ten)\s+extras\b", re.IGNORECASE)
+    assert [path for path, text in texts.items() if count.search(text)] == []
