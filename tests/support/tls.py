@@ -6,6 +6,7 @@ import ssl
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
 
 import trustme
@@ -24,7 +25,7 @@ class Certificates:
     client_key: Path
 
 
-def make_certificates(directory: Path) -> Certificates:
+def make_certificates(directory: Path, *, not_after: datetime | None = None) -> Certificates:
     """Create a certificate authority, a server certificate and a client certificate."""
     authority = trustme.CA()
     paths = Certificates(
@@ -32,7 +33,7 @@ def make_certificates(directory: Path) -> Certificates:
     )
     authority.cert_pem.write_to_path(paths.ca)
     for leaf, chain, key in (
-        (authority.issue_cert("localhost"), paths.server, paths.server_key),
+        (authority.issue_cert("localhost", not_after=not_after), paths.server, paths.server_key),
         (authority.issue_cert("client@localhost"), paths.client, paths.client_key),
     ):
         leaf.cert_chain_pems[0].write_to_path(chain)

@@ -495,11 +495,19 @@ def tls_context(tls: TlsConfig) -> "ssl.SSLContext":
 
 _NO_TLS_HINT: Final = "; if this port does not use TLS, connect with valkey://"
 _TLS_HINT: Final = "; if this port requires TLS, connect with valkeys://"
+_CLIENT_CERTIFICATE_HINT: Final = "; if the server requires a client certificate, add cert_file and key_file to the URL"
 
 _NOT_TLS_REASONS: Final = frozenset(
     {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"}
 )
 """OpenSSL reason codes for a peer that does not use TLS."""
+
+_UNTRUSTED_HINT: Final = "to trust the certificate or its authority, add ca_file=/path/to/ca.pem to the URL"
+_UNVERIFIED_HINT: Final = ". verify=none (or ssl_cert_reqs=none) skips all checks, which lets others pose as the server"
+_VALIDITY_HINT: Final = "renew the server's certificate, or correct this machine's clock"
+_HOST_HINT: Final = "use a host name that is in the certificate, or add verify=ca to the URL to accept any name"
+_VERIFY_HINTS: Final = {9: _VALIDITY_HINT, 10: _VALIDITY_HINT, 62: _HOST_HINT, 64: _HOST_HINT}
+"""By OpenSSL's X509_V_ERR code: not yet valid, expired, host name mismatch and IP address mismatch."""
 
 
 def timeout_hint(address: Address) -> str:
@@ -509,9 +517,13 @@ def timeout_hint(address: Address) -> str:
 
 def tls_error_hint(error: Exception) -> str:
     """Return a message suffix for a failed TLS handshake."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"; {_VERIFY_HINTS.get(error.verify_code, _UNTRUSTED_HINT)}{_UNVERIFIED_HINT}"
     return _NO_TLS_HINT if isinstance(error, ssl.SSLError) and error.reason in _NOT_TLS_REASONS else ""
 
 
 def no_reply_hint(address: Address) -> str:
     """Return a message suffix for a server that disconnected without replying, as a TLS server does on plaintext."""
-    return _TLS_HINT if address.tls is None and address.unix_path is None else ""
+    if address.tls is not None:  # TLS 1.3 rejects a client only after the client's side of the handshake.
+        return _CLIENT_CERTIFICATE_HINT if address.tls.cert_file is None else ""
+    return _TLS_HINT if address.unix_path is None else ""

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -54,6 +55,25 @@ async def test_pubsub(factory: ConnectorFactory, port: int, certificates: Certif
 async def test_rejects_unknown_certificate_authority(factory: ConnectorFactory, port: int) -> None:
     with pytest.raises(DisconnectedError, match=r"(?i)certificate"):
         raise await connect_error(factory, f"valkeys://localhost:{port}")
+
+
+@pytest.mark.parametrize(
+    ("target", "not_after", "fix"),
+    [
+        ("localhost:{port}", None, "ca_file="),
+        ("127.0.0.1:{port}?ca_file={ca}", None, "verify=ca"),
+        ("localhost:{port}?ca_file={ca}", datetime(2020, 1, 1, tzinfo=UTC), "renew"),
+    ],
+    ids=["untrusted", "wrong host", "expired"],
+)
+async def test_rejected_certificate_names_the_fix(
+    factory: ConnectorFactory, server: RealServer, tmp_path: Path, target: str, not_after: datetime | None, fix: str
+) -> None:
+    certificates = make_certificates(tmp_path, not_after=not_after)
+    with tls_proxy(server.unix_path, certificates) as port:
+        message = str(await connect_error(factory, f"rediss://{target.format(port=port, ca=certificates.ca)}"))
+    assert [hint for hint in ("ca_file=", "verify=ca", "renew") if hint in message] == [fix]
+    assert "verify=none" in message
 
 
 async def test_checks_hostname_unless_verify_is_ca(
@@ -136,7 +156,9 @@ async def test_client_certificate(factory: ConnectorFactory, server: RealServer,
         url_with_cert = f"{url}&cert_file={certificates.client}&key_file={certificates.client_key}"
         async with open_connector(factory, url_with_cert) as client:
             assert await client.command("PING") == b"PONG"
-        assert isinstance(await connect_error(factory, url), DisconnectedError)
+        error = await connect_error(factory, url)
+        assert isinstance(error, DisconnectedError)
+        assert "cert_file and key_file" in str(error)
 
 
 async def test_reconnects(factory: ConnectorFactory, certificates: Certificates) -> None:

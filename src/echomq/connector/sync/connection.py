@@ -103,10 +103,9 @@ class SyncConnection:
         self._shared_core_skips = 0
         deadline = time.monotonic() + options.connect_timeout_s
         self._socket = self._open_socket(deadline, tls)
-        self._is_plaintext = tls is None
-        poll = select.poll()
-        poll.register(self._socket, select.POLLIN)
-        self._poll = poll.poll
+        # The sockets of TLS, gevent and eventlet do their own waiting, so they ignore the kernel's timeouts and flags.
+        self._is_plain_socket = type(self._socket).__module__ == "socket"
+        self._poll = _create_poller(self._socket)
         try:
             self._handshake(deadline)
             if self._protocol.server_info is not None:
@@ -371,7 +370,7 @@ class SyncConnection:
         """
         if not self._spin_s:
             return self._receive()
-        if self._is_plaintext and not self._spins_to_skip:
+        if self._is_plain_socket and not self._spins_to_skip:
             try:
                 data = self._socket.recv(_READ_BYTES, socket.MSG_DONTWAIT)
             except BlockingIOError:
@@ -401,12 +400,12 @@ class SyncConnection:
 
     def _receive(self) -> list[tuple[_Entry | None, Reply]]:
         """Read once. The caller handles the replies and then calls `_raise_if_failed`."""
-        if self._is_replaced is not None and not self._is_plaintext:
+        if self._is_replaced is not None and not self._is_plain_socket:
             self._wait_readable(self._timeout_s)
         try:
             return self._feed(self._socket.recv(_READ_BYTES))
         except _TIMEOUT_ERRORS:
-            if self._is_replaced is None or not self._is_plaintext:
+            if self._is_replaced is None or not self._is_plain_socket:
                 raise self._reply_timeout_error() from None
         # The socket's timeout was only the check interval. Unlike polling first, that costs a prompt reply nothing.
         self._raise_if_replaced()
@@ -485,7 +484,7 @@ class SyncConnection:
         if seconds == self._timeout_s:
             return
         self._timeout_s = seconds
-        if isinstance(self._socket, ssl.SSLSocket):
+        if not self._is_plain_socket:
             self._socket.settimeout(seconds)
             return
         # Python's socket timeouts add a system call to every read, about 10% of a local round trip.
@@ -501,6 +500,15 @@ class SyncConnection:
         return ConnectTimeoutError(
             f"Timed out connecting to {self.address} after {self._options.connect_timeout_s:g}s{hint}"
         )
+
+
+def _create_poller(sock: socket.socket) -> Callable[[float], Sequence[object]]:
+    """Return a function that waits some milliseconds for the socket to be readable, and is empty on timeout."""
+    if not hasattr(select, "poll"):  # eventlet removes it. Its `select` has no limit on file descriptors.
+        return lambda timeout_ms: select.select([sock], [], [], timeout_ms / 1000)[0]
+    poll = select.poll()
+    poll.register(sock, select.POLLIN)
+    return poll.poll
 
 
 def _timeval(seconds: float) -> bytes:

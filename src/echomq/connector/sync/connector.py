@@ -75,13 +75,13 @@ class SyncConnector:
         *,
         dispatcher_factory: DispatcherFactory = ModuleDispatcher,
         rng: RandomSource = SYSTEM_RANDOM,
-        sleep: Callable[[float], None] = time.sleep,
+        sleep: Callable[[float], None] | None = None,
     ) -> None:
         endpoint, options = apply_url(options)
         self._options = options
         self._dispatcher_factory = dispatcher_factory
         self._rng = rng
-        self._sleep = sleep
+        self._sleep = sleep or time.sleep  # gevent and eventlet may replace it after this module is imported.
         self._reply_timeout = options.reply_timeout_s
         self._tls_context = cache(tls_context)
         self._router = Router(endpoint, connect_timeout_s=options.connect_timeout_s, rng=rng)
