@@ -23,7 +23,7 @@ from echomq._utils.text import AttributeHint
 from echomq._utils.validation import Duration, check_number, read_flag, to_ms
 from echomq.connector.address import select_url
 from echomq.connector.credentials import CredentialsCallback, select_callback
-from echomq.connector.options import ConnectionOptions, Durability, DurabilityLevel
+from echomq.connector.options import ConnectionOptions, Durability, DurabilityLevel, select_version
 from echomq.errors import InvalidOptionError
 from echomq.protocol import ScheduleRegistered
 from echomq.protocol.ids import JobId
@@ -182,7 +182,7 @@ class EchoMQ:
         home: Path | None = None,
         environ: Mapping[str, str] = os.environ,
     ) -> None:
-        options = connection or ConnectionOptions()
+        options = connection or ConnectionOptions(version=select_version(environ))
         if url is not None and options.url is not None:
             raise InvalidOptionError("url", "both", "passed to either EchoMQ or ConnectionOptions")
         url, is_fallback = select_url(options.url if url is None else url, embedded=embedded, environ=environ)

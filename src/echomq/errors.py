@@ -492,9 +492,10 @@ class ProtocolVersionError(ConnectionFailedError):
     is_fatal = True
 
     def __init__(self, found: bytes, accepted: tuple[str, ...]) -> None:
+        version = found.decode("utf-8", "replace")
         super().__init__(
-            f"{{emq}}:version is {found.decode('utf-8', 'replace')!r}, but this client accepts {', '.join(accepted)}."
-            " Install a matching echomq release, or set `accepted_versions` if the versions are compatible."
+            f"{{emq}}:version is {version!r}, but this client accepts {', '.join(accepted)}. Install a matching echomq"
+            f" release or, if the versions are compatible, set ECHOMQ_PROTOCOL_VERSION={version} in the environment."
         )
         self.found = found
         self.accepted = accepted

@@ -70,7 +70,7 @@ def enqueue_all(case: Case, *jobs: bytes) -> None:
 def test_handshake_stores_protocol_version(real_server: RealServer) -> None:
     SyncConnector.connect(ConnectionOptions(url=real_server.url)).close()
     with RawConnection(real_server.unix_path) as connection:
-        assert connection.execute("GET", VERSION_KEY) == b"echomq:2.4.2"
+        assert connection.execute("GET", VERSION_KEY) == b"echomq:3.0.0"
 
 
 def test_new_row_has_base_fields(case: Case) -> None:

@@ -109,6 +109,7 @@ class Session:
         async_fake, sync_fake = fakes or (None, None)
         self.address = address
         self.node_lease = node_lease
+        self.options = options
         self.aio = AsyncConnectionManager(address, options, async_fake)
         self.sync = SyncConnectionManager(address, options, sync_fake)
         self._aio_writer, self._sync_writer = self.aio, self.sync

@@ -1,5 +1,7 @@
 """Connection and durability settings."""
 
+import os
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Final, Literal, get_args
@@ -10,12 +12,23 @@ from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.connector.credentials import CredentialsCallback, check_callback
 from echomq.errors import InvalidOptionError
 
-__all__ = ["DEFAULT_URL", "MAX_DURATION_S", "PROTOCOL_VERSION", "ConnectionOptions", "Durability", "DurabilityLevel"]
+__all__ = [
+    "DEFAULT_URL",
+    "MAX_DURATION_S",
+    "PROTOCOL_VERSION",
+    "VERSION_VARIABLE",
+    "ConnectionOptions",
+    "Durability",
+    "DurabilityLevel",
+    "select_version",
+]
 
 DurabilityLevel = Literal["memory", "fsync", "replicated"]
 
-PROTOCOL_VERSION: Final = "echomq:2.4.2"
-"""The version written to `{emq}:version` on a server that has none."""
+PROTOCOL_VERSION: Final = "echomq:3.0.0"
+"""The version written to `{emq}:version` on a server that has none. Other implementations require an exact match."""
+
+VERSION_VARIABLE: Final = "ECHOMQ_PROTOCOL_VERSION"
 
 DEFAULT_URL: Final = "valkey://127.0.0.1:6379"
 """The URL a connector uses if none is given."""
@@ -30,6 +43,11 @@ _DURATIONS: Final = (
     "max_reconnect_delay",
 )
 MAX_DURATION_S: Final = timedelta(weeks=1).total_seconds()
+
+
+def select_version(environ: Mapping[str, str]) -> str:
+    """Return the protocol version that the environment asks for, or the default."""
+    return environ.get(VERSION_VARIABLE) or PROTOCOL_VERSION
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,7 +70,8 @@ class ConnectionOptions:
         spin_us: Microseconds a synchronous call busy-waits for its reply before sleeping. 0 disables busy-waiting.
         max_in_flight: Calls that may await a reply on one connection. Further calls raise `OverloadedError`.
         version: The protocol version to store on a server that has none. An existing version is never overwritten.
-        accepted_versions: Stored protocol versions that this client accepts. A trailing `*` is a wildcard.
+            Defaults to `ECHOMQ_PROTOCOL_VERSION`, and then to `echomq:3.0.0`.
+        accepted_versions: Stored versions that this client accepts besides `version`. A trailing `*` is a wildcard.
 
     Raises:
         InvalidOptionError: A value is out of range.
@@ -70,8 +89,8 @@ class ConnectionOptions:
     max_reconnect_delay: Duration = 1
     spin_us: int = 60
     max_in_flight: int = 10_000
-    version: str = PROTOCOL_VERSION
-    accepted_versions: tuple[str, ...] = ("echomq:2.*",)
+    version: str = field(default_factory=lambda: select_version(os.environ))
+    accepted_versions: tuple[str, ...] = ("echomq:2.*", "echomq:3.*")
 
     # The durations above, normalized to seconds.
     connect_timeout_s: float = field(init=False, repr=False)
@@ -96,8 +115,11 @@ class ConnectionOptions:
             raise InvalidOptionError("max_reconnect_delay", self.max_reconnect_delay, "at least reconnect_delay")
         if not self.accepted_versions or not all(self.accepted_versions):
             raise InvalidOptionError("accepted_versions", self.accepted_versions, "one or more non-empty versions")
-        if not self.accepts(self.version.encode()):
-            raise InvalidOptionError("version", self.version, f"matched by accepted_versions {self.accepted_versions}")
+        if not isinstance(self.version, str) or not self.version or "*" in self.version:
+            hint = f"Check `version` and {VERSION_VARIABLE}."
+            raise InvalidOptionError(
+                "version", self.version, f"one exact version, such as {PROTOCOL_VERSION}", hint=hint
+            )
 
     def reconnect_backoff(self, rng: RandomSource) -> ExponentialBackoff:
         """Return a new backoff sequence for connection attempts."""
@@ -105,8 +127,8 @@ class ConnectionOptions:
         return ExponentialBackoff(rng, initial_ms=initial_ms, max_ms=max_ms)
 
     def accepts(self, version: bytes) -> bool:
-        """Return whether a stored protocol version matches `accepted_versions`."""
-        return any(_matches(pattern, version) for pattern in self.accepted_versions)
+        """Return whether a stored protocol version is this client's or matches `accepted_versions`."""
+        return any(_matches(pattern, version) for pattern in (self.version, *self.accepted_versions))
 
 
 def _matches(pattern: str, version: bytes) -> bool:

@@ -188,20 +188,20 @@ class TestHandshake:
     async def test_first_client_stores_protocol_version(self, factory: ConnectorFactory, server: RealServer) -> None:
         server.execute("DEL", VERSION_KEY.decode())
         async with open_connector(factory, server.url) as client:
-            assert await client.command("GET", VERSION_KEY) == b"echomq:2.4.2"
+            assert await client.command("GET", VERSION_KEY) == b"echomq:3.0.0"
 
     async def test_other_major_version_is_fatal_and_not_overwritten(
         self, factory: ConnectorFactory, server: RealServer
     ) -> None:
         async with open_connector(factory, f"{server.url}?db=3") as client:
-            await client.command("SET", VERSION_KEY, "echomq:3.0.0")
+            await client.command("SET", VERSION_KEY, "echomq:4.0.0")
         async with open_connector(factory, f"{server.url}?db=3") as client:
             for _ in range(2):
                 with pytest.raises(ProtocolVersionError):
                     await client.command("PING")
-        options = {"version": "echomq:3.0.0", "accepted_versions": ("echomq:3.*",)}
+        options = {"version": "echomq:4.0.0", "accepted_versions": ("echomq:4.*",)}
         async with open_connector(factory, f"{server.url}?db=3", **options) as client:
-            assert await client.command("GETDEL", VERSION_KEY) == b"echomq:3.0.0"
+            assert await client.command("GETDEL", VERSION_KEY) == b"echomq:4.0.0"
 
     async def test_authenticates_with_username_and_password(
         self, factory: ConnectorFactory, server: RealServer

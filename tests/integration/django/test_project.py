@@ -74,6 +74,12 @@ def test_commands_use_the_credentials_callback_of_the_project(
     assert '"queues"' in project.manage("echomq", "queue", "list", "--json")
 
 
+def test_commands_use_the_protocol_version_of_the_settings(project: Project, valkey: RealServer) -> None:
+    valkey.execute("SET", "{emq}:version", "echomq:9.0.0")
+    project.configure(ECHOMQ={"CONNECTION": {"version": "echomq:9.0.0"}})
+    assert '"queues"' in project.manage("echomq", "queue", "list", "--json")
+
+
 def test_commands_use_the_server_and_namespace_of_the_settings(
     project: Project, valkey: RealServer, tmp_path: Path
 ) -> None:

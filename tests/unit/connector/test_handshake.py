@@ -18,7 +18,7 @@ from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.keys import VERSION_KEY
 
 HELLO = {b"server": b"valkey", b"proto": 3}
-VERSION = b"echomq:2.4.2"
+VERSION = b"echomq:3.0.0"
 
 
 @dataclass(frozen=True)
@@ -151,16 +151,18 @@ def test_transient_errors_raise_not_ready(code: str, before: tuple[Reply, ...]) 
 
 
 class TestVersionCheck:
-    @pytest.mark.parametrize("found", [b"echomq:2.4.2", b"echomq:2.0.0", b"echomq:2.9.1"])
-    def test_accepts_same_major_version(self, found: bytes) -> None:
+    @pytest.mark.parametrize("found", [b"echomq:2.4.2", b"echomq:2.0.0", b"echomq:3.0.0", b"echomq:3.9.1"])
+    def test_accepts_major_versions_two_and_three(self, found: bytes) -> None:
         assert run_handshake(settings(), HELLO, found).info.version == found
 
-    @pytest.mark.parametrize("found", [b"echomq:3.0.0", b"echomq:20.1", b"othermq:2.4.2", b"", b"echomq:1.9"])
+    @pytest.mark.parametrize(
+        "found", [b"echomq:4.0.0", b"echomq:30.1", b"echomq:20.1", b"othermq:2.4.2", b"", b"echomq:1.9"]
+    )
     def test_rejects_other_major_version_or_product(self, found: bytes) -> None:
         with pytest.raises(ProtocolVersionError) as caught:
             run_handshake(settings(), HELLO, found)
         assert caught.value.found == found
-        assert caught.value.accepted == ("echomq:2.*",)
+        assert caught.value.accepted == ("echomq:2.*", "echomq:3.*")
 
     def test_versions_without_wildcard_match_exactly(self) -> None:
         options: dict[str, Any] = {"version": "echomq:3.0.0", "accepted_versions": ("echomq:3.0.0", "echomq:2.4.2")}
@@ -168,9 +170,19 @@ class TestVersionCheck:
         with pytest.raises(ProtocolVersionError):
             run_handshake(settings(**options), HELLO, b"echomq:2.4.20")
 
-    def test_own_version_must_be_accepted(self) -> None:
+    def test_own_version_is_always_accepted(self) -> None:
+        assert run_handshake(settings(version="echomq:4.0.0"), HELLO, b"echomq:4.0.0").info.version == b"echomq:4.0.0"
+
+    @pytest.mark.parametrize("version", ["", "echomq:4.*"])
+    def test_own_version_must_be_exact(self, version: str) -> None:
         with pytest.raises(InvalidOptionError):
-            ConnectionOptions(version="echomq:3.0.0")
+            ConnectionOptions(version=version)
+
+    def test_environment_sets_the_stored_version_unless_the_code_does(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setenv("ECHOMQ_PROTOCOL_VERSION", "echomq:2.4.2")
+        transcript = run_handshake(settings(), HELLO, None, b"OK", b"echomq:2.4.2")
+        assert (b"SET", VERSION_KEY, b"echomq:2.4.2", b"NX") in transcript.sent
+        assert ConnectionOptions(version="echomq:3.1.0").version == "echomq:3.1.0"
 
     def test_missing_version_is_set_and_read_back(self) -> None:
         transcript = run_handshake(settings(), HELLO, None, b"OK", VERSION)
@@ -183,7 +195,7 @@ class TestVersionCheck:
     def test_checks_version_set_by_concurrent_client(self) -> None:
         assert run_handshake(settings(), HELLO, None, None, b"echomq:2.1.0").info.version == b"echomq:2.1.0"
         with pytest.raises(ProtocolVersionError):
-            run_handshake(settings(), HELLO, None, None, b"echomq:3.0.0")
+            run_handshake(settings(), HELLO, None, None, b"echomq:4.0.0")
 
     def test_rejects_version_deleted_during_check(self) -> None:
         with pytest.raises(ProtocolVersionError):

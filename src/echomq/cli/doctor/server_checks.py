@@ -5,6 +5,7 @@ from typing import Final
 
 from echomq._utils.text import pluralize
 from echomq.cli.doctor.snapshot import Facts, Finding, Permission, ServerSnapshot, join_words, note, ok, problem
+from echomq.connector.options import VERSION_VARIABLE
 from echomq.errors import (
     AuthenticationError,
     CredentialsError,
@@ -123,7 +124,7 @@ def check_version(snapshot: ServerSnapshot) -> Finding:
     return problem(
         "version",
         f"Clients cannot connect: {{emq}}:version is {version!r}, expected {', '.join(snapshot.accepted_versions)}.",
-        "Install a matching echomq version, or set `accepted_versions` if you know they are compatible",
+        f"Install a matching echomq release or, if the versions are compatible, set {VERSION_VARIABLE}={version}",
         version=version,
     )
 

@@ -90,7 +90,7 @@ def test_accepted_protocol_version() -> None:
 
 def test_incompatible_protocol_version_is_problem() -> None:
     finding = check_version(replace(HEALTHY, version=b"other:\xff", is_accepted=False))
-    assert_finding(finding, Level.PROBLEM, "'other:\ufffd', expected echomq:2.*", "accepted_versions")
+    assert_finding(finding, Level.PROBLEM, "'other:\ufffd', expected echomq:2.*", "ECHOMQ_PROTOCOL_VERSION=other:")
 
 
 def test_missing_protocol_version_is_note() -> None:

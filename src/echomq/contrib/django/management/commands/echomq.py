@@ -12,6 +12,7 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from echomq.connector.credentials import CREDENTIALS_VARIABLE, ImportedCallback
+from echomq.connector.options import VERSION_VARIABLE
 from echomq.contrib.django.conf import get_app
 
 __all__ = ["Command"]
@@ -58,6 +59,7 @@ def _server_environ() -> dict[str, str]:
     values = {
         "ECHOMQ_URL": app.session.address.url,
         "ECHOMQ_NAMESPACE": app.namespace or "",
+        VERSION_VARIABLE: app.session.options.version,
         "ECHOMQ_HOME": getattr(settings, "ECHOMQ", {}).get("HOME"),
     }
     environ = {name: str(value) for name, value in values.items() if value is not None}
