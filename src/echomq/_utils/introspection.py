@@ -1,13 +1,14 @@
-"""Variants of `inspect` functions that tolerate undefined names in annotations.
+"""Variants of `inspect` functions that cover callable objects and tolerate undefined names in annotations.
 
 Python 3.14 allows unquoted forward references, for which `inspect` raises `NameError` by default.
 """
 
 import inspect
 import sys
+from collections.abc import Callable
 from functools import partial
 
-__all__ = ["get_annotations", "get_signature"]
+__all__ = ["get_annotations", "get_signature", "is_async_callable", "wraps_async_callable"]
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format
@@ -17,3 +18,13 @@ if sys.version_info >= (3, 14):
 else:
     get_annotations = inspect.get_annotations
     get_signature = inspect.signature
+
+
+def is_async_callable(function: Callable[..., object]) -> bool:
+    """Return whether this is a coroutine function, or an object whose `__call__` is one."""
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
+
+
+def wraps_async_callable(function: Callable[..., object]) -> bool:
+    """Return whether this is a sync wrapper around an async callable, at any depth."""
+    return not is_async_callable(function) and is_async_callable(inspect.unwrap(function, stop=is_async_callable))

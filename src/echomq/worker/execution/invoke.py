@@ -4,11 +4,16 @@ A `Resolver` maps a job's payload to an `Invoker`, which calls the function and 
 part of execution that differs between `Worker(...)` and `Worker.raw(...)`.
 """
 
+import asyncio
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack
+from contextvars import copy_context
+from functools import partial
 from typing import Any, Protocol, Self, TypeVar
 
+from echomq._utils.aio import run_in_thread
+from echomq._utils.introspection import is_async_callable, wraps_async_callable
 from echomq.errors import InvalidResultError
 from echomq.tasks.context import Context, Depends, encode_progress
 from echomq.tasks.definition import TaskDefinition, TaskKind
@@ -107,6 +112,9 @@ class TaskInvoker:
         self.is_async = definition.kind in (TaskKind.COROUTINE, TaskKind.GENERATOR)
         self.result_ttl_ms = definition.result_ttl_ms
         self._definition = definition
+        self._function = definition.function
+        if wraps_async_callable(definition.function):
+            self._function = partial(_call_wrapper if self.is_async else _call_wrapper_in_process, definition.function)
         self._injector = Injector(definition, lifespan_resources)
         self._can_call_directly = not self._injector.has_providers and definition.kind is not TaskKind.GENERATOR
 
@@ -148,7 +156,7 @@ class TaskInvoker:
     def _call(self, job: ActiveJob, injected: Mapping[str, object]) -> Any:
         assert job.request is not None
         args, kwargs = job.request.codec.to_call_args(job.request.arguments, injected)
-        return self._definition.function(*args, **kwargs)
+        return self._function(*args, **kwargs)
 
     async def _call_async_with_providers(
         self, job: ActiveJob, context: Context, backend: LocalContextBackend
@@ -193,10 +201,10 @@ class BatchInvoker(TaskInvoker):
         args = [*map(kwargs.pop, self._context_names), list(job.jobs.values())]
         if self.is_async:
             return self._await_call(job, args, kwargs)
-        return self._record_return(job, self._definition.function(*args, **kwargs))
+        return self._record_return(job, self._function(*args, **kwargs))
 
     async def _await_call(self, batch: ActiveBatch, args: list[object], kwargs: dict[str, object]) -> None:
-        self._record_return(batch, await self._definition.function(*args, **kwargs))
+        self._record_return(batch, await self._function(*args, **kwargs))
 
     def _record_return(self, batch: ActiveBatch, value: object) -> None:
         if _reject_awaitable(batch.task_name, value) is not None:
@@ -208,7 +216,7 @@ class RawInvoker:
     """Calls the same handler for every job without decoding the payload. It acts as its own resolver."""
 
     def __init__(self, handler: RawHandler, result_ttl_ms: int | None) -> None:
-        self.is_async = inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(type(handler).__call__)
+        self.is_async = is_async_callable(handler)
         self.kind = TaskKind.COROUTINE if self.is_async else TaskKind.THREAD
         self.result_ttl_ms = result_ttl_ms
         self.batch_invokers: Mapping[str, BatchInvoker] = {}
@@ -281,6 +289,34 @@ class MiddlewareChain:
                     stack.enter_context(manager)
             results.append(encode(await invoker.call_async(job, context, backend)))
         return results[0] if results else encode(None)
+
+
+async def _call_wrapper(wrapper: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+    """Call a sync wrapper of an async function. Only the call shows whether it blocks or returns the coroutine.
+
+    It gets a new thread, because the async hooks that surround it cannot clean up the state of a pooled one.
+    """
+
+    def call() -> object:
+        try:
+            return variables.run(wrapper, *args, **kwargs)
+        except StopIteration as error:  # A future cannot carry it.
+            raise RuntimeError("The task raised StopIteration") from error
+
+    variables = copy_context()
+    value = await run_in_thread(call, defer_cancel=True)
+    for variable, content in variables.items():  # The wrapper may have set some for the coroutine.
+        variable.set(content)
+    return await value if inspect.isawaitable(value) else value
+
+
+def _call_wrapper_in_process(wrapper: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+    """Call a sync wrapper of an async function, and run the coroutine if it returns one."""
+    value = wrapper(*args, **kwargs)
+    if not inspect.isawaitable(value):
+        return value
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # Preserves the thread's current loop.
+        return runner.run(asyncio.wait_for(value, None))
 
 
 def _reject_awaitable(name: str, value: object) -> object:
