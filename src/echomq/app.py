@@ -43,7 +43,7 @@ from echomq.tasks import (
     TaskRegistry,
     TriggerOptions,
 )
-from echomq.tasks.definition import ExecutorName
+from echomq.tasks.definition import TaskDefaults
 from echomq.tasks.discovery import check_import_path
 from echomq.tasks.limits import DeclaredLimits, LaneLimitOptions, LimitOptions
 from echomq.tasks.middleware import MiddlewareStack
@@ -124,6 +124,8 @@ class EchoMQ:
             may block. Can be an import path such as `"shop.auth:get_token"`. Defaults to `ECHOMQ_CREDENTIALS`. Not used
             for sentinels or the embedded server.
         queue: The default queue for tasks.
+        task_defaults: Options for every task that does not set its own, such as `{"timeout": 300, "max_attempts": 3}`.
+            See `echomq.tasks.TaskDefaults`.
         namespace: Separates the queues, jobs and schedules of this application from those of others on the same server.
             Defaults to `ECHOMQ_NAMESPACE`. An empty string means no namespace.
         shards: The number of shards (1 to 192) of each queue that is spread over the nodes of a cluster, such as
@@ -132,7 +134,6 @@ class EchoMQ:
         history: Limits for the history of completed jobs, or False to keep none. Only affects workers.
         events: Whether producers and workers publish life-cycle events, which `events()` and `echomq events` receive.
             Defaults to `ECHOMQ_EVENTS` (1 or 0), and then to False.
-        executor: Where sync tasks run unless they set their own `executor`: "thread" or "process".
         connection: Timeouts and other connection settings.
         durability: When an enqueue returns: once the job is in the server's "memory", on its disk ("fsync") or
             "replicated". Pass a `Durability` to set the number of replicas or the timeout.
@@ -168,11 +169,11 @@ class EchoMQ:
         *,
         credentials: CredentialsCallback | str | None = None,
         queue: str = "default",
+        task_defaults: TaskDefaults | None = None,
         namespace: str | None = None,
         shards: Mapping[str, int] | Literal["stored"] | None = None,
         history: HistoryOptions | bool = True,
         events: bool | None = None,
-        executor: ExecutorName = "thread",
         connection: ConnectionOptions | None = None,
         durability: DurabilityLevel | Durability = "memory",
         enqueue_retry_timeout: Duration = 20,
@@ -201,7 +202,7 @@ class EchoMQ:
         if not isinstance(events, bool | None):
             raise InvalidOptionError("events", events, "True, False or None")
         self._publishes_events = bool(read_flag(environ, "ECHOMQ_EVENTS")) if events is None else events
-        self._registry = TaskRegistry()
+        self._registry = TaskRegistry(task_defaults)
         self._lifespans: list[Lifespan] = []
         self._middleware = MiddlewareStack()
         self._declared_limits: dict[str, DeclaredLimits] = {}
@@ -234,8 +235,8 @@ class EchoMQ:
         self._existing_backend = None if node_id is None else create_backend()
         self._task_backend = backend = cast("TaskBackend", _LazyBackend(lambda: self._backend))
         self._default_queue = queue
-        self._task = TaskDecorator(self._registry, backend, {"queue": check_queue(queue)}, default_executor=executor)
-        self._batch_task = BatchTaskDecorator(self._registry, backend, {"queue": queue}, default_executor=executor)
+        self._task = TaskDecorator(self._registry, backend, {"queue": check_queue(queue)})
+        self._batch_task = BatchTaskDecorator(self._registry, backend, {"queue": queue})
         self._periodic_registry = PeriodicRegistry()
 
     @property
@@ -268,7 +269,8 @@ class EchoMQ:
     def task_by_name(self, name: str, *, queue: str | None = None, version: int = 1) -> Task[..., Any]:
         """Return a reference for enqueueing a task without importing it. Does not contact the server.
 
-        The worker checks the name and the arguments. Results are not converted to the task's return type.
+        The worker checks the name and the arguments. Results are not converted to the task's return type. Of the
+        `task_defaults`, those that the worker applies, such as `timeout` and `max_attempts`, are left to it.
 
         Example:
             ```py

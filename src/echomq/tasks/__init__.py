@@ -10,7 +10,7 @@ from echomq._utils.lazy import lazy_exports
 from echomq.tasks.batch import BatchItem
 from echomq.tasks.context import Context, Depends
 from echomq.tasks.decorator import BatchTaskDecorator, TaskDecorator
-from echomq.tasks.definition import TaskDefinition, TaskKind, TaskOptions
+from echomq.tasks.definition import TaskDefaults, TaskDefinition, TaskKind, TaskOptions
 from echomq.tasks.handle import CancelResult, HandleBackend, JobHandle, unwrap_result
 from echomq.tasks.limits import LaneLimitOptions, LimitOptions, Rate
 from echomq.tasks.message import EnqueueOptions, Message, ResolvedOptions
@@ -73,6 +73,7 @@ __all__ = [
     "Task",
     "TaskBackend",
     "TaskDecorator",
+    "TaskDefaults",
     "TaskDefinition",
     "TaskFunction",
     "TaskKind",

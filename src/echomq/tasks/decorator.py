@@ -6,7 +6,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack, cast, overload
 from echomq._utils.validation import Duration
 from echomq.tasks.batch import BATCH_OPTIONS, BatchItem, BatchPolicy
 from echomq.tasks.context import Context
-from echomq.tasks.definition import ExecutorName, TaskOptions, check_executor, check_options, define_task
+from echomq.tasks.definition import TaskOptions, check_options, define_task
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.task import TaskBackend, TaskFunction
 
@@ -24,6 +24,7 @@ class TaskDecorator:
 
     The function can be a coroutine function, a sync function, or an async generator that yields progress. If its first
     parameter is annotated with `Context`, the worker supplies it. Durations are seconds or a timedelta.
+    `EchoMQ(task_defaults=...)` changes the defaults for a whole application.
 
     Keyword Args:
         name: Identifies the task in payloads and must be unique in the application. Defaults to the module and
@@ -50,23 +51,15 @@ class TaskDecorator:
             generators and functions annotated `-> None`.
         expires_in: Dead-letter a job that has not started this long after it was due. Defaults to never.
         history: Whether to record its jobs, True by default. "metadata" omits arguments, headers and results.
-        executor: Where a sync function runs: "thread" or "process". Defaults to the application's executor.
+        executor: Where a sync function runs: "thread" or "process". Defaults to "thread".
         on_commit: Whether to wait for the current database transaction before sending a job. It is read by middleware,
             such as the Django integration, and has no effect otherwise. Defaults to the middleware's choice.
         unique: True or a `Unique` to drop a job while an equivalent one exists. Defaults to False.
     """
 
-    __slots__ = ("_backend", "_default_executor", "_options", "_registry")
+    __slots__ = ("_backend", "_options", "_registry")
 
-    def __init__(
-        self,
-        registry: TaskRegistry,
-        backend: TaskBackend,
-        options: TaskOptions | None = None,
-        *,
-        default_executor: ExecutorName = "thread",
-    ) -> None:
-        self._default_executor = check_executor(default_executor)
+    def __init__(self, registry: TaskRegistry, backend: TaskBackend, options: TaskOptions | None = None) -> None:
         self._registry = registry
         self._backend = backend
         self._options: TaskOptions = options or {}
@@ -121,8 +114,8 @@ class TaskDecorator:
         merged: TaskOptions = {**self._options, **options}
         if function is None:
             check_options(merged)
-            return TaskDecorator(self._registry, self._backend, merged, default_executor=self._default_executor)
-        definition = define_task(function, merged, self._registry.types, default_executor=self._default_executor)
+            return TaskDecorator(self._registry, self._backend, merged)
+        definition = define_task(function, merged, self._registry.types, defaults=self._registry.defaults)
         task: TaskFunction[..., Any, ..., Any] = TaskFunction(definition, self._backend)
         self._registry.add(task)
         return task
@@ -159,12 +152,9 @@ class BatchTaskDecorator:
         **options: The options of `@app.task`, except for `executor="process"`. Timeouts apply to the whole batch.
     """
 
-    __slots__ = ("_backend", "_default_executor", "_options", "_registry")
+    __slots__ = ("_backend", "_options", "_registry")
 
-    def __init__(
-        self, registry: TaskRegistry, backend: TaskBackend, options: BatchTaskOptions, *, default_executor: ExecutorName
-    ) -> None:
-        self._default_executor: ExecutorName = default_executor
+    def __init__(self, registry: TaskRegistry, backend: TaskBackend, options: BatchTaskOptions) -> None:
         self._registry = registry
         self._backend = backend
         self._options = options
@@ -191,12 +181,12 @@ class BatchTaskDecorator:
         policy = BatchPolicy.create(**{name: task_options.pop(name) for name in BATCH_OPTIONS if name in task_options})
         check_options(task_options, extra_names=BATCH_OPTIONS)
         if function is None:
-            return BatchTaskDecorator(self._registry, self._backend, merged, default_executor=self._default_executor)
+            return BatchTaskDecorator(self._registry, self._backend, merged)
         definition = define_task(
             function,
             cast("TaskOptions", task_options),
             self._registry.types,
-            default_executor=self._default_executor,
+            defaults=self._registry.defaults,
             batch=policy,
         )
         task: TaskFunction[..., Any, ..., Any] = TaskFunction(definition, self._backend)

@@ -6,9 +6,9 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import partial
 from types import FunctionType, MethodType
-from typing import Any, Final, Literal, TypedDict
+from typing import Any, Final, Literal, TypedDict, cast
 
-from echomq._utils.introspection import get_signature
+from echomq._utils.introspection import get_signature, is_async_callable, wraps_async_callable
 from echomq._utils.text import did_you_mean
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import DecodeError, InvalidOptionError, InvalidTaskError, UnknownOptionError, UnknownTaskError
@@ -35,13 +35,14 @@ __all__ = [
     "DEFAULT_RESULT_TTL_MS",
     "ExecutorName",
     "HistoryMode",
+    "TaskDefaults",
     "TaskDefinition",
     "TaskKind",
     "TaskOptions",
     "TaskSchema",
     "Upgrade",
     "Upgrades",
-    "check_executor",
+    "check_defaults",
     "check_on_commit",
     "check_options",
     "define_reference",
@@ -80,12 +81,13 @@ class TaskKind(StrEnum):
     PROCESS = "process"  # a sync function, in the process pool
 
 
-class TaskOptions(TypedDict, total=False):
-    """The keyword arguments of `@app.task`. `TaskDecorator` documents them."""
+class TaskDefaults(TypedDict, total=False):
+    """The task options that `EchoMQ(task_defaults=...)` can set for every task. `TaskDecorator` documents them.
 
-    name: str | None
-    aliases: Sequence[str]
-    queue: str
+    A task's own option takes precedence, even if it is None. `executor` is ignored by async tasks, `result_ttl` by
+    tasks that have no result, and `hard_timeout` by tasks that set their own `timeout`.
+    """
+
     lane: LaneName | None
     priority: int
     max_attempts: int | None
@@ -95,15 +97,23 @@ class TaskOptions(TypedDict, total=False):
     retry_on: type[BaseException] | tuple[type[BaseException], ...] | None
     never_retry: type[BaseException] | tuple[type[BaseException], ...]
     retry_strategy: RetryStrategy | None
-    version: int
     encoding: Encoding
     compression: Compression | None
-    supplied: Sequence[str]
     result_ttl: Duration | None
     expires_in: Duration | None
     history: HistoryMode
     executor: ExecutorName
     on_commit: bool | None
+
+
+class TaskOptions(TaskDefaults, total=False):
+    """The keyword arguments of `@app.task`. `TaskDecorator` documents them."""
+
+    name: str | None
+    aliases: Sequence[str]
+    queue: str
+    version: int
+    supplied: Sequence[str]
     unique: Unique | bool | None
 
 
@@ -292,12 +302,10 @@ def define_task(
     options: TaskOptions,
     types: TypeRegistry | None = None,
     *,
-    default_executor: ExecutorName = "thread",
+    defaults: TaskDefaults | None = None,
     batch: BatchPolicy | None = None,
 ) -> TaskDefinition:
     """Build the definition of a task that can use the application's registered `types`.
-
-    Unlike the `executor` option, `default_executor` is ignored for async functions.
 
     Raises:
         InvalidTaskError: The function cannot be a task. Forward references and custom types are checked on first use.
@@ -305,19 +313,23 @@ def define_task(
     """
     check_options(options)
     _check_function(function)
+    own, options = options, _apply_defaults(options, defaults or {}, function)
     name = options.get("name")
     name = check_task_name(default_task_name(function) if name is None else name)
     encoding = options.get("encoding", "json")
     if encoding not in ("json", "msgpack"):
         raise InvalidOptionError("encoding", encoding, "'json' or 'msgpack'")
     version = check_number("version", options.get("version", 1), minimum=1, maximum=MAX_VERSION)
-    kind = _task_kind(name, function, options.get("executor"), default_executor)
+    kind = _task_kind(name, function, options.get("executor"))
     if batch is not None:
         _check_batch_kind(name, kind)
     timeout_ms, grace_ms = _timeouts_ms(options)
     lane = options.get("lane")
     supplied = _check_supplied(options.get("supplied", ()))
-    stores_result = options.get("result_ttl", DEFAULT_RESULT_TTL_MS) is not None
+    result_ttl_ms = _optional_ms("result_ttl", options.get("result_ttl", DEFAULT_RESULT_TTL_MS / 1000))
+    has_result = kind is not TaskKind.GENERATOR and not (returns_none if batch is None else batch_returns_none)(
+        function
+    )
     definition = TaskDefinition(
         name=name,
         aliases=check_aliases(name, options.get("aliases", ())),
@@ -329,7 +341,7 @@ def define_task(
         policy=_retry_policy(options),
         timeout_ms=timeout_ms,
         grace_ms=grace_ms,
-        result_ttl_ms=_result_ttl_ms(options, kind, function, is_batch=batch is not None),
+        result_ttl_ms=result_ttl_ms if has_result or "result_ttl" in own else None,
         expires_in_ms=_optional_ms("expires_in", options.get("expires_in")),
         history=_history_mode(options.get("history", True)),
         encoding=encoding,
@@ -339,7 +351,7 @@ def define_task(
             encoding,
             types or TypeRegistry(),
             supplied=supplied,
-            stores_result=stores_result,
+            stores_result=result_ttl_ms is not None,
             is_batch=batch is not None,
         ),
         batch=batch,
@@ -354,10 +366,36 @@ def define_task(
     return definition
 
 
-def define_reference(name: str, *, queue: str, version: int, types: TypeRegistry) -> TaskDefinition:
+def define_reference(
+    name: str, *, queue: str, version: int, types: TypeRegistry, defaults: TaskDefaults
+) -> TaskDefinition:
     """Build the definition of a task that is defined elsewhere. It accepts any arguments and any result."""
-    options: TaskOptions = {"name": check_task_name(name), "queue": queue, "version": version}
-    return replace(define_task(_remote_function, options, types), is_reference=True)
+    # A limit that is stored with the job would replace the task's own. Without one, the worker applies the right one.
+    options: TaskOptions = {"name": check_task_name(name), "queue": queue, "version": version, "max_attempts": None}
+    return replace(define_task(_remote_function, options, types, defaults=defaults), is_reference=True)
+
+
+def check_defaults(defaults: TaskDefaults) -> TaskDefaults:
+    """Return a copy of an application's task defaults, or raise `ValidationError`."""
+    if not isinstance(defaults, Mapping):
+        raise InvalidOptionError("task_defaults", defaults, 'a mapping of task options, such as {"timeout": 300}')
+    check_options(defaults)
+    for name, value in defaults.items():
+        if name not in TaskDefaults.__annotations__:
+            hint = "Use `EchoMQ(queue=...)`." if name == "queue" else "Set it on each task."
+            raise InvalidOptionError(name, value, "omitted from `task_defaults`", hint=hint)
+    if defaults:
+        define_task(_remote_function, {"name": "defaults"}, defaults=defaults)  # Validates the values.
+    return cast("TaskDefaults", dict(defaults))
+
+
+def _apply_defaults(options: TaskOptions, defaults: TaskDefaults, function: Callable[..., Any]) -> TaskOptions:
+    applicable = defaults.copy()
+    if "timeout" in options:
+        applicable.pop("hard_timeout", None)
+    if _is_async(function):
+        applicable.pop("executor", None)
+    return cast("TaskOptions", {**applicable, **options})
 
 
 def _remote_function(*args: Any, **kwargs: Any) -> Any:
@@ -367,7 +405,7 @@ def _remote_function(*args: Any, **kwargs: Any) -> Any:
 
 def check_options(options: Mapping[str, object], *, extra_names: Sequence[str] = ()) -> None:
     """Raise `UnknownOptionError` if a name is not a task option."""
-    valid_names = (*extra_names, *TaskOptions.__annotations__)
+    valid_names = (*extra_names, *sorted(TaskOptions.__annotations__))
     for name, value in options.items():
         if name in valid_names:
             continue
@@ -418,35 +456,29 @@ def _describe_non_function(value: object) -> str:
     return problem
 
 
-def check_executor(executor: ExecutorName) -> ExecutorName:
-    """Return a valid executor name, or raise `InvalidOptionError`."""
-    if executor not in ("thread", "process"):
-        raise InvalidOptionError("executor", executor, "'thread' or 'process'")
-    return executor
+def _is_async(function: Callable[..., Any]) -> bool:
+    """The outermost callable decides, except that a sync wrapper is assumed to pass an async generator on."""
+    return is_async_callable(function) or any(map(inspect.isasyncgenfunction, (function, inspect.unwrap(function))))
 
 
-def _task_kind(
-    name: str, function: Callable[..., Any], executor: ExecutorName | None, default_executor: ExecutorName
-) -> TaskKind:
-    # An async wrapper determines the kind. A sync wrapper is assumed to return whatever the wrapped function returns.
+def _task_kind(name: str, function: Callable[..., Any], executor: ExecutorName | None) -> TaskKind:
     inner = inspect.unwrap(function)
-    is_coroutine = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(inner)
-    is_generator = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(inner)
+    if executor not in (None, "thread", "process"):
+        raise InvalidOptionError("executor", executor, "'thread' or 'process'")
     if inspect.isgeneratorfunction(function) or inspect.isgeneratorfunction(inner):
         raise InvalidTaskError(name, "sync generators are not supported. Use `async def` to yield progress.")
-    if is_coroutine or is_generator:
+    if _is_async(function):
         if executor is not None:
-            reason = f"`executor={check_executor(executor)!r}` requires a sync function, not `async def`"
-            raise InvalidTaskError(name, reason)
-    elif check_executor(default_executor if executor is None else executor) == "process":
+            raise InvalidTaskError(name, f"`executor={executor!r}` requires a sync function, not `async def`")
+        return TaskKind.COROUTINE if is_async_callable(function) else TaskKind.GENERATOR
+    if executor == "process":
         if "<locals>" in inner.__qualname__:
             raise InvalidTaskError(
                 name, "the process executor requires a module-level function that a subprocess can import"
             )
         return TaskKind.PROCESS
-    if is_generator and not inspect.iscoroutinefunction(function):
-        return TaskKind.GENERATOR
-    return TaskKind.COROUTINE if is_coroutine else TaskKind.THREAD
+    # Such a wrapper may return a coroutine that needs the worker's event loop. The invoker calls it in a thread.
+    return TaskKind.COROUTINE if wraps_async_callable(function) else TaskKind.THREAD
 
 
 def _check_batch_kind(name: str, kind: TaskKind) -> None:
@@ -504,10 +536,3 @@ def _timeouts_ms(options: TaskOptions) -> tuple[int | None, int | None]:
             "hard_timeout", options["hard_timeout"], f"at least `timeout` ({timeout_ms / 1000:g}s)"
         )
     return timeout_ms, hard_ms - timeout_ms
-
-
-def _result_ttl_ms(options: TaskOptions, kind: TaskKind, function: Callable[..., Any], *, is_batch: bool) -> int | None:
-    if "result_ttl" in options:
-        return _optional_ms("result_ttl", options["result_ttl"])
-    has_no_result = batch_returns_none(function) if is_batch else returns_none(function)
-    return None if kind is TaskKind.GENERATOR or has_no_result else DEFAULT_RESULT_TTL_MS

@@ -9,7 +9,7 @@ import msgspec
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidTaskError, UnknownTaskError
 from echomq.protocol.keys import check_queue
-from echomq.tasks.definition import TaskDefinition, define_reference
+from echomq.tasks.definition import TaskDefaults, TaskDefinition, check_defaults, define_reference
 from echomq.tasks.discovery import import_task_modules
 from echomq.tasks.naming import check_task_name
 from echomq.tasks.serialization.arguments import ArgumentCodec, Arguments
@@ -50,12 +50,14 @@ class TaskRegistry:
     """The tasks of an application. Register all tasks before starting a worker.
 
     Attributes:
+        defaults: The options of tasks that do not set their own.
         types: The classes that were registered with `EchoMQ.register_type`.
     """
 
-    __slots__ = ("_by_name", "_modules", "_packages", "_queues", "_references", "_tasks", "types")
+    __slots__ = ("_by_name", "_modules", "_packages", "_queues", "_references", "_tasks", "defaults", "types")
 
-    def __init__(self) -> None:
+    def __init__(self, defaults: TaskDefaults | None = None) -> None:
+        self.defaults = check_defaults({} if defaults is None else defaults)
         self.types = TypeRegistry()
         self._tasks: list[Task[..., Any]] = []
         self._by_name: dict[str, Task[..., Any]] = {}  # Includes aliases.
@@ -111,7 +113,7 @@ class TaskRegistry:
         """Return the definition for `EchoMQ.task_by_name`. Cached, because its codecs are slow to build."""
         key = (check_task_name(name), check_queue(queue), check_number("version", version, minimum=1))
         return self._references.get(key) or self._references.setdefault(
-            key, define_reference(name, queue=queue, version=version, types=self.types)
+            key, define_reference(name, queue=queue, version=version, types=self.types, defaults=self.defaults)
         )
 
     def owns(self, definition: TaskDefinition) -> bool:

@@ -265,7 +265,9 @@ async def test_repeated_sigterm_does_not_cut_the_graceful_shutdown_short(
 
 
 async def test_task_process_imports_the_application_before_the_task(server: RealServer, tmp_path: Path) -> None:
-    (tmp_path / "base.py").write_text("from echomq import EchoMQ\napp = EchoMQ(executor='process')\nready = False\n")
+    (tmp_path / "base.py").write_text(
+        "from echomq import EchoMQ\napp = EchoMQ(task_defaults={'executor': 'process'})\nready = False\n"
+    )
     (tmp_path / "jobs.py").write_text("import base\nassert base.ready\n@base.app.task(name='job')\ndef job(): ...\n")
     (tmp_path / "boot.py").write_text(
         "import base\nbase.ready = True\nimport jobs\njobs.job.enqueue()\napp = base.app\n"

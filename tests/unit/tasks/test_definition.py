@@ -197,13 +197,13 @@ def test_rejects_invalid_function(function: Any, options: Any, expected: str) ->
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
-        ("retries", "Unknown task option `retries`. Did you mean `max_attempts`? Valid options: name, aliases"),
+        ("retries", "Unknown task option `retries`. Did you mean `max_attempts`? Valid options: aliases, backoff"),
         ("max_retries", "Did you mean `max_attempts`?"),
         ("quue", "Did you mean `queue`?"),
         ("soft_time_limit", "Did you mean `timeout`?"),
         ("time_limit", "Did you mean `hard_timeout`?"),
         ("delay", "`task.options(delay=...).enqueue(...)`"),
-        ("zzz", "Unknown task option `zzz`. Valid options: name, aliases"),
+        ("zzz", "Unknown task option `zzz`. Valid options: aliases, backoff"),
     ],
 )
 def test_unknown_option_error_suggests_valid_options(name: str, expected: str) -> None:
@@ -327,7 +327,7 @@ def test_hard_timeout_cannot_precede_timeout() -> None:
 
 
 def test_default_executor_applies_only_to_sync_tasks_without_their_own() -> None:
-    task = EchoMQ("valkey://127.0.0.1:1", executor="process").task
+    task = EchoMQ("valkey://127.0.0.1:1", task_defaults={"executor": "process"}).task
     assert task(sync_function).definition.kind is TaskKind.PROCESS
     assert task(name="threaded", executor="thread")(sync_function).definition.kind is TaskKind.THREAD
     assert task(coroutine).definition.kind is TaskKind.COROUTINE
