@@ -58,7 +58,9 @@ def test_enqueues_store_the_priority_unless_it_is_zero(case: Case, lane: str | N
         case.body.run(genqueue(keys, J1, b"p", lane=lane, priority=100))
     case.body.run(enqueue_many(keys, [NewJob(J2, b"p", 3, lane, -100), NewJob(J3, b"p", None, lane)]))
     case.body.run(enqueue_many(keys, [NewJob(J4, b"p", None, lane), NewJob(J4, b"p", None, lane, 9)]))
-    case.body.run(enqueue_uniform(keys, [J5, J1], [b"p", b"p"], max_attempts=None, lane=lane, priority=7))
+    case.body.run(
+        enqueue_uniform(keys, NewJob(J1, b"", max_attempts=None, lane=lane, priority=7), [J5, J1], [b"p", b"p"])
+    )
     case.body.run(enqueue_in(keys, J6, b"p", delay_ms=HOUR, lane=lane, priority=-1))
     after = case.seed().pending(J1, 0, priority=100, **group).pending(J2, 0, priority=-100, max_attempts=3, **group)
     after.pending(J3, 0, **group).pending(J4, 0, **group).pending(J5, 0, priority=7, **group)

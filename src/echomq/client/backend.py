@@ -123,7 +123,6 @@ class ClientBackend:
         self._shard = cache(lambda queue, index: jobs(queue).shard(index))
         self._aproducer = AsyncProducer(
             ajobs,
-            aio,
             sessions.aenqueue_time_ms,
             self,
             max_payload_bytes=max_payload_bytes,
@@ -132,7 +131,6 @@ class ClientBackend:
         )
         self._producer = SyncProducer(
             jobs,
-            sync,
             sessions.enqueue_time_ms,
             self,
             max_payload_bytes=max_payload_bytes,

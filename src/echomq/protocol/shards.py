@@ -6,6 +6,7 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from echomq.errors import InvalidOptionError
+from echomq.protocol.enqueue.records import UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane, check_schedule
 from echomq.protocol.lanes.records import LaneInfo
@@ -16,11 +17,11 @@ from echomq.protocol.states import SetName
 __all__ = ["ShardLayout", "job_shard", "merge_jobs", "merge_lane_info", "merge_pages", "merge_schedule_pages"]
 
 
-def job_shard(job_id: JobId, lane: LaneName | None, count: int, dedup_id: str | None = None) -> int:
-    """Return the index of the shard that a job is enqueued on. `dedup_id` is the key of a unique job."""
+def job_shard(job_id: JobId, lane: LaneName | None, count: int, unique: UniqueKey | None = None) -> int:
+    """Return the index of the shard that a job is enqueued on."""
     if lane is not None:
         return crc32(check_lane(lane)) % count
-    return crc32(job_id if dedup_id is None else dedup_id.encode()) % count
+    return crc32(job_id if unique is None else unique.dedup_id.encode()) % count
 
 
 class ShardLayout:
@@ -39,9 +40,9 @@ class ShardLayout:
         self.counts = tuple(counts) or (len(self.shards),)
         self.only = self.shards[0] if len(self.shards) == 1 else None
 
-    def for_job(self, job_id: JobId, lane: LaneName | None, dedup_id: str | None = None) -> QueueKeys:
+    def for_job(self, job_id: JobId, lane: LaneName | None, unique: UniqueKey | None = None) -> QueueKeys:
         """Return the shard that a job is enqueued on."""
-        return self.shards[job_shard(job_id, lane, len(self.shards), dedup_id)]
+        return self.shards[job_shard(job_id, lane, len(self.shards), unique)]
 
     def group_jobs(
         self, ids: Sequence[JobId], lanes: Sequence[LaneName | None] | None

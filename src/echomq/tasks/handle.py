@@ -15,7 +15,7 @@ from echomq.tasks.definition import TaskDefinition
 if TYPE_CHECKING:
     from echomq.tasks.status import JobEvent, JobStatus
 
-__all__ = ["CancelResult", "HandleBackend", "JobHandle", "unwrap_result"]
+__all__ = ["CancelResult", "DeferredHandle", "HandleBackend", "JobHandle", "unwrap_result"]
 
 R = TypeVar("R")
 
@@ -133,6 +133,30 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
     def _require_backend(self) -> "HandleBackend":
         assert self.backend is not None, "This handle is not bound to an application. Create it with `Task.handle`."
         return self.backend
+
+
+class DeferredHandle(JobHandle[R], frozen=True, eq=False):
+    """The handle of a job that is sent later, such as at a commit.
+
+    The send can reveal that the job has another id, because it duplicates a unique job or its id collided. From then
+    on, this handle refers to that job.
+    """
+
+    targets: list[JobHandle[R]] = []
+
+    if not TYPE_CHECKING:  # To type checkers, these remain the read-only fields of the base class.
+        job_id = property(lambda self: self.targets[-1].job_id)
+        is_new = property(lambda self: self.targets[-1].is_new)
+        shard = property(lambda self: self.targets[-1].shard)
+
+    @classmethod
+    def expecting(cls, handle: JobHandle[R]) -> "DeferredHandle[R]":
+        """Return a handle that stands for `handle` until it is resolved."""
+        return cls(handle.job_id, handle.definition, backend=handle.backend, targets=[handle])
+
+    def resolve(self, sent: JobHandle[R]) -> None:
+        """Follow the handle that the send returned."""
+        self.targets.append(sent)
 
 
 class HandleBackend(Protocol):

@@ -10,7 +10,7 @@ import msgspec
 from echomq._utils.text import closest_name, did_you_mean
 from echomq._utils.validation import MAX_SAFE_INTEGER, Duration, to_ms, to_unix_ms
 from echomq.errors import InvalidArgumentsError, InvalidIdError, InvalidOptionError, UnknownOptionError
-from echomq.protocol import UniqueKey
+from echomq.protocol import NewJob, UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.validation import check_max_attempts, check_priority
@@ -55,6 +55,7 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Validated enqueue options, in milliseconds.
 
     At most one of `delay_ms` and `at_ms` (Unix time) is set. `timeout_ms` is set only if it overrides the task's.
+    `is_id_minted` means that `job_id` is new and was never sent, so a job that has this id is a collision.
     """
 
     lane: str | None = None
@@ -62,6 +63,7 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     delay_ms: int | None = None
     at_ms: int | None = None
     job_id: JobId | None = None
+    is_id_minted: bool = False
     max_attempts: int | None = None
     timeout_ms: int | None = None
     expires_in_ms: int | None = None
@@ -124,6 +126,18 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         codec = definition.schema.arguments(definition.encoding)
         unique.check_parameters(definition.name, codec.names)
         return unique.build_key(definition.name, options.lane, codec.canonicalize(self.arguments, unique.by))
+
+    def to_job(self, job_id: JobId, payload: bytes) -> NewJob:
+        """Return the job to send to the server, given its id and the result of `payload()`."""
+        options = self.options
+        job = job_id, payload, options.max_attempts, options.lane, options.priority
+        if options.unique is None:
+            return NewJob(*job, options.delay_ms, options.at_ms)
+        return NewJob(*job, options.effective_delay_ms, options.at_ms, self.unique_key())
+
+    def with_options(self, **changes: object) -> "Message[R]":
+        """Return a copy with some fields of its `options` replaced. Internal."""
+        return msgspec.structs.replace(self, options=msgspec.structs.replace(self.options, **changes))
 
     def payload(self, *, expires_at: int | None = None, workflow: StepLink | None = None) -> bytes:
         """Return the job's payload, with an optional expiry time computed by `expires_at()`."""

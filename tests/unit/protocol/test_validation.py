@@ -113,7 +113,7 @@ NUMBERS: dict[str, tuple[CallBuilder, int, int]] = {
     "drain limit": (lambda n: drain(KEYS, limit=n), 1, MAX_BATCH_SIZE),
     "enqueue max_attempts": (lambda n: enqueue(KEYS, JOB, b"", max_attempts=n), 1, MAX_ATTEMPTS_LIMIT),
     "enqueue_uniform max_attempts": (
-        lambda n: enqueue_uniform(KEYS, [JOB], [b""], max_attempts=n, lane=None),
+        lambda n: enqueue_uniform(KEYS, NewJob(JOB, b"", max_attempts=n, lane=None), [JOB], [b""]),
         1,
         MAX_ATTEMPTS_LIMIT,
     ),
@@ -197,7 +197,9 @@ BYTES: dict[str, Callable[[bytes], Call[object]]] = {
     "complete_many": lambda value: complete_many(KEYS, [Completion(JOB, TOKEN, value)]),
     "enqueue": lambda value: enqueue(KEYS, JOB, value),
     "enqueue_many": lambda value: enqueue_many(KEYS, [NewJob(JOB, value)]),
-    "enqueue_uniform": lambda value: enqueue_uniform(KEYS, [JOB], [value], max_attempts=None, lane=None),
+    "enqueue_uniform": lambda value: enqueue_uniform(
+        KEYS, NewJob(JOB, b"", max_attempts=None, lane=None), [JOB], [value]
+    ),
     "enqueue_at": lambda value: enqueue_at(KEYS, JOB, value, at_ms=0),
     "enqueue_in": lambda value: enqueue_in(KEYS, JOB, value, delay_ms=0),
     "genqueue": lambda value: genqueue(KEYS, JOB, value, lane="red"),
@@ -248,7 +250,7 @@ def test_rejects_empty_and_oversized_batches(size: int) -> None:
     with pytest.raises(InvalidOptionError):
         enqueue_many(KEYS, [NewJob(JOB, b"")] * size)
     with pytest.raises(InvalidOptionError):
-        enqueue_uniform(KEYS, [JOB] * size, [b""] * size, max_attempts=None, lane=None)
+        enqueue_uniform(KEYS, NewJob(JOB, b"", max_attempts=None, lane=None), [JOB] * size, [b""] * size)
     with pytest.raises(InvalidOptionError):
         complete_many(KEYS, [Completion(JOB, TOKEN)] * size)
     with pytest.raises(InvalidOptionError):
@@ -265,7 +267,7 @@ def test_rejects_empty_and_oversized_batches(size: int) -> None:
 @pytest.mark.parametrize("max_attempts", [None, 7])
 def test_enqueue_uniform_matches_enqueue_many(max_attempts: int | None, lane: str | None) -> None:
     ids = [JobId.from_snowflake(number) for number in range(3)]
-    uniform = enqueue_uniform(KEYS, ids, [b"a", b"", b"c"], max_attempts=max_attempts, lane=lane)
+    uniform = enqueue_uniform(KEYS, NewJob(JOB, b"", max_attempts=max_attempts, lane=lane), ids, [b"a", b"", b"c"])
     general = enqueue_many(
         KEYS,
         [NewJob(job_id, payload, max_attempts, lane) for job_id, payload in zip(ids, (b"a", b"", b"c"), strict=True)],
@@ -437,7 +439,7 @@ LANES: dict[str, Callable[[str], Call[object]]] = {
     "depth": lambda lane: depth(KEYS, lane),
     "enqueue_at": lambda lane: enqueue_at(KEYS, JOB, b"", at_ms=0, lane=lane),
     "enqueue_in": lambda lane: enqueue_in(KEYS, JOB, b"", delay_ms=0, lane=lane),
-    "enqueue_uniform": lambda lane: enqueue_uniform(KEYS, [JOB], [b""], max_attempts=None, lane=lane),
+    "enqueue_uniform": lambda lane: enqueue_uniform(KEYS, NewJob(JOB, b"", max_attempts=None, lane=lane), [JOB], [b""]),
     "enqueue_many": lambda lane: enqueue_many(KEYS, [NewJob(JOB, b"", None, lane)]),
     "gdrain": lambda lane: gdrain(KEYS, lane),
     "genqueue": lambda lane: genqueue(KEYS, JOB, b"", lane=lane),

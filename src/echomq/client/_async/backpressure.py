@@ -6,8 +6,6 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import islice
 from typing import Any, Final, TypeVar, cast
 
-from msgspec.structs import replace
-
 from echomq._utils.backoff import ExponentialBackoff
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.errors import EchoMQError, PartialEnqueueError, QueueFullError
@@ -31,7 +29,7 @@ async def enqueue_with_wait(
 ) -> JobHandle[R]:
     """Send a job until it is admitted, or raise the last `QueueFullError` when its time is up."""
     wait = _Wait(message.options.wait_for_capacity_ms)
-    message = _with_options(message, wait_for_capacity_ms=0)
+    message = message.with_options(wait_for_capacity_ms=0)
     while True:
         try:
             return await send(message)
@@ -79,12 +77,12 @@ async def _send_batch(
 ) -> tuple[Sequence[JobHandle[R] | None], EchoMQError | None, bool]:
     """Send the messages at these positions. Returns their handles, any error, and whether any job may now exist."""
     try:
-        return await send([_with_options(messages[index], wait_for_capacity_ms=0) for index in batch]), None, True
+        return await send([messages[index].with_options(wait_for_capacity_ms=0) for index in batch]), None, True
     except PartialEnqueueError as error:
         if not isinstance(error.cause, QueueFullError):  # These jobs may exist, so a retry must use the same ids.
             failed = [index for index, handle in zip(batch, error.results, strict=True) if handle is None]
             for index, sent in zip(failed, error.remaining, strict=True):
-                messages[index] = _with_options(messages[index], job_id=sent.options.job_id)
+                messages[index] = messages[index].with_options(job_id=sent.options.job_id, is_id_minted=False)
         return error.results, error.cause, True
     except EchoMQError as error:
         return [None] * len(batch), error, False
@@ -129,10 +127,6 @@ class _Unsent:
             if positions:
                 self._lanes[lane] = positions
         return taken
-
-
-def _with_options(message: Message[R], **changes: object) -> Message[R]:
-    return replace(message, options=replace(message.options, **changes))
 
 
 def _partial_error(

@@ -74,6 +74,10 @@ class AsyncShardDirectory:
         self.checked()[queue] = layout
         return layout
 
+    async def load_for_enqueue(self, queue: str, select: Callable[[ShardLayout], QueueKeys]) -> ShardLayout:
+        """Like `load`, but retried as a part of an enqueue."""
+        return await self._executor.retry(lambda: self.load(queue, select))
+
     async def load_stored(self, queue: str) -> ShardLayout:
         """Return a queue's layout on the server, whatever the application declares."""
         return self.checked().get(queue) or await self._load(queue, None, None)

@@ -1,9 +1,10 @@
 # Generated from ../_async/enqueue.py by tools/generate_sync.py. Do not edit.
 """Minting job ids and enqueueing jobs."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from functools import cache
 from operator import methodcaller
-from typing import Final, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar, Unpack, cast
 
 from msgspec.structs import replace
 
@@ -20,32 +21,19 @@ from echomq.errors import (
     PartialEnqueueError,
     QueueFullError,
 )
-from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey
+from echomq.protocol import Duplicate, Enqueued, JobOptions, NewJob, Scheduled, UniqueKey
 from echomq.protocol.call import Call
-from echomq.protocol.enqueue.calls import (
-    enqueue,
-    enqueue_at,
-    enqueue_in,
-    enqueue_many,
-    enqueue_uniform,
-    enqueue_unique,
-    genqueue,
-)
+from echomq.protocol.enqueue.calls import enqueue_job, enqueue_many, enqueue_uniform
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.sizes import (
-    MAX_BATCH_SIZE,
-    check_size,
-    check_sizes,
-    select_batch_error,
-    split_batches,
-)
+from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, check_sizes, select_batch_error, split_batches
+from echomq.protocol.validation import check_due
 
 __all__ = ["MAX_COLLISION_RETRIES", "SyncEnqueuer"]
 
 T = TypeVar("T")
-V = TypeVar("V", bound=Enqueued | Scheduled | Duplicate)
+_Verdict = Enqueued | Scheduled | Duplicate
 
 MAX_COLLISION_RETRIES: Final = 8
 """Retries for a newly minted id that already exists. Each uses another node id, so one is nearly always enough."""
@@ -53,13 +41,11 @@ MAX_COLLISION_RETRIES: Final = 8
 _MAX_LEASE_ATTEMPTS: Final = 8
 
 
-class _RetryingExecutor(Protocol):
-    def retry(self, operation: Callable[[], T]) -> T: ...
+class _Part(NamedTuple):
+    """One call of a bulk enqueue, and the positions of its jobs in the caller's list."""
 
-
-class _Batch(NamedTuple):
-    positions: Sequence[int]  # Of its jobs in the caller's list.
-    call: Call[tuple[Enqueued | Duplicate, ...]]
+    positions: Sequence[int]
+    call: Call[Any]
 
 
 class SyncEnqueuer(SyncQueueBase):
@@ -84,11 +70,11 @@ class SyncEnqueuer(SyncQueueBase):
         self.publishes_events = publishes_events
         """Whether this client publishes an event for each job that it enqueues or cancels."""
 
-    def keys_for(self, job_id: JobId | str, lane: LaneName | None = None, dedup_id: str | None = None) -> QueueKeys:
-        """Return the keys of the shard that a job is enqueued on. `dedup_id` is the key of a unique job."""
+    def keys_for(self, job_id: JobId | str, lane: LaneName | None = None, unique: UniqueKey | None = None) -> QueueKeys:
+        """Return the keys of the shard that a job is enqueued on."""
         parsed = JobId.parse(job_id)
         layout = self._layout_for(parsed, lane)
-        return layout.only or layout.for_job(parsed, lane, dedup_id)
+        return layout.only or layout.for_job(parsed, lane, unique)
 
     def mint(self) -> JobId:
         """Return a new job id, leasing a node id from the server first if necessary.
@@ -109,22 +95,14 @@ class SyncEnqueuer(SyncQueueBase):
         return ids
 
     def enqueue(
-        self,
-        payload: bytes,
-        *,
-        lane: LaneName | None = None,
-        job_id: JobId | str | None = None,
-        max_attempts: int | None = None,
-        priority: int = 0,
+        self, payload: bytes, *, job_id: JobId | str | None = None, **options: Unpack[JobOptions]
     ) -> Enqueued | Duplicate:
         """Enqueue a job that is ready to run.
 
         Args:
             payload: The job's data.
-            lane: The lane to put the job in. Jobs without a lane share one turn in the rotation.
             job_id: An id from `mint`, which makes the call idempotent until the job completes. Defaults to a new id.
-            max_attempts: Overrides the worker's maximum number of attempts.
-            priority: From -100 to 100. Higher runs first among the jobs of the same lane, or those without a lane.
+            **options: `lane`, `max_attempts` and `priority`. See `echomq.protocol.NewJob`.
 
         Returns:
             `Enqueued`, or `Duplicate` if `job_id` already exists. The existing job is left unchanged.
@@ -134,63 +112,24 @@ class SyncEnqueuer(SyncQueueBase):
             PayloadTooLargeError: The payload exceeds `max_payload_bytes`.
             QueueFullError: The queue or lane is at its backlog limit.
         """
-        check_size("payload", payload, self._max_payload_bytes)
-        new_id = self._node_lease().try_mint() or self.mint() if job_id is None else JobId.parse(job_id)
-        layout = self._known_layout()
-        keys = self.keys_for(new_id, lane) if layout is None else layout.only or layout.for_job(new_id, lane)
-        verdict = self._executor.run(_enqueue_call(keys, new_id, payload, lane, max_attempts, priority))
-        if job_id is None and type(verdict) is not Enqueued:
-            verdict = self._retry_collision(
-                new_id,
-                lane,
-                lambda keys, other_id: _enqueue_call(keys, other_id, payload, lane, max_attempts, priority),
-                verdict,
-            )
-        if self.publishes_events:
-            self._publish_enqueued([(verdict, payload, lane)])
-        return verdict
+        job = NewJob(self._check_job(payload, job_id) or self.mint(), payload, **options)
+        return cast("Enqueued | Duplicate", self.send(job, is_minted=job_id is None))
 
     def enqueue_at(
-        self,
-        payload: bytes,
-        *,
-        at_ms: int,
-        lane: LaneName | None = None,
-        job_id: JobId | str | None = None,
-        max_attempts: int | None = None,
-        priority: int = 0,
+        self, payload: bytes, *, at_ms: int, job_id: JobId | str | None = None, **options: Unpack[JobOptions]
     ) -> Scheduled | Duplicate:
         """Like `enqueue`, but schedule the job for `at_ms` in Unix milliseconds. A past time is due immediately."""
-        check_size("payload", payload, self._max_payload_bytes)
-        return self._enqueue_one(
-            job_id,
-            payload,
-            lane,
-            lambda keys, new_id: enqueue_at(
-                keys, new_id, payload, at_ms=at_ms, lane=lane, max_attempts=max_attempts, priority=priority
-            ),
-        )
+        check_due(delay_ms=None, at_ms=at_ms)
+        job = NewJob(self._check_job(payload, job_id) or self.mint(), payload, at_ms=at_ms, **options)
+        return cast("Scheduled | Duplicate", self.send(job, is_minted=job_id is None))
 
     def enqueue_in(
-        self,
-        payload: bytes,
-        *,
-        delay_ms: int,
-        lane: LaneName | None = None,
-        job_id: JobId | str | None = None,
-        max_attempts: int | None = None,
-        priority: int = 0,
+        self, payload: bytes, *, delay_ms: int, job_id: JobId | str | None = None, **options: Unpack[JobOptions]
     ) -> Scheduled | Duplicate:
         """Like `enqueue`, but schedule the job `delay_ms` from now on the server clock."""
-        check_size("payload", payload, self._max_payload_bytes)
-        return self._enqueue_one(
-            job_id,
-            payload,
-            lane,
-            lambda keys, new_id: enqueue_in(
-                keys, new_id, payload, delay_ms=delay_ms, lane=lane, max_attempts=max_attempts, priority=priority
-            ),
-        )
+        check_due(delay_ms=delay_ms, at_ms=None)
+        job = NewJob(self._check_job(payload, job_id) or self.mint(), payload, delay_ms=delay_ms, **options)
+        return cast("Scheduled | Duplicate", self.send(job, is_minted=job_id is None))
 
     def enqueue_unique(
         self,
@@ -199,48 +138,25 @@ class SyncEnqueuer(SyncQueueBase):
         *,
         delay_ms: int | None = None,
         at_ms: int | None = None,
-        lane: LaneName | None = None,
         job_id: JobId | str | None = None,
-        max_attempts: int | None = None,
-        priority: int = 0,
+        **options: Unpack[JobOptions],
     ) -> Enqueued | Scheduled | Duplicate:
         """Like `enqueue`, `enqueue_in` or `enqueue_at`, unless another job holds `key`. `Duplicate` then names it."""
-        check_size("payload", payload, self._max_payload_bytes)
-        return self._enqueue_one(
-            job_id,
-            payload,
-            lane,
-            lambda keys, new_id: enqueue_unique(
-                keys,
-                new_id,
-                payload,
-                key,
-                lane=lane,
-                delay_ms=delay_ms,
-                at_ms=at_ms,
-                max_attempts=max_attempts,
-                priority=priority,
-            ),
-            key.dedup_id,
-        )
+        new_id = self._check_job(payload, job_id) or self.mint()
+        job = NewJob(new_id, payload, delay_ms=delay_ms, at_ms=at_ms, unique=key, **options)
+        return self.send(job, is_minted=job_id is None)
 
     def enqueue_many(
-        self,
-        jobs: Iterable[bytes | NewJob],
-        *,
-        lane: LaneName | None = None,
-        max_attempts: int | None = None,
-        priority: int = 0,
-    ) -> list[Enqueued | Duplicate]:
+        self, jobs: Iterable[bytes | NewJob], **options: Unpack[JobOptions]
+    ) -> list[Enqueued | Scheduled | Duplicate]:
         """Enqueue jobs in pipelined, atomic batches of up to 1,000 jobs or 4 MiB.
 
-        All jobs are validated before any is sent. For a sharded queue, each shard gets its own batches.
+        All jobs are validated before any is sent. For a sharded queue, each shard gets its own batches. Scheduled and
+        unique jobs follow the batches, pipelined as individual calls.
 
         Args:
             jobs: Payloads, which get new ids, or `NewJob` objects, which carry their own id and options.
-            lane: The lane for jobs given as payloads.
-            max_attempts: The maximum number of attempts for jobs given as payloads.
-            priority: The priority of jobs given as payloads.
+            **options: The options of the jobs given as payloads, as for `enqueue`.
 
         Returns:
             One verdict per job, in order.
@@ -251,169 +167,147 @@ class SyncEnqueuer(SyncQueueBase):
             QueueFullError: No job fits under the backlog limits.
         """
         items = list(jobs)
-        if {*map(type, items)} == {bytes}:
-            return self._enqueue_payloads(cast("list[bytes]", items), lane, max_attempts, priority)
-        minted = {index for index, item in enumerate(items) if not isinstance(item, NewJob)}
-        ids = iter(self.mint_many(len(minted)))
-        new_jobs = [
-            item if isinstance(item, NewJob) else NewJob(next(ids), item, max_attempts, lane, priority)
-            for item in items
-        ]
-        check_sizes("payload", [job.payload for job in new_jobs], self._max_payload_bytes)
-        verdicts = self._enqueue_batches(self._plan_batches(new_jobs), len(new_jobs), lambda: new_jobs)
-        duplicates = [
-            index for index, verdict in enumerate(verdicts) if index in minted and isinstance(verdict, Duplicate)
-        ]
-        return (
-            self._retry_collisions(verdicts, {index: new_jobs[index] for index in duplicates})
-            if duplicates
-            else verdicts
-        )
-
-    def _enqueue_payloads(
-        self, payloads: list[bytes], lane: LaneName | None, max_attempts: int | None, priority: int
-    ) -> list[Enqueued | Duplicate]:
-        """Fast path for jobs that differ only in their payload."""
+        is_uniform = {*map(type, items)} == {bytes}
+        payloads = cast("list[bytes]", items if is_uniform else [getattr(item, "payload", item) for item in items])
         check_sizes("payload", payloads, self._max_payload_bytes)
-        ids = self.mint_many(len(payloads))
-        keys = self.keys_for(ids[0], lane)
-        groups: dict[QueueKeys, Sequence[int]] = {keys: range(len(ids))}
-        if lane is None:
-            groups = (self._layout()).group_jobs(ids, None)
-        batches = [
-            _Batch(
-                positions,
-                enqueue_uniform(
-                    keys, _pick(ids, positions), batch, max_attempts=max_attempts, priority=priority, lane=lane
-                ),
-            )
-            for keys, positions, batch in _split_groups(groups, payloads, len)
-        ]
-        verdicts = self._enqueue_batches(
-            batches,
-            len(ids),
-            lambda: [NewJob(*pair, max_attempts, lane, priority) for pair in zip(ids, payloads, strict=True)],
-        )
-        duplicates = [index for index, verdict in enumerate(verdicts) if type(verdict) is Duplicate]
-        if not duplicates:
-            return verdicts
-        return self._retry_collisions(
-            verdicts, {index: NewJob(ids[index], payloads[index], max_attempts, lane, priority) for index in duplicates}
-        )
+        if is_uniform:
+            ids = self.mint_many(len(items))
+            return self.send_uniform(NewJob(ids[0], payloads[0], **options), ids, payloads)
+        minted = {index for index, item in enumerate(items) if not isinstance(item, NewJob)}
+        new_ids = iter(self.mint_many(len(minted)))
+        new_jobs = [item if isinstance(item, NewJob) else NewJob(next(new_ids), item, **options) for item in items]
+        return self.send_many(new_jobs, minted=minted)
 
-    def _layout_for(self, job_id: JobId, lane: LaneName | None) -> ShardLayout:
-        """Return the layout. Reading it is part of an enqueue, so it is retried like one."""
-        if (known := self._known_layout()) is not None:
-            return known
-        executor = cast("_RetryingExecutor", self._executor)  # A client with a directory belongs to a session.
-        return executor.retry(lambda: self._layout(lambda layout: layout.for_job(job_id, lane)))
+    # Every enqueue, including those of tasks, ends in one of these three. Their callers check the payload sizes.
 
-    def _plan_batches(self, jobs: Sequence[NewJob]) -> list[_Batch]:
+    def send(self, job: NewJob, *, is_minted: bool) -> _Verdict:
+        """Enqueue a job. If its id was just minted but already exists, retry under a new one. Internal."""
+        retries = MAX_COLLISION_RETRIES if is_minted else 0
+        while True:
+            layout = self._known_layout() or self._layout_for(job.job_id, job.lane)
+            keys = layout.only or layout.for_job(job.job_id, job.lane, job.unique)
+            verdict = self._executor.run(enqueue_job(keys, job))
+            if type(verdict) is not Duplicate or verdict.job_id != job.job_id or not retries:
+                break  # A duplicate with another id is the holder of a unique key.
+            job, retries = self._replace_collided_id(job), retries - 1
+        if self.publishes_events:
+            publish_enqueued(self._executor, [(keys, verdict, job.payload, job.lane)])
+        return verdict
+
+    def send_many(self, jobs: Sequence[NewJob], *, minted: Container[int]) -> list[_Verdict]:
+        """Like `send`, with the errors of `enqueue_many`. `minted` has the positions of the new ids. Internal."""
         if not jobs:
             return []
         layout = self._layout_for(jobs[0].job_id, jobs[0].lane)
-        groups = layout.group_jobs([job.job_id for job in jobs], [job.lane for job in jobs])
-        return [
-            _Batch(positions, enqueue_many(keys, batch))
-            for keys, positions, batch in _split_groups(groups, jobs, _payload_bytes)
+        round_trips = self._plan(layout, jobs, range(len(jobs)))
+        return self._send_bulk(layout, round_trips, len(jobs), cache(lambda: list(jobs)), minted)
+
+    def send_uniform(self, template: NewJob, ids: Sequence[JobId], payloads: Sequence[bytes]) -> list[_Verdict]:
+        """Fast path of `send_many` for jobs that have new ids and the options of a batchable `template`. Internal."""
+        layout = self._layout_for(ids[0], template.lane)
+        everything = range(len(ids))
+        groups = (
+            layout.group_jobs(ids, None) if template.lane is None else {layout.for_lane(template.lane)[0]: everything}
+        )
+        parts = [
+            _Part(positions, enqueue_uniform(keys, template, _pick(ids, positions), batch))
+            for keys, positions, batch in _split_groups(groups, payloads, len)
         ]
 
-    def _enqueue_batches(
-        self, batches: Sequence[_Batch], count: int, build_jobs: Callable[[], list[NewJob]]
-    ) -> list[Enqueued | Duplicate]:
-        """Run the batch calls. `build_jobs` is only called for events, or to describe what remains."""
-        pipeline_size = max(PIPELINE_SIZE, self.declared_shards or 1)
-        results = self._run_until_failure([batch.call for batch in batches], pipeline_size=pipeline_size)
-        verdicts: list[Enqueued | Duplicate | None] = [None] * count
-        for (positions, _), result in zip(batches, results, strict=True):
-            if isinstance(result, EchoMQError) and not isinstance(result, QueueFullError):
-                continue
-            found = result.verdicts if isinstance(result, QueueFullError) else result
-            if isinstance(positions, range):
-                verdicts[positions.start : positions.stop] = found
-            else:
-                for position, verdict in zip(positions, found, strict=True):
-                    verdicts[position] = verdict
+        @cache
+        def get_jobs() -> list[NewJob]:
+            return [replace(template, job_id=ids[index], payload=payloads[index]) for index in everything]
+
+        return self._send_bulk(layout, self._pipeline(parts), len(ids), get_jobs, everything)
+
+    def _check_job(self, payload: bytes, job_id: JobId | str | None) -> JobId | None:
+        """Validate the input before any I/O, and return the job's id unless minting it needs the server."""
+        check_size("payload", payload, self._max_payload_bytes)
+        return self._node_lease().try_mint() if job_id is None else JobId.parse(job_id)
+
+    def _layout_for(self, job_id: JobId, lane: LaneName | None) -> ShardLayout:
+        if (known := self._known_layout()) is not None:
+            return known
+        assert self._directory is not None
+        return self._directory.load_for_enqueue(self.queue, lambda layout: layout.for_job(job_id, lane))
+
+    def _plan(self, layout: ShardLayout, jobs: Sequence[NewJob], positions: Sequence[int]) -> list[Sequence[_Part]]:
+        """Validate the jobs at these positions, and return their calls grouped into round trips."""
+        batchable = [index for index in positions if jobs[index].is_batchable]
+        members = [jobs[index] for index in batchable]
+        groups = layout.group_jobs([job.job_id for job in members], [job.lane for job in members])
+        batches = [
+            _Part(_pick(batchable, offsets), enqueue_many(keys, batch))
+            for keys, offsets, batch in _split_groups(groups, members, lambda job: len(job.payload))
+        ]
+        singles = [
+            _Part([index], enqueue_job(layout.for_job(job.job_id, job.lane, job.unique), job))
+            for index in sorted({*positions}.difference(batchable))
+            for job in [replace(jobs[index], job_id=JobId.parse(jobs[index].job_id))]
+        ]
+        return [*self._pipeline(batches), *split_batches(singles, lambda part: len(jobs[part.positions[0]].payload))]
+
+    def _pipeline(self, batches: Sequence[_Part]) -> list[Sequence[_Part]]:
+        size = max(PIPELINE_SIZE, self.declared_shards or 1)
+        return [batches[start : start + size] for start in range(0, len(batches), size)]
+
+    def _send_bulk(
+        self,
+        layout: ShardLayout,
+        round_trips: list[Sequence[_Part]],
+        count: int,
+        get_jobs: Callable[[], list[NewJob]],
+        minted: Container[int],
+    ) -> list[_Verdict]:
+        """Run the calls and retry collisions. The jobs themselves are only needed for duplicates, events and errors."""
+        verdicts: list[_Verdict | None] = [None] * count
+        failure = self._run_round_trips(round_trips, verdicts)
+        for _ in range(MAX_COLLISION_RETRIES):
+            collided = [
+                index
+                for index, verdict in enumerate(verdicts)
+                if type(verdict) is Duplicate and index in minted and verdict.job_id == get_jobs()[index].job_id
+            ]
+            if failure is not None or not collided:
+                break
+            jobs = get_jobs()
+            for index in collided:
+                jobs[index], verdicts[index] = self._replace_collided_id(jobs[index]), None
+            failure = self._run_round_trips(self._plan(layout, jobs, collided), verdicts)
         if self.publishes_events:
-            pairs = zip(verdicts, build_jobs(), strict=True)
-            self._publish_enqueued((verdict, job.payload, job.lane) for verdict, job in pairs if verdict)
-        if (failure := select_batch_error(results)) is None:
-            return cast("list[Enqueued | Duplicate]", verdicts)
+            events = [
+                (layout.only or layout.for_job(job.job_id, job.lane, job.unique), verdict, job.payload, job.lane)
+                for job, verdict in zip(get_jobs(), verdicts, strict=True)
+                if verdict is not None
+            ]
+            publish_enqueued(self._executor, events)
+        if failure is None:
+            return cast("list[_Verdict]", verdicts)
         if not any(verdicts) and not failure.is_outcome_unknown:
             raise failure
-        remaining = [job for job, verdict in zip(build_jobs(), verdicts, strict=True) if verdict is None]
+        remaining = [job for job, verdict in zip(get_jobs(), verdicts, strict=True) if verdict is None]
         raise PartialEnqueueError(verdicts, remaining, failure) from failure
 
-    def _retry_collisions(
-        self, verdicts: list[Enqueued | Duplicate], collisions: dict[int, NewJob]
-    ) -> list[Enqueued | Duplicate]:
-        """Enqueue the colliding jobs, keyed by index, under new ids and update their verdicts."""
-        for _ in range(MAX_COLLISION_RETRIES):
-            for index, job in collisions.items():
-                collisions[index] = replace(job, job_id=self._mint_after_collision(job.job_id))
-            indexes, batches = list(collisions), self._plan_batches(list(collisions.values()))
-            for batch, retried in zip(batches, self._run_all([batch.call for batch in batches]), strict=True):
-                for position, verdict in zip(batch.positions, retried, strict=True):
-                    verdicts[indexes[position]] = verdict
-            if self.publishes_events:
-                self._publish_enqueued((verdicts[at], job.payload, job.lane) for at, job in collisions.items())
-            collisions = {index: job for index, job in collisions.items() if isinstance(verdicts[index], Duplicate)}
-            if not collisions:
+    def _run_round_trips(
+        self, round_trips: list[Sequence[_Part]], verdicts: list[_Verdict | None]
+    ) -> EchoMQError | None:
+        """Fill in the verdicts and return any error. Only a backlog limit lets the later round trips be sent."""
+        failure = None
+        for parts in round_trips:
+            results = self._run_until_failure([part.call for part in parts], pipeline_size=len(parts))
+            for (positions, call), result in zip(parts, results, strict=True):
+                if not isinstance(result, EchoMQError):
+                    _fill(verdicts, positions, result if call.transition.more_args else [result])
+                elif isinstance(result, QueueFullError) and result.verdicts:
+                    _fill(verdicts, positions, result.verdicts)
+            failure = select_batch_error([failure, *results])
+            if failure is not None and not isinstance(failure, QueueFullError):
                 break
-        return verdicts
+        return failure
 
-    def _enqueue_one(
-        self,
-        job_id: JobId | str | None,
-        payload: bytes,
-        lane: LaneName | None,
-        build_call: Callable[[QueueKeys, JobId], Call[V]],
-        dedup_id: str | None = None,
-    ) -> V:
-        new_id = self.mint() if job_id is None else JobId.parse(job_id)
-        verdict = self._executor.run(build_call(self.keys_for(new_id, lane, dedup_id), new_id))
-        if job_id is None:
-            verdict = self._retry_collision(new_id, lane, build_call, verdict, dedup_id)
-        if self.publishes_events:
-            self._publish_enqueued([(verdict, payload, lane)], dedup_id)
-        return verdict
-
-    def _publish_enqueued(
-        self,
-        jobs: Iterable[tuple[Enqueued | Scheduled | Duplicate, bytes, LaneName | None]],
-        dedup_id: str | None = None,
-    ) -> None:
-        try:
-            layout = self._layout()  # The enqueue has loaded it, so this rarely needs the server.
-        except EchoMQError:
-            return
-        publish_enqueued(
-            self._executor,
-            (
-                (layout.only or layout.for_job(verdict.job_id, lane, dedup_id), verdict, payload, lane)
-                for verdict, payload, lane in jobs
-            ),
-        )
-
-    def _retry_collision(
-        self,
-        job_id: JobId,
-        lane: LaneName | None,
-        build_call: Callable[[QueueKeys, JobId], Call[V]],
-        verdict: V,
-        dedup_id: str | None = None,
-    ) -> V:
-        """Retry under new ids for as long as the newly minted id already exists."""
-        for _ in range(MAX_COLLISION_RETRIES):
-            if not isinstance(verdict, Duplicate) or verdict.job_id != job_id:  # Another id is a unique key's holder.
-                break
-            job_id = self._mint_after_collision(job_id)
-            verdict = self._executor.run(build_call(self.keys_for(job_id, lane, dedup_id), job_id))
-        return verdict
-
-    def _mint_after_collision(self, job_id: JobId) -> JobId:
-        self._node_lease().report_collision(job_id)
-        return self.mint()
+    def _replace_collided_id(self, job: NewJob) -> NewJob:
+        self._node_lease().report_collision(job.job_id)
+        return replace(job, job_id=self.mint())
 
     def _mint_with_lease(self, mint: Callable[[NodeIdLease], T]) -> T:
         lease = self._node_lease()
@@ -444,14 +338,6 @@ class SyncEnqueuer(SyncQueueBase):
             raise
 
 
-def _enqueue_call(
-    keys: QueueKeys, job_id: JobId, payload: bytes, lane: LaneName | None, max_attempts: int | None, priority: int
-) -> Call[Enqueued | Duplicate]:
-    if lane is None:
-        return enqueue(keys, job_id, payload, max_attempts=max_attempts, priority=priority)
-    return genqueue(keys, job_id, payload, lane=lane, max_attempts=max_attempts, priority=priority)
-
-
 def _split_groups(
     groups: Mapping[QueueKeys, Sequence[int]], items: Sequence[T], size_of: Callable[[T], int]
 ) -> Iterator[tuple[QueueKeys, Sequence[int], Sequence[T]]]:
@@ -469,5 +355,9 @@ def _pick(items: Sequence[T], positions: Sequence[int]) -> Sequence[T]:
     return [items[position] for position in positions]
 
 
-def _payload_bytes(job: NewJob) -> int:
-    return len(job.payload)
+def _fill(items: list[T], positions: Sequence[int], values: Sequence[T]) -> None:
+    if isinstance(positions, range):
+        items[positions.start : positions.stop] = values
+    else:
+        for position, value in zip(positions, values, strict=True):
+            items[position] = value

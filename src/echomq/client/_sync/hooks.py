@@ -5,12 +5,11 @@ from collections.abc import Callable, Sequence
 from contextvars import copy_context
 from typing import Any, TypeVar
 
-from msgspec.structs import force_setattr, replace
-
 from echomq.client._sync.jobs import SyncJobs
-from echomq.client._sync.producer import SyncProducer
+from echomq.client._sync.producer import SyncProducer, shard_of
 from echomq.protocol.sizes import check_sizes
 from echomq.tasks import HandleBackend, JobHandle, Message, ResolvedOptions, TaskDefinition
+from echomq.tasks.handle import DeferredHandle
 from echomq.tasks.middleware import Deferral, MiddlewareStack
 
 __all__ = ["SyncHookedProducer"]
@@ -91,18 +90,14 @@ class SyncHookedProducer:
         jobs = self._get_jobs(messages[0].definition.queue)
         minted = iter(jobs.mint_many(sum(message.options.job_id is None for message in messages)))
         ids = [message.options.job_id or next(minted) for message in messages]
-        handles: list[JobHandle[R]] = []
+        handles: list[DeferredHandle[R]] = []
         for message, job_id in zip(messages, ids, strict=True):
-            client = self._get_jobs(message.definition.queue)
-            key = message.unique_key()
-            # This also checks the shard count.
-            keys = client.keys_for(job_id, message.options.lane, None if key is None else key.dedup_id)
-            shard = None if client.declared_shards == 1 else keys.shard
-            handles.append(JobHandle(job_id, message.definition, backend=self._backend, shard=shard))
-        with_ids = [
-            replace(message, options=replace(message.options, job_id=job_id))
-            for message, job_id in zip(messages, ids, strict=True)
-        ]
+            client, job = self._get_jobs(message.definition.queue), message.to_job(job_id, b"")
+            client.keys_for(job_id, job.lane, job.unique)  # Checks the shard count.
+            expected = JobHandle[R](
+                job_id, message.definition, backend=self._backend, shard=shard_of(client, job, job_id)
+            )
+            handles.append(DeferredHandle.expecting(expected))
         is_first_try, is_sent = True, False
 
         def send() -> None:
@@ -111,18 +106,15 @@ class SyncHookedProducer:
                 return
             # After a failed try, an existing id is probably our own job.
             may_collide, is_first_try = is_first_try, False
-            sent = self._send_deferred(with_ids)
+            with_ids = [
+                message.with_options(job_id=job_id, is_id_minted=may_collide and message.options.job_id is None)
+                for message, job_id in zip(messages, ids, strict=True)
+            ]
+            for handle, sent in zip(handles, self._send_deferred(with_ids), strict=True):
+                if sent.job_id != handle.job_id:
+                    handle.resolve(sent)
             is_sent = True
-            collisions = []
-            for message, handle, actual in zip(messages, handles, sent, strict=True):
-                if actual.job_id != handle.job_id:  # A duplicate of a unique job, which is only known now.
-                    force_setattr(handle, "job_id", actual.job_id)
-                    force_setattr(handle, "is_new", actual.is_new)
-                elif not actual.is_new and message.options.job_id is None:
-                    collisions.append(message)
-            if collisions and may_collide:  # Another process minted the same id. A stale handle beats a lost job.
-                self._send_deferred(collisions)
 
         context = copy_context()  # By the time of the send, the caller may have left its span or request.
         self._apply_deferral(deferral, lambda: context.copy().run(send))
-        return handles
+        return [*handles]

@@ -75,6 +75,10 @@ class SyncShardDirectory:
         self.checked()[queue] = layout
         return layout
 
+    def load_for_enqueue(self, queue: str, select: Callable[[ShardLayout], QueueKeys]) -> ShardLayout:
+        """Like `load`, but retried as a part of an enqueue."""
+        return self._executor.retry(lambda: self.load(queue, select))
+
     def load_stored(self, queue: str) -> ShardLayout:
         """Return a queue's layout on the server, whatever the application declares."""
         return self.checked().get(queue) or self._load(queue, None, None)

@@ -1,23 +1,30 @@
 """Transitions that create jobs, including unique jobs and flows.
 
 Enqueuing an existing id changes nothing and returns `Duplicate`. Once a job has completed, its id can be enqueued
-again. `max_attempts` sets the job's own attempt limit; None leaves it to the worker. `priority`, from
--100 to 100, orders the job within its lane or the flat set: higher runs first.
-At a backlog limit, decoding the reply raises `QueueFullError`.
+again. At a backlog limit, decoding the reply raises `QueueFullError`.
 """
 
 from collections.abc import Sequence
 from functools import partial
 from itertools import compress
-from typing import Final, TypeVar, cast
+from typing import Final, TypeVar, Unpack, cast
 
 from msgspec.structs import replace
 
 from echomq._utils.validation import check_number
-from echomq.errors import EchoMQError, QueueFullError
+from echomq.errors import EchoMQError, InvalidOptionError, QueueFullError
 from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
 from echomq.protocol.decoding import decode_job_id
-from echomq.protocol.enqueue.records import Children, Duplicate, Enqueued, FlowNode, NewJob, Scheduled, UniqueKey
+from echomq.protocol.enqueue.records import (
+    Children,
+    Duplicate,
+    Enqueued,
+    FlowNode,
+    JobOptions,
+    NewJob,
+    Scheduled,
+    UniqueKey,
+)
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane
 from echomq.protocol.records import Gone
@@ -47,6 +54,7 @@ __all__ = [
     "enqueue_error",
     "enqueue_flow",
     "enqueue_in",
+    "enqueue_job",
     "enqueue_many",
     "enqueue_uniform",
     "enqueue_unique",
@@ -59,6 +67,9 @@ __all__ = [
 ]
 
 T = TypeVar("T")
+
+MAX_HOLD_MS: Final = 10**12
+"""The longest period or debounce delay, about 31 years."""
 
 
 def enqueue_error(transition: Transition, queue: str, subject: object, reply: Reply) -> EchoMQError:
@@ -81,32 +92,45 @@ ENQUEUE = Transition(
     stores="jobs",
 )
 
+GENQUEUE = Transition(
+    name="genqueue",
+    keys=("job", "lane", "ring", "paused", "glimit", "gactive", "wake", "lanes"),
+    args=("id", "payload", "group", "max_attempts", "priority"),
+    optional_args=2,
+    optional_keys=1,
+    idempotent=True,
+    stores="jobs",
+)
 
-def enqueue(
-    keys: QueueKeys, job_id: JobId, payload: bytes, *, max_attempts: int | None = None, priority: int = 0
-) -> Call[Enqueued | Duplicate]:
-    """Add a job to the flat set and wake a worker. Safe to retry until the job completes."""
-    args: tuple[Arg, ...] = (job_id, check_bytes("payload", payload))
-    if priority:
-        args = (*args, _encode_max_attempts(max_attempts), check_priority(priority))
-    elif max_attempts is not None:
-        args = (*args, check_max_attempts(max_attempts))
-    return Call(
-        ENQUEUE, (keys.job(job_id), keys.pending, keys.wake), args, partial(_decode_enqueue, keys.queue, job_id), job_id
-    )
+SCHEDULE = Transition(
+    name="schedule",
+    keys=("job", "schedule", "wake"),
+    args=("id", "payload", "mode", "value", "max_attempts", "group", "priority"),
+    optional_args=3,
+    optional_keys=1,
+    idempotent=True,
+    stores="jobs",
+)
 
-
-def _encode_max_attempts(max_attempts: int | None) -> Arg:
-    return b"" if max_attempts is None else check_max_attempts(max_attempts)
-
-
-def _decode_enqueue(queue: str, job_id: JobId, reply: Reply) -> Enqueued | Duplicate:
-    if reply == 1:
-        return Enqueued(job_id)
-    if reply == 0:
-        return Duplicate(job_id)
-    raise enqueue_error(ENQUEUE, queue, job_id, reply)
-
+ENQUEUE_UNIQUE = Transition(
+    name="enqueue_unique",
+    keys=("job", "dedup", "unique", "schedule", "base"),
+    args=(
+        "id",
+        "payload",
+        "max_attempts",
+        "group",
+        "mode",
+        "value",
+        "did",
+        "rule",
+        "period_ms",
+        "max_delay_ms",
+        "priority",
+    ),
+    idempotent=True,
+    stores="jobs",
+)
 
 ENQUEUE_MANY = Transition(
     name="enqueue_many",
@@ -117,58 +141,161 @@ ENQUEUE_MANY = Transition(
     stores="jobs",
 )
 
+ENQUEUE_FLOW = Transition(
+    name="enqueue_flow",
+    keys=("pending", "base"),
+    args=(),
+    more_args=("id", "payload", "max_attempts", "group", "children", "parent", "parent_queue", "policy"),
+    idempotent=True,
+    stores="jobs",
+)
+
+
+def enqueue_job(keys: QueueKeys, job: NewJob) -> Call[Enqueued | Scheduled | Duplicate]:
+    """Add a job with the transition that its options call for. Safe to retry until the job completes.
+
+    For a unique job, `Duplicate` names the holder of the key, or the job itself if its id exists.
+    """
+    job_id, payload, max_attempts, group, priority = _encode_job(job)
+    is_ready = job.delay_ms is None and job.at_ms is None
+    due = (b"", b"") if is_ready else check_due(delay_ms=job.delay_ms, at_ms=job.at_ms)
+    row = keys.job(job.job_id)
+    call_keys: tuple[bytes, ...]
+    if (key := job.unique) is not None:
+        transition = ENQUEUE_UNIQUE
+        call_keys = (row, keys.dedup(key.dedup_id), keys.unique, keys.schedule, keys.base)
+        args = (job_id, payload, max_attempts, group, *due, *_encode_unique(key), priority or 0)
+    elif not is_ready:
+        transition, call_keys = SCHEDULE, (row, keys.schedule, keys.wake)
+        args = (job_id, payload, *due, max_attempts, group, priority)
+    elif job.lane is not None:
+        transition, lane = GENQUEUE, keys.lane(job.lane)
+        call_keys = (row, lane, keys.ring, keys.paused, keys.group_limit, keys.group_active, keys.wake, keys.lanes)
+        args = (job_id, payload, group, max_attempts, priority)
+    else:
+        transition, call_keys = ENQUEUE, (row, keys.pending, keys.wake)
+        args = (job_id, payload, max_attempts, priority)
+    count, required = len(args), len(args) - transition.optional_args
+    while count > required and args[count - 1] == b"":
+        count -= 1
+    decode = partial(_decode_enqueue, transition, keys.queue, job.job_id, Enqueued if is_ready else Scheduled)
+    return Call(transition, call_keys, args[:count], decode, job.job_id)
+
+
+def _encode_job(job: NewJob) -> tuple[Arg, ...]:
+    """Validate a job and return the arguments that all transitions share, in the order of `ENQUEUE_MANY`."""
+    return (
+        job.job_id,
+        check_bytes("payload", job.payload),
+        b"" if job.max_attempts is None else check_max_attempts(job.max_attempts),
+        b"" if job.lane is None else check_lane(job.lane),
+        check_priority(job.priority) if job.priority else b"",
+    )
+
+
+def _encode_unique(key: UniqueKey) -> tuple[Arg, ...]:
+    return (
+        key.dedup_id.encode(),
+        key.rule.encode(),
+        check_number("period_ms", key.period_ms, maximum=MAX_HOLD_MS),
+        b"" if key.max_delay_ms is None else check_number("max_delay_ms", key.max_delay_ms, maximum=MAX_HOLD_MS),
+    )
+
+
+def _decode_enqueue(
+    transition: Transition, queue: str, job_id: JobId, created: type[Enqueued | Scheduled], reply: Reply
+) -> Enqueued | Scheduled | Duplicate:
+    if reply == 1:
+        return created(job_id)
+    if reply == 0:
+        return Duplicate(job_id)
+    if transition is ENQUEUE_UNIQUE and isinstance(reply, bytes):
+        return Duplicate(decode_job_id(reply))
+    raise enqueue_error(transition, queue, job_id, reply)
+
+
+# The handles of the individual transitions, which narrow the verdict.
+
+
+def enqueue(
+    keys: QueueKeys, job_id: JobId, payload: bytes, **options: Unpack[JobOptions]
+) -> Call[Enqueued | Duplicate]:
+    """Add a job that is ready to run, and wake a worker. Safe to retry until the job completes."""
+    return cast("Call[Enqueued | Duplicate]", enqueue_job(keys, NewJob(job_id, payload, **options)))
+
+
+def genqueue(
+    keys: QueueKeys, job_id: JobId, payload: bytes, **options: Unpack[JobOptions]
+) -> Call[Enqueued | Duplicate]:
+    """Like `enqueue`, but require a lane. A worker is woken if it is serviceable. Safe to retry until it completes."""
+    check_lane(cast("LaneName", options.get("lane")))
+    return enqueue(keys, job_id, payload, **options)
+
+
+def enqueue_at(
+    keys: QueueKeys, job_id: JobId, payload: bytes, *, at_ms: int, **options: Unpack[JobOptions]
+) -> Call[Scheduled | Duplicate]:
+    """Add a job that becomes ready at the Unix time `at_ms`. Safe to retry until the job completes."""
+    check_due(delay_ms=None, at_ms=at_ms)
+    return cast("Call[Scheduled | Duplicate]", enqueue_job(keys, NewJob(job_id, payload, at_ms=at_ms, **options)))
+
+
+def enqueue_in(
+    keys: QueueKeys, job_id: JobId, payload: bytes, *, delay_ms: int, **options: Unpack[JobOptions]
+) -> Call[Scheduled | Duplicate]:
+    """Add a job that becomes ready after `delay_ms`. Safe to retry until the job completes."""
+    check_due(delay_ms=delay_ms, at_ms=None)
+    return cast("Call[Scheduled | Duplicate]", enqueue_job(keys, NewJob(job_id, payload, delay_ms=delay_ms, **options)))
+
+
+def enqueue_unique(
+    keys: QueueKeys,
+    job_id: JobId,
+    payload: bytes,
+    key: UniqueKey,
+    *,
+    delay_ms: int | None = None,
+    at_ms: int | None = None,
+    **options: Unpack[JobOptions],
+) -> Call[Enqueued | Scheduled | Duplicate]:
+    """Add a job, ready or with a due time, unless another job holds `key`. Safe to retry until the job completes."""
+    return enqueue_job(keys, NewJob(job_id, payload, delay_ms=delay_ms, at_ms=at_ms, unique=key, **options))
+
 
 def enqueue_many(keys: QueueKeys, jobs: Sequence[NewJob]) -> Call[tuple[Enqueued | Duplicate, ...]]:
-    """Add several jobs atomically and return one verdict per job, in order.
+    """Add several batchable jobs atomically and return one verdict per job, in order.
 
     An id that appears twice is a `Duplicate` the second time. An invalid id or corrupt key rejects the whole batch.
     A backlog limit only rejects the jobs that do not fit, and the `QueueFullError` has the `verdicts` of the others.
     Safe to retry until one of the jobs completes.
     """
     check_batch("jobs", jobs)
-    ids = tuple([JobId.parse(new_job.job_id) for new_job in jobs])
     args: list[Arg] = []
-    for job_id, new_job in zip(ids, jobs, strict=True):
-        attempt_limit = b"" if new_job.max_attempts is None else check_max_attempts(new_job.max_attempts)
-        group = b"" if new_job.lane is None else check_lane(new_job.lane)
-        priority = check_priority(new_job.priority) if new_job.priority else b""
-        args += (job_id, check_bytes("payload", new_job.payload), attempt_limit, group, priority)
-    return Call(
-        ENQUEUE_MANY, (keys.pending, keys.base), args, partial(decode_enqueue_many, keys.queue, ids), keys.queue
-    )
+    for job in jobs:
+        if not job.is_batchable:
+            raise InvalidOptionError("jobs", job, "neither scheduled nor unique")
+        args += _encode_job(job)
+    return _batch_call(keys, [JobId.parse(job.job_id) for job in jobs], args)
 
 
 def enqueue_uniform(
-    keys: QueueKeys,
-    job_ids: Sequence[JobId],
-    payloads: Sequence[bytes],
-    *,
-    max_attempts: int | None,
-    lane: LaneName | None,
-    priority: int = 0,
+    keys: QueueKeys, template: NewJob, job_ids: Sequence[JobId], payloads: Sequence[bytes]
 ) -> Call[tuple[Enqueued | Duplicate, ...]]:
-    """Faster `enqueue_many` for jobs that differ only in their payload. Safe to retry until one completes."""
+    """Faster `enqueue_many` for jobs that have the options of `template`. Safe to retry until one completes."""
     check_batch("jobs", job_ids)
     if {*map(type, payloads)} != {bytes}:
         for payload in payloads:
             check_bytes("payload", payload)
-    step = len(ENQUEUE_MANY.more_args)
-    args = [b""] * (step * len(job_ids))
-    args[0::step] = job_ids
-    args[1::step] = payloads
-    if max_attempts is not None:
-        args[2::step] = [b"%d" % check_max_attempts(max_attempts)] * len(job_ids)
-    if lane is not None:
-        args[3::step] = [check_lane(lane)] * len(job_ids)
-    if priority:
-        args[4::step] = [b"%d" % check_priority(priority)] * len(job_ids)
-    return Call(
-        ENQUEUE_MANY,
-        (keys.pending, keys.base),
-        args,
-        partial(decode_enqueue_many, keys.queue, tuple(job_ids)),
-        keys.queue,
-    )
+    row: list[Arg] = [b"%d" % arg if isinstance(arg, int) else arg for arg in enqueue_many(keys, [template]).args]
+    args = row * len(job_ids)
+    args[1 :: len(row)] = payloads
+    return _batch_call(keys, job_ids, args)
+
+
+def _batch_call(keys: QueueKeys, job_ids: Sequence[JobId], args: list[Arg]) -> Call[tuple[Enqueued | Duplicate, ...]]:
+    args[:: len(ENQUEUE_MANY.more_args)] = job_ids
+    decode = partial(decode_enqueue_many, keys.queue, tuple(job_ids))
+    return Call(ENQUEUE_MANY, (keys.pending, keys.base), args, decode, keys.queue)
 
 
 def decode_enqueue_many(
@@ -195,166 +322,6 @@ def decode_enqueue_many(
             raise error
     raise reply_error(transition, queue, reply)
 
-
-GENQUEUE = Transition(
-    name="genqueue",
-    keys=("job", "lane", "ring", "paused", "glimit", "gactive", "wake", "lanes"),
-    args=("id", "payload", "group", "max_attempts", "priority"),
-    optional_args=2,
-    optional_keys=1,
-    idempotent=True,
-    stores="jobs",
-)
-
-
-def genqueue(
-    keys: QueueKeys,
-    job_id: JobId,
-    payload: bytes,
-    *,
-    lane: LaneName,
-    max_attempts: int | None = None,
-    priority: int = 0,
-) -> Call[Enqueued | Duplicate]:
-    """Add a job to a lane, and wake a worker if the lane is serviceable. Safe to retry until the job completes."""
-    args: tuple[Arg, ...] = (job_id, check_bytes("payload", payload), check_lane(lane))
-    if priority:
-        args = (*args, _encode_max_attempts(max_attempts), check_priority(priority))
-    elif max_attempts is not None:
-        args = (*args, check_max_attempts(max_attempts))
-    return Call(
-        GENQUEUE,
-        (
-            keys.job(job_id),
-            keys.lane(lane),
-            keys.ring,
-            keys.paused,
-            keys.group_limit,
-            keys.group_active,
-            keys.wake,
-            keys.lanes,
-        ),
-        args,
-        partial(_decode_genqueue, keys.queue, job_id),
-        job_id,
-    )
-
-
-def _decode_genqueue(queue: str, job_id: JobId, reply: Reply) -> Enqueued | Duplicate:
-    match reply:
-        case int(1):
-            return Enqueued(job_id)
-        case int(0):
-            return Duplicate(job_id)
-        case _:
-            raise enqueue_error(GENQUEUE, queue, job_id, reply)
-
-
-SCHEDULE = Transition(
-    name="schedule",
-    keys=("job", "schedule", "wake"),
-    args=("id", "payload", "mode", "value", "max_attempts", "group", "priority"),
-    optional_args=3,
-    optional_keys=1,
-    idempotent=True,
-    stores="jobs",
-)
-
-
-def enqueue_at(
-    keys: QueueKeys,
-    job_id: JobId,
-    payload: bytes,
-    *,
-    at_ms: int,
-    lane: LaneName | None = None,
-    max_attempts: int | None = None,
-    priority: int = 0,
-) -> Call[Scheduled | Duplicate]:
-    """Add a job that becomes ready at the Unix time `at_ms`. Safe to retry until the job completes."""
-    return _schedule(keys, job_id, payload, check_due(delay_ms=None, at_ms=at_ms), lane, max_attempts, priority)
-
-
-def enqueue_in(
-    keys: QueueKeys,
-    job_id: JobId,
-    payload: bytes,
-    *,
-    delay_ms: int,
-    lane: LaneName | None = None,
-    max_attempts: int | None = None,
-    priority: int = 0,
-) -> Call[Scheduled | Duplicate]:
-    """Add a job that becomes ready after `delay_ms`. Safe to retry until the job completes."""
-    return _schedule(keys, job_id, payload, check_due(delay_ms=delay_ms, at_ms=None), lane, max_attempts, priority)
-
-
-def _schedule(
-    keys: QueueKeys,
-    job_id: JobId,
-    payload: bytes,
-    due: tuple[bytes, int],
-    lane: LaneName | None,
-    max_attempts: int | None,
-    priority: int,
-) -> Call[Scheduled | Duplicate]:
-    args: tuple[Arg, ...] = (job_id, check_bytes("payload", payload), *due)
-    attempt_limit = _encode_max_attempts(max_attempts)
-    if priority:
-        args = (*args, attempt_limit, b"" if lane is None else check_lane(lane), check_priority(priority))
-    elif lane is not None:
-        args = (*args, attempt_limit, check_lane(lane))
-    elif max_attempts is not None:
-        args = (*args, attempt_limit)
-    return Call(
-        SCHEDULE,
-        (keys.job(job_id), keys.schedule, keys.wake),
-        args,
-        partial(_decode_schedule, keys.queue, job_id),
-        job_id,
-    )
-
-
-def _decode_schedule(queue: str, job_id: JobId, reply: Reply) -> Scheduled | Duplicate:
-    match reply:
-        case int(1):
-            return Scheduled(job_id)
-        case int(0):
-            return Duplicate(job_id)
-        case _:
-            raise enqueue_error(SCHEDULE, queue, job_id, reply)
-
-
-# Its handle is in flows.py.
-ENQUEUE_FLOW = Transition(
-    name="enqueue_flow",
-    keys=("pending", "base"),
-    args=(),
-    more_args=("id", "payload", "max_attempts", "group", "children", "parent", "parent_queue", "policy"),
-    idempotent=True,
-    stores="jobs",
-)
-
-# Its handle is in unique.py.
-ENQUEUE_UNIQUE = Transition(
-    name="enqueue_unique",
-    keys=("job", "dedup", "unique", "schedule", "base"),
-    args=(
-        "id",
-        "payload",
-        "max_attempts",
-        "group",
-        "mode",
-        "value",
-        "did",
-        "rule",
-        "period_ms",
-        "max_delay_ms",
-        "priority",
-    ),
-    idempotent=True,
-    stores="jobs",
-)
 
 # The functions below accept the calls of any transition that stores jobs.
 
@@ -383,60 +350,6 @@ def verdict_for(call: Call[T], is_new: Sequence[bool]) -> T:
     """Return the verdict of a call, given which of its jobs are new."""
     statuses = [int(flag) for flag in is_new]
     return call.decode(statuses if call.transition.more_args else statuses[0])
-
-
-MAX_HOLD_MS: Final = 10**12
-"""The longest period or debounce delay, about 31 years."""
-
-
-def enqueue_unique(
-    keys: QueueKeys,
-    job_id: JobId,
-    payload: bytes,
-    key: UniqueKey,
-    *,
-    lane: LaneName | None = None,
-    delay_ms: int | None = None,
-    at_ms: int | None = None,
-    max_attempts: int | None = None,
-    priority: int = 0,
-) -> Call[Enqueued | Scheduled | Duplicate]:
-    """Add a job, ready or with a due time, unless another job holds `key`. Safe to retry until the job completes.
-
-    `Duplicate` names the holder, or `job_id` if that id exists.
-    """
-    is_ready = delay_ms is None and at_ms is None
-    due: tuple[Arg, Arg] = (b"", b"") if is_ready else check_due(delay_ms=delay_ms, at_ms=at_ms)
-    return Call(
-        ENQUEUE_UNIQUE,
-        (keys.job(job_id), keys.dedup(key.dedup_id), keys.unique, keys.schedule, keys.base),
-        (
-            job_id,
-            check_bytes("payload", payload),
-            b"" if max_attempts is None else check_max_attempts(max_attempts),
-            b"" if lane is None else check_lane(lane),
-            *due,
-            key.dedup_id.encode(),
-            key.rule.encode(),
-            check_number("period_ms", key.period_ms, maximum=MAX_HOLD_MS),
-            b"" if key.max_delay_ms is None else check_number("max_delay_ms", key.max_delay_ms, maximum=MAX_HOLD_MS),
-            check_priority(priority),
-        ),
-        partial(_decode_enqueue_unique, keys.queue, job_id, Enqueued if is_ready else Scheduled),
-        job_id,
-    )
-
-
-def _decode_enqueue_unique(
-    queue: str, job_id: JobId, created: type[Enqueued | Scheduled], reply: Reply
-) -> Enqueued | Scheduled | Duplicate:
-    if reply == 1:
-        return created(job_id)
-    if reply == 0:
-        return Duplicate(job_id)
-    if isinstance(reply, bytes):
-        return Duplicate(decode_job_id(reply))
-    raise enqueue_error(ENQUEUE_UNIQUE, queue, job_id, reply)
 
 
 SWEEP_UNIQUE = Transition(name="sweep_unique", keys=("unique", "base"), args=("recheck_ms", "limit"), idempotent=True)

@@ -2,23 +2,25 @@
 
 from collections.abc import Sequence
 from enum import StrEnum
+from typing import TypedDict
 
 from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName
 
-__all__ = ["Children", "Duplicate", "Enqueued", "FlowJob", "FlowNode", "NewJob", "Scheduled", "UniqueKey", "UniqueRule"]
-
-
-class NewJob(Struct, frozen=True, gc=False):
-    """An item of `enqueue_many`. Without `max_attempts`, the worker's limit applies."""
-
-    job_id: JobId
-    payload: bytes
-    max_attempts: int | None = None
-    lane: LaneName | None = None
-    priority: int = 0
+__all__ = [
+    "Children",
+    "Duplicate",
+    "Enqueued",
+    "FlowJob",
+    "FlowNode",
+    "JobOptions",
+    "NewJob",
+    "Scheduled",
+    "UniqueKey",
+    "UniqueRule",
+]
 
 
 class UniqueRule(StrEnum):
@@ -44,6 +46,43 @@ class UniqueKey(Struct, frozen=True, gc=False):
     rule: UniqueRule = UniqueRule.FINISHED
     period_ms: int = 0
     max_delay_ms: int | None = None
+
+
+class JobOptions(TypedDict, total=False):
+    """The options that every way of enqueueing accepts. `NewJob` documents them."""
+
+    max_attempts: int | None
+    lane: LaneName | None
+    priority: int
+
+
+class NewJob(Struct, frozen=True, gc=False):
+    """A job to enqueue, with everything that the server needs to know about it.
+
+    Attributes:
+        job_id: The id of the job.
+        payload: The job's data.
+        max_attempts: Overrides the worker's maximum number of attempts.
+        lane: The lane to put the job in. Jobs without a lane share one turn in the rotation.
+        priority: From -100 to 100. Higher runs first among the jobs of the same lane, or those without a lane.
+        delay_ms: Schedule the job this long from now on the server clock.
+        at_ms: Schedule the job for this Unix time instead. A past time is due immediately.
+        unique: Drop the job if another one holds this key.
+    """
+
+    job_id: JobId
+    payload: bytes
+    max_attempts: int | None = None
+    lane: LaneName | None = None
+    priority: int = 0
+    delay_ms: int | None = None
+    at_ms: int | None = None
+    unique: UniqueKey | None = None
+
+    @property
+    def is_batchable(self) -> bool:
+        """Whether the job can share an `enqueue_many` call, because it is neither scheduled nor unique."""
+        return self.delay_ms is None and self.at_ms is None and self.unique is None
 
 
 class Enqueued(Struct, frozen=True, gc=False):
