@@ -77,6 +77,7 @@ EXTENSION_KEYS = [
     ("bulk:lock", "string", "The id of the running bulk operation, or `stop`; has a TTL"),
     ("backlog", "hash", "[Backlog limits](backlog.md) of the queue, and its count"),
     ("gbacklog", "hash", "Backlog limit per lane"),
+    ("lua_only", "hash", "Features in use that make [module commands](connections.md#module-commands) decline"),
     ("barrier", "string", "Written so that a following `WAIT` covers the writes of other connections; has a TTL"),
     ("cancels", "channel", "Cancellation requests"),
     ("done:<listener>", "channel", "Result notifications"),

@@ -162,7 +162,7 @@ static int set_command_info(RedisModuleCtx *ctx, const struct emq_spec *spec) {
                                               .token = "BLOCK",
                                               .flags = REDISMODULE_CMD_ARG_OPTIONAL};
     }
-    /* Accept any arity here, so that emq_validate_call can return the same error as the Lua script. */
+    /* Accept any arity here, so that emq_validate_call can decline arguments that only the Lua script knows. */
     RedisModuleCommandInfo info = {.version = &version,
                                    .summary = spec->summary,
                                    .complexity = "O(log N) per job, where N is the size of the sets involved",

@@ -38,7 +38,14 @@ __all__ = ["ALLOCATION_FAILED", "Fuzzer", "main"]
 _ROOT = Path(__file__).parents[2]
 _CALLS_PER_CASE = 12
 # Errors for input that the Lua scripts accept.
-_MODULE_ONLY_ERRORS = ("must be an integer", "longer than 64 KiB", "must start with", "same queue", "base must be")
+_MODULE_ONLY_ERRORS = (
+    "must be an integer",
+    "longer than 64 KiB",
+    "must start with",
+    "same queue",
+    "base must be",
+    "EMQDECLINE the queue has",
+)
 ALLOCATION_FAILED = "memory allocation failed"
 _FAIL_ALLOC_ONE_IN = 60
 

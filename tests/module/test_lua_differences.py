@@ -68,7 +68,7 @@ def test_optional_keys_are_required(body: ModuleBody, call: Call[object]) -> Non
 
     # The first argument is then taken for a key, which leaves too few arguments.
     text = assert_rejected(body, name, *rest[:required_keys], *call.args[:1])
-    assert text.startswith(f"ERR {call.transition.name} takes the keys ")
+    assert text.startswith(f"EMQDECLINE {call.transition.name} takes the keys ")
 
 
 def test_take_usage_mentions_block(body: ModuleBody) -> None:

@@ -3,13 +3,13 @@
 from dataclasses import replace
 from typing import cast
 
-from echomq.protocol.call import Call, Reply
+from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.catalog import TRANSITIONS
 from tests.support.connection import RawConnection
 from tests.support.lua_body import LuaBody
 from tests.support.state import State
 
-__all__ = ["ModuleBody", "documented_usage", "native_commands", "runs_natively"]
+__all__ = ["ModuleBody", "documented_usage", "is_declined", "native_commands", "runs_natively"]
 
 _CLAIMED_AT = b"claimed_at"
 
@@ -50,6 +50,11 @@ def runs_natively(commands: frozenset[str], call: Call[object]) -> bool:
     return call.transition.name in commands and len(call.keys) == len(call.transition.keys)
 
 
+def is_declined(reply: Reply) -> bool:
+    """Return whether the module has left a call to the script."""
+    return isinstance(reply, ErrorReply) and reply.code == "EMQDECLINE"
+
+
 class ModuleBody(LuaBody):
     """The `Body` for the C module. Hides `claimed_at`, a row field that only the module writes."""
 
@@ -64,7 +69,8 @@ class ModuleBody(LuaBody):
             self._next_millisecond()
             reply = self.connection.execute(f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args)
             self._last_ms = self.connection.now_ms()
-            return reply
+            if not is_declined(reply):
+                return reply
         reply = super().reply(call)
         return _without_claimed_at(cast("list[Reply]", reply)) if call.transition.name == "get_job" else reply
 

@@ -10,6 +10,7 @@
 #include "access/cluster.h"
 #include "core/context.h"
 #include "core/reply.h"
+#include "core/string_cache.h"
 
 /* Names and ids are copied into every key derived from them, so their size is limited. */
 #define MAX_NAME_BYTES (64 * 1024)
@@ -35,11 +36,12 @@ static bool has_valid_arity(const struct emq_cmd *cmd) {
                               : (args - spec->min_args) % (spec->args_per_job > 0 ? spec->args_per_job : 1) == 0;
 }
 
-static void reply_arity_error(struct emq_cmd *cmd) {
+/* The script may have gained an argument. If not, it reports the error. */
+static void decline_arguments(struct emq_cmd *cmd) {
     char text[320];
     const struct emq_spec *spec = cmd->spec;
-    snprintf(text, sizeof text, "ERR %s takes the keys %s and the arguments %s%s", spec->name, spec->keys_usage,
-             spec->args, spec->blocks ? " [BLOCK block_ms]" : "");
+    snprintf(text, sizeof text, "EMQDECLINE %s takes the keys %s and the arguments %s%s", spec->name,
+             spec->keys_usage, spec->args, spec->blocks ? " [BLOCK block_ms]" : "");
     emq_reply_error_text(cmd, text);
 }
 
@@ -133,14 +135,25 @@ int emq_find_base(const struct emq_spec *spec) {
     return -1;
 }
 
+bool emq_decline_if_exists(struct emq_cmd *cmd, enum emq_key_id key_id, const char *suffix) {
+    RedisModuleString *name = emq_queue_key_name(cmd, key_id, suffix);
+    if (emq_reply_if_out_of_memory(cmd)) return true;
+    if (!RedisModule_KeyExists(cmd->ctx, name)) return false;
+    char text[96];
+    snprintf(text, sizeof text, "EMQDECLINE the queue has the key %s, which requires the script", suffix);
+    emq_reply_error_text(cmd, text);
+    return true;
+}
+
 bool emq_validate_call(struct emq_cmd *cmd) {
     if (!has_valid_arity(cmd)) {
-        reply_arity_error(cmd);
+        decline_arguments(cmd);
     } else if (!has_valid_lengths(cmd)) {
         emq_reply_error_text(cmd, "ERR keys, ids and numbers must not be longer than 64 KiB");
     } else {
         return check_single_queue(cmd) && (cmd->spec->declares_all_keys || emq_check_queue_access(cmd)) &&
-               (!emq_in_cluster || emq_check_slot_stable(cmd));
+               (!emq_in_cluster || emq_check_slot_stable(cmd)) &&
+               !emq_decline_if_exists(cmd, EMQ_KEY_LUA_ONLY, "lua_only");
     }
     return false;
 }

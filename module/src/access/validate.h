@@ -12,7 +12,11 @@ int emq_key_count(const struct emq_spec *spec);
 /* Return the position of `base` among the keys and arguments, or -1. */
 int emq_find_base(const struct emq_spec *spec);
 
-/* Validate the call and set cmd->base. Replies and returns false if the call is rejected. */
+/* If the key <base><suffix> exists, reply with EMQDECLINE, which makes the client run the script instead. Returns
+ * whether it has replied. Call this before the first write. */
+bool emq_decline_if_exists(struct emq_cmd *cmd, enum emq_key_id key_id, const char *suffix);
+
+/* Validate the call and set cmd->base. Replies and returns false if the call is rejected or declined. */
 bool emq_validate_call(struct emq_cmd *cmd);
 
 #endif

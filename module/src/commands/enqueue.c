@@ -6,11 +6,10 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "access/acl.h"
+#include "access/validate.h"
 #include "core/context.h"
 #include "core/reply.h"
 #include "core/text.h"
-#include "queue/backlog.h"
 #include "queue/lane_state.h"
 #include "storage/batch.h"
 #include "storage/keys.h"
@@ -78,21 +77,12 @@ static void create_row(struct emq_cmd *cmd, struct emq_key *row, RedisModuleStri
     emq_hset(cmd, row, pairs, count);
 }
 
-/* Apply the backlog limits and begin the writes. Replies and returns false if the job cannot be added. */
-static bool begin_enqueue(struct emq_cmd *cmd, struct emq_lane_ref *lane, size_t strings) {
-    if (!emq_has_backlog_limits(cmd)) return emq_begin_writes(cmd, strings);
-    /* Counting reads keys that the command does not declare. */
-    if (cmd->spec->declares_all_keys && !emq_check_queue_access(cmd)) return false;
-    struct emq_backlog backlog = emq_load_backlog(cmd, 1);
-    struct emq_rejection rejection = emq_admit_job(cmd, &backlog, lane);
-    if (!emq_begin_writes(cmd, strings + EMQ_BACKLOG_STRINGS)) return false;
-    emq_save_backlog(cmd, &backlog);
-    if (rejection.limit > 0) emq_reply_full(cmd, rejection);
-    return rejection.limit == 0;
-}
+/* Only the scripts enforce backlog limits. */
+static bool decline_if_limited(struct emq_cmd *cmd) { return emq_decline_if_exists(cmd, EMQ_KEY_BACKLOG, "backlog"); }
 
 int emq_enqueue(struct emq_cmd *cmd) {
     enum { JOB, PENDING, WAKE, ID, PAYLOAD, MAX_ATTEMPTS, PRIORITY };
+    if (decline_if_limited(cmd)) return REDISMODULE_OK;
     RedisModuleString *id = cmd->argv[ID];
     long long max_attempts;
     int priority;
@@ -103,7 +93,7 @@ int emq_enqueue(struct emq_cmd *cmd) {
     struct emq_key *pending = emq_open_arg(cmd, PENDING, EMQ_ZSET, true);
     if (wake->wrong_type) return emq_reply_error(cmd, emq_type_error(wake));
     if (pending->wrong_type) return emq_reply_error(cmd, emq_type_error(pending));
-    if (!begin_enqueue(cmd, NULL, 2)) return REDISMODULE_OK;
+    if (!emq_begin_writes(cmd, 2)) return REDISMODULE_OK;
 
     bool wake_was_empty = emq_length(wake) == 0;
     emq_zadd(cmd, pending, -priority, id);
@@ -114,6 +104,7 @@ int emq_enqueue(struct emq_cmd *cmd) {
 
 int emq_genqueue(struct emq_cmd *cmd) {
     enum { JOB, LANE, RING, PAUSED, GLIMIT, GACTIVE, WAKE, LANES, ID, PAYLOAD, GROUP, MAX_ATTEMPTS, PRIORITY };
+    if (decline_if_limited(cmd)) return REDISMODULE_OK;
     RedisModuleString *id = cmd->argv[ID];
     long long max_attempts;
     int priority;
@@ -122,7 +113,7 @@ int emq_genqueue(struct emq_cmd *cmd) {
     if (!priority_arg(cmd, PRIORITY, &priority)) return REDISMODULE_OK;
     struct emq_lane_ref *lane = emq_load_lane(cmd, cmd->argv[GROUP]);
     if (lane->state.corrupt) return emq_reply_error(cmd, lane->error);
-    if (!begin_enqueue(cmd, lane, 4)) return REDISMODULE_OK;
+    if (!emq_begin_writes(cmd, 4)) return REDISMODULE_OK;
 
     emq_add_to_lane(cmd, lane, id, priority);
     create_row(cmd, row, cmd->argv[PAYLOAD], cmd->argv[GROUP], max_attempts, priority);
@@ -146,8 +137,6 @@ struct enqueue_batch {
     struct emq_ready_entry flat[EMQ_MAX_BATCH];
     struct emq_lane_job lane_jobs[EMQ_MAX_BATCH];
     bool is_new[EMQ_MAX_BATCH];
-    struct emq_rejection rejections[EMQ_MAX_BATCH]; /* valid where is_new is set */
-    struct emq_backlog backlog;
     uint32_t count, new_count, flat_count, lane_job_count;
 };
 
@@ -188,8 +177,6 @@ static bool plan_job(struct emq_cmd *cmd, struct enqueue_batch *batch, uint32_t 
         emq_reply_error(cmd, new_job.lane->error);
         return false;
     }
-    batch->rejections[pos] = emq_admit_job(cmd, &batch->backlog, new_job.lane);
-    if (batch->rejections[pos].limit > 0) return true;
     struct emq_ready_entry entry = {*args, priority};
     if (new_job.lane == NULL) {
         batch->flat[batch->flat_count++] = entry;
@@ -227,7 +214,7 @@ int emq_enqueue_many(struct emq_cmd *cmd) {
     struct enqueue_batch batch;
     batch.new_count = batch.flat_count = batch.lane_job_count = 0;
     if (!emq_batch_count(cmd, JOBS, ARGS_PER_JOB, &batch.count)) return REDISMODULE_OK;
-    batch.backlog = emq_load_backlog(cmd, batch.count);
+    if (decline_if_limited(cmd)) return REDISMODULE_OK;
     for (uint32_t pos = 0; pos < batch.count; pos++) {
         if (!plan_job(cmd, &batch, pos)) return REDISMODULE_OK;
     }
@@ -237,21 +224,14 @@ int emq_enqueue_many(struct emq_cmd *cmd) {
         struct emq_key *wake = emq_queue_key(cmd, EMQ_KEY_WAKE);
         if (wake->wrong_type) return emq_reply_error(cmd, emq_type_error(wake));
     }
-    if (!emq_begin_writes(cmd, 4 + EMQ_BACKLOG_STRINGS)) return REDISMODULE_OK;
+    if (!emq_begin_writes(cmd, 4)) return REDISMODULE_OK;
 
-    emq_save_backlog(cmd, &batch.backlog);
     emq_add_to_ready_set(cmd, pending, batch.flat, batch.flat_count);
     cmd->flat_added = batch.flat_count;
     emq_add_to_lanes(cmd, batch.lane_jobs, batch.lane_job_count);
     for (uint32_t i = 0; i < batch.new_count; i++) create_batch_row(cmd, &batch.new_jobs[i]);
     emq_flush_lanes(cmd);
     RedisModule_ReplyWithArray(cmd->ctx, (long)batch.count);
-    for (uint32_t pos = 0; pos < batch.count; pos++) {
-        if (batch.is_new[pos] && batch.rejections[pos].limit > 0) {
-            emq_reply_full(cmd, batch.rejections[pos]);
-        } else {
-            emq_reply_int(cmd, batch.is_new[pos]);
-        }
-    }
+    for (uint32_t pos = 0; pos < batch.count; pos++) emq_reply_int(cmd, batch.is_new[pos]);
     return REDISMODULE_OK;
 }

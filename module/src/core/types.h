@@ -50,7 +50,6 @@ enum emq_key_id {
     EMQ_KEY_META,
     EMQ_KEY_FRESH_NEXT,
     EMQ_KEY_PENDING,
-    EMQ_KEY_BACKLOG,
     EMQ_KEY_DEAD,
     EMQ_KEY_OUTBOX,
     EMQ_KEY_COMPLETED,
@@ -59,6 +58,8 @@ enum emq_key_id {
     EMQ_KEY_GRATE,
     EMQ_KEY_GPAUSES,
     EMQ_KEY_THROTTLED,
+    EMQ_KEY_BACKLOG, /* this and the next are only for emq_decline_if_exists */
+    EMQ_KEY_LUA_ONLY,
     EMQ_KEY_ID_COUNT
 };
 
@@ -74,7 +75,6 @@ struct emq_lane_ref {
     bool leaves_ring;     /* removal from the ring is pending */
     bool visited;         /* a claim already saw this lane on the ring */
     uint32_t sort_offset; /* scratch space for emq_add_to_lanes; otherwise 0 */
-    uint32_t admitted;    /* jobs for which emq_admit_job has reserved room */
 };
 
 struct emq_cmd;
@@ -97,7 +97,7 @@ struct emq_spec {
     const char *flags;
     struct emq_key_spec keys[EMQ_MAX_KEYS + 1];
     const char *args;                     /* for example "id payload [max_attempts]" */
-    const char *keys_usage;               /* key list in the arity error, identical to the Lua script's */
+    const char *keys_usage;               /* key list in a declined call, identical to the Lua script's */
     int min_args, max_args, args_per_job; /* max_args is 0 for batch commands */
     const char *summary;
     bool blocks;            /* accepts a trailing BLOCK <ms> */

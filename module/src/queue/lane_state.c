@@ -25,7 +25,7 @@ static struct emq_lane_ref *new_lane(struct emq_cmd *cmd, RedisModuleString *gro
     lane->bucket = NULL;
     lane->needs_flush = true;
     lane->visited = lane->leaves_ring = false;
-    lane->sort_offset = lane->admitted = 0;
+    lane->sort_offset = 0;
     lane->set = emq_open_derived(cmd, "g:", name, ":pending", EMQ_ZSET, true);
     return lane;
 }

@@ -22,7 +22,6 @@ static const struct {
     [EMQ_KEY_META] = {"meta", EMQ_HASH, false},
     [EMQ_KEY_FRESH_NEXT] = {"fresh_next", EMQ_SET, false},
     [EMQ_KEY_PENDING] = {"pending", EMQ_ZSET, true},
-    [EMQ_KEY_BACKLOG] = {"backlog", EMQ_HASH, false},
     [EMQ_KEY_DEAD] = {"dead", EMQ_ZSET, true},
     [EMQ_KEY_OUTBOX] = {"flow:outbox", EMQ_LIST, true},
     [EMQ_KEY_COMPLETED] = {"metrics:completed", EMQ_HASH, true},

@@ -2,12 +2,14 @@
 
 Each connection has its own dispatcher, because the available commands and scripts can change between connections.
 
-If the server lacks a command or script, it has executed nothing, so the call is resent as EVAL. The resent call goes to
-the end of the pipeline, which is why batches do not guarantee an execution order.
+If the server lacks a command or script, or the module declines a call, nothing was executed, so the call is resent as a
+script. It goes to the end of the pipeline, which is why batches do not guarantee an execution order.
 """
 
 import logging
+import math
 import re
+import time
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol, TypeAlias
 
@@ -19,6 +21,7 @@ from echomq.protocol.scripts import Script, load_script, locate_error
 
 __all__ = [
     "MAX_TEMPLATE_ARGS",
+    "MODULE_VERSION",
     "NATIVE_COMMANDS",
     "AnyCall",
     "Dispatcher",
@@ -206,6 +209,9 @@ def _build_evalsha_template(sha1: bytes, keys: int, args: int) -> bytes:
     return head + _BULK_TEMPLATE * (keys + args)
 
 
+MODULE_VERSION: Final = 1
+"""The version of the native module whose commands match the scripts. Any other version is not used."""
+
 NATIVE_COMMANDS: Final = frozenset(
     {
         "claim",
@@ -232,35 +238,39 @@ NATIVE_COMMANDS: Final = frozenset(
 """Transitions that have a native command. A test compares this set with the table in module/src/module.c."""
 
 _COMMAND_UNAVAILABLE: Final = re.compile(
-    r"^(ERR unknown command|NOPERM .* permissions? to run).*\bemq\.|^ERR \w+ takes the keys ", re.IGNORECASE
+    r"^(ERR unknown command|NOPERM .* permissions? to run).*\bemq\.", re.IGNORECASE
 )
 
+_DECLINE_TTL_S: Final = 60.0
+_MAX_DECLINED: Final = 10_000
 _MAX_COMMAND_TEMPLATES: Final = 256
 
 
 class ModuleDispatcher:
     """Uses native commands if HELLO listed the module, and Lua otherwise.
 
-    The module may be unloaded, outdated or forbidden by an ACL. A rejected command falls back to Lua for the rest of
-    the connection. Blocking calls have no Lua equivalent, so they fail and become unsupported instead.
+    A command that is unloaded or forbidden by an ACL falls back to Lua for the rest of the connection. One that
+    declines a call does so for a minute and only for that queue, which saves most calls a second round trip. Blocking
+    calls have no Lua equivalent, so they fail and become unsupported for that long instead.
     """
 
-    __slots__ = ("_can_block", "_lua", "_native", "_templates")
+    __slots__ = ("_can_block_at", "_declined", "_lua", "_native", "_templates")
 
     def __init__(self) -> None:
         self._lua = LuaDispatcher()
         self._native: frozenset[str] = frozenset()
-        self._can_block = True
+        self._declined: dict[tuple[str, bytes], float] = {}  # When to try the native command again.
+        self._can_block_at = -math.inf
         self._templates: dict[tuple[str, int], bytes] = {}
 
     def on_handshake(self, info: ServerInfo) -> None:
-        """Enable the native commands if the module is loaded."""
+        """Enable the native commands if the right version of the module is loaded."""
         self._lua.on_handshake(info)
-        self._native = NATIVE_COMMANDS if info.module_version is not None else frozenset()
+        self._native = NATIVE_COMMANDS if info.module_version == MODULE_VERSION else frozenset()
 
     def supports(self, transition: Transition) -> bool:
-        """Return False for a blocking transition whose native command is unavailable."""
-        return not transition.blocking or (self._can_block and transition.name in self._native)
+        """Return False for a blocking transition whose native command is unavailable or has just declined."""
+        return not transition.blocking or (transition.name in self._native and time.monotonic() >= self._can_block_at)
 
     def prepare(self, transition: Transition) -> bytes | None:
         """Return SCRIPT LOAD if the transition runs in Lua and is not loaded yet."""
@@ -276,6 +286,8 @@ class ModuleDispatcher:
         # Native commands have no key count argument, so calls that omit optional keys must use Lua.
         if transition.name not in self._native or len(keys) != len(transition.keys):
             return self._lua.encode(call)
+        if self._declined and time.monotonic() < self._declined.get(_decline_scope(call), -math.inf):
+            return self._lua.encode(call)
         if len(args) > MAX_TEMPLATE_ARGS:
             return pack_large((f"EMQ.{transition.name.upper()}".encode(),), keys, args)
         template = self._templates.get((transition.name, len(args))) or self._build_template(transition, len(args))
@@ -288,12 +300,14 @@ class ModuleDispatcher:
         return template % tuple(parts)
 
     def fallback(self, call: AnyCall, reply: ErrorReply) -> bytes | None:
-        """Return EVAL if the native command or the script is unavailable."""
-        transition = call.transition
+        """Return the script if the native command has declined or is unavailable, or after NOSCRIPT."""
+        transition, is_declined = call.transition, reply.code == "EMQDECLINE"
         if transition.blocking:
-            if _COMMAND_UNAVAILABLE.match(reply.text):
-                self._can_block = False
+            if is_declined or _COMMAND_UNAVAILABLE.match(reply.text):
+                self._can_block_at = time.monotonic() + _DECLINE_TTL_S if is_declined else math.inf
             return None
+        if is_declined:
+            return self._fall_back_after_decline(call)
         if transition.name in NATIVE_COMMANDS and _COMMAND_UNAVAILABLE.match(reply.text):
             if transition.name in self._native:
                 reason = reply.text.partition(", with args")[0]  # The server echoes the arguments, which hold job data.
@@ -306,6 +320,14 @@ class ModuleDispatcher:
         """Add the source location to a script error."""
         return self._lua.annotate_error(call, reply)
 
+    def _fall_back_after_decline(self, call: AnyCall) -> bytes:
+        if len(self._declined) >= _MAX_DECLINED:
+            self._declined.clear()
+        scope = _decline_scope(call)
+        is_repeated = scope in self._declined  # The first EVAL has cached the script for the rest of a pipeline.
+        self._declined[scope] = time.monotonic() + _DECLINE_TTL_S
+        return self._lua.encode(call) if is_repeated else self._lua.encode_eval(call)
+
     def _build_template(self, transition: Transition, args: int) -> bytes:
         name = f"EMQ.{transition.name.upper()}".encode()
         parts = len(transition.keys) + args
@@ -313,3 +335,8 @@ class ModuleDispatcher:
         if len(self._templates) < _MAX_COMMAND_TEMPLATES:
             self._templates[transition.name, args] = template
         return template
+
+
+def _decline_scope(call: AnyCall) -> tuple[str, bytes]:
+    """Identify a call's transition and queue."""
+    return call.transition.name, call.keys[0].partition(b"}")[0]

@@ -217,6 +217,7 @@ class QueueKeys:
         "history",
         "lanes",
         "limiter",
+        "lua_only",
         "meta",
         "metrics_completed",
         "metrics_completed_data",
@@ -281,6 +282,7 @@ class QueueKeys:
         self.bucket: bytes = base + b"bucket"
         self.wake: bytes = base + b"wake"
         self.lanes: bytes = base + b"lanes"
+        self.lua_only: bytes = base + b"lua_only"
         self.rota: bytes = base + b"rota"
         self.fresh_next: bytes = base + b"fresh_next"
         self.watch: bytes = base + b"watch"

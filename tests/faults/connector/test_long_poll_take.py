@@ -275,7 +275,7 @@ async def test_unsupported_with_outdated_module() -> None:
     def older(conn: ScriptedConnection) -> None:
         conn.handshake(module=True)
         conn.expect(b"EMQ.TAKE")
-        conn.send(b"-ERR take takes the keys ring pending and the arguments lease_ms size\r\n")
+        conn.send(b"-EMQDECLINE take takes the keys ring pending and the arguments lease_ms size\r\n")
         conn.expect(b"BLPOP")
         conn.send(b"*2\r\n$1\r\nk\r\n$1\r\n3\r\n")
         conn.wait_closed()

@@ -1,5 +1,7 @@
 """Encoding calls as native commands, and falling back to Lua."""
 
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
@@ -7,7 +9,7 @@ from echomq.connector.dispatch import NATIVE_COMMANDS, ModuleDispatcher
 from echomq.connector.handshake import ServerInfo
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.catalog import TRANSITIONS
-from echomq.protocol.claim.calls import TAKE_BLOCKING, take_blocking
+from echomq.protocol.claim.calls import TAKE_BLOCKING, take, take_blocking
 from echomq.protocol.enqueue.calls import ENQUEUE, enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -19,6 +21,7 @@ KEYS = QueueKeys("mail")
 JOB = JobId.parse("JOB0JZGkP8smrw")
 CALL = enqueue(KEYS, JOB, b"a\r\n\x00b")
 UNKNOWN = ErrorReply("ERR unknown command 'EMQ.ENQUEUE', with args beginning with: 'emq:{mail}:job:JOB0JZGkP8smrw' ")
+DECLINED = ErrorReply("EMQDECLINE enqueue takes the keys job pending [wake] and the arguments id")
 WITH_MODULE, WITHOUT_MODULE = ServerInfo(resp=3, version=None, module_version=1), ServerInfo(resp=3, version=None)
 
 
@@ -51,8 +54,8 @@ def test_call_omitting_optional_keys_uses_lua(dispatcher: ModuleDispatcher) -> N
     assert parse_command(dispatcher.encode(replace(CALL, keys=CALL.keys[:2])))[0] == b"EVALSHA"
 
 
-@pytest.mark.parametrize("info", [WITHOUT_MODULE, None])
-def test_uses_lua_without_module(info: ServerInfo | None) -> None:
+@pytest.mark.parametrize("info", [WITHOUT_MODULE, ServerInfo(resp=3, version=None, module_version=2), None])
+def test_uses_lua_without_a_module_of_the_same_version(info: ServerInfo | None) -> None:
     dispatcher = ModuleDispatcher()
     if info is not None:
         dispatcher.on_handshake(info)
@@ -64,7 +67,6 @@ def test_uses_lua_without_module(info: ServerInfo | None) -> None:
     "reply",
     [
         UNKNOWN,
-        ErrorReply("ERR enqueue takes the keys job pending [wake] and the arguments id"),  # an older module
         ErrorReply("ERR unknown command `EMQ.ENQUEUE`, with args beginning with: "),
         ErrorReply("NOPERM User app has no permissions to run the 'emq.enqueue' command"),
         ErrorReply("NOPERM this user has no permissions to run the 'emq.enqueue' command or its subcommand"),
@@ -77,6 +79,28 @@ def test_unavailable_command_falls_back_to_lua(dispatcher: ModuleDispatcher, rep
         "calls already in the pipeline need the fallback too"
     )
     assert parse_command(dispatcher.encode(CALL))[0] == b"EVALSHA", "later calls use Lua directly"
+
+
+def test_declined_call_falls_back_to_lua(dispatcher: ModuleDispatcher) -> None:
+    expected = [b"EVAL", load_script(ENQUEUE).text, b"3", *CALL.keys, bytes(JOB), b"a\r\n\x00b"]
+    assert parse_command(dispatcher.fallback(CALL, DECLINED)) == expected
+    assert parse_command(dispatcher.fallback(CALL, DECLINED)) == [b"EVALSHA", load_script(ENQUEUE).sha1, *expected[2:]]
+
+
+def test_decline_is_remembered_for_a_while_for_one_queue_and_command(
+    dispatcher: ModuleDispatcher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now_s = [0.0]
+    monkeypatch.setattr("echomq.connector.dispatch.time", SimpleNamespace(monotonic=lambda: now_s[0]))
+    dispatcher.fallback(CALL, DECLINED)
+    dispatcher.fallback(BLOCKING_CALL, DECLINED)
+    calls = (CALL, enqueue(QueueKeys("other"), JOB, b""), take(KEYS, lease_ms=5, size=1))
+    assert [parse_command(dispatcher.encode(call))[0] for call in calls] == [b"EVALSHA", b"EMQ.ENQUEUE", b"EMQ.TAKE"]
+    assert not dispatcher.supports(TAKE_BLOCKING)
+
+    now_s[0] += 61
+    assert parse_command(dispatcher.encode(CALL))[0] == b"EMQ.ENQUEUE"
+    assert dispatcher.supports(TAKE_BLOCKING)
 
 
 def test_fallback_is_logged_once(dispatcher: ModuleDispatcher, caplog: pytest.LogCaptureFixture) -> None:
@@ -122,7 +146,7 @@ def test_blocking_requires_module() -> None:
     [
         "ERR unknown command 'EMQ.TAKE', with args beginning with: ",
         "NOPERM User app has no permissions to run the 'emq.take' command",
-        TAKE_BLOCKING.usage.join(("ERR ", "")),
+        TAKE_BLOCKING.usage.join(("EMQDECLINE ", "")),
     ],
 )
 def test_unavailable_blocking_command_becomes_unsupported(dispatcher: ModuleDispatcher, text: str) -> None:

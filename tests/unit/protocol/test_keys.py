@@ -53,6 +53,7 @@ FIXED_KEYS = {
     "history": b"history",
     "backlog": b"backlog",
     "group_backlog": b"gbacklog",
+    "lua_only": b"lua_only",
     "barrier": b"barrier",
     "bulk": b"bulk",
     "bulk_lock": b"bulk:lock",

@@ -7,7 +7,7 @@ from typing import Final
 
 from echomq.cli.doctor.snapshot import Facts, Finding, Permission, ServerSnapshot, join_words, note, ok
 from echomq.cli.permissions import native_commands
-from echomq.connector.dispatch import NATIVE_COMMANDS
+from echomq.connector.dispatch import MODULE_VERSION, NATIVE_COMMANDS
 
 __all__ = ["REBUILD_ADVICE", "SCRIPT_COST", "check_blocking", "check_calls", "check_dispatch", "check_module"]
 
@@ -49,6 +49,9 @@ def check_dispatch(snapshot: ServerSnapshot) -> Finding:
             f"Using Lua scripts because the native module is not loaded. All features work but take {SCRIPT_COST}."
         )
         return note("dispatch", message, **facts)
+    if module.version != MODULE_VERSION:
+        message = f"Using Lua scripts because the native module has version {module.version}, not {MODULE_VERSION}."
+        return note("dispatch", message, "Replace the module with the one at `echomq module path`", **facts)
     if not _uses_module(snapshot):
         message = "Using Lua scripts because the native module cannot be detected over RESP2."
         return note("dispatch", message, "Remove `resp` from ConnectionOptions", **facts)
@@ -90,7 +93,8 @@ def check_dispatch(snapshot: ServerSnapshot) -> Finding:
 
 def _uses_module(snapshot: ServerSnapshot) -> bool:
     # The connector detects the module only from the reply to HELLO 3.
-    return snapshot.loaded_module is not None and snapshot.resp == 3
+    module = snapshot.loaded_module
+    return module is not None and module.version == MODULE_VERSION and snapshot.resp == 3
 
 
 def _commands_with(snapshot: ServerSnapshot, permission: Permission) -> list[str]:

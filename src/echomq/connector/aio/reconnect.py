@@ -15,7 +15,7 @@ from echomq.connector.address import Address, no_reply_hint, timeout_hint, tls_e
 from echomq.connector.aio.connection import AsyncConnection
 from echomq.connector.aio.durable import AsyncDurableConnection
 from echomq.connector.commands import handshake_settings
-from echomq.connector.dispatch import DispatcherFactory
+from echomq.connector.dispatch import MODULE_VERSION, DispatcherFactory
 from echomq.connector.durability import DurableOptions
 from echomq.connector.handshake import HandshakeSettings, auth_error
 from echomq.connector.options import ConnectionOptions
@@ -296,7 +296,9 @@ class ReconnectingConnection:
         """Log the dispatch mode, at INFO level if the module was loaded or unloaded since the last connection."""
         info = connection.protocol.server_info
         assert info is not None
-        mode = "Lua scripts" if info.module_version is None else f"the native module (version {info.module_version})"
+        mode = (
+            f"the native module (version {MODULE_VERSION})" if info.module_version == MODULE_VERSION else "Lua scripts"
+        )
         level = logging.DEBUG if self._dispatch_mode in (None, mode) else logging.INFO
         _log.log(level, "Connected to %s using %s", self.address, mode)
         self._dispatch_mode = mode
