@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, Self
 from echomq.connector.dispatch import NATIVE_COMMANDS
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import namespace_pattern, queue_patterns
+from echomq.protocol.scripts import WORKER_COMMANDS
 
 __all__ = [
     "DEPLOYMENT_PATTERN",
@@ -50,10 +51,8 @@ _ADDED_COMMANDS: Final = {
         zadd <key> 0 x; zcard <key>; zcount <key> 0 0; zmscore <key> x; zrange <key> 0 0; zrem <key> x; zscore <key> x
         decr <key>; del <key>; exists <key>
     """,
-    Role.WORKER: """
-        append <key> x; blpop <key> 0; hincrby <key> x 1; lpop <key>; pexpire <key> 1; sadd <key> x
-        client unblock 0; info
-    """,
+    Role.WORKER: "blpop <key> 0; client unblock 0; info;"
+    + ";".join(" ".join([name.lower(), "<key>", *arguments]) for name, arguments in WORKER_COMMANDS.items()),
     Role.ADMIN: "scan 0; unlink <key>; acl whoami; cluster info; cluster nodes",
 }
 _CONTAINER_COMMANDS: Final = frozenset({"acl", "client", "cluster", "pubsub", "script"})

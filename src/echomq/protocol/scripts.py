@@ -29,13 +29,14 @@ from msgspec import Struct
 
 from echomq.protocol.call import Transition
 
-__all__ = ["Script", "load_script", "locate_error"]
+__all__ = ["WORKER_COMMANDS", "Script", "load_script", "locate_error"]
 
 _ROOT = Path(__file__).parent
 _USE = re.compile(r"^ *--@use (\w+)\s*$")
 _ERROR_LINE = re.compile(r"(?:user_script|user_function):(\d+)")
-# The script commands that the producer role lacks, with sample arguments to follow the key.
-_WORKER_COMMANDS = {"APPEND": ", ''", "HINCRBY": ", '', 1", "LPOP": "", "PEXPIRE": ", 1", "SADD": ", ''"}
+
+WORKER_COMMANDS = {"APPEND": ["x"], "HINCRBY": ["x", "1"], "LPOP": [], "PEXPIRE": ["1"], "SADD": ["x"]}
+"""The script commands that the worker role adds to the producer role, with sample arguments to follow the key."""
 
 
 class Script(Struct, frozen=True):
@@ -106,8 +107,8 @@ def _prologue(transition: Transition) -> list[str]:
 def _permission_check(body: str) -> str | None:
     """Return a line that rejects a user who cannot run one of the body's worker commands, if it has any."""
     allowed = " and ".join(
-        f"redis.acl_check_cmd('{name}', KEYS[1]{arguments})"
-        for name, arguments in _WORKER_COMMANDS.items()
+        f"redis.acl_check_cmd('{name}', {', '.join(['KEYS[1]', *map(repr, arguments)])})"
+        for name, arguments in WORKER_COMMANDS.items()
         if f"'{name}'" in body
     )
     if not allowed:
