@@ -55,8 +55,8 @@ if concurrency and concurrency >= 1 then
 end
 local throttle
 if settings[3] or settings[4] then
-  --@use load_throttle
-  throttle = load_throttle(base .. 'bucket', settings[3], parse_counter(settings[4] or ''), now)
+  --@use load_queue_throttle
+  throttle = load_queue_throttle(base, settings[3], settings[4], now)
 end
 if throttle then
   free_slots, capacity = math.min(free_slots or throttle.left, throttle.left), math.min(capacity, throttle.left)
@@ -96,22 +96,8 @@ if is_flat and not jobs then
   end
 end
 
-local due, wait_ms, watch_until, watch = 0, 0, nil, nil
-local corrupt, more, has_lane_limits = {}, false, false
-if jobs then
-  more = left > 0 and not (free_slots and #jobs >= free_slots)
-  if #jobs < max_count and not more then
-    local deadline = #jobs > 0 and now + lease or nil
-    due, wait_ms, watch_until, watch = plan_parking(base, active_key, deadline, watcher_name, now, max_park_ms)
-  end
-  -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
-  if remove_jobs then
-    remove_jobs()
-  end
-  if #jobs > 0 then
-    lease_jobs(base, active_key, jobs, now + lease, prefetch == '1')
-  end
-else
+local corrupt, has_lane_limits, has_backlog, finish_rotation = {}, false, jobs and left > 0, nil
+if not jobs then
   -- General path: restore the rotation from the ring and the `rota` hash, and plan the turns.
   --@use or_raise
   --@use try_read
@@ -153,43 +139,57 @@ else
     --@use plan_cleanup
     corrupt, moved, apply_cleanup = plan_cleanup(base, plan.invalid)
   end
-  local has_room = not (free_slots and #jobs >= free_slots)
-  more = has_room and flat.depth + ring_left > rotation.corrupt
-  if #jobs < max_count and not more then
-    local deadline = #jobs > 0 and now + lease or nil
-    due, wait_ms, watch_until, watch = plan_parking(base, active_key, deadline, watcher_name, now, max_park_ms)
+  has_backlog = flat.depth + ring_left > rotation.corrupt
+
+  remove_jobs = function()
+    visited[#visited + 1] = flat
+    for i = 1, #visited do
+      remove_consumed(visited[i])
+    end
+    rotate_ring(rotation.walk, tail)
+    save_rotation(base, rotation, stored)
   end
 
-  -- Write. The first command is ZREM, LPOP or DEL, all of which are allowed at maxmemory.
-  visited[#visited + 1] = flat
-  for i = 1, #visited do
-    remove_consumed(visited[i])
-  end
-  rotate_ring(rotation.walk, tail)
-  save_rotation(base, rotation, stored)
-  if #jobs > 0 then
-    lease_jobs(base, active_key, jobs, now + lease, prefetch == '1')
-  end
-  if apply_cleanup then
-    apply_cleanup()
-  end
-  flush_lanes(base)
-
-  -- Moving misplaced jobs may have made more jobs claimable than the plan assumed.
-  if moved > 0 then
-    ring_left, flat.depth, wake_length = call('LLEN', ring_key), call('ZCARD', pending_key), call('LLEN', wake_key)
-    more = has_room and flat.depth + ring_left > rotation.corrupt
-  end
-  if more then
-    due, wait_ms, watch = 0, 0, nil
-  end
-  left, has_lane_limits = flat.depth + ring_left, lane_limits
-  for i = 1, #visited - 1 do
-    local lane = visited[i]
-    if lane.served > 0 and is_serviceable(lane) then
-      left = left - 1 + claimable_count(lane)
+  finish_rotation = function()
+    if apply_cleanup then
+      apply_cleanup()
+    end
+    flush_lanes(base)
+    -- Moving misplaced jobs may have made more jobs claimable than the plan assumed.
+    if moved > 0 then
+      ring_left, flat.depth, wake_length = call('LLEN', ring_key), call('ZCARD', pending_key), call('LLEN', wake_key)
+      has_backlog = flat.depth + ring_left > rotation.corrupt
+    end
+    left, has_lane_limits = flat.depth + ring_left, lane_limits
+    for i = 1, #visited - 1 do
+      local lane = visited[i]
+      if lane.served > 0 and is_serviceable(lane) then
+        left = left - 1 + claimable_count(lane)
+      end
     end
   end
+end
+
+local has_room = not (free_slots and #jobs >= free_slots)
+local due, wait_ms, watch_until, watch = 0, 0, nil, nil
+if #jobs < max_count and not (has_room and has_backlog) then
+  local deadline = #jobs > 0 and now + lease or nil
+  due, wait_ms, watch_until, watch = plan_parking(base, active_key, deadline, watcher_name, now, max_park_ms)
+end
+
+-- Write. The first command is ZREM, LPOP or DEL, which are allowed at maxmemory, and so is every write after the first.
+if remove_jobs then
+  remove_jobs()
+end
+if #jobs > 0 then
+  lease_jobs(base, active_key, jobs, now + lease, prefetch == '1')
+end
+if finish_rotation then
+  finish_rotation()
+end
+local more = has_room and has_backlog
+if more then
+  due, wait_ms, watch = 0, 0, nil
 end
 
 -- Update the bucket, the wake-up tokens and the watcher.
@@ -203,7 +203,7 @@ if not more and (throttle or has_lane_limits) then
   local release_ms = math.huge
   if throttle and #jobs == throttle.left then
     release_ms = call('EXISTS', pending_key, ring_key, throttled_key) > 0 and throttle.opens_at() or math.huge
-  elseif has_lane_limits and not (free_slots and #jobs >= free_slots) then
+  elseif has_lane_limits and has_room then
     release_ms = tonumber(call('ZRANGE', throttled_key, 0, 0, 'WITHSCORES')[2] or 'inf')
   end
   if #jobs == max_count then

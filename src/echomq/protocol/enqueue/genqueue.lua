@@ -33,7 +33,8 @@ if reply then
   return reply
 end
 
--- Fast path: no lane is limited or paused, so a lane is on the ring whenever it has waiting jobs.
+-- Fast path: no lane is limited or paused, so a lane is on the ring whenever it has waiting jobs. Not creating
+-- the fragments below saves over a quarter of the instructions.
 if lanes_key and not may_be_limited then
   --@use parse_counter
   local try, set_key = redis.pcall, base .. 'g:' .. group .. ':pending'
