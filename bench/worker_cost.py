@@ -20,7 +20,7 @@ from typing import NamedTuple
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from echomq import Context, EchoMQ, Worker
-from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.protocol import ClaimedMany, Completion
 from echomq.worker import RawHandler, WorkerOptions
 from tests.support.servers import RealServer, valkey_server

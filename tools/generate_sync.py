@@ -1,7 +1,8 @@
 """Generate `echomq.client._sync` from `echomq.client._async`.
 
-unasync removes `async` and `await`, and every name of the form `AsyncX` becomes `SyncX`. Docstrings are copied, so they
-must be true of both versions. With `--check`, nothing is written and the exit status is 1 if a file is out of date.
+unasync removes `async` and `await`, and every name of the form `AsyncX` becomes `SyncX`, except for those in `RENAMED`.
+Docstrings are copied, so they must be true of both versions. With `--check`, nothing is written and the exit status is
+1 if a file is out of date.
 """
 
 import argparse
@@ -16,23 +17,30 @@ import unasync
 ROOT = Path(__file__).resolve().parents[1]
 SOURCE = ROOT / "src" / "echomq" / "client" / "_async"
 TARGET = SOURCE.with_name("_sync")
-HEADER = "# Generated from ../_async/{name} by tools/generate_sync.py. Do not edit.\n"
+HEADER = "# Generated from client/_async/{name} by tools/generate_sync.py. Do not edit.\n"
+# The public clients have the short name, like the sync method of every pair.
+PUBLIC = ("ConsumerClient", "History", "Inspector", "Jobs", "Lanes", "Schedules", "Workflows")
+RENAMED = {"_async": "_sync", **{f"Async{name}": name for name in PUBLIC}}
 # unasync replaces single tokens, so it cannot unwrap a type.
 AWAITABLE = re.compile(r"Awaitable\[((?:[^][]|\[[^][]*\])+)\]")
 
 
+def read_modules(root: Path) -> dict[str, str]:
+    """Return the source of each module under a directory by relative path."""
+    return {path.relative_to(root).as_posix(): path.read_text("utf-8") for path in root.rglob("*.py")}
+
+
 def generate() -> dict[str, str]:
-    """Return the source of each generated module by file name."""
+    """Return the source of each generated module by relative path."""
     with tempfile.TemporaryDirectory() as directory:
-        rule = unasync.Rule(str(SOURCE), directory, additional_replacements={"_async": "_sync"})
-        unasync.unasync_files([str(path) for path in SOURCE.glob("*.py")], [rule])
-        paths = sorted(Path(directory).glob("*.py"))
-        for path in paths:
-            path.write_text(HEADER.format(name=path.name) + AWAITABLE.sub(r"\1", path.read_text("utf-8")), "utf-8")
+        rule = unasync.Rule(str(SOURCE), directory, additional_replacements=RENAMED)
+        unasync.unasync_files([str(path) for path in SOURCE.rglob("*.py")], [rule])
+        for name, source in read_modules(Path(directory)).items():
+            Path(directory, name).write_text(HEADER.format(name=name) + AWAITABLE.sub(r"\1", source), "utf-8")
         for command in (["check", "--select=I,F401,UP028,RUF022", "--fix-only", "--unsafe-fixes"], ["format"]):
             options = ["--quiet", "--no-cache", "--config=pyproject.toml"]
             subprocess.run([sys.executable, "-m", "ruff", *command, *options, directory], check=True, cwd=ROOT)
-        return {path.name: path.read_text("utf-8") for path in paths}
+        return read_modules(Path(directory))
 
 
 def main() -> None:
@@ -41,12 +49,13 @@ def main() -> None:
     parser.add_argument("--check", action="store_true", help="report outdated files instead of writing them")
     check = parser.parse_args().check
     expected = generate()
-    actual = {path.name: path.read_text("utf-8") for path in TARGET.glob("*.py")}
+    actual = read_modules(TARGET)
     outdated = sorted(name for name in expected | actual if expected.get(name) != actual.get(name))
     if check and outdated:
         sys.exit(f"Out of date in client/_sync: {', '.join(outdated)}. Run `make generate`.")
     for name in outdated:
         if name in expected:
+            (TARGET / name).parent.mkdir(exist_ok=True)
             (TARGET / name).write_text(expected[name], "utf-8")
         else:
             (TARGET / name).unlink()

@@ -59,13 +59,13 @@ if TYPE_CHECKING:
         AsyncSubscription,
         AsyncWorkflows,
         EventGap,
-        SyncHistory,
-        SyncInspector,
-        SyncJobs,
-        SyncLanes,
-        SyncSchedules,
-        SyncSubscription,
-        SyncWorkflows,
+        History,
+        Inspector,
+        Jobs,
+        Lanes,
+        Schedules,
+        Subscription,
+        Workflows,
     )
     from echomq.client.backend import ClientBackend
     from echomq.client.session import Session, SessionManager
@@ -628,7 +628,7 @@ class EchoMQ:
         """Asynchronous version of `add_shards`."""
         return await self._backend.aresharder(queue).grow(count)
 
-    def jobs(self, queue: str) -> SyncJobs:
+    def jobs(self, queue: str) -> Jobs:
         """Return the low-level client for the jobs in `queue`. Does not contact the server.
 
         The client is thread-safe.
@@ -639,7 +639,7 @@ class EchoMQ:
         """Asynchronous version of `jobs`."""
         return self._backend.ajobs(queue)
 
-    def history(self) -> SyncHistory:
+    def history(self) -> History:
         """Return the client for finding jobs and listing finished ones. Does not contact the server.
 
         The client is thread-safe.
@@ -652,7 +652,7 @@ class EchoMQ:
 
     def events(
         self, *queues: str, types: Iterable[str] | None = None, on_gap: Callable[[EventGap], object] | None = None
-    ) -> SyncSubscription:
+    ) -> Subscription:
         """Return a subscription to the life-cycle events of queues. It connects when it is entered or iterated.
 
         Only producers and workers that have `events=True` publish events, and each is delivered at most once.
@@ -690,7 +690,7 @@ class EchoMQ:
         clients = [self.ajobs(queue) for queue in queues]
         return self._backend.asubscription(clients, types=types, on_gap=on_gap, max_buffered=max_buffered)
 
-    def lanes(self, queue: str) -> SyncLanes:
+    def lanes(self, queue: str) -> Lanes:
         """Return the client for the lanes of `queue`. Does not contact the server.
 
         The client is thread-safe.
@@ -715,7 +715,7 @@ class EchoMQ:
         home = None if queue is None else check_queue(queue)
         return self._backend.workflow_handle(JobId.parse(workflow_id), home)
 
-    def workflows(self, queue: str) -> SyncWorkflows:
+    def workflows(self, queue: str) -> Workflows:
         """Return the low-level client for the workflows stored on `queue`. Does not contact the server.
 
         The client is thread-safe.
@@ -726,7 +726,7 @@ class EchoMQ:
         """Asynchronous version of `workflows`."""
         return self._backend.aworkflows(queue)
 
-    def inspector(self) -> SyncInspector:
+    def inspector(self) -> Inspector:
         """Return the client for inspecting queues, workers and jobs. Does not contact the server.
 
         The client is thread-safe.
@@ -737,7 +737,7 @@ class EchoMQ:
         """Asynchronous version of `inspector`."""
         return self._backend.ainspector()
 
-    def schedules(self, queue: str) -> SyncSchedules:
+    def schedules(self, queue: str) -> Schedules:
         """Return the client for the schedules of `queue`. Does not contact the server.
 
         The client is thread-safe.

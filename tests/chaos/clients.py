@@ -17,7 +17,7 @@ import msgspec
 import psutil
 
 from echomq.cli.main import run
-from echomq.client._sync.workflows import SyncWorkflows
+from echomq.client._sync.queue.workflows import Workflows
 from echomq.errors import EchoMQError
 from echomq.protocol import sizes
 from echomq.worker.runtime import main as runtime
@@ -92,9 +92,9 @@ class KilledProducer:
 def _submit_and_die(settings: Settings, numbers: Sequence[int]) -> None:
     application, local = Application(settings), threading.local()
     end = threading.Barrier(len(_CUTS), action=lambda: os.kill(os.getpid(), signal.SIGKILL))
-    send = SyncWorkflows._run_until_failure
+    send = Workflows._run_until_failure
 
-    def send_part(self: SyncWorkflows, calls: Sequence[Any]) -> None:
+    def send_part(self: Workflows, calls: Sequence[Any]) -> None:
         assert len(calls) > 3, "each step must be staged by a call of its own"
         send(self, calls[: local.cut])
         end.wait()
@@ -112,7 +112,7 @@ def _submit_and_die(settings: Settings, numbers: Sequence[int]) -> None:
 
     logging.disable()
     vars(sizes)["MAX_BATCH_SIZE"] = 1
-    SyncWorkflows._run_until_failure = send_part  # type: ignore[assignment, method-assign]
+    Workflows._run_until_failure = send_part  # type: ignore[assignment, method-assign]
     threads = [threading.Thread(target=submit, args=pair) for pair in zip(numbers, _CUTS, strict=True)]
     for thread in threads:
         thread.start()

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from echomq.client._async import workflows
+from echomq.client._async.queue import workflows
 from echomq.protocol import scripts
 from echomq.protocol.workflows.calls import deliver
 
@@ -28,7 +28,7 @@ def remove_deduplication() -> None:
 
     async def repeat_and_sweep(self: workflows.AsyncWorkflows) -> int:
         while sent:
-            await self._executor.run(sent.pop(0))
+            await self._runner.run(sent.pop(0))
         return await sweep(self)
 
     vars(workflows)["deliver"] = record

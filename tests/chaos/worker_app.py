@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.protocol import Completed, Completion
 from tests.chaos.application import SETTINGS_VARIABLE, Application, Settings
 from tests.chaos.history import Attempt, Confirmed

@@ -7,7 +7,7 @@ from typing import Any, Never
 
 import pytest
 
-from echomq.client._sync.jobs import SyncJobs
+from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import InvalidIdError, InvalidNameError, ValidationError
 from echomq.protocol import Completion, NewJob, Token, UniqueKey
@@ -55,14 +55,14 @@ class FailingConnector:
     wait = run
 
 
-def make_client(queue: str) -> SyncJobs:
-    return SyncJobs(queue, FailingConnector(), cache(lambda: NodeIdLease(node_id=1)), max_payload_bytes=1 << 20)
+def make_client(queue: str) -> Jobs:
+    return Jobs(queue, FailingConnector(), cache(lambda: NodeIdLease(node_id=1)), max_payload_bytes=1 << 20)
 
 
 def methods_with_a_job() -> list[str]:
     return [
         name
-        for name, method in inspect.getmembers(SyncJobs, inspect.isfunction)
+        for name, method in inspect.getmembers(Jobs, inspect.isfunction)
         if not name.startswith("_") and "job_id" in inspect.signature(method).parameters
     ]
 

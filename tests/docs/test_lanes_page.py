@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 import pytest
 
 from echomq import EchoMQ
-from echomq.client._sync.jobs import SyncJobs
+from echomq.client._sync.queue.jobs import Jobs
 from echomq.protocol import Claimed, Taken
 from echomq.protocol.keys import QueueKeys
 from tests.docs.pages import ROOT
@@ -45,7 +45,7 @@ def app(real_server: RealServer) -> Iterator[EchoMQ]:
         connection.execute("FLUSHDB")
 
 
-def take(mail: SyncJobs, size: int) -> tuple[Claimed, ...]:
+def take(mail: Jobs, size: int) -> tuple[Claimed, ...]:
     taken = mail.take(lease_ms=30_000, size=size)
     assert isinstance(taken, Taken)
     return taken.jobs

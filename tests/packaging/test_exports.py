@@ -94,7 +94,7 @@ def test_sync_clients_mirror_async_clients() -> None:
             if not name.startswith("_")
         }
 
-    assert methods(client.SyncJobs) == methods(client.AsyncJobs)
-    assert methods(client.SyncWorkflows) == methods(client.AsyncWorkflows)
-    assert methods(client.SyncLanes) == methods(client.AsyncLanes)
-    assert methods(client.SyncSchedules) == methods(client.AsyncSchedules)
+    assert methods(client.Jobs) == methods(client.AsyncJobs)
+    assert methods(client.Workflows) == methods(client.AsyncWorkflows)
+    assert methods(client.Lanes) == methods(client.AsyncLanes)
+    assert methods(client.Schedules) == methods(client.AsyncSchedules)

@@ -3,21 +3,21 @@
 Get instances from the application, for example with `app.ajobs(queue)` or `app.jobs(queue)`.
 """
 
-from echomq.client._async.history import AsyncHistory
-from echomq.client._async.inspector import AsyncInspector
-from echomq.client._async.jobs import AsyncJobs
-from echomq.client._async.lanes import AsyncLanes
-from echomq.client._async.schedules import AsyncSchedules
-from echomq.client._async.workflows import AsyncWorkflows
-from echomq.client._sync.history import SyncHistory
-from echomq.client._sync.inspector import SyncInspector
-from echomq.client._sync.jobs import SyncJobs
-from echomq.client._sync.lanes import SyncLanes
-from echomq.client._sync.schedules import SyncSchedules
-from echomq.client._sync.workflows import SyncWorkflows
-from echomq.client.activity import MinuteStats, RunningJob, TaskStats, Timing, WorkerInfo
-from echomq.client.events import AsyncSubscription, EventGap, SyncSubscription
-from echomq.client.inspection import (
+from echomq.client._async.inspection.history import AsyncHistory
+from echomq.client._async.inspection.inspector import AsyncInspector
+from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.queue.lanes import AsyncLanes
+from echomq.client._async.queue.schedules import AsyncSchedules
+from echomq.client._async.queue.workflows import AsyncWorkflows
+from echomq.client._sync.inspection.history import History
+from echomq.client._sync.inspection.inspector import Inspector
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.lanes import Lanes
+from echomq.client._sync.queue.schedules import Schedules
+from echomq.client._sync.queue.workflows import Workflows
+from echomq.client.events import AsyncSubscription, EventGap, Subscription
+from echomq.client.records.activity import MinuteStats, RunningJob, TaskStats, Timing, WorkerInfo
+from echomq.client.records.inspection import (
     Backlog,
     BulkProgress,
     DeadGroup,
@@ -30,8 +30,8 @@ from echomq.client.inspection import (
     QueueInfo,
     WaitReason,
 )
-from echomq.client.limits import LaneLimitInfo, QueueLimitInfo
-from echomq.client.outline import Stage, WorkflowOutline
+from echomq.client.records.limits import LaneLimitInfo, QueueLimitInfo
+from echomq.client.records.outline import Stage, WorkflowOutline
 from echomq.protocol.events import EventType, QueueEvent
 
 __all__ = [
@@ -48,28 +48,28 @@ __all__ = [
     "DeadSummary",
     "EventGap",
     "EventType",
+    "History",
+    "Inspector",
     "JobDetails",
     "JobListing",
+    "Jobs",
     "LaneLimitInfo",
     "LaneStats",
     "LaneStatsPage",
+    "Lanes",
     "ListedJob",
     "MinuteStats",
     "QueueEvent",
     "QueueInfo",
     "QueueLimitInfo",
     "RunningJob",
+    "Schedules",
     "Stage",
-    "SyncHistory",
-    "SyncInspector",
-    "SyncJobs",
-    "SyncLanes",
-    "SyncSchedules",
-    "SyncSubscription",
-    "SyncWorkflows",
+    "Subscription",
     "TaskStats",
     "Timing",
     "WaitReason",
     "WorkerInfo",
     "WorkflowOutline",
+    "Workflows",
 ]

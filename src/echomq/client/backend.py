@@ -9,36 +9,36 @@ from functools import cache, partial
 from typing import Any, TypeVar
 
 from echomq._utils.aio import BlockingCallGuard
-from echomq.client._async.activity import AsyncActivityReader
-from echomq.client._async.history import AsyncHistory, find_completed
-from echomq.client._async.hooks import AsyncHookedProducer
-from echomq.client._async.inspector import AsyncInspector
-from echomq.client._async.jobs import AsyncJobs
-from echomq.client._async.lanes import AsyncLanes
-from echomq.client._async.limits import AsyncLimitDeclarer
-from echomq.client._async.producer import AsyncProducer
-from echomq.client._async.resharding import AsyncResharder
-from echomq.client._async.schedules import AsyncSchedules
-from echomq.client._async.status import AsyncStatusReader
-from echomq.client._async.workflows import AsyncWorkflows
-from echomq.client._sync.activity import SyncActivityReader
-from echomq.client._sync.history import SyncHistory
-from echomq.client._sync.history import find_completed as find_completed_sync
-from echomq.client._sync.hooks import SyncHookedProducer
-from echomq.client._sync.inspector import SyncInspector
-from echomq.client._sync.jobs import SyncJobs
-from echomq.client._sync.lanes import SyncLanes
-from echomq.client._sync.limits import SyncLimitDeclarer
-from echomq.client._sync.producer import SyncProducer
-from echomq.client._sync.resharding import SyncResharder
-from echomq.client._sync.schedules import SyncSchedules
-from echomq.client._sync.status import SyncStatusReader
-from echomq.client._sync.workflows import SyncWorkflows
-from echomq.client.events import AsyncSubscription, SyncSubscription
+from echomq.client._async.inspection.activity import AsyncActivityReader
+from echomq.client._async.inspection.history import AsyncHistory, find_completed
+from echomq.client._async.inspection.inspector import AsyncInspector
+from echomq.client._async.inspection.status import AsyncStatusReader
+from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.queue.lanes import AsyncLanes
+from echomq.client._async.queue.limits import AsyncLimitDeclarer
+from echomq.client._async.queue.resharding import AsyncResharder
+from echomq.client._async.queue.schedules import AsyncSchedules
+from echomq.client._async.queue.workflows import AsyncWorkflows
+from echomq.client._async.tasks.hooks import AsyncHookedProducer
+from echomq.client._async.tasks.producer import AsyncProducer
+from echomq.client._sync.inspection.activity import SyncActivityReader
+from echomq.client._sync.inspection.history import History
+from echomq.client._sync.inspection.history import find_completed as find_completed_sync
+from echomq.client._sync.inspection.inspector import Inspector
+from echomq.client._sync.inspection.status import SyncStatusReader
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.lanes import Lanes
+from echomq.client._sync.queue.limits import SyncLimitDeclarer
+from echomq.client._sync.queue.resharding import SyncResharder
+from echomq.client._sync.queue.schedules import Schedules
+from echomq.client._sync.queue.workflows import Workflows
+from echomq.client._sync.tasks.hooks import SyncHookedProducer
+from echomq.client._sync.tasks.producer import SyncProducer
+from echomq.client.events import AsyncSubscription, Subscription
+from echomq.client.job_stream import stream_events
 from echomq.client.results import diagnostics
 from echomq.client.results.common import MAX_POLL_INTERVAL_S, TerminalState
 from echomq.client.results.diagnostics import DEADLOCK_CHECK, LOOKUP_ERRORS, WaitDiagnostics, describe_lookup_error
-from echomq.client.results.stream import stream_events
 from echomq.client.session import SessionManager
 from echomq.client.workflow_backend import ClientWorkflowBackend
 from echomq.errors import EchoMQError, ResultTimeoutError
@@ -90,7 +90,7 @@ class ClientBackend:
 
         self.ajobs = partial(
             AsyncJobs,
-            executor=aio,
+            runner=aio,
             node_lease=lease,
             max_payload_bytes=max_payload_bytes,
             namespace=namespace,
@@ -98,20 +98,20 @@ class ClientBackend:
             publishes_events=publishes_events,
         )
         self.jobs = partial(
-            SyncJobs,
-            executor=sync,
+            Jobs,
+            runner=sync,
             node_lease=lease,
             max_payload_bytes=max_payload_bytes,
             namespace=namespace,
             directory=shards_sync,
             publishes_events=publishes_events,
         )
-        self.alanes = partial(AsyncLanes, executor=aio, namespace=namespace, directory=shards)
-        self.lanes = partial(SyncLanes, executor=sync, namespace=namespace, directory=shards_sync)
-        self.aworkflows = cache(partial(AsyncWorkflows, executor=aio, namespace=namespace, directory=shards))
-        self.workflows = cache(partial(SyncWorkflows, executor=sync, namespace=namespace, directory=shards_sync))
+        self.alanes = partial(AsyncLanes, runner=aio, namespace=namespace, directory=shards)
+        self.lanes = partial(Lanes, runner=sync, namespace=namespace, directory=shards_sync)
+        self.aworkflows = cache(partial(AsyncWorkflows, runner=aio, namespace=namespace, directory=shards))
+        self.workflows = cache(partial(Workflows, runner=sync, namespace=namespace, directory=shards_sync))
         self.asubscription = partial(AsyncSubscription, sessions)
-        self.subscription = partial(SyncSubscription, sessions)
+        self.subscription = partial(Subscription, sessions)
         self.alimits = AsyncLimitDeclarer(aio, shards, sessions.declared_limits, lambda: sessions.current.limits_due_at)
         self.limits = SyncLimitDeclarer(
             sync, shards_sync, sessions.declared_limits, lambda: sessions.current.limits_due_at
@@ -187,9 +187,9 @@ class ClientBackend:
         """Return a handle for an existing workflow, whose queue is `home` if that is known."""
         return WorkflowHandle(workflow_id, home, self.workflow_backend)
 
-    def schedules(self, queue: str) -> SyncSchedules:
+    def schedules(self, queue: str) -> Schedules:
         """Return a client for the schedules of a queue."""
-        return SyncSchedules(
+        return Schedules(
             self.jobs(queue),
             self.sessions.sync_executor,
             self.sessions.node_lease,
@@ -207,9 +207,9 @@ class ClientBackend:
             directory=self.sessions.async_shards,
         )
 
-    def inspector(self) -> SyncInspector:
+    def inspector(self) -> Inspector:
         """Return a client for inspecting queues, workers and jobs."""
-        return SyncInspector(
+        return Inspector(
             self.sessions.sync_executor,
             get_jobs=self.jobs,
             known_queues=lambda: self._registry.used_queues,
@@ -231,9 +231,9 @@ class ClientBackend:
             directory=self.sessions.async_shards,
         )
 
-    def history(self) -> SyncHistory:
+    def history(self) -> History:
         """Return a client for finding jobs and listing finished ones."""
-        return SyncHistory(self.jobs, self.inspector(), lambda: self._registry.used_queues, self.sessions.now_ms)
+        return History(self.jobs, self.inspector(), lambda: self._registry.used_queues, self.sessions.now_ms)
 
     def ahistory(self) -> AsyncHistory:
         """Asynchronous version of `history`."""
@@ -378,7 +378,7 @@ class ClientBackend:
         queue = handle.definition.queue
         return self._ajobs(queue) if handle.shard is None else self._ashard(queue, handle.shard)
 
-    def _client(self, handle: JobHandle[Any]) -> SyncJobs:
+    def _client(self, handle: JobHandle[Any]) -> Jobs:
         queue = handle.definition.queue
         return self._jobs(queue) if handle.shard is None else self._shard(queue, handle.shard)
 

@@ -18,15 +18,15 @@ from echomq._utils.aio import wait_event
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq._utils.validation import Duration, check_number, to_ms
-from echomq.client._async.jobs import AsyncJobs
-from echomq.client._sync.jobs import SyncJobs
+from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.session import SessionManager
 from echomq.connector.aio.pubsub import AsyncPubSub
 from echomq.connector.sync.pubsub import SyncPubSub
 from echomq.errors import ClosedError, EchoMQError, InvalidOptionError
 from echomq.protocol.events import QueueEvent, decode_event
 
-__all__ = ["AsyncSubscription", "EventGap", "SyncSubscription"]
+__all__ = ["AsyncSubscription", "EventGap", "Subscription"]
 
 _log: Final = logging.getLogger("echomq.events")
 
@@ -219,7 +219,7 @@ class AsyncSubscription(_Subscription):
             await wait_event(disconnected, _CHECK_INTERVAL_S)
 
 
-class SyncSubscription(_Subscription):
+class Subscription(_Subscription):
     """Synchronous version of `AsyncSubscription`, as returned by `EchoMQ.events`. Use it from one thread.
 
     It starts no thread, so unread events wait in the server's output buffer. If that fills up, the server closes the
@@ -229,7 +229,7 @@ class SyncSubscription(_Subscription):
     def __init__(
         self,
         sessions: SessionManager,
-        clients: Sequence[SyncJobs],
+        clients: Sequence[Jobs],
         *,
         types: Iterable[str] | None,
         on_gap: Callable[[EventGap], object] | None,

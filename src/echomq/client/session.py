@@ -490,7 +490,7 @@ class _StoredShardsView(SessionManager):
 
 
 class _AsyncSessionExecutor:
-    """An `AsyncCallExecutor` for the current session. Returns coroutines directly to avoid wrapping each call."""
+    """An `AsyncCallRunner` for the current session. Returns coroutines directly to avoid wrapping each call."""
 
     def __init__(self, sessions: SessionManager) -> None:
         self._sessions = sessions
@@ -535,7 +535,7 @@ class _AsyncSessionExecutor:
 
 
 class _SyncSessionExecutor:
-    """A `SyncCallExecutor` for the current session."""
+    """A `SyncCallRunner` for the current session."""
 
     def __init__(self, sessions: SessionManager) -> None:
         self._sessions = sessions

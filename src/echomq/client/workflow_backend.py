@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from echomq._utils.aio import BlockingCallGuard
 from echomq._utils.validation import Duration, to_timeout_ms
-from echomq.client._async.graphs import AsyncGraphClient
-from echomq.client._async.jobs import AsyncJobs
-from echomq.client._async.workflows import AsyncWorkflows
-from echomq.client._sync.graphs import SyncGraphClient
-from echomq.client._sync.jobs import SyncJobs
-from echomq.client._sync.workflows import SyncWorkflows
+from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.queue.workflows import AsyncWorkflows
+from echomq.client._async.tasks.graphs import AsyncGraphClient
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.workflows import Workflows
+from echomq.client._sync.tasks.graphs import SyncGraphClient
 from echomq.protocol.ids import JobId
 from echomq.tasks import JobHandle, TaskDefinition, TaskRegistry
 from echomq.tasks.definition import define_reference
@@ -35,11 +35,11 @@ class _JobBackend(Protocol):
     @property
     def ajobs(self) -> Callable[[str], AsyncJobs]: ...
     @property
-    def jobs(self) -> Callable[[str], SyncJobs]: ...
+    def jobs(self) -> Callable[[str], Jobs]: ...
     @property
     def aworkflows(self) -> Callable[[str], AsyncWorkflows]: ...
     @property
-    def workflows(self) -> Callable[[str], SyncWorkflows]: ...
+    def workflows(self) -> Callable[[str], Workflows]: ...
     def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]: ...
     async def await_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
     def wait_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...

@@ -8,7 +8,7 @@ from msgspec import UNSET
 from msgspec.structs import asdict
 
 from echomq.app import EchoMQ
-from echomq.client._sync.graphs import load_inputs
+from echomq.client._sync.tasks.graphs import load_inputs
 from echomq.errors import EchoMQError
 from echomq.protocol import BrowsedJob, StoredJob
 from echomq.protocol.ids import JobId

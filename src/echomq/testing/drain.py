@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 
 from echomq._utils.clock import Clock, RandomSource
 from echomq.app import EchoMQ
-from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.errors import EchoMQError
 from echomq.protocol import Claimed, Completed, Completion, Dead, Delayed, Paused, Released, Scheduled, Token
 from echomq.protocol.ids import JobId

@@ -12,7 +12,7 @@ from typing import Final
 
 from echomq._utils.aio import wait_event
 from echomq._utils.log_throttle import LogThrottle
-from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client.session import Session
 from echomq.connector.address import Address
 from echomq.connector.aio.pubsub import AsyncPubSub

@@ -15,9 +15,9 @@ from typing import Any, Final, Self
 import msgspec
 
 from echomq.app import EchoMQ
-from echomq.client._async.jobs import AsyncJobs
-from echomq.client._async.workflows import AsyncWorkflows
-from echomq.client._sync.jobs import SyncJobs
+from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.queue.workflows import AsyncWorkflows
+from echomq.client._sync.queue.jobs import Jobs
 from echomq.errors import DecodeError
 from echomq.protocol import Claimed, Token
 from echomq.protocol.ids import JobId
@@ -353,7 +353,7 @@ class QueueResources:
     """The clients and state shared by all jobs of one queue or shard."""
 
     jobs: AsyncJobs
-    sync_jobs: Callable[[], SyncJobs]
+    sync_jobs: Callable[[], Jobs]
     workflows: Callable[[str, int], AsyncWorkflows]
     """Returns the client for a queue and a shard."""
     workflow_backend: WorkflowBackend

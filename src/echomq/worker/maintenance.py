@@ -20,7 +20,7 @@ from typing import Final
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.text import pluralize
 from echomq.app import EchoMQ
-from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client.session import Session
 from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError, OutcomeUnknownError
 from echomq.protocol.enqueue.calls import MAX_HOLD_MS

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
-from echomq.client._async.schedules import AsyncSchedules
+from echomq.client._async.queue.schedules import AsyncSchedules
 from echomq.errors import DisconnectedError, OutcomeUnknownError, ServerError
 from echomq.protocol import (
     FireDueResult,

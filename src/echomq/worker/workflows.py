@@ -14,7 +14,7 @@ from time import monotonic
 from typing import Final
 
 from echomq._utils.clock import RandomSource
-from echomq.client._async.workflows import AsyncWorkflows
+from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.errors import EchoMQError
 from echomq.worker.log import describe_shard
 from echomq.worker.options import WorkerOptions

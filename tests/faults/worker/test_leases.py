@@ -8,7 +8,7 @@ import time
 import pytest
 
 from echomq import Context, EchoMQ, Worker
-from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.protocol import Claimed, Finished
 from echomq.protocol.claim.calls import claim
 from echomq.protocol.ids import JobId

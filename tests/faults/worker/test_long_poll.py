@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from echomq import Context, EchoMQ, Worker
-from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.protocol import StoredJob
 from echomq.worker import WorkerOptions

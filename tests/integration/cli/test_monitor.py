@@ -9,7 +9,7 @@ import pytest
 
 from echomq import EchoMQ, Worker, WorkerOptions
 from echomq.cli.exit_codes import ExitCode
-from echomq.client import SyncInspector
+from echomq.client import Inspector
 from echomq.errors import DisconnectedError
 from echomq.protocol import Claimed
 from tests.support.cli import cli
@@ -63,7 +63,7 @@ async def test_top_and_workers_show_what_is_running(app: EchoMQ) -> None:
 def test_live_view_fits_the_screen_and_survives_an_outage(app: EchoMQ) -> None:
     for number in range(30):
         app.jobs(f"queue{number:02}").enqueue(b"x")
-    with mock.patch.object(SyncInspector, "workers", side_effect=[[], DisconnectedError("gone"), KeyboardInterrupt]):
+    with mock.patch.object(Inspector, "workers", side_effect=[[], DisconnectedError("gone"), KeyboardInterrupt]):
         result = cli("top --interval 0.1", terminal=True, LINES="20", COLUMNS="80", TERM="xterm")
     assert "and 18 more" in result.stdout
     assert "queue00" in result.stdout.partition("not up to date")[2]

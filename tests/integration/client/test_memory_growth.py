@@ -12,7 +12,7 @@ from itertools import pairwise
 import pytest
 
 from echomq import EchoMQ
-from echomq.client._sync.jobs import SyncJobs
+from echomq.client._sync.queue.jobs import Jobs
 from echomq.protocol import ClaimedMany, Completed, Completion, Finished
 from echomq.worker import Worker, WorkerOptions
 from tests.support.servers import RealServer, valkey_server
@@ -28,7 +28,7 @@ def server() -> Iterator[RealServer]:
         yield started
 
 
-def run_round(jobs: SyncJobs, *, result_ttl_ms: int | None = None) -> None:
+def run_round(jobs: Jobs, *, result_ttl_ms: int | None = None) -> None:
     """Enqueue, claim, log and complete a batch of jobs, and read their results if they are stored."""
     ids = [verdict.job_id for verdict in jobs.enqueue_many([b"payload"] * JOBS)]
     while isinstance(claimed := jobs.claim_many(lease_ms=60_000, size=500), ClaimedMany) and claimed.jobs:

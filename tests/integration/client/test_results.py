@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Worker
-from echomq.client._async.status import AsyncStatusReader
-from echomq.client._sync.status import SyncStatusReader
+from echomq.client._async.inspection.status import AsyncStatusReader
+from echomq.client._sync.inspection.status import SyncStatusReader
 from echomq.client.results import diagnostics
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import ClosedError, DecodeError, JobFailedError, ResultNotFoundError, ResultTimeoutError

@@ -12,8 +12,8 @@ from itertools import islice
 import pytest
 
 from echomq import ConnectionOptions, Cron, EchoMQ, Every, JobId, MisfirePolicy
-from echomq.client._sync.jobs import SyncJobs
-from echomq.client._sync.schedules import SyncSchedules
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.schedules import Schedules
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import InvalidNameError, PayloadTooLargeError, WrongTypeError
 from echomq.protocol import (
@@ -65,11 +65,11 @@ def app(url: str, time: LuaBody) -> Iterator[EchoMQ]:
 
 
 @pytest.fixture
-def schedules(app: EchoMQ) -> SyncSchedules:
+def schedules(app: EchoMQ) -> Schedules:
     return app.schedules("mail")
 
 
-def stored(schedules: SyncSchedules, name: str) -> StoredSchedule:
+def stored(schedules: Schedules, name: str) -> StoredSchedule:
     found = schedules.get(name)
     assert isinstance(found, StoredSchedule)
     return found
@@ -88,7 +88,7 @@ def row_of(app: EchoMQ, job: JobId) -> StoredJob:
 # Registering
 
 
-def test_register_stores_all_fields(schedules: SyncSchedules, time: LuaBody) -> None:
+def test_register_stores_all_fields(schedules: Schedules, time: LuaBody) -> None:
     registered = schedules.register(
         "nightly",
         Cron("30 2 * * *", "Europe/Berlin"),
@@ -145,7 +145,7 @@ class SkewedClock:
 @pytest.mark.parametrize("skew_ms", [-30 * 24 * HOUR, -5 * MINUTE, 5 * MINUTE, 30 * 24 * HOUR])
 def test_register_and_resume_ignore_client_clock_skew(app: EchoMQ, time: LuaBody, skew_ms: int) -> None:
     jobs = app.jobs("mail")
-    schedules = SyncSchedules(
+    schedules = Schedules(
         jobs,
         app.session_manager.sync_executor,
         lambda: app.session.node_lease,
@@ -173,7 +173,7 @@ def test_invalid_arguments_are_rejected(app: EchoMQ) -> None:
 # Managing
 
 
-def test_pause_survives_registration_and_skips_ticks(schedules: SyncSchedules, time: LuaBody) -> None:
+def test_pause_survives_registration_and_skips_ticks(schedules: Schedules, time: LuaBody) -> None:
     first = schedules.register("hourly", Every.from_ms(HOUR), b"").next_at_ms
     assert first is not None
     assert schedules.pause("hourly") == SchedulePaused("hourly")
@@ -187,7 +187,7 @@ def test_pause_survives_registration_and_skips_ticks(schedules: SyncSchedules, t
     assert 0 <= resumed.next_at_ms - server_now(time) <= HOUR
 
 
-def test_run_now(app: EchoMQ, schedules: SyncSchedules) -> None:
+def test_run_now(app: EchoMQ, schedules: Schedules) -> None:
     schedules.register("hourly", Every.from_ms(HOUR), b"x", lane="acme")
     before = stored(schedules, "hourly").next_at_ms
     occurrence = schedules.run_now("hourly")
@@ -199,14 +199,14 @@ def test_run_now(app: EchoMQ, schedules: SyncSchedules) -> None:
     assert (after.next_at_ms, after.fires, after.last_job_id) == (before, 1, occurrence.job_id)
 
 
-def test_remove(schedules: SyncSchedules) -> None:
+def test_remove(schedules: Schedules) -> None:
     schedules.register("hourly", Every.from_ms(HOUR), b"")
     assert schedules.remove("hourly") == ScheduleRemoved("hourly")
     for call in (schedules.remove, schedules.pause, schedules.resume, schedules.get, schedules.run_now):
         assert call("hourly") == ScheduleGone("hourly")
 
 
-def test_list_orders_by_next_run(app: EchoMQ, schedules: SyncSchedules) -> None:
+def test_list_orders_by_next_run(app: EchoMQ, schedules: Schedules) -> None:
     for number in range(7):
         schedules.register(f"s{number}", Every.from_ms((7 - number) * HOUR), b"")
     schedules.pause("s3")
@@ -225,7 +225,7 @@ def test_list_orders_by_next_run(app: EchoMQ, schedules: SyncSchedules) -> None:
 # Firing
 
 
-def test_fire_due_enqueues_ticks_and_reports_next_run(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
+def test_fire_due_enqueues_ticks_and_reports_next_run(app: EchoMQ, schedules: Schedules, time: LuaBody) -> None:
     next_at_ms = schedules.register("hourly", Every.from_ms(HOUR), b"x", misfire=MisfirePolicy.all()).next_at_ms
     idle = schedules.fire_due()
     assert idle == FireDueResult((), more=False, now_ms=idle.now_ms, next_at_ms=next_at_ms)
@@ -242,9 +242,7 @@ def test_fire_due_enqueues_ticks_and_reports_next_run(app: EchoMQ, schedules: Sy
     assert row_of(app, result.fired[0].occurrences[0].job_id).tick_ms == result.fired[0].occurrences[0].tick_ms
 
 
-def test_removing_an_occurrence_does_not_stop_the_schedule(
-    app: EchoMQ, schedules: SyncSchedules, time: LuaBody
-) -> None:
+def test_removing_an_occurrence_does_not_stop_the_schedule(app: EchoMQ, schedules: Schedules, time: LuaBody) -> None:
     schedules.register("hourly", Every.from_ms(HOUR), b"", overlaps=False)
     for _ in range(3):
         time.advance(1)
@@ -253,7 +251,7 @@ def test_removing_an_occurrence_does_not_stop_the_schedule(
         app.jobs("mail").remove(result.fired[0].occurrences[0].job_id)
 
 
-def test_fire_due_limits_jobs_per_call(schedules: SyncSchedules, time: LuaBody) -> None:
+def test_fire_due_limits_jobs_per_call(schedules: Schedules, time: LuaBody) -> None:
     for name in ("a", "b"):
         schedules.register(name, Every.from_ms(MINUTE), b"", misfire=MisfirePolicy.all(max_catch_up=1000))
     time.advance(12)
@@ -263,7 +261,7 @@ def test_fire_due_limits_jobs_per_call(schedules: SyncSchedules, time: LuaBody) 
     assert [len(schedule.occurrences) for schedule in schedules.fire_due().fired] == [720]
 
 
-def test_failing_schedule_does_not_block_others(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
+def test_failing_schedule_does_not_block_others(app: EchoMQ, schedules: Schedules, time: LuaBody) -> None:
     schedules.register("flat", Every.from_ms(HOUR), b"")
     schedules.register("lane", Every.from_ms(HOUR), b"", lane="acme")
     schedules.register("broken", Every.from_ms(HOUR), b"")
@@ -279,11 +277,11 @@ def test_failing_schedule_does_not_block_others(app: EchoMQ, schedules: SyncSche
     assert [schedule.name for schedule in schedules.fire_due().fired] == ["flat"]
 
 
-def test_id_collision_does_not_lose_a_tick(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
+def test_id_collision_does_not_lose_a_tick(app: EchoMQ, schedules: Schedules, time: LuaBody) -> None:
     """Two processes can mint the same id after the server has lost its node id leases."""
     existing_id = app.jobs("mail").enqueue(b"another's").job_id
 
-    class CollidingJobs(SyncJobs):
+    class CollidingJobs(Jobs):
         def mint(self) -> JobId:
             minted.append(super().mint())
             return existing_id if len(minted) in (1, 3) else minted[-1]
@@ -291,7 +289,7 @@ def test_id_collision_does_not_lose_a_tick(app: EchoMQ, schedules: SyncSchedules
     minted: list[JobId] = []
     lease = NodeIdLease(node_id=7)
     colliding = CollidingJobs("mail", app.session_manager.sync_executor, lambda: lease, max_payload_bytes=10)
-    other = SyncSchedules(colliding, app.session_manager.sync_executor, lambda: lease, max_payload_bytes=10)
+    other = Schedules(colliding, app.session_manager.sync_executor, lambda: lease, max_payload_bytes=10)
     other.register("hourly", Every.from_ms(HOUR), b"")
     time.advance(1)
     (fired,) = other.fire_due().fired
@@ -303,7 +301,7 @@ def test_id_collision_does_not_lose_a_tick(app: EchoMQ, schedules: SyncSchedules
     assert occurrence.job_id == minted[-1] != existing_id
 
 
-def test_fires_repeatable_jobs_of_other_clients(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
+def test_fires_repeatable_jobs_of_other_clients(app: EchoMQ, schedules: Schedules, time: LuaBody) -> None:
     keys = schedules.keys
     with app.session.create_sync_connector() as client:
         client.command("HSET", keys.repeatable(b"theirs"), "every_ms", HOUR, "template", "x")

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, PartialEnqueueError
-from echomq.client import SyncJobs
+from echomq.client import Jobs
 from echomq.errors import InvalidOptionError, ShardCountError, WrongTypeError
 from echomq.protocol import (
     Absent,
@@ -54,7 +54,7 @@ def app(open_app: OpenApp) -> EchoMQ:
 
 
 @pytest.fixture
-def jobs(app: EchoMQ, queue: str) -> SyncJobs:
+def jobs(app: EchoMQ, queue: str) -> Jobs:
     return app.jobs(queue)
 
 
@@ -67,16 +67,16 @@ def lane_on(shard: int) -> str:
     return next(lanes_on(shard))
 
 
-def take(shard: SyncJobs) -> list[Claimed]:
+def take(shard: Jobs) -> list[Claimed]:
     verdict = shard.take(lease_ms=60_000, size=1000)
     return list(verdict.jobs) if isinstance(verdict, Taken) else []
 
 
-def take_everywhere(jobs: SyncJobs) -> list[Claimed]:
+def take_everywhere(jobs: Jobs) -> list[Claimed]:
     return [job for shard in jobs.shards() for job in take(shard)]
 
 
-def holders(jobs: SyncJobs, job_id: JobId) -> list[int]:
+def holders(jobs: Jobs, job_id: JobId) -> list[int]:
     return [shard.keys.shard for shard in jobs.shards() if isinstance(shard.get_job(job_id), StoredJob)]
 
 
@@ -88,7 +88,7 @@ def double(number: int) -> int:
 
 
 @pytest.mark.parametrize("declared", [1, 3, 12])
-def test_client_with_another_count_is_rejected(jobs: SyncJobs, open_app: OpenApp, queue: str, declared: int) -> None:
+def test_client_with_another_count_is_rejected(jobs: Jobs, open_app: OpenApp, queue: str, declared: int) -> None:
     job_id = jobs.enqueue(b"x").job_id
     other = open_app(declared)
     task = other.task(double)
@@ -110,14 +110,14 @@ def test_client_with_another_count_is_rejected(jobs: SyncJobs, open_app: OpenApp
     assert jobs.counts()["pending"] == 1
 
 
-def test_queue_in_use_is_not_sharded_implicitly(jobs: SyncJobs, open_app: OpenApp, queue: str) -> None:
+def test_queue_in_use_is_not_sharded_implicitly(jobs: Jobs, open_app: OpenApp, queue: str) -> None:
     open_app(1).lanes(queue).pause("acme")
     with pytest.raises(ShardCountError) as raised:
         jobs.enqueue(b"x")
     assert raised.value.stored == 1
 
 
-def test_lost_count_is_restored(jobs: SyncJobs, open_app: OpenApp, app: EchoMQ, queue: str) -> None:
+def test_lost_count_is_restored(jobs: Jobs, open_app: OpenApp, app: EchoMQ, queue: str) -> None:
     jobs.enqueue_many([b"x"] * 100)
     for shard in jobs.shards():
         app.session.sync.command("DEL", shard.keys.meta)
@@ -135,7 +135,7 @@ def test_invalid_declaration_is_rejected(shards: object) -> None:
 # Enqueueing
 
 
-async def test_bulk_enqueue_keeps_order_and_uses_every_shard(app: EchoMQ, jobs: SyncJobs, queue: str) -> None:
+async def test_bulk_enqueue_keeps_order_and_uses_every_shard(app: EchoMQ, jobs: Jobs, queue: str) -> None:
     payloads = [b"%d" % number for number in range(7000)]
     verdicts = await app.ajobs(queue).enqueue_many(payloads)
     rows = jobs.get_summaries([verdict.job_id for verdict in verdicts], payload_bytes=10)
@@ -144,7 +144,7 @@ async def test_bulk_enqueue_keeps_order_and_uses_every_shard(app: EchoMQ, jobs: 
     assert jobs.counts()["pending"] == len(payloads)
 
 
-def test_lane_stays_on_one_shard_in_order(app: EchoMQ, jobs: SyncJobs, queue: str) -> None:
+def test_lane_stays_on_one_shard_in_order(app: EchoMQ, jobs: Jobs, queue: str) -> None:
     lane = lane_on(4)
     ids = [jobs.enqueue(b"x", lane=lane).job_id, *[job.job_id for job in jobs.enqueue_many([b"x"] * 5, lane=lane)]]
     ids += [job.job_id for job in jobs.enqueue_many([NewJob(jobs.mint(), b"x", lane=lane) for _ in range(5)])]
@@ -153,7 +153,7 @@ def test_lane_stays_on_one_shard_in_order(app: EchoMQ, jobs: SyncJobs, queue: st
     assert [job.job_id for job in take_everywhere(jobs)] == ids[:8]
 
 
-def test_explicit_id_is_idempotent_across_enqueue_methods(jobs: SyncJobs) -> None:
+def test_explicit_id_is_idempotent_across_enqueue_methods(jobs: Jobs) -> None:
     ids = jobs.mint_many(30)
     assert jobs.enqueue_many([NewJob(job_id, b"x") for job_id in ids]) == [Enqueued(job_id) for job_id in ids]
     for job_id in ids:
@@ -161,7 +161,7 @@ def test_explicit_id_is_idempotent_across_enqueue_methods(jobs: SyncJobs) -> Non
         assert jobs.enqueue_in(b"x", delay_ms=1, job_id=job_id) == Duplicate(job_id)
 
 
-def test_failed_shard_leaves_only_its_own_jobs_remaining(app: EchoMQ, jobs: SyncJobs) -> None:
+def test_failed_shard_leaves_only_its_own_jobs_remaining(app: EchoMQ, jobs: Jobs) -> None:
     jobs.check_shards()
     broken = jobs.shard(2).keys.pending
     app.session.sync.command("SET", broken, "x")
@@ -176,14 +176,14 @@ def test_failed_shard_leaves_only_its_own_jobs_remaining(app: EchoMQ, jobs: Sync
     assert jobs.counts()["pending"] == 200
 
 
-def test_handles_know_their_shard(app: EchoMQ, jobs: SyncJobs) -> None:
+def test_handles_know_their_shard(app: EchoMQ, jobs: Jobs) -> None:
     task = app.task(double)
     messages = [task.options(lane=n if n % 2 else None, delay=60 if n % 3 else None).message(n) for n in range(24)]
     handles = [task.enqueue(1), *task.enqueue_many(messages), *task.enqueue_many([(1,)] * 12)]
     assert [holders(jobs, handle.job_id) for handle in handles] == [[handle.shard] for handle in handles]
 
 
-def test_handles_of_deferred_jobs_know_their_shard(app: EchoMQ, jobs: SyncJobs) -> None:
+def test_handles_of_deferred_jobs_know_their_shard(app: EchoMQ, jobs: Jobs) -> None:
     sends: list[Callable[[], None]] = []
 
     class OnCommit(Middleware):
@@ -217,7 +217,7 @@ async def test_bare_id_is_found_on_any_shard(app: EchoMQ, server: RealServer, qu
         assert await app.ajobs(queue).get_job(cancelled[0].job_id) == Absent(cancelled[0].job_id)
 
 
-def test_history_finds_a_job_in_a_sharded_queue_of_another_application(jobs: SyncJobs, server: RealServer) -> None:
+def test_history_finds_a_job_in_a_sharded_queue_of_another_application(jobs: Jobs, server: RealServer) -> None:
     job_id = jobs.enqueue(b"x", lane=lane_on(3)).job_id
     with EchoMQ(server.url) as other:
         record = other.history().get(job_id)
@@ -226,7 +226,7 @@ def test_history_finds_a_job_in_a_sharded_queue_of_another_application(jobs: Syn
 
 
 @pytest.mark.parametrize("newest_first", [True, False])
-def test_pages_list_every_job_once_in_order(jobs: SyncJobs, newest_first: bool) -> None:
+def test_pages_list_every_job_once_in_order(jobs: Jobs, newest_first: bool) -> None:
     pending = [job.job_id for job in jobs.enqueue_many([b"x"] * 40)]
     scheduled = [jobs.enqueue_at(b"x", at_ms=4_000_000_000_000 - n).job_id for n in range(40)][::-1]
     for name, expected in (("pending", pending), ("schedule", scheduled)):
@@ -259,7 +259,7 @@ def test_history_pages_merge_shards_in_the_test_helpers() -> None:
 # Queue and lane controls
 
 
-def test_pause_and_drain_cover_every_shard(jobs: SyncJobs) -> None:
+def test_pause_and_drain_cover_every_shard(jobs: Jobs) -> None:
     jobs.enqueue_many([b"x"] * 100)
     jobs.pause()
     assert (jobs.is_paused(), take_everywhere(jobs)) == (True, [])
@@ -268,7 +268,7 @@ def test_pause_and_drain_cover_every_shard(jobs: SyncJobs) -> None:
     assert (jobs.drain().count, jobs.counts()["pending"]) == (100, 0)
 
 
-def test_concurrency_limit_is_divided_among_shards(app: EchoMQ, jobs: SyncJobs, queue: str) -> None:
+def test_concurrency_limit_is_divided_among_shards(app: EchoMQ, jobs: Jobs, queue: str) -> None:
     jobs.enqueue_many([b"x"] * 200)
     jobs.set_limits(concurrency=15)
     assert len(take_everywhere(jobs)) == app.inspector().queue_info(queue).concurrency == 15
@@ -276,7 +276,7 @@ def test_concurrency_limit_is_divided_among_shards(app: EchoMQ, jobs: SyncJobs, 
         jobs.set_limits(concurrency=SHARDS - 1)
 
 
-def test_obliterate_deletes_all_shards_or_none(app: EchoMQ, jobs: SyncJobs, queue: str) -> None:
+def test_obliterate_deletes_all_shards_or_none(app: EchoMQ, jobs: Jobs, queue: str) -> None:
     jobs.enqueue_many([b"x"] * 100)
     take(jobs.shard(1))
     assert jobs.obliterate() == NotPaused()
@@ -290,19 +290,19 @@ def test_obliterate_deletes_all_shards_or_none(app: EchoMQ, jobs: SyncJobs, queu
     assert queue not in app.inspector().queues()
 
 
-def test_consumer_methods_need_one_shard(jobs: SyncJobs) -> None:
+def test_consumer_methods_need_one_shard(jobs: Jobs) -> None:
     with pytest.raises(InvalidOptionError):
         take(jobs)
 
 
-def test_lanes_of_all_shards_are_listed(app: EchoMQ, jobs: SyncJobs, queue: str) -> None:
+def test_lanes_of_all_shards_are_listed(app: EchoMQ, jobs: Jobs, queue: str) -> None:
     jobs.enqueue_many([NewJob(jobs.mint(), b"x", lane=n % 30) for n in range(60)])
     lanes = app.lanes(queue)
     assert sorted((int(info.lane), info.depth) for info in lanes.list_all(limit=2)) == [(n, 2) for n in range(30)]
     assert (lanes.waiting(), app.inspector().queue_info(queue).lanes) == (60, 30)
 
 
-def test_job_is_reassigned_only_within_its_shard(app: EchoMQ, jobs: SyncJobs, queue: str) -> None:
+def test_job_is_reassigned_only_within_its_shard(app: EchoMQ, jobs: Jobs, queue: str) -> None:
     same_shard, lanes = lanes_on(2), app.lanes(queue)
     job_id = jobs.enqueue(b"x", lane=next(same_shard)).job_id
     assert isinstance(lanes.reassign(job_id, next(same_shard)), Reassigned)
@@ -384,7 +384,7 @@ def test_running_producer_keeps_working_after_shards_are_added(open_app: OpenApp
         open_app(1).jobs(queue).enqueue(b"x")
 
 
-def test_shards_cannot_be_removed(app: EchoMQ, jobs: SyncJobs, queue: str) -> None:
+def test_shards_cannot_be_removed(app: EchoMQ, jobs: Jobs, queue: str) -> None:
     jobs.check_shards()
     with pytest.raises(InvalidOptionError):
         app.add_shards(queue, SHARDS - 1)
@@ -393,7 +393,7 @@ def test_shards_cannot_be_removed(app: EchoMQ, jobs: SyncJobs, queue: str) -> No
 # The command line
 
 
-def test_commands_use_the_stored_count(server: RealServer, jobs: SyncJobs, queue: str) -> None:
+def test_commands_use_the_stored_count(server: RealServer, jobs: Jobs, queue: str) -> None:
     def run(command: str) -> dict[str, Any]:
         return dict(cli(f"{command} --url {server.url} --json").data)
 

@@ -11,7 +11,7 @@ import pytest
 
 from echomq import Context, EchoMQ, Task, Worker
 from echomq.cli.permissions import Role
-from echomq.client import AsyncSubscription, EventGap, QueueEvent, SyncSubscription
+from echomq.client import AsyncSubscription, EventGap, QueueEvent, Subscription
 from echomq.errors import ServerError
 from echomq.protocol import Claimed
 from echomq.protocol.keys import QueueKeys
@@ -62,10 +62,10 @@ class Reader:
 
     def __init__(self) -> None:
         self.gaps: list[EventGap] = []
-        self.subscription: AsyncSubscription | SyncSubscription
+        self.subscription: AsyncSubscription | Subscription
 
     async def get(self, timeout_s: float) -> QueueEvent | None:
-        if isinstance(self.subscription, SyncSubscription):
+        if isinstance(self.subscription, Subscription):
             return await asyncio.to_thread(self.subscription.get, timeout_s)
         return await self.subscription.get(timeout_s)
 

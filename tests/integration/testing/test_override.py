@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from echomq import EchoMQ, Worker
-from echomq.client._sync.jobs import SyncJobs
+from echomq.client._sync.queue.jobs import Jobs
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import EchoMQError
@@ -31,7 +31,7 @@ class Project:
 
         self.app = app
         self.double: Task[[int], int] = double
-        self.jobs: SyncJobs = app.jobs(QUEUE)
+        self.jobs: Jobs = app.jobs(QUEUE)
 
 
 @pytest.fixture

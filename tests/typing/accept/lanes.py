@@ -3,7 +3,7 @@
 from typing import assert_never
 
 from echomq import EchoMQ, JobId
-from echomq.client import SyncLanes
+from echomq.client import Lanes
 from echomq.protocol import (
     AlreadyInLane,
     Claimed,
@@ -56,7 +56,7 @@ async def total_depth(app: EchoMQ) -> int:
 
 
 def use_sync_api(app: EchoMQ) -> list[LaneInfo]:
-    lanes: SyncLanes = app.lanes("mail")
+    lanes: Lanes = app.lanes("mail")
     done: LaneUpdated = lanes.set_weight("acme", 3)
     lanes.set_limits(done.lane, concurrency=None)
     match lanes.claim(lease_ms=1000):

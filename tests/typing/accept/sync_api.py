@@ -1,12 +1,12 @@
 """The sync client has the same types as the async client."""
 
 from echomq import EchoMQ
-from echomq.client import SyncJobs
+from echomq.client import Jobs
 from echomq.protocol import Claimed, NewJob, Page
 
 
 def use(app: EchoMQ) -> int:
-    jobs: SyncJobs = app.jobs("mail")
+    jobs: Jobs = app.jobs("mail")
     job_id = jobs.mint()
     jobs.enqueue_many([b"one", NewJob(job_id, b"two", max_attempts=2)])
     page: Page = jobs.browse("pending")

@@ -2,8 +2,8 @@
 
 import pytest
 
-from echomq.client._sync.jobs import SyncJobs
-from echomq.client._sync.lanes import SyncLanes
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.lanes import Lanes
 from tests.unit.cli.helpers import FakeApp
 
 
@@ -15,10 +15,10 @@ def app(monkeypatch: pytest.MonkeyPatch) -> FakeApp:
 
 
 @pytest.fixture
-def jobs(app: FakeApp) -> SyncJobs:
+def jobs(app: FakeApp) -> Jobs:
     return app.jobs("mail")
 
 
 @pytest.fixture
-def lanes(app: FakeApp) -> SyncLanes:
+def lanes(app: FakeApp) -> Lanes:
     return app.lanes("mail")

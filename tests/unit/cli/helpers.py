@@ -4,12 +4,12 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, Self, TypeVar
 
-from echomq.client._sync.history import SyncHistory
-from echomq.client._sync.inspector import SyncInspector
-from echomq.client._sync.jobs import SyncJobs
-from echomq.client._sync.lanes import SyncLanes
-from echomq.client._sync.schedules import SyncSchedules
-from echomq.client._sync.status import SyncStatusReader
+from echomq.client._sync.inspection.history import History
+from echomq.client._sync.inspection.inspector import Inspector
+from echomq.client._sync.inspection.status import SyncStatusReader
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.lanes import Lanes
+from echomq.client._sync.queue.schedules import Schedules
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import EchoMQError, NoPermissionError, OutcomeUnknownError
 from echomq.protocol import Claimed, Taken, Token
@@ -47,17 +47,17 @@ class FakeApp:
     def __exit__(self, *exc_info: object) -> None:
         pass
 
-    def jobs(self, queue: str) -> SyncJobs:
-        return SyncJobs(queue, self, lambda: self.node_lease, max_payload_bytes=MAX_PAYLOAD_BYTES)
+    def jobs(self, queue: str) -> Jobs:
+        return Jobs(queue, self, lambda: self.node_lease, max_payload_bytes=MAX_PAYLOAD_BYTES)
 
-    def lanes(self, queue: str) -> SyncLanes:
-        return SyncLanes(queue, self)
+    def lanes(self, queue: str) -> Lanes:
+        return Lanes(queue, self)
 
-    def schedules(self, queue: str) -> SyncSchedules:
-        return SyncSchedules(self.jobs(queue), self, lambda: self.node_lease, max_payload_bytes=MAX_PAYLOAD_BYTES)
+    def schedules(self, queue: str) -> Schedules:
+        return Schedules(self.jobs(queue), self, lambda: self.node_lease, max_payload_bytes=MAX_PAYLOAD_BYTES)
 
-    def inspector(self) -> SyncInspector:
-        return SyncInspector(
+    def inspector(self) -> Inspector:
+        return Inspector(
             self,
             get_jobs=self.jobs,
             known_queues=tuple,
@@ -65,8 +65,8 @@ class FakeApp:
             status_reader=SyncStatusReader(self, lambda channel: [channel, 0], lambda: self.server),
         )
 
-    def history(self) -> SyncHistory:
-        return SyncHistory(self.jobs, self.inspector(), tuple, lambda: self.keyspace.now_ms)
+    def history(self) -> History:
+        return History(self.jobs, self.inspector(), tuple, lambda: self.keyspace.now_ms)
 
     def run(self, call: Call[T]) -> T:
         self.round_trips.append(call.transition.name)
@@ -97,29 +97,29 @@ class FakeApp:
         future.result(0)
 
 
-def pending_job(jobs: SyncJobs, payload: bytes = b"x", *, lane: str | None = None) -> str:
+def pending_job(jobs: Jobs, payload: bytes = b"x", *, lane: str | None = None) -> str:
     return str(jobs.enqueue(payload, lane=lane).job_id)
 
 
-def active_job(jobs: SyncJobs, payload: bytes = b"x", *, lane: str | None = None) -> str:
+def active_job(jobs: Jobs, payload: bytes = b"x", *, lane: str | None = None) -> str:
     job_id = pending_job(jobs, payload, lane=lane)
     assert [str(job.job_id) for job in take_all(jobs)] == [job_id]
     return job_id
 
 
-def completed_job(jobs: SyncJobs, result: bytes = b"1") -> str:
+def completed_job(jobs: Jobs, result: bytes = b"1") -> str:
     job_id = active_job(jobs)
     jobs.complete(job_id, Token(1), result=result, result_ttl_ms=60_000)
     return job_id
 
 
-def dead_job(jobs: SyncJobs, error: str = "boom", payload: bytes = b"x", *, lane: str | None = None) -> str:
+def dead_job(jobs: Jobs, error: str = "boom", payload: bytes = b"x", *, lane: str | None = None) -> str:
     job_id = active_job(jobs, payload, lane=lane)
     jobs.retry(job_id, Token(1), delay_ms=0, max_attempts=1, error=error)
     return job_id
 
 
-def take_all(jobs: SyncJobs) -> Sequence[Claimed]:
+def take_all(jobs: Jobs) -> Sequence[Claimed]:
     verdict = jobs.take(lease_ms=60_000, size=100)
     return verdict.jobs if isinstance(verdict, Taken) else ()
 

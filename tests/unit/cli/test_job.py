@@ -5,8 +5,8 @@ import re
 import pytest
 
 from echomq.cli.exit_codes import ExitCode
-from echomq.client._sync.jobs import SyncJobs
-from echomq.client._sync.lanes import SyncLanes
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.lanes import Lanes
 from echomq.client.node_lease import NodeIdLease
 from echomq.protocol import AttemptInfo, Token, UniqueKey
 from echomq.protocol.ids import JobId
@@ -26,7 +26,7 @@ from tests.unit.cli.helpers import (
 pytestmark = pytest.mark.usefixtures("app")
 
 
-def test_add_with_explicit_id_is_idempotent(jobs: SyncJobs) -> None:
+def test_add_with_explicit_id_is_idempotent(jobs: Jobs) -> None:
     for status in ("enqueued", "duplicate"):
         assert cli(f"job add mail x --id {UNKNOWN_ID} --json").data == {
             "queue": "mail",
@@ -36,13 +36,13 @@ def test_add_with_explicit_id_is_idempotent(jobs: SyncJobs) -> None:
     assert jobs.counts()["pending"] == 1
 
 
-def test_add_with_delay_schedules_job(jobs: SyncJobs) -> None:
+def test_add_with_delay_schedules_job(jobs: Jobs) -> None:
     assert cli("job add mail x --delay 5s --json").data["status"] == "scheduled"
     assert jobs.counts()["schedule"] == 1
 
 
 @pytest.mark.parametrize(("flags", "depth"), [("", 1), ("--delay 5s", 0)])
-def test_add_to_lane(lanes: SyncLanes, flags: str, depth: int) -> None:
+def test_add_to_lane(lanes: Lanes, flags: str, depth: int) -> None:
     job_id = cli(f"job add mail x --lane acme {flags} --json").data["job_id"]
     assert cli(f"job show mail {job_id} --json").data["lane"] == "acme"
     assert lanes.depth("acme") == depth
@@ -59,19 +59,19 @@ def test_add_with_lost_reply_suggests_idempotent_retry(app: FakeApp, flags: str)
     assert cli(f"job add mail x {flags} {id_flag} --json").data["status"] == "duplicate"
 
 
-def test_add_sends_nothing_if_node_id_lease_fails(app: FakeApp, jobs: SyncJobs) -> None:
+def test_add_sends_nothing_if_node_id_lease_fails(app: FakeApp, jobs: Jobs) -> None:
     app.node_lease, app.lose_replies_to = NodeIdLease(), {"lease_node"}
     assert "may or may not" not in cli("job add mail x", code=ExitCode.FAILED).stderr
     assert jobs.counts()["pending"] == 0
 
 
-def test_show_reports_the_duplicates_of_a_unique_job(jobs: SyncJobs) -> None:
+def test_show_reports_the_duplicates_of_a_unique_job(jobs: Jobs) -> None:
     (job_id,) = {jobs.enqueue_unique(b"x", UniqueKey("k")).job_id for _ in range(3)}
     data = cli(f"job show mail {job_id} --json").data
     assert (data["unique"], data["dedup_id"], data["duplicates"]) == ("finished", "k", 2)
 
 
-def test_show_truncates_payload_on_terminal_but_not_in_json(jobs: SyncJobs) -> None:
+def test_show_truncates_payload_on_terminal_but_not_in_json(jobs: Jobs) -> None:
     job_id = pending_job(jobs, b"y" * 1000)
 
     text = cli(f"job show mail {job_id}", terminal=True)
@@ -83,7 +83,7 @@ def test_show_truncates_payload_on_terminal_but_not_in_json(jobs: SyncJobs) -> N
     assert JobId.parse(data["job_id"]).minted_at_ms > 0
 
 
-def test_show_escapes_error_of_dead_job(jobs: SyncJobs) -> None:
+def test_show_escapes_error_of_dead_job(jobs: Jobs) -> None:
     job_id = dead_job(jobs, "no such \x1b[31mhost")
     result = cli(f"job show mail {job_id}")
     assert ["state", "dead"] in result.words
@@ -91,13 +91,13 @@ def test_show_escapes_error_of_dead_job(jobs: SyncJobs) -> None:
     assert "\x1b" not in result.stdout
 
 
-def test_show_prints_result_of_completed_job(jobs: SyncJobs) -> None:
+def test_show_prints_result_of_completed_job(jobs: Jobs) -> None:
     job_id = completed_job(jobs, b"\xff\x00")
     data = cli(f"job show mail {job_id} --json").data
     assert (data["state"], data["result"], data["result_base64"], data["attempts"]) == ("completed", None, "/wA=", 1)
 
 
-def test_show_prints_due_time_or_lease_expiry(jobs: SyncJobs) -> None:
+def test_show_prints_due_time_or_lease_expiry(jobs: Jobs) -> None:
     active = cli(f"job show mail {active_job(jobs)} --json").data
     scheduled = cli(f"job show mail {jobs.enqueue_at(b'x', at_ms=1704067200007).job_id} --json").data
 
@@ -107,7 +107,7 @@ def test_show_prints_due_time_or_lease_expiry(jobs: SyncJobs) -> None:
     assert "due_at" not in active
 
 
-def test_due_time_beyond_year_9999_is_omitted(jobs: SyncJobs) -> None:
+def test_due_time_beyond_year_9999_is_omitted(jobs: Jobs) -> None:
     job_id = jobs.enqueue_at(b"x", at_ms=2**53 - 1).job_id
     assert cli(f"job show mail {job_id} --json").data["due_at"] is None
     assert column(cli("job list mail scheduled --json").data["jobs"], "due_at") == [None]
@@ -125,21 +125,21 @@ def test_malformed_id_is_rejected_locally(app: FakeApp) -> None:
     assert app.round_trips == []
 
 
-def test_state(jobs: SyncJobs) -> None:
+def test_state(jobs: Jobs) -> None:
     assert cli(f"job state mail {completed_job(jobs)}").stdout == "completed\n"
     assert cli(f"job state mail {active_job(jobs)}").stdout == "active\n"
     assert cli(f"job state mail {pending_job(jobs)} --json").data["state"] == "pending"
     assert cli(f"job state mail {UNKNOWN_ID}", code=ExitCode.PRECONDITION_FAILED).stdout == "absent\n"
 
 
-def test_logs_prints_most_recent_lines(jobs: SyncJobs) -> None:
+def test_logs_prints_most_recent_lines(jobs: Jobs) -> None:
     job_id = pending_job(jobs)
     for number in range(5):
         jobs.add_log(job_id, b"line %d\x07" % number)
     assert cli(f"job logs mail {job_id} --limit 2").stdout == "line 3\\x07\nline 4\\x07\n"
 
 
-def test_logs_explains_empty_output(jobs: SyncJobs) -> None:
+def test_logs_explains_empty_output(jobs: Jobs) -> None:
     job_id = active_job(jobs)
     result = cli(f"job logs mail {job_id}")
     assert (result.stdout, result.notices) == ("", [f"job {job_id} has no log lines"])
@@ -152,20 +152,20 @@ def test_logs_explains_empty_output(jobs: SyncJobs) -> None:
 
 
 @pytest.mark.parametrize(("reply", "code", "remaining"), [("y", ExitCode.OK, 0), ("n", ExitCode.NOT_CONFIRMED, 1)])
-def test_remove_prompts_with_job_state(jobs: SyncJobs, reply: str, code: ExitCode, remaining: int) -> None:
+def test_remove_prompts_with_job_state(jobs: Jobs, reply: str, code: ExitCode, remaining: int) -> None:
     job_id = pending_job(jobs)
     result = cli(f"job remove mail {job_id}", reply=reply, code=code)
     assert result.prompts == [f"Delete pending job {job_id} from queue mail?"]
     assert jobs.counts()["pending"] == remaining
 
 
-def test_remove_warns_only_for_active_job(jobs: SyncJobs) -> None:
+def test_remove_warns_only_for_active_job(jobs: Jobs) -> None:
     assert "the job was active" in cli(f"job remove mail {active_job(jobs)} --yes").stderr
     result = cli(f"job remove mail {pending_job(jobs)} --yes", reply="n")
     assert (result.stderr, result.prompts) == ("", [])
 
 
-def test_cancel_deletes_pending_job(jobs: SyncJobs) -> None:
+def test_cancel_deletes_pending_job(jobs: Jobs) -> None:
     job_id = pending_job(jobs)
     result = cli(f"job cancel mail {job_id} --json")
     assert result.data == {"queue": "mail", "job_id": job_id, "status": "cancelled"}
@@ -173,7 +173,7 @@ def test_cancel_deletes_pending_job(jobs: SyncJobs) -> None:
     assert jobs.counts()["pending"] == 0
 
 
-def test_cancel_passes_reason_to_active_job(jobs: SyncJobs) -> None:
+def test_cancel_passes_reason_to_active_job(jobs: Jobs) -> None:
     job_id = active_job(jobs)
     result = cli(f"job cancel mail {job_id} --reason 'sold out'")
     assert result.words[-1] == ["status", "requested"]
@@ -181,7 +181,7 @@ def test_cancel_passes_reason_to_active_job(jobs: SyncJobs) -> None:
     assert jobs.get_attempt_info([job_id]) == [AttemptInfo(JobId.parse(job_id), 0, cancel_reason="sold out")]
 
 
-def test_cancel_rejects_finished_jobs(jobs: SyncJobs) -> None:
+def test_cancel_rejects_finished_jobs(jobs: Jobs) -> None:
     completed, dead = completed_job(jobs), dead_job(jobs)
     for job_id, message in ((completed, "has already completed"), (dead, "is already dead")):
         result = cli(f"job cancel mail {job_id}", code=ExitCode.PRECONDITION_FAILED)
@@ -190,21 +190,21 @@ def test_cancel_rejects_finished_jobs(jobs: SyncJobs) -> None:
 
 
 @pytest.mark.parametrize("error", ["boom", "cancelled: by the customer"])
-def test_retry_by_id_accepts_only_dead_jobs(jobs: SyncJobs, error: str) -> None:
+def test_retry_by_id_accepts_only_dead_jobs(jobs: Jobs, error: str) -> None:
     job_id = dead_job(jobs, error)
     cli(f"job retry mail {job_id}")
     assert jobs.counts()["pending"] == 1
     assert "is pending" in cli(f"job retry mail {job_id}", code=ExitCode.PRECONDITION_FAILED).stderr
 
 
-def test_retry_all_prompts_with_count(jobs: SyncJobs) -> None:
+def test_retry_all_prompts_with_count(jobs: Jobs) -> None:
     dead_job(jobs)
     dead_job(jobs)
     assert cli("job retry mail --all --reset-attempts", reply="y").prompts == ["Retry 2 dead jobs in queue mail?"]
     assert (jobs.counts()["dead"], jobs.counts()["pending"]) == (0, 2)
 
 
-def test_retry_all_skips_cancelled_and_expired_jobs(jobs: SyncJobs) -> None:
+def test_retry_all_skips_cancelled_and_expired_jobs(jobs: Jobs) -> None:
     for error in ("boom", "cancelled: by the customer", "cancelled", "expired: 5 ms too late", "cancelled by the bank"):
         dead_job(jobs, error)
 
@@ -222,7 +222,7 @@ def test_retry_all_skips_cancelled_and_expired_jobs(jobs: SyncJobs) -> None:
     assert result.data == {"queue": "mail", "retried": 0, "skipped_cancelled": 0, "skipped_expired": 1}
 
 
-def test_retry_all_spans_batches(jobs: SyncJobs, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retry_all_spans_batches(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("echomq.cli.commands.job.MAX_BATCH_SIZE", 10)
     for number in range(25):
         dead_job(jobs, "boom" if number % 10 else "cancelled")

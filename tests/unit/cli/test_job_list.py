@@ -5,8 +5,8 @@ import re
 import pytest
 
 from echomq.cli.exit_codes import ExitCode
-from echomq.client._sync.jobs import SyncJobs
-from echomq.client._sync.lanes import SyncLanes
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.lanes import Lanes
 from echomq.protocol.ids import JobId
 from tests.support.cli import cli
 from tests.unit.cli.helpers import SERVER_NAME, UNKNOWN_ID, FakeApp, active_job, column, dead_job, pending_job
@@ -14,11 +14,11 @@ from tests.unit.cli.helpers import SERVER_NAME, UNKNOWN_ID, FakeApp, active_job,
 pytestmark = pytest.mark.usefixtures("app")
 
 
-def enqueue(jobs: SyncJobs, count: int, lane: str | None = None) -> list[str]:
+def enqueue(jobs: Jobs, count: int, lane: str | None = None) -> list[str]:
     return [str(verdict.job_id) for verdict in jobs.enqueue_many([b"x"] * count, lane=lane)]
 
 
-def test_paginates_up_to_limit(jobs: SyncJobs) -> None:
+def test_paginates_up_to_limit(jobs: Jobs) -> None:
     ids = enqueue(jobs, 2300)
     result = cli("job list mail --limit 2200 --json")
     assert column(result.data["jobs"], "job_id") == ids[::-1][:2200]
@@ -26,12 +26,12 @@ def test_paginates_up_to_limit(jobs: SyncJobs) -> None:
     assert "--limit" in result.stderr
 
 
-def test_oldest_first(jobs: SyncJobs) -> None:
+def test_oldest_first(jobs: Jobs) -> None:
     ids = enqueue(jobs, 3)
     assert [line[0] for line in cli("job list mail waiting --limit 2 --oldest-first").words] == ["JOB", *ids[:2]]
 
 
-def test_shows_priorities_only_if_a_job_has_one(jobs: SyncJobs) -> None:
+def test_shows_priorities_only_if_a_job_has_one(jobs: Jobs) -> None:
     (ordinary,) = enqueue(jobs, 1)
     assert "PRIORITY" not in cli("job list mail").stdout
     urgent, idle = [cli(f"job add mail x --priority {priority} --json").data["job_id"] for priority in (5, -5)]
@@ -51,7 +51,7 @@ def test_shows_priorities_only_if_a_job_has_one(jobs: SyncJobs) -> None:
         ("dead", ["died_at", "attempts", "error"]),
     ],
 )
-def test_columns_depend_on_state(jobs: SyncJobs, state: str, extra_columns: list[str]) -> None:
+def test_columns_depend_on_state(jobs: Jobs, state: str, extra_columns: list[str]) -> None:
     for lane in ("acme", None):
         dead_job(jobs, lane=lane)
         active_job(jobs, lane=lane)
@@ -72,7 +72,7 @@ def test_rejects_invalid_state(state: str, message: str) -> None:
     assert message in cli(f"job list mail {state}", code=ExitCode.USAGE).stderr
 
 
-def test_empty_result_suggests_similar_queue(jobs: SyncJobs) -> None:
+def test_empty_result_suggests_similar_queue(jobs: Jobs) -> None:
     pending_job(jobs)
     result = cli("job list mial dead")
     assert result.stdout == ""
@@ -82,7 +82,7 @@ def test_empty_result_suggests_similar_queue(jobs: SyncJobs) -> None:
     ]
 
 
-def test_jobs_in_lanes_are_listed_last(jobs: SyncJobs) -> None:
+def test_jobs_in_lanes_are_listed_last(jobs: Jobs) -> None:
     zoo, flat, acme = (enqueue(jobs, 2, lane) for lane in ("zoo", None, "acme"))
 
     result = cli("job list mail --limit 6 --json")
@@ -96,7 +96,7 @@ def test_jobs_in_lanes_are_listed_last(jobs: SyncJobs) -> None:
     assert "jobs in 2 lanes are listed last" in result.stderr
 
 
-def test_many_lanes_take_few_round_trips(app: FakeApp, jobs: SyncJobs, lanes: SyncLanes) -> None:
+def test_many_lanes_take_few_round_trips(app: FakeApp, jobs: Jobs, lanes: Lanes) -> None:
     deep = enqueue(jobs, 1500, "a")
     wide = [pending_job(jobs, lane=f"b{number:03}") for number in range(150)]
     lanes.pause("c")
@@ -109,7 +109,7 @@ def test_many_lanes_take_few_round_trips(app: FakeApp, jobs: SyncJobs, lanes: Sy
     assert len(app.round_trips) <= 9
 
 
-def test_dead_jobs_show_task_and_error(jobs: SyncJobs) -> None:
+def test_dead_jobs_show_task_and_error(jobs: Jobs) -> None:
     dead_job(jobs, "ValueError: no such host\n  File x", b'{"task": "charge", "args": {}}')
     dead_job(jobs, "boom", b"no envelope")
 
@@ -124,7 +124,7 @@ def test_dead_jobs_show_task_and_error(jobs: SyncJobs) -> None:
     assert line.endswith("  1         ValueError: no such host")
 
 
-def test_lane_filter(jobs: SyncJobs) -> None:
+def test_lane_filter(jobs: Jobs) -> None:
     ids = enqueue(jobs, 3, "acme")
     pending_job(jobs, lane="zoo")
     pending_job(jobs)
@@ -137,7 +137,7 @@ def test_lane_filter(jobs: SyncJobs) -> None:
     assert (column(data["jobs"], "job_id"), data["is_complete"]) == (ids[:2], False)
 
 
-def test_distinguishes_empty_lane_from_unknown_lane(jobs: SyncJobs, lanes: SyncLanes) -> None:
+def test_distinguishes_empty_lane_from_unknown_lane(jobs: Jobs, lanes: Lanes) -> None:
     pending_job(jobs, lane="acme")
     lanes.pause("zoo")
     assert cli("job list mail --lane zoo").notices == ["no pending jobs in lane zoo of queue mail"]
@@ -147,14 +147,14 @@ def test_distinguishes_empty_lane_from_unknown_lane(jobs: SyncJobs, lanes: SyncL
 
 
 @pytest.mark.parametrize("state", ["active", "scheduled"])
-def test_lane_filter_applies_to_every_state(jobs: SyncJobs, state: str) -> None:
+def test_lane_filter_applies_to_every_state(jobs: Jobs, state: str) -> None:
     for lane in ("acme", "zoo", None):
         active_job(jobs, lane=lane)
         jobs.enqueue_in(b"x", delay_ms=1000, lane=lane)
     assert column(cli(f"job list mail {state} --lane acme --json").data["jobs"], "lane") == ["acme"]
 
 
-def test_missing_and_corrupt_rows_are_listed_by_id(app: FakeApp, jobs: SyncJobs) -> None:
+def test_missing_and_corrupt_rows_are_listed_by_id(app: FakeApp, jobs: Jobs) -> None:
     corrupt_id = JobId.parse(dead_job(jobs))
     app.keyspace.delete(jobs.keys.job(corrupt_id))
     app.keyspace.string(jobs.keys.job(corrupt_id)).set(b"not a hash")

@@ -3,8 +3,8 @@
 import pytest
 
 from echomq.cli.exit_codes import ExitCode
-from echomq.client._sync.jobs import SyncJobs
-from echomq.client._sync.lanes import SyncLanes
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.lanes import Lanes
 from echomq.protocol import NewJob
 from tests.support.cli import cli
 from tests.unit.cli.helpers import SERVER_NAME, UNKNOWN_ID, FakeApp, active_job, column, pending_job, take_all
@@ -15,7 +15,7 @@ TYPO_WARNING = "lane acem of queue mail has no jobs or settings (did you mean ac
 
 
 @pytest.fixture
-def two_lanes(jobs: SyncJobs) -> None:
+def two_lanes(jobs: Jobs) -> None:
     """Lane acme has one active and two pending jobs. Lane zoo has one pending job."""
     active_job(jobs, lane="acme")
     jobs.enqueue_many([b"x"] * 2, lane="acme")
@@ -23,7 +23,7 @@ def two_lanes(jobs: SyncJobs) -> None:
 
 
 @pytest.fixture
-def varied_lanes(jobs: SyncJobs, lanes: SyncLanes) -> None:
+def varied_lanes(jobs: Jobs, lanes: Lanes) -> None:
     """Five lanes that sort differently by name, depth and age."""
     active_job(jobs, lane="running")
     for lane, count in (("old", 1), ("deep", 4), ("acme", 2)):
@@ -34,12 +34,12 @@ def varied_lanes(jobs: SyncJobs, lanes: SyncLanes) -> None:
     lanes.pause("empty")
 
 
-def create_lanes(jobs: SyncJobs, count: int) -> None:
+def create_lanes(jobs: Jobs, count: int) -> None:
     jobs.enqueue_many([NewJob(jobs.mint(), b"", lane=f"t{number:04}") for number in range(count)])
 
 
 @pytest.mark.usefixtures("two_lanes")
-def test_list_shows_counts_and_settings(lanes: SyncLanes) -> None:
+def test_list_shows_counts_and_settings(lanes: Lanes) -> None:
     lanes.set_limits("acme", concurrency=7)
     lanes.set_weight("zoo", 3)
     lanes.pause("zoo")
@@ -55,7 +55,7 @@ def test_list_shows_counts_and_settings(lanes: SyncLanes) -> None:
 
 
 @pytest.mark.parametrize(("count", "limit"), [(7, 6), (7, 7), (1500, 2000)])
-def test_list_paginates_up_to_limit(jobs: SyncJobs, count: int, limit: int) -> None:
+def test_list_paginates_up_to_limit(jobs: Jobs, count: int, limit: int) -> None:
     create_lanes(jobs, count)
     result = cli(f"lane list mail --limit {limit} --json")
     assert column(result.data["lanes"], "lane") == [f"t{number:04}" for number in range(min(count, limit))]
@@ -113,7 +113,7 @@ def test_unknown_queue_suggests_similar_name(command_line: str) -> None:
     assert f"queue mial has no data on {SERVER_NAME} (did you mean mail?)" in cli(command_line).notices
 
 
-def test_list_escapes_names_written_by_other_clients(app: FakeApp, lanes: SyncLanes) -> None:
+def test_list_escapes_names_written_by_other_clients(app: FakeApp, lanes: Lanes) -> None:
     app.keyspace.zset(lanes.keys.base + b"g:\xff\x1b[2J:pending").add(b"JOB\x1b!", 0)
     app.keyspace.list(lanes.keys.ring).push(b"\xff\x1b[2J")
 
@@ -131,7 +131,7 @@ def test_show() -> None:
 
 
 @pytest.mark.usefixtures("two_lanes")
-def test_show_reports_queue_wide_blockers(jobs: SyncJobs) -> None:
+def test_show_reports_queue_wide_blockers(jobs: Jobs) -> None:
     jobs.set_limits(concurrency=2)
     assert cli("lane show mail zoo").notices == []
 
@@ -155,7 +155,7 @@ def test_rejects_invalid_lane_name(lane: str) -> None:
 
 
 @pytest.mark.usefixtures("two_lanes")
-def test_pause_and_resume(jobs: SyncJobs) -> None:
+def test_pause_and_resume(jobs: Jobs) -> None:
     assert cli("lane pause mail acme --json").data == {"queue": "mail", "lane": "acme", "paused": True, "pending": 2}
     assert [job.lane for job in take_all(jobs)] == ["zoo"]
     cli("lane resume mail acme")
@@ -184,7 +184,7 @@ def test_setting_on_unknown_lane_warns_and_can_be_undone(change: str, undo: str)
     assert cli(undo).notices == [TYPO_WARNING, "nothing changed"]
 
 
-def test_lane_lookup_cost_is_bounded(app: FakeApp, jobs: SyncJobs) -> None:
+def test_lane_lookup_cost_is_bounded(app: FakeApp, jobs: Jobs) -> None:
     create_lanes(jobs, 7000)
 
     app.round_trips.clear()
@@ -197,20 +197,20 @@ def test_lane_lookup_cost_is_bounded(app: FakeApp, jobs: SyncJobs) -> None:
     assert app.round_trips == ["lanes", "pipeline", "pipeline", *["lanes"] * 5]
 
 
-def test_lane_with_only_active_job_is_known(jobs: SyncJobs) -> None:
+def test_lane_with_only_active_job_is_known(jobs: Jobs) -> None:
     active_job(jobs, lane="acme")
     assert cli("lane limit mail acme --concurrency 1").notices == []
 
 
 @pytest.mark.usefixtures("two_lanes")
-def test_set_and_remove_limit(jobs: SyncJobs) -> None:
+def test_set_and_remove_limit(jobs: Jobs) -> None:
     assert cli("lane limit mail acme --concurrency 1 --json").data["concurrency"] == 1
     assert [job.lane for job in take_all(jobs)] == ["zoo"]
     assert ["concurrency", "none"] in cli("lane limit mail acme --concurrency none").words
     assert [job.lane for job in take_all(jobs)] == ["acme", "acme"]
 
 
-def test_set_and_reset_weight(lanes: SyncLanes) -> None:
+def test_set_and_reset_weight(lanes: Lanes) -> None:
     assert cli("lane weight mail acme 3 --json").data["weight"] == lanes.get("acme").weight == 3
     assert cli("lane weight mail acme none --json").data["weight"] == lanes.get("acme").weight == 1
 
@@ -224,7 +224,7 @@ def test_invalid_limit_changes_nothing(app: FakeApp, value: str) -> None:
 
 
 @pytest.mark.usefixtures("two_lanes")
-def test_move_is_idempotent(jobs: SyncJobs, lanes: SyncLanes) -> None:
+def test_move_is_idempotent(jobs: Jobs, lanes: Lanes) -> None:
     job_id = pending_job(jobs, lane="zoo")
     for moved in (True, False):
         result = cli(f"lane move mail {job_id} acme --json")
@@ -232,7 +232,7 @@ def test_move_is_idempotent(jobs: SyncJobs, lanes: SyncLanes) -> None:
     assert (lanes.depth("acme"), lanes.depth("zoo")) == (3, 1)
 
 
-def test_move_requires_job_pending_in_lane(jobs: SyncJobs) -> None:
+def test_move_requires_job_pending_in_lane(jobs: Jobs) -> None:
     messages = {active_job(jobs, lane="acme"): "is active", pending_job(jobs): "has no lane", UNKNOWN_ID: "not found"}
     for job_id, message in messages.items():
         result = cli(f"lane move mail {job_id} zoo", code=ExitCode.PRECONDITION_FAILED)
@@ -242,7 +242,7 @@ def test_move_requires_job_pending_in_lane(jobs: SyncJobs) -> None:
 
 
 @pytest.mark.usefixtures("two_lanes")
-def test_drain_prompts_with_count_and_keeps_active_jobs(jobs: SyncJobs, lanes: SyncLanes) -> None:
+def test_drain_prompts_with_count_and_keeps_active_jobs(jobs: Jobs, lanes: Lanes) -> None:
     result = cli("lane drain mail acme", reply="y")
     assert result.prompts == ["Delete 2 pending jobs from lane acme of queue mail?"]
     assert ["drained", "2"] in result.words
@@ -251,12 +251,12 @@ def test_drain_prompts_with_count_and_keeps_active_jobs(jobs: SyncJobs, lanes: S
 
 @pytest.mark.usefixtures("two_lanes")
 @pytest.mark.parametrize("reply", ["n", None])
-def test_drain_requires_confirmation(lanes: SyncLanes, reply: str | None) -> None:
+def test_drain_requires_confirmation(lanes: Lanes, reply: str | None) -> None:
     assert cli("lane drain mail zoo", reply=reply, code=ExitCode.NOT_CONFIRMED).stdout == ""
     assert lanes.depth("zoo") == 1
 
 
-def test_drain_spans_batches(jobs: SyncJobs, lanes: SyncLanes) -> None:
+def test_drain_spans_batches(jobs: Jobs, lanes: Lanes) -> None:
     jobs.enqueue_many([b"x"] * 2500, lane="acme")
     assert cli("lane drain mail acme --yes --json").data == {"queue": "mail", "lane": "acme", "drained": 2500}
     assert lanes.depth("acme") == 0
@@ -270,7 +270,7 @@ def test_drain_unknown_lane_warns_without_prompting() -> None:
 
 
 @pytest.mark.usefixtures("two_lanes")
-def test_list_shows_the_limits_that_apply(jobs: SyncJobs) -> None:
+def test_list_shows_the_limits_that_apply(jobs: Jobs) -> None:
     def listed(option: str = "") -> list[tuple[object, ...]]:
         rows = cli(f"lane list mail {option} --json").data["lanes"]
         return [(row["lane"], row["limit"], row["rate"], row["paused"]) for row in rows]

@@ -5,8 +5,8 @@ from unittest import mock
 import pytest
 
 from echomq.cli.exit_codes import ExitCode
-from echomq.client._sync.jobs import SyncJobs
-from echomq.client._sync.lanes import SyncLanes
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.lanes import Lanes
 from echomq.protocol.queues.calls import declared_limits
 from echomq.tasks.limits import DeclaredLimits
 from tests.support.cli import cli
@@ -15,7 +15,7 @@ from tests.unit.cli.helpers import SERVER_NAME, FakeApp, active_job, pending_job
 pytestmark = pytest.mark.usefixtures("app")
 
 
-def test_counts(jobs: SyncJobs) -> None:
+def test_counts(jobs: Jobs) -> None:
     active_job(jobs)
     pending_job(jobs)
     assert cli("queue counts mail --json").data == {
@@ -39,13 +39,13 @@ def test_counts(jobs: SyncJobs) -> None:
     assert result.stderr == ""
 
 
-def test_counts_of_empty_paused_queue_does_not_warn(jobs: SyncJobs) -> None:
+def test_counts_of_empty_paused_queue_does_not_warn(jobs: Jobs) -> None:
     jobs.pause()
     result = cli("queue counts mail --json")
     assert (result.data["paused"], result.stderr) == (True, "")
 
 
-def test_counts_includes_lanes_and_concurrency_limit(jobs: SyncJobs) -> None:
+def test_counts_includes_lanes_and_concurrency_limit(jobs: Jobs) -> None:
     for lane in ("acme", "zoo", "zoo"):
         pending_job(jobs, lane=lane)
     jobs.set_limits(concurrency=25)
@@ -53,7 +53,7 @@ def test_counts_includes_lanes_and_concurrency_limit(jobs: SyncJobs) -> None:
     assert (data["pending"], data["lanes"], data["pending_in_lanes"], data["concurrency"]) == (3, 2, 3, 25)
 
 
-def test_counts_works_without_the_registry(app: FakeApp, jobs: SyncJobs) -> None:
+def test_counts_works_without_the_registry(app: FakeApp, jobs: Jobs) -> None:
     pending_job(jobs)
     app.denied.add("list_queues")
     assert cli("queue counts mial").notices == [f"queue mial has no data on {SERVER_NAME}"]
@@ -69,14 +69,14 @@ def test_counts_works_without_the_registry(app: FakeApp, jobs: SyncJobs) -> None
         ("limit mial --concurrency none", None),
     ],
 )
-def test_unknown_queue_suggests_similar_name(jobs: SyncJobs, arguments: str, undo: str | None) -> None:
+def test_unknown_queue_suggests_similar_name(jobs: Jobs, arguments: str, undo: str | None) -> None:
     pending_job(jobs)
     warning, *advice = cli(f"queue {arguments}").notices
     assert warning == f"queue mial has no data on {SERVER_NAME} (did you mean mail?)"
     assert advice == ([f"applied anyway; undo with `echomq queue {undo}`"] if undo else [])
 
 
-def test_queue_with_jobs_only_in_lanes_is_not_looked_up(app: FakeApp, jobs: SyncJobs) -> None:
+def test_queue_with_jobs_only_in_lanes_is_not_looked_up(app: FakeApp, jobs: Jobs) -> None:
     pending_job(jobs, lane="acme")
     for arguments in (
         "counts mail",
@@ -89,7 +89,7 @@ def test_queue_with_jobs_only_in_lanes_is_not_looked_up(app: FakeApp, jobs: Sync
     assert "list_queues" not in app.round_trips
 
 
-def test_set_and_remove_concurrency_limit(jobs: SyncJobs) -> None:
+def test_set_and_remove_concurrency_limit(jobs: Jobs) -> None:
     jobs.enqueue_many([b"x"] * 3)
     data = cli("queue limit mail --concurrency 1 --json").data
     assert (data["queue"], data["concurrency"], data["active"]) == ("mail", 1, 0)
@@ -99,7 +99,7 @@ def test_set_and_remove_concurrency_limit(jobs: SyncJobs) -> None:
     assert len(take_all(jobs)) == 2
 
 
-def test_pause_and_resume(jobs: SyncJobs) -> None:
+def test_pause_and_resume(jobs: Jobs) -> None:
     for lane in (None, "acme", "acme"):
         pending_job(jobs, lane=lane)
     backlog = {"queue": "mail", "pending": 3, "active": 0, "lanes": 1, "pending_in_lanes": 2}
@@ -111,7 +111,7 @@ def test_pause_and_resume(jobs: SyncJobs) -> None:
 
 
 @pytest.mark.parametrize(("flags", "drained", "scheduled"), [("", 2, 1), ("--scheduled", 3, 0)])
-def test_drain_deletes_scheduled_jobs_only_on_request(jobs: SyncJobs, flags: str, drained: int, scheduled: int) -> None:
+def test_drain_deletes_scheduled_jobs_only_on_request(jobs: Jobs, flags: str, drained: int, scheduled: int) -> None:
     active_job(jobs)
     jobs.enqueue_many([b"x"] * 2)
     jobs.enqueue_in(b"x", delay_ms=60_000)
@@ -121,7 +121,7 @@ def test_drain_deletes_scheduled_jobs_only_on_request(jobs: SyncJobs, flags: str
     assert (counts["pending"], counts["active"], counts["schedule"]) == (0, 1, scheduled)
 
 
-def test_drain_deletes_jobs_in_lanes_and_keeps_their_settings(jobs: SyncJobs, lanes: SyncLanes) -> None:
+def test_drain_deletes_jobs_in_lanes_and_keeps_their_settings(jobs: Jobs, lanes: Lanes) -> None:
     pending_job(jobs)
     pending_job(jobs, lane="acme")
     jobs.enqueue_many([b"x"] * 1001, lane="paused")
@@ -132,12 +132,12 @@ def test_drain_deletes_jobs_in_lanes_and_keeps_their_settings(jobs: SyncJobs, la
     assert lanes.get("paused").paused
 
 
-def test_drain_spans_batches(jobs: SyncJobs) -> None:
+def test_drain_spans_batches(jobs: Jobs) -> None:
     jobs.enqueue_many([b"x"] * 2500)
     assert cli("queue drain mail --yes --json").data["drained"] == 2500
 
 
-def test_drain_requires_confirmation(jobs: SyncJobs) -> None:
+def test_drain_requires_confirmation(jobs: Jobs) -> None:
     pending_job(jobs)
 
     declined = cli("queue drain mail", reply="n", code=ExitCode.NOT_CONFIRMED)
@@ -152,7 +152,7 @@ def test_drain_requires_confirmation(jobs: SyncJobs) -> None:
 @pytest.mark.parametrize(
     ("job_lanes", "count"), [([None] * 3, "3 jobs"), ([None, "a", "a", "b"], "4 jobs (3 in lanes)")]
 )
-def test_obliterate_prompts_with_count(app: FakeApp, jobs: SyncJobs, job_lanes: list[str | None], count: str) -> None:
+def test_obliterate_prompts_with_count(app: FakeApp, jobs: Jobs, job_lanes: list[str | None], count: str) -> None:
     for lane in job_lanes:
         pending_job(jobs, lane=lane)
     result = cli("queue obliterate mail", reply="y")
@@ -160,7 +160,7 @@ def test_obliterate_prompts_with_count(app: FakeApp, jobs: SyncJobs, job_lanes: 
     assert app.body.dump() == {}
 
 
-def test_obliterate_with_active_jobs_requires_force(app: FakeApp, jobs: SyncJobs) -> None:
+def test_obliterate_with_active_jobs_requires_force(app: FakeApp, jobs: Jobs) -> None:
     active_job(jobs)
     before = app.body.dump()
     assert "1 active job" in cli("queue obliterate mail --yes", code=ExitCode.PRECONDITION_FAILED).stderr
@@ -170,7 +170,7 @@ def test_obliterate_with_active_jobs_requires_force(app: FakeApp, jobs: SyncJobs
     assert app.body.dump() == {}
 
 
-def test_list_includes_queues_without_jobs(app: FakeApp, jobs: SyncJobs) -> None:
+def test_list_includes_queues_without_jobs(app: FakeApp, jobs: Jobs) -> None:
     pending_job(jobs)
     pending_job(jobs, lane="acme")
     app.jobs("news").pause()
@@ -188,7 +188,7 @@ def test_list_on_empty_server() -> None:
     assert (result.stdout, result.notices) == ("", [f"no queues found on {SERVER_NAME}"])
 
 
-def test_limit_shows_and_changes_limits_and_points_out_the_declared_ones(app: FakeApp, jobs: SyncJobs) -> None:
+def test_limit_shows_and_changes_limits_and_points_out_the_declared_ones(app: FakeApp, jobs: Jobs) -> None:
     jobs.enqueue_many([b"x"] * 5)
     jobs.set_limits(rate="1/h burst 2", lane_concurrency=4)
     declared = DeclaredLimits.from_options({"rate": "1/h burst 2", "lane_concurrency": 4})
@@ -204,7 +204,7 @@ def test_limit_shows_and_changes_limits_and_points_out_the_declared_ones(app: Fa
     assert not take_all(jobs)
 
 
-def test_resume_ends_a_timed_pause(jobs: SyncJobs) -> None:
+def test_resume_ends_a_timed_pause(jobs: Jobs) -> None:
     pending_job(jobs)
     cli("queue pause mail --for 0s", code=ExitCode.USAGE)
     assert cli("queue pause mail --for 1h --json").data["paused_until"]

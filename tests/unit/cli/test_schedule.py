@@ -6,7 +6,7 @@ import pytest
 
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.timing import parse_duration_ms, parse_timestamp_ms
-from echomq.client._sync.schedules import SyncSchedules
+from echomq.client._sync.queue.schedules import Schedules
 from echomq.errors import InvalidOptionError
 from echomq.protocol import NewSchedule, StoredSchedule
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every
@@ -18,7 +18,7 @@ HOUR_MS = 3_600_000
 
 
 @pytest.fixture(autouse=True)
-def schedules(app: FakeApp) -> SyncSchedules:
+def schedules(app: FakeApp) -> Schedules:
     """An hourly and a nightly schedule, with the clock stopped at 2026-01-01T00:00Z."""
     app.keyspace.now_ms = START_MS
     client = app.schedules("mail")
@@ -30,7 +30,7 @@ def schedules(app: FakeApp) -> SyncSchedules:
     return client
 
 
-def test_list_shows_trigger_and_next_runs(schedules: SyncSchedules) -> None:
+def test_list_shows_trigger_and_next_runs(schedules: Schedules) -> None:
     schedules.pause("nightly")
 
     _, first, second = cli("schedule list mail").words
@@ -44,7 +44,7 @@ def test_list_shows_trigger_and_next_runs(schedules: SyncSchedules) -> None:
     assert data["is_complete"] is True
 
 
-def test_list_flags_schedules_removed_from_code(app: FakeApp, schedules: SyncSchedules) -> None:
+def test_list_flags_schedules_removed_from_code(app: FakeApp, schedules: Schedules) -> None:
     def declare(*names: str, source: str) -> None:
         schedules.register_many(
             [NewSchedule(name=name, trigger=Every.from_ms(HOUR_MS, 0), payload=b"", source=source) for name in names]
@@ -125,12 +125,12 @@ def test_next_of_interval_schedule() -> None:
 
 
 @pytest.mark.parametrize("name", ["hourly", "nightly"])
-def test_next_of_paused_schedule(schedules: SyncSchedules, name: str) -> None:
+def test_next_of_paused_schedule(schedules: Schedules, name: str) -> None:
     schedules.pause(name)
     assert "is paused and has no upcoming runs" in cli(f"schedule next mail {name}").stderr
 
 
-def test_add_pause_resume_run_and_remove(schedules: SyncSchedules) -> None:
+def test_add_pause_resume_run_and_remove(schedules: Schedules) -> None:
     data = cli("schedule add mail new --cron @hourly --json").data
     assert (data["status"], data["next_at"]) == ("created", "2026-01-01T01:00:00.000Z")
 
@@ -163,7 +163,7 @@ def test_unknown_schedule_suggests_similar_name(name: str) -> None:
     assert result.notices == [f"schedule nightyl not found in queue mail on {SERVER_NAME} (did you mean nightly?)"]
 
 
-def test_add_passes_cron_options(schedules: SyncSchedules) -> None:
+def test_add_passes_cron_options(schedules: Schedules) -> None:
     cli("schedule add mail new --cron @daily --timezone Europe/Berlin --dst-gap skip --dst-fold both")
     stored = schedules.get("new")
     assert isinstance(stored, StoredSchedule)

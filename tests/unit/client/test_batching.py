@@ -7,9 +7,9 @@ from typing import TypeVar
 
 import pytest
 
-from echomq.client._sync.jobs import SyncJobs
-from echomq.client._sync.lanes import SyncLanes
-from echomq.client._sync.schedules import SyncSchedules
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.lanes import Lanes
+from echomq.client._sync.queue.schedules import Schedules
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import EchoMQError, InvalidIdError, WrongTypeError
 from echomq.protocol import Completed, Completion, Gone, Token
@@ -54,8 +54,8 @@ class FakeExecutor:
         raise AssertionError(f"unexpected wait for {future}")
 
 
-def make_jobs(executor: FakeExecutor) -> SyncJobs:
-    return SyncJobs("mail", executor, cache(lambda: NodeIdLease(node_id=1)), max_payload_bytes=10)
+def make_jobs(executor: FakeExecutor) -> Jobs:
+    return Jobs("mail", executor, cache(lambda: NodeIdLease(node_id=1)), max_payload_bytes=10)
 
 
 @pytest.mark.parametrize(
@@ -124,7 +124,7 @@ def test_stops_after_first_failed_round_trip() -> None:
 
 def test_clients_expose_their_queue() -> None:
     executor, jobs = FakeExecutor(), make_jobs(FakeExecutor())
-    schedules = SyncSchedules(jobs, executor, cache(lambda: NodeIdLease(node_id=1)), max_payload_bytes=10)
-    for client in (jobs, SyncLanes("mail", executor), schedules):
+    schedules = Schedules(jobs, executor, cache(lambda: NodeIdLease(node_id=1)), max_payload_bytes=10)
+    for client in (jobs, Lanes("mail", executor), schedules):
         assert (client.queue, client.keys.queue) == ("mail", "mail")
         assert repr(client) == f"{type(client).__name__}('mail')"

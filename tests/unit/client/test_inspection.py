@@ -6,7 +6,7 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.client import BulkProgress
-from echomq.client.inspection import DeadGrouper
+from echomq.client.records.inspection import DeadGrouper
 from echomq.errors import InvalidOptionError
 from echomq.protocol import ClaimedMany
 from echomq.protocol.ids import JobId

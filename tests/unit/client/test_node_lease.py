@@ -6,7 +6,7 @@ from functools import cache
 
 import pytest
 
-from echomq.client._sync.jobs import SyncJobs
+from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.node_lease import LEASE_WAIT_MS, LeaseRequest, NodeIdLease
 from echomq.errors import ClockOutOfRangeError, DisconnectedError, NodeIdsExhaustedError, NodeLeaseExpiredError
 from echomq.protocol import NoNodeAvailable
@@ -252,7 +252,7 @@ def test_jobs_client_leases_before_minting(model: Model) -> None:
         def run_all(calls: object) -> list[object]:
             raise AssertionError(calls)
 
-    jobs = SyncJobs("q", ModelExecutor(), cache(NodeIdLease), max_payload_bytes=MAX_PAYLOAD_BYTES)  # type: ignore[arg-type]
+    jobs = Jobs("q", ModelExecutor(), cache(NodeIdLease), max_payload_bytes=MAX_PAYLOAD_BYTES)  # type: ignore[arg-type]
     assert jobs.mint() < jobs.mint()
 
 

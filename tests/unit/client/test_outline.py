@@ -1,6 +1,6 @@
 """Summarizing a workflow's graph as stages."""
 
-from echomq.client.outline import OutlineBuilder, WorkflowOutline
+from echomq.client.records.outline import OutlineBuilder, WorkflowOutline
 from echomq.protocol.workflows.records import StepInfo, StepState, Trigger, WorkflowInfo, WorkflowState
 from tests.support.state import make_job_id
 

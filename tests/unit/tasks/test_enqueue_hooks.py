@@ -10,7 +10,7 @@ from uuid import UUID
 import pytest
 
 from echomq import Context, EnqueueRequest, InvalidArgumentsError, JobHandle, Middleware, Task
-from echomq.client import SyncJobs
+from echomq.client import Jobs
 from echomq.errors import InvalidOptionError, PayloadTooLargeError
 from echomq.protocol.call import Call
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
@@ -137,7 +137,7 @@ def test_deferred_job_survives_an_id_collision(
     test: MemoryApp, task: Task[..., Any], deferred: list[Callable[[], None]]
 ) -> None:
     handle = task.enqueue("mine")
-    jobs: SyncJobs = test.app.jobs("mail")
+    jobs: Jobs = test.app.jobs("mail")
     jobs.enqueue(task.message("theirs").payload(), job_id=handle.job_id)
     deferred[0]()
     assert len(test.drain()) == 2

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, Fail
-from echomq.client import EventGap, EventType, QueueEvent, SyncSubscription
+from echomq.client import EventGap, EventType, QueueEvent, Subscription
 from echomq.errors import ClosedError, InvalidOptionError
 from echomq.protocol import Claimed, NewJob, Occurrence
 from echomq.testing import MemoryApp, memory_app
@@ -40,22 +40,22 @@ def memory() -> Iterator[MemoryApp]:
 
 
 @pytest.fixture
-def events(memory: MemoryApp) -> Iterator[SyncSubscription]:
+def events(memory: MemoryApp) -> Iterator[Subscription]:
     with app.events("mail", "wide") as subscription:
         yield subscription
 
 
-def read(events: SyncSubscription) -> list[QueueEvent]:
+def read(events: Subscription) -> list[QueueEvent]:
     return list(iter(lambda: events.get(0), None))
 
 
-def summary(events: SyncSubscription) -> list[tuple[str, dict[str, str]]]:
+def summary(events: Subscription) -> list[tuple[str, dict[str, str]]]:
     received = read(events)
     assert "secret" not in repr(received)
     return [(event.type, {k: v for k, v in event.fields.items() if k in ("state", "reason")}) for event in received]
 
 
-def test_successful_job_is_enqueued_started_and_completed(memory: MemoryApp, events: SyncSubscription) -> None:
+def test_successful_job_is_enqueued_started_and_completed(memory: MemoryApp, events: Subscription) -> None:
     job = send.options(lane=7).enqueue()
     memory.drain()
     known = {"task": "send", "lane": "7"}
@@ -66,7 +66,7 @@ def test_successful_job_is_enqueued_started_and_completed(memory: MemoryApp, eve
     ]
 
 
-def test_every_failed_attempt_is_reported_and_the_last_one_is_dead(memory: MemoryApp, events: SyncSubscription) -> None:
+def test_every_failed_attempt_is_reported_and_the_last_one_is_dead(memory: MemoryApp, events: Subscription) -> None:
     send.enqueue("raise")
     memory.drain(raise_errors=False)
     assert summary(events)[1:] == [("started", {}), ("failed", {"state": "scheduled"})]
@@ -83,20 +83,20 @@ def test_every_failed_attempt_is_reported_and_the_last_one_is_dead(memory: Memor
         ("cancel", [("cancelled", {})]),
     ],
 )
-def test_outcome_of_an_attempt(memory: MemoryApp, events: SyncSubscription, behavior: str, expected: Any) -> None:
+def test_outcome_of_an_attempt(memory: MemoryApp, events: Subscription, behavior: str, expected: Any) -> None:
     send.enqueue(behavior)
     memory.drain(raise_errors=False)
     assert summary(events)[2:] == expected
 
 
-def test_expired_job_is_dead_without_an_attempt(memory: MemoryApp, events: SyncSubscription) -> None:
+def test_expired_job_is_dead_without_an_attempt(memory: MemoryApp, events: Subscription) -> None:
     send.options(expires_in=1).enqueue()
     memory.clock.advance(60)
     memory.drain()
     assert summary(events)[1:] == [("dead", {"reason": "expired"})]
 
 
-def test_waiting_job_is_cancelled_once(events: SyncSubscription) -> None:
+def test_waiting_job_is_cancelled_once(events: Subscription) -> None:
     job = send.options(delay=60).enqueue()
     job.cancel()
     job.cancel()
@@ -104,9 +104,7 @@ def test_waiting_job_is_cancelled_once(events: SyncSubscription) -> None:
 
 
 @pytest.mark.parametrize(("max_attempts", "expected"), [(1, "dead"), (2, "requeued")])
-def test_expired_lease_is_reported(
-    memory: MemoryApp, events: SyncSubscription, max_attempts: int, expected: str
-) -> None:
+def test_expired_lease_is_reported(memory: MemoryApp, events: Subscription, max_attempts: int, expected: str) -> None:
     send.options(max_attempts=max_attempts).enqueue()
     assert isinstance(app.jobs("mail").claim(lease_ms=1000), Claimed)
     memory.clock.advance(60)
@@ -115,7 +113,7 @@ def test_expired_lease_is_reported(
 
 
 @pytest.mark.parametrize("queue", ["mail", "wide"])
-def test_every_way_to_enqueue_publishes_each_new_job_once(events: SyncSubscription, queue: str) -> None:
+def test_every_way_to_enqueue_publishes_each_new_job_once(events: Subscription, queue: str) -> None:
     task, jobs = send.options(queue=queue), app.jobs(queue)
     mixed = [task.message(), task.options(delay=5).message(), task.options(lane="a", delay=5).message()]
     handles = [*task.enqueue_many([task.message()] * 1001), *task.enqueue_many(mixed)]
@@ -132,7 +130,7 @@ def test_every_way_to_enqueue_publishes_each_new_job_once(events: SyncSubscripti
     }
 
 
-def test_jobs_of_schedules_are_published(memory: MemoryApp, events: SyncSubscription) -> None:
+def test_jobs_of_schedules_are_published(memory: MemoryApp, events: Subscription) -> None:
     app.schedule("digest", send.message(), every=60)
     manual = app.schedules("mail").run_now("digest")
     assert isinstance(manual, Occurrence)

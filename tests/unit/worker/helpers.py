@@ -7,8 +7,8 @@ from typing import Any, cast
 
 import pytest
 
-from echomq.client._async.jobs import AsyncJobs
-from echomq.client._sync.jobs import SyncJobs
+from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._sync.queue.jobs import Jobs
 from echomq.errors import EchoMQError
 from echomq.protocol import Claimed, LongPollResult, Paused, Taken, Token
 from echomq.protocol.call import Call, Transition
@@ -154,7 +154,7 @@ def make_active_job(number: int = 1, *, token: int = 1, deadline_ms: int = 10**1
 
 def make_resources(jobs: object = None) -> QueueResources:
     jobs = SimpleNamespace(queue="q") if jobs is None else jobs
-    return QueueResources(cast("AsyncJobs", jobs), lambda: cast("SyncJobs", jobs), cast("Any", None), cast("Any", None))
+    return QueueResources(cast("AsyncJobs", jobs), lambda: cast("Jobs", jobs), cast("Any", None), cast("Any", None))
 
 
 async def wait_until(condition: Callable[[], bool]) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import RandomSource
-from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.errors import ClosedError, DisconnectedError, ReadOnlyError, WrongTypeError
 from echomq.protocol import PromotedMany, Purged, Reaped
 from echomq.protocol.ids import JobId

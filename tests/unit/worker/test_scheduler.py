@@ -6,7 +6,7 @@ from typing import cast
 
 import pytest
 
-from echomq.client._async.schedules import AsyncSchedules
+from echomq.client._async.queue.schedules import AsyncSchedules
 from echomq.errors import WrongTypeError
 from echomq.protocol import FireDueResult, Occurrence, OccurrenceOutcome, RepeatsFired, ScheduleFired
 from echomq.protocol.ids import JobId

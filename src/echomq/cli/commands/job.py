@@ -44,8 +44,8 @@ from echomq.cli.output import (
 )
 from echomq.cli.timing import parse_duration_ms
 from echomq.client import JobDetails, ListedJob
-from echomq.client._sync.history import find_completed
-from echomq.client._sync.jobs import SyncJobs
+from echomq.client._sync.inspection.history import find_completed
+from echomq.client._sync.queue.jobs import Jobs
 from echomq.errors import CANCELLED, EXPIRED, InvalidIdError, ValidationError, parse_dead_reason
 from echomq.protocol import (
     AlreadyDead,
@@ -613,7 +613,7 @@ def _retry_one(
     print_record({"queue": queue, "job_id": str(job_id), "retried": True}, json=json)
 
 
-def _retry_all(jobs: SyncJobs, skip_reasons: Sequence[str], *, reset_attempts: bool, yes: bool, json: bool) -> None:
+def _retry_all(jobs: Jobs, skip_reasons: Sequence[str], *, reset_attempts: bool, yes: bool, json: bool) -> None:
     eligible = _count_dead_by_reason(jobs)
     skipped = {reason: eligible.pop(reason, 0) for reason in skip_reasons}
     retried = 0
@@ -645,7 +645,7 @@ def _retry_all(jobs: SyncJobs, skip_reasons: Sequence[str], *, reset_attempts: b
         notice("pass --cancelled to retry cancelled jobs too")
 
 
-def _count_dead_by_reason(jobs: SyncJobs) -> Counter[str]:
+def _count_dead_by_reason(jobs: Jobs) -> Counter[str]:
     counts = Counter[str]()
     cursor: BrowsedJob | None = None
     while True:
@@ -658,16 +658,16 @@ def _count_dead_by_reason(jobs: SyncJobs) -> Counter[str]:
             return counts
 
 
-def _get_state(jobs: SyncJobs, job_id: JobId) -> str:
+def _get_state(jobs: Jobs, job_id: JobId) -> str:
     job_state = jobs.get_state(job_id)
     return "completed" if job_state is JobState.ABSENT and _has_completed(jobs, job_id) else str(job_state)
 
 
-def _has_completed(jobs: SyncJobs, job_id: JobId) -> bool:
+def _has_completed(jobs: Jobs, job_id: JobId) -> bool:
     return isinstance(jobs.get_result(job_id), Finished) or find_completed(jobs, job_id) is not None
 
 
-def _has_stored_result(jobs: SyncJobs, job_id: JobId) -> bool:
+def _has_stored_result(jobs: Jobs, job_id: JobId) -> bool:
     result = jobs.get_result(job_id)
     return isinstance(result, Finished) and result.completed_at_ms > 0
 

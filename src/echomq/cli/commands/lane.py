@@ -43,7 +43,7 @@ from echomq.cli.output import (
     print_table,
 )
 from echomq.client import LaneLimitInfo
-from echomq.client._sync.lanes import SyncLanes
+from echomq.client._sync.queue.lanes import Lanes
 from echomq.protocol import Gone, LaneInfo, NotInLane, Reassigned
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name
@@ -304,7 +304,7 @@ def drain(
 @contextmanager
 def _change_setting(
     url: str | None, namespace: str | None, queue: str, lane: str, *, undo: str | None
-) -> Iterator[SyncLanes]:
+) -> Iterator[Lanes]:
     """Connect, and warn if the lane is unknown. `undo` is None when the change restores a default."""
     # An unknown lane is not an error, because a lane can be configured before its first job arrives.
     with open_app(url, namespace) as app:
@@ -315,11 +315,11 @@ def _change_setting(
         notice("nothing changed" if undo is None else f"applied anyway; undo with `{undo}`")
 
 
-def _print_setting(lanes: SyncLanes, lane: str, setting: Record, *, json: bool) -> None:
+def _print_setting(lanes: Lanes, lane: str, setting: Record, *, json: bool) -> None:
     print_record({"queue": lanes.queue, "lane": lane, **setting, "pending": lanes.depth(lane)}, json=json)
 
 
-def _read_limits(lanes: SyncLanes, infos: Sequence[LaneInfo]) -> dict[str, LaneLimitInfo]:
+def _read_limits(lanes: Lanes, infos: Sequence[LaneInfo]) -> dict[str, LaneLimitInfo]:
     """Return the limits of lanes, except those that other implementations have given names that cannot be addressed."""
     return lanes.get_limits_many([info.lane for info in infos if is_lane_name(info.lane)])
 

@@ -23,7 +23,7 @@ from echomq.cli.output import (
     print_table,
     terminal_width,
 )
-from echomq.client import RunningJob, SyncInspector, WorkerInfo
+from echomq.client import Inspector, RunningJob, WorkerInfo
 from echomq.errors import EchoMQError, ValidationError
 
 __all__ = ["TOP_EXAMPLES", "WORKERS_EXAMPLES", "top", "workers"]
@@ -159,7 +159,7 @@ def _read(app: EchoMQ, queues: Sequence[str]) -> _Snapshot:
     return _Snapshot(app.server, _server_time(app), rows, found, jobs, errors)
 
 
-def _read_queue(inspector: SyncInspector, queue: str, found: Sequence[WorkerInfo]) -> Record:
+def _read_queue(inspector: Inspector, queue: str, found: Sequence[WorkerInfo]) -> Record:
     info, (previous, current) = inspector.queue_info(queue), inspector.series(queue, minutes=2)
     backlog = inspector.backlog(queue)
     # The last 60 seconds consist of the current minute and this share of the previous one.

@@ -35,7 +35,7 @@ from echomq.cli.output import (
     print_table,
 )
 from echomq.cli.timing import describe_policies, describe_runs, parse_duration_ms, parse_timestamp_ms
-from echomq.client._sync.schedules import SyncSchedules
+from echomq.client._sync.queue.schedules import Schedules
 from echomq.errors import DecodeError, InvalidOptionError, ValidationError
 from echomq.protocol import Duplicate, NewSchedule, ScheduleGone, StoredSchedule
 from echomq.protocol.ids import JobId
@@ -338,7 +338,7 @@ def _raise_not_found(app: EchoMQ, queue: str, name: str) -> NoReturn:
     raise CommandError(f"schedule {name} not found in queue {queue} on {app.server}{suggestion(name, names)}")
 
 
-def _server_time_ms(client: SyncSchedules) -> int:
+def _server_time_ms(client: Schedules) -> int:
     return client.list(limit=1).now_ms
 
 

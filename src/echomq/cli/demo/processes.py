@@ -20,7 +20,7 @@ import msgspec
 
 from echomq.cli.demo.errors import DemoFailedError
 from echomq.cli.demo.worker import DemoWorkerConfig, JournalEntry, JournalReader
-from echomq.client._sync.jobs import SyncJobs
+from echomq.client._sync.queue.jobs import Jobs
 from echomq.protocol import BrowsedJob, StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState, SetName
@@ -184,7 +184,7 @@ class ProcessManager:
         """Return the number of attempts started by all workers."""
         return sum(worker.journal.count() for worker in self.workers)
 
-    def kill_if_holding(self, worker: DemoProcess, jobs: SyncJobs) -> KillRecord | None:
+    def kill_if_holding(self, worker: DemoProcess, jobs: Jobs) -> KillRecord | None:
         """Kill a worker if it has at least one active job. Otherwise return None."""
         if not worker.freeze():
             return None
@@ -207,7 +207,7 @@ class ProcessManager:
             worker.wait_for_exit(deadline)
 
 
-def _held_by(worker: DemoProcess, jobs: SyncJobs) -> tuple[JobId, ...]:
+def _held_by(worker: DemoProcess, jobs: Jobs) -> tuple[JobId, ...]:
     """Return the jobs whose current attempt belongs to a frozen worker, oldest first."""
     # Commands sent just before the freeze may still be in the server's socket buffer. One round trip guarantees that
     # the server has processed them before the active set is read.
@@ -223,7 +223,7 @@ def _held_by(worker: DemoProcess, jobs: SyncJobs) -> tuple[JobId, ...]:
     return tuple(sorted(held))
 
 
-def _list_active(jobs: SyncJobs) -> list[BrowsedJob]:
+def _list_active(jobs: Jobs) -> list[BrowsedJob]:
     entries: list[BrowsedJob] = []
     after: BrowsedJob | None = None
     for _ in range(_MAX_PAGES):

@@ -37,8 +37,8 @@ from echomq.cli.demo.report import (
 )
 from echomq.cli.demo.worker import LEASE_MS, DemoWorkerConfig, FileDigest, digest_file
 from echomq.cli.demo.workload import DEFAULT_MAX_FILES, FileEnqueuer, FileSet, display_path, find_files
-from echomq.client._sync.jobs import SyncJobs
-from echomq.client._sync.lanes import SyncLanes
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.lanes import Lanes
 from echomq.embedded.locks import FileLock
 from echomq.errors import EmbeddedServerError
 from echomq.protocol import Counts, Finished, HasActiveJobs, MoreToObliterate, NotPaused, Obliterated
@@ -100,8 +100,8 @@ def run_demo(url: str, options: DemoOptions, display: Display) -> DemoReport:
 class _Scenario:
     """The state of one run."""
 
-    jobs: SyncJobs
-    lanes: SyncLanes
+    jobs: Jobs
+    lanes: Lanes
     processes: ProcessManager
     file_set: FileSet
     display: Display
@@ -259,7 +259,7 @@ def defer_signals() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
-def _delete_queue(jobs: SyncJobs) -> None:
+def _delete_queue(jobs: Jobs) -> None:
     jobs.pause()
     cursor: str | None = None
     for _ in range(_MAX_OBLITERATE_CALLS):

@@ -19,7 +19,7 @@ from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq.cli.demo.errors import NoFilesError
 from echomq.cli.demo.worker import encode_job
 from echomq.cli.output import escape
-from echomq.client._sync.jobs import SyncJobs
+from echomq.client._sync.queue.jobs import Jobs
 from echomq.errors import InvalidOptionError
 from echomq.protocol import NewJob
 from echomq.protocol.ids import JobId
@@ -169,7 +169,7 @@ class FileEnqueuer:
         enqueued_at_ms: When each folder's most recent job was enqueued, on the local clock.
     """
 
-    def __init__(self, jobs: SyncJobs, file_set: FileSet, *, clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(self, jobs: Jobs, file_set: FileSet, *, clock: Clock = SYSTEM_CLOCK) -> None:
         self._jobs = jobs
         self._clock = clock
         self._files = largest_first(file_set.files, file_set.directory)

@@ -16,7 +16,7 @@ from echomq.protocol.results.calls import get_result
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import select_batch_error
 
-__all__ = ["PIPELINE_SIZE", "AsyncCallExecutor", "AsyncQueueBase", "run_or_raise"]
+__all__ = ["PIPELINE_SIZE", "AsyncCallRunner", "AsyncQueueBase", "run_or_raise"]
 
 T = TypeVar("T")
 
@@ -24,7 +24,7 @@ T = TypeVar("T")
 PIPELINE_SIZE: Final = 16
 
 
-class AsyncCallExecutor(Protocol):
+class AsyncCallRunner(Protocol):
     """Runs calls against a server."""
 
     async def run(self, call: Call[T]) -> T:
@@ -40,12 +40,12 @@ class AsyncCallExecutor(Protocol):
         ...
 
 
-async def run_or_raise(executor: AsyncCallExecutor, calls: Sequence[Call[T]]) -> list[T]:
+async def run_or_raise(runner: AsyncCallRunner, calls: Sequence[Call[T]]) -> list[T]:
     """Run calls in one round trip, and return their verdicts in order or raise the first error."""
     if len(calls) <= 1:
-        return [await executor.run(call) for call in calls]
+        return [await runner.run(call) for call in calls]
     verdicts: list[T] = []
-    for result in await executor.run_all(calls):
+    for result in await runner.run_all(calls):
         if isinstance(result, EchoMQError):
             raise result
         verdicts.append(result)
@@ -58,13 +58,13 @@ class AsyncQueueBase:
     def __init__(
         self,
         queue: str,
-        executor: AsyncCallExecutor,
+        runner: AsyncCallRunner,
         *,
         namespace: str | None = None,
         directory: AsyncShardDirectory | None = None,
     ) -> None:
         self._keys = QueueKeys(queue, namespace)
-        self._executor = executor
+        self._runner = runner
         self._directory = directory
         # Set if this client addresses fixed shards, whatever the queue's count is.
         self._pinned = ShardLayout([self._keys]) if directory is None else None
@@ -182,13 +182,13 @@ class AsyncQueueBase:
 
     async def _run_on_only_shard(self, build_call: Callable[[QueueKeys], Call[T]]) -> T:
         if (layout := self._known_layout()) is not None and layout.only is not None:
-            return await self._executor.run(build_call(layout.only))
+            return await self._runner.run(build_call(layout.only))
         self._validate(build_call)
-        return await self._executor.run(build_call(await self._only_shard()))
+        return await self._runner.run(build_call(await self._only_shard()))
 
     async def _run_for_job(self, job_id: JobId | str, build_call: Callable[[QueueKeys], Call[T]]) -> T:
         self._validate(build_call)
-        return await self._executor.run(build_call(await self._locate_job(job_id)))
+        return await self._runner.run(build_call(await self._locate_job(job_id)))
 
     async def _run_for_lane(self, lane: LaneName, build_call: Callable[[QueueKeys], Call[T]]) -> list[T]:
         self._validate(build_call)
@@ -201,7 +201,7 @@ class AsyncQueueBase:
 
     async def _run_on(self, shards: Sequence[QueueKeys], build_call: Callable[[QueueKeys], Call[T]]) -> list[T]:
         if len(shards) == 1:
-            return [await self._executor.run(build_call(shards[0]))]
+            return [await self._runner.run(build_call(shards[0]))]
         return await self._run_all([build_call(keys) for keys in shards], pipeline_size=MAX_SHARDS)
 
     async def _run_all(self, calls: Sequence[Call[T]], *, pipeline_size: int = PIPELINE_SIZE) -> list[T]:
@@ -220,7 +220,7 @@ class AsyncQueueBase:
         results: list[T | EchoMQError] = []
         for start in range(0, len(calls), pipeline_size):
             try:
-                results += await self._executor.run_all(calls[start : start + pipeline_size])
+                results += await self._runner.run_all(calls[start : start + pipeline_size])
             except EchoMQError as error:  # Nothing in this round trip was sent.
                 results.append(error)
             failure = select_batch_error(results[start:])

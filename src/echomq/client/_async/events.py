@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from echomq._utils.log_throttle import LogThrottle
-from echomq.client._async.base import AsyncCallExecutor, run_or_raise
+from echomq.client._async.base import AsyncCallRunner, run_or_raise
 from echomq.errors import EchoMQError
 from echomq.protocol import Duplicate, Enqueued, Scheduled
 from echomq.protocol.events import EventType, encode_event
@@ -20,7 +20,7 @@ _log: Final = logging.getLogger("echomq.events")
 _log_throttle: Final = LogThrottle(initial=16, maximum=10_000)
 
 
-async def publish(executor: AsyncCallExecutor, messages: Mapping[QueueKeys, Sequence[bytes]]) -> None:
+async def publish(runner: AsyncCallRunner, messages: Mapping[QueueKeys, Sequence[bytes]]) -> None:
     """Publish the messages of each shard in one round trip. A failure is logged, and is not retried or raised."""
     calls = [
         publish_events(keys, batch[start : start + MAX_BATCH_SIZE])
@@ -28,13 +28,13 @@ async def publish(executor: AsyncCallExecutor, messages: Mapping[QueueKeys, Sequ
         for start in range(0, len(batch), MAX_BATCH_SIZE)
     ]
     try:
-        await run_or_raise(executor, calls)
+        await run_or_raise(runner, calls)
     except EchoMQError as error:
         _log.log(_log_throttle.level(type(error).__name__), "Failed to publish events, dropping them: %s", error)
 
 
 async def publish_enqueued(
-    executor: AsyncCallExecutor,
+    runner: AsyncCallRunner,
     jobs: Iterable[tuple[QueueKeys, Enqueued | Scheduled | Duplicate, bytes, LaneName | None]],
 ) -> None:
     """Publish `enqueued` for jobs given by their shard, verdict, payload and lane, except for duplicates."""
@@ -46,4 +46,4 @@ async def publish_enqueued(
                 EventType.ENQUEUED, verdict.job_id, task=peek_task_name(payload), lane=lane, state=state
             )
             messages.setdefault(keys, []).append(message)
-    await publish(executor, messages)
+    await publish(runner, messages)

@@ -17,7 +17,7 @@ from echomq.protocol.queues.records import ShardCounts
 from echomq.protocol.shards import ShardLayout
 
 if TYPE_CHECKING:
-    from echomq.client._async.base import AsyncCallExecutor
+    from echomq.client._async.base import AsyncCallRunner
 
 __all__ = ["AsyncShardDirectory"]
 
@@ -34,14 +34,14 @@ class AsyncShardDirectory:
 
     def __init__(
         self,
-        executor: "AsyncCallExecutor",
+        runner: "AsyncCallRunner",
         counts: Mapping[str, int] | Literal["stored"],
         checked: Callable[[], dict[str, ShardLayout]],
         *,
         namespace: str | None,
     ) -> None:
         self.checked = checked
-        self._executor = executor
+        self._runner = runner
         self._counts = None if isinstance(counts, str) else counts
         self._namespace = namespace
 
@@ -76,7 +76,7 @@ class AsyncShardDirectory:
 
     async def load_for_enqueue(self, queue: str, select: Callable[[ShardLayout], QueueKeys]) -> ShardLayout:
         """Like `load`, but retried as a part of an enqueue."""
-        return await self._executor.retry(lambda: self.load(queue, select))
+        return await self._runner.retry(lambda: self.load(queue, select))
 
     async def load_stored(self, queue: str) -> ShardLayout:
         """Return a queue's layout on the server, whatever the application declares."""
@@ -100,7 +100,7 @@ class AsyncShardDirectory:
         failure: EchoMQError | None = None
         for keys in {keys.shard: keys for keys in candidates}.values():
             try:
-                found = await self._executor.run(shard_counts(keys))
+                found = await self._runner.run(shard_counts(keys))
             except (DisconnectedError, ConnectTimeoutError, OutcomeUnknownError) as error:
                 failure = failure or error
                 continue
@@ -119,13 +119,13 @@ class AsyncShardDirectory:
             layout, counts = known, known.counts
         elif is_in_use:
             # If other shards are in use too, the count was lost, for example to a restart while clients were running.
-            results = await self._executor.run_all([shard_counts(keys) for keys in others])
+            results = await self._runner.run_all([shard_counts(keys) for keys in others])
             used = [found for found in results if isinstance(found, ShardCounts) and found.is_in_use]
             if not used:
                 return (1,)
             counts = next((found.counts for found in used if found.counts), counts)
-        stored = (await self._executor.run(shard_counts(first, counts=counts))).counts
+        stored = (await self._runner.run(shard_counts(first, counts=counts))).counts
         if stored == layout.counts:
             # A shard that misses its copy falls back on shard 0, so errors are ignored.
-            await self._executor.run_all([shard_counts(keys, counts=stored) for keys in others])
+            await self._runner.run_all([shard_counts(keys, counts=stored) for keys in others])
         return stored

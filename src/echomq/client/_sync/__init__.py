@@ -1,2 +1,2 @@
-# Generated from ../_async/__init__.py by tools/generate_sync.py. Do not edit.
+# Generated from client/_async/__init__.py by tools/generate_sync.py. Do not edit.
 """Client implementations for a single queue."""

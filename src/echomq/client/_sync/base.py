@@ -1,4 +1,4 @@
-# Generated from ../_async/base.py by tools/generate_sync.py. Do not edit.
+# Generated from client/_async/base.py by tools/generate_sync.py. Do not edit.
 """The base class of the per-queue clients, and the interface they run calls through."""
 
 from collections.abc import Callable, Sequence
@@ -17,7 +17,7 @@ from echomq.protocol.results.calls import get_result
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import select_batch_error
 
-__all__ = ["PIPELINE_SIZE", "SyncCallExecutor", "SyncQueueBase", "run_or_raise"]
+__all__ = ["PIPELINE_SIZE", "SyncCallRunner", "SyncQueueBase", "run_or_raise"]
 
 T = TypeVar("T")
 
@@ -25,7 +25,7 @@ T = TypeVar("T")
 PIPELINE_SIZE: Final = 16
 
 
-class SyncCallExecutor(Protocol):
+class SyncCallRunner(Protocol):
     """Runs calls against a server."""
 
     def run(self, call: Call[T]) -> T:
@@ -41,12 +41,12 @@ class SyncCallExecutor(Protocol):
         ...
 
 
-def run_or_raise(executor: SyncCallExecutor, calls: Sequence[Call[T]]) -> list[T]:
+def run_or_raise(runner: SyncCallRunner, calls: Sequence[Call[T]]) -> list[T]:
     """Run calls in one round trip, and return their verdicts in order or raise the first error."""
     if len(calls) <= 1:
-        return [executor.run(call) for call in calls]
+        return [runner.run(call) for call in calls]
     verdicts: list[T] = []
-    for result in executor.run_all(calls):
+    for result in runner.run_all(calls):
         if isinstance(result, EchoMQError):
             raise result
         verdicts.append(result)
@@ -59,13 +59,13 @@ class SyncQueueBase:
     def __init__(
         self,
         queue: str,
-        executor: SyncCallExecutor,
+        runner: SyncCallRunner,
         *,
         namespace: str | None = None,
         directory: SyncShardDirectory | None = None,
     ) -> None:
         self._keys = QueueKeys(queue, namespace)
-        self._executor = executor
+        self._runner = runner
         self._directory = directory
         # Set if this client addresses fixed shards, whatever the queue's count is.
         self._pinned = ShardLayout([self._keys]) if directory is None else None
@@ -183,13 +183,13 @@ class SyncQueueBase:
 
     def _run_on_only_shard(self, build_call: Callable[[QueueKeys], Call[T]]) -> T:
         if (layout := self._known_layout()) is not None and layout.only is not None:
-            return self._executor.run(build_call(layout.only))
+            return self._runner.run(build_call(layout.only))
         self._validate(build_call)
-        return self._executor.run(build_call(self._only_shard()))
+        return self._runner.run(build_call(self._only_shard()))
 
     def _run_for_job(self, job_id: JobId | str, build_call: Callable[[QueueKeys], Call[T]]) -> T:
         self._validate(build_call)
-        return self._executor.run(build_call(self._locate_job(job_id)))
+        return self._runner.run(build_call(self._locate_job(job_id)))
 
     def _run_for_lane(self, lane: LaneName, build_call: Callable[[QueueKeys], Call[T]]) -> list[T]:
         self._validate(build_call)
@@ -202,7 +202,7 @@ class SyncQueueBase:
 
     def _run_on(self, shards: Sequence[QueueKeys], build_call: Callable[[QueueKeys], Call[T]]) -> list[T]:
         if len(shards) == 1:
-            return [self._executor.run(build_call(shards[0]))]
+            return [self._runner.run(build_call(shards[0]))]
         return self._run_all([build_call(keys) for keys in shards], pipeline_size=MAX_SHARDS)
 
     def _run_all(self, calls: Sequence[Call[T]], *, pipeline_size: int = PIPELINE_SIZE) -> list[T]:
@@ -221,7 +221,7 @@ class SyncQueueBase:
         results: list[T | EchoMQError] = []
         for start in range(0, len(calls), pipeline_size):
             try:
-                results += self._executor.run_all(calls[start : start + pipeline_size])
+                results += self._runner.run_all(calls[start : start + pipeline_size])
             except EchoMQError as error:  # Nothing in this round trip was sent.
                 results.append(error)
             failure = select_batch_error(results[start:])

@@ -1,4 +1,4 @@
-# Generated from ../_async/events.py by tools/generate_sync.py. Do not edit.
+# Generated from client/_async/events.py by tools/generate_sync.py. Do not edit.
 """Publish life-cycle events after the server has confirmed the changes that they describe."""
 
 import logging
@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from echomq._utils.log_throttle import LogThrottle
-from echomq.client._sync.base import SyncCallExecutor, run_or_raise
+from echomq.client._sync.base import SyncCallRunner, run_or_raise
 from echomq.errors import EchoMQError
 from echomq.protocol import Duplicate, Enqueued, Scheduled
 from echomq.protocol.events import EventType, encode_event
@@ -21,7 +21,7 @@ _log: Final = logging.getLogger("echomq.events")
 _log_throttle: Final = LogThrottle(initial=16, maximum=10_000)
 
 
-def publish(executor: SyncCallExecutor, messages: Mapping[QueueKeys, Sequence[bytes]]) -> None:
+def publish(runner: SyncCallRunner, messages: Mapping[QueueKeys, Sequence[bytes]]) -> None:
     """Publish the messages of each shard in one round trip. A failure is logged, and is not retried or raised."""
     calls = [
         publish_events(keys, batch[start : start + MAX_BATCH_SIZE])
@@ -29,13 +29,13 @@ def publish(executor: SyncCallExecutor, messages: Mapping[QueueKeys, Sequence[by
         for start in range(0, len(batch), MAX_BATCH_SIZE)
     ]
     try:
-        run_or_raise(executor, calls)
+        run_or_raise(runner, calls)
     except EchoMQError as error:
         _log.log(_log_throttle.level(type(error).__name__), "Failed to publish events, dropping them: %s", error)
 
 
 def publish_enqueued(
-    executor: SyncCallExecutor,
+    runner: SyncCallRunner,
     jobs: Iterable[tuple[QueueKeys, Enqueued | Scheduled | Duplicate, bytes, LaneName | None]],
 ) -> None:
     """Publish `enqueued` for jobs given by their shard, verdict, payload and lane, except for duplicates."""
@@ -47,4 +47,4 @@ def publish_enqueued(
                 EventType.ENQUEUED, verdict.job_id, task=peek_task_name(payload), lane=lane, state=state
             )
             messages.setdefault(keys, []).append(message)
-    publish(executor, messages)
+    publish(runner, messages)

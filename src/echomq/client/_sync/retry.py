@@ -1,4 +1,4 @@
-# Generated from ../_async/retry.py by tools/generate_sync.py. Do not edit.
+# Generated from client/_async/retry.py by tools/generate_sync.py. Do not edit.
 """Send the calls that need a retry, a durability level or the registration of their queue.
 
 The session picks the method by the transition of a call, or of the first call in a pipeline:

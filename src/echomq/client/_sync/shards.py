@@ -1,4 +1,4 @@
-# Generated from ../_async/shards.py by tools/generate_sync.py. Do not edit.
+# Generated from client/_async/shards.py by tools/generate_sync.py. Do not edit.
 """The shard counts of an application's queues, checked against those on the server."""
 
 from collections.abc import Callable, Mapping, Sequence
@@ -18,7 +18,7 @@ from echomq.protocol.queues.records import ShardCounts
 from echomq.protocol.shards import ShardLayout
 
 if TYPE_CHECKING:
-    from echomq.client._sync.base import SyncCallExecutor
+    from echomq.client._sync.base import SyncCallRunner
 
 __all__ = ["SyncShardDirectory"]
 
@@ -35,14 +35,14 @@ class SyncShardDirectory:
 
     def __init__(
         self,
-        executor: "SyncCallExecutor",
+        runner: "SyncCallRunner",
         counts: Mapping[str, int] | Literal["stored"],
         checked: Callable[[], dict[str, ShardLayout]],
         *,
         namespace: str | None,
     ) -> None:
         self.checked = checked
-        self._executor = executor
+        self._runner = runner
         self._counts = None if isinstance(counts, str) else counts
         self._namespace = namespace
 
@@ -77,7 +77,7 @@ class SyncShardDirectory:
 
     def load_for_enqueue(self, queue: str, select: Callable[[ShardLayout], QueueKeys]) -> ShardLayout:
         """Like `load`, but retried as a part of an enqueue."""
-        return self._executor.retry(lambda: self.load(queue, select))
+        return self._runner.retry(lambda: self.load(queue, select))
 
     def load_stored(self, queue: str) -> ShardLayout:
         """Return a queue's layout on the server, whatever the application declares."""
@@ -99,7 +99,7 @@ class SyncShardDirectory:
         failure: EchoMQError | None = None
         for keys in {keys.shard: keys for keys in candidates}.values():
             try:
-                found = self._executor.run(shard_counts(keys))
+                found = self._runner.run(shard_counts(keys))
             except (DisconnectedError, ConnectTimeoutError, OutcomeUnknownError) as error:
                 failure = failure or error
                 continue
@@ -118,13 +118,13 @@ class SyncShardDirectory:
             layout, counts = known, known.counts
         elif is_in_use:
             # If other shards are in use too, the count was lost, for example to a restart while clients were running.
-            results = self._executor.run_all([shard_counts(keys) for keys in others])
+            results = self._runner.run_all([shard_counts(keys) for keys in others])
             used = [found for found in results if isinstance(found, ShardCounts) and found.is_in_use]
             if not used:
                 return (1,)
             counts = next((found.counts for found in used if found.counts), counts)
-        stored = (self._executor.run(shard_counts(first, counts=counts))).counts
+        stored = (self._runner.run(shard_counts(first, counts=counts))).counts
         if stored == layout.counts:
             # A shard that misses its copy falls back on shard 0, so errors are ignored.
-            self._executor.run_all([shard_counts(keys, counts=stored) for keys in others])
+            self._runner.run_all([shard_counts(keys, counts=stored) for keys in others])
         return stored

@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 from echomq._utils.clock import RandomSource
-from echomq.client._async.graphs import load_inputs
-from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.tasks.graphs import load_inputs
 from echomq.client.server_clock import ServerClock
 from echomq.errors import EXPIRED, DecodeError, EchoMQError, SignatureMismatchError, UnknownTaskError, ValidationError
 from echomq.protocol import AttemptInfo, StoredJob, Updated

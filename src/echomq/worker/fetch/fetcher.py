@@ -29,7 +29,7 @@ from typing import Final
 from echomq._utils.backoff import ExponentialBackoff
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.log_throttle import LogThrottle
-from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol import Paused, Taken

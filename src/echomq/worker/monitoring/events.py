@@ -7,7 +7,7 @@ from typing import Final, Self
 
 from echomq._utils.log_throttle import LogThrottle
 from echomq.app import EchoMQ
-from echomq.client._async.base import AsyncCallExecutor
+from echomq.client._async.base import AsyncCallRunner
 from echomq.client._async.events import publish
 from echomq.errors import CANCELLED, EXPIRED, parse_dead_reason
 from echomq.protocol import Completed, Dead, Delayed, Released, Scheduled
@@ -31,7 +31,7 @@ class EventPublisher:
     Recording an event never waits or fails. Must be used from the event loop.
     """
 
-    def __init__(self, executor: AsyncCallExecutor, keys: QueueKeys) -> None:
+    def __init__(self, executor: AsyncCallRunner, keys: QueueKeys) -> None:
         self._executor = executor
         self._keys = keys
         self._pending: list[bytes] = []

@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 
 from echomq._utils.log_throttle import LogThrottle
-from echomq.client.activity import ReportedJob, WorkerReport
+from echomq.client.records.activity import ReportedJob, WorkerReport
 from echomq.client.session import Session
 from echomq.errors import EchoMQError, NoPermissionError, OutcomeUnknownError
 from echomq.protocol.keys import QueueKeys

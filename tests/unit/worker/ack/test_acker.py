@@ -8,7 +8,7 @@ from typing import cast
 
 import pytest
 
-from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.errors import (
     DisconnectedError,
     EchoMQError,

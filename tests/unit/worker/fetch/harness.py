@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final, cast
 
-from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.errors import EchoMQError
 from echomq.protocol import Claimed, LongPollResult, Paused, Taken

@@ -1,0 +1,1 @@
+"""Read the state of queues, workers and jobs, for operators."""

@@ -1,0 +1,172 @@
+"""Build a `JobStatus` from several queries."""
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from echomq.client._async.base import AsyncCallRunner
+from echomq.client._async.inspection.history import find_completed
+from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.errors import NoPermissionError
+from echomq.protocol import Absent, Failed, Finished, Position, StoredJob
+from echomq.protocol.call import Reply
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys, is_lane_name
+from echomq.protocol.lanes.calls import get_lane
+from echomq.protocol.limits.calls import get_limits
+from echomq.protocol.limits.records import QueueLimits
+from echomq.protocol.queries.calls import get_position, overview
+from echomq.protocol.states import JobState, SetName
+from echomq.protocol.workflows.calls import get_workflow
+from echomq.tasks import JobStatus
+from echomq.tasks.serialization.envelope import check_task, peek_task_name
+
+__all__ = ["AsyncStatusReader"]
+
+# A running worker would have promoted a job that has been due for this long.
+_OVERDUE_MS: Final = 3_000
+
+
+class AsyncStatusReader:
+    """Reads job statuses. Each takes several round trips, so this is not meant for tight polling."""
+
+    def __init__(
+        self,
+        runner: AsyncCallRunner,
+        numsub: Callable[[bytes], Awaitable[Reply]],
+        describe_server: Callable[[], str],
+    ) -> None:
+        self._runner = runner
+        self._numsub = numsub
+        self._describe_server = describe_server
+
+    async def status(self, searched: AsyncJobs, job_id: JobId, *, names: Sequence[str] = ()) -> JobStatus:
+        """Return the status of a job in a queue or in one shard.
+
+        Raises:
+            TaskMismatchError: The job is for a task that is not in `names`. Undetectable once it has completed.
+        """
+        jobs = await searched.locate(job_id)
+        state = await jobs.get_state(job_id)
+        row = Absent(job_id) if state is JobState.ABSENT else await jobs.get_job(job_id)
+        if isinstance(row, Absent):
+            return await self._add_workflow(jobs.keys, await self._terminal_status(searched, job_id))
+        if names:
+            check_task(row.payload, job_id, names)
+        status = _status_from_row(jobs.queue, row, state)
+        if state in (JobState.PENDING, JobState.SCHEDULED, JobState.ACTIVE):
+            return await self._add_queue_state(jobs.keys, status)
+        return await self._add_workflow(jobs.keys, status)
+
+    async def _add_workflow(self, keys: QueueKeys, status: JobStatus) -> JobStatus:
+        """A workflow has a row or a result like a job, but no attempts."""
+        if status.attempts or status.state not in (JobState.AWAITING_CHILDREN, JobState.COMPLETED):
+            return status
+        return replace(status, workflow=await self._runner.run(get_workflow(keys, status.job_id)))
+
+    async def _terminal_status(self, jobs: AsyncJobs, job_id: JobId) -> JobStatus:
+        match await jobs.get_result(job_id):
+            case Finished(attempts=attempts):
+                return JobStatus(job_id=job_id, state=JobState.COMPLETED, attempts=attempts)
+            case Failed(error=error, attempts=attempts):
+                return JobStatus(job_id=job_id, state=JobState.DEAD, attempts=attempts, error=error)
+            case _:
+                if (record := await find_completed(jobs, job_id)) is None:
+                    return JobStatus(job_id=job_id, state=JobState.ABSENT)
+                return JobStatus(job_id=job_id, state=JobState.COMPLETED, attempts=record.attempt_count)
+
+    async def _add_queue_state(self, keys: QueueKeys, status: JobStatus) -> JobStatus:
+        """Add the job's position or deadline, and whatever may keep it from running."""
+        lane = status.lane if status.lane is not None and is_lane_name(status.lane) else None
+        set_lane = lane if status.state is JobState.PENDING else None
+        position = await self._runner.run(get_position(keys, SetName(status.state), status.job_id, lane=set_lane))
+        queue = await self._runner.run(overview(keys))
+        if isinstance(position, Position):  # Otherwise the job has just moved on.
+            status = _add_position(status, position, queue.now_ms)
+        if status.state is JobState.ACTIVE and status.overdue_ms is None:
+            return status
+        is_ready = status.state is JobState.PENDING or status.overdue_ms is not None
+        status = replace(status, queue_paused=queue.paused)
+        if is_ready and queue.concurrency is not None and queue.active >= queue.concurrency:
+            status = replace(status, queue_limit=queue.concurrency)
+        active_in_lane = 0
+        if lane is not None:
+            info = await self._runner.run(get_lane(keys, lane))
+            status, active_in_lane = replace(status, lane_paused=info.paused), info.in_flight
+        if is_ready:
+            limits = await self._runner.run(get_limits(keys, [] if lane is None else [lane]))
+            status = _add_limits(status, limits, active_in_lane)
+        if not is_ready or status.is_paused:
+            return status
+        return replace(
+            status,
+            active_jobs=queue.active - queue.expired,
+            workers=await self._count_workers(keys),
+            server=self._describe_server(),
+        )
+
+    async def _count_workers(self, keys: QueueKeys) -> int | None:
+        """Count the subscribers of the cancellation channel, one per worker. None if the ACL forbids it.
+
+        Unlike the worker registry, this is cheap enough for every status and does not depend on another cluster node.
+        The node that owns the queue is queried, because workers subscribe there.
+        """
+        with suppress(NoPermissionError):
+            match await self._numsub(keys.cancels):
+                case [_, int(count)]:
+                    return count
+        return None
+
+
+def _add_limits(status: JobStatus, limits: QueueLimits, active_in_lane: int) -> JobStatus:
+    status = replace(
+        status, queue_paused_until_ms=limits.paused_until_ms, queue_limited_until_ms=limits.limited_until_ms
+    )
+    for lane in limits.lanes:
+        concurrency = limits.concurrency_of(lane)
+        status = replace(
+            status,
+            lane_limit=concurrency if concurrency is not None and active_in_lane >= concurrency else None,
+            lane_paused_until_ms=lane.paused_until_ms,
+            lane_limited_until_ms=lane.limited_until_ms,
+        )
+    return status
+
+
+def _add_position(status: JobStatus, position: Position, now_ms: int) -> JobStatus:
+    if status.state is JobState.PENDING:
+        return replace(status, ahead=position.ahead, higher_priority=position.higher_priority)
+    if position.at_ms is None:
+        return status
+    late_ms = now_ms - position.at_ms
+    if status.state is JobState.ACTIVE:
+        return replace(status, lease_expires_at_ms=position.at_ms, overdue_ms=late_ms if late_ms >= 0 else None)
+    return replace(status, due_at_ms=position.at_ms, overdue_ms=late_ms if late_ms >= _OVERDUE_MS else None)
+
+
+def _status_from_row(queue: str, row: StoredJob, state: JobState) -> JobStatus:
+    claimed_at = row.extra.get(b"claimed_at", b"")  # Only the native module writes this field.
+    _token, *awaited = row.extra.get(b"awaited", b"").decode(errors="replace").split(" ")
+    return JobStatus(
+        job_id=row.job_id,
+        state=state,
+        queue=queue,
+        task=peek_task_name(row.payload),
+        attempts=row.started_attempts,
+        lane=row.lane,
+        priority=row.priority,
+        started_at_ms=int(claimed_at) if state is JobState.ACTIVE and claimed_at.isdigit() else None,
+        progress=row.progress,
+        error=row.last_error,
+        unknown_task_count=_unknown_task_count(row),
+        unique_rule=row.unique_rule,
+        duplicates=row.duplicates,
+        awaited_workflow=awaited[-1] if awaited and state is JobState.AWAITING_CHILDREN else None,
+    )
+
+
+def _unknown_task_count(row: StoredJob) -> int:
+    """Return the number of consecutive unknown-task deferrals, if the last attempt was one of them."""
+    count, _, attempts = row.extra.get(b"unknown", b"").partition(b" ")
+    return int(count) if count.isdigit() and attempts == b"%d" % row.attempts else 0

@@ -1,0 +1,1 @@
+"""The clients of one queue, which work with raw payloads."""

@@ -1,0 +1,364 @@
+"""Minting job ids and enqueueing jobs."""
+
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from functools import cache
+from operator import methodcaller
+from typing import Any, Final, NamedTuple, TypeVar, Unpack, cast
+
+from msgspec.structs import replace
+
+from echomq._utils.validation import check_number
+from echomq.client._async.base import PIPELINE_SIZE, AsyncCallRunner, AsyncQueueBase
+from echomq.client._async.events import publish_enqueued
+from echomq.client._async.shards import AsyncShardDirectory
+from echomq.client.node_lease import LeaseRequest, LeaseUnreachableError, NodeIdLease
+from echomq.errors import (
+    DisconnectedError,
+    EchoMQError,
+    NodeLeaseExpiredError,
+    OutcomeUnknownError,
+    PartialEnqueueError,
+    QueueFullError,
+)
+from echomq.protocol import Duplicate, Enqueued, JobOptions, NewJob, Scheduled, UniqueKey
+from echomq.protocol.call import Call
+from echomq.protocol.enqueue.calls import enqueue_job, enqueue_many, enqueue_uniform
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import LaneName, QueueKeys
+from echomq.protocol.shards import ShardLayout
+from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, check_sizes, select_batch_error, split_batches
+from echomq.protocol.validation import check_due
+
+__all__ = ["MAX_COLLISION_RETRIES", "AsyncEnqueuer"]
+
+T = TypeVar("T")
+_Verdict = Enqueued | Scheduled | Duplicate
+
+MAX_COLLISION_RETRIES: Final = 8
+"""Retries for a newly minted id that already exists. Each uses another node id, so one is nearly always enough."""
+
+_MAX_LEASE_ATTEMPTS: Final = 8
+
+
+class _Part(NamedTuple):
+    """One call of a bulk enqueue, and the positions of its jobs in the caller's list."""
+
+    positions: Sequence[int]
+    call: Call[Any]
+
+
+class AsyncEnqueuer(AsyncQueueBase):
+    """The base class of the jobs client. `node_lease` returns the node id lease of the current session."""
+
+    def __init__(
+        self,
+        queue: str,
+        runner: AsyncCallRunner,
+        node_lease: Callable[[], NodeIdLease],
+        *,
+        max_payload_bytes: int,
+        namespace: str | None = None,
+        directory: AsyncShardDirectory | None = None,
+        publishes_events: bool = False,
+    ) -> None:
+        super().__init__(queue, runner, namespace=namespace, directory=directory)
+        self._node_lease = node_lease
+        self._max_payload_bytes = max_payload_bytes
+        self.declared_shards = 1 if directory is None else directory.declared_count(queue)
+        """The application's shard count for this queue, or None if it adopts the stored one."""
+        self.publishes_events = publishes_events
+        """Whether this client publishes an event for each job that it enqueues or cancels."""
+
+    async def keys_for(
+        self, job_id: JobId | str, lane: LaneName | None = None, unique: UniqueKey | None = None
+    ) -> QueueKeys:
+        """Return the keys of the shard that a job is enqueued on."""
+        parsed = JobId.parse(job_id)
+        layout = await self._layout_for(parsed, lane)
+        return layout.only or layout.for_job(parsed, lane, unique)
+
+    async def mint(self) -> JobId:
+        """Return a new job id, leasing a node id from the server first if necessary.
+
+        Ids are ascending within a process. Pass one to `enqueue` to make that call idempotent.
+
+        Raises:
+            NodeIdsExhaustedError: All 1024 node ids are leased by other processes.
+        """
+        return self._node_lease().try_mint() or await self._mint_with_lease(lambda lease: lease.mint())
+
+    async def mint_many(self, count: int) -> list[JobId]:
+        """Return `count` ascending job ids. Faster than calling `mint` repeatedly."""
+        check_number("count", count)
+        ids: list[JobId] = []
+        for start in range(0, count, MAX_BATCH_SIZE):
+            ids += await self._mint_with_lease(methodcaller("mint_many", min(count - start, MAX_BATCH_SIZE)))
+        return ids
+
+    async def enqueue(
+        self, payload: bytes, *, job_id: JobId | str | None = None, **options: Unpack[JobOptions]
+    ) -> Enqueued | Duplicate:
+        """Enqueue a job that is ready to run.
+
+        Args:
+            payload: The job's data.
+            job_id: An id from `mint`, which makes the call idempotent until the job completes. Defaults to a new id.
+            **options: `lane`, `max_attempts` and `priority`. See `echomq.protocol.NewJob`.
+
+        Returns:
+            `Enqueued`, or `Duplicate` if `job_id` already exists. The existing job is left unchanged.
+
+        Raises:
+            InvalidNameError: The lane name is invalid.
+            PayloadTooLargeError: The payload exceeds `max_payload_bytes`.
+            QueueFullError: The queue or lane is at its backlog limit.
+        """
+        job = NewJob(self._check_job(payload, job_id) or await self.mint(), payload, **options)
+        return cast("Enqueued | Duplicate", await self.send(job, is_minted=job_id is None))
+
+    async def enqueue_at(
+        self, payload: bytes, *, at_ms: int, job_id: JobId | str | None = None, **options: Unpack[JobOptions]
+    ) -> Scheduled | Duplicate:
+        """Like `enqueue`, but schedule the job for `at_ms` in Unix milliseconds. A past time is due immediately."""
+        check_due(delay_ms=None, at_ms=at_ms)
+        job = NewJob(self._check_job(payload, job_id) or await self.mint(), payload, at_ms=at_ms, **options)
+        return cast("Scheduled | Duplicate", await self.send(job, is_minted=job_id is None))
+
+    async def enqueue_in(
+        self, payload: bytes, *, delay_ms: int, job_id: JobId | str | None = None, **options: Unpack[JobOptions]
+    ) -> Scheduled | Duplicate:
+        """Like `enqueue`, but schedule the job `delay_ms` from now on the server clock."""
+        check_due(delay_ms=delay_ms, at_ms=None)
+        job = NewJob(self._check_job(payload, job_id) or await self.mint(), payload, delay_ms=delay_ms, **options)
+        return cast("Scheduled | Duplicate", await self.send(job, is_minted=job_id is None))
+
+    async def enqueue_unique(
+        self,
+        payload: bytes,
+        key: UniqueKey,
+        *,
+        delay_ms: int | None = None,
+        at_ms: int | None = None,
+        job_id: JobId | str | None = None,
+        **options: Unpack[JobOptions],
+    ) -> Enqueued | Scheduled | Duplicate:
+        """Like `enqueue`, `enqueue_in` or `enqueue_at`, unless another job holds `key`. `Duplicate` then names it."""
+        new_id = self._check_job(payload, job_id) or await self.mint()
+        job = NewJob(new_id, payload, delay_ms=delay_ms, at_ms=at_ms, unique=key, **options)
+        return await self.send(job, is_minted=job_id is None)
+
+    async def enqueue_many(
+        self, jobs: Iterable[bytes | NewJob], **options: Unpack[JobOptions]
+    ) -> list[Enqueued | Scheduled | Duplicate]:
+        """Enqueue jobs in pipelined, atomic batches of up to 1,000 jobs or 4 MiB.
+
+        All jobs are validated before any is sent. For a sharded queue, each shard gets its own batches. Scheduled and
+        unique jobs follow the batches, pipelined as individual calls.
+
+        Args:
+            jobs: Payloads, which get new ids, or `NewJob` objects, which carry their own id and options.
+            **options: The options of the jobs given as payloads, as for `enqueue`.
+
+        Returns:
+            One verdict per job, in order.
+
+        Raises:
+            PartialEnqueueError: A batch failed, but some jobs were or may have been enqueued. Pass its `remaining` jobs
+                to this method to finish. If its `cause` is a `QueueFullError`, they exceed a backlog limit.
+            QueueFullError: No job fits under the backlog limits.
+        """
+        items = list(jobs)
+        is_uniform = {*map(type, items)} == {bytes}
+        payloads = cast("list[bytes]", items if is_uniform else [getattr(item, "payload", item) for item in items])
+        check_sizes("payload", payloads, self._max_payload_bytes)
+        if is_uniform:
+            ids = await self.mint_many(len(items))
+            return await self.send_uniform(NewJob(ids[0], payloads[0], **options), ids, payloads)
+        minted = {index for index, item in enumerate(items) if not isinstance(item, NewJob)}
+        new_ids = iter(await self.mint_many(len(minted)))
+        new_jobs = [item if isinstance(item, NewJob) else NewJob(next(new_ids), item, **options) for item in items]
+        return await self.send_many(new_jobs, minted=minted)
+
+    # Every enqueue, including those of tasks, ends in one of these three. Their callers check the payload sizes.
+
+    async def send(self, job: NewJob, *, is_minted: bool) -> _Verdict:
+        """Enqueue a job. If its id was just minted but already exists, retry under a new one. Internal."""
+        retries = MAX_COLLISION_RETRIES if is_minted else 0
+        while True:
+            layout = self._known_layout() or await self._layout_for(job.job_id, job.lane)
+            keys = layout.only or layout.for_job(job.job_id, job.lane, job.unique)
+            verdict = await self._runner.run(enqueue_job(keys, job))
+            if type(verdict) is not Duplicate or verdict.job_id != job.job_id or not retries:
+                break  # A duplicate with another id is the holder of a unique key.
+            job, retries = await self._replace_collided_id(job), retries - 1
+        if self.publishes_events:
+            await publish_enqueued(self._runner, [(keys, verdict, job.payload, job.lane)])
+        return verdict
+
+    async def send_many(self, jobs: Sequence[NewJob], *, minted: Container[int]) -> list[_Verdict]:
+        """Like `send`, with the errors of `enqueue_many`. `minted` has the positions of the new ids. Internal."""
+        if not jobs:
+            return []
+        layout = await self._layout_for(jobs[0].job_id, jobs[0].lane)
+        round_trips = self._plan(layout, jobs, range(len(jobs)))
+        return await self._send_bulk(layout, round_trips, len(jobs), cache(lambda: list(jobs)), minted)
+
+    async def send_uniform(self, template: NewJob, ids: Sequence[JobId], payloads: Sequence[bytes]) -> list[_Verdict]:
+        """Fast path of `send_many` for jobs that have new ids and the options of a batchable `template`. Internal."""
+        layout = await self._layout_for(ids[0], template.lane)
+        everything = range(len(ids))
+        groups = (
+            layout.group_jobs(ids, None) if template.lane is None else {layout.for_lane(template.lane)[0]: everything}
+        )
+        parts = [
+            _Part(positions, enqueue_uniform(keys, template, _pick(ids, positions), batch))
+            for keys, positions, batch in _split_groups(groups, payloads, len)
+        ]
+
+        @cache
+        def get_jobs() -> list[NewJob]:
+            return [replace(template, job_id=ids[index], payload=payloads[index]) for index in everything]
+
+        return await self._send_bulk(layout, self._pipeline(parts), len(ids), get_jobs, everything)
+
+    def _check_job(self, payload: bytes, job_id: JobId | str | None) -> JobId | None:
+        """Validate the input before any I/O, and return the job's id unless minting it needs the server."""
+        check_size("payload", payload, self._max_payload_bytes)
+        return self._node_lease().try_mint() if job_id is None else JobId.parse(job_id)
+
+    async def _layout_for(self, job_id: JobId, lane: LaneName | None) -> ShardLayout:
+        if (known := self._known_layout()) is not None:
+            return known
+        assert self._directory is not None
+        return await self._directory.load_for_enqueue(self.queue, lambda layout: layout.for_job(job_id, lane))
+
+    def _plan(self, layout: ShardLayout, jobs: Sequence[NewJob], positions: Sequence[int]) -> list[Sequence[_Part]]:
+        """Validate the jobs at these positions, and return their calls grouped into round trips."""
+        batchable = [index for index in positions if jobs[index].is_batchable]
+        members = [jobs[index] for index in batchable]
+        groups = layout.group_jobs([job.job_id for job in members], [job.lane for job in members])
+        batches = [
+            _Part(_pick(batchable, offsets), enqueue_many(keys, batch))
+            for keys, offsets, batch in _split_groups(groups, members, lambda job: len(job.payload))
+        ]
+        singles = [
+            _Part([index], enqueue_job(layout.for_job(job.job_id, job.lane, job.unique), job))
+            for index in sorted({*positions}.difference(batchable))
+            for job in [replace(jobs[index], job_id=JobId.parse(jobs[index].job_id))]
+        ]
+        return [*self._pipeline(batches), *split_batches(singles, lambda part: len(jobs[part.positions[0]].payload))]
+
+    def _pipeline(self, batches: Sequence[_Part]) -> list[Sequence[_Part]]:
+        size = max(PIPELINE_SIZE, self.declared_shards or 1)
+        return [batches[start : start + size] for start in range(0, len(batches), size)]
+
+    async def _send_bulk(
+        self,
+        layout: ShardLayout,
+        round_trips: list[Sequence[_Part]],
+        count: int,
+        get_jobs: Callable[[], list[NewJob]],
+        minted: Container[int],
+    ) -> list[_Verdict]:
+        """Run the calls and retry collisions. The jobs themselves are only needed for duplicates, events and errors."""
+        verdicts: list[_Verdict | None] = [None] * count
+        failure = await self._run_round_trips(round_trips, verdicts)
+        for _ in range(MAX_COLLISION_RETRIES):
+            collided = [
+                index
+                for index, verdict in enumerate(verdicts)
+                if type(verdict) is Duplicate and index in minted and verdict.job_id == get_jobs()[index].job_id
+            ]
+            if failure is not None or not collided:
+                break
+            jobs = get_jobs()
+            for index in collided:
+                jobs[index], verdicts[index] = await self._replace_collided_id(jobs[index]), None
+            failure = await self._run_round_trips(self._plan(layout, jobs, collided), verdicts)
+        if self.publishes_events:
+            events = [
+                (layout.only or layout.for_job(job.job_id, job.lane, job.unique), verdict, job.payload, job.lane)
+                for job, verdict in zip(get_jobs(), verdicts, strict=True)
+                if verdict is not None
+            ]
+            await publish_enqueued(self._runner, events)
+        if failure is None:
+            return cast("list[_Verdict]", verdicts)
+        if not any(verdicts) and not failure.is_outcome_unknown:
+            raise failure
+        remaining = [job for job, verdict in zip(get_jobs(), verdicts, strict=True) if verdict is None]
+        raise PartialEnqueueError(verdicts, remaining, failure) from failure
+
+    async def _run_round_trips(
+        self, round_trips: list[Sequence[_Part]], verdicts: list[_Verdict | None]
+    ) -> EchoMQError | None:
+        """Fill in the verdicts and return any error. Only a backlog limit lets the later round trips be sent."""
+        failure = None
+        for parts in round_trips:
+            results = await self._run_until_failure([part.call for part in parts], pipeline_size=len(parts))
+            for (positions, call), result in zip(parts, results, strict=True):
+                if not isinstance(result, EchoMQError):
+                    _fill(verdicts, positions, result if call.transition.more_args else [result])
+                elif isinstance(result, QueueFullError) and result.verdicts:
+                    _fill(verdicts, positions, result.verdicts)
+            failure = select_batch_error([failure, *results])
+            if failure is not None and not isinstance(failure, QueueFullError):
+                break
+        return failure
+
+    async def _replace_collided_id(self, job: NewJob) -> NewJob:
+        self._node_lease().report_collision(job.job_id)
+        return replace(job, job_id=await self.mint())
+
+    async def _mint_with_lease(self, mint: Callable[[NodeIdLease], T]) -> T:
+        lease = self._node_lease()
+        for _ in range(_MAX_LEASE_ATTEMPTS):
+            request = lease.prepare()
+            if isinstance(request, LeaseRequest):
+                await self._request_lease(lease, request)
+            elif request is not None:
+                await self._runner.wait(request)
+            try:
+                return mint(lease)
+            except NodeLeaseExpiredError:  # The clock jumped, or another thread released the node id.
+                continue
+        raise NodeLeaseExpiredError
+
+    async def _request_lease(self, lease: NodeIdLease, request: LeaseRequest) -> None:
+        try:
+            lease.accept(request, await self._runner.run(request.call))
+        except LeaseUnreachableError:
+            lease.proceed_unleased(request)
+        except OutcomeUnknownError as error:
+            # An orphaned lease just expires. The caller's job was certainly not sent.
+            not_sent = DisconnectedError(f"Could not lease a node id, so the job was not sent: {error.reason}")
+            lease.fail(request, not_sent)
+            raise not_sent from error
+        except BaseException as error:
+            lease.fail(request, error)
+            raise
+
+
+def _split_groups(
+    groups: Mapping[QueueKeys, Sequence[int]], items: Sequence[T], size_of: Callable[[T], int]
+) -> Iterator[tuple[QueueKeys, Sequence[int], Sequence[T]]]:
+    """Split the items of each shard into batches. Yields the shard, the positions and the items of each batch."""
+    for keys, positions in groups.items():
+        start = 0
+        for batch in split_batches(_pick(items, positions), size_of):
+            yield keys, positions[start : start + len(batch)], batch
+            start += len(batch)
+
+
+def _pick(items: Sequence[T], positions: Sequence[int]) -> Sequence[T]:
+    if isinstance(positions, range):
+        return items[positions.start : positions.stop]
+    return [items[position] for position in positions]
+
+
+def _fill(items: list[T], positions: Sequence[int], values: Sequence[T]) -> None:
+    if isinstance(positions, range):
+        items[positions.start : positions.stop] = values
+    else:
+        for position, value in zip(positions, values, strict=True):
+            items[position] = value

@@ -1,0 +1,259 @@
+"""The client for lanes. The base protocol calls a lane a group, hence transition names such as `gpause`."""
+
+from collections.abc import AsyncIterator, Sequence
+from typing import Unpack
+
+from echomq.client._async.base import AsyncQueueBase
+from echomq.client._async.queue.limits import AsyncLimitStore
+from echomq.client.records.limits import LaneLimitInfo
+from echomq.errors import InvalidOptionError
+from echomq.protocol import (
+    AlreadyInLane,
+    BrowsedJob,
+    Claimed,
+    Drained,
+    Empty,
+    Gone,
+    LaneInfo,
+    LanePage,
+    LaneUpdated,
+    NotInLane,
+    Page,
+    Paused,
+    Reassigned,
+)
+from echomq.protocol.claim.calls import gbclaim, gclaim, gwclaim
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import LaneName, QueueKeys, is_lane_name, lane_name
+from echomq.protocol.lanes.calls import depth, gdrain, get_lane, gpause, greassign, gresume, gweight, lanes, waiting
+from echomq.protocol.limits.calls import pause_for
+from echomq.protocol.limits.records import PausedUntil
+from echomq.protocol.maintenance.calls import greap_group
+from echomq.protocol.queries.calls import browse
+from echomq.protocol.results.calls import get_result
+from echomq.protocol.shards import ShardLayout, merge_lane_info, merge_pages
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.states import SetName
+from echomq.protocol.validation import check_limit
+from echomq.tasks.limits import LaneLimitOptions, check_lane_limits
+
+__all__ = ["AsyncLanes"]
+
+
+class AsyncLanes(AsyncQueueBase):
+    """The lanes of one queue. Returned by `EchoMQ.alanes` (asyncio) or `EchoMQ.lanes`.
+
+    A lane usually holds the jobs of one tenant. Lanes are served round-robin, so one tenant's backlog does not delay
+    the others. They are created by enqueueing with `lane=`, and their settings persist while they are empty.
+
+    A lane is an integer, a UUID or 1 to 128 letters, digits and `. _ @ + - : / =`. Other names raise
+    `InvalidNameError`. Every method can also raise `ConnectionFailedError`, `OutcomeUnknownError` or `ServerError`.
+
+    For a sharded queue, each method finds the lane's shard. Claiming needs the client of one shard; see `shard`.
+    """
+
+    # Settings
+
+    async def set_weight(self, lane: LaneName, weight: int | None) -> LaneUpdated:
+        """Set the number of jobs served per turn, from 1 to 1000. None restores the default of 1. Idempotent."""
+        return (await self._run_for_lane(lane, lambda keys: gweight(keys, lane, weight)))[0]
+
+    async def set_limits(self, lane: LaneName, **limits: Unpack[LaneLimitOptions]) -> None:
+        """Change the given limits of a lane, and keep the others. Idempotent.
+
+        Args:
+            lane: The lane, which need not have jobs yet.
+            **limits: See `echomq.tasks.LaneLimitOptions`. None restores the queue's default for lanes.
+
+        Raises:
+            InvalidOptionError: A limit is invalid. Nothing was changed.
+        """
+        changes = {lane_name(lane): check_lane_limits(lane, limits)}
+        layout = await self._layout(lambda layout: layout.for_lane(lane)[0])
+        await AsyncLimitStore(self._runner, layout).write({}, changes)
+
+    async def get_limits(self, lane: LaneName) -> LaneLimitInfo:
+        """Return the limits that apply to a lane: its own, or else the queue's defaults."""
+        return (await self.get_limits_many([lane]))[lane_name(lane)]
+
+    async def get_limits_many(self, lanes: Sequence[LaneName]) -> dict[str, LaneLimitInfo]:
+        """Like `get_limits`, for several lanes. The keys are their names as strings."""
+        return await AsyncLimitStore(self._runner, await self._layout()).read_lanes(lanes)
+
+    async def pause(self, lane: LaneName) -> LaneUpdated:
+        """Stop the lane's jobs from being claimed. Idempotent.
+
+        Active jobs keep running and new jobs can be enqueued. Takes time proportional to the number of lanes in the
+        rotation.
+        """
+        return (await self._run_for_lane(lane, lambda keys: gpause(keys, lane)))[0]
+
+    async def pause_for(self, lane: LaneName, *, duration_ms: int) -> PausedUntil:
+        """Pause the lane for a time. A longer timed pause is kept, unless the duration is 0."""
+        return (await self._run_for_lane(lane, lambda keys: pause_for(keys, duration_ms=duration_ms, lane=lane)))[0]
+
+    async def resume(self, lane: LaneName) -> LaneUpdated:
+        """Resume a paused lane, and end its timed pause. Idempotent."""
+        await self.pause_for(lane, duration_ms=0)
+        return (await self._run_for_lane(lane, lambda keys: gresume(keys, lane)))[0]
+
+    # Managing jobs
+
+    async def reassign(self, job_id: JobId | str, lane: LaneName) -> Reassigned | AlreadyInLane | NotInLane | Gone:
+        """Move a pending job from its lane to another, where it is ordered by id. Idempotent.
+
+        Returns:
+            `Reassigned`, `AlreadyInLane`, `NotInLane` if the job is not pending, or `Gone` if it does not exist or has
+            no lane.
+
+        Raises:
+            InvalidOptionError: The lane is on another shard than the job.
+        """
+        allowed = {keys.shard for keys in await self._lane_shards(lane)}
+        if (keys := await self._locate_job(job_id)).shard not in allowed:
+            if isinstance(verdict := await self._runner.run(get_result(keys, JobId.parse(job_id))), Gone):
+                return verdict
+            hint = "Cancel the job and enqueue it again instead."
+            raise InvalidOptionError("lane", lane, f"a lane on the job's shard ({keys.shard})", hint=hint)
+        return await self._runner.run(greassign(keys, JobId.parse(job_id), lane))
+
+    async def drain(self, lane: LaneName, *, limit: int = MAX_BATCH_SIZE) -> Drained:
+        """Delete up to `limit` pending jobs, in run order. Repeat while the verdict has `more` set."""
+        parts = await self._run_for_lane(lane, lambda keys: gdrain(keys, lane, limit=limit))
+        return Drained(sum(part.count for part in parts), any(part.more for part in parts))
+
+    async def reap(self, lane: LaneName, *, limit: int = 100, max_attempts: int | None = None) -> int:
+        """Recover the lane's jobs whose leases have expired. Workers do this automatically.
+
+        Args:
+            lane: The lane to recover.
+            limit: The number of expired leases to examine, including those of other lanes.
+            max_attempts: The limit for jobs that do not have their own. None means unlimited.
+
+        Returns:
+            The number of jobs recovered.
+        """
+        return sum(
+            await self._run_for_lane(lane, lambda keys: greap_group(keys, lane, limit=limit, max_attempts=max_attempts))
+        )
+
+    # Claiming
+
+    async def claim(self, *, lease_ms: int) -> Claimed | Empty | Paused:
+        """Claim the first job of the next lane for `lease_ms`. Jobs without a lane are ignored.
+
+        Acknowledge the job through the jobs client. Not idempotent: if the reply is lost, the job becomes available
+        again when its lease expires.
+        """
+        return await self._run_on_only_shard(lambda keys: gclaim(keys, lease_ms=lease_ms))
+
+    async def claim_weighted(self, *, lease_ms: int) -> tuple[Claimed, ...] | Paused:
+        """Like `claim`, but claim as many jobs from the next lane as its weight and limit allow."""
+        return await self._run_on_only_shard(lambda keys: gwclaim(keys, lease_ms=lease_ms))
+
+    async def claim_lane(self, *, lease_ms: int, size: int = 100) -> tuple[Claimed, ...] | Paused:
+        """Like `claim`, but claim up to `size` jobs (1 to 1000) from the next lane, ignoring its weight.
+
+        Use this to process one tenant's jobs as a batch.
+        """
+        return await self._run_on_only_shard(lambda keys: gbclaim(keys, lease_ms=lease_ms, size=size))
+
+    # Queries
+
+    async def depth(self, lane: LaneName) -> int:
+        """Return the number of pending jobs in the lane."""
+        return sum(await self._run_for_lane(lane, lambda keys: depth(keys, lane)))
+
+    async def waiting(self) -> int:
+        """Return the total number of pending jobs in all lanes.
+
+        Reads 1,000 lanes per call, so the total is not a snapshot. A lane created by another client implementation is
+        only included once a claim has visited it.
+        """
+        count = 0
+        cursors: dict[QueueKeys, bytes | None] = dict.fromkeys((await self._layout()).shards)
+        while cursors:
+            pages = await self._run_on([*cursors], lambda keys: waiting(keys, after=cursors[keys]))
+            count += sum(page.count for page in pages)
+            for keys, page in zip([*cursors], pages, strict=True):
+                cursors[keys] = page.after
+                if page.after is None:
+                    del cursors[keys]
+        return count
+
+    async def get(self, lane: LaneName) -> LaneInfo:
+        """Return a lane's job counts and settings. An unknown lane has no jobs and the default settings."""
+        return merge_lane_info(await self._run_for_lane(lane, lambda keys: get_lane(keys, lane)))
+
+    async def browse(
+        self, lane: LaneName, *, limit: int = 100, newest_first: bool = True, after: BrowsedJob | None = None
+    ) -> Page:
+        """Return a page of the lane's pending jobs.
+
+        Args:
+            lane: The lane to list.
+            limit: The page size.
+            newest_first: The sort order.
+            after: The `after` value of the previous page.
+        """
+        pages = await self._run_for_lane(
+            lane,
+            lambda keys: browse(keys, SetName.PENDING, lane=lane, limit=limit, newest_first=newest_first, after=after),
+        )
+        return merge_pages(pages, limit, newest_first=newest_first)
+
+    async def list(self, *, cursor: str | None = None, limit: int = 100) -> LanePage:
+        """Return a page of lanes: first those with jobs, by name, then those that only have settings.
+
+        A sharded queue is listed one shard after another.
+
+        Args:
+            cursor: The cursor of the previous page. Continue until it is None, even if a page is empty.
+            limit: The page size, from 1 to 1000.
+        """
+        check_limit(limit)
+        layout = await self._layout()
+        keys, inner = layout.open_cursor(cursor)
+        page = await self._runner.run(lanes(keys, cursor=inner, limit=limit))
+        infos = page.lanes if len(layout.counts) == 1 else await self._merge_moved(layout, keys, page.lanes)
+        return LanePage(infos, layout.next_cursor(keys, page.cursor))
+
+    async def list_all(self, *, limit: int = MAX_BATCH_SIZE) -> AsyncIterator[LaneInfo]:
+        """Iterate over all lanes, reading `limit` (1 to 1000) per call.
+
+        This is not a snapshot. A lane created by another client implementation may be skipped or repeated if it is
+        served during the iteration.
+        """
+        cursor: str | None = None
+        while True:
+            page = await self.list(cursor=cursor, limit=limit)
+            for info in page.lanes:
+                yield info
+            if page.cursor is None:
+                return
+            cursor = page.cursor
+
+    async def _merge_moved(
+        self, layout: ShardLayout, listed: QueueKeys, infos: Sequence[LaneInfo]
+    ) -> tuple[LaneInfo, ...]:
+        """Combine the parts of lanes that have changed shards. Each is listed by the first shard that knows it."""
+        homes = [layout.for_lane(info.lane) if is_lane_name(info.lane) else [listed] for info in infos]
+        calls = [
+            get_lane(keys, info.lane)
+            for info, shards in zip(infos, homes, strict=True)
+            for keys in shards
+            if keys is not listed
+        ]
+        replies = iter(await self._run_all(calls, pipeline_size=MAX_BATCH_SIZE))
+        merged = []
+        for info, shards in zip(infos, homes, strict=True):
+            parts = {keys: info if keys is listed else next(replies) for keys in shards}
+            if listed not in parts:  # Enqueued by a client that ignores the routing rules.
+                merged.append(info)
+            elif next((keys for keys, part in parts.items() if _is_in_use(part)), listed) is listed:
+                merged.append(merge_lane_info([*parts.values()]))
+        return tuple(merged)
+
+
+def _is_in_use(info: LaneInfo) -> bool:
+    return bool(info.depth or info.in_flight or info.paused or info.limit is not None or info.weight != 1)

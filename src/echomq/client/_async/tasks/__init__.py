@@ -1,0 +1,1 @@
+"""Enqueue tasks and workflows through the clients of their queues."""

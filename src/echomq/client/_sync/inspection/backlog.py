@@ -1,0 +1,203 @@
+# Generated from client/_async/inspection/backlog.py by tools/generate_sync.py. Do not edit.
+"""Read the sizes of a queue and of its lanes, over all of its shards."""
+
+import heapq
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Final
+
+from echomq._utils.clock import from_unix_ms
+from echomq.client._sync.base import SyncCallRunner, run_or_raise
+from echomq.client.records.inspection import MAX_RANKED_LANES, Backlog, LaneStats, LaneStatsPage, QueueInfo
+from echomq.errors import InvalidIdError, InvalidOptionError, ServerError
+from echomq.protocol import LaneInfo, Overview, WaitingLane
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import LaneName, QueueKeys, check_lane, is_lane_name
+from echomq.protocol.lanes.calls import IDLE_LANES, get_lane, lanes, waiting
+from echomq.protocol.limits.calls import UNLIMITED_CONCURRENCY
+from echomq.protocol.queries.calls import overview
+from echomq.protocol.shards import ShardLayout, merge_lane_info
+
+__all__ = ["SyncBacklogReader"]
+
+_LANES_PER_BATCH: Final = 500  # Blocks the server for about 5 ms, and an exporter pipelines several batches.
+_MIN_LANES_PER_SHARD: Final = 100
+_MAX_IDLE_REQUESTS: Final = 20
+
+
+class SyncBacklogReader:
+    """Implements the inspector's methods for one queue. They are documented there."""
+
+    def __init__(self, runner: SyncCallRunner, layout: ShardLayout) -> None:
+        self._runner = runner
+        self._layout = layout
+
+    def queue_info(self) -> QueueInfo:
+        """Add up the overviews of the shards."""
+        parts = self._overviews()
+        now = from_unix_ms(parts[0].now_ms)
+        assert now is not None
+        return QueueInfo(
+            name=self._layout.shards[0].queue,
+            paused=all(part.paused for part in parts),
+            concurrency=sum(part.concurrency or 0 for part in parts) or None,
+            shards=len(parts),
+            active=sum(part.active for part in parts),
+            scheduled=sum(part.scheduled for part in parts),
+            due=sum(part.due for part in parts),
+            dead=sum(part.dead for part in parts),
+            completed=sum(part.completed for part in parts),
+            dead_lettered=sum(part.failed for part in parts),
+            lanes=sum(part.lanes for part in parts),
+            now=now,
+        )
+
+    def scan(self) -> Iterator[Backlog]:
+        """Yield a cumulative snapshot after each batch of lanes."""
+        parts = dict(zip(self._layout.shards, self._overviews(), strict=True))
+        now_ms = max(part.now_ms for part in parts.values())
+        flat, total = sum(part.pending for part in parts.values()), sum(part.lanes for part in parts.values())
+        ready = {keys: part.pending + part.due + part.expired + part.due_schedules for keys, part in parts.items()}
+        since_ms = _earliest(part.since_ms for part in parts.values())
+        in_lanes = scanned = 0
+        ranked: list[WaitingLane] = []
+        cursors: dict[QueueKeys, bytes | None] = {keys: None for keys, part in parts.items() if part.lanes}
+        while True:
+            limit = max(_LANES_PER_BATCH // max(len(cursors), 1), _MIN_LANES_PER_SHARD)
+            calls = [waiting(keys, after=after, limit=limit, top=MAX_RANKED_LANES) for keys, after in cursors.items()]
+            batches = dict(zip(cursors, run_or_raise(self._runner, calls), strict=True))
+            for keys, batch in batches.items():
+                in_lanes += batch.count
+                scanned += batch.lanes
+                ready[keys] += batch.count - batch.paused - batch.limited
+                since_ms = _earliest([since_ms, batch.since_ms])
+                ranked += (lane for lane in batch.top if lane.info.depth)
+            cursors = {keys: batch.after for keys, batch in batches.items() if batch.after is not None}
+            ranked = _merge_by_name(ranked)
+            largest = heapq.nlargest(MAX_RANKED_LANES, ranked, key=lambda lane: lane.info.depth)
+            slowest = heapq.nsmallest(MAX_RANKED_LANES, ranked, key=lambda lane: lane.since_ms or now_ms)
+            ranked = [*{lane.info.lane: lane for lane in largest + slowest}.values()]
+            yield Backlog(
+                pending=flat + in_lanes,
+                pending_in_lanes=in_lanes,
+                runnable=sum(_count_runnable(parts[keys], count) for keys, count in ready.items()),
+                oldest_wait=_seconds_since(since_ms, now_ms),
+                lanes_scanned=scanned,
+                lanes_total=max(total, scanned) if cursors else scanned,
+                largest_lanes=tuple(_lane_stats(lane, now_ms) for lane in largest),
+                slowest_lanes=tuple(_lane_stats(lane, now_ms) for lane in slowest),
+                is_complete=not cursors,
+            )
+            if not cursors:
+                return
+
+    def lane(self, name: LaneName, now_ms: int) -> LaneStats:
+        """Read one lane from every shard that may hold a part of it."""
+        shards, after = self._layout.for_lane(name), _just_before(check_lane(name))
+        info = merge_lane_info(run_or_raise(self._runner, [get_lane(keys, name) for keys in shards]))
+        batches = run_or_raise(self._runner, [waiting(keys, after=after, limit=1, top=1) for keys in shards])
+        since_ms = _earliest(lane.since_ms for batch in batches for lane in batch.top if lane.info.lane == info.lane)
+        return _lane_stats(WaitingLane(info, since_ms or _enqueued_at_ms(info)), now_ms)
+
+    def lanes(self, prefix: str, cursor: str | None, limit: int, now_ms: int) -> LaneStatsPage:
+        """List the lanes with jobs, and then the others. A cursor is `live:<name>` or `<shard>:<its cursor>`."""
+        section, separator, position = ("live:" if cursor is None else str(cursor)).partition(":")
+        if not separator or section not in ("live", *map(str, range(len(self._layout.shards)))):
+            raise InvalidOptionError("cursor", cursor, "the `cursor` of the previous page")
+        found: list[LaneStats] = []
+        if section == "live":
+            live, following = self.live_lanes(max(prefix, position), limit)
+            found = [_lane_stats(lane, now_ms) for lane in live if lane.info.lane.startswith(prefix)]
+            if following is not None and following.startswith(prefix):
+                return LaneStatsPage(tuple(found), f"live:{following}")
+            section, position = "0", IDLE_LANES
+        shard, shard_count = int(section), len(self._layout.shards)
+        for _ in range(_MAX_IDLE_REQUESTS + shard_count):
+            keys = self._layout.shards[shard]
+            # With a full page, look ahead to find out whether another one follows.
+            try:
+                page = self._runner.run(lanes(keys, cursor=position, limit=max(limit - len(found), 1)))
+            except ServerError as error:
+                if "the cursor must be" in str(error):
+                    raise InvalidOptionError("cursor", cursor, "the `cursor` of the previous page") from error
+                raise
+            idle = self._idle_lanes(keys, [info for info in page.lanes if info.lane.startswith(prefix)], now_ms)
+            if len(found) + len(idle) > limit:
+                break
+            found += idle
+            shard, position = (shard + 1, IDLE_LANES) if page.cursor is None else (shard, page.cursor)
+            if shard == shard_count:
+                return LaneStatsPage(tuple(found), None)
+        return LaneStatsPage(tuple(found), f"{shard}:{position}")
+
+    def live_lanes(self, first: str, limit: int) -> tuple[list[WaitingLane], str | None]:
+        """Return up to `limit` (at most 999) lanes with jobs from the name `first` on, and the name of the next."""
+        after = _just_before(first.encode(errors="replace"))
+        calls = [waiting(keys, after=after, limit=limit + 1, top=limit + 1) for keys in self._layout.shards]
+        found = _merge_by_name(lane for batch in run_or_raise(self._runner, calls) for lane in batch.top)
+        return found[:limit], found[limit].info.lane if len(found) > limit else None
+
+    def _idle_lanes(self, keys: QueueKeys, infos: Sequence[LaneInfo], now_ms: int) -> list[LaneStats]:
+        """Describe lanes that one shard has not registered. Settings remain on a lane's previous shards."""
+        found = []
+        for info in infos:
+            shards = self._layout.for_lane(info.lane) if is_lane_name(info.lane) else [keys]
+            if len(shards) == 1 or keys not in shards:
+                found.append(_lane_stats(WaitingLane(info, _enqueued_at_ms(info)), now_ms))
+            elif keys is shards[0]:
+                merged = self.lane(info.lane, now_ms)
+                if (merged.pending, merged.active) == (info.depth, info.in_flight):  # Otherwise it was listed before.
+                    found.append(merged)
+        return found
+
+    def _overviews(self) -> list[Overview]:
+        return run_or_raise(self._runner, [overview(keys) for keys in self._layout.shards])
+
+
+def _count_runnable(shard: Overview, ready: int) -> int:
+    return 0 if shard.paused else min(ready, shard.startable or ready)
+
+
+def _merge_by_name(parts: Iterable[WaitingLane]) -> list[WaitingLane]:
+    """Sort lanes by name, combining those that are on several shards because shards were added."""
+    merged: dict[str, WaitingLane] = {}
+    for part in parts:
+        if (other := merged.setdefault(part.info.lane, part)) is not part:
+            since_ms = _earliest([part.since_ms, other.since_ms])
+            merged[part.info.lane] = WaitingLane(merge_lane_info([part.info, other.info]), since_ms)
+    return [merged[name] for name in sorted(merged)]
+
+
+def _lane_stats(lane: WaitingLane, now_ms: int) -> LaneStats:
+    info = lane.info
+    return LaneStats(
+        lane=info.lane,
+        pending=info.depth,
+        active=info.in_flight,
+        oldest_wait=_seconds_since(lane.since_ms, now_ms),
+        weight=info.weight,
+        limit=None if info.limit == UNLIMITED_CONCURRENCY else info.limit,
+        paused=info.paused,
+    )
+
+
+def _just_before(name: bytes) -> bytes | None:
+    """Return an exclusive lower bound that admits `name` and no UTF-8 string before it."""
+    if not name or not name[-1]:
+        return name[:-1] or None
+    return name[:-1] + bytes([name[-1] - 1, 0xFF])
+
+
+def _enqueued_at_ms(info: LaneInfo) -> int | None:
+    """Return when a lane's first job was enqueued, for lanes that other client implementations have not registered."""
+    with suppress(InvalidIdError):
+        return None if info.oldest is None else JobId.parse(bytes(info.oldest)).minted_at_ms
+    return None
+
+
+def _earliest(times_ms: Iterable[int | None]) -> int | None:
+    return min(filter(None, times_ms), default=None)
+
+
+def _seconds_since(since_ms: int | None, now_ms: int) -> float | None:
+    return None if since_ms is None else max(now_ms - since_ms, 0) / 1000

@@ -1,0 +1,849 @@
+# Generated from client/_async/queue/jobs.py by tools/generate_sync.py. Do not edit.
+"""The low-level client for jobs. Each method runs a transition from `echomq.protocol`."""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Self, TypeVar, Unpack
+
+from echomq.client._sync.events import publish
+from echomq.client._sync.queue.flows import SyncFlowEnqueuer
+from echomq.client._sync.queue.limits import SyncLimitStore
+from echomq.client.records.limits import QueueLimitInfo
+from echomq.errors import EchoMQError, UnexpectedReplyError, WrongTypeError
+from echomq.protocol import (
+    Absent,
+    AlreadyDead,
+    AttemptInfo,
+    BrowsedJob,
+    Cancelled,
+    CancelRequested,
+    Claimed,
+    ClaimedMany,
+    Completed,
+    Completion,
+    Corrupt,
+    Counts,
+    Dead,
+    Delayed,
+    Drained,
+    Empty,
+    Extended,
+    Failed,
+    Finished,
+    Gone,
+    HasActiveJobs,
+    HistoryBatches,
+    JobSummary,
+    Locked,
+    Logged,
+    Logs,
+    Metrics,
+    MoreToObliterate,
+    NotDead,
+    NotExtended,
+    NotPaused,
+    NotScheduled,
+    Obliterated,
+    Page,
+    Paused,
+    Promoted,
+    PromotedMany,
+    Purged,
+    Reaped,
+    Released,
+    Removed,
+    Repaired,
+    Reprocessed,
+    ReprocessedMany,
+    Rescheduled,
+    Resumed,
+    Retention,
+    Scheduled,
+    Stale,
+    StoredJob,
+    Taken,
+    Token,
+    Updated,
+    Waiting,
+)
+from echomq.protocol.ack.calls import (
+    MAX_ERROR_BYTES,
+    bury,
+    complete,
+    complete_many,
+    complete_recorded,
+    delay,
+    release,
+    retry,
+)
+from echomq.protocol.attempt.calls import (
+    add_log,
+    extend,
+    extend_many,
+    get_attempt_info,
+    mark_started,
+    save_checkpoint,
+    update_progress,
+)
+from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import claim, claim_many, take, wake
+from echomq.protocol.enqueue.calls import sweep_unique
+from echomq.protocol.events import EventType, encode_event
+from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reprocess_many, reschedule, update_data
+from echomq.protocol.keys import LaneName, QueueKeys, is_lane_name
+from echomq.protocol.limits.calls import pause_for
+from echomq.protocol.limits.records import PausedUntil
+from echomq.protocol.maintenance.calls import promote, purge, purge_jobs, reap, repair
+from echomq.protocol.monitoring.calls import register_queues, unregister_queue
+from echomq.protocol.queries.calls import browse, counts, get_job, get_state, get_summaries, logs, metrics
+from echomq.protocol.queues.calls import drain, is_paused, obliterate, pause, resume
+from echomq.protocol.results.calls import get_result, read_history, save_failures, watch_job, watch_many
+from echomq.protocol.shards import ShardLayout, merge_pages
+from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, split_batches
+from echomq.protocol.states import COUNT_NAMES, CountName, JobState, SetName
+from echomq.protocol.workflows.calls import await_workflow
+from echomq.tasks.limits import LimitOptions, check_queue_limits
+
+__all__ = ["Jobs"]
+
+T = TypeVar("T")
+
+
+class Jobs(SyncFlowEnqueuer):
+    """The jobs of one queue. Returned by `EchoMQ.ajobs` (asyncio) or `EchoMQ.jobs`.
+
+    Job ids may be `JobId` objects or strings. Payloads and results are bytes, and durations are milliseconds.
+
+    Expected outcomes are returned as verdicts. `Gone` means that the job does not exist. `Stale` means that the fencing
+    token no longer owns the job, so nothing was changed.
+
+    Every method can raise `ConnectionFailedError` (the call was not sent), `OutcomeUnknownError` (it was sent, but no
+    reply arrived) or `ServerError` (the server rejected it).
+
+    For a sharded queue, methods that take a job id find its shard, and the queries and queue controls cover all shards.
+    The methods for consumers (claiming, batched acknowledgements, `promote` and `reap`), `watch_many`,
+    `reprocess_many`, `purge` and `read_history` need the client of one shard; see `shard` and `shards`.
+    """
+
+    def locate(self, job_id: JobId | str) -> Self:
+        """Return a client for the shard that has a job or its result. If no shard does, the choice is arbitrary."""
+        keys = self._locate_job(JobId.parse(job_id))
+        return self if (self._layout()).only else self.with_layout(ShardLayout([keys]))
+
+    # Claiming
+
+    def claim(self, *, lease_ms: int) -> Claimed | Empty | Paused:
+        """Claim the first pending job that has no lane.
+
+        Not idempotent. If the reply is lost, the job becomes available again when its lease expires.
+
+        Args:
+            lease_ms: The lease duration.
+
+        Returns:
+            `Claimed` with the fencing token for this attempt, `Empty` if there is no such job, or `Paused`.
+        """
+        if self._run_on_only_shard(is_paused):
+            return Paused()
+        return self._run_on_only_shard(lambda keys: claim(keys, lease_ms=lease_ms))
+
+    def claim_many(self, *, lease_ms: int, size: int) -> ClaimedMany | Paused:
+        """Like `claim`, but claim up to `size` jobs (1 to 1000) with the same lease deadline."""
+        return self._run_on_only_shard(lambda keys: claim_many(keys, lease_ms=lease_ms, size=size))
+
+    def take(
+        self,
+        *,
+        lease_ms: int,
+        size: int,
+        wakeups: bytes = b"",
+        watcher: str | None = None,
+        park_ms: int = 1000,
+        prefetch: bool = False,
+    ) -> Taken | Paused:
+        """Claim jobs round-robin from all lanes and the jobs without a lane, as workers do. Not idempotent.
+
+        Args:
+            lease_ms: The lease duration.
+            size: The maximum number of jobs, from 1 to 1000.
+            wakeups: The wake-up token that the caller received, or `b"beat"` if its wait timed out.
+            watcher: The caller's name, if it offers to watch for due jobs and expired leases. A watcher must call
+                `wake` before it leaves.
+            park_ms: The longest time the caller will wait before calling again.
+            prefetch: Whether the jobs may wait in the caller before they start. An expired lease then counts neither as
+                an attempt nor as a crash, unless the caller has called `mark_started`.
+
+        Returns:
+            `Taken` or `Paused`. If `more` is set, call again. If `due` is set, call `promote` and `reap`. Otherwise
+            wait up to `wait_ms` for a wake-up token.
+        """
+        return self._run_on_only_shard(
+            lambda keys: take(
+                keys, lease_ms=lease_ms, size=size, wakeups=wakeups, watcher=watcher, park_ms=park_ms, prefetch=prefetch
+            )
+        )
+
+    def wake(self, *, wakeups: int, watcher: str | None = None) -> bool:
+        """Pass a wake-up on to another consumer before the caller stops waiting. Idempotent.
+
+        Args:
+            wakeups: The number of jobs that the wake-up token stands for, from 1 to 1000.
+            watcher: The name passed to `take`, to give up the watcher role.
+
+        Returns:
+            Whether a token was added. None is added if there is no work or a token already exists.
+        """
+        return self._run_on_only_shard(lambda keys: wake(keys, wakeups=wakeups, watcher=watcher))
+
+    # Acknowledging
+    def complete(
+        self, job_id: JobId | str, token: Token, *, result: bytes | None = None, result_ttl_ms: int | None = None
+    ) -> Completed | Gone | Stale:
+        """Complete an active job.
+
+        Args:
+            job_id: The job to complete.
+            token: The fencing token from the claim.
+            result: The result to store.
+            result_ttl_ms: How long `get_result` can read the result. None stores nothing.
+        """
+        if result is not None:
+            check_size("result", result, self._max_payload_bytes)
+        return self._run_for_job(
+            job_id, lambda keys: complete(keys, JobId.parse(job_id), token, result=result, result_ttl_ms=result_ttl_ms)
+        )
+
+    def complete_many(self, items: Sequence[Completion]) -> list[Completed | Gone | Stale | Corrupt]:
+        """Complete several jobs independently, and return one verdict per job, in order."""
+        for item in items:
+            if item.result is not None:
+                check_size("result", item.result, self._max_payload_bytes)
+        keys = self._only_shard()
+        calls = [complete_many(keys, batch) for batch in split_batches(items, _result_bytes)]
+        return [verdict for batch in self._run_all(calls) for verdict in batch]
+
+    def complete_recorded(
+        self, items: Sequence[Completion], records: bytes, retention: Retention
+    ) -> list[Completed | Gone | Stale | Corrupt]:
+        """Like `complete_many` for up to 1000 jobs, and record them in the history, as workers do.
+
+        Args:
+            items: The jobs to complete.
+            records: The encoded details of the jobs. If empty, only receipts are written.
+            retention: The limits of the history.
+        """
+        for item in items:
+            if item.result is not None:
+                check_size("result", item.result, self._max_payload_bytes)
+        return list(self._run_on_only_shard(lambda keys: complete_recorded(keys, items, records, retention)))
+
+    def save_failures(self, job_id: JobId | str, token: Token, failures: bytes) -> Updated | Gone | Stale:
+        """Replace the encoded record of a job's failed attempts, at most 16 KiB. Workers do this before `retry`."""
+        return self._run_for_job(job_id, lambda keys: save_failures(keys, JobId.parse(job_id), token, failures))
+
+    def retry(
+        self, job_id: JobId | str, token: Token, *, delay_ms: int, max_attempts: int, error: str, crashed: bool = False
+    ) -> Scheduled | Dead | Stale:
+        """Record a failed attempt.
+
+        Args:
+            job_id: The job that failed.
+            token: The fencing token from the claim.
+            delay_ms: The delay before the next attempt.
+            max_attempts: The limit for jobs that do not have their own. 0 dead-letters any job immediately.
+            error: The error message to store.
+            crashed: Add one to the job's crash count, because the attempt killed the process that ran it.
+
+        Returns:
+            `Scheduled`, `Dead` if no attempts remain, or `Stale`.
+        """
+        return self._run_for_job(
+            job_id,
+            lambda keys: retry(
+                keys,
+                JobId.parse(job_id),
+                token,
+                delay_ms=delay_ms,
+                max_attempts=max_attempts,
+                error=error,
+                crashed=crashed,
+            ),
+        )
+
+    def bury(self, job_id: JobId | str, token: Token, *, error: str) -> Dead | Gone | Stale:
+        """Dead-letter an active job, regardless of its remaining attempts.
+
+        Args:
+            job_id: The job to dead-letter.
+            token: The fencing token from the claim.
+            error: The error message to store.
+        """
+        return self._run_for_job(job_id, lambda keys: bury(keys, JobId.parse(job_id), token, error=error))
+
+    def release(self, job_id: JobId | str, token: Token, *, not_started: bool = False) -> Released | Stale | Gone:
+        """Return an active job to the queue without counting the attempt.
+
+        Args:
+            job_id: The job to release.
+            token: The fencing token from the claim.
+            not_started: The handler never ran, so the job can still expire.
+        """
+        return self._run_for_job(
+            job_id, lambda keys: release(keys, JobId.parse(job_id), token, not_started=not_started)
+        )
+
+    def await_workflow(
+        self, job_id: JobId | str, token: Token, workflow_id: JobId | str, submission: bytes = b""
+    ) -> Delayed | Gone | Stale:
+        """End an attempt without counting it, and run the job again once a workflow has ended.
+
+        Args:
+            job_id: The job that waits.
+            token: The fencing token from the claim.
+            workflow_id: A workflow that was staged on the job's shard, or one that the job has started before.
+            submission: The token returned by `stage`, to start the workflow with.
+        """
+        return self._run_for_job(
+            job_id, lambda keys: await_workflow(keys, JobId.parse(job_id), token, JobId.parse(workflow_id), submission)
+        )
+
+    def pause_and_release(
+        self, job_id: JobId | str, token: Token, *, lane: str | None, duration_ms: int
+    ) -> Released | Stale | Gone:
+        """Pause an active job's lane for a time, and then `release` the job, which keeps its place.
+
+        Without a lane, the whole queue is paused, including the other shards that can be reached.
+        """
+        parsed = JobId.parse(job_id)
+        own = self._locate_job(parsed)
+        release_call = release(own, parsed, token)  # Built first, so that invalid arguments pause nothing.
+        known = None if self._directory is None else self._directory.checked().get(self.queue)
+        lane = lane if lane is not None and is_lane_name(lane) else None
+        others = [] if known is None else known.shards if lane is None else known.for_lane(lane)
+        shards = [own, *(keys for keys in others if keys.shard != own.shard)]
+        paused = self._runner.run_all([pause_for(keys, duration_ms=duration_ms, lane=lane) for keys in shards])
+        if isinstance(paused[0], EchoMQError):
+            raise paused[0]
+        return self._runner.run(release_call)
+
+    def delay(
+        self,
+        job_id: JobId | str,
+        token: Token,
+        *,
+        delay_ms: int | None = None,
+        at_ms: int | None = None,
+        uncounted: bool = False,
+        unknown_deferrals: int | None = None,
+    ) -> Delayed | Gone | Stale:
+        """Defer an active job. Pass either `delay_ms` or `at_ms`.
+
+        Args:
+            job_id: The job to defer.
+            token: The fencing token from the claim.
+            delay_ms: The delay before the next attempt.
+            at_ms: The time of the next attempt, in Unix milliseconds.
+            uncounted: Do not count this attempt toward the maximum.
+            unknown_deferrals: The number of consecutive deferrals, including this one, by workers that lack the job's
+                task.
+        """
+        return self._run_for_job(
+            job_id,
+            lambda keys: delay(
+                keys,
+                JobId.parse(job_id),
+                token,
+                delay_ms=delay_ms,
+                at_ms=at_ms,
+                uncounted=uncounted,
+                unknown_deferrals=unknown_deferrals,
+            ),
+        )
+
+    # During an attempt
+    def extend(self, job_id: JobId | str, token: Token, *, lease_ms: int) -> Extended | Gone | Stale:
+        """Extend the lease of an active job.
+
+        Args:
+            job_id: The active job.
+            token: The fencing token from the claim.
+            lease_ms: The new lease duration, measured from now on the server clock.
+
+        Returns:
+            `Extended`, or `Stale` or `Gone` if the caller has lost the job and must stop working on it.
+        """
+        return self._run_for_job(job_id, lambda keys: extend(keys, JobId.parse(job_id), token, lease_ms=lease_ms))
+
+    def extend_many(self, jobs: Sequence[tuple[JobId, Token]], *, lease_ms: int) -> NotExtended:
+        """Extend several leases to `lease_ms` from now, and return the jobs that could not be extended."""
+        keys = self._only_shard()
+        calls = [
+            extend_many(keys, jobs[start : start + MAX_BATCH_SIZE], lease_ms=lease_ms)
+            for start in range(0, len(jobs), MAX_BATCH_SIZE)
+        ]
+        return NotExtended(tuple(job_id for batch in self._run_all(calls) for job_id in batch.job_ids))
+
+    def save_checkpoint(self, job_id: JobId | str, token: Token, checkpoint: bytes) -> Updated | Gone | Stale:
+        """Store a checkpoint for later attempts, replacing any previous one.
+
+        Args:
+            job_id: The active job.
+            token: The fencing token from the claim.
+            checkpoint: The data to store, at most 64 KiB.
+
+        Raises:
+            PayloadTooLargeError: The checkpoint is too large.
+        """
+        return self._run_for_job(job_id, lambda keys: save_checkpoint(keys, JobId.parse(job_id), token, checkpoint))
+
+    def mark_started(self, job_id: JobId | str, token: Token) -> Updated | Gone | Stale:
+        """Record that an attempt that was prefetched or follows a crash has started, so that a lease expiry counts.
+
+        Args:
+            job_id: The active job.
+            token: The fencing token from the claim.
+        """
+        return self._run_for_job(job_id, lambda keys: mark_started(keys, JobId.parse(job_id), token))
+
+    def get_attempt_info(self, job_ids: Sequence[JobId | str]) -> list[AttemptInfo | Gone | Corrupt]:
+        """Return each job's uncounted attempts, checkpoint and cancellation request, in order."""
+        return self._search(
+            job_ids, lambda keys, ids: self._run_per_job(ids, lambda batch: get_attempt_info(keys, batch))
+        )
+
+    def update_data(self, job_id: JobId | str, payload: bytes, *, token: Token | None = None) -> Updated | Gone | Stale:
+        """Replace a job's payload. If `token` is given, it must belong to the current attempt."""
+        check_size("payload", payload, self._max_payload_bytes)
+        return self._run_for_job(job_id, lambda keys: update_data(keys, JobId.parse(job_id), payload, token=token))
+
+    def update_progress(
+        self, job_id: JobId | str, progress: bytes, *, token: Token | None = None
+    ) -> Updated | Gone | Stale:
+        """Store and publish a job's progress. If `token` is given, it must belong to the current attempt."""
+        check_size("progress", progress, self._max_payload_bytes)
+        return self._run_for_job(job_id, lambda keys: update_progress(keys, JobId.parse(job_id), progress, token=token))
+
+    def add_log(
+        self, job_id: JobId | str, line: bytes, *, keep: int | None = 1000, token: Token | None = None
+    ) -> Logged | Gone | Stale:
+        """Append a line to a job's log.
+
+        Args:
+            job_id: The job to log for.
+            line: The line to append.
+            keep: The number of most recent lines to retain. None retains all.
+            token: If given, it must belong to the current attempt.
+        """
+        check_size("log line", line, self._max_payload_bytes)
+        return self._run_for_job(job_id, lambda keys: add_log(keys, JobId.parse(job_id), line, keep=keep, token=token))
+
+    def logs(self, job_id: JobId | str, *, start: int = 0, count: int = MAX_BATCH_SIZE) -> Logs | Gone:
+        """Return up to `count` log lines from index `start`, where 0 is the oldest line."""
+        return self._run_for_job(job_id, lambda keys: logs(keys, JobId.parse(job_id), start=start, count=count))
+
+    # Results
+
+    def get_result(self, job_id: JobId | str) -> Finished | Failed | Waiting | Gone:
+        """Read a job's outcome without waiting.
+
+        Returns:
+            `Finished` with the stored result, `Failed` for a dead job, `Waiting` for an unfinished job, or `Gone` if
+            there is no trace of it. A job that a worker completed without storing a result is `Finished`,
+            with an empty result, for 10 minutes.
+        """
+        return self._run_for_job(job_id, lambda keys: get_result(keys, JobId.parse(job_id)))
+
+    def get_results(self, job_ids: Sequence[JobId | str]) -> list[Finished | Failed | Waiting | Gone]:
+        """Pipeline `get_result` for several jobs, and return the verdicts in order."""
+        return self._search(
+            job_ids,
+            lambda keys, ids: self._run_all([get_result(keys, job_id) for job_id in ids], pipeline_size=MAX_BATCH_SIZE),
+        )
+
+    def watch_job(self, job_id: JobId | str, *, listener: str) -> Finished | Failed | Waiting | Gone | Corrupt:
+        """Like `watch_many`, for one job."""
+        return self._run_for_job(job_id, lambda keys: watch_job(keys, listener, JobId.parse(job_id)))
+
+    def watch_many(
+        self, job_ids: Sequence[JobId | str], *, listener: str
+    ) -> list[Finished | Failed | Waiting | Gone | Corrupt]:
+        """Like `get_results`, but also request a notification when each unfinished job ends.
+
+        Subscribe to `keys.done(listener)` first, and parse its messages with
+        `echomq.protocol.results.calls.decode_notification`. Messages can be lost, so repeat the call
+        periodically.
+        """
+        keys = self._only_shard()
+        return self._run_per_job(job_ids, lambda batch: watch_many(keys, listener, batch))
+
+    # Managing jobs
+
+    def reschedule(
+        self, job_id: JobId | str, *, delay_ms: int | None = None, at_ms: int | None = None
+    ) -> Rescheduled | NotScheduled | Gone:
+        """Change a scheduled job's due time to `delay_ms` from now, or to the Unix time `at_ms`."""
+        return self._run_for_job(
+            job_id, lambda keys: reschedule(keys, JobId.parse(job_id), delay_ms=delay_ms, at_ms=at_ms)
+        )
+
+    def promote(self, *, limit: int = 100) -> PromotedMany:
+        """Make up to `limit` due jobs pending, most overdue first. Workers do this automatically."""
+        return self._run_on_only_shard(lambda keys: promote(keys, limit=limit))
+
+    def promote_now(self, job_id: JobId | str) -> Promoted | NotScheduled | Gone:
+        """Make a scheduled job pending immediately."""
+        return self._run_for_job(job_id, lambda keys: promote_now(keys, JobId.parse(job_id)))
+
+    def reap(
+        self,
+        *,
+        limit: int = 100,
+        max_attempts: int | None = None,
+        track_starts: bool = False,
+        max_crashes: int | None = None,
+    ) -> Reaped:
+        """Recover jobs whose leases have expired, dead-lettering those with no attempts left.
+
+        Workers do this automatically.
+
+        Args:
+            limit: The maximum number of jobs.
+            max_attempts: The limit for jobs that do not have their own. None means unlimited.
+            track_starts: Consumers call `mark_started`, so attempts that never started are not counted.
+            max_crashes: Dead-letter a job on this many crashes, even if it has attempts left. None means unlimited.
+        """
+        return self._run_on_only_shard(
+            lambda keys: reap(
+                keys, limit=limit, max_attempts=max_attempts, track_starts=track_starts, max_crashes=max_crashes
+            )
+        )
+
+    def remove(self, job_id: JobId | str, *, dedup_id: str | None = None) -> Removed | Gone | Locked:
+        """Delete a job in any state, with its logs, its result and the deduplication key `dedup_id`."""
+        return self._run_for_job(job_id, lambda keys: remove(keys, JobId.parse(job_id), dedup_id=dedup_id))
+
+    def cancel(
+        self, job_id: JobId | str, *, reason: str = ""
+    ) -> Cancelled | CancelRequested | AlreadyDead | Gone | Locked:
+        """Delete a job that is not running, or ask the worker to abort one that is.
+
+        A parent job treats a cancelled child like a dead one.
+
+        Returns:
+            `Cancelled` if the job was deleted, `CancelRequested` if it is active, or the reason why nothing was done.
+        """
+        self._validate(lambda keys: cancel(keys, JobId.parse(job_id), reason=reason))
+        keys = self._locate_job(job_id)
+        verdict = self._runner.run(cancel(keys, JobId.parse(job_id), reason=reason))
+        if self.publishes_events and isinstance(verdict, Cancelled):  # The worker of an active job publishes its own.
+            publish(self._runner, {keys: [encode_event(EventType.CANCELLED, verdict.job_id)]})
+        return verdict
+
+    def reprocess(self, job_id: JobId | str, *, reset_attempts: bool = False) -> Reprocessed | NotDead | Gone:
+        """Make a dead job pending again. With `reset_attempts`, earlier attempts no longer count."""
+        return self._run_for_job(
+            job_id, lambda keys: reprocess(keys, JobId.parse(job_id), reset_attempts=reset_attempts)
+        )
+
+    def reprocess_each(
+        self, job_ids: Sequence[JobId | str], *, reset_attempts: bool = False
+    ) -> list[Reprocessed | NotDead | Gone | Corrupt]:
+        """Pipeline `reprocess` for several jobs, and return the verdicts in order."""
+        return self._search(
+            job_ids,
+            lambda keys, ids: self._run_each(
+                ids, lambda job_id: reprocess(keys, job_id, reset_attempts=reset_attempts)
+            ),
+        )
+
+    def reprocess_many(
+        self,
+        *,
+        limit: int = 100,
+        after: JobId | None = None,
+        reset_attempts: bool = False,
+        skip_reasons: Sequence[str] = (),
+    ) -> ReprocessedMany:
+        """Make a batch of dead jobs pending again, oldest first.
+
+        Args:
+            limit: The batch size.
+            after: The `after` value of the previous batch.
+            reset_attempts: Stop counting earlier attempts.
+            skip_reasons: Leave jobs that are dead for these reasons, such as `("cancelled", "expired")`.
+        """
+        return self._run_on_only_shard(
+            lambda keys: reprocess_many(
+                keys, limit=limit, after=after, reset_attempts=reset_attempts, skip_reasons=skip_reasons
+            )
+        )
+
+    def purge(self, *, age_ms: int, limit: int = 100, after: JobId | None = None) -> Purged:
+        """Delete a batch of old dead jobs.
+
+        Args:
+            age_ms: The minimum time since a job was dead-lettered.
+            limit: The number of dead jobs to examine, from 1 to 1000.
+            after: The `after` value of the previous batch.
+        """
+        return self._run_on_only_shard(lambda keys: purge(keys, age_ms=age_ms, limit=limit, after=after))
+
+    def sweep_unique(self, *, recheck_ms: int = 600_000, limit: int = 100) -> int:
+        """Free the unique keys of finished jobs, as workers do. Idempotent.
+
+        Args:
+            recheck_ms: When to check a key again that is still held.
+            limit: The number of keys to check, from 1 to 1000.
+
+        Returns:
+            The number of keys checked. Call again if it equals `limit`.
+        """
+        return self._run_on_only_shard(lambda keys: sweep_unique(keys, recheck_ms=recheck_ms, limit=limit))
+
+    def purge_each(self, job_ids: Sequence[JobId | str]) -> int:
+        """Delete those of these jobs that are dead, and return how many were. Idempotent."""
+        ids, count = [JobId.parse(job_id) for job_id in job_ids], 0
+        for start in range(0, len(ids), MAX_BATCH_SIZE):
+            batch = partial(purge_jobs, job_ids=ids[start : start + MAX_BATCH_SIZE])
+            count += sum(part.count for part in self._run_on_shards(batch))
+        return count
+
+    def repair(self, *, cursor: str | None = None, budget: int = 1000) -> Repaired:
+        """Requeue orphaned jobs, such as those left by deleting keys manually.
+
+        This scans the keyspace and is meant for operators. Pass the returned `cursor` to continue.
+
+        Args:
+            cursor: The cursor returned by the previous call. None starts a new scan.
+            budget: The approximate number of keys to scan, from 1 to 1000.
+        """
+        layout = self._layout()
+        keys, inner = layout.open_cursor(cursor)
+        verdict = self._runner.run(repair(keys, cursor=inner, budget=budget))
+        return Repaired(verdict.job_ids, layout.next_cursor(keys, verdict.cursor))
+
+    # Queries
+
+    def browse(
+        self,
+        name: SetName | str,
+        *,
+        lane: LaneName | None = None,
+        limit: int = 100,
+        newest_first: bool | None = None,
+        after: BrowsedJob | None = None,
+    ) -> Page:
+        """Return a page of jobs in one state.
+
+        Args:
+            name: `pending`, `active`, `scheduled` or `dead`.
+            lane: List this lane instead of the jobs without a lane. Only valid with `pending`.
+            limit: The page size.
+            newest_first: The sort order. By default, pending and dead jobs are listed newest first, and the others by
+                earliest deadline.
+            after: The `after` value of the previous page.
+        """
+
+        def build_call(keys: QueueKeys) -> Call[Page]:
+            return browse(keys, SetName(name), lane=lane, limit=limit, newest_first=newest_first, after=after)
+
+        pages = self._run_on_shards(build_call) if lane is None else self._run_for_lane(lane, build_call)
+        return merge_pages(pages, limit, newest_first=newest_first)
+
+    def counts(self, names: Sequence[CountName | str] = COUNT_NAMES) -> Counts:
+        """Return the number of jobs per state, and the completed and failed totals. Excludes jobs pending in lanes.
+
+        Args:
+            names: The counts to read. By default, all of them.
+        """
+        parts = self._run_on_shards(lambda keys: counts(keys, names))
+        return Counts({name: sum(part[name] for part in parts) for name in parts[0].by_name})
+
+    def metrics(self, name: CountName | str) -> Metrics:
+        """Return the `completed` or `failed` metric."""
+        parts = self._run_on_shards(lambda keys: metrics(keys, CountName(name)))
+        return Metrics(sum(part.count for part in parts), max(part.series_length for part in parts))
+
+    def get_job(self, job_id: JobId | str) -> StoredJob | Absent:
+        """Return all stored fields of a job."""
+        return self._run_for_job(job_id, lambda keys: get_job(keys, JobId.parse(job_id)))
+
+    def get_jobs(self, job_ids: Sequence[JobId | str]) -> list[StoredJob | Absent | Corrupt]:
+        """Pipeline `get_job` for several jobs, and return the verdicts in order."""
+        return self._search(job_ids, lambda keys, ids: self._run_each(ids, lambda job_id: get_job(keys, job_id)))
+
+    def read_history(
+        self, *, limit: int = 100, before: int | None = None, job_id: JobId | None = None
+    ) -> HistoryBatches:
+        """Return undecoded batches of completed jobs, newest first. `EchoMQ.history` decodes them.
+
+        Args:
+            limit: Stop once the batches contain this many jobs.
+            before: The `before` value of the previous call.
+            job_id: Only return batches that contain this job.
+        """
+        return self._run_on_only_shard(lambda keys: read_history(keys, limit=limit, before=before, job_id=job_id))
+
+    def get_summaries(
+        self, job_ids: Sequence[JobId | str], *, error_bytes: int = MAX_ERROR_BYTES, payload_bytes: int = 0
+    ) -> list[JobSummary | Gone | Corrupt]:
+        """Return a summary of each job, in order.
+
+        Args:
+            job_ids: The jobs to read.
+            error_bytes: Truncate error messages to this size.
+            payload_bytes: Include payloads up to this size. By default none are included.
+        """
+        return self._search(
+            job_ids,
+            lambda keys, ids: self._run_per_job(
+                ids, lambda batch: get_summaries(keys, batch, error_bytes=error_bytes, payload_bytes=payload_bytes)
+            ),
+        )
+
+    def get_state(self, job_id: JobId | str) -> JobState:
+        """Return a job's state."""
+        return self._run_for_job(job_id, lambda keys: get_state(keys, JobId.parse(job_id)))
+
+    # Queue control
+
+    def pause(self) -> Paused:
+        """Stop jobs from being claimed. Active jobs keep running. Idempotent."""
+        return (self._run_on_shards(pause))[0]
+
+    def pause_for(self, *, duration_ms: int) -> PausedUntil:
+        """Stop jobs from being claimed for a time. A longer timed pause is kept, unless the duration is 0."""
+        return (self._run_on_shards(lambda keys: pause_for(keys, duration_ms=duration_ms)))[0]
+
+    def resume(self) -> Resumed:
+        """Resume a paused queue, and end its timed pause. Idempotent."""
+        self.pause_for(duration_ms=0)
+        return (self._run_on_shards(resume))[0]
+
+    def is_paused(self) -> bool:
+        """Return whether the queue is paused, on all of its shards."""
+        return all(self._run_on_shards(is_paused))
+
+    def set_limits(self, **limits: Unpack[LimitOptions]) -> None:
+        """Change the given limits for all workers, and keep the others. None removes a limit. Idempotent.
+
+        A change outlasts restarts, even if `EchoMQ.limits` declares another value, until that declaration changes.
+
+        Args:
+            **limits: See `echomq.tasks.LimitOptions`.
+
+        Raises:
+            InvalidOptionError: A limit is invalid. Nothing was changed.
+        """
+        check_queue_limits(limits)
+        layout = self._layout()
+        SyncLimitStore(self._runner, layout).write(check_queue_limits(limits, shards=len(layout.shards)), {})
+
+    def get_limits(self) -> QueueLimitInfo:
+        """Return the queue's limits and the defaults for its lanes."""
+        return SyncLimitStore(self._runner, self._layout()).read_queue()
+
+    def drain(self, *, schedule: bool = False, limit: int = MAX_BATCH_SIZE) -> Drained:
+        """Delete a batch of pending jobs that have no lane. Repeat while the verdict has `more` set.
+
+        Args:
+            schedule: Also delete scheduled jobs.
+            limit: The batch size, for each shard.
+        """
+        parts = self._run_on_shards(lambda keys: drain(keys, schedule=schedule, limit=limit))
+        return Drained(sum(part.count for part in parts), any(part.more for part in parts))
+
+    def register(self) -> bool:
+        """Add the queue to the registry, from which `queues` of the inspector, the CLI and the dashboard list it.
+
+        Jobs, schedules, settings and workers register a queue by themselves. Call this for a queue that only other
+        implementations of the protocol use.
+
+        Returns:
+            Whether the queue was not registered before.
+        """
+        return bool(self._runner.run(register_queues([self._keys])))
+
+    def obliterate(
+        self, *, force: bool = False, budget: int = MAX_BATCH_SIZE, cursor: str | None = None
+    ) -> Obliterated | MoreToObliterate | NotPaused | HasActiveJobs:
+        """Delete a paused queue and all its data, one batch at a time, and then unregister it.
+
+        A cursor belongs to one server. After a failover or a slot migration, start again, or some keys may remain.
+
+        Args:
+            force: Proceed even if jobs are active. The queue must still be paused.
+            budget: The batch size.
+            cursor: The cursor returned by the previous call.
+
+        Returns:
+            `Obliterated` when done, `MoreToObliterate` with a cursor, or `NotPaused` or `HasActiveJobs` if nothing was
+            deleted.
+        """
+        layout = self._layout()
+        if cursor is None and layout.only is None:
+            if not self.is_paused():
+                return NotPaused()
+            if not force and (self.counts([CountName.ACTIVE]))[CountName.ACTIVE]:
+                return HasActiveJobs()
+        keys, inner = layout.open_cursor(cursor)
+        verdict = self._runner.run(obliterate(keys, force=force, budget=budget, cursor=inner))
+        if isinstance(verdict, NotPaused | HasActiveJobs):
+            return verdict
+        cursor = layout.next_cursor(keys, verdict.cursor if isinstance(verdict, MoreToObliterate) else None)
+        if cursor is None and self._directory is not None:
+            self._directory.checked().pop(self.queue, None)  # The stored count is gone too.
+        if cursor is None and (self._pinned is None or self._directory is None):  # Not just one of its shards.
+            self._runner.run(unregister_queue(keys))
+        return Obliterated() if cursor is None else MoreToObliterate(cursor)
+
+    def _search(
+        self, job_ids: Sequence[JobId | str], query: Callable[[QueueKeys, Sequence[JobId]], list[T]]
+    ) -> list[T]:
+        """Query one shard after another for the jobs that are still missing, and return the verdicts in order."""
+        ids = [JobId.parse(job_id) for job_id in job_ids]
+        verdicts: dict[int, T] = {}
+        missing: Sequence[int] = range(len(ids))
+        failure: EchoMQError | None = None
+        for keys in (self._layout()).shards if ids else ():
+            try:
+                verdicts.update(zip(missing, query(keys, [ids[index] for index in missing]), strict=True))
+            except EchoMQError as error:
+                failure = failure or error
+                continue
+            if not (missing := [index for index in missing if isinstance(verdicts[index], Gone | Absent)]):
+                break
+        if missing and failure is not None:
+            raise failure
+        return list(verdicts.values())
+
+    def _run_each(self, job_ids: Sequence[JobId | str], build_call: Callable[[JobId], Call[T]]) -> list[T | Corrupt]:
+        """Pipeline one call per job. A corrupt job does not affect the others."""
+        parsed_ids = [JobId.parse(job_id) for job_id in job_ids]
+        results = self._runner.run_all([build_call(job_id) for job_id in parsed_ids]) if parsed_ids else []
+        verdicts: list[T | Corrupt] = []
+        for job_id, result in zip(parsed_ids, results, strict=True):
+            if isinstance(result, WrongTypeError | UnexpectedReplyError):
+                verdicts.append(Corrupt(job_id))
+            elif isinstance(result, EchoMQError):
+                raise result
+            else:
+                verdicts.append(result)
+        return verdicts
+
+    def _run_per_job(
+        self, job_ids: Sequence[JobId | str], build_call: Callable[[list[JobId]], Call[tuple[T, ...]]]
+    ) -> list[T]:
+        """Query jobs in batches. A reply may cover only the start of its batch, and the rest is sent again."""
+        remaining = [JobId.parse(job_id) for job_id in job_ids]
+        verdicts: list[T] = []
+        while remaining:
+            batch = self._runner.run(build_call(remaining[:MAX_BATCH_SIZE]))
+            verdicts += batch
+            remaining = remaining[len(batch) :]
+        return verdicts
+
+
+def _result_bytes(item: Completion) -> int:
+    return len(item.result or b"")

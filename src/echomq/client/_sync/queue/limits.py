@@ -1,0 +1,178 @@
+# Generated from client/_async/queue/limits.py by tools/generate_sync.py. Do not edit.
+"""Read and write the limits of a queue and its lanes, over all of its shards."""
+
+import logging
+import math
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from echomq._utils.text import pluralize
+from echomq.client._sync.base import SyncCallRunner, run_or_raise
+from echomq.client._sync.shards import SyncShardDirectory
+from echomq.client.records.limits import LaneLimitInfo, QueueLimitInfo, merge_lane_limits, merge_queue_limits, share_of
+from echomq.errors import EchoMQError, ServerError
+from echomq.protocol.call import Call
+from echomq.protocol.keys import LaneName, QueueKeys, lane_name
+from echomq.protocol.limits.calls import (
+    get_limits,
+    get_max_backlog,
+    recheck_lanes,
+    set_lane_limits,
+    set_limits,
+    set_max_backlog,
+)
+from echomq.protocol.limits.records import LimitsUpdated
+from echomq.protocol.queues.calls import declared_limits, set_concurrency
+from echomq.protocol.shards import ShardLayout
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.tasks.limits import DeclaredLimits, LimitChanges
+
+__all__ = ["SyncLimitDeclarer", "SyncLimitStore"]
+
+_PRODUCER_RETRY_S: Final = 10.0
+
+_log: Final = logging.getLogger("echomq.worker")
+
+
+class SyncLimitStore:
+    """Implements the methods for limits of the jobs and lanes clients. Values must have been validated."""
+
+    def __init__(self, runner: SyncCallRunner, layout: ShardLayout) -> None:
+        self._runner = runner
+        self._layout = layout
+
+    def read_queue(self) -> QueueLimitInfo:
+        """Return the limits of the queue and the defaults of its lanes."""
+        shards = self._layout.shards
+        calls: list[Call[Any]] = [declared_limits(shards[0]), *map(get_limits, shards), *map(get_max_backlog, shards)]
+        declared, *parts = run_or_raise(self._runner, calls)
+        return merge_queue_limits(parts[: len(shards)], parts[len(shards) :], DeclaredLimits.decode(declared))
+
+    def read_lanes(self, lanes: Sequence[LaneName]) -> dict[str, LaneLimitInfo]:
+        """Return the limits of lanes, as their current shards have them."""
+        by_shard: dict[QueueKeys, list[str]] = {}
+        for lane in lanes:
+            by_shard.setdefault(self._layout.for_lane(lane)[0], []).append(lane_name(lane))
+        found: dict[str, LaneLimitInfo] = {}
+        for keys, names in by_shard.items():
+            for start in range(0, len(names), MAX_BATCH_SIZE):
+                batch = names[start : start + MAX_BATCH_SIZE]
+                calls: list[Call[Any]] = [get_limits(keys, batch), get_max_backlog(keys, batch)]
+                limits, backlog = run_or_raise(self._runner, calls)
+                found |= {lane.lane: merge_lane_limits(limits, backlog, lane) for lane in limits.lanes}
+        return found
+
+    def write(
+        self, queue: LimitChanges, lanes: Mapping[str, LimitChanges], *, shards: Sequence[QueueKeys] | None = None
+    ) -> None:
+        """Change limits on these shards, or else on all. None removes a limit."""
+        targets = self._layout.shards if shards is None else shards
+        lane_calls = [
+            call
+            for lane, changes in lanes.items()
+            for keys in self._layout.for_lane(lane)
+            if keys in targets
+            for call in _lane_calls(keys, lane, changes)
+        ]
+        # Overrides come first, so that a new default never holds back a lane that is exempt from it.
+        for start in range(0, len(lane_calls), MAX_BATCH_SIZE):
+            run_or_raise(self._runner, lane_calls[start : start + MAX_BATCH_SIZE])
+        count = len(self._layout.shards)
+        calls = [(keys, call) for keys in targets for call in _queue_calls(keys, queue, keys.shard % count, count)]
+        verdicts = run_or_raise(self._runner, [call for _, call in calls])
+        for (keys, _), verdict in zip(calls, verdicts, strict=True):
+            needs_recheck = isinstance(verdict, LimitsUpdated) and verdict.needs_recheck
+            while needs_recheck:
+                needs_recheck = (self._runner.run(recheck_lanes(keys))).needs_recheck
+
+
+class SyncLimitDeclarer:
+    """Stores the limits that an application declares.
+
+    Each shard remembers the declaration that it last received. Only limits that differ from it are written, so a
+    restart keeps what an operator has changed, and a limit that is removed from the code is removed from the server.
+
+    Attributes:
+        declared: The declarations by queue.
+    """
+
+    def __init__(
+        self,
+        runner: SyncCallRunner,
+        directory: SyncShardDirectory,
+        declared: Mapping[str, DeclaredLimits],
+        due_at: Callable[[], dict[str, float]],
+    ) -> None:
+        self._runner = runner
+        self._directory = directory
+        self._due_at = due_at  # When the current session's producers next have to store a queue's limits.
+        self.declared = declared
+
+    def before_enqueue(self, queues: Iterable[str]) -> None:
+        """Store limits that affect producers, once per session. A failure does not fail the enqueue."""
+        due_at = self._due_at()
+        for queue in self.declared.keys() & queues if self.declared else ():
+            if due_at.get(queue, 0) > time.monotonic():
+                continue
+            try:
+                if self.declared[queue].affects_producers:
+                    self.store(queue)
+            except EchoMQError as error:
+                level = logging.WARNING if isinstance(error, ServerError) else logging.DEBUG
+                _log.log(level, "Queue %s: failed to store the declared limits: %s", queue, error)
+                due_at[queue] = time.monotonic() + _PRODUCER_RETRY_S
+            else:
+                due_at[queue] = math.inf
+
+    def store(self, queue: str, shard: int | None = None) -> None:
+        """Bring one shard of a queue, or else all, up to date. Idempotent."""
+        if (declared := self.declared.get(queue)) is None:
+            return
+        layout = self._directory.checked().get(queue) or self._directory.load(
+            queue, lambda layout: layout.shards[shard or 0]
+        )
+        shards = layout.shards if shard is None else [layout.shards[shard]]
+        encoded = declared.encode()
+        stored = run_or_raise(self._runner, [declared_limits(keys) for keys in shards])
+        for keys, previous in zip(shards, stored, strict=True):
+            if previous == encoded:
+                continue
+            changes, lanes = declared.changes_since(DeclaredLimits.decode(previous))
+            SyncLimitStore(self._runner, layout).write(changes, lanes, shards=[keys])
+            # Written last, so that nobody relies on limits that are not stored yet.
+            self._runner.run(declared_limits(keys, encoded))
+            if keys.shard == 0 and (changes or lanes):
+                _log.info("Queue %s: stored the declared limits (%s)", queue, _describe(changes, lanes))
+
+
+def _queue_calls(keys: QueueKeys, changes: LimitChanges, shard: int, shard_count: int) -> list[Call[object]]:
+    # A lane is on one shard, so only the limits of the whole queue are divided.
+    values: dict[str, Any] = {
+        name: share_of(value) if name.startswith("lane_") else share_of(value, shard, shard_count)
+        for name, value in changes.items()
+    }
+    calls: list[Call[object]] = []
+    if "concurrency" in values:
+        calls.append(set_concurrency(keys, values.pop("concurrency")))
+    for name, each_lane in (("max_backlog", False), ("lane_max_backlog", True)):
+        if name in values:
+            calls.append(set_max_backlog(keys, values.pop(name), each_lane=each_lane))
+    if values:
+        calls.append(set_limits(keys, **values))
+    return calls
+
+
+def _lane_calls(keys: QueueKeys, lane: str, changes: LimitChanges) -> list[Call[object]]:
+    values: dict[str, Any] = {name: share_of(value) for name, value in changes.items()}
+    calls: list[Call[object]] = []
+    if "max_backlog" in values:
+        calls.append(set_max_backlog(keys, values.pop("max_backlog"), lane=lane))
+    if values:
+        calls.append(set_lane_limits(keys, lane, **values))
+    return calls
+
+
+def _describe(queue: LimitChanges, lanes: Mapping[str, LimitChanges]) -> str:
+    parts = [f"{name}={'none' if value is None else value}" for name, value in queue.items()]
+    return ", ".join([*parts, f"overrides of {pluralize(len(lanes), 'lane')}"] if lanes else parts)

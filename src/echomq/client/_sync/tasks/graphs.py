@@ -1,0 +1,289 @@
+# Generated from client/_async/tasks/graphs.py by tools/generate_sync.py. Do not edit.
+"""Submit workflows of tasks, and read their results. `workflows.py` is the client for encoded steps underneath."""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import copy_context
+from typing import Any, Final
+
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.workflows import Workflows, find_workflow
+from echomq.errors import (
+    DecodeError,
+    NoPermissionError,
+    OutcomeUnknownError,
+    ResultTimeoutError,
+    UnknownTaskError,
+    WorkflowFailedError,
+    WorkflowNotFoundError,
+    WrongTypeError,
+)
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.sizes import check_sizes
+from echomq.protocol.workflows.records import NewStep, StepInfo, StepState, Trigger, WorkflowInfo, WorkflowState
+from echomq.tasks import Message, TaskRegistry
+from echomq.tasks.middleware import Deferral, MiddlewareStack
+from echomq.tasks.serialization.envelope import StepLink
+from echomq.tasks.serialization.results import decode_stored_result
+from echomq.tasks.workflows.builder import Workflow, build_graph
+from echomq.tasks.workflows.children import AwaitWorkflow, ChildWorkflows
+from echomq.tasks.workflows.graph import Graph
+from echomq.tasks.workflows.handle import WorkflowRequest, WorkflowStatus
+from echomq.tasks.workflows.inputs import (
+    StepFailure,
+    assemble,
+    bind_inputs,
+    decode_output,
+    failure_steps,
+    result_steps,
+)
+
+__all__ = ["SyncGraphClient", "load_inputs", "load_result"]
+
+_MIN_WAIT_INTERVAL_S: Final = 0.1
+
+
+class SyncGraphClient:
+    """Submits workflows through the application's middleware, and waits for them.
+
+    Args:
+        get_jobs: Returns the jobs client of a queue.
+        get_workflows: Returns the workflows client of a queue.
+        middleware: The application's middleware.
+        registry: The application's tasks, whose return types decode the results.
+        list_queues: Returns the queues that are registered on the server.
+        wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
+        sleep: Sleeps for a number of seconds.
+        send_deferred: The synchronous client's `send`.
+        apply_deferral: Hands a deferred submission to the hook that requested it.
+        max_payload_bytes: The size limit of each step's payload.
+    """
+
+    def __init__(
+        self,
+        get_jobs: Callable[[str], Jobs],
+        get_workflows: Callable[[str], Workflows],
+        middleware: MiddlewareStack,
+        registry: TaskRegistry,
+        *,
+        list_queues: Callable[[], list[str]],
+        wait: Callable[[str, JobId, int | None], object],
+        sleep: Callable[[float], None],
+        send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]], Sequence[JobId]], None],
+        apply_deferral: Callable[[Deferral, Callable[[], None]], None],
+        max_payload_bytes: int,
+    ) -> None:
+        self._get_jobs = get_jobs
+        self._get_workflows = get_workflows
+        self._middleware = middleware
+        self._registry = registry
+        self._list_queues = list_queues
+        self._wait = wait
+        self._sleep = sleep
+        self._send_deferred = send_deferred
+        self._apply_deferral = apply_deferral
+        self._max_payload_bytes = max_payload_bytes
+
+    def submit(self, request: WorkflowRequest) -> JobId:
+        """Submit a workflow, or defer that if a hook asks for it, and return its id."""
+        messages, deferral = self._middleware.run_enqueue_hooks(request.graph.messages)
+        minted_id, *job_ids = self._get_jobs(request.queue).mint_many(len(messages) + 1)
+        workflow_id = request.workflow_id or minted_id
+        if deferral is None:
+            self.send(request, workflow_id, messages, job_ids)
+        else:
+            check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
+            context = copy_context()  # By the time of the send, the caller may have left its span or request.
+            self._apply_deferral(
+                deferral, lambda: context.copy().run(self._send_deferred, request, workflow_id, messages, job_ids)
+            )
+        return workflow_id
+
+    def send(
+        self, request: WorkflowRequest, workflow_id: JobId, messages: Sequence[Message[Any]], job_ids: Sequence[JobId]
+    ) -> None:
+        """Send a workflow whose messages have been through `on_enqueue`. `job_ids` has one id per message."""
+        home = self._get_jobs(request.queue).keys_for(workflow_id, None)
+        with self._sending(request.graph, workflow_id, home, messages, job_ids) as steps:
+            try:
+                self._get_workflows(home.queue).submit(
+                    workflow_id,
+                    steps,
+                    name=request.name,
+                    retention_ms=request.retention_ms,
+                    success_retention_ms=request.success_retention_ms,
+                    output=request.graph.output,
+                )
+            except OutcomeUnknownError as error:
+                error.job_id = str(workflow_id)
+                raise
+
+    def get(self, queue: str | None, workflow_id: JobId) -> WorkflowInfo:
+        """Return the summary of a workflow, or raise `WorkflowNotFoundError`. Without a queue, search all of them."""
+
+        def get_from(name: str) -> WorkflowInfo | None:
+            return self._get_workflows(name).get(workflow_id)
+
+        if queue is None:
+            info = find_workflow(get_from, self._registry.used_queues, self._list_queues)
+        else:
+            info = get_from(queue)
+        if info is None:
+            raise WorkflowNotFoundError(str(workflow_id), queue)
+        return info
+
+    def result(self, queue: str | None, workflow_id: JobId, timeout_ms: int | None) -> Any:
+        """Implement `WorkflowHandle.result`."""
+        start, remaining_ms = time.monotonic(), timeout_ms
+        queue = queue or (self.get(None, workflow_id)).queue
+        while True:
+            self._wait(queue, workflow_id, remaining_ms)
+            info = self.get(queue, workflow_id)
+            if info.state is not WorkflowState.RUNNING:
+                return load_result(self._get_workflows(queue), info, self._registry)
+            if timeout_ms is not None:
+                remaining_ms = timeout_ms - int((time.monotonic() - start + _MIN_WAIT_INTERVAL_S) * 1000)
+                if remaining_ms <= 0:
+                    status = WorkflowStatus.from_info(info)
+                    reason = f"the workflow is {status}. `echomq workflow show {workflow_id}` lists its steps"
+                    raise ResultTimeoutError(str(workflow_id), info.name, timeout_ms, reason)
+            self._sleep(_MIN_WAIT_INTERVAL_S)  # It was retried, or its row is missing until the next sweep.
+
+    def cancel(self, queue: str | None, workflow_id: JobId, reason: str) -> bool:
+        """Implement `WorkflowHandle.cancel`."""
+        try:
+            queue = queue or (self.get(None, workflow_id)).queue
+        except WorkflowNotFoundError:
+            return False
+        return self._get_workflows(queue).cancel(workflow_id, reason)
+
+    def retry(self, queue: str | None, workflow_id: JobId) -> bool:
+        """Implement `WorkflowHandle.retry`."""
+        info = self.get(queue, workflow_id)
+        return self._get_workflows(info.queue).retry(workflow_id)
+
+    def wait_for(self, children: ChildWorkflows, workflow: Workflow[Any], queue: str, shard: int) -> Any:
+        """Implement `Context.wait_for` for a job on this queue and shard, which also stores the workflow."""
+        workflows = self._get_workflows(queue).shard(shard)
+        with children.next_call() as workflow_id:
+            if workflow_id is None:
+                raise self._stage(workflows, workflow)
+            if (info := workflows.get(workflow_id)) is None:
+                raise WorkflowNotFoundError(str(workflow_id), queue)
+            is_retried = info.state is WorkflowState.FAILED and children.retries_failure
+            if is_retried:
+                workflows.retry(workflow_id)
+            if is_retried or info.state is WorkflowState.RUNNING:
+                raise AwaitWorkflow(workflow_id)
+            return load_result(workflows, info, self._registry)
+
+    def _stage(self, workflows: Workflows, workflow: Workflow[Any]) -> AwaitWorkflow:
+        """Store a workflow for the job's acknowledgement to start."""
+        request = WorkflowRequest.create(build_graph(workflow), None, None, None)
+        # Nothing starts before the task has exited, so there is no need to defer.
+        messages, _ = self._middleware.run_enqueue_hooks(request.graph.messages)
+        workflow_id, *job_ids = self._get_jobs(workflows.queue).mint_many(len(messages) + 1)
+        with self._sending(request.graph, workflow_id, workflows.keys, messages, job_ids) as steps:
+            submission = workflows.stage(
+                workflow_id,
+                steps,
+                name=request.name,
+                retention_ms=request.retention_ms,
+                success_retention_ms=request.success_retention_ms,
+                output=request.graph.output,
+            )
+        return AwaitWorkflow(workflow_id, submission or b"")
+
+    @contextmanager
+    def _sending(
+        self,
+        graph: Graph,
+        workflow_id: JobId,
+        home: QueueKeys,
+        messages: Sequence[Message[Any]],
+        job_ids: Sequence[JobId],
+    ) -> Iterator[list[NewStep]]:
+        """Yield the steps to send, inside the `around_send` hooks, which may have changed their messages."""
+        with self._middleware.run_send_hooks(messages) as (final, sent_ids):
+            steps = graph.build_steps(final, job_ids, workflow_id=workflow_id, queue=home.queue, shard=home.shard)
+            check_sizes("payload", [step.job.payload for step in steps if step.job], self._max_payload_bytes)
+            yield steps
+            sent_ids.extend(job_ids)
+
+
+def load_inputs(workflows: Workflows, payload: bytes, link: StepLink) -> bytes:
+    """Return the payload of a step with the results of its dependencies among the arguments.
+
+    Args:
+        workflows: The client for the queue or shard that `link` names.
+        payload: The job's payload.
+        link: The `workflow` field of its envelope.
+
+    Raises:
+        DecodeError: The workflow no longer exists or cannot be read, or a dependency has no usable result.
+    """
+    inputs = (link.inputs or {}).values()
+    indexes = result_steps(inputs)
+    if link.previous and len(indexes) == 1:
+        step = StepInfo(indexes[0], "", StepState.COMPLETED, Trigger.SUCCESS, (), result=bytes(link.previous[0]))
+        return bind_inputs(payload, {step.index: step}, {})
+    try:
+        steps = {step.index: step for step in workflows.steps(link.id, indexes)}
+        failures = {index: _find_failure(workflows, link.id, index) for index in failure_steps(inputs)}
+    except (NoPermissionError, WrongTypeError) as error:  # Unlike an outage, waiting does not fix these.
+        raise DecodeError(
+            None, f"its inputs in workflow {link.id} on queue {link.queue} are unreadable: {error}"
+        ) from error
+    return bind_inputs(payload, steps, failures)
+
+
+def load_result(workflows: Workflows, info: WorkflowInfo, registry: TaskRegistry) -> Any:
+    """Return the result of a workflow that has finished.
+
+    Raises:
+        WorkflowFailedError: It failed or was cancelled.
+        WorkflowNotFoundError: It was deleted meanwhile.
+        DecodeError: A result does not match its task's return type.
+    """
+    workflow_id = str(info.workflow_id)
+    if info.state is not WorkflowState.COMPLETED:
+        failed_step = info.failed_step if info.state is WorkflowState.FAILED else None
+        if failed_step is not None and (failed := _get_step(workflows, workflow_id, failed_step)):
+            raise WorkflowFailedError(workflow_id, str(failed.job_id), failed.name, failed.error or "")
+        raise WorkflowFailedError(workflow_id)
+    output = decode_output(info.output)
+    indexes = result_steps([output])
+    steps = {step.index: step for step in workflows.steps(workflow_id, indexes)}
+    if len(steps) < len(indexes):
+        raise WorkflowNotFoundError(workflow_id, info.queue)
+    decoders = {name: _find_decoder(registry, name) for name in {step.name for step in steps.values()}}
+
+    def value_of(index: int) -> Any:
+        step = steps[index]
+        return decoders[step.name](step.result) if step.state is StepState.COMPLETED and step.result else None
+
+    return assemble(output, value_of)
+
+
+def _find_failure(workflows: Workflows, workflow_id: str, join_index: int) -> StepFailure:
+    """Return the failure that triggered the join before an error callback."""
+    join = _get_step(workflows, workflow_id, join_index)
+    if join and (guarded := workflows.steps(workflow_id, join.dependencies)):
+        # There is no cause if the dead job has been retried since, and has completed.
+        cause = next((step.cause for step in guarded if step.cause is not None), guarded[0].index)
+        if (step := _get_step(workflows, workflow_id, cause)) is not None:
+            return StepFailure(workflow_id, str(step.job_id), step.name, step.queue or "", step.error or "")
+    raise DecodeError(None, f"workflow {workflow_id} no longer exists")
+
+
+def _get_step(workflows: Workflows, workflow_id: str, index: int) -> StepInfo | None:
+    return next(iter(workflows.steps(workflow_id, [index])), None)
+
+
+def _find_decoder(registry: TaskRegistry, task: str) -> Callable[[bytes], Any]:
+    try:
+        return registry.get(task).definition.schema.results.decode
+    except UnknownTaskError:
+        return decode_stored_result

@@ -1,0 +1,301 @@
+"""The records that the inspector returns about queues, lanes and jobs. Times are in UTC and durations in seconds."""
+
+import heapq
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from typing import Final
+
+from msgspec import Struct
+
+from echomq._utils.clock import from_unix_ms
+from echomq.client.records.activity import WorkerInfo
+from echomq.protocol.ids import JobId
+from echomq.protocol.states import JobState
+from echomq.tasks.history import JobRecord, error_pattern
+from echomq.tasks.status import JobStatus, WaitReason
+
+__all__ = [
+    "MAX_RANKED_LANES",
+    "Backlog",
+    "BulkProgress",
+    "DeadGroup",
+    "DeadGrouper",
+    "DeadSummary",
+    "JobDetails",
+    "JobListing",
+    "LaneStats",
+    "LaneStatsPage",
+    "ListedJob",
+    "QueueInfo",
+    "WaitReason",
+    "describe_job",
+]
+
+MAX_RANKED_LANES: Final = 100
+
+_MAX_REPORTED_GROUPS: Final = 100
+_MAX_TRACKED_GROUPS: Final = 2_000
+_MAX_SAMPLE_IDS: Final = 5
+
+
+class QueueInfo(Struct, frozen=True, kw_only=True):
+    """A queue's settings and the sizes that are cheap to read. `Backlog` has the number of pending jobs.
+
+    Attributes:
+        name: The queue name.
+        paused: Whether the queue is paused, on all of its shards.
+        concurrency: The maximum number of active jobs, or None for no limit.
+        shards: The number of shards.
+        active: The number of jobs that are leased to a worker.
+        scheduled: The number of jobs that are delayed or waiting for a retry.
+        due: The part of `scheduled` whose time has come. It stays above 0 only if no worker promotes them.
+        dead: The number of dead jobs.
+        completed: How many jobs have ever completed.
+        dead_lettered: How many times a job has been dead-lettered, even if it was later retried or deleted.
+        lanes: The number of lanes with pending or active jobs. A lane counts once per shard that has some.
+        now: The server's time.
+    """
+
+    name: str
+    paused: bool
+    concurrency: int | None
+    shards: int
+    active: int
+    scheduled: int
+    due: int
+    dead: int
+    completed: int
+    dead_lettered: int
+    lanes: int
+    now: datetime
+
+
+class LaneStats(Struct, frozen=True, kw_only=True):
+    """A lane's jobs and settings.
+
+    Attributes:
+        lane: The lane name.
+        pending: The number of jobs that are waiting for a worker.
+        active: The number of jobs that are leased to a worker.
+        oldest_wait: The longest time that one of the pending jobs has been pending, or None if there are none.
+        weight: The number of jobs served per turn.
+        limit: The lane's own concurrency limit, or None. `get_limits` of the lanes client also considers the default.
+        paused: Whether the lane is paused.
+    """
+
+    lane: str
+    pending: int
+    active: int
+    oldest_wait: float | None
+    weight: int
+    limit: int | None
+    paused: bool
+
+
+class LaneStatsPage(Struct, frozen=True):
+    """A page of lanes.
+
+    Attributes:
+        lanes: The lanes on this page. There may be none although more pages follow.
+        cursor: Pass this to the next call to continue. None on the last page.
+    """
+
+    lanes: tuple[LaneStats, ...]
+    cursor: str | None
+
+
+class Backlog(Struct, frozen=True, kw_only=True):
+    """The work that is waiting in a queue. Until `is_complete`, it covers only the lanes scanned so far.
+
+    Attributes:
+        pending: The number of pending jobs, with or without a lane.
+        pending_in_lanes: The part of `pending` that has a lane.
+        runnable: The amount of work for a worker that started now: pending jobs outside paused lanes, due scheduled
+            jobs, jobs whose leases have expired, and due schedules. It is 0 while the queue is paused. A queue or lane
+            with a rate limit or timed pause adds only the jobs that may start within a second, but at least one.
+            Concurrency limits do not lower it.
+        oldest_wait: The longest time that a job has been pending, due or without a lease, or None if no job is. Jobs in
+            paused lanes are left out, but those of a paused queue are not.
+        lanes_scanned: The number of lanes read.
+        lanes_total: The number of lanes with pending or active jobs.
+        largest_lanes: Up to 100 lanes with the most pending jobs, largest first.
+        slowest_lanes: Up to 100 lanes with the longest `oldest_wait`, longest first.
+        is_complete: Whether all lanes have been read.
+    """
+
+    pending: int
+    pending_in_lanes: int
+    runnable: int
+    oldest_wait: float | None
+    lanes_scanned: int
+    lanes_total: int
+    largest_lanes: tuple[LaneStats, ...]
+    slowest_lanes: tuple[LaneStats, ...]
+    is_complete: bool
+
+
+class ListedJob(Struct, frozen=True):
+    """A job in a listing.
+
+    Attributes:
+        record: The job. If its data is corrupt, only the id, queue and state are set.
+        due_at: When a scheduled job is due.
+        lease_expires_at: When an active job is taken from its worker, unless that renews the lease.
+    """
+
+    record: JobRecord
+    due_at: datetime | None = None
+    lease_expires_at: datetime | None = None
+
+
+class JobListing(Struct, frozen=True):
+    """A page of jobs in one state.
+
+    Attributes:
+        jobs: The jobs on this page. With a filter, there may be none although more pages follow.
+        cursor: Pass this to the next call to continue. None on the last page.
+    """
+
+    jobs: tuple[ListedJob, ...]
+    cursor: str | None
+
+
+class JobDetails(Struct, frozen=True, kw_only=True):
+    """Everything that is known about a job.
+
+    Attributes:
+        record: The job with its arguments, attempts and result.
+        status: Its progress and position in the queue.
+        due_at: When a scheduled job is due.
+        lease_expires_at: When an active job is taken from its worker, unless that renews the lease.
+        worker: The worker that is running the job, if it has reported that.
+        reasons: Why the job is or is not running, most important first.
+    """
+
+    record: JobRecord
+    status: JobStatus
+    due_at: datetime | None
+    lease_expires_at: datetime | None
+    worker: WorkerInfo | None
+    reasons: tuple[WaitReason, ...]
+
+
+class DeadGroup(Struct, frozen=True, kw_only=True):
+    """Dead jobs of one task whose errors differ only in ids, numbers and quoted values.
+
+    Attributes:
+        key: Identifies the group. Pass it as the `group` filter to list, retry or delete its jobs.
+        task: The task name, or None for raw jobs.
+        error_type: The exception class, if the errors name one.
+        message: The rest of the errors' first line, with `…` in place of the variable parts.
+        count: The number of jobs.
+        last_failed_at: When the last of them was dead-lettered, if that is known.
+        sample_ids: The ids of up to five of them, newest first.
+    """
+
+    key: str
+    task: str | None
+    error_type: str | None
+    message: str
+    count: int
+    last_failed_at: datetime | None
+    sample_ids: tuple[JobId, ...]
+
+
+class DeadSummary(Struct, frozen=True, kw_only=True):
+    """The dead jobs of a queue, grouped by error. Until `is_complete`, it covers only the newest `scanned` jobs.
+
+    Attributes:
+        groups: Up to 100 groups, largest first. Among more than 2,000 distinct errors, rare ones may be undercounted.
+        scanned: The number of jobs read.
+        total: The number of dead jobs.
+        is_complete: Whether all jobs have been read.
+    """
+
+    groups: tuple[DeadGroup, ...]
+    scanned: int
+    total: int
+    is_complete: bool
+
+
+class BulkProgress(Struct, frozen=True, kw_only=True):
+    """The progress of retrying or deleting dead jobs.
+
+    Attributes:
+        scanned: The number of dead jobs examined.
+        total: The number of dead jobs to examine.
+        affected: The number of jobs retried or deleted. In a dry run, the number that would be.
+    """
+
+    scanned: int
+    total: int
+    affected: int
+
+
+def describe_job(record: JobRecord, status: JobStatus, workers: Sequence[WorkerInfo]) -> JobDetails:
+    """Combine a job's record and status with the reports of its queue's workers."""
+    if workers and status.state in (JobState.PENDING, JobState.SCHEDULED):
+        able = [w for w in workers if status.task is None or w.is_raw or status.task in (*w.tasks, *w.aliases)]
+        status = replace(status, workers_with_task=len(able))
+        if status.active_jobs is not None:  # The job is ready, and nothing is paused.
+            free_slots = sum(max(w.concurrency - w.active, 0) for w in able if w.state == "running")
+            status = replace(status, workers=len(workers), free_slots=free_slots)
+    attempt = (record.job_id, status.attempts) if status.state is JobState.ACTIVE else None
+    reports = ((w, job) for w in workers for job in w.jobs if (job.job_id, job.attempt) == attempt)
+    worker, running = next(reports, (None, None))
+    if running is not None:
+        status = replace(status, batch_size=running.batch_size, awaits_batch=running.awaits_batch)
+    return JobDetails(
+        record=replace(record, state=status.state),
+        status=status,
+        due_at=from_unix_ms(status.due_at_ms),
+        lease_expires_at=from_unix_ms(status.lease_expires_at_ms),
+        worker=worker,
+        reasons=status.reasons,
+    )
+
+
+@dataclass(slots=True)
+class _Tally:
+    first: JobRecord
+    count: int = 0
+    last_failed_at: datetime | None = None
+    sample_ids: list[JobId] = field(default_factory=list)
+
+
+class DeadGrouper:
+    """Counts dead jobs by error group, in bounded memory."""
+
+    def __init__(self) -> None:
+        self._tallies: dict[str, _Tally] = {}
+
+    def add(self, jobs: Iterable[JobRecord]) -> None:
+        """Count a batch of jobs."""
+        for job in jobs:
+            key = job.group
+            tally = self._tallies.get(key) or self._tallies.setdefault(key, _Tally(job))
+            tally.count += 1
+            tally.last_failed_at = max(filter(None, (tally.last_failed_at, job.finished_at)), default=None)
+            if len(tally.sample_ids) < _MAX_SAMPLE_IDS:
+                tally.sample_ids.append(job.job_id)
+        if len(self._tallies) > _MAX_TRACKED_GROUPS:
+            self._tallies = dict(self._largest(_MAX_TRACKED_GROUPS // 2))
+
+    def groups(self) -> tuple[DeadGroup, ...]:
+        """Return the largest groups."""
+        return tuple(
+            DeadGroup(
+                key=key,
+                task=tally.first.task,
+                error_type=tally.first.error_type,
+                message=error_pattern(tally.first.error),
+                count=tally.count,
+                last_failed_at=tally.last_failed_at,
+                sample_ids=tuple(tally.sample_ids),
+            )
+            for key, tally in self._largest(_MAX_REPORTED_GROUPS)
+        )
+
+    def _largest(self, count: int) -> list[tuple[str, _Tally]]:
+        return heapq.nlargest(count, self._tallies.items(), key=lambda item: item[1].count)
