@@ -12,7 +12,9 @@ from echomq.protocol.states import JobState
 from echomq.protocol.workflows.records import WorkflowState
 from echomq.workflows import StepFailure, chain, group
 from tests.integration.worker.helpers import wait_for_result
+from tests.support.servers import valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker
+from tests.support.workflows import WORKFLOW, step
 
 
 def define_add(app: EchoMQ, queue: str, **options: Any) -> Task[[int, int], int]:
@@ -35,15 +37,33 @@ async def test_steps_follow_each_other_without_the_periodic_pump(
 
 
 async def test_steps_of_a_chain_are_fetched_without_a_wakeup_each(
-    app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
+    server_arguments: tuple[str, ...], queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("echomq.worker.fetch.batching.MAX_LINGER_MS", 500)
-    add = define_add(app, queue)
-    worker = Worker(app, queue, options=fast_options(batch_window=0.5))
-    async with running_worker(worker):
-        handle = await chain([add.step(0, 0), *[add.step(1) for _ in range(30)]]).aenqueue()
-        assert await handle.aresult(WAIT_TIMEOUT_S) == 30
+    # A timer that fires or a script that is reloaded costs a wake-up, and a slow machine would see more of both.
+    monkeypatch.setattr("echomq.worker.fetch.batching.MAX_LINGER_MS", 600_000)
+    monkeypatch.setattr("echomq.worker.workflows._BUSY_INTERVAL_MS", 600_000)
+    with valkey_server(*server_arguments, exclusive=True) as server:
+        async with EchoMQ(server.url) as app:
+            add = define_add(app, queue)
+            async with running_worker(Worker(app, queue, options=fast_options())):  # Loads the scripts.
+                await (await chain(add.step(0, 0), add.step(1)).aenqueue()).aresult(WAIT_TIMEOUT_S)
+            handle = await chain([add.step(0, 0), *[add.step(1) for _ in range(30)]]).aenqueue()
+            worker = Worker(app, queue, options=fast_options(batch_window=600, poll_interval=600))
+            async with running_worker(worker):
+                assert await handle.aresult(WAIT_TIMEOUT_S) == 30
     assert worker.stats.woken < 10
+
+
+def test_first_step_is_enqueued_when_the_commit_script_is_reloaded(
+    server_arguments: tuple[str, ...], queue: str
+) -> None:
+    with valkey_server(*server_arguments, exclusive=True) as server, EchoMQ(server.url) as app:
+        add = define_add(app, queue)
+        chain(add.step(1, 1), add.step(1)).enqueue()
+        server.execute("SCRIPT", "FLUSH")
+        app.workflows(queue).stage(WORKFLOW, [step(1, queue=queue)], name="loads all but the commit", retention_ms=0)
+        chain(add.step(1, 1), add.step(1)).enqueue()
+        assert app.jobs(queue).counts()["pending"] == 2
 
 
 async def test_stopping_worker_releases_the_next_step(app: EchoMQ, queue: str) -> None:

@@ -162,7 +162,8 @@ class Workflows(SyncQueueBase):
                 if isinstance(verdict, EchoMQError):
                     raise verdict
             if (last := Submission(verdicts[-1])) is not Submission.INTERRUPTED:
-                return last, pumped if isinstance(pumped, Pumped) else None
+                # A pump that did nothing has overtaken a call whose script had to be reloaded.
+                return last, pumped if isinstance(pumped, Pumped) and pumped.count else None
             self._pump([keys])  # An earlier workflow with this id may still have to be freed.
         hint = "Other clients keep submitting a workflow with this id. Try again, or use another id."
         raise InvalidOptionError("workflow_id", workflow_id, "submitted by one client at a time", hint=hint)
