@@ -14,12 +14,13 @@ import pytest
 from echomq import ConnectionOptions, EchoMQ, JobId, JobState, Retry, Worker
 from echomq.client import AsyncJobs
 from echomq.dashboard import REDACTED, Dashboard
+from echomq.dashboard.bulk import BulkRun, BulkRuns
 from echomq.protocol import StoredJob, Taken
 from tests.support.connection import execute
 from tests.support.servers import RealServer, free_port
 from tests.support.topologies import cluster_deployment
 from tests.support.web import Document, asgi_client
-from tests.support.workers import eventually, fast_options, running_worker, wait_for_counts
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
 LANE = "a/b:c=d+e@f"
 HOSTILE = "<img data-injected>"
@@ -422,8 +423,15 @@ async def test_counts_many_dead_jobs_in_the_background(app: EchoMQ, client: http
 
 
 async def test_another_process_sees_and_stops_a_bulk_run(
-    app: EchoMQ, client: httpx.AsyncClient, batches: asyncio.Semaphore
+    app: EchoMQ, client: httpx.AsyncClient, batches: asyncio.Semaphore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    stop_was_read, report = asyncio.Event(), BulkRuns._report
+
+    async def report_and_signal(self: BulkRuns, queue: str, run: BulkRun) -> bool:
+        if not (may_continue := await report(self, queue, run)):
+            stop_was_read.set()
+        return may_continue
+
     await add_dead(app, "ValueError", 1500)
     async with dashboard_client(app) as other:
         preview, other_preview = [await (await visit(each, "/dead")).click("Delete all…") for each in (client, other)]
@@ -431,8 +439,11 @@ async def test_another_process_sees_and_stops_a_bulk_run(
         refused = await other_preview.click("Delete 1,500 jobs")
         assert not refused.had_effect
         page = await refused.until("Deleted 250. Examined 250 of 1,500")
+        monkeypatch.setattr(BulkRuns, "_report", report_and_signal)
         assert "Stopping" in (await page.click("Stop")).text
-        for _ in range(5):
+        batches.release()  # The run reads the request after this batch. The others must not outrun that.
+        await asyncio.wait_for(stop_was_read.wait(), WAIT_TIMEOUT_S)
+        for _ in range(4):
             batches.release()
         stopped = await page.until("Stopped")
         _, remaining = await counts(app)
