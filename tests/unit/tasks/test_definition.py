@@ -212,7 +212,7 @@ def test_unknown_option_error_suggests_valid_options(name: str, expected: str) -
         with pytest.raises(UnknownOptionError) as exc_info:
             declare()
         assert expected in str(exc_info.value)
-        assert str(exc_info.value).endswith(", ".join(TaskOptions.__annotations__))
+        assert str(exc_info.value).endswith(", ".join(sorted(TaskOptions.__annotations__)))
 
 
 @pytest.mark.parametrize(
