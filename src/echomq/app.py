@@ -516,7 +516,7 @@ class EchoMQ:
         """Register setup and teardown code for workers.
 
         Lifespans are entered in registration order before a worker fetches jobs, and exited in reverse order after its
-        last job. Tasks look up the yielded value by type, with `ctx.get(Pool)` or `Annotated[Pool, Depends(Pool)]`.
+        last job. Tasks look up the yielded value by type, with `ctx.get(Pool)` or `pool: Pool = Depends(Pool)`.
 
         Example:
             ```py

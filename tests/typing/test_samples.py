@@ -3,10 +3,13 @@
 Files in `accept/` must pass. Files in `reject/` must produce exactly the errors in their `# error: code` comments.
 """
 
+import os
 import re
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 SAMPLES = sorted(path.relative_to(ROOT) for path in Path(__file__).resolve().parent.glob("*/*.py"))
@@ -28,3 +31,11 @@ def test_mypy_reports_exactly_the_expected_errors() -> None:
     command = [sys.executable, "-m", "mypy", "--strict", *map(str, SAMPLES)]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)
     assert sorted(REPORTED.findall(result.stdout)) == sorted(expected), result.stdout + result.stderr
+
+
+@pytest.mark.slow
+def test_pyright_accepts_injected_parameters() -> None:
+    command = [sys.executable, "-m", "pyright", "--pythonpath", sys.executable, "--project", str(Path(__file__).parent)]
+    environ = {**os.environ, "PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}  # Skips the online check for a newer version.
+    result = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=300, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr

@@ -17,6 +17,8 @@ __all__ = [
     "Context",
     "ContextBackend",
     "ContextJob",
+    "Dependency",
+    "DependencyOverrides",
     "Depends",
     "UpdateKind",
     "WorkflowLike",
@@ -28,6 +30,9 @@ T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 UpdateKind = Literal["progress", "log", "checkpoint"]
+
+DependencyOverrides = dict[Callable[..., object], Callable[..., object]]
+"""Maps providers that were passed to `Depends` to those that a test uses instead."""
 
 
 class _HasResult(Protocol[T_co]):
@@ -377,17 +382,28 @@ class Context:
 
 
 @dataclass(frozen=True, slots=True)
-class Depends:
-    """Marks a task parameter as supplied by the worker: `db: Annotated[Session, Depends(get_session)]`.
-
-    The parameter is not part of the payload. Give it a default so that type checkers let callers omit it.
-
-    Attributes:
-        provider: A class yielded by a lifespan, or a callable that takes no arguments or only the `Context`. It may
-            be async, and may be a generator that yields once and cleans up after the task.
-    """
+class Dependency:
+    """The marker that `Depends` returns."""
 
     provider: Callable[..., object]
+
+
+def Depends(provider: Callable[..., object]) -> Any:  # noqa: N802 - the name that FastAPI established
+    """Mark a task parameter as supplied by the worker.
+
+    Write `db: Session = Depends(get_session)`. The parameter is not part of the payload.
+    `db: Annotated[Session, Depends(get_session)]` runs the same way, but type checkers then expect callers to pass it.
+
+    Args:
+        provider: A class yielded by a lifespan, or a callable that takes no arguments or only the `Context`. It may
+            be async, and may be a generator that yields once and cleans up after the task.
+
+    Raises:
+        InvalidOptionError: `provider` is not callable.
+    """
+    if not callable(provider):
+        raise InvalidOptionError("provider", type(provider).__name__, "a function or class, not the result of a call")
+    return Dependency(provider)
 
 
 def find_resource(resources: Mapping[type, object], resource_type: type) -> object:

@@ -9,6 +9,7 @@ import msgspec
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidTaskError, UnknownTaskError
 from echomq.protocol.keys import check_queue
+from echomq.tasks.context import DependencyOverrides
 from echomq.tasks.definition import TaskDefaults, TaskDefinition, check_defaults, define_reference
 from echomq.tasks.discovery import import_task_modules
 from echomq.tasks.naming import check_task_name
@@ -51,13 +52,25 @@ class TaskRegistry:
 
     Attributes:
         defaults: The options of tasks that do not set their own.
+        dependency_overrides: The replacements for providers, which workers read when they start.
         types: The classes that were registered with `EchoMQ.register_type`.
     """
 
-    __slots__ = ("_by_name", "_modules", "_packages", "_queues", "_references", "_tasks", "defaults", "types")
+    __slots__ = (
+        "_by_name",
+        "_modules",
+        "_packages",
+        "_queues",
+        "_references",
+        "_tasks",
+        "defaults",
+        "dependency_overrides",
+        "types",
+    )
 
     def __init__(self, defaults: TaskDefaults | None = None) -> None:
         self.defaults = check_defaults({} if defaults is None else defaults)
+        self.dependency_overrides: DependencyOverrides = {}
         self.types = TypeRegistry()
         self._tasks: list[Task[..., Any]] = []
         self._by_name: dict[str, Task[..., Any]] = {}  # Includes aliases.

@@ -13,6 +13,7 @@ from echomq.connector.isolation import allow_test_server
 from echomq.errors import InvalidTaskError, NotUnderTestError
 from echomq.protocol.states import SetName
 from echomq.tasks import Task
+from echomq.tasks.context import DependencyOverrides
 from echomq.testing.assertions import EnqueuedJob, JobMatcher, list_enqueued
 from echomq.testing.clock import NO_JITTER, ManualClock
 from echomq.testing.drain import Drain, DrainReport
@@ -46,6 +47,14 @@ class AppUnderTest:
         self.app = app
         self._clock = clock
         self._rng = rng
+
+    @property
+    def dependency_overrides(self) -> DependencyOverrides:
+        """Replaces providers until the test ends: `test.dependency_overrides[get_session] = lambda: session`.
+
+        It applies to later drains and to workers that start in this process, but not to their subprocesses.
+        """
+        return self.app.registry.dependency_overrides
 
     def drain(
         self,
@@ -295,7 +304,8 @@ def memory_app(app: EchoMQ | None = None, *, clock: ManualClock | None = None) -
         _register_schedules(app)
         for queue in app.declared_limits:
             app.store_limits(queue)
-        yield MemoryApp(app, clock)
+        with _scope_overrides(app):
+            yield MemoryApp(app, clock)
 
 
 @contextlib.contextmanager
@@ -311,8 +321,18 @@ def server_app(url: str, app: EchoMQ | None = None) -> Iterator[AppUnderTest]:
     """
     app = EchoMQ() if app is None else app
     app.registry.load()
-    with allow_test_server(url), app.session_manager.override(url):
+    with allow_test_server(url), app.session_manager.override(url), _scope_overrides(app):
         yield AppUnderTest(app, SYSTEM_CLOCK, SYSTEM_RANDOM)
+
+
+@contextlib.contextmanager
+def _scope_overrides(app: EchoMQ) -> Iterator[None]:
+    outer = app.registry.dependency_overrides
+    app.registry.dependency_overrides = dict(outer)
+    try:
+        yield
+    finally:
+        app.registry.dependency_overrides = outer
 
 
 def _register_schedules(app: EchoMQ) -> None:

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from echomq._utils.introspection import get_signature
 from echomq.tasks.batch import ITEM_PARAMETER, BatchItem
-from echomq.tasks.context import Context, Depends
+from echomq.tasks.context import Context, Dependency, Depends
 from echomq.tasks.serialization.hints import (
     UnregisteredTypeError,
     UnresolvedHintError,
@@ -59,7 +59,7 @@ class InjectedParameter(Struct, frozen=True):
 
     name: str
     kind: Any
-    dependency: type | Depends
+    dependency: type | Dependency
 
 
 class TaskSignature(Struct, frozen=True):
@@ -118,8 +118,9 @@ def inspect_signature(
         if name not in declared:
             raise UnsupportedHintError(name, "is listed in `supplied`, but the function has no such parameter")
     remaining = [param for param in declared.values() if param.name not in supplied]
-    names = [*(param.name for param in remaining), "return"]
-    hints = resolve_hints(function, names, _FALLBACK_NAMES if allow_undefined else None)
+    markers = {param.name: typing.Annotated[Any, param.default] for param in remaining if _is_marker(param.default)}
+    names = [*(param.name for param in remaining if param.name not in markers), "return"]
+    hints = resolve_hints(function, names, _FALLBACK_NAMES if allow_undefined else None) | markers
     if is_batch:
         remaining, hints = _unbatch(remaining, hints)
     is_decorated = hasattr(function, "__wrapped__")
@@ -190,6 +191,8 @@ def _classify(
 ) -> PayloadParameter | InjectedParameter:
     dependency = _find_dependency(hint)
     if dependency is None:
+        if any(map(_is_marker, getattr(hint, "__metadata__", ()))):
+            raise UnsupportedHintError(param.name, "uses the `Depends` of another library. Import it from echomq.")
         has_default = param.default is not Parameter.empty
         field_hint = _field_hint(param, hint)
         check_hint(param.name, field_hint, registry)
@@ -197,16 +200,21 @@ def _classify(
     if param.kind in _VARIADIC_KINDS:
         raise UnsupportedHintError(param.name, "is variadic and cannot be injected")
     # Type checkers can only remove a leading positional parameter from the signature of enqueue().
-    if not isinstance(dependency, Depends) and (position > 0 or param.kind is Parameter.KEYWORD_ONLY):
+    if not isinstance(dependency, Dependency) and (position > 0 or param.kind is Parameter.KEYWORD_ONLY):
         raise UnsupportedHintError(param.name, "is a Context and must be the first positional parameter")
     return InjectedParameter(param.name, param.kind, dependency)
 
 
-def _find_dependency(hint: object) -> type | Depends | None:
+def _is_marker(value: object) -> bool:
+    """Recognize the result of `Depends`, including FastAPI's."""
+    return isinstance(value, Dependency) or type(value).__name__ == "Depends"
+
+
+def _find_dependency(hint: object) -> type | Dependency | None:
     """Recognize `Context`, `Context | None` and `Annotated[T, Depends(...)]`."""
     arguments = typing.get_args(hint)
     if typing.get_origin(hint) is typing.Annotated:
-        markers = [marker for marker in arguments[1:] if isinstance(marker, Depends)]
+        markers = [marker for marker in arguments[1:] if isinstance(marker, Dependency)]
         return markers[0] if markers else _find_dependency(arguments[0])
     if typing.get_origin(hint) in (typing.Union, types.UnionType):
         members = [member for member in arguments if member is not types.NoneType]

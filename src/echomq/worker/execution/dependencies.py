@@ -9,7 +9,7 @@ from typing import Any, Final
 from echomq._utils.introspection import get_signature
 from echomq.app import Lifespan
 from echomq.errors import InvalidOptionError, InvalidTaskError
-from echomq.tasks.context import Context, Depends, find_resource
+from echomq.tasks.context import Context, Dependency, DependencyOverrides, find_resource
 from echomq.tasks.definition import TaskDefinition, TaskKind
 
 __all__ = ["Injector", "enter_lifespans"]
@@ -41,16 +41,19 @@ class Injector:
 
     __slots__ = ("_context_parameter", "_providers", "_resources")
 
-    def __init__(self, definition: TaskDefinition, lifespan_resources: Mapping[type, object]) -> None:
+    def __init__(
+        self, definition: TaskDefinition, lifespan_resources: Mapping[type, object], overrides: DependencyOverrides
+    ) -> None:
         self._context_parameter: str | None = None
         self._resources: dict[str, object] = {}
         self._providers: dict[Callable[..., Any], _Provider] = {}
         for parameter in definition.schema.signature.injected:
-            if not isinstance(parameter.dependency, Depends):
+            if not isinstance(parameter.dependency, Dependency):
                 self._context_parameter = parameter.name
                 continue
+            provider = parameter.dependency.provider
             try:
-                self._add(parameter.name, parameter.dependency.provider, definition.kind, lifespan_resources)
+                self._add(parameter.name, overrides.get(provider, provider), definition.kind, lifespan_resources)
             except TypeError as error:
                 raise InvalidTaskError(definition.name, str(error), parameter=parameter.name) from None
 

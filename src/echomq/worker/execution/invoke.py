@@ -15,7 +15,7 @@ from typing import Any, Protocol, Self, TypeVar
 from echomq._utils.aio import run_in_thread
 from echomq._utils.introspection import is_async_callable, wraps_async_callable
 from echomq.errors import InvalidResultError
-from echomq.tasks.context import Context, Depends, encode_progress
+from echomq.tasks.context import Context, Dependency, encode_progress
 from echomq.tasks.definition import TaskDefinition, TaskKind
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.registry import TaskRegistry
@@ -84,7 +84,7 @@ class TaskResolver:
         self._registry = registry
         self._invokers = {
             task.name: (TaskInvoker if task.definition.batch is None else BatchInvoker)(
-                task.definition, lifespan_resources
+                task.definition, Injector(task.definition, lifespan_resources, registry.dependency_overrides)
             )
             for task in registry
         }
@@ -107,7 +107,7 @@ class TaskResolver:
 class TaskInvoker:
     """Calls a task function with its decoded arguments and dependencies."""
 
-    def __init__(self, definition: TaskDefinition, lifespan_resources: Mapping[type, object]) -> None:
+    def __init__(self, definition: TaskDefinition, injector: Injector) -> None:
         self.kind = definition.kind
         self.is_async = definition.kind in (TaskKind.COROUTINE, TaskKind.GENERATOR)
         self.result_ttl_ms = definition.result_ttl_ms
@@ -115,7 +115,7 @@ class TaskInvoker:
         self._function = definition.function
         if wraps_async_callable(definition.function):
             self._function = partial(_call_wrapper if self.is_async else _call_wrapper_in_process, definition.function)
-        self._injector = Injector(definition, lifespan_resources)
+        self._injector = injector
         self._can_call_directly = not self._injector.has_providers and definition.kind is not TaskKind.GENERATOR
 
     def call_async(self, job: ActiveJob, context: Context, backend: LocalContextBackend) -> Awaitable[object]:
@@ -189,11 +189,13 @@ class BatchInvoker(TaskInvoker):
         needs_results: Whether the function must report every item, because None is not a valid result.
     """
 
-    def __init__(self, definition: TaskDefinition, lifespan_resources: Mapping[type, object]) -> None:
-        super().__init__(definition, lifespan_resources)
+    def __init__(self, definition: TaskDefinition, injector: Injector) -> None:
+        super().__init__(definition, injector)
         signature, results = definition.schema.signature, definition.schema.results
         self.needs_results = not (results.returns_none or results.is_untyped)
-        self._context_names = [param.name for param in signature.injected if not isinstance(param.dependency, Depends)]
+        self._context_names = [
+            param.name for param in signature.injected if not isinstance(param.dependency, Dependency)
+        ]
 
     def _call(self, job: ActiveJob, injected: Mapping[str, object]) -> Any:
         assert isinstance(job, ActiveBatch)
