@@ -124,7 +124,7 @@ class TaskSchema:
     accessors raise `InvalidTaskError` if an annotation is unsupported.
     """
 
-    __slots__ = ("_arguments", "_encoding", "_inspect", "_results", "_signature", "_task", "_types")
+    __slots__ = ("_arguments", "_encoding", "_inspect", "_results", "_signature", "_task", "types")
 
     def __init__(
         self,
@@ -142,7 +142,7 @@ class TaskSchema:
             inspect_signature, function, types, supplied=supplied, stores_result=stores_result, is_batch=is_batch
         )
         self._encoding: Encoding = encoding
-        self._types = types
+        self.types = types
         self._signature: TaskSignature | None = None
         self._arguments: dict[Encoding, ArgumentCodec] = {}
         self._results: ResultCodec | None = None
@@ -161,14 +161,14 @@ class TaskSchema:
     def results(self) -> ResultCodec:
         """The codec for return values."""
         if self._results is None:
-            self._results = ResultCodec(self._task, self.signature.returns, self._encoding, self._types)
+            self._results = ResultCodec(self._task, self.signature.returns, self._encoding, self.types)
         return self._results
 
     def arguments(self, encoding: Encoding) -> ArgumentCodec:
         """Return the argument codec for `encoding`. Queued jobs may predate a change of the task's encoding."""
         codec = self._arguments.get(encoding)
         if codec is None:
-            codec = self._arguments[encoding] = ArgumentCodec(self._task, self.signature, encoding, self._types)
+            codec = self._arguments[encoding] = ArgumentCodec(self._task, self.signature, encoding, self.types)
         return codec
 
     def check(self) -> None:
@@ -367,7 +367,7 @@ def define_task(
 
 
 def define_reference(
-    name: str, *, queue: str, version: int, types: TypeRegistry, defaults: TaskDefaults
+    name: str, *, queue: str, version: int, types: TypeRegistry, defaults: TaskDefaults | None = None
 ) -> TaskDefinition:
     """Build the definition of a task that is defined elsewhere. It accepts any arguments and any result."""
     # A limit that is stored with the job would replace the task's own. Without one, the worker applies the right one.
