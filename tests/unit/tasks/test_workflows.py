@@ -89,7 +89,7 @@ def evaluate(workflow: Workflow[Any]) -> Any:
             request = app.registry.decode(bind_inputs(step.job.payload, finished, {}))
             args, kwargs = request.to_call_args({})
             value = request.definition.function(*args, **kwargs)
-            result = request.definition.schema.results.encode(value)
+            result = request.definition.schema.results.encode(value, is_step=True)
             finished[index] = StepInfo(index, step.name, StepState.COMPLETED, step.trigger, (), result=result)
     return value
 
@@ -279,11 +279,15 @@ def test_options_that_do_not_apply_are_rejected(options: Any) -> None:
         (tuple[int, str], list[int], False),
         (dict[str, int], dict[str, str], False),
         (Report, StepFailure, False),
-        (list[UUID], Any, False),
+        (list[UUID], Any, True),
+        (list[Report], Any, False),
+        (dict[str, Report], dict, False),
+        (tuple[int, Report], tuple[Any, Report], True),
+        (tuple[Report, int], tuple[Any, int], False),
     ],
 )
 def test_result_type_is_compared_with_the_parameter(result: Any, parameter: Any, fits: bool) -> None:
-    assert (describe_mismatch(result, parameter) is None) is fits
+    assert (describe_mismatch(result, parameter, app.registry.types) is None) is fits
 
 
 @pytest.mark.parametrize("state", [StepState.WAITING, StepState.RELEASED])

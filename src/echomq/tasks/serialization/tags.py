@@ -159,6 +159,11 @@ class TypeRegistry:
             raise InvalidOptionError("name", name, "unique", hint=f"Pass another `name=` for {cls.__qualname__}.")
         self.by_class[cls] = self.by_name[name] = RegisteredType(cls, name, encode, decode)
 
+    def can_restore(self, cls: type) -> bool:
+        """Return whether instances of a class come back equal without an annotation."""
+        is_scalar = issubclass(cls, str | int | float | PurePath)
+        return is_scalar or cls in _BUILT_IN_CLASSES or self.find(cls) is not None
+
     def find(self, cls: object) -> RegisteredType | None:
         """Return the registration of a class or of its nearest registered base."""
         if not self.by_class or not isinstance(cls, type):

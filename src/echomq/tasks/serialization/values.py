@@ -115,12 +115,15 @@ class ValueCodec:
         is_inspected = self._needs_inspection or (self._has_classes and bool(self._types.by_class))
         return is_inspected and self._packer.needs_tags(value)
 
-    def encode(self, value: object) -> bytes:
-        """Serialize a value, and decode it once to verify that nothing is lost."""
+    def encode(self, value: object, *, with_tags: bool = False) -> bytes:
+        """Serialize a value, and decode it once to verify that nothing is lost.
+
+        `with_tags` writes the tags that this annotation makes redundant, for a reader that has another one.
+        """
         try:
             if self._has_iterables:
                 value = self._collect(value, self._annotation)
-            encoded = None if self.needs_tags(value) else self._encode_plain(value)
+            encoded = None if with_tags or self.needs_tags(value) else self._encode_plain(value)
             if encoded is None:
                 encoded = self._encode(self._packer.pack(value))
                 self._check(value, self._decode(encoded))

@@ -204,7 +204,9 @@ class _Step(Workflow[Any]):
 
     def _check_argument(self, argument: OpenArgument, result: _Result) -> None:
         definition = self.message.definition
-        problem = None if definition.is_reference else describe_mismatch(result.hint, argument.hint)
+        problem = (
+            None if definition.is_reference else describe_mismatch(result.hint, argument.hint, definition.schema.types)
+        )
         if any(other.encoding != definition.encoding for other in result.definitions.values()):
             problem = "the tasks have different encodings. Give them the same `encoding`."
         if problem is not None:

@@ -8,25 +8,25 @@ import collections.abc
 import dataclasses
 import types
 import typing
-from typing import Any, Final
+from collections.abc import Iterator
+from itertools import cycle
+from typing import Any
 
 import msgspec
 
 from echomq.tasks.serialization.hints import format_hint, is_undefined
 from echomq.tasks.serialization.models import is_pydantic_model
+from echomq.tasks.serialization.tags import TypeRegistry
 
 __all__ = ["describe_mismatch"]
 
-_NATIVE_TYPES: Final = (str, int, float, bool, types.NoneType, list, tuple, dict, object)
-"""The types that a reader gets back without an annotation, if a tuple may arrive as a list."""
 
-
-def describe_mismatch(result: Any, parameter: Any) -> str | None:
+def describe_mismatch(result: Any, parameter: Any, registry: TypeRegistry) -> str | None:
     """Return why a value of type `result` cannot be passed to a parameter, or None if it may be."""
     if result is parameter:
         return None
-    if parameter is Any and not _is_native(result):
-        return f"the parameter has no type, so `{format_hint(result)}` cannot be restored. Annotate it."
+    if (lost := next(_find_unrestorable(result, parameter, registry), None)) is not None:
+        return f"the parameter's type does not name `{format_hint(lost)}`, so that cannot be restored. Annotate it."
     if _fits(result, parameter):
         return None
     return f"expected `{format_hint(parameter)}`, got `{format_hint(result)}`."
@@ -51,15 +51,30 @@ def _class_of(hint: Any) -> type | None:
     return cls if isinstance(cls, type) and cls not in (Any, object) and not is_undefined(cls) else None
 
 
-def _is_native(hint: Any) -> bool:
-    for member in _members(hint):
-        cls, arguments = _class_of(member), typing.get_args(member)
-        is_container = cls is not None and cls.__module__ == collections.abc.__name__
-        if cls is not None and not (cls in _NATIVE_TYPES or is_container or typing.is_typeddict(cls)):
-            return False
-        if not all(map(_is_native, arguments)):
-            return False
-    return True
+def _find_unrestorable(result: Any, parameter: Any, registry: TypeRegistry) -> Iterator[type]:
+    """Yield the classes that need an annotation and are at a position where the parameter has none."""
+    targets = _members(parameter)
+    is_untyped = Any in targets or object in targets
+    for source in _members(result):
+        if (cls := _class_of(source)) is None:
+            continue
+        if not (_is_array(cls) or _is_mapping(cls)):
+            if is_untyped and not registry.can_restore(cls):
+                yield cls
+            continue
+        is_alike = _is_mapping if _is_mapping(cls) else _is_array
+        containers = [target for target in targets if is_alike(_class_of(target) or object)]
+        if not is_untyped and (len(containers) != 1 or not _is_standard(containers[0])):
+            continue
+        items = _item_types(source)
+        expected = [] if is_untyped else _item_types(containers[0])
+        for item, target in zip(items, cycle(expected or [Any])):
+            yield from _find_unrestorable(item, target, registry)
+
+
+def _is_standard(container: Any) -> bool:
+    """Unlike a typed dict or a named tuple, such a container has no item types but its type arguments."""
+    return (typing.get_origin(container) or container).__module__ in ("builtins", collections.abc.__name__)
 
 
 def _fits(result: Any, parameter: Any) -> bool:

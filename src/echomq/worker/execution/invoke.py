@@ -141,7 +141,7 @@ class TaskInvoker:
             return None
         codec = self._definition.schema.results
         try:
-            return codec.encode(value)
+            return codec.encode(value, is_step=job.step is not None)
         except InvalidResultError as error:
             if not codec.is_untyped or inspect.isawaitable(value):
                 raise
