@@ -55,6 +55,7 @@ def test_defaults_match_the_code() -> None:
         "history": task.history,
         "executor": "process" if task.kind is TaskKind.PROCESS else "thread",
         "on_commit": task.on_commit,
+        "on_type_mismatch": "warn" if task.schema.is_lenient else "error",
         "unique": task.unique,
     }
     expected = {name: repr(value).replace("'", '"') for name, value in defaults.items()}

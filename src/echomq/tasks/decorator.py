@@ -54,6 +54,8 @@ class TaskDecorator:
         executor: Where a sync function runs: "thread" or "process". Defaults to "thread".
         on_commit: Whether to wait for the current database transaction before sending a job. It is read by middleware,
             such as the Django integration, and has no effect otherwise. Defaults to the middleware's choice.
+        on_type_mismatch: "error", the default, rejects an argument or result that does not match its annotation. "warn"
+            logs one warning per parameter and passes the value on unchanged, which is meant for migrations.
         unique: True or a `Unique` to drop a job while an equivalent one exists. Defaults to False.
     """
 

@@ -1,6 +1,7 @@
 """Validate a function and its task options, producing a `TaskDefinition`."""
 
 import inspect
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -50,6 +51,8 @@ __all__ = [
 ]
 
 DEFAULT_RESULT_TTL_MS: Final = 600_000
+
+_log: Final = logging.getLogger("echomq.tasks")
 
 _ENQUEUE_ONLY_OPTIONS: Final = ("delay", "at", "job_id", "headers", "wait_for_capacity", "unique_key")
 _CELERY_OPTION_HINTS: Final = {
@@ -104,6 +107,7 @@ class TaskDefaults(TypedDict, total=False):
     history: HistoryMode
     executor: ExecutorName
     on_commit: bool | None
+    on_type_mismatch: Literal["error", "warn"]
 
 
 class TaskOptions(TaskDefaults, total=False):
@@ -122,9 +126,23 @@ class TaskSchema:
 
     Everything is built lazily, because annotations may refer to classes that are defined or registered later. The
     accessors raise `InvalidTaskError` if an annotation is unsupported.
+
+    Attributes:
+        types: The application's registered types.
+        is_lenient: Whether a value that does not match its annotation only causes a warning.
     """
 
-    __slots__ = ("_arguments", "_encoding", "_inspect", "_results", "_signature", "_task", "types")
+    __slots__ = (
+        "_arguments",
+        "_encoding",
+        "_inspect",
+        "_results",
+        "_signature",
+        "_task",
+        "_warned",
+        "is_lenient",
+        "types",
+    )
 
     def __init__(
         self,
@@ -136,7 +154,10 @@ class TaskSchema:
         supplied: Sequence[str] = (),
         stores_result: bool = True,
         is_batch: bool = False,
+        is_lenient: bool = False,
     ) -> None:
+        self.is_lenient = is_lenient
+        self._warned: set[str] = set()
         self._task = task
         self._inspect = partial(
             inspect_signature, function, types, supplied=supplied, stores_result=stores_result, is_batch=is_batch
@@ -161,15 +182,25 @@ class TaskSchema:
     def results(self) -> ResultCodec:
         """The codec for return values."""
         if self._results is None:
-            self._results = ResultCodec(self._task, self.signature.returns, self._encoding, self.types)
+            warn = self.warn if self.is_lenient else None
+            self._results = ResultCodec(self._task, self.signature.returns, self._encoding, self.types, warn)
         return self._results
 
     def arguments(self, encoding: Encoding) -> ArgumentCodec:
         """Return the argument codec for `encoding`. Queued jobs may predate a change of the task's encoding."""
         codec = self._arguments.get(encoding)
         if codec is None:
-            codec = self._arguments[encoding] = ArgumentCodec(self._task, self.signature, encoding, self.types)
+            warn = self.warn if self.is_lenient else None
+            codec = self._arguments[encoding] = ArgumentCodec(self._task, self.signature, encoding, self.types, warn)
         return codec
+
+    def warn(self, parameter: str, problem: str) -> None:
+        """Log the first type mismatch of a parameter, or of the result if `parameter` is "return"."""
+        if parameter not in self._warned:
+            self._warned.add(parameter)
+            subject = "the return value" if parameter == "return" else f"the argument `{parameter}`"
+            message = "Task %s: %s does not match its annotation (%s). Fix either one. This warning is logged once."
+            _log.warning(message, self._task, subject, problem)
 
     def check(self) -> None:
         """Validate the signature now, tolerating types that may still be defined or registered."""
@@ -353,6 +384,7 @@ def define_task(
             supplied=supplied,
             stores_result=result_ttl_ms is not None,
             is_batch=batch is not None,
+            is_lenient=_is_lenient(options.get("on_type_mismatch", "error")),
         ),
         batch=batch,
         writer=_writer_class(options.get("compression"))(name, version, encoding),
@@ -511,6 +543,12 @@ def _writer_class(compression: object) -> type[EnvelopeWriter]:
     if compression not in (None, "zlib"):
         raise InvalidOptionError("compression", compression, "'zlib' or None")
     return EnvelopeWriter if compression is None else CompressingWriter
+
+
+def _is_lenient(mode: str) -> bool:
+    if mode not in ("error", "warn"):
+        raise InvalidOptionError("on_type_mismatch", mode, "'error' or 'warn'")
+    return mode == "warn"
 
 
 def _history_mode(mode: HistoryMode) -> HistoryMode:

@@ -32,7 +32,7 @@ from echomq.tasks.serialization.codecs import (
 from echomq.tasks.serialization.hints import name_actual_class
 from echomq.tasks.serialization.signature import SUPPLIED_HINT, InjectedParameter, PayloadParameter, TaskSignature
 from echomq.tasks.serialization.tags import TAG_KEY, TypeRegistry, find_tag
-from echomq.tasks.serialization.values import ValueCodec, decode_hook
+from echomq.tasks.serialization.values import LenientCodec, ValueCodec, Warn, decode_hook
 
 __all__ = ["ArgumentCodec", "Arguments", "OpenArgument", "fill_arguments"]
 
@@ -56,7 +56,7 @@ class OpenArgument(NamedTuple):
 
 
 class ArgumentCodec:
-    """Encodes and decodes the arguments of one task.
+    """Encodes and decodes the arguments of one task. With `warn`, it accepts values of the wrong type.
 
     Attributes:
         injected: The parameters that the worker supplies.
@@ -87,13 +87,20 @@ class ArgumentCodec:
         "injected",
     )
 
-    def __init__(self, task: str, signature: TaskSignature, encoding: Encoding, types: TypeRegistry) -> None:
+    def __init__(
+        self, task: str, signature: TaskSignature, encoding: Encoding, types: TypeRegistry, warn: Warn | None = None
+    ) -> None:
         parameters = signature.parameters
         self.injected = signature.injected
         self._task = task
         self._signature = signature
         self._required = [param for param in parameters if not param.is_optional]
-        self._codecs = {param.name: ValueCodec(param.hint, encoding, types) for param in parameters}
+        self._codecs = {
+            param.name: ValueCodec(param.hint, encoding, types)
+            if warn is None
+            else LenientCodec(param.hint, encoding, types, warn, param.name, can_mark=not param.is_variadic)
+            for param in parameters
+        }
         self._untyped = ValueCodec(Any, encoding, types)
         self._struct = _build_struct(task, parameters, self._codecs)
         self._binder = _build_binder(parameters)

@@ -18,7 +18,7 @@ from echomq.errors import DecodeError, InvalidResultError
 from echomq.tasks.serialization.codecs import SCALAR_TYPES, Encoding, InvalidValueError, encode, get_encoder, type_name
 from echomq.tasks.serialization.hints import adapt_hint, format_hint
 from echomq.tasks.serialization.tags import TAG_KEY, TypeRegistry, tagged
-from echomq.tasks.serialization.values import ValueCodec, decode_stored_value
+from echomq.tasks.serialization.values import LenientCodec, ValueCodec, Warn, decode_stored_value
 
 __all__ = ["ResultCodec", "decode_stored_result", "result_as_argument"]
 
@@ -28,7 +28,7 @@ _NUMBER_TYPES: Final = frozenset({int, float})
 
 
 class ResultCodec:
-    """Encodes and decodes the results of one task.
+    """Encodes and decodes the results of one task. With `warn`, it accepts values of the wrong type.
 
     Attributes:
         is_untyped: Whether the return annotation is missing or `Any`.
@@ -44,12 +44,16 @@ class ResultCodec:
         "_scalars",
         "_task",
         "_types",
+        "_warn",
         "has_warned",
         "is_untyped",
         "returns_none",
     )
 
-    def __init__(self, task: str, hint: object, encoding: Encoding, registry: TypeRegistry) -> None:
+    def __init__(
+        self, task: str, hint: object, encoding: Encoding, registry: TypeRegistry, warn: Warn | None = None
+    ) -> None:
+        self._warn = warn
         self._task = task
         self._hint = hint
         self._encoding: Encoding = encoding
@@ -103,7 +107,11 @@ class ResultCodec:
     def _codec(self, encoding: Encoding) -> ValueCodec:
         codec = self._codecs.get(encoding)
         if codec is None:
-            codec = self._codecs[encoding] = ValueCodec(self._hint, encoding, self._types, dicts_as_records=True)
+            codec = self._codecs[encoding] = (
+                ValueCodec(self._hint, encoding, self._types, dicts_as_records=True)
+                if self._warn is None
+                else LenientCodec(self._hint, encoding, self._types, self._warn, "return")
+            )
         return codec
 
     def _encode_scalar(self, value: object) -> bytes | None:

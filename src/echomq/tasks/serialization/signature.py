@@ -51,7 +51,12 @@ class PayloadParameter(Struct, frozen=True):
     @property
     def is_optional(self) -> bool:
         """Whether the payload may omit it."""
-        return self.has_default or self.kind in _VARIADIC_KINDS
+        return self.has_default or self.is_variadic
+
+    @property
+    def is_variadic(self) -> bool:
+        """Whether it is `*args` or `**kwargs`."""
+        return self.kind in _VARIADIC_KINDS
 
 
 class InjectedParameter(Struct, frozen=True):

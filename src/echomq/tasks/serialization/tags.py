@@ -36,9 +36,10 @@ from echomq.tasks.serialization.codecs import (
 from echomq.tasks.serialization.models import ModelFields, dump_model, is_pydantic_model, load_model, to_jsonable
 from echomq.tasks.serialization.roundtrip import check_equivalent, field_names, has_partial_equality
 
-__all__ = ["TAG_KEY", "Packer", "RegisteredType", "TypeRegistry", "find_tag", "tagged"]
+__all__ = ["TAG_KEY", "UNCHECKED_TAG", "Packer", "RegisteredType", "TypeRegistry", "find_tag", "tagged"]
 
 TAG_KEY: Final = "$echomq"
+UNCHECKED_TAG: Final = "unchecked"
 
 find_tag: Final = re.compile(re.escape(TAG_KEY.encode())).search
 """Searches encoded data for a tag. A match inside a string is harmless, because it only selects the slower decoder."""
@@ -109,6 +110,7 @@ _READERS: Final[dict[str, tuple[type, Callable[[Any], object]]]] = {
     "frozenset": (list, frozenset),
     "set": (list, set),
     "dict": (list, dict),
+    UNCHECKED_TAG: (object, lambda value: value),
     "model": (list, lambda pair: ModelFields(*pair)),
 }
 _BUILT_IN_CLASSES: Final = SCALAR_TYPES | {

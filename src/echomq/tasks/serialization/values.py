@@ -7,13 +7,13 @@ the annotated type, so it accepts both forms at every position, whether or not t
 
 import re
 import typing
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from functools import cache
 from itertools import islice
 from pathlib import PurePath
 from types import UnionType
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
 from msgspec import UNSET
@@ -33,9 +33,14 @@ from echomq.tasks.serialization.codecs import (
 from echomq.tasks.serialization.hints import OneOf, adapt_hint, format_hint, name_expected_class, walk_types
 from echomq.tasks.serialization.models import ModelFields, is_pydantic_model, load_model
 from echomq.tasks.serialization.roundtrip import check_equivalent, field_names, has_partial_equality
-from echomq.tasks.serialization.tags import Packer, TypeRegistry, find_tag
+from echomq.tasks.serialization.tags import UNCHECKED_TAG, Packer, TypeRegistry, find_tag, tagged
 
-__all__ = ["ValueCodec", "decode_hook", "decode_stored_arguments", "decode_stored_value"]
+__all__ = ["LenientCodec", "ValueCodec", "Warn", "decode_hook", "decode_stored_arguments", "decode_stored_value"]
+
+T = TypeVar("T")
+
+Warn = Callable[[str, str], None]
+"""Reports a type mismatch, given the name of the parameter, or "return", and the problem."""
 
 _MAX_ITERATED_ITEMS: Final = 1_000_000
 """Stops an endless generator. The default payload limit is reached long before."""
@@ -213,6 +218,51 @@ class ValueCodec:
         reraise_if_from_signal_handler(error)
         located = _locate(error, self.hint)
         return type(located)(describe_codec_error(located), located.path)
+
+
+class LenientCodec(ValueCodec):
+    """Warns about a value that does not match the annotation, and passes it on as if it had none.
+
+    `can_mark` is False for `*args` and `**kwargs`, whose containers are taken apart and so cannot be wrapped in a tag.
+    """
+
+    __slots__ = ("_can_mark", "_mark", "_name", "_untyped", "_warn")
+
+    def __init__(
+        self, hint: object, encoding: Encoding, types: TypeRegistry, warn: Warn, name: str, *, can_mark: bool = True
+    ) -> None:
+        super().__init__(hint, encoding, types, dicts_as_records=name == "return")
+        self._untyped = ValueCodec(Any, encoding, types)
+        self._warn = warn
+        self._name = name
+        self._can_mark = can_mark
+        self._mark = self._encode(tagged(UNCHECKED_TAG, 0)).rstrip(b"0}\0")  # Everything before the value.
+
+    def encode(self, value: object, *, with_tags: bool = False) -> bytes:
+        """Serialize a value. Raises `InvalidValueError` only if it cannot be serialized without the annotation."""
+        try:
+            return super().encode(value, with_tags=with_tags)
+        except InvalidValueError as error:
+            encoded = self._fall_back(error, lambda: self._untyped.encode(value, with_tags=with_tags))
+        # Without the mark, the reader would convert what it can, such as a string to a UUID.
+        return self._encode(tagged(UNCHECKED_TAG, msgspec.Raw(encoded))) if self._can_mark else encoded
+
+    def decode(self, encoded: bytes | msgspec.Raw) -> Any:
+        """Deserialize a value. Raises `InvalidValueError` only if that also fails without the annotation."""
+        if memoryview(encoded)[: len(self._mark)] == self._mark:
+            return self._untyped.decode(encoded)
+        try:
+            return super().decode(encoded)
+        except InvalidValueError as error:
+            return self._fall_back(error, lambda: self._untyped.decode(encoded))
+
+    def _fall_back(self, mismatch: InvalidValueError, convert: Callable[[], T]) -> T:
+        try:
+            converted = convert()
+        except InvalidValueError:
+            raise mismatch from mismatch.__cause__
+        self._warn(self._name, mismatch.describe())
+        return converted
 
 
 def decode_stored_arguments(encoded: bytes | msgspec.Raw, encoding: Encoding) -> dict[str, Any]:

@@ -207,6 +207,9 @@ class _Step(Workflow[Any]):
         problem = (
             None if definition.is_reference else describe_mismatch(result.hint, argument.hint, definition.schema.types)
         )
+        if problem is not None and definition.schema.is_lenient:
+            definition.schema.warn(argument.name, problem)
+            problem = None
         if any(other.encoding != definition.encoding for other in result.definitions.values()):
             problem = "the tasks have different encodings. Give them the same `encoding`."
         if problem is not None:

@@ -143,7 +143,7 @@ class TaskInvoker:
         try:
             return codec.encode(value, is_step=job.step is not None)
         except InvalidResultError as error:
-            if not codec.is_untyped or inspect.isawaitable(value):
+            if not (codec.is_untyped or self._definition.schema.is_lenient) or inspect.isawaitable(value):
                 raise
             # The work is done, and a task that declares no return type often returns something that nobody reads.
             self._warn_once(f"{error.reason}. The job completed without it. To discard results, set `result_ttl=None`")
