@@ -203,7 +203,7 @@ ISOLATES_FAILURES: Final = frozenset(
 )
 """Transitions in which a corrupt lane, parent or counter affects only the jobs that depend on it."""
 
-CHILD: Final = {"parent": bytes(PARENT), "group": RED.encode()}
+CHILD: Final = {"parent": PARENT.encode(), "group": RED.encode()}
 
 
 def _family(case: Case) -> Seed:
@@ -217,7 +217,9 @@ _RETENTION: Final = Retention(receipt_ttl_ms=HOUR, max_jobs=2, max_bytes=1000, m
 
 
 def _with_history(case: Case, seed: Seed) -> Seed:
-    return seed.list_items(case.keys.history, b"1 1 217 1 217 %b " % J3).string(case.keys.history + b":1", b"old")
+    return seed.list_items(case.keys.history, b"1 1 217 1 217 %b " % J3.encode()).string(
+        case.keys.history + b":1", b"old"
+    )
 
 
 def _child(case: Case, attempts: int = 1, *, expires: int = 1, **fields: bytes) -> Seed:
@@ -275,7 +277,7 @@ def _overdue_workflow(case: Case) -> Seed:
     return _failed_workflow(case).member(case.keys.workflows + b":due", WORKFLOW, -1)
 
 
-_RELEASE: Final = MessageBatch("", 7, (b"release\0%b\0%b\0\0\0000\0000\0x" % (WORKFLOW, J1),))
+_RELEASE: Final = MessageBatch("", 7, (b"release\0%b\0%b\0\0\0000\0000\0x" % (WORKFLOW.encode(), J1.encode()),))
 
 _THREE = Token(3)
 _ONE = Token(1)

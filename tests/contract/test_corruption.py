@@ -195,7 +195,7 @@ def test_reap_dead_letters_exhausted_child_of_corrupt_parent(case: Case, corrupt
     after = (
         seed.copy().dead(J1, last_error=corruption.text(seed), died_at=0).pending(J2).in_flight(RED, 1).wake_tokens(1)
     )
-    entry = [b"", b"fail", case.keys.wire_name.encode(), PARENT, J1, policy, b"corrupt data"]
+    entry = [b"", b"fail", case.keys.wire_name.encode(), PARENT.encode(), J1.encode(), policy, b"corrupt data"]
     after.list_items(case.keys.flow_outbox, b"\0".join(entry))
     case.assert_step(reap(case.keys, max_attempts=3), Reaped((J2,), (J1,), (), more=False), after)
 

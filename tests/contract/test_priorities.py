@@ -89,9 +89,9 @@ def test_schedule_passes_its_priority_on(case: Case, lane: str | None) -> None:
         new = NewSchedule(name="s", trigger=Every.from_ms(HOUR), payload=b"p", lane=lane, priority=priority)
         case.body.run(register_schedule(case.keys, new))
         case.body.run(run_schedule(case.keys, "s", job))
-    assert scores(case, lane) == {J1: 3, J2: 0}
+    assert scores(case, lane) == {J1.encode(): 3, J2.encode(): 0}
     rows = QueueView(case.keys, case.body.dump()).jobs
-    assert [rows[job].get(b"priority") for job in (J1, J2)] == [b"-3", None]
+    assert [rows[job.encode()].get(b"priority") for job in (J1, J2)] == [b"-3", None]
 
 
 # Claiming
@@ -108,7 +108,7 @@ def test_claims_serve_higher_priorities_first_and_equal_ones_by_id(case: Case, l
     assert isinstance(first, Claimed)
     assert first.job_id == J5
     case.body.run(claim_many(keys, lease_ms=HOUR, size=3) if lane is None else gbclaim(keys, lease_ms=HOUR, size=3))
-    assert scores(case, lane) == {J4: 0, J1: 1}
+    assert scores(case, lane) == {J4.encode(): 0, J1.encode(): 1}
 
 
 def test_priority_does_not_overtake_another_lane(case: Case) -> None:
@@ -199,7 +199,7 @@ def test_returning_job_keeps_its_priority(case: Case, path: str, lane: str | Non
     case.given(seed)
     for call in calls:
         case.body.run(call)
-    assert scores(case, lane) == {J1: -7}
+    assert scores(case, lane) == {J1.encode(): -7}
 
 
 @lane_and_flat_set
@@ -220,7 +220,7 @@ def test_invalid_stored_priority_counts_as_zero(case: Case, lane: str | None) ->
 def test_reassigned_job_keeps_its_priority(case: Case) -> None:
     case.given(seed_priorities(case, RED, -4))
     case.body.run(greassign(case.keys, J1, lane=BLUE))
-    assert scores(case, BLUE) == {J1: 4}
+    assert scores(case, BLUE) == {J1.encode(): 4}
 
 
 @lane_and_flat_set

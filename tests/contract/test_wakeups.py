@@ -113,7 +113,7 @@ def test_base_protocol_enqueue_writes_only_row_and_pending(case: Case) -> None:
     state = case.body.dump()
     assert set(state) == {case.keys.job(J1), case.keys.pending}
     assert state[case.keys.job(J1)].value == fields
-    assert state[case.keys.pending].value == {J1: 0}
+    assert state[case.keys.pending].value == {J1.encode(): 0}
     case.assert_reply(without_extensions(enqueue(case.keys, J1, b"y"), case.keys), 0)
     assert case.body.dump() == state
 

@@ -54,7 +54,7 @@ def test_cleanup_by_blocked_client_is_replicated(primary: RealServer, replica: R
         assert blocked_clients(connection) == 1
         assert connection.execute("EMQ.ENQUEUE", keys.job(J2), keys.pending, keys.wake, J2, b"x") == 1
         reply = cast("list[list[list[Reply]]]", waiter.receive())
-        assert reply[5][0][0] == bytes(J2)
+        assert reply[5][0][0] == J2.encode()
         assert connection.execute("SET", "{emq}:joined", "2") == b"OK"
         assert connection.execute("WAIT", 1, 10_000) == 1
         assert digest(replica_connection) == digest(connection)
@@ -67,7 +67,7 @@ def test_ttls_match_on_replica(primary: RealServer, replica: RealServer) -> None
     rows = [keys.job(J1), keys.job(J2)]
     fields = [(keys.metrics_completed, "count"), *[(row, name) for row in rows for name in ("attempts", "state")]]
     try:
-        seed = Case(body, keys).seed().pending(J1).pending(J2, parent=bytes(PARENT)).completed(3)
+        seed = Case(body, keys).seed().pending(J1).pending(J2, parent=PARENT.encode()).completed(3)
         seed.row(PARENT, state=b"awaiting_children").string(keys.job(PARENT) + b":dependencies", b"2")
         body.load(seed.state())
         for key, name in fields:

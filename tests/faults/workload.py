@@ -82,7 +82,7 @@ class Workload:
             self.client.run(enqueue_many(self.keys, [NewJob(child, b"c", 2) for child in children]))
             for child in children:
                 policy = ["parent_policy", "id"] if number % 2 else []
-                connection.execute("HSET", self.keys.job(child), "parent", bytes(parent), *policy)
+                connection.execute("HSET", self.keys.job(child), "parent", parent.encode(), *policy)
 
     def finish(self) -> None:
         """Complete all remaining jobs."""

@@ -111,7 +111,7 @@ class EchoMQAdapter:
 def _from_verdict(claimed: Claimed) -> ClaimedJob:
     assert claimed.payload == b"p"
     assert claimed.lane is not None
-    return bytes(claimed.job_id), claimed.token, claimed.lane
+    return claimed.job_id.encode(), claimed.token, claimed.lane
 
 
 class ForeignAdapter:
@@ -134,7 +134,7 @@ class ForeignAdapter:
         return _from_reply(_expect_success(self.foreign.gbclaim(lease_ms)))
 
     def complete(self, job: bytes, token: int) -> bool:
-        return self.foreign.complete(job, token) == 1
+        return self.foreign.complete(job.decode(), token) == 1
 
     def weight(self, group: str, weight: int) -> None:
         assert self.foreign.gweight(group, weight) == 1

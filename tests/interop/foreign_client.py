@@ -23,8 +23,8 @@ class ForeignClient:
     def key(self, suffix: str) -> str:
         return self.base + suffix
 
-    def row(self, job: bytes) -> bytes:
-        return f"{self.base}job:".encode() + job
+    def row(self, job: str) -> bytes:
+        return f"{self.base}job:{job}".encode()
 
     def lane(self, group: str) -> str:
         return f"{self.base}g:{group}:pending"
@@ -34,10 +34,10 @@ class ForeignClient:
 
     # --- flat set ---------------------------------------------------------------------------------------------------
 
-    def enqueue(self, job: bytes, payload: bytes) -> Reply:
+    def enqueue(self, job: str, payload: bytes) -> Reply:
         return self._run(_ENQUEUE, [self.row(job), self.key("pending")], [job, payload])
 
-    def schedule(self, job: bytes, payload: bytes, mode: str, value: int) -> Reply:
+    def schedule(self, job: str, payload: bytes, mode: str, value: int) -> Reply:
         return self._run(_SCHEDULE, [self.row(job), self.key("schedule")], [job, payload, mode, value])
 
     def is_paused(self) -> bool:
@@ -59,14 +59,14 @@ class ForeignClient:
             return []
         return self._run(_CLAIM_BATCH, [self.key("pending"), self.key("active")], [self.key("job:"), lease_ms, size])
 
-    def complete(self, job: bytes, token: int) -> Reply:
+    def complete(self, job: str, token: int) -> Reply:
         return self._run(_COMPLETE, [self.key("active"), self.row(job)], [job, token, self.base])
 
-    def retry(self, job: bytes, token: int, delay_ms: int, max_attempts: int, error: bytes) -> Reply:
+    def retry(self, job: str, token: int, delay_ms: int, max_attempts: int, error: bytes) -> Reply:
         keys: list[CommandPart] = [self.key("active"), self.key("schedule"), self.key("dead"), self.row(job)]
         return self._run(_RETRY, keys, [job, token, delay_ms, max_attempts, error, self.base])
 
-    def delay(self, job: bytes, token: int, mode: str, value: int) -> Reply:
+    def delay(self, job: str, token: int, mode: str, value: int) -> Reply:
         return self._run(_DELAY, [self.row(job), self.key("active"), self.key("schedule")], [job, token, mode, value])
 
     def promote(self, limit: int = 100) -> Reply:
@@ -79,32 +79,32 @@ class ForeignClient:
         keys: list[CommandPart] = [self.key("active"), self.key("pending"), self.key("dead")]
         return self._run(_SWEEP, keys, [self.base, max_stalled, limit])
 
-    def extend(self, job: bytes, token: int, lease_ms: int) -> Reply:
+    def extend(self, job: str, token: int, lease_ms: int) -> Reply:
         return self._run(_EXTEND, [self.key("active"), self.row(job)], [job, token, lease_ms])
 
     # --- administration -----------------------------------------------------------------------------------------------
 
-    def remove(self, job: bytes, did: str = "") -> Reply:
+    def remove(self, job: str, did: str = "") -> Reply:
         sets: list[CommandPart] = [self.key(name) for name in ("pending", "active", "schedule", "dead")]
         return self._run(_REMOVE, [self.row(job), *sets, self.key("de:" + did)], [job, did])
 
-    def reprocess(self, job: bytes) -> Reply:
+    def reprocess(self, job: str) -> Reply:
         return self._run(_REPROCESS, [self.row(job), self.key("dead"), self.key("pending")], [job])
 
-    def state(self, job: bytes) -> Reply:
+    def state(self, job: str) -> Reply:
         sets: list[CommandPart] = [self.key(name) for name in ("pending", "active", "schedule", "dead")]
         return self._run(_STATE, [*sets, self.row(job)], [job])
 
     def browse(self, count: int) -> Reply:
         return self.connection.execute("ZRANGE", self.key("pending"), "+", "-", "BYLEX", "REV", "LIMIT", 0, count)
 
-    def fields(self, job: bytes) -> dict[bytes, bytes]:
+    def fields(self, job: str) -> dict[bytes, bytes]:
         flat = cast("list[bytes]", self.connection.execute("HGETALL", self.row(job)))
         return dict(zip(flat[::2], flat[1::2], strict=True))
 
     # --- lanes ------------------------------------------------------------------------------------------------------
 
-    def enqueue_flow(self, parent: bytes, children: list[bytes]) -> None:
+    def enqueue_flow(self, parent: str, children: list[str]) -> None:
         """Write the keys that the base protocol's script writes."""
         execute = self.connection.execute
         execute("HSET", self.row(parent), "state", "awaiting_children", "attempts", 0, "payload", "parent")
@@ -114,19 +114,19 @@ class ForeignClient:
             execute("ZADD", self.key("pending"), 0, child)
             execute("HSET", self.row(child), "parent_policy", "fp")
 
-    def complete_child(self, job: bytes, token: int, result: bytes) -> None:
+    def complete_child(self, job: str, token: int, result: bytes) -> None:
         """Complete a job whose parent is in the same queue."""
-        execute, parent = self.connection.execute, self.fields(job)[b"parent"]
+        execute, parent = self.connection.execute, self.fields(job)[b"parent"].decode()
         assert self.complete(job, token) == 1
         execute("HSET", self.row(parent) + b":processed", job, result)
         if execute("DECR", self.row(parent) + b":dependencies") == 0:
             execute("ZADD", self.key("pending"), 0, parent)
             execute("HSET", self.row(parent), "state", "pending")
 
-    def children_results(self, parent: bytes) -> dict[bytes, bytes]:
-        return self.fields(parent + b":processed")
+    def children_results(self, parent: str) -> dict[bytes, bytes]:
+        return self.fields(parent + ":processed")
 
-    def genqueue(self, job: bytes, payload: bytes, group: str) -> Reply:
+    def genqueue(self, job: str, payload: bytes, group: str) -> Reply:
         keys: list[CommandPart] = [self.row(job), self.lane(group)]
         keys += [self.key(name) for name in ("ring", "paused", "glimit", "gactive", "wake")]
         return self._run(_GENQUEUE, keys, [job, payload, group, self.base])
@@ -164,7 +164,7 @@ class ForeignClient:
         keys: list[CommandPart] = [self.key(name) for name in ("glimit", "gactive", "ring", "paused", "wake")]
         return self._run(_GLIMIT, keys, [self.base, group, maximum])
 
-    def greassign(self, job: bytes, group: str) -> Reply:
+    def greassign(self, job: str, group: str) -> Reply:
         keys: list[CommandPart] = [self.row(job), self.lane(group)]
         keys += [self.key(name) for name in ("ring", "paused", "glimit", "gactive", "wake")]
         return self._run(_GREASSIGN, keys, [job, group, self.base])

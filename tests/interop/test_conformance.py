@@ -43,6 +43,7 @@ from echomq.protocol.attempt.calls import add_log, extend, extend_many, update_p
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.claim.calls import claim, claim_many
 from echomq.protocol.enqueue.calls import enqueue, enqueue_in
+from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import remove, reprocess, update_data
 from echomq.protocol.keys import VERSION_KEY
 from echomq.protocol.maintenance.calls import promote, reap
@@ -61,9 +62,9 @@ from tests.support.state import HOUR
 ONE, TWO = Token(1), Token(2)
 
 
-def enqueue_all(case: Case, *jobs: bytes) -> None:
+def enqueue_all(case: Case, *jobs: JobId) -> None:
     for job in jobs:
-        call = without_extensions(enqueue(case.keys, job, b"p"), case.keys)  # type: ignore[arg-type]  # job ids
+        call = without_extensions(enqueue(case.keys, job, b"p"), case.keys)
         case.body.run(call)
 
 
@@ -86,7 +87,7 @@ def test_duplicate_id_is_ignored(case: Case) -> None:
 
 def test_non_job_id_is_rejected(case: Case) -> None:
     call = enqueue(case.keys, J1, b"p")
-    case.assert_raises(with_args(call, b"ORD" + J1[3:], b"p"), IdNamespaceError)
+    case.assert_raises(with_args(call, b"ORD" + J1.encode()[3:], b"p"), IdNamespaceError)
 
 
 def test_jobs_are_ordered_by_id(case: Case) -> None:

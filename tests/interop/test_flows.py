@@ -17,9 +17,9 @@ def test_foreign_worker_finishes_the_children_of_an_echomq_flow(echo: Case, fore
     for child in (J1, J2):
         assert foreign.fields(PARENT)[b"state"] == b"awaiting_children"
         foreign.claim(HOUR)
-        foreign.complete_child(child, 1, b"by " + child)
+        foreign.complete_child(child, 1, b"by " + child.encode())
 
-    results = {J1: b"by " + J1, J2: b"by " + J2}
+    results = {J1: b"by " + J1.encode(), J2: b"by " + J2.encode()}
     assert echo.body.run(get_children(echo.keys, PARENT)) == Children(
         is_waiting=False, remaining=0, results=results, errors={}
     )
@@ -35,6 +35,6 @@ def test_echomq_worker_finishes_the_children_of_a_foreign_flow(echo: Case, forei
         assert isinstance(claimed, Claimed)
         echo.body.run(complete(echo.keys, claimed.job_id, claimed.token, result=b"r"))
 
-    assert foreign.children_results(PARENT) == {J1: b"r", J2: b"r"}
+    assert foreign.children_results(PARENT) == {J1.encode(): b"r", J2.encode(): b"r"}
     foreign.claim(HOUR)
     assert foreign.fields(PARENT)[b"state"] == b"active"

@@ -57,10 +57,10 @@ def queue(request: pytest.FixtureRequest, echo: Case, foreign: ForeignClient) ->
 def test_lanes_are_served_round_robin(queue: SharedQueue) -> None:
     queue.fill(RED, 1, 3)
     queue.fill(BLUE, 2, 4)
-    assert queue.consumer.claim() == [(J1, 1, RED)]
-    assert queue.consumer.claim() == [(J2, 1, BLUE)]
-    assert queue.consumer.claim() == [(J3, 1, RED)]
-    assert queue.consumer.claim() == [(J4, 1, BLUE)]
+    assert queue.consumer.claim() == [(J1.encode(), 1, RED)]
+    assert queue.consumer.claim() == [(J2.encode(), 1, BLUE)]
+    assert queue.consumer.claim() == [(J3.encode(), 1, RED)]
+    assert queue.consumer.claim() == [(J4.encode(), 1, BLUE)]
     assert queue.consumer.claim() == []
 
 
@@ -68,20 +68,20 @@ def test_paused_lane_is_skipped(queue: SharedQueue) -> None:
     queue.fill(RED, 1)
     queue.fill(BLUE, 2)
     queue.producer.pause(RED)
-    assert queue.consumer.claim() == [(J2, 1, BLUE)]
+    assert queue.consumer.claim() == [(J2.encode(), 1, BLUE)]
     assert queue.consumer.claim() == []
     assert queue.consumer.depth(RED) == 1
     queue.producer.resume(RED)
-    assert queue.consumer.claim() == [(J1, 1, RED)]
+    assert queue.consumer.claim() == [(J1.encode(), 1, RED)]
 
 
 def test_lane_limit_is_enforced(queue: SharedQueue) -> None:
     queue.producer.limit(RED, 1)
     queue.fill(RED, 1, 2)
-    assert queue.consumer.claim() == [(J1, 1, RED)]
+    assert queue.consumer.claim() == [(J1.encode(), 1, RED)]
     assert queue.consumer.claim() == []
-    assert queue.consumer.complete(J1, 1)
-    assert queue.consumer.claim() == [(J2, 1, RED)]
+    assert queue.consumer.complete(J1.encode(), 1)
+    assert queue.consumer.claim() == [(J2.encode(), 1, RED)]
 
 
 def test_lane_depth(queue: SharedQueue) -> None:
@@ -97,19 +97,19 @@ def test_queue_pause_of_lanes(queue: SharedQueue) -> None:
     assert (queue.consumer.claim(), queue.consumer.claim_weighted(), queue.consumer.claim_lane()) == ([], [], [])
     assert queue.consumer.depth(RED) == 1
     queue.producer.resume_queue()
-    assert queue.consumer.claim() == [(J1, 1, RED)]
+    assert queue.consumer.claim() == [(J1.encode(), 1, RED)]
 
 
 def test_reaped_job_returns_to_its_lane(queue: SharedQueue) -> None:
     queue.producer.limit(RED, 1)
     queue.fill(RED, 1)
     queue.fill(BLUE, 2)
-    assert queue.consumer.claim() == [(J1, 1, RED)]
+    assert queue.consumer.claim() == [(J1.encode(), 1, RED)]
     queue.case.body.advance(1)
     assert queue.consumer.reap() == 1
     assert queue.consumer.depth(RED) == 1
-    assert queue.consumer.claim() == [(J2, 1, BLUE)]
-    assert queue.consumer.claim() == [(J1, 2, RED)]
+    assert queue.consumer.claim() == [(J2.encode(), 1, BLUE)]
+    assert queue.consumer.claim() == [(J1.encode(), 2, RED)]
 
 
 def test_reassign(queue: SharedQueue) -> None:
@@ -118,9 +118,9 @@ def test_reassign(queue: SharedQueue) -> None:
     assert queue.producer.reassign(J1, BLUE) == 1
     assert queue.producer.reassign(J1, BLUE) == 0
     assert queue.producer.reassign(J3, BLUE) == -1
-    assert queue.case.body.dump()[queue.case.keys.lane(BLUE)].value == {J1: 0}
+    assert queue.case.body.dump()[queue.case.keys.lane(BLUE)].value == {J1.encode(): 0}
     served = queue.consumer.claim() + queue.consumer.claim()
-    assert sorted(served) == [(J1, 1, BLUE), (J2, 1, RED)]
+    assert sorted(served) == [(J1.encode(), 1, BLUE), (J2.encode(), 1, RED)]
     assert queue.producer.reassign(J2, BLUE) == -2
     assert queue.case.body.dump()[queue.case.keys.group_active].value == {RED.encode(): b"1", BLUE.encode(): b"1"}
 
@@ -128,15 +128,15 @@ def test_reassign(queue: SharedQueue) -> None:
 def test_lane_drain(queue: SharedQueue) -> None:
     queue.fill(RED, 1, 2, 3)
     queue.fill(BLUE, 4)
-    assert queue.consumer.claim() == [(J1, 1, RED)]
+    assert queue.consumer.claim() == [(J1.encode(), 1, RED)]
     assert queue.producer.drain(RED) == 2
     state = queue.case.body.dump()
     assert queue.case.keys.job(J2) not in state
     assert queue.case.keys.lane(RED) not in state
     assert state[queue.case.keys.group_active].value == {RED.encode(): b"1"}
     assert state[queue.case.keys.ring].value == (BLUE.encode(),)
-    assert queue.consumer.claim() == [(J4, 1, BLUE)]
-    assert queue.consumer.complete(J1, 1)
+    assert queue.consumer.claim() == [(J4.encode(), 1, BLUE)]
+    assert queue.consumer.complete(J1.encode(), 1)
     assert queue.consumer.claim() == []
 
 
@@ -149,7 +149,7 @@ def test_reap_group(queue: SharedQueue) -> None:
     assert queue.producer.reap_group(RED) == 1
     assert queue.producer.reap_group(RED) == 0
     assert (queue.consumer.depth(RED), queue.consumer.depth(BLUE)) == (1, 0)
-    assert queue.consumer.claim() == [(J1, 2, RED)]
+    assert queue.consumer.claim() == [(J1.encode(), 2, RED)]
     assert queue.consumer.claim() == []
 
 
@@ -182,20 +182,20 @@ def test_grouped_batch_affinity(queue: SharedQueue) -> None:
     queue.fill(RED, 1, 2, 3)
     queue.fill(BLUE, 4)
     batch = queue.consumer.claim_lane()
-    assert batch == [(J1, 1, RED), (J2, 1, RED), (J3, 1, RED)]
+    assert batch == [(J1.encode(), 1, RED), (J2.encode(), 1, RED), (J3.encode(), 1, RED)]
     deadlines = queue.case.body.dump()[queue.case.keys.active].value
     assert set(deadlines) == {J1, J2, J3}
-    assert queue.consumer.claim_lane() == [(J4, 1, BLUE)]
+    assert queue.consumer.claim_lane() == [(J4.encode(), 1, BLUE)]
     assert queue.consumer.claim_lane() == []
 
 
 def test_lane_batch_respects_limit(queue: SharedQueue) -> None:
     queue.producer.limit(RED, 2)
     queue.fill(RED, 1, 2, 3, 4)
-    assert queue.consumer.claim_lane() == [(J1, 1, RED), (J2, 1, RED)]
+    assert queue.consumer.claim_lane() == [(J1.encode(), 1, RED), (J2.encode(), 1, RED)]
     assert queue.consumer.claim_lane() == []
-    assert queue.consumer.complete(J1, 1)
-    assert queue.consumer.claim_lane() == [(J3, 1, RED)]
+    assert queue.consumer.complete(J1.encode(), 1)
+    assert queue.consumer.claim_lane() == [(J3.encode(), 1, RED)]
     assert queue.consumer.claim_weighted() == []
 
 

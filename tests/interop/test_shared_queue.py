@@ -94,9 +94,9 @@ def test_both_clients_write_identical_rows(echo: Case, foreign: ForeignClient) -
     foreign.enqueue(J1, b"p")
     echo.body.run(enqueue(echo.keys, J2, b"p"))
     assert foreign.fields(J1) == foreign.fields(J2)
-    foreign.schedule(J1[:3] + b"0" * 10 + b"7", b"p", "in", HOUR)
+    foreign.schedule(J1[:3] + "0" * 10 + "7", b"p", "in", HOUR)
     echo.body.run(enqueue_in(echo.keys, J3, b"p", delay_ms=HOUR))
-    assert foreign.fields(J1[:3] + b"0" * 10 + b"7") == foreign.fields(J3)
+    assert foreign.fields(J1[:3] + "0" * 10 + "7") == foreign.fields(J3)
 
 
 # --- acknowledging the other client's jobs ----------------------------------------------------------------------------

@@ -133,8 +133,8 @@ class Simulation:
 
     def _record(self, taken: TakeReply) -> None:
         for job, token, _ in taken.jobs:
-            assert job not in self.leased, f"{job!r} was leased twice"
-            self.leased[job] = token
+            assert job.encode() not in self.leased, f"{job!r} was leased twice"
+            self.leased[job.encode()] = token
         if taken.due:
             self.client.run(promote(self.keys))
             self.client.run(reap(self.keys))

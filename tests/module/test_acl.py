@@ -194,7 +194,7 @@ def test_claim_requires_base_key_but_enqueue_does_not(server: RealServer, body: 
 def test_parent_in_another_queue_is_notified_only_through_outbox(server: RealServer, body: ModuleBody, by: str) -> None:
     """Row contents must not let a user write to another queue."""
     case, other_case = Case(body, MINE), Case(body, THEIRS)
-    own = case.seed().active(J1, 1, expires=1, parent=bytes(PARENT), parent_queue=b"b")
+    own = case.seed().active(J1, 1, expires=1, parent=PARENT.encode(), parent_queue=b"b")
     body.load({**own.state(), **other_case.seed().row(PARENT, state=b"awaiting_children").state()})
     before, call = body.dump(), complete(MINE, J1, Token(1), result=b"r")
     with connect_as(server, "whole") as connection:
@@ -208,7 +208,7 @@ def test_parent_in_another_queue_is_notified_only_through_outbox(server: RealSer
     assert reply == 1
     after = body.dump()
     assert queue_state(after, THEIRS) == queue_state(before, THEIRS)
-    assert after[MINE.flow_outbox].value == (b"b\0%b\0%b\0r" % (PARENT, J1),)
+    assert after[MINE.flow_outbox].value == (b"b\0%b\0%b\0r" % (PARENT.encode(), J1.encode()),)
 
 
 @pytest.mark.parametrize(
@@ -251,7 +251,7 @@ def test_other_module_can_call_without_user(server: RealServer, body: ModuleBody
         args = ["EVAL", "return redis.call(unpack(ARGV))", 0, *args]
     reply = body.connection.execute(*args)
     assert not isinstance(reply, ErrorReply), reply.text
-    assert cast("list[Reply]", reply)[0] == bytes(J1)
+    assert cast("list[Reply]", reply)[0] == J1.encode()
 
 
 @needs("module_categories")

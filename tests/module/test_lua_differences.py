@@ -86,7 +86,7 @@ def test_rejects_non_canonical_numbers(body: ModuleBody, keys: QueueKeys, spelli
 
 @pytest.mark.parametrize("position", range(1, 5))
 def test_rejects_keys_and_ids_over_64_kib(body: ModuleBody, keys: QueueKeys, position: int) -> None:
-    command: list[CommandPart] = ["EMQ.ENQUEUE", keys.job(J1), keys.pending, keys.wake, bytes(J1), b"x"]
+    command: list[CommandPart] = ["EMQ.ENQUEUE", keys.job(J1), keys.pending, keys.wake, J1.encode(), b"x"]
     command[position] = LONG
 
     text = assert_rejected(body, *command)
@@ -95,11 +95,11 @@ def test_rejects_keys_and_ids_over_64_kib(body: ModuleBody, keys: QueueKeys, pos
 
 
 def test_accepts_payload_over_64_kib(body: ModuleBody, keys: QueueKeys) -> None:
-    assert body.connection.execute("EMQ.ENQUEUE", keys.job(J1), keys.pending, keys.wake, bytes(J1), LONG) == 1
+    assert body.connection.execute("EMQ.ENQUEUE", keys.job(J1), keys.pending, keys.wake, J1.encode(), LONG) == 1
 
 
 def test_rejects_one_key_used_as_two_types(body: ModuleBody, keys: QueueKeys) -> None:
-    text = assert_rejected(body, "EMQ.ENQUEUE", keys.pending, keys.pending, keys.wake, bytes(J1), b"x")
+    text = assert_rejected(body, "EMQ.ENQUEUE", keys.pending, keys.pending, keys.wake, J1.encode(), b"x")
 
     assert text.startswith("WRONGTYPE ")
 

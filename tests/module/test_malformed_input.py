@@ -18,6 +18,7 @@ from tests.support.connection import CommandPart, RawConnection
 from tests.support.jobs import J1, PARENT
 from tests.support.module_body import ModuleBody
 from tests.support.servers import RealServer, valkey_server
+from tests.support.state import to_bytes
 
 ONE_PER_COMMAND = list({sample.name.split()[0]: sample for sample in NATIVE_SAMPLES}.values())
 DATA_ARGS = {"payload", "result", "reason", "records"}
@@ -63,7 +64,7 @@ def test_rejects_long_key_id_or_number_in_any_position(body: ModuleBody, sample:
             continue
         parts = [*call.keys, *call.args]
         part = parts[index]
-        parts[index] = (part if isinstance(part, bytes) else b"%d" % part) + b"0" * (2 * MB)
+        parts[index] = to_bytes(part) + b"0" * (2 * MB)
         reply = run_native(body.connection, call, parts)
         assert isinstance(reply, ErrorReply), name
         assert "longer than 64 KiB" in reply.text
@@ -75,14 +76,16 @@ def test_accepts_large_payload_error_and_result(body: ModuleBody) -> None:
     connection, row = body.connection, KEYS.job(J1)
     assert connection.execute("EMQ.ENQUEUE", row, KEYS.pending, KEYS.wake, J1, text) == 1
     taken = cast("list[Reply]", connection.execute("EMQ.CLAIM", KEYS.pending, KEYS.active, KEYS.base, 60_000))
-    assert taken == [bytes(J1), text, 1]
+    assert taken == [J1.encode(), text, 1]
     retry: list[CommandPart] = ["EMQ.RETRY", KEYS.active, KEYS.schedule, KEYS.dead, row, J1, 1, 0, 9, text, KEYS.base]
     assert connection.execute(*retry) == b"scheduled"
     assert connection.execute("HGET", row, "last_error") == text
-    connection.execute("HSET", row, "parent", bytes(PARENT), "parent_queue", "elsewhere")
+    connection.execute("HSET", row, "parent", PARENT.encode(), "parent_queue", "elsewhere")
     body.load(case.seed().member(KEYS.active, J1, 1).state())
     assert connection.execute("EMQ.COMPLETE", KEYS.active, row, J1, 1, KEYS.base, 600_000, text) == 1
-    assert connection.execute("LRANGE", KEYS.flow_outbox, 0, -1) == [b"elsewhere\0%b\0%b\0%b" % (PARENT, J1, text)]
+    assert connection.execute("LRANGE", KEYS.flow_outbox, 0, -1) == [
+        b"elsewhere\0%b\0%b\0%b" % (PARENT.encode(), J1.encode(), text)
+    ]
     assert connection.execute("HGET", row + b":result", "result") == text
 
 
@@ -92,7 +95,7 @@ def test_forwards_large_error_to_parent(body: ModuleBody) -> None:
     retry: list[CommandPart] = ["EMQ.RETRY", KEYS.active, KEYS.schedule, KEYS.dead, row, J1, 1, 0, 1, reason, KEYS.base]
     assert connection.execute(*retry) == b"dead"
     assert connection.execute("LRANGE", KEYS.flow_outbox, 0, -1) == [
-        b"\0fail\0b\0%b\0%b\0fp\0%b" % (PARENT, J1, reason)
+        b"\0fail\0b\0%b\0%b\0fp\0%b" % (PARENT.encode(), J1.encode(), reason)
     ]
 
 

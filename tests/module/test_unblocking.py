@@ -42,7 +42,7 @@ def test_times_out_after_block_ms(server: RealServer, connection: RawConnection,
         assert result == TakeReply(b"paused" if paused else b"empty", result.waited_ms)
         assert 50 <= result.waited_ms < 20_000
         assert blocked_clients(connection) == 0
-        enqueue(connection, keys, J1)
+        enqueue(connection, keys, J1.encode())
         assert connection.execute("ZSCORE", keys.pending, J1) is not None, "a timed-out client was given a job"
 
 
@@ -68,7 +68,7 @@ def test_paused_queue_ignores_park_ms(server: RealServer, connection: RawConnect
 def test_replies_immediately_with_something_to_report(connection: RawConnection, keys: QueueKeys, reason: str) -> None:
     match reason:
         case "jobs":
-            enqueue(connection, keys, J1)
+            enqueue(connection, keys, J1.encode())
         case "due":
             connection.execute("ZADD", keys.schedule, 1, J1)
         case "corrupt":
@@ -91,7 +91,7 @@ def test_block_keyword_is_case_insensitive(
     with closing(BlockingTaker(server.unix_path)) as waiter:
         waiter.connection.send([take_command(keys, 60_000, 1, "", "", _HOUR_MS, "", word, _HOUR_MS)])
         wait_for_blocked(connection, 1)
-        enqueue(connection, keys, J1)
+        enqueue(connection, keys, J1.encode())
         assert waiter.receive().ids == [J1]
 
 
@@ -114,7 +114,7 @@ def test_block_keyword_is_case_insensitive(
 def test_rejects_invalid_block_arguments(
     connection: RawConnection, keys: QueueKeys, rest: tuple[CommandPart, ...]
 ) -> None:
-    enqueue(connection, keys, J1)
+    enqueue(connection, keys, J1.encode())
     reply = connection.execute(*take_command(keys, 60_000, 1, "", "", "", "", *rest))
     assert isinstance(reply, ErrorReply)
     assert "take takes the keys" in reply.text or "BLOCK must be an integer from 1 to 3600000" in reply.text
@@ -170,7 +170,7 @@ def test_setting_disables_blocking_for_new_calls(
         assert connection.execute("CONFIG", "SET", "echomq.blocking", "no") == b"OK"
         assert TakeReply.decode(connection.execute(*TAKE_ONE.command(keys))) == TakeReply(b"empty", -1, wait_ms=60_000)
         assert blocked_clients(connection) == 1, "clients that are already blocked must stay blocked"
-        enqueue(connection, keys, J1)
+        enqueue(connection, keys, J1.encode())
         assert waiter.receive().ids == [J1]
 
 
@@ -187,9 +187,9 @@ def test_disconnected_client_takes_nothing(
         else:
             victim.close()
         wait_for_blocked(connection, 1)
-        enqueue(connection, keys, J1)
+        enqueue(connection, keys, J1.encode())
         assert waiter.receive().ids == [J1]
-    enqueue(connection, keys, J2)
+    enqueue(connection, keys, J2.encode())
     assert connection.execute("ZCARD", keys.pending) == 1
     assert connection.execute("ZCARD", keys.active) == 1
 
@@ -212,7 +212,7 @@ def test_client_unblock(server: RealServer, connection: RawConnection, keys: Que
         else:
             result = waiter.receive()
             assert result == TakeReply(b"empty", result.waited_ms)
-        enqueue(connection, keys, J1)
+        enqueue(connection, keys, J1.encode())
         waiter.send(keys)
         assert waiter.receive().ids == [J1]
 
@@ -231,7 +231,7 @@ def test_client_stays_blocked_when_keys_are_deleted(
         connection.execute("FLUSHDB", "ASYNC")
         assert connection.execute("DEBUG", "RELOAD") == b"OK"
         assert not waiter.has_reply()
-        enqueue(connection, keys, J1)
+        enqueue(connection, keys, J1.encode())
         assert waiter.receive().ids == [J1]
 
 
@@ -267,12 +267,12 @@ def test_databases_are_isolated(server: RealServer, connection: RawConnection, k
     ):
         with RawConnection(server.unix_path) as other:
             other.execute("SELECT", 3)
-            enqueue(other, keys, J1)
+            enqueue(other, keys, J1.encode())
             assert in_db_3.receive().ids == [J1]
             assert other.execute("ZCARD", keys.active) == 1
         assert not in_db_0.has_reply()
         assert connection.execute("EXISTS", keys.active) == 0
-        enqueue(connection, keys, J2)
+        enqueue(connection, keys, J2.encode())
         assert in_db_0.receive().ids == [J2]
 
 
@@ -280,7 +280,7 @@ def test_swapdb_wakes_client(server: RealServer, connection: RawConnection, keys
     with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
         with RawConnection(server.unix_path) as other:
             other.execute("SELECT", 3)
-            enqueue(other, keys, J1)
+            enqueue(other, keys, J1.encode())
         assert connection.execute("SWAPDB", 0, 3) == b"OK"
         assert waiter.receive().ids == [J1]
     assert connection.execute("ZCARD", keys.active) == 1

@@ -81,7 +81,9 @@ def test_publishes_only_to_permitted_channels(
         assert connection.execute("AUTH", user, "") == b"OK"
         assert connection.execute("SELECT", DATABASE) == b"OK"
         assert not isinstance(send(connection, FINAL_CALLS[name](), mode), ErrorReply)
-    assert J1 not in cast("dict[bytes, int]", body.dump()[KEYS.active].value if KEYS.active in body.dump() else {})
+    assert J1.encode() not in cast(
+        "dict[bytes, int]", body.dump()[KEYS.active].value if KEYS.active in body.dump() else {}
+    )
     published = body.published()
     assert [channel for channel, _ in published] == [KEYS.done(listener) for listener in channels]
     assert {notification_type(message) for _, message in published} <= {

@@ -20,7 +20,7 @@ from tests.property.limit_rules import RATES, LimitRules, concurrencies, rates, 
 from tests.property.machine import GROUPS, picks
 from tests.property.priority_rules import PriorityRules
 from tests.property.unique_rules import UniqueRules, unique_keys
-from tests.property.workflow_rules import WORKFLOWS, Graph, WorkflowRules
+from tests.property.workflow_rules import RAW_WORKFLOWS, Graph, WorkflowRules
 
 __all__ = ["COMBINATIONS", "CombinationRules"]
 
@@ -103,7 +103,7 @@ class CombinationRules(WorkflowRules, UniqueRules, BacklogRules, LimitRules, Pri
             old_state = before.jobs.get(job, {}).get(b"state")
             if row[b"state"] == old_state or b"group" not in row:
                 continue
-            kinds = ["job", *["step"] * (row.get(b"parent") in WORKFLOWS), *["unique job"] * (job in holders)]
+            kinds = ["job", *["step"] * (row.get(b"parent") in RAW_WORKFLOWS), *["unique job"] * (job in holders)]
             for event in self._events(before, after, row[b"group"], old_state, row[b"state"]):
                 self.seen.update(f"{kind}{' with a priority' * (b'priority' in row)} {event}" for kind in kinds)
 

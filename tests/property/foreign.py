@@ -102,7 +102,7 @@ def genqueue(keys: QueueKeys, state: State, job: JobId, group: str) -> State:
     if keys.job(job) in state:
         return state
     edit.hash(keys.job(job)).update({b"state": b"pending", b"attempts": b"0", b"payload": b"g", b"group": g})
-    edit.zset(keys.lane(group))[bytes(job)] = 0
+    edit.zset(keys.lane(group))[job.encode()] = 0
     edit.enter_ring(g, int(edit.hash(keys.group_active).get(g, b"0")))
     return edit.done()
 
@@ -136,10 +136,10 @@ def gclaim(keys: QueueKeys, state: State, now: int, lease: int) -> State:
 def complete(keys: QueueKeys, state: State, job: JobId) -> State:
     """Complete a job that has no parent. The base protocol deletes only the row, not its subkeys."""
     edit = _Editor(keys, state)
-    row = edit.row(job)
-    if row is None or b"attempts" not in row or b"parent" in row or bytes(job) not in edit.zset(keys.active):
+    row = edit.row(job.encode())
+    if row is None or b"attempts" not in row or b"parent" in row or job.encode() not in edit.zset(keys.active):
         return state
-    del edit.zset(keys.active)[bytes(job)]
+    del edit.zset(keys.active)[job.encode()]
     if b"group" in row:
         in_flight, group = edit.hash(keys.group_active), row[b"group"]
         active_count = int(in_flight.pop(group, b"0")) - 1
@@ -156,13 +156,13 @@ def complete(keys: QueueKeys, state: State, job: JobId) -> State:
 def reprocess(keys: QueueKeys, state: State, job: JobId) -> State:
     """Requeue a dead job. The base protocol puts it in the flat set even if it has a lane."""
     edit = _Editor(keys, state)
-    row = edit.row(job)
-    if row is None or b"attempts" not in row or bytes(job) not in edit.zset(keys.dead):
+    row = edit.row(job.encode())
+    if row is None or b"attempts" not in row or job.encode() not in edit.zset(keys.dead):
         return state
-    del edit.zset(keys.dead)[bytes(job)]
+    del edit.zset(keys.dead)[job.encode()]
     row.pop(b"last_error", None)
     row[b"state"] = b"pending"
-    edit.zset(keys.pending)[bytes(job)] = 0
+    edit.zset(keys.pending)[job.encode()] = 0
     return edit.done()
 
 
@@ -206,12 +206,12 @@ def add_flow(
     row = edit.hash(keys.job(parent))
     row.update({b"state": b"awaiting_children", b"attempts": b"0", b"payload": b"parent"})
     if grandparent is not None:
-        row.update({b"parent": bytes(grandparent), b"parent_queue": b"elsewhere", b"parent_policy": b"id"})
+        row.update({b"parent": grandparent.encode(), b"parent_queue": b"elsewhere", b"parent_policy": b"id"})
     edit.state[keys.job(parent) + b":dependencies"] = Entry("string", b"%d" % len(children))
     for child in children:
-        fields = {b"state": b"pending", b"attempts": b"0", b"payload": b"child", b"parent": bytes(parent)}
+        fields = {b"state": b"pending", b"attempts": b"0", b"payload": b"child", b"parent": parent.encode()}
         edit.hash(keys.job(child)).update({**fields, b"parent_policy": policy})
-        edit.zset(keys.pending)[bytes(child)] = 0
+        edit.zset(keys.pending)[child.encode()] = 0
     return edit.done()
 
 
@@ -258,7 +258,7 @@ def orphan(keys: QueueKeys, state: State, job: JobId) -> State:
     """Remove the id from its set but keep the row."""
     edit = _Editor(keys, state)
     for key in (keys.pending, keys.active, keys.schedule, keys.dead):
-        edit.zset(key).pop(bytes(job), None)
+        edit.zset(key).pop(job.encode(), None)
     return edit.done()
 
 

@@ -118,7 +118,7 @@ class LaneRules(Machine):
     def acknowledge(self, claimed: Claimed, outcome: str) -> None:
         match outcome:
             case "complete":
-                self.step(complete(self.keys, claimed.job_id, claimed.token), may_delete=[claimed.job_id])
+                self.step(complete(self.keys, claimed.job_id, claimed.token), may_delete=[claimed.job_id.encode()])
             case "fail":
                 self.step(retry(self.keys, claimed.job_id, claimed.token, delay_ms=0, max_attempts=9, error="boom"))
             case "release":
@@ -131,7 +131,7 @@ class LaneRules(Machine):
         leased, after = before.members(self.keys.active), QueueView(self.keys, self.state)
         assert len({claimed.job_id for claimed in jobs}) == len(jobs), "a job was served twice"
         for claimed in jobs:
-            assert claimed.job_id not in leased or claimed.job_id in self.reused_ids, (
+            assert claimed.job_id.encode() not in leased or claimed.job_id.encode() in self.reused_ids, (
                 f"{claimed.job_id!r} was leased already"
             )
         for lane in {claimed.lane for claimed in jobs if claimed.lane is not None and not before.is_corrupt()}:
@@ -251,7 +251,7 @@ class LaneRules(Machine):
         assert info.limit == view.limit(group)
         assert info.weight == view.weight(group)
         assert info.paused is view.is_paused(group)
-        assert info.oldest == min(waiting, default=None)
+        assert info.oldest == min(map(JobId.from_server, waiting), default=None)
 
     # --- external changes ---------------------------------------------------------------------------------------------
 
@@ -302,7 +302,7 @@ class LaneRules(Machine):
                 )
 
     def foreign_enqueue(self, job: JobId, lane: str) -> None:
-        if job not in QueueView(self.keys, self.state).locations():
+        if job.encode() not in QueueView(self.keys, self.state).locations():
             self.apply_external_change(foreign.genqueue(self.keys, self.state, job, lane))
 
     def foreign_complete(self, pick: int) -> None:

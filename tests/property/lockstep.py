@@ -112,7 +112,7 @@ class LockStep(CombinationRules, ScheduleRules):
         leased = self.members(self.keys.active)
         verdict = self.step(claim(self.keys, lease_ms=lease * HOUR))
         if isinstance(verdict, Claimed):
-            assert verdict.job_id not in leased or verdict.job_id in self.reused_ids, (
+            assert verdict.job_id.encode() not in leased or verdict.job_id.encode() in self.reused_ids, (
                 f"{verdict.job_id!r} was leased already"
             )
 
@@ -123,7 +123,7 @@ class LockStep(CombinationRules, ScheduleRules):
         if isinstance(verdict, ClaimedMany):
             self.check_concurrency_limit(before, len(verdict.jobs))
             for claimed in verdict.jobs:
-                assert claimed.job_id not in leased or claimed.job_id in self.reused_ids, (
+                assert claimed.job_id.encode() not in leased or claimed.job_id.encode() in self.reused_ids, (
                     f"{claimed.job_id!r} was leased already"
                 )
 
@@ -134,14 +134,14 @@ class LockStep(CombinationRules, ScheduleRules):
         ttl_ms = None if ttl is None else ttl * HOUR
         self.step(
             complete(self.keys, *self.holder(choice), result=b"r", result_ttl_ms=ttl_ms),
-            may_delete=[self.holder(choice)[0]],
+            may_delete=[self.holder(choice)[0].encode()],
         )
 
     @rule(batch=st.lists(holders, min_size=1, max_size=4), ttl=st.sampled_from([None, 1]))
     def complete_many(self, batch: list[tuple[int, int]], ttl: int | None) -> None:
         ttl_ms = None if ttl is None else ttl * HOUR
         items = [Completion(*self.holder(choice), result=b"m", result_ttl_ms=ttl_ms) for choice in batch]
-        self.step(complete_many(self.keys, items), may_delete=[item.job_id for item in items])
+        self.step(complete_many(self.keys, items), may_delete=[item.job_id.encode() for item in items])
 
     @rule(choice=holders, delay=hours, max_attempts=st.integers(0, 3), crashed=st.booleans())
     def retry(self, choice: tuple[int, int], delay: int, max_attempts: int, crashed: bool) -> None:
@@ -165,7 +165,7 @@ class LockStep(CombinationRules, ScheduleRules):
     @rule(pick=picks, batch=st.lists(picks, min_size=1, max_size=4))
     def cancel(self, pick: int, batch: list[int]) -> None:
         job = self.job(pick)
-        self.step(cancel(self.keys, job, reason="why"), may_delete=[job])
+        self.step(cancel(self.keys, job, reason="why"), may_delete=[job.encode()])
         self.step(get_attempt_info(self.keys, [job, *(self.job(other) for other in batch)]))
 
     @rule(batch=st.lists(picks, min_size=1, max_size=5), listener=st.sampled_from(["me", "you"]))
@@ -271,7 +271,7 @@ class LockStep(CombinationRules, ScheduleRules):
         match operation:
             case "remove":
                 job = self.job(pick)
-                self.step(remove(self.keys, job), may_delete=[job])
+                self.step(remove(self.keys, job), may_delete=[job.encode()])
             case "pause":
                 self.step(pause(self.keys))
             case "resume":
@@ -285,7 +285,7 @@ class LockStep(CombinationRules, ScheduleRules):
         """Remove an ungrouped job from its set; `repair` must restore exactly that job."""
         job = self.job(pick)
         view = QueueView(self.keys, self.state)
-        row = view.jobs.get(job)
+        row = view.jobs.get(job.encode())
         if row is None or b"group" in row or row[b"state"] == b"awaiting_children" or self.reused_ids or self.corrupted:
             return
         self.apply_external_change(foreign.orphan(self.keys, self.state, job))
@@ -339,7 +339,7 @@ class LockStep(CombinationRules, ScheduleRules):
     @rule(pick=picks, how=st.sampled_from([foreign.delete_row, foreign.write_partial_row, foreign.corrupt_row]))
     def corrupt_job(self, pick: int, how: Callable[[QueueKeys, State, JobId], State]) -> None:
         job = self.job(pick)
-        row = QueueView(self.keys, self.state).jobs.get(job)
+        row = QueueView(self.keys, self.state).jobs.get(job.encode())
         if row is None and how is foreign.corrupt_row:
             return
         if row is not None and b"group" in row:

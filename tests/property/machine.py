@@ -118,7 +118,7 @@ class Machine(RuleBasedStateMachine):
                 case Dead():
                     self.failed += 1
                 case Reaped(dead=dead):
-                    self.count_expiry_failures(dead)
+                    self.count_expiry_failures(job.encode() for job in dead)
 
     def count_expiry_failures(self, dead: Iterable[bytes]) -> None:
         """Count jobs that died of lease expiry. Jobs dead-lettered as corrupt do not count as failed."""
@@ -219,7 +219,7 @@ class Machine(RuleBasedStateMachine):
         )
         candidates = reaped if reaped and (not leased or pick % 3 == 0) else leased
         job = JobId(candidates[pick % len(candidates)]) if candidates and pick < 17 else self.job(pick)
-        attempts = int(view.jobs.get(job, {}).get(b"attempts", b"1"))
+        attempts = int(view.jobs.get(job.encode(), {}).get(b"attempts", b"1"))
         return job, Token(max(attempts + offset, 1))
 
 

@@ -33,7 +33,7 @@ class PriorityRules(Machine):
 
     def unused_ids(self) -> list[JobId]:
         jobs = QueueView(self.keys, self.state).jobs
-        return [job for job in POOL if job not in jobs] or POOL
+        return [job for job in POOL if job.encode() not in jobs] or POOL
 
     @rule(pick=picks, priority=priorities, lane=_lanes, delay=st.sampled_from([None, None, 0, 1]))
     def enqueue_with_priority(self, pick: int, priority: int, lane: str | None, delay: int | None) -> None:

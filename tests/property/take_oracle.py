@@ -89,7 +89,7 @@ def check_take(before: QueueView, after: QueueView, size: int, taken: Taken) -> 
     assert taken.more is expected.more, f"more is {taken.more}, expected {expected.more}"
     for lane in dict.fromkeys(actual):
         _check_interleaving(
-            before, after, lane, [one.job_id for one in taken.jobs if (one.lane or "").encode() == lane]
+            before, after, lane, [one.job_id.encode() for one in taken.jobs if (one.lane or "").encode() == lane]
         )
 
 

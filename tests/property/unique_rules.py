@@ -32,13 +32,17 @@ class UniqueRules(Machine):
     def enqueue_unique_twice(self, key: UniqueKey, delay: int | None, lane: str | None, priority: int) -> None:
         delay_ms = None if delay is None else delay * HOUR
         verdicts = [
-            self.step(enqueue_unique(self.keys, job, b"u" + job, key, lane=lane, delay_ms=delay_ms, priority=priority))
+            self.step(
+                enqueue_unique(
+                    self.keys, job, b"u" + job.encode(), key, lane=lane, delay_ms=delay_ms, priority=priority
+                )
+            )
             for job in [job for job in POOL if self.keys.job(job) not in self.state][:2]
         ]
         match verdicts:
             case [Enqueued(job_id=holder) | Scheduled(job_id=holder) | Duplicate(job_id=holder), second]:
                 assert second == Duplicate(holder), "an equivalent job was accepted twice"
-                assert holder not in self.members(self.keys.dead) - self.reused_ids, "a dead job holds a key"
+                assert holder.encode() not in self.members(self.keys.dead) - self.reused_ids, "a dead job holds a key"
             case _:
                 pass
 
@@ -66,4 +70,4 @@ class UniqueRules(Machine):
 
 
 def _is_unfinished(view: QueueView, job: JobId) -> bool:
-    return job in view.jobs and bool(set(view.locations().get(job, ())) - {"dead"})
+    return job.encode() in view.jobs and bool(set(view.locations().get(job.encode(), ())) - {"dead"})

@@ -26,6 +26,7 @@ __all__ = ["WorkflowRules"]
 
 REMOTE = QueueKeys("elsewhere")
 WORKFLOWS = [make_job_id(number) for number in (100, 200)]
+RAW_WORKFLOWS = [workflow_id.encode() for workflow_id in WORKFLOWS]
 UNFINISHED = (b"waiting", b"released")
 
 _step_options = st.sampled_from(
@@ -68,9 +69,9 @@ class WorkflowRules(Machine):
         if lane is not None:
             jobs = {job: row for job, row in jobs.items() if row.get(b"group") == lane.encode()}
         # A step must not wait for its own workflow, which new ids rule out in practice.
-        if running := sorted(job for job in active & jobs.keys() if jobs[job].get(b"parent") not in WORKFLOWS):
+        if running := sorted(job for job in active & jobs.keys() if jobs[job].get(b"parent") not in RAW_WORKFLOWS):
             job = JobId(running[pick % len(running)])
-            token = Token(max(int(jobs[job][b"attempts"]), 1) + offset)
+            token = Token(max(int(jobs[job.encode()][b"attempts"]), 1) + offset)
             self.submit_workflow(pick, graph, b"t", commits=False)
             self.step(workflows.await_workflow(self.keys, job, token, WORKFLOWS[pick % len(WORKFLOWS)], b"t"))
             self.step(get_attempt_info(self.keys, [job]))
@@ -82,20 +83,20 @@ class WorkflowRules(Machine):
         before = QueueView(self.keys, self.state)
         self.compare("pump", [_pump_once(body, self.keys, limit) for body in self.bodies])
         after = QueueView(self.keys, self.state)
-        cancelled = [id_ for id_ in WORKFLOWS if b"reason" in after.fields(self.keys.workflow(id_))]
+        cancelled = [id_.encode() for id_ in WORKFLOWS if b"reason" in after.fields(self.keys.workflow(id_))]
         jobs = [job for job, row in before.jobs.items() if row.get(b"parent") in cancelled]
-        self.check("pump", before, {*WORKFLOWS, *jobs})
+        self.check("pump", before, {*RAW_WORKFLOWS, *jobs})
 
     @rule(pick=picks, fails=st.sampled_from([False, False, True]), limit=batch_sizes)
     def run_step(self, pick: int, fails: bool, limit: int) -> None:
         """Finish a job of a step on each queue. The general rules rarely get far into a workflow."""
         self.step(take(self.keys, lease_ms=HOUR, size=20))
         jobs, active = QueueView(self.keys, self.state).jobs, self.members(self.keys.active)
-        if running := sorted(job for job in active & jobs.keys() if jobs[job].get(b"parent") in WORKFLOWS):
+        if running := sorted(job for job in active & jobs.keys() if jobs[job].get(b"parent") in RAW_WORKFLOWS):
             job = JobId(running[pick % len(running)])
-            token = Token(max(int(jobs[job][b"attempts"]), 1))
+            token = Token(max(int(jobs[job.encode()][b"attempts"]), 1))
             call = bury(self.keys, job, token, error="fatal") if fails else complete(self.keys, job, token)
-            self.step(call, may_delete=[job])
+            self.step(call, may_delete=[job.encode()])
         for body in self.bodies:
             if isinstance(remote := body.run(claim(REMOTE, lease_ms=HOUR)), Claimed):
                 lease = remote.job_id, remote.token
@@ -124,7 +125,7 @@ class WorkflowRules(Machine):
             # A new job that reuses the id of the one that started a workflow also keeps it.
             starters = {view.fields(self.keys.workflow(id_)).get(b"parent") for id_ in WORKFLOWS}
             for job, row in view.jobs.items():
-                if row.get(b"parent") in WORKFLOWS or b"awaited" in row or job in starters:
+                if row.get(b"parent") in RAW_WORKFLOWS or b"awaited" in row or job in starters:
                     self.step(remove(self.keys, JobId(job)), may_delete=[job])
                     if self.keys.job(JobId(job)) in self.state:
                         return  # It is locked.
@@ -144,10 +145,10 @@ class WorkflowRules(Machine):
         for workflow_id in WORKFLOWS:
             key = self.keys.workflow(workflow_id)
             if (fields := after.fields(key)) and fields[b"state"] != b"staged":
-                indexed.add(b"%b:%b" % (fields[b"state"], workflow_id))
+                indexed.add(b"%b:%b" % (fields[b"state"], workflow_id.encode()))
                 _check_steps(fields, before.fields(key))
-            assert (workflow_id in after.members(self.keys.workflows + b":due")) == bool(fields)
-            assert (workflow_id in after.members(self.keys.workflows + b":busy")) == _has_work(fields)
+            assert (workflow_id.encode() in after.members(self.keys.workflows + b":due")) == bool(fields)
+            assert (workflow_id.encode() in after.members(self.keys.workflows + b":busy")) == _has_work(fields)
         assert after.members(self.keys.workflows).keys() == indexed
 
 

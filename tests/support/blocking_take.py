@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import cast
 
 from echomq.protocol.call import ErrorReply, Reply
+from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.servers import RealServer
@@ -56,11 +57,11 @@ class TakeReply:
     more: bool = False
     due: bool = False
     wait_ms: int = 0
-    corrupt: tuple[bytes, ...] = ()
-    jobs: tuple[tuple[bytes, int, bytes], ...] = ()
+    corrupt: tuple[JobId, ...] = ()
+    jobs: tuple[tuple[JobId, int, bytes], ...] = ()
 
     @property
-    def ids(self) -> list[bytes]:
+    def ids(self) -> list[JobId]:
         return [job for job, _, _ in self.jobs]
 
     @classmethod
@@ -75,8 +76,8 @@ class TakeReply:
         status, more, due, wait_ms, corrupt, jobs, waited = cast(
             "tuple[bytes, int, int, int, list[bytes], list[tuple[bytes, bytes, int, bytes]], int]", reply
         )
-        leased = tuple((job, token, lane) for job, _, token, lane in jobs)
-        return cls(status, waited, more == 1, due == 1, wait_ms, tuple(corrupt), leased)
+        leased = tuple((JobId.from_server(job), token, lane) for job, _, token, lane in jobs)
+        return cls(status, waited, more == 1, due == 1, wait_ms, tuple(map(JobId.from_server, corrupt)), leased)
 
 
 class BlockingTaker:

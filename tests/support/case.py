@@ -9,7 +9,7 @@ from echomq.errors import EchoMQError, WrongTypeError
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply
 from echomq.protocol.keys import QueueKeys
 from tests.support.body import Body
-from tests.support.state import Seed, State
+from tests.support.state import Seed, State, to_reply
 
 __all__ = ["Case", "with_args"]
 
@@ -66,7 +66,7 @@ class Case:
             assert isinstance(actual, ErrorReply)
             assert actual.text == reply.text
         else:
-            assert actual == reply
+            assert actual == to_reply(reply)
 
     def assert_error_code(self, call: Call[Verdict], code: str) -> None:
         """Assert that the call replies with this error code and changes nothing."""

@@ -58,7 +58,8 @@ class RawConnection:
         return [self.receive() for _ in commands]
 
     def send(self, commands: Sequence[Sequence[CommandPart]]) -> None:
-        packed = [hiredis.pack_command(tuple(command)) for command in commands]  # type: ignore[arg-type]  # stub: one part
+        encoded = [tuple(part.encode() if isinstance(part, str) else part for part in parts) for parts in commands]
+        packed = [hiredis.pack_command(command) for command in encoded]  # type: ignore[arg-type]  # stub: one part
         self._socket.sendall(b"".join(packed))
 
     def receive(self) -> Reply:

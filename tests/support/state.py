@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Self
 
+from echomq.protocol.call import Arg
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits.records import RateLimit
@@ -27,6 +28,8 @@ __all__ = [
     "is_watch",
     "make_job_id",
     "map_watch_deadline",
+    "to_bytes",
+    "to_reply",
 ]
 
 HOUR = 3_600_000
@@ -182,31 +185,31 @@ class Seed:
 
     # --- jobs -------------------------------------------------------------------------------------------------------
 
-    def pending(self, job: JobId, attempts: bytes | int | None = None, **fields: bytes | int) -> Self:
+    def pending(self, job: JobId, attempts: Arg | None = None, **fields: Arg) -> Self:
         """Put the job in its lane, or in `pending` if it has no group, at the priority in its row."""
         self.remove_from_sets(job).row(job, state=b"pending", attempts=attempts, **fields)
         return self.member(self.ready_key(job), job, -int(self.hashes[self.keys.job(job)].get(b"priority", b"0")))
 
-    def ready(self, job: JobId, attempts: bytes | int | None = None, **fields: bytes | int) -> Self:
+    def ready(self, job: JobId, attempts: Arg | None = None, **fields: Arg) -> Self:
         """Like `pending`, for a job that was promoted or reprocessed in hour 0."""
         return self.pending(job, attempts, **{"ready_at": 0, **fields})
 
-    def active(self, job: JobId, attempts: bytes | int | None = None, *, expires: int, **fields: bytes | int) -> Self:
+    def active(self, job: JobId, attempts: Arg | None = None, *, expires: int, **fields: Arg) -> Self:
         """Lease the job until hour `expires`."""
         self.remove_from_sets(job).row(job, state=b"active", attempts=attempts, **fields)
         return self.member(self.keys.active, job, expires)
 
-    def scheduled(self, job: JobId, attempts: bytes | int | None = None, *, due: int, **fields: bytes | int) -> Self:
+    def scheduled(self, job: JobId, attempts: Arg | None = None, *, due: int, **fields: Arg) -> Self:
         """Schedule the job for hour `due`."""
         self.remove_from_sets(job).row(job, state=b"scheduled", attempts=attempts, **fields)
         return self.member(self.keys.schedule, job, due)
 
-    def dead(self, job: JobId, attempts: bytes | int | None = None, **fields: bytes | int) -> Self:
+    def dead(self, job: JobId, attempts: Arg | None = None, **fields: Arg) -> Self:
         """Put the job in `dead`."""
         self.remove_from_sets(job).row(job, state=b"dead", attempts=attempts, **fields)
         return self.member(self.keys.dead, job, 0)
 
-    def awaiting_children(self, job: JobId, left: int, **fields: bytes | int) -> Self:
+    def awaiting_children(self, job: JobId, left: int, **fields: Arg) -> Self:
         """Make the job a flow parent with this many unfinished children."""
         return self.row(job, state=b"awaiting_children", **fields).remaining_children(job, left)
 
@@ -214,20 +217,20 @@ class Seed:
         """Set the number of unfinished children."""
         return self.string(self.keys.job(job) + b":dependencies", b"%d" % count)
 
-    def row(self, job: JobId, *, attempts: bytes | int | None = None, **fields: bytes | int) -> Self:
+    def row(self, job: JobId, *, attempts: Arg | None = None, **fields: Arg) -> Self:
         """Set fields of the job's row. A new row defaults to payload ``p`` and 0 attempts."""
         row = self.hashes.setdefault(self.keys.job(job), {b"payload": b"p", b"attempts": b"0"})
         if attempts is not None:
-            row[b"attempts"] = _to_bytes(attempts)
+            row[b"attempts"] = to_bytes(attempts)
         for name, value in fields.items():
-            row[name.encode()] = _to_bytes(value)
+            row[name.encode()] = to_bytes(value)
         return self
 
-    def fields(self, key: bytes, **fields: bytes | int) -> Self:
+    def fields(self, key: bytes, **fields: Arg) -> Self:
         """Set fields of a hash."""
         self._mark_explicit(key)
         for name, value in fields.items():
-            self.hashes.setdefault(key, {})[name.encode()] = _to_bytes(value)
+            self.hashes.setdefault(key, {})[name.encode()] = to_bytes(value)
         return self
 
     def without(self, key: bytes, *fields: bytes) -> Self:
@@ -239,7 +242,7 @@ class Seed:
     def remove_from_sets(self, job: JobId) -> Self:
         """Remove the job from every set and lane, but keep its row."""
         for members in self.zsets.values():
-            members.pop(job, None)
+            members.pop(job.encode(), None)
         return self
 
     def delete_job(self, job: JobId) -> Self:
@@ -262,7 +265,7 @@ class Seed:
 
     # --- schedules --------------------------------------------------------------------------------------------------
 
-    def schedule(self, name: str, *, due: int | None, **fields: bytes | int) -> Self:
+    def schedule(self, name: str, *, due: int | None, **fields: Arg) -> Self:
         """Add or update a schedule that next runs at hour `due`; None leaves it out of the index.
 
         A new schedule defaults to an hourly interval, misfire policy `once` and payload ``p``.
@@ -278,7 +281,7 @@ class Seed:
             return self
         return self.member(self.keys.schedules, name.encode(), due)
 
-    def cron(self, name: str, *, due: int | None, **fields: bytes | int) -> Self:
+    def cron(self, name: str, *, due: int | None, **fields: Arg) -> Self:
         """Like `schedule`, with a cron trigger."""
         values = {"cron": b"0 * * * *", "zone": b"UTC", "skipped": b"cron", "repeated": b"cron", **fields}
         return self.schedule(name, due=due, **values)
@@ -290,14 +293,14 @@ class Seed:
 
     # --- other keys -------------------------------------------------------------------------------------------------
 
-    def member(self, key: bytes, member: bytes, score: int) -> Self:
+    def member(self, key: bytes, member: bytes | JobId, score: int) -> Self:
         self._mark_explicit(key)
-        self.zsets.setdefault(key, {})[bytes(member)] = score
+        self.zsets.setdefault(key, {})[to_bytes(member)] = score
         return self
 
-    def string(self, key: bytes, value: bytes, *, ttl: int | None = None) -> Self:
+    def string(self, key: bytes, value: bytes | JobId, *, ttl: int | None = None) -> Self:
         self._mark_explicit(key)
-        self.strings[key] = value
+        self.strings[key] = to_bytes(value)
         if ttl is not None:
             self.ttls[key] = ttl
         return self
@@ -390,5 +393,13 @@ class Seed:
 _SUBKEYS = (b"logs", b"lock", b"dependencies", b"processed", b"failed", b"unsuccessful", b"result")
 
 
-def _to_bytes(value: bytes | int) -> bytes:
-    return value if isinstance(value, bytes) else b"%d" % value
+def to_reply(value: object) -> object:
+    """Replace the job ids in an expected reply by the bytes that the server sends."""
+    if isinstance(value, list):
+        return [to_reply(item) for item in value]
+    return value.encode() if isinstance(value, JobId) else value
+
+
+def to_bytes(value: bytes | str | int) -> bytes:
+    """Return a command argument as the server stores it."""
+    return value if isinstance(value, bytes) else value.encode() if isinstance(value, str) else b"%d" % value

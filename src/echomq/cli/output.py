@@ -265,6 +265,6 @@ def format_datetime(moment: datetime | None) -> str | None:
 def format_created_at(job_id: JobId | None) -> str | None:
     """Format the timestamp embedded in a job id, or return None if the id is missing or malformed."""
     try:
-        return None if job_id is None else format_timestamp(JobId.parse(bytes(job_id)).minted_at_ms)
+        return None if job_id is None else format_timestamp(JobId.parse(str(job_id)).minted_at_ms)
     except InvalidIdError:
         return None

@@ -71,7 +71,7 @@ class _EventBuffer:
     def handle_message(self, message: bytes) -> None:
         """Buffer a message from the queue's events channel if it is about this job."""
         # Every stream sees the events of the whole queue, so the cheap test comes first.
-        event = decode_event(self._queue, message) if message.find(self._job_id) >= 0 else None
+        event = decode_event(self._queue, message) if message.find(self._job_id.encode()) >= 0 else None
         if event is None or event.job_id != self._job_id:
             return
         if event.type == EventType.PROGRESS and "progress" in event.fields:

@@ -16,7 +16,7 @@ from typing import Final, Protocol, TypeAlias
 from echomq.connector.handshake import ServerInfo
 from echomq.connector.resp import pack
 from echomq.errors import ProtocolError
-from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, encode_args
 from echomq.protocol.scripts import Script, load_script, locate_error
 
 __all__ = [
@@ -94,13 +94,9 @@ _BULK_HEADERS: Final = _BulkHeaders()
 
 def pack_large(name: Sequence[bytes], keys: Sequence[bytes], args: Sequence[Arg]) -> bytes:
     """Encode a command with many arguments, about a third faster than hiredis or a template."""
-    values: list[bytes] = [*name, *keys, *args]  # type: ignore[list-item] # Integers are converted below.
+    values = [*name, *keys, *encode_args(args)]
     pieces = [b""] * (2 * len(values))
-    try:
-        pieces[::2] = map(_BULK_HEADERS.__getitem__, map(len, values))
-    except TypeError:  # An integer has no length.
-        values = [value if isinstance(value, bytes) else b"%d" % value for value in values]
-        pieces[::2] = map(_BULK_HEADERS.__getitem__, map(len, values))
+    pieces[::2] = map(_BULK_HEADERS.__getitem__, map(len, values))
     pieces[1::2] = values
     return b"*%d%b\r\n" % (len(values), b"".join(pieces))
 
@@ -192,7 +188,7 @@ class _EvalshaTemplate:
         for key in keys:
             parts += (len(key), key)
         for arg in args:
-            value = arg if isinstance(arg, bytes) else b"%d" % arg
+            value = arg if isinstance(arg, bytes) else arg.encode() if isinstance(arg, str) else b"%d" % arg
             parts += (len(value), value)
         return template % tuple(parts)
 
@@ -295,7 +291,7 @@ class ModuleDispatcher:
         for key in keys:
             parts += (len(key), key)
         for arg in args:
-            value = arg if isinstance(arg, bytes) else b"%d" % arg
+            value = arg if isinstance(arg, bytes) else arg.encode() if isinstance(arg, str) else b"%d" % arg
             parts += (len(value), value)
         return template % tuple(parts)
 

@@ -77,7 +77,9 @@ class Unanswered(Generic[Entry]):
 def pack(command: Sequence[bytes | str | int]) -> bytes:
     """Encode a command as RESP."""
     # hiredis crashes if a signal handler raises while it is converting an integer, so convert them here.
-    parts = [b"%d" % part if type(part) is int else part for part in command]
+    parts = [
+        b"%d" % part if type(part) is int else part.encode() if isinstance(part, str) else part for part in command
+    ]
     return hiredis.pack_command(tuple(parts))  # type: ignore[arg-type, no-any-return] # The stub is wrong.
 
 

@@ -5,7 +5,7 @@ names. A `Call` is one invocation, which a connector sends to the server or the 
 """
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Generic, Literal, TypeAlias, TypeVar
 
 from msgspec import Struct
@@ -21,8 +21,9 @@ from echomq.errors import (
     UnexpectedReplyError,
     WrongTypeError,
 )
+from echomq.protocol.ids import JobId
 
-__all__ = ["CLUSTER_CODES", "Arg", "Call", "ErrorReply", "Reply", "Transition", "reply_error"]
+__all__ = ["CLUSTER_CODES", "Arg", "Call", "ErrorReply", "Reply", "Transition", "encode_args", "reply_error"]
 
 CLUSTER_CODES: Final = frozenset({"MOVED", "ASK", "TRYAGAIN", "CLUSTERDOWN"})
 """Error codes that only a cluster node sends. Each one means that the command was not executed."""
@@ -49,7 +50,7 @@ Reply: TypeAlias = object
 Verdict_co = TypeVar("Verdict_co", covariant=True)
 
 # A command argument. Integers are sent in decimal.
-Arg = bytes | int
+Arg = bytes | int | JobId
 
 _ERRORS_BY_CODE: dict[str, type[ServerError]] = {
     "EMQKIND": IdNamespaceError,
@@ -132,6 +133,11 @@ class Call(Struct, Generic[Verdict_co], frozen=True, gc=False):
     def description(self) -> str:
         """The call as named in error messages, such as "claim of mail"."""
         return f"{self.transition.name} of {self.subject}"
+
+
+def encode_args(args: Iterable[Arg]) -> list[bytes]:
+    """Return command arguments as the server receives them."""
+    return [arg if isinstance(arg, bytes) else arg.encode() if isinstance(arg, str) else b"%d" % arg for arg in args]
 
 
 def _format_names(names: Sequence[str], optional: int, repeated: Sequence[str]) -> str:

@@ -13,7 +13,7 @@ import re
 import threading
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Final, Self, final
+from typing import Final, Self, cast
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq.errors import ClockOutOfRangeError, InvalidIdError, InvalidOptionError, NodeLeaseExpiredError
@@ -38,18 +38,18 @@ MAX_SNOWFLAKE: Final = 2**63 - 1
 MAX_ID_TIMESTAMP_MS: Final = EPOCH_MS + (1 << 41) - 1
 """The largest timestamp an id can hold, 2093-09-06T15:47:35.551Z, in Unix ms."""
 
-_DIGITS: Final = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
-_PAIRS: Final = tuple(bytes((high, low)) for high in _DIGITS for low in _DIGITS)
+_DIGITS: Final = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
+_PAIRS: Final = tuple(high + low for high in _DIGITS for low in _DIGITS)
 _VALUES: Final = {digit: value for value, digit in enumerate(_DIGITS)}
-_ID_PATTERN: Final = re.compile(rb"[A-Z]{3}[0-9A-Za-z]{11}", re.DOTALL)
-_MAX_DIGITS: Final = b"AzL8n0Y58m7"
+_ID_PATTERN: Final = re.compile(r"[A-Z]{3}[0-9A-Za-z]{11}", re.DOTALL)
+_MAX_DIGITS: Final = "AzL8n0Y58m7"
 _MS_SHIFT: Final = 22
 _SEQUENCE_BITS: Final = 12
 _SEQUENCE_MASK: Final = 0xFFF
 _COUNTER_LIMIT: Final = 1 << 53  # a minter's counter is (milliseconds << 12) | sequence
 
 
-def _encode_base62(snowflake: int) -> bytes:
+def _encode_base62(snowflake: int) -> str:
     # Encoding two digits at a time (62**2 = 3844) halves the number of divisions.
     rest, p5 = divmod(snowflake, 3844)
     rest, p4 = divmod(rest, 3844)
@@ -57,20 +57,21 @@ def _encode_base62(snowflake: int) -> bytes:
     rest, p2 = divmod(rest, 3844)
     first, p1 = divmod(rest, 3844)
     pairs = _PAIRS
-    return b"%c%b%b%b%b%b" % (_DIGITS[first], pairs[p1], pairs[p2], pairs[p3], pairs[p4], pairs[p5])
+    return f"{_DIGITS[first]}{pairs[p1]}{pairs[p2]}{pairs[p3]}{pairs[p4]}{pairs[p5]}"
 
 
 # The seconds that the digits at indexes 8, 9 and 10 of an id stand for. Later digits span less than 1 ms.
 _SECONDS_8, _SECONDS_9, _SECONDS_10 = (
-    tuple(_VALUES.get(byte, 0) * 62**power / (1000 << _MS_SHIFT) for byte in range(256)) for power in (5, 4, 3)
+    tuple(_VALUES.get(chr(byte), 0) * 62**power / (1000 << _MS_SHIFT) for byte in range(256)) for power in (5, 4, 3)
 )
 
 
-def approximate_mint_time(raw: bytes) -> float | None:
+def approximate_mint_time(job_id: str) -> float | None:
     """Return when an id was minted in Unix seconds, to a millisecond, or None if another client chose its format.
 
     This is much faster than `BrandedId.minted_at_ms`.
     """
+    raw = job_id.encode()
     if len(raw) != 14 or (start := _prefix_seconds(raw[:8])) is None:
         return None
     return start + _SECONDS_8[raw[8]] + _SECONDS_9[raw[9]] + _SECONDS_10[raw[10]]
@@ -84,8 +85,8 @@ def _prefix_seconds(prefix: bytes) -> float | None:
         return None
 
 
-class BrandedId(bytes):
-    """A 14-byte id in any namespace.
+class BrandedId(str):
+    """A 14-character id in any namespace.
 
     The constructor validates its argument as `parse` does. Ids received from the server are not validated, because
     other clients can enqueue any id that starts with `JOB`.
@@ -93,12 +94,12 @@ class BrandedId(bytes):
 
     __slots__ = ()
 
-    def __new__(cls, value: "str | bytes | BrandedId") -> Self:
+    def __new__(cls, value: str | bytes) -> Self:
         """Validate `value` and convert it to an id."""
         return cls.parse(value)
 
     @classmethod
-    def parse(cls, value: "str | bytes | BrandedId") -> Self:
+    def parse(cls, value: str | bytes) -> Self:
         """Validate `value` and convert it to an id.
 
         Raises:
@@ -106,31 +107,34 @@ class BrandedId(bytes):
         """
         if isinstance(value, cls):
             return value
-        raw = value.encode("utf-8", "surrogatepass") if isinstance(value, str) else value
-        if not isinstance(raw, bytes):
+        text = value.decode("latin-1") if isinstance(value, bytes) else value
+        if not isinstance(text, str):
             raise InvalidIdError(value, f"expected str or bytes, got {type(value).__name__}")
-        if len(raw) != 14:
-            raise InvalidIdError(value, f"expected exactly 14 bytes, got {len(raw)}")
-        if _ID_PATTERN.fullmatch(raw) is None:
+        if len(text) != 14:
+            raise InvalidIdError(value, f"expected exactly 14 characters, got {len(text)}")
+        if _ID_PATTERN.fullmatch(text) is None:
             raise InvalidIdError(value, "expected three capital letters followed by 11 characters from 0-9 A-Z a-z")
-        if raw[3:] > _MAX_DIGITS:
-            raise InvalidIdError(value, f"the numeric part exceeds the maximum, {_MAX_DIGITS.decode()}")
-        cls._check_namespace(raw)
-        return cls.from_server(raw)
+        if text[3:] > _MAX_DIGITS:
+            raise InvalidIdError(value, f"the numeric part exceeds the maximum, {_MAX_DIGITS}")
+        cls._check_namespace(text)
+        return str.__new__(cls, text)
 
     @classmethod
     def from_server(cls, raw: bytes) -> Self:
-        """Wrap an id from a server reply without validating it."""
-        return bytes.__new__(cls, raw)
+        """Wrap an id from a server reply without validating it. `encode()` returns the same bytes."""
+        try:
+            return str.__new__(cls, raw.decode())
+        except UnicodeDecodeError:
+            return cast("Self", _BinaryJobId(raw))
 
     @classmethod
-    def _check_namespace(cls, raw: bytes) -> None:
+    def _check_namespace(cls, text: str) -> None:
         """Hook for subclasses that accept only one namespace."""
 
     @property
     def namespace(self) -> str:
         """The three-letter prefix, such as `JOB`."""
-        return self[:3].decode()
+        return self[:3]
 
     @property
     def snowflake(self) -> int:
@@ -155,36 +159,31 @@ class BrandedId(bytes):
         """The sequence number within the millisecond, from 0 to 4095."""
         return self.snowflake & _SEQUENCE_MASK
 
-    def __str__(self) -> str:
-        return self.decode("utf-8", "backslashreplace")
-
     def __repr__(self) -> str:
         return f"{type(self).__name__}({str(self)!r})"
 
     def __reduce__(self) -> tuple[object, ...]:
-        return (type(self).from_server, (bytes(self),))
+        return (self.from_server, (self.encode(),))
 
     @classmethod
-    def _from_parts(cls, namespace: bytes, snowflake: int) -> Self:
+    def _from_parts(cls, namespace: str, snowflake: int) -> Self:
         if not 0 <= snowflake <= MAX_SNOWFLAKE:
             raise InvalidOptionError("snowflake", snowflake, f"an integer from 0 to {MAX_SNOWFLAKE}")
-        return cls.from_server(namespace + _encode_base62(snowflake))
+        return str.__new__(cls, namespace + _encode_base62(snowflake))
 
 
-@final
 class JobId(BrandedId):
     """A job's id, such as `JOB0JZGkP8smrw`.
 
-    Ids sort by creation time. Convert them with `str(job_id)` and `JobId.parse(text)`. An id is a `bytes`
-    object, so convert it before passing it to `json.dumps`.
+    An id is a `str`, and every method that takes one also accepts a plain string. Ids sort by creation time.
     """
 
     __slots__ = ()
 
     @classmethod
-    def _check_namespace(cls, raw: bytes) -> None:
-        if not raw.startswith(b"JOB"):
-            raise InvalidIdError(raw, "job ids start with JOB")
+    def _check_namespace(cls, text: str) -> None:
+        if not text.startswith("JOB"):
+            raise InvalidIdError(text, "job ids start with JOB")
 
     @classmethod
     def __get_pydantic_core_schema__(cls, _source: object, handler: Callable[[object], object]) -> object:
@@ -207,7 +206,7 @@ class JobId(BrandedId):
         Raises:
             InvalidOptionError: The number is negative or exceeds 2**63 - 1.
         """
-        return cls._from_parts(b"JOB", snowflake)
+        return cls._from_parts("JOB", snowflake)
 
     @classmethod
     def smallest_at(cls, unix_ms: int) -> "JobId":
@@ -216,7 +215,24 @@ class JobId(BrandedId):
         Raises:
             InvalidOptionError: The time is later than an id can hold (September 2093).
         """
-        return cls._from_parts(b"JOB", max(unix_ms - EPOCH_MS, 0) << _MS_SHIFT)
+        return cls._from_parts("JOB", max(unix_ms - EPOCH_MS, 0) << _MS_SHIFT)
+
+
+class _BinaryJobId(JobId):
+    """Another client's id that is not UTF-8. Its text has backslash escapes, so that it can be logged and displayed."""
+
+    _raw: bytes
+
+    def __new__(cls, raw: bytes) -> Self:
+        self = str.__new__(cls, raw.decode("utf-8", "backslashreplace"))
+        self._raw = raw
+        return self
+
+    def encode(self, *_args: str, **_kwargs: str) -> bytes:
+        return self._raw
+
+    def __repr__(self) -> str:
+        return f"JobId({str(self)!r})"
 
 
 class Minter:
@@ -243,7 +259,7 @@ class Minter:
         self._counter = start_ms - EPOCH_MS << _SEQUENCE_BITS if EPOCH_MS <= start_ms <= MAX_ID_TIMESTAMP_MS else 0
         self._limit = _COUNTER_LIMIT
         self._pid = os.getpid()
-        self._prefix_value, self._prefix = -1, b""
+        self._prefix_value, self._prefix = -1, ""
 
     @classmethod
     def unleased(cls, *, clock: Clock = SYSTEM_CLOCK) -> "Minter":
@@ -333,20 +349,20 @@ class Minter:
             snowflake = (counter >> _SEQUENCE_BITS) << _MS_SHIFT | self._node_bits | (counter & _SEQUENCE_MASK)
             prefix_value, pair = divmod(snowflake, 3844)
             if prefix_value != self._prefix_value:  # consecutive ids usually differ only in the last two digits
-                self._prefix_value, self._prefix = prefix_value, b"JOB" + _encode_base62(snowflake)[:9]
-            return bytes.__new__(JobId, self._prefix + _PAIRS[pair])
+                self._prefix_value, self._prefix = prefix_value, "JOB" + _encode_base62(snowflake)[:9]
+            return str.__new__(JobId, self._prefix + _PAIRS[pair])
 
 
 def _encode_range(first: int, last: int, node_bits: int) -> list[JobId]:
     """Encode the counter values `first` to `last`, reusing the prefix that consecutive ids share."""
     ids: list[JobId] = []
-    new = bytes.__new__
+    new = str.__new__
     while first <= last:
         snowflake = (first >> _SEQUENCE_BITS) << _MS_SHIFT | node_bits | (first & _SEQUENCE_MASK)
         pair = snowflake % 3844
         # The prefix is valid until the millisecond ends or the last two digits overflow.
         end = pair + min(last - first, _SEQUENCE_MASK - (first & _SEQUENCE_MASK), 3843 - pair) + 1
-        prefix = b"JOB" + _encode_base62(snowflake)[:9]
+        prefix = "JOB" + _encode_base62(snowflake)[:9]
         ids += [new(JobId, prefix + digits) for digits in _PAIRS[pair:end]]
         first += end - pair
     return ids

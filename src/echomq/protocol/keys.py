@@ -18,7 +18,7 @@ from uuid import UUID
 
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidIdError, InvalidNameError
-from echomq.protocol.ids import BrandedId, JobId
+from echomq.protocol.ids import JobId
 
 __all__ = [
     "DEDUP_ID_RULE",
@@ -145,15 +145,13 @@ def check_dedup_id(value: str) -> str:
     return value
 
 
-def check_lane(value: LaneName | BrandedId) -> bytes:
+def check_lane(value: LaneName) -> bytes:
     """Return a valid lane name as bytes, or raise `InvalidNameError`.
 
     The base protocol only allows branded ids. Other clients can serve lanes with other names, but cannot address them.
     """
     if type(value) is str and _LANE_PATTERN.fullmatch(value):
         return value.encode()
-    if isinstance(value, BrandedId):
-        return bytes(value)
     return lane_name(value).encode()
 
 
@@ -314,21 +312,21 @@ class QueueKeys:
 
     def job(self, job_id: JobId) -> bytes:
         """Return the key of a job's row. Raises `InvalidIdError` unless given a `JobId`."""
-        if type(job_id) is not JobId:
+        if not isinstance(job_id, JobId):
             raise InvalidIdError(job_id, "expected a JobId; convert strings with JobId.parse")
-        return self._job_prefix + job_id
+        return self._job_prefix + job_id.encode()
 
     def job_logs(self, job_id: JobId) -> bytes:
         """Return the key of a job's log."""
-        return b"%b%b:logs" % (self._job_prefix, job_id)
+        return b"%b%b:logs" % (self._job_prefix, job_id.encode())
 
     def job_lock(self, job_id: JobId) -> bytes:
         """Return the key that other clients use to lock a running job."""
-        return b"%b%b:lock" % (self._job_prefix, job_id)
+        return b"%b%b:lock" % (self._job_prefix, job_id.encode())
 
     def job_result(self, job_id: JobId) -> bytes:
         """Return the key of a job's stored result."""
-        return b"%b%b:result" % (self._job_prefix, job_id)
+        return b"%b%b:result" % (self._job_prefix, job_id.encode())
 
     def done(self, listener: str) -> bytes:
         """Return the channel for a listener's result notifications."""
@@ -338,11 +336,11 @@ class QueueKeys:
         """Return the key that maps a deduplication id to a job id."""
         return b"%bde:%b" % (self.base, check_dedup_id(dedup_id).encode())
 
-    def lane(self, name: LaneName | BrandedId) -> bytes:
+    def lane(self, name: LaneName) -> bytes:
         """Return the key of a lane's ready jobs."""
         return b"%bg:%b:pending" % (self.base, check_lane(name))
 
-    def lane_bucket(self, name: LaneName | BrandedId) -> bytes:
+    def lane_bucket(self, name: LaneName) -> bytes:
         """Return the key of the state of a lane's rate limit."""
         return b"%b:%b" % (self.bucket, check_lane(name))
 
@@ -352,7 +350,7 @@ class QueueKeys:
 
     def workflow(self, workflow_id: JobId) -> bytes:
         """Return the key that stores a workflow and its steps."""
-        return b"%bworkflow:%b" % (self.base, workflow_id)
+        return b"%bworkflow:%b" % (self.base, workflow_id.encode())
 
     def series(self, period: bytes) -> bytes:
         """Return the key of the statistics of one minute or hour."""

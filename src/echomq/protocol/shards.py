@@ -21,7 +21,7 @@ def job_shard(job_id: JobId, lane: LaneName | None, count: int, unique: UniqueKe
     """Return the index of the shard that a job is enqueued on."""
     if lane is not None:
         return crc32(check_lane(lane)) % count
-    return crc32(job_id if unique is None else unique.dedup_id.encode()) % count
+    return crc32((job_id if unique is None else unique.dedup_id).encode()) % count
 
 
 class ShardLayout:
@@ -50,9 +50,9 @@ class ShardLayout:
         """Return the positions of the jobs that go to each shard. `lanes` is None if no job has a lane."""
         if self.only is not None:
             return {self.only: range(len(ids))}
-        names: Iterable[bytes] = ids
+        names: Iterable[bytes] = (job_id.encode() for job_id in ids)
         if lanes is not None:
-            names = [job_id if lane is None else check_lane(lane) for job_id, lane in zip(ids, lanes, strict=True)]
+            names = [name if lane is None else check_lane(lane) for name, lane in zip(names, lanes, strict=True)]
         count = len(self.shards)
         groups: list[list[int]] = [[] for _ in range(count)]
         for position, checksum in enumerate(map(crc32, names)):

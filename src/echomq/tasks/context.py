@@ -12,6 +12,7 @@ from echomq._utils.validation import Duration
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.tasks.retry import Fail, Retry, Snooze
+from echomq.tasks.serialization.codecs import get_encoder
 
 __all__ = [
     "Context",
@@ -433,6 +434,6 @@ def _encode_log_line(line: str) -> bytes:
 
 def _encode_checkpoint(value: object) -> bytes:
     try:
-        return msgspec.json.encode(value)
+        return get_encoder("json")(value)
     except Exception as error:
         raise InvalidOptionError("checkpoint", value, "JSON-serializable") from error

@@ -287,9 +287,9 @@ def decode_batch(queue: str, batch: HistoryBatch, job_id: JobId | None = None) -
     # If two attempts of a job share a batch, only the later one can have been accepted.
     by_id = {job[0]: job for job in sorted(jobs, key=lambda job: job[1])}
     for completed_id in reversed(batch.job_ids):
-        if job_id not in (None, completed_id) or completed_id not in by_id:
+        if job_id not in (None, completed_id) or completed_id.encode() not in by_id:
             continue
-        _, _, task, lane, payload, result, started_s, finished_s, failures, attempt = by_id[completed_id]
+        _, _, task, lane, payload, result, started_s, finished_s, failures, attempt = by_id[completed_id.encode()]
         last = StoredAttempt(attempt, worker, origin_s + (started_s or finished_s), origin_s + finished_s, None)
         enqueued_at = _enqueued_at(completed_id)
         attempts = _to_attempts([*_decode_failures(failures), last], enqueued_at)
@@ -405,7 +405,7 @@ def _to_attempts(stored: Sequence[StoredAttempt], enqueued_at: datetime | None) 
 
 def _enqueued_at(job_id: JobId) -> datetime | None:
     try:
-        return from_unix_ms(JobId.parse(bytes(job_id)).minted_at_ms)
+        return from_unix_ms(JobId.parse(str(job_id)).minted_at_ms)
     except ValueError:  # The server accepts malformed ids from other clients.
         return None
 

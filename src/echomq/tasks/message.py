@@ -220,7 +220,7 @@ def _parse_job_id(value: JobId | str) -> JobId:
 def _check_headers(value: object) -> dict[str, str]:
     if not isinstance(value, Mapping) or not all(_is_utf8(text) for pair in value.items() for text in pair):
         raise InvalidOptionError("headers", value, "a mapping of strings to strings")
-    return dict(value)
+    return {str.__str__(name): str.__str__(text) for name, text in value.items()}  # msgspec rejects subclasses.
 
 
 def _is_utf8(value: object) -> bool:

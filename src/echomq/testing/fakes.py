@@ -24,7 +24,7 @@ from echomq.connector.resp import PubSubMessage
 from echomq.connector.sync.connector import SyncConnector
 from echomq.connector.sync.pubsub import SyncPubSub
 from echomq.errors import EchoMQError
-from echomq.protocol.call import Arg, Call, ErrorReply, Reply
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply, encode_args
 from echomq.testing.clock import ManualClock
 from echomq.testing.errors import RequiresServerError
 from echomq.testing.model.engine import Model
@@ -65,7 +65,7 @@ class MemoryServer:
 
     def command(self, args: Iterable[Arg]) -> Reply:
         """Execute one of the few raw commands that the client uses."""
-        match [arg if isinstance(arg, bytes) else b"%d" % arg for arg in args]:
+        match encode_args(args):
             case [name] if name.upper() == b"PING":
                 return b"PONG"
             case [name] if name.upper() == b"TIME":

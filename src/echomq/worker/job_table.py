@@ -107,7 +107,7 @@ class JobTable:
             position = self._words[TableField.SIZE]
             self._words[TableField.SIZE] = position + 1
         offset = (_HEADER_WORDS + position * _RECORD_WORDS) * _WORD_BYTES
-        _RECORD.pack_into(self._memory, offset, job_id, 0, queue_number, token, lease_deadline_ms, 0)
+        _RECORD.pack_into(self._memory, offset, job_id.encode(), 0, queue_number, token, lease_deadline_ms, 0)
         return position
 
     def remove(self, position: int) -> None:

@@ -17,7 +17,6 @@ from typing import Final
 
 from echomq.errors import CANCELLED, parse_dead_reason
 from echomq.protocol import Completed, Dead, Delayed, Released, Scheduled
-from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.tasks.retry import Retry
 from echomq.worker.job import CURRENT_JOB, ActiveJob
@@ -328,7 +327,7 @@ def _escape_record(record: logging.LogRecord) -> bool:
 
 def _escape_argument(value: object, unsafe: re.Pattern[str]) -> object:
     """Return the escaped text of a value if it needs escaping, and otherwise the value itself."""
-    if isinstance(value, str | Exception | JobId | ActiveJob):
+    if isinstance(value, str | Exception | ActiveJob):
         with contextlib.suppress(Exception):  # The logging module reports a broken `__str__`.
             if unsafe.search(text := str(value)):
                 return _escape(text, unsafe)
@@ -356,7 +355,7 @@ def _format_traceback(error: BaseException, trace: TracebackType | None) -> str:
 def _describe_job(job: ActiveJob, fields: dict[str, object]) -> str:
     """Store the `JOB_FIELDS` and the duration in `fields`, and return the known ones as `name=value` pairs."""
     task = fields["task"] = _escape(job.task_name)
-    job_id = fields["job_id"] = _escape(job.job_id.decode("utf-8", "backslashreplace"))
+    job_id = fields["job_id"] = _escape(str(job.job_id))
     queue = fields["queue"] = job.queue
     lane = fields["lane"] = _escape(job.lane) if job.lane else ""
     attempt = fields["attempt"] = job.attempt

@@ -49,7 +49,7 @@ def test_frees_lane_slot_and_fails_parent(case: Case) -> None:
     seed.active(J1, 1, expires=1, group=RED.encode(), parent=PARENT).in_flight(RED, 1)
     case.given(seed)
     after = seed.copy().dead(J1, last_error=b"boom", died_at=0).failed(1).in_flight(RED, None)
-    after.dead(PARENT, died_at=0).fields(row + b":failed", **{J1.decode(): b"boom"})
+    after.dead(PARENT, died_at=0).fields(row + b":failed", **{J1: b"boom"})
     case.assert_step(bury(case.keys, J1, Token(1), error="boom"), Dead(J1), after)
 
 

@@ -164,10 +164,10 @@ def test_last_child_releases_parent(case: Case) -> None:
     seed.active(J1, 1, expires=1, parent=PARENT).active(J2, 1, expires=1, parent=PARENT)
     case.given(seed)
     once = seed.copy().delete_job(J1).remaining_children(PARENT, 1).completed(1)
-    once.fields(row + b":processed", **{J1.decode(): b"r1"})
+    once.fields(row + b":processed", **{J1: b"r1"})
     case.assert_step(complete(case.keys, J1, Token(1), result=b"r1"), Completed(J1), once)
     twice = once.copy().delete_job(J2).remaining_children(PARENT, 0).completed(2).pending(PARENT).wake_tokens(1)
-    twice.fields(row + b":processed", **{J2.decode(): bytes(J2)})
+    twice.fields(row + b":processed", **{J2: J2.encode()})
     case.assert_step(complete(case.keys, J2, Token(1)), Completed(J2), twice)
 
 
@@ -177,7 +177,7 @@ def test_base_protocol_call_notifies_parent(case: Case) -> None:
     seed.active(J1, 1, expires=1, parent=PARENT)
     case.given(seed)
     after = seed.copy().delete_job(J1).remaining_children(PARENT, 0).completed(1).pending(PARENT).wake_tokens(1)
-    after.fields(row + b":processed", **{J1.decode(): bytes(J1)})
+    after.fields(row + b":processed", **{J1: J1.encode()})
     case.assert_reply(with_args(complete(case.keys, J1, Token(1)), J1, 1, case.keys.base), 1)
     case.assert_state(after)
 
@@ -188,14 +188,14 @@ def test_child_completed_after_reap_counts(case: Case) -> None:
     seed.pending(J1, 1, parent=PARENT)
     case.given(seed)
     after = seed.copy().delete_job(J1).remaining_children(PARENT, 0).completed(1).pending(PARENT).wake_tokens(1)
-    after.fields(row + b":processed", **{J1.decode(): b"r"})
+    after.fields(row + b":processed", **{J1: b"r"})
     case.assert_step(complete(case.keys, J1, Token(1), result=b"r"), Completed(J1), after)
 
 
 def test_child_counts_once(case: Case) -> None:
     row = case.keys.job(PARENT)
     seed = case.seed().awaiting_children(PARENT, 1)
-    seed.active(J1, 2, expires=1, parent=PARENT).fields(row + b":processed", **{J1.decode(): b"first"})
+    seed.active(J1, 2, expires=1, parent=PARENT).fields(row + b":processed", **{J1: b"first"})
     case.given(seed)
     case.assert_step(
         complete(case.keys, J1, Token(2), result=b"r"), Completed(J1), seed.copy().delete_job(J1).completed(1)
@@ -206,19 +206,19 @@ def test_ignored_failed_child_is_not_counted_again(case: Case) -> None:
     row = case.keys.job(PARENT)
     seed = case.seed().awaiting_children(PARENT, 1)
     seed.active(J1, 4, expires=1, parent=PARENT, parent_policy=b"id")
-    seed.fields(row + b":unsuccessful", **{J1.decode(): b"boom"})
+    seed.fields(row + b":unsuccessful", **{J1: b"boom"})
     case.given(seed)
-    after = seed.copy().delete_job(J1).completed(1).fields(row + b":processed", **{J1.decode(): b"r"})
+    after = seed.copy().delete_job(J1).completed(1).fields(row + b":processed", **{J1: b"r"})
     case.assert_step(complete(case.keys, J1, Token(4), result=b"r"), Completed(J1), after)
 
 
 @pytest.mark.parametrize("late", [False, True])
 def test_remote_parent_gets_outbox_entry(case: Case, *, late: bool) -> None:
     seed = case.seed().list_items(case.keys.flow_outbox, b"earlier")
-    fields = {"parent": bytes(PARENT), "parent_queue": b"other"}
+    fields = {"parent": PARENT.encode(), "parent_queue": b"other"}
     seed = seed.pending(J1, 1, **fields) if late else seed.active(J1, 1, expires=1, **fields)
     case.given(seed)
-    entry = b"\0".join([b"other", PARENT, J1, b"a\0b"])
+    entry = b"\0".join([b"other", PARENT.encode(), J1.encode(), b"a\0b"])
     after = seed.copy().delete_job(J1).list_items(case.keys.flow_outbox, b"earlier", entry).completed(1)
     case.assert_step(complete(case.keys, J1, Token(1), result=b"a\0b"), Completed(J1), after)
 
@@ -227,7 +227,7 @@ def test_parent_queue_with_own_name_uses_the_outbox(case: Case) -> None:
     seed = case.seed().awaiting_children(PARENT, 2)
     seed.active(J1, 1, expires=1, parent=PARENT, parent_queue=case.keys.queue.encode())
     case.given(seed)
-    entry = b"\0".join((case.keys.queue.encode(), PARENT, J1, J1))
+    entry = b"\0".join((case.keys.queue.encode(), PARENT.encode(), J1.encode(), J1.encode()))
     after = seed.copy().delete_job(J1).list_items(case.keys.flow_outbox, entry).completed(1)
     case.assert_step(complete(case.keys, J1, Token(1)), Completed(J1), after)
 
@@ -241,7 +241,7 @@ def test_dead_parent_is_not_made_ready(case: Case) -> None:
     seed = case.seed().dead(PARENT).remaining_children(PARENT, 1).active(J1, 1, expires=1, parent=PARENT)
     case.given(seed)
     assert case.body.run(complete(case.keys, J1, Token(1))) == Completed(J1)
-    assert case.body.dump()[case.keys.dead].value == {PARENT: 0}
+    assert case.body.dump()[case.keys.dead].value == {PARENT.encode(): 0}
     assert case.keys.pending not in case.body.dump()
 
 
@@ -251,7 +251,7 @@ def test_released_parent_goes_to_its_lane(case: Case) -> None:
     seed.active(J1, 1, expires=1, parent=PARENT)
     case.given(seed)
     after = seed.copy().delete_job(J1).remaining_children(PARENT, 0).completed(1).pending(PARENT).wake_tokens(1)
-    after.fields(row + b":processed", **{J1.decode(): bytes(J1)})
+    after.fields(row + b":processed", **{J1: J1.encode()})
     case.assert_step(complete(case.keys, J1, Token(1)), Completed(J1), after)
 
 

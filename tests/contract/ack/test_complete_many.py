@@ -95,7 +95,7 @@ def test_children_in_one_batch_release_parent_once(case: Case) -> None:
         .pending(PARENT)
         .wake_tokens(1)
     )
-    after.fields(row + b":processed", **{J1.decode(): b"r", J2.decode(): bytes(J2)})
+    after.fields(row + b":processed", **{J1: b"r", J2: J2.encode()})
     items = [Completion(J1, Token(1), result=b"r"), Completion(J2, Token(1))]
     case.assert_step(complete_many(case.keys, items), (Completed(J1), Completed(J2)), after)
 

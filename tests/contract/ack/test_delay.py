@@ -51,7 +51,7 @@ def test_base_protocol_form(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1))
     call = delay(case.keys, J1, Token(1), delay_ms=HOUR)
     case.assert_error_code(with_args(call, J1, 2, b"in", HOUR), "EMQSTALE")
-    case.assert_error_code(with_args(call, b"ORD" + J1[3:], 1, b"in", HOUR), "EMQKIND")
+    case.assert_error_code(with_args(call, b"ORD" + J1.encode()[3:], 1, b"in", HOUR), "EMQKIND")
     case.assert_reply(with_args(call, J1, 1, b"in", HOUR), 1)
     case.assert_state(case.seed().scheduled(J1, 1, due=1))
     gone = delay(case.keys, J2, Token(1), delay_ms=HOUR)

@@ -184,26 +184,26 @@ def test_dead_child_fails_parent(case: Case) -> None:
     case.given(seed)
     case.body.run(retry_call(case, J1, 3))
     actual = case.body.dump()
-    assert actual[case.keys.dead].value == {J1: 0, PARENT: 0}
-    assert actual[case.keys.job(PARENT) + b":failed"].value == {J1: b"boom"}
+    assert actual[case.keys.dead].value == {J1.encode(): 0, PARENT.encode(): 0}
+    assert actual[case.keys.job(PARENT) + b":failed"].value == {J1.encode(): b"boom"}
     assert actual[case.keys.job(PARENT)].value[b"state"] == b"dead"  # type: ignore[index,call-overload]  # a hash
 
 
 @pytest.mark.parametrize("late", [False, True])
 def test_last_ignored_child_releases_parent(case: Case, *, late: bool) -> None:
     seed = case.seed().awaiting_children(PARENT, 1)
-    fields = {"parent": bytes(PARENT), "parent_policy": b"id"}
+    fields = {"parent": PARENT.encode(), "parent_policy": b"id"}
     seed = seed.pending(J1, 3, **fields) if late else seed.active(J1, 3, expires=1, **fields)
     case.given(seed)
     row = case.keys.job(PARENT)
     after = seed.copy().dead(J1, last_error=b"boom", died_at=0).failed(1).pending(PARENT).wake_tokens(1)
-    after.remaining_children(PARENT, 0).fields(row + b":unsuccessful", **{J1.decode(): b"boom"})
+    after.remaining_children(PARENT, 0).fields(row + b":unsuccessful", **{J1: b"boom"})
     case.assert_step(retry_call(case, J1, 3), Dead(J1), after)
 
 
 def test_ignored_failure_counts_once(case: Case) -> None:
     row = case.keys.job(PARENT)
-    seed = case.seed().awaiting_children(PARENT, 2).fields(row + b":unsuccessful", **{J1.decode(): b"before"})
+    seed = case.seed().awaiting_children(PARENT, 2).fields(row + b":unsuccessful", **{J1: b"before"})
     seed.active(J1, 3, expires=1, parent=PARENT, parent_policy=b"id")
     case.given(seed)
     after = seed.copy().dead(J1, last_error=b"boom", died_at=0).failed(1)
@@ -212,25 +212,25 @@ def test_ignored_failure_counts_once(case: Case) -> None:
 
 @pytest.mark.parametrize(("policy", "sent"), [(b"fp", b"fp"), (b"id", b"id"), (b"?", b"fp"), (None, b"fp")])
 def test_remote_parent_gets_outbox_failure_entry(case: Case, policy: bytes | None, sent: bytes) -> None:
-    fields = {"parent": bytes(PARENT), "parent_queue": b"other"}
+    fields = {"parent": PARENT.encode(), "parent_queue": b"other"}
     if policy is not None:
         fields["parent_policy"] = policy
     seed = case.seed().active(J1, 3, expires=1, **fields)
     case.given(seed)
-    entry = b"\0".join([b"", b"fail", b"other", PARENT, J1, sent, b"boom"])
+    entry = b"\0".join([b"", b"fail", b"other", PARENT.encode(), J1.encode(), sent, b"boom"])
     after = seed.copy().dead(J1, last_error=b"boom", died_at=0).failed(1).list_items(case.keys.flow_outbox, entry)
     case.assert_step(retry_call(case, J1, 3), Dead(J1), after)
 
 
 @pytest.mark.parametrize("remote", [False, True])
 def test_failure_propagates_to_grandparent(case: Case, *, remote: bool) -> None:
-    parent_fields = {"parent": bytes(GRANDPARENT), "parent_policy": b"id"}
+    parent_fields = {"parent": GRANDPARENT.encode(), "parent_policy": b"id"}
     if remote:
         parent_fields["parent_queue"] = b"other"
     case.given(case.seed().awaiting_children(PARENT, 2, **parent_fields).active(J1, 3, expires=1, parent=PARENT))
     case.body.run(retry_call(case, J1, 3))
     queue = b"other" if remote else case.keys.queue.encode()
-    entry = b"\0".join([b"", b"fail", queue, GRANDPARENT, PARENT, b"id", b"boom"])
+    entry = b"\0".join([b"", b"fail", queue, GRANDPARENT.encode(), PARENT.encode(), b"id", b"boom"])
     assert case.body.dump()[case.keys.flow_outbox].value == (entry,)
 
 
@@ -242,7 +242,7 @@ def test_already_dead_parent_does_not_propagate(case: Case) -> None:
 
 
 def test_ignored_failure_does_not_propagate(case: Case) -> None:
-    seed = case.seed().awaiting_children(PARENT, 1, parent=bytes(GRANDPARENT))
+    seed = case.seed().awaiting_children(PARENT, 1, parent=GRANDPARENT.encode())
     case.given(seed.active(J1, 3, expires=1, parent=PARENT, parent_policy=b"id"))
     case.body.run(retry_call(case, J1, 3))
     assert case.keys.flow_outbox not in case.body.dump()

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 from echomq.protocol import Claimed, Taken, Token
 from echomq.protocol.claim.calls import take
+from echomq.protocol.ids import JobId
 from tests.support.case import Case
 from tests.support.state import HOUR, Seed
 
@@ -17,11 +18,11 @@ def run_take(case: Case, size: int, **options: object) -> Taken:
     return verdict
 
 
-def taken_ids(verdict: Taken) -> list[bytes]:
-    return [bytes(claimed.job_id) for claimed in verdict.jobs]
+def taken_ids(verdict: Taken) -> list[JobId]:
+    return [claimed.job_id for claimed in verdict.jobs]
 
 
-def take_jobs(case: Case, size: int, **options: object) -> list[bytes]:
+def take_jobs(case: Case, size: int, **options: object) -> list[JobId]:
     """Run `take` and return the job ids in serving order."""
     return taken_ids(run_take(case, size, **options))
 

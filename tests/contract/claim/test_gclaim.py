@@ -92,7 +92,7 @@ def test_base_protocol_form(case: Case, make_call: ClaimFactory) -> None:
     seed = case.seed().pending(J1, group=red).pending(J2, group=blue)
     case.given(seed)
     reply = case.body.reply(without_extensions(make_call(case.keys), case.keys))
-    assert reply == ([J1, b"p", 1, red] if make_call is claim_one else [[J1, b"p", 1, red]])
+    assert reply == ([J1.encode(), b"p", 1, red] if make_call is claim_one else [[J1.encode(), b"p", 1, red]])
     case.assert_state(seed.copy().active(J1, 1, expires=1).in_flight(RED, 1).ring(BLUE))
 
 
@@ -176,7 +176,7 @@ def test_reads_at_most_1000_rows(case: Case, make_call: ClaimFactory) -> None:
     case.given(seed.pending(make_job_id(2000), group=red).ring(RED))
     assert_claims(case, make_call)
     state = case.body.dump()
-    assert set(state[lane].value) <= {make_job_id(number) for number in (1000, 1001, 2000)}
+    assert set(state[lane].value) <= {make_job_id(number).encode() for number in (1000, 1001, 2000)}
     assert state[case.keys.ring].value == (red,), "a non-empty lane stays on the ring"
 
 

@@ -28,8 +28,8 @@ def waiting(case: Case, group: str, pattern: str) -> Seed:
 
 def order(case: Case, sizes: list[int]) -> str:
     """Run one take per size and return the job numbers in claim order."""
-    numbers = {bytes(make_job_id(number)): number for number in range(1, 60)}
-    return " ".join(str(numbers[job]) for size in sizes for job in take_jobs(case, size))
+    numbers = {make_job_id(number).encode(): number for number in range(1, 60)}
+    return " ".join(str(numbers[job.encode()]) for size in sizes for job in take_jobs(case, size))
 
 
 # Lane pattern -> expected serving order.

@@ -479,4 +479,4 @@ def test_large_batch_stores_only_leases_and_counts(case: Case) -> None:
     state, expected = case.body.dump(), mark_leased(case.seed(), taken.jobs).state()
     assert len(taken.jobs) == 40
     assert state[case.keys.group_active] == expected[case.keys.group_active]
-    assert set(state[case.keys.active].value) == set(taken_ids(taken))
+    assert set(state[case.keys.active].value) == {job.encode() for job in taken_ids(taken)}

@@ -35,7 +35,7 @@ def test_duplicate_changes_nothing_in_any_state(case: Case, state: str) -> None:
 
 
 def test_rejects_non_job_id(case: Case) -> None:
-    non_job_id = b"ORD" + J1[3:]
+    non_job_id = b"ORD" + J1.encode()[3:]
     call = enqueue(case.keys, J1, b"x")
     case.given(case.seed())
     case.assert_error_code(with_args(call, non_job_id, b"x"), "EMQKIND")

@@ -30,14 +30,14 @@ def test_base_protocol_form(case: Case) -> None:
     state = case.body.dump()
     assert set(state) == {case.keys.job(J1), case.keys.lane(RED), case.keys.ring, case.keys.wake}
     assert state[case.keys.job(J1)].value == fields
-    assert state[case.keys.lane(RED)].value == {J1: 0}
+    assert state[case.keys.lane(RED)].value == {J1.encode(): 0}
     assert state[case.keys.ring].value == (red,)
     assert state[case.keys.wake].value == (b"1",)
     case.body.delete([case.keys.wake])
     case.assert_reply(without_extensions(genqueue(case.keys, J2, b"x", lane=RED), case.keys), 1)
     state = case.body.dump()
     assert set(state) == {case.keys.job(J1), case.keys.job(J2), case.keys.lane(RED), case.keys.ring}
-    assert state[case.keys.lane(RED)].value == {J1: 0, J2: 0}
+    assert state[case.keys.lane(RED)].value == {J1.encode(): 0, J2.encode(): 0}
     assert state[case.keys.ring].value == (red,)
     case.assert_reply(without_extensions(genqueue(case.keys, J2, b"y", lane=BLUE), case.keys), 0)
     assert case.body.dump() == state
@@ -90,7 +90,7 @@ def test_duplicate_changes_nothing_in_any_state(case: Case, state: str) -> None:
 def test_rejects_non_job_id(case: Case) -> None:
     call = genqueue(case.keys, J1, b"x", lane=RED)
     case.given(case.seed())
-    case.assert_error_code(with_args(call, b"ORD" + J1[3:], b"x", red), "EMQKIND")
+    case.assert_error_code(with_args(call, b"ORD" + J1.encode()[3:], b"x", red), "EMQKIND")
 
 
 def test_replaces_partial_row(case: Case) -> None:

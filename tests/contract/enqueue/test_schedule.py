@@ -42,7 +42,7 @@ def test_base_protocol_form(case: Case) -> None:
     call = enqueue_in(case.keys, J1, b"x", delay_ms=HOUR)
     case.assert_reply(with_args(call, J1, b"x", b"in", HOUR), 1)
     case.assert_reply(with_args(call, J1, b"x", b"in", HOUR), 0)
-    case.assert_error_code(with_args(call, b"ORD" + J1[3:], b"x", b"in", HOUR), "EMQKIND")
+    case.assert_error_code(with_args(call, b"ORD" + J1.encode()[3:], b"x", b"in", HOUR), "EMQKIND")
     case.assert_state(case.seed().scheduled(J1, due=1, payload=b"x").wake_tokens(1))
     at = with_args(enqueue_in(case.keys, J2, b"x", delay_ms=HOUR), J2, b"y", b"at", case.body.at_ms(7))
     case.assert_reply(at, 1)

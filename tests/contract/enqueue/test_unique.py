@@ -37,8 +37,8 @@ LANE = RED.encode()
 
 
 def with_key(seed: Seed, job: JobId, *, check_at: int = 0, period: int | None = None) -> Seed:
-    seed.string(seed.keys.dedup("k"), bytes(job)).member(seed.keys.unique, b"k", check_at)
-    return seed if period is None else seed.string(seed.keys.dedup("k") + b":period", bytes(job), ttl=period)
+    seed.string(seed.keys.dedup("k"), job.encode()).member(seed.keys.unique, b"k", check_at)
+    return seed if period is None else seed.string(seed.keys.dedup("k") + b":period", job.encode(), ttl=period)
 
 
 def test_new_job_acquires_the_key(case: Case) -> None:
@@ -79,7 +79,7 @@ def test_state_of_the_named_job_decides_whether_the_key_is_held(case: Case, stat
             case.assert_step(call, Duplicate(J1), seed.row(J1, duplicates=1))
         else:
             assert case.body.run(call) == Enqueued(J2)
-            assert case.body.dump()[case.keys.dedup("k")].value == J2
+            assert case.body.dump()[case.keys.dedup("k")].value == J2.encode()
 
 
 @pytest.mark.parametrize("delay_ms", [None, HOUR])
@@ -164,9 +164,9 @@ def test_debounce_after_the_start_creates_another_job(case: Case) -> None:
 def test_sweep_deletes_free_keys_and_postpones_held_ones(case: Case) -> None:
     keys = case.keys
     after = with_key(case.seed().active(J1, 1, expires=1), J1, check_at=3)
-    after.string(keys.dedup("later"), bytes(J3)).member(keys.unique, b"later", 1)
+    after.string(keys.dedup("later"), J3.encode()).member(keys.unique, b"later", 1)
     seed = (
-        with_key(after.copy(), J1, check_at=-1).string(keys.dedup("free"), bytes(J2)).member(keys.unique, b"free", -3)
+        with_key(after.copy(), J1, check_at=-1).string(keys.dedup("free"), J2.encode()).member(keys.unique, b"free", -3)
     )
     case.given(seed.fields(keys.dedup("corrupt"), x=1).member(keys.unique, b"corrupt", -2))
     assert case.body.run(sweep_unique(keys, recheck_ms=3 * HOUR, limit=2)) == 2

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from echomq.errors import IdNamespaceError, ServerError, ValidationError
 from echomq.protocol import Occurrence, OccurrenceOutcome, ScheduleEarly, ScheduleFired, ScheduleGone, ScheduleMoved
-from echomq.protocol.call import Call, ErrorReply
+from echomq.protocol.call import Arg, Call, ErrorReply
 from echomq.protocol.ids import JobId
 from echomq.protocol.schedules.calls import fire_schedule, register_schedule, remove_schedule
 from echomq.protocol.timing import FiringPlan
@@ -40,7 +40,7 @@ def fired(case: Case, seed: Seed, jobs: Sequence[tuple[JobId, int]], due: int, *
     for job, tick in jobs:
         after.pending(job, payload=record[b"template"], schedule=b"s", tick=tick, **inherited)
     fires = int(record.get(b"fires", b"0")) + len(jobs)
-    last: dict[str, bytes | int] = (
+    last: dict[str, Arg] = (
         {"fires": fires, "last_id": jobs[-1][0], "last_tick": jobs[-1][1], "last_at": 0} if jobs else {}
     )
     return after.schedule("s", due=due, **last, **fields)
@@ -301,7 +301,7 @@ def test_replaces_partial_row(case: Case) -> None:
 def test_non_job_id_rejects_call(case: Case) -> None:
     case.given(case.seed().schedule("s", due=-1, missed=b"all"))
     call = fire_interval(case, -1, J1, J2)
-    other = replace(call, args=[*call.args[:-2], b"ORD" + J2[3:], b""])
+    other = replace(call, args=[*call.args[:-2], b"ORD" + J2.encode()[3:], b""])
     case.assert_raises(other, IdNamespaceError)
 
 
@@ -341,5 +341,5 @@ def test_raw_replies(case: Case) -> None:
     case.given(case.seed().schedule("s", due=0, every_ms=4 * HOUR).schedule("t", due=0))
     at = case.body.at_ms
     reply = case.body.reply(fire_interval(case, 0, J5, J6))
-    assert reply == [b"fired", b"%d" % at(4), b"0", [[J5, b"%d" % at(0), b"enqueued"]]]
+    assert reply == [b"fired", b"%d" % at(4), b"0", [[J5.encode(), b"%d" % at(0), b"enqueued"]]]
     case.assert_reply(fire_interval(case, 0, J6), [b"moved"])

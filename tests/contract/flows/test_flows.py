@@ -35,7 +35,7 @@ def outbox(case: Case) -> list[bytes]:
 
 
 def failure(queue: str, child: JobId, policy: bytes, reason: bytes) -> bytes:
-    return b"\0".join([b"", b"fail", queue.encode(), PARENT, child, policy, reason])
+    return b"\0".join([b"", b"fail", queue.encode(), PARENT.encode(), child.encode(), policy, reason])
 
 
 def test_parent_runs_after_its_children_and_reads_their_outcomes(case: Case) -> None:
@@ -72,7 +72,10 @@ def test_child_that_has_already_finished_is_reported_at_once(case: Case) -> None
     case.given(seed.dead(J2, last_error=b"boom", parent=PARENT))
     assert case.body.run(enqueue_flow(case.keys, FLOW)) == (Enqueued(PARENT), Duplicate(J1), Duplicate(J2))
     queue = case.keys.wire_name
-    assert outbox(case) == [b"\0".join([queue.encode(), PARENT, J1, b"r"]), failure(queue, J2, b"id", b"boom")]
+    assert outbox(case) == [
+        b"\0".join([queue.encode(), PARENT.encode(), J1.encode(), b"r"]),
+        failure(queue, J2, b"id", b"boom"),
+    ]
 
 
 def test_child_id_of_an_unrelated_job_is_reported_as_a_failure(case: Case) -> None:
@@ -105,7 +108,7 @@ def test_removing_a_dead_child_does_not_report_it_again(case: Case) -> None:
 
 @pytest.mark.parametrize("transition", ["take", "promote", "reap"])
 def test_child_that_is_buried_as_corrupt_is_reported_as_failed(case: Case, transition: str) -> None:
-    keys, fields = case.keys, {"parent": bytes(PARENT), "parent_queue": b"other", "group": RED.encode()}
+    keys, fields = case.keys, {"parent": PARENT.encode(), "parent_queue": b"other", "group": RED.encode()}
     seed = case.seed().string(keys.lane(RED), b"not a sorted set")
     call: Call[object]
     if transition == "promote":

@@ -66,9 +66,9 @@ def test_only_completed_jobs_are_recorded(case: Case) -> None:
     verdicts = case.body.run(complete_recorded(case.keys, items, b"details", RETENTION))
     assert verdicts == (Completed(J1), Stale(J2), Gone(J3), Corrupt(J4), Completed(J5))
     expected = seed.delete_job(J1).delete_job(J5).completed(2).state() | {
-        case.keys.history: Entry("list", (b"1 2 236 2 236 %b %b " % (J1, J5),), 5),
+        case.keys.history: Entry("list", (b"1 2 236 2 236 %b %b " % (J1.encode(), J5.encode()),), 5),
         case.keys.history + b":1": Entry("string", b"details", 5),
-        case.keys.base + b"receipts:" + J1[:9]: Entry("string", J1[9:] + b":2,", 2),
+        case.keys.base + b"receipts:" + J1.encode()[:9]: Entry("string", J1.encode()[9:] + b":2,", 2),
     }
     state = case.body.dump()
     assert state.pop(case.keys.job_result(J5)).kind == "hash"
@@ -153,7 +153,7 @@ def test_cursor_is_stable_while_batches_are_added_and_dropped(case: Case) -> Non
 
 def test_reading_and_dropping_are_bounded(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1).string(case.keys.history + b":1", b"r")
-    entries = (b"%d %d %d 1 1 %b " % (n, n, n, make_job_id(1000 + n)) for n in range(1, 1202))
+    entries = (b"%d %d %d 1 1 %b " % (n, n, n, make_job_id(1000 + n).encode()) for n in range(1, 1202))
     case.given(seed.list_items(case.keys.history, *entries))
     oldest = make_job_id(1001)
     assert case.body.run(read_history(case.keys, job_id=oldest)) == HistoryBatches((), 202)
@@ -173,7 +173,7 @@ def test_malformed_entries_are_dropped(case: Case) -> None:
 
 
 def test_foreign_keys_do_not_block_completion(case: Case) -> None:
-    seed = case.seed().string(case.keys.history, b"x").list_items(case.keys.base + b"receipts:" + J1[:9], b"x")
+    seed = case.seed().string(case.keys.history, b"x").list_items(case.keys.base + b"receipts:" + J1.encode()[:9], b"x")
     case.given(seed.copy().active(J1, 1, expires=1))
     complete(case, [J1])
     case.assert_state(seed.completed(1))

@@ -160,13 +160,13 @@ def test_lock_does_not_block_cancellation_request(case: Case) -> None:
 
 def test_cancelled_child_fails_parent(case: Case) -> None:
     family = case.seed().awaiting_children(
-        PARENT, 2, parent=bytes(GRANDPARENT), parent_policy=b"id", parent_queue=b"other"
+        PARENT, 2, parent=GRANDPARENT.encode(), parent_policy=b"id", parent_queue=b"other"
     )
     case.given(family.copy().pending(J1, group=red, parent=PARENT))
     reason = b"cancelled: r"
-    entry = b"\0".join([b"", b"fail", b"other", GRANDPARENT, PARENT, b"id", reason])
+    entry = b"\0".join([b"", b"fail", b"other", GRANDPARENT.encode(), PARENT.encode(), b"id", reason])
     after = family.copy().dead(PARENT, died_at=0).list_items(case.keys.flow_outbox, entry)
-    after.fields(case.keys.job(PARENT) + b":failed", **{J1.decode(): reason})
+    after.fields(case.keys.job(PARENT) + b":failed", **{J1: reason})
     case.assert_step(cancel(case.keys, J1, reason="r"), Cancelled(J1), after)
 
 
@@ -174,13 +174,13 @@ def test_last_ignored_child_releases_parent(case: Case) -> None:
     row, family = case.keys.job(PARENT), case.seed().awaiting_children(PARENT, 1)
     case.given(family.copy().scheduled(J1, due=1, parent=PARENT, parent_policy=b"id"))
     after = family.copy().pending(PARENT).remaining_children(PARENT, 0).wake_tokens(1)
-    after.fields(row + b":unsuccessful", **{J1.decode(): b"cancelled: "})
+    after.fields(row + b":unsuccessful", **{J1: b"cancelled: "})
     case.assert_step(cancel(case.keys, J1), Cancelled(J1), after)
 
 
 def test_remote_parent_gets_outbox_failure_entry(case: Case) -> None:
     case.given(case.seed().pending(J1, parent=PARENT, parent_queue=b"other"))
-    entry = b"\0".join([b"", b"fail", b"other", PARENT, J1, b"fp", b"cancelled: r"])
+    entry = b"\0".join([b"", b"fail", b"other", PARENT.encode(), J1.encode(), b"fp", b"cancelled: r"])
     after = case.seed().list_items(case.keys.flow_outbox, entry)
     case.assert_step(cancel(case.keys, J1, reason="r"), Cancelled(J1), after)
 

@@ -57,7 +57,7 @@ def test_raw_reply(case: Case) -> None:
     reply = case.body.reply(lanes(case.keys))
     assert isinstance(reply, list)
     assert reply[0] == b"lanes"
-    assert [red, 1, 0, 7, b"", 0, J1] in [row for row in reply[2] if isinstance(row, list)]
+    assert [red, 1, 0, 7, b"", 0, J1.encode()] in [row for row in reply[2] if isinstance(row, list)]
 
 
 def test_queue_without_lanes(case: Case) -> None:
@@ -155,7 +155,7 @@ def test_any_job_or_setting_makes_lane_known(case: Case) -> None:
 def test_single_lookup_ignores_limit_and_cursor(case: Case) -> None:
     case.given(case.seed().pending(J1, group=red).pending(J2, group=blue))
     call = get_lane(case.keys, BLUE)
-    item = [b"lanes", b"", [[blue, 1, 0, b"", b"", 0, J2]]]
+    item = [b"lanes", b"", [[blue, 1, 0, b"", b"", 0, J2.encode()]]]
     assert case.body.reply(replace(call, args=(b"odd cursor", 1, blue))) == item
     listing = case.body.reply(lanes(case.keys))
     assert listing == case.body.reply(replace(call, args=(b"", b"", b""))) != item

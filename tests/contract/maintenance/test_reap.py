@@ -140,9 +140,11 @@ def test_exhausted_child_fails_parent(case: Case) -> None:
     case.given(seed.active(J1, 3, expires=-1, parent=PARENT))
     assert case.body.run(reap(case.keys, max_attempts=3)) == Reaped((), (J1,), (), more=False)
     actual = case.body.dump()
-    assert actual[case.keys.dead].value == {J1: 0, PARENT: 0}
-    assert actual[row + b":failed"].value == {J1: expiry_error(3)}
-    entry = b"\0".join([b"", b"fail", case.keys.queue.encode(), GRANDPARENT, PARENT, b"fp", expiry_error(3)])
+    assert actual[case.keys.dead].value == {J1.encode(): 0, PARENT.encode(): 0}
+    assert actual[row + b":failed"].value == {J1.encode(): expiry_error(3)}
+    entry = b"\0".join(
+        [b"", b"fail", case.keys.queue.encode(), GRANDPARENT.encode(), PARENT.encode(), b"fp", expiry_error(3)]
+    )
     assert actual[case.keys.flow_outbox].value == (entry,)
 
 
@@ -152,14 +154,14 @@ def test_exhausted_ignored_child_releases_parent(case: Case) -> None:
     seed.active(J1, 3, expires=-1, parent=PARENT, parent_policy=b"id")
     case.given(seed)
     after = seed.copy().dead(J1, last_error=expiry_error(3), died_at=0).failed(1).pending(PARENT).wake_tokens(1)
-    after.remaining_children(PARENT, 0).fields(row + b":unsuccessful", **{J1.decode(): expiry_error(3)})
+    after.remaining_children(PARENT, 0).fields(row + b":unsuccessful", **{J1: expiry_error(3)})
     case.assert_step(reap(case.keys, max_attempts=3), Reaped((), (J1,), (), more=False), after)
 
 
 def test_remote_parent_gets_outbox_failure_entry(case: Case) -> None:
     seed = case.seed().active(J1, 3, expires=-1, parent=PARENT, parent_queue=b"other", parent_policy=b"id")
     case.given(seed)
-    entry = b"\0".join([b"", b"fail", b"other", PARENT, J1, b"id", expiry_error(3)])
+    entry = b"\0".join([b"", b"fail", b"other", PARENT.encode(), J1.encode(), b"id", expiry_error(3)])
     after = (
         seed.copy().dead(J1, last_error=expiry_error(3), died_at=0).failed(1).list_items(case.keys.flow_outbox, entry)
     )

@@ -149,7 +149,7 @@ def put(case: Case, key: bytes, job: JobId, score: str) -> None:
         case.body.connection.execute("ZADD", key, score, job)
     else:
         assert isinstance(case.body, ModelBody)
-        case.body.keyspace.zset(key).add(job, float(score))
+        case.body.keyspace.zset(key).add(job.encode(), float(score))
 
 
 @pytest.mark.parametrize("after", ["JOB00000000001", b"JOB00000000001", make_job_id(1), 5])

@@ -223,8 +223,8 @@ def test_batch_notifies_listeners_of_each_job(case: Case) -> None:
         .active(J3, 1, expires=1, watchers=b"b a")
     )
     case.given(seed.active(J4, 2, expires=1, watchers=b"a"))
-    items = [Completion(job, ONE, bytes(job)) for job in (J3, J2, J1, J1, J4, J5)]
-    done = [Finished(job, bytes(job), 1, 0) for job in (J3, J3, J1)]
+    items = [Completion(job, ONE, job.encode()) for job in (J3, J2, J1, J1, J4, J5)]
+    done = [Finished(job, job.encode(), 1, 0) for job in (J3, J3, J1)]
     messages = notifications(case, complete_many(case.keys, items))
     assert messages == list(zip([b"done:b", b"done:a", b"done:a"], done, strict=True))
 

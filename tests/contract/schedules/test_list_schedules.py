@@ -1,6 +1,7 @@
 """`list_schedules` and `get_schedule`: read stored schedules."""
 
 from echomq.protocol import ScheduleGone, SchedulePage, StoredSchedule
+from echomq.protocol.call import Arg
 from echomq.protocol.schedules.calls import get_schedule, list_schedules
 from echomq.protocol.timing import Cron, Every, MisfirePolicy
 from tests.support.case import Case
@@ -34,7 +35,7 @@ def test_returns_all_stored_fields(case: Case) -> None:
         "most": 7,
         "overlap": b"skip",
     }
-    last: dict[str, bytes | int] = {"fires": 9, "dropped": 2, "last_id": J1, "last_tick": -3, "last_at": -2}
+    last: dict[str, Arg] = {"fires": 9, "dropped": 2, "last_id": J1, "last_tick": -3, "last_at": -2}
     case.given(case.seed().cron("s", due=4, zone=b"Europe/Berlin", template=b"\xff", **options, **last))
     expected = StoredSchedule(
         name="s",

@@ -119,7 +119,7 @@ def test_run_rejects_corrupt_keys(case: Case) -> None:
 
 def test_run_rejects_non_job_id(case: Case) -> None:
     case.given(case.seed().schedule("s", due=3))
-    case.assert_error_code(with_args(run_schedule(case.keys, "s", J3), b"s", b"ORD" + J3[3:]), "EMQKIND")
+    case.assert_error_code(with_args(run_schedule(case.keys, "s", J3), b"s", b"ORD" + J3.encode()[3:]), "EMQKIND")
 
 
 def test_run_rejects_negative_tick(case: Case) -> None:

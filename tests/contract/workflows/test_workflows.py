@@ -88,7 +88,7 @@ class Driver:
             self.claim()
         keys, token = self._claims.pop(job_id)
         if error is None:
-            self.run(complete(keys, job_id, token, result=b"r\0" + job_id))
+            self.run(complete(keys, job_id, token, result=b"r\0" + job_id.encode()))
         else:
             self.run(bury(keys, job_id, token, error=error))
         if pumps:
@@ -136,13 +136,18 @@ def test_step_is_released_once_after_all_its_dependencies(driver: Driver) -> Non
     assert (driver.info().state, driver.info().output, driver.claim()) == (WorkflowState.COMPLETED, b"out", set())
     last, missing = driver.run(get_steps(driver.keys, WORKFLOW, [3, 4]))
     assert last is not None
-    assert (last.result, last.dependencies, last.queue, missing) == (b"r\0" + make_job_id(4), (1, 2), "other", None)
+    assert (last.result, last.dependencies, last.queue, missing) == (
+        b"r\0" + make_job_id(4).encode(),
+        (1, 2),
+        "other",
+        None,
+    )
 
 
 def test_released_job_has_its_options(driver: Driver) -> None:
     driver.submit([step(1, lane=RED, max_attempts=4, priority=7), step(2, 0, delay_ms=2 * HOUR)])
     state = driver.body.dump()
-    assert state[driver.keys.lane(RED)].value == {J1: -7}
+    assert state[driver.keys.lane(RED)].value == {J1.encode(): -7}
     assert state[driver.keys.job(J1)].value == {
         b"state": b"pending",
         b"attempts": b"0",
@@ -151,13 +156,13 @@ def test_released_job_has_its_options(driver: Driver) -> None:
         b"ready_at": b"0",
         b"max_attempts": b"4",
         b"priority": b"7",
-        b"parent": WORKFLOW,
+        b"parent": WORKFLOW.encode(),
         b"parent_queue": driver.keys.queue.encode(),
         b"parent_policy": b"id",
     }
     driver.body.advance(3)
     driver.finish(J1)
-    assert driver.body.dump()[driver.keys.schedule].value == {J2: 5}
+    assert driver.body.dump()[driver.keys.schedule].value == {J2.encode(): 5}
     driver.body.advance(3)
     driver.run(promote(driver.keys))
     assert driver.claim() == {J2}
@@ -259,7 +264,9 @@ def test_workflow_ends_however_a_job_ends(driver: Driver, queue: str, ending: st
         case "evicted":
             driver.body.delete([keys.job(J1)])
         case _:
-            driver.body.load({keys.job(J1): Entry("hash", {b"state": b"dead", b"attempts": b"1", b"parent": WORKFLOW})})
+            driver.body.load(
+                {keys.job(J1): Entry("hash", {b"state": b"dead", b"attempts": b"1", b"parent": WORKFLOW.encode()})}
+            )
     driver.sweep()
     assert (driver.info().state, driver.states()) == (WorkflowState.FAILED, "failed skipped")
 
@@ -279,8 +286,8 @@ def test_outcomes_delivered_by_another_implementation_are_found(driver: Driver) 
     driver.body.delete([driver.keys.flow_outbox])
     driver.body.load(
         {
-            row + b":processed": Entry("hash", {bytes(J1): b"r"}),
-            row + b":unsuccessful": Entry("hash", {bytes(J2): b"e"}),
+            row + b":processed": Entry("hash", {J1.encode(): b"r"}),
+            row + b":unsuccessful": Entry("hash", {J2.encode(): b"e"}),
         }
     )
     driver.sweep()
@@ -454,8 +461,11 @@ def test_large_fan_out_takes_many_calls_and_holds_up_no_other_workflow(driver: D
 
 def test_bad_entries_do_not_block_the_outbox(driver: Driver, case: Case) -> None:
     name = case.keys.queue.encode()
-    bad = [b"garbage", b"\0fail\0short", b"\0".join((name, J3, J1, b"corrupt parent"))]
-    foreign, good = b"\0".join((b"no{queue}", PARENT, J1, b"r")), b"\0".join((name, PARENT, J1, b"r"))
+    bad = [b"garbage", b"\0fail\0short", b"\0".join((name, J3.encode(), J1.encode(), b"corrupt parent"))]
+    foreign, good = (
+        b"\0".join((b"no{queue}", PARENT.encode(), J1.encode(), b"r")),
+        b"\0".join((name, PARENT.encode(), J1.encode(), b"r")),
+    )
     seed = (
         case.seed().awaiting_children(PARENT, 1).awaiting_children(J3, 1).string(case.keys.job(J3) + b":failed", b"x")
     )
@@ -466,7 +476,7 @@ def test_bad_entries_do_not_block_the_outbox(driver: Driver, case: Case) -> None
 
 
 def test_entry_for_a_missing_parent_creates_nothing(driver: Driver, case: Case) -> None:
-    entry = b"\0".join((case.keys.queue.encode(), PARENT, J1, b"r"))
+    entry = b"\0".join((case.keys.queue.encode(), PARENT.encode(), J1.encode(), b"r"))
     case.given(case.seed().list_items(case.keys.flow_outbox, entry, b"\0fail\0" + entry[:-1] + b"fp\0error"))
     driver.pump()
     assert (driver.run(get_result(case.keys, PARENT)), driver.leftovers()) == (Gone(PARENT), set())

@@ -57,8 +57,8 @@ def test_sync_connector_works_in_forked_children(server: RealServer) -> None:
         def work(number: int) -> None:
             assert client.command("CLIENT", "ID") != parent_client_id
             for job in job_ids_for(number):
-                assert client.run(enqueue(KEYS, job, bytes(job))) == Enqueued(job)
-                assert client.command("HGET", KEYS.job(job), "payload") == bytes(job)
+                assert client.run(enqueue(KEYS, job, job.encode())) == Enqueued(job)
+                assert client.command("HGET", KEYS.job(job), "payload") == job.encode()
             client.close()
 
         children = [in_child(lambda number=number: work(number)) for number in range(1, CHILDREN + 1)]  # type: ignore[misc]
@@ -85,10 +85,10 @@ def test_async_connector_works_in_forked_children(server: RealServer) -> None:
 
             async def work(number: int) -> None:
                 assert await client.command("CLIENT", "ID") != parent_client_id
-                results = await client.run_all([enqueue(KEYS, job, bytes(job)) for job in job_ids_for(number)])
+                results = await client.run_all([enqueue(KEYS, job, job.encode()) for job in job_ids_for(number)])
                 assert results == [Enqueued(job) for job in job_ids_for(number)]
                 for job in job_ids_for(number)[::100]:
-                    assert await client.command("HGET", KEYS.job(job), "payload") == bytes(job)
+                    assert await client.command("HGET", KEYS.job(job), "payload") == job.encode()
                 await client.close()
 
             def child(number: int) -> None:

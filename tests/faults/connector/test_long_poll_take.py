@@ -172,7 +172,7 @@ async def test_wake_never_loses_a_concurrently_claimed_job(client: AsyncConnecto
             poller.wake()
             claimed = claimed_ids(await take)
             await enqueuing
-            assert claimed == ([] if await client.command("ZREM", KEYS.pending, bytes(job)) == 1 else [job])
+            assert claimed == ([] if await client.command("ZREM", KEYS.pending, job.encode()) == 1 else [job])
 
 
 async def test_close_ends_the_call(client: AsyncConnector) -> None:

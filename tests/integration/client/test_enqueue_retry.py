@@ -239,7 +239,7 @@ async def test_server_that_was_never_reached_is_not_retried(url: str, is_sync: b
 @pytest.mark.parametrize("fault", ["request-lost", "reply-lost"])
 def test_workflow_is_submitted_once(server: RealServer, app: EchoMQ, queue: str, fault: str) -> None:
     def is_commit(command: list[bytes]) -> bool:
-        return len(command) == 6 and command[4] == WORKFLOW
+        return len(command) == 6 and command[4] == WORKFLOW.encode()
 
     with app_behind(proxy(server, FAULTS[fault], is_commit), proxy(server)) as producer:
         assert producer.workflows(queue).submit(WORKFLOW, [step(1, queue=queue)], name="w", retention_ms=1000)

@@ -181,7 +181,7 @@ def test_reap_only_affects_the_given_lane(app: EchoMQ) -> None:
         for _ in range(2):
             claimed = lanes.claim(lease_ms=60_000)
             assert isinstance(claimed, Claimed)
-            client.command("ZADD", mail.keys.active, 1, bytes(claimed.job_id))  # Expire the lease.
+            client.command("ZADD", mail.keys.active, 1, claimed.job_id.encode())  # Expire the lease.
 
     assert lanes.reap("acme", max_attempts=5) == 1
     assert (lanes.depth("acme"), lanes.depth("zoo"), mail.counts()["active"]) == (1, 0, 1)
@@ -244,7 +244,7 @@ def test_lists_empty_and_unregistered_lanes_once(app: EchoMQ) -> None:
             client.command("HSET", mail.keys.group_weight, name, 2)
             client.command("SADD", mail.keys.paused, name)
         # Another client implementation does not register its lanes and may use arbitrary bytes as names.
-        client.command("ZADD", mail.keys.base + b"g:\xff\x1b:pending", 0, bytes(mail.mint()))
+        client.command("ZADD", mail.keys.base + b"g:\xff\x1b:pending", 0, mail.mint().encode())
         client.command("RPUSH", mail.keys.ring, b"\xff\x1b")
 
     for limit in (1000, 70):

@@ -76,7 +76,7 @@ def test_nested_mint_produces_unique_ids() -> None:
         def monotonic_ms(self) -> int:
             return 0
 
-    ids: list[bytes] = []
+    ids: list[str] = []
     clock = ReentrantClock()
     minter = Minter(1, clock=clock)
     clock.is_busy = False

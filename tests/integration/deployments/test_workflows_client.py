@@ -104,7 +104,11 @@ def test_pump_does_not_carry_jobs_out_of_the_namespace(
 ) -> None:
     source, target = QueueKeys("source", "ns"), QueueKeys("payments", namespace)
     node, dispatch = cluster.owner(source.base), source.base + b"workflows:dispatch:" + target.wire_name.encode()
-    node.call("RPUSH", dispatch, b"\0".join([b"release", WORKFLOW, make_job_id(1), b"", b"", b"0", b"0", b"forged"]))
+    node.call(
+        "RPUSH",
+        dispatch,
+        b"\0".join([b"release", WORKFLOW.encode(), make_job_id(1).encode(), b"", b"", b"0", b"0", b"forged"]),
+    )
     node.call("ZADD", source.base + b"workflows:targets", 0, target.wire_name)
     app.workflows("source").pump()
     assert cluster.owner(target.base).call("EXISTS", target.pending) == 0

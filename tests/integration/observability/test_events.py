@@ -117,7 +117,7 @@ async def test_life_cycles_are_published_under_the_acl_roles(server: RealServer,
         await run_mixed_jobs(app, send)
         by_job: dict[bytes, list[str]] = {}
         for event in await reader.take(16):
-            by_job.setdefault(event.job_id, []).append(event.type)
+            by_job.setdefault(event.job_id.encode(), []).append(event.type)
     assert list(by_job.values()) == [
         ["enqueued", "started", "completed"],
         ["enqueued", "started", "failed", "started", "failed", "dead"],
@@ -202,7 +202,7 @@ async def test_subscription_skips_malformed_events_and_reports_a_reconnect(serve
         assert await reader.get(0) is None
         execute(server, "CLIENT", "KILL", "TYPE", "pubsub")
         await reader.wait_for_gap()
-        for message in (b"\xff", b"{}", b'{"job":"%b","event":"custom"}' % J1):
+        for message in (b"\xff", b"{}", b'{"job":"%b","event":"custom"}' % J1.encode()):
             execute(server, "PUBLISH", KEYS.events, message)
         assert await reader.take(1) == [QueueEvent("custom", "mail", J1, {})]
         assert reader.gaps == [EventGap("reconnect")]
@@ -213,7 +213,7 @@ async def test_slow_sync_subscriber_is_bounded_by_the_server_and_sees_the_gap() 
     with valkey_server("--client-output-buffer-limit", "pubsub 256kb 0 0") as server:
         app, _ = create_app(server.url)
         async with app, subscribe(app, "mail", is_sync=True) as reader:
-            message = b'{"job":"%b","event":"custom","x":"%b"}' % (J1, b"x" * 100_000)
+            message = b'{"job":"%b","event":"custom","x":"%b"}' % (J1.encode(), b"x" * 100_000)
             assert any(execute(server, "PUBLISH", KEYS.events, message) == 0 for _ in range(1000))
             await reader.wait_for_gap()
 
@@ -307,6 +307,6 @@ async def test_command_escapes_text_and_reports_a_reconnect(server: RealServer) 
     async with events_command(server.url, "mail", "--limit", "1") as command:
         execute(server, "CLIENT", "KILL", "TYPE", "pubsub")
         await command.wait_for_match(command.log, lambda line: "reconnected" in line, "the gap")
-        execute(server, "PUBLISH", KEYS.events, b'{"event":"log","job":"%b","line":"\n\x1b[2J"}' % J1)
+        execute(server, "PUBLISH", KEYS.events, b'{"event":"log","job":"%b","line":"\n\x1b[2J"}' % J1.encode())
         assert await command.exit_code() == 0
     assert [line.split()[1:] for line in command.out] == [["mail", "log", str(J1), r"line=\n\x1b[2J"]]

@@ -103,7 +103,7 @@ async def test_waits_for_the_same_job_share_one_check() -> None:
     waiter = server.create_waiter()
     tasks = [start_wait(waiter, MAIL, JOBS[0]) for _ in range(5)]
     await server.wait_for_trips(1)
-    server.publish(b'{"event":"completed","job":"%b","attempts":2,"completed_at":7}\n"x"' % JOBS[0])
+    server.publish(b'{"event":"completed","job":"%b","attempts":2,"completed_at":7}\n"x"' % JOBS[0].encode())
     assert await asyncio.gather(*tasks) == [Finished(JOBS[0], b'"x"', 2, 7)] * 5
     assert server.queried == [[JOBS[0]]]
 
@@ -115,7 +115,7 @@ async def test_wait_started_just_after_notification_checks_again() -> None:
     await server.wait_for_trips(1)
     server.replies = {JOBS[0]: [b"dead", b"no paper", b"3"]}
     late = start_wait(waiter, MAIL, JOBS[0])  # Starts after the notification, but before the first waiter resumes.
-    server.publish(b'{"event":"dead","job":"%b","attempts":3}\nno paper' % JOBS[0])
+    server.publish(b'{"event":"dead","job":"%b","attempts":3}\nno paper' % JOBS[0].encode())
     async with asyncio.timeout(10):  # Shorter than the recheck interval.
         assert await first == await late == Failed(JOBS[0], "no paper", 3)
 
@@ -131,10 +131,16 @@ async def test_delivers_terminal_state_and_ignores_other_messages(message: bytes
     server = FakeServer()
     task = start_wait(server.create_waiter(), MAIL, JOBS[0])
     await server.wait_for_trips(1)
-    for unrelated in (b"", b"{", b'{"event":"completed"}', b'{"event":"new","job":"%b"}' % JOBS[0], message % JOBS[1]):
+    for unrelated in (
+        b"",
+        b"{",
+        b'{"event":"completed"}',
+        b'{"event":"new","job":"%b"}' % JOBS[0].encode(),
+        message % JOBS[1].encode(),
+    ):
         server.publish(unrelated)
-    server.publish(message % JOBS[0])
-    server.publish(message % JOBS[0])  # Duplicates are harmless.
+    server.publish(message % JOBS[0].encode())
+    server.publish(message % JOBS[0].encode())  # Duplicates are harmless.
     assert await task == expected
 
 
@@ -152,7 +158,7 @@ async def test_retries_transient_errors_and_raises_others() -> None:
     rejected, other = start_wait(waiter, MAIL, JOBS[1]), start_wait(waiter, WEB, JOBS[2])
     with pytest.raises(NoPermissionError):
         await rejected
-    server.publish(b'{"event":"removed","job":"%b"}' % JOBS[2])
+    server.publish(b'{"event":"removed","job":"%b"}' % JOBS[2].encode())
     assert await other == Removed(JOBS[2])
 
 

@@ -30,7 +30,7 @@ class FakeExecutor:
         self.fail_at: set[int] = set()
 
     def run(self, call: Call[T]) -> T:
-        jobs = [arg for arg in call.args if isinstance(arg, bytes) and arg.startswith(b"JOB")]
+        jobs = [arg for arg in call.args if isinstance(arg, JobId)]
         self.batch_sizes.append(len(jobs))
         reply: Reply
         match call.transition.name:

@@ -25,7 +25,7 @@ def call(*args: bytes | int) -> Call[object]:
 def test_encodes_evalsha_with_keys_and_arguments() -> None:
     command = LuaDispatcher().encode(enqueue(KEYS, JOB, b"a\r\n\x00b"))
     keys = [KEYS.job(JOB), KEYS.pending, KEYS.wake]
-    assert parse_command(command) == [b"EVALSHA", SCRIPT.sha1, b"3", *keys, bytes(JOB), b"a\r\n\x00b"]
+    assert parse_command(command) == [b"EVALSHA", SCRIPT.sha1, b"3", *keys, JOB.encode(), b"a\r\n\x00b"]
 
 
 def test_encodes_integers_as_decimal() -> None:

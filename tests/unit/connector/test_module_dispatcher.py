@@ -34,7 +34,7 @@ def dispatcher() -> ModuleDispatcher:
 
 def test_encodes_native_command(dispatcher: ModuleDispatcher) -> None:
     keys = [KEYS.job(JOB), KEYS.pending, KEYS.wake]
-    assert parse_command(dispatcher.encode(CALL)) == [b"EMQ.ENQUEUE", *keys, bytes(JOB), b"a\r\n\x00b"]
+    assert parse_command(dispatcher.encode(CALL)) == [b"EMQ.ENQUEUE", *keys, JOB.encode(), b"a\r\n\x00b"]
     limited = enqueue(KEYS, JOB, b"x", max_attempts=3)
     assert parse_command(dispatcher.encode(limited))[-2:] == [b"x", b"3"]
 
@@ -73,7 +73,7 @@ def test_uses_lua_without_a_module_of_the_same_version(info: ServerInfo | None) 
     ],
 )
 def test_unavailable_command_falls_back_to_lua(dispatcher: ModuleDispatcher, reply: ErrorReply) -> None:
-    expected = [b"EVAL", load_script(ENQUEUE).text, b"3", *CALL.keys, bytes(JOB), b"a\r\n\x00b"]
+    expected = [b"EVAL", load_script(ENQUEUE).text, b"3", *CALL.keys, JOB.encode(), b"a\r\n\x00b"]
     assert parse_command(dispatcher.fallback(CALL, reply)) == expected
     assert parse_command(dispatcher.fallback(CALL, reply)) == expected, (
         "calls already in the pipeline need the fallback too"
@@ -82,7 +82,7 @@ def test_unavailable_command_falls_back_to_lua(dispatcher: ModuleDispatcher, rep
 
 
 def test_declined_call_falls_back_to_lua(dispatcher: ModuleDispatcher) -> None:
-    expected = [b"EVAL", load_script(ENQUEUE).text, b"3", *CALL.keys, bytes(JOB), b"a\r\n\x00b"]
+    expected = [b"EVAL", load_script(ENQUEUE).text, b"3", *CALL.keys, JOB.encode(), b"a\r\n\x00b"]
     assert parse_command(dispatcher.fallback(CALL, DECLINED)) == expected
     assert parse_command(dispatcher.fallback(CALL, DECLINED)) == [b"EVALSHA", load_script(ENQUEUE).sha1, *expected[2:]]
 

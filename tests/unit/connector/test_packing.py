@@ -11,6 +11,7 @@ from echomq.protocol import NewJob
 from echomq.protocol.enqueue.calls import enqueue_many
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from tests.support.state import to_bytes
 
 ARGS = st.lists(st.binary(max_size=1100) | st.integers(), max_size=20)
 
@@ -34,4 +35,4 @@ def test_template_and_large_encodings_agree() -> None:
         parts = reader.gets()
         assert isinstance(parts, list)
         assert parts[0] == b"EVALSHA"
-        assert parts[2:] == [b"2", *call.keys, *[b"%d" % arg if isinstance(arg, int) else arg for arg in call.args]]
+        assert parts[2:] == [b"2", *call.keys, *map(to_bytes, call.args)]

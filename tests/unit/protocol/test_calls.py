@@ -14,6 +14,7 @@ from echomq.errors import (
 )
 from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.catalog import TRANSITIONS
+from tests.support.state import to_reply
 from tests.unit.protocol.cases.catalog import CASES, JOB, CallCase
 
 VERDICTS = [
@@ -205,7 +206,7 @@ def test_call_matches_declared_signature(case: CallCase) -> None:
 
 @pytest.mark.parametrize(("call", "reply", "verdict"), VERDICTS)
 def test_decodes_reply_to_verdict(call: Call[object], reply: Reply, verdict: object) -> None:
-    decoded = call.decode(reply)
+    decoded = call.decode(to_reply(reply))
     assert decoded == verdict
     assert type(decoded) is type(verdict)
 

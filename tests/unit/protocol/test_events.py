@@ -11,7 +11,7 @@ from tests.support.jobs import J1
 
 
 def message(rest: bytes = b"", name: bytes = b"custom") -> bytes:
-    return b'{"job":"%b"%b,"event":"%b"}' % (J1, rest, name)
+    return b'{"job":"%b"%b,"event":"%b"}' % (J1.encode(), rest, name)
 
 
 def test_message_is_a_flat_object_of_strings() -> None:
@@ -40,7 +40,7 @@ def test_unknown_and_irregular_events_of_other_clients_are_accepted(rest: bytes,
 
 @pytest.mark.parametrize(
     "malformed",
-    [b"", b"[]", b"7", b"[" * 100_000, b'{"event":"x"}', b'{"event":"x","job":"1"}', b'{"job":"%b"}' % J1],
+    [b"", b"[]", b"7", b"[" * 100_000, b'{"event":"x"}', b'{"event":"x","job":"1"}', b'{"job":"%b"}' % J1.encode()],
     ids=lambda value: repr(value[:30]),
 )
 def test_message_without_a_name_or_a_job_id_is_ignored(malformed: bytes) -> None:

@@ -99,7 +99,7 @@ def test_sequence_overflow_advances_the_timestamp() -> None:
         ("JOB0KHTOWnGLuC\n", "got 15"),
         ("JOB0KHTOWnGLu\n", "11 characters"),
         ("", "got 0"),
-        ("JOB0KHTOWnGLué", "got 15"),
+        ("JOB0KHTOWnGLué", "11 characters"),
         (b"JOB0KHTOWnGL\xff\x00", "11 characters"),
         (12, "str or bytes, got int"),
         (None, "str or bytes, got NoneType"),
@@ -131,7 +131,8 @@ def test_malformed_server_id_can_be_printed_copied_and_pickled() -> None:
     assert repr(malformed) == r"JobId('JOB\\xff\\xfe')"
     assert str(malformed) == r"JOB\xff\xfe"
     assert pickle.loads(pickle.dumps(malformed)) == copy.copy(malformed) == malformed
-    assert type(pickle.loads(pickle.dumps(malformed))) is JobId
+    assert isinstance(restored := pickle.loads(pickle.dumps(malformed)), JobId)
+    assert restored.encode() == b"JOB\xff\xfe"
 
 
 def test_repr_shows_type_and_value() -> None:
@@ -146,7 +147,7 @@ def test_byte_order_matches_numeric_order(a: int, b: int) -> None:
 @given(st.integers(0, MAX_SNOWFLAKE))
 def test_snowflake_round_trips(snowflake: int) -> None:
     job_id = JobId.from_snowflake(snowflake)
-    assert JobId.parse(bytes(job_id)) == job_id
+    assert JobId.parse(job_id.encode()) == job_id
     assert job_id.snowflake == snowflake
 
 
@@ -156,7 +157,7 @@ def test_random_bytes_parse_or_raise_invalid_id(raw: bytes) -> None:
         parsed = BrandedId.parse(raw)
     except InvalidIdError:
         return
-    assert bytes(parsed) == raw
+    assert parsed.encode() == raw
     assert 0 <= parsed.snowflake <= MAX_SNOWFLAKE
 
 
@@ -234,7 +235,7 @@ def test_mint_many_matches_repeated_mint() -> None:
     for count in (1, 2, 61, 62, 3844, 5000):  # crosses digit-pair and millisecond boundaries
         assert many.mint_many(count) == [one.mint() for _ in range(count)]
         clock.now_ms += 1
-    assert all(type(job_id) is JobId and JobId.parse(bytes(job_id)) == job_id for job_id in many.mint_many(100))
+    assert all(type(job_id) is JobId and JobId.parse(job_id.encode()) == job_id for job_id in many.mint_many(100))
 
 
 def test_mint_many_is_all_or_nothing_at_the_mark() -> None:

@@ -401,7 +401,7 @@ IDS: dict[str, Callable[[object], Call[object]]] = {
 @pytest.mark.parametrize("build", as_params({**IDS}))
 @pytest.mark.parametrize(
     "job_id",
-    ["", "JOB!", "ORD0NgWEfAEJfs", BrandedId.parse("ORD0NgWEfAEJfs"), b"JOB\xff", 5, bytearray(bytes(JOB))],
+    ["", "JOB!", "ORD0NgWEfAEJfs", BrandedId.parse("ORD0NgWEfAEJfs"), b"JOB\xff", 5, bytearray(JOB.encode())],
     ids=repr,
 )
 def test_rejects_invalid_job_id(build: Callable[[object], object], job_id: object) -> None:

@@ -110,7 +110,7 @@ def list_lanes(
             matches.sort(key=lambda info: -info.depth)
         elif sort is _SortOrder.AGE:
             # Job ids sort by creation time. Lanes without pending jobs go last.
-            matches.sort(key=lambda info: (info.oldest is None, bytes(info.oldest or b"")))
+            matches.sort(key=lambda info: (info.oldest is None, info.oldest or ""))
         elif not is_in_order:
             matches.sort(key=lambda info: (not (info.depth or info.in_flight), info.lane))
 

@@ -71,7 +71,7 @@ class JournalWriter:
     def append(self, job_id: JobId, token: Token) -> int:
         """Record an attempt and return the number of entries written so far."""
         with self._lock:
-            os.write(self._fd, _RECORD.pack(job_id, token, self._clock.unix_ms()))
+            os.write(self._fd, _RECORD.pack(job_id.encode(), token, self._clock.unix_ms()))
             self._count += 1
             return self._count
 

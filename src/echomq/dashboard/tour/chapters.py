@@ -138,7 +138,7 @@ async def _verdicts(queue: ScratchQueue, *, kind: str) -> AsyncIterator[Step]:
         [_DUPLICATE_CHECK, _CHECK_RESULT],
         focus=[f"job:{job_id}"],
     )
-    other_id = JobId.from_server(kind.encode() + queue.mint()[3:])
+    other_id = JobId.from_server((kind + queue.mint()[3:]).encode())
     exchange = await queue.run(enqueue, other_id, _OTHER_PAYLOAD)
     if isinstance(exchange.verdict, Enqueued):
         text = "You chose `JOB`, the one kind that the gate accepts. Run the chapter with other letters to see it fail."

@@ -267,7 +267,7 @@ def _parse_command(data: bytes, call: AnyCall) -> tuple[str, tuple[Argument, ...
 def _format_call(handle: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> str:
     def source(value: object) -> str:
         if isinstance(value, JobId) and value.namespace != "JOB":  # Its repr would raise if it were evaluated.
-            return f"JobId.from_server({bytes(value)!r})"
+            return f"JobId.from_server({value.encode()!r})"
         return repr(value)
 
     parts = ["keys", *map(source, args), *(f"{name}={source(value)}" for name, value in kwargs.items())]

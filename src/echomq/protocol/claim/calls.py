@@ -371,13 +371,13 @@ def _decode_claims(reply: list[Reply]) -> tuple[Claimed, ...]:
     This runs for every job, so it inlines the common case of `_decode_claimed`, which is three times faster.
     """
     claims: list[Claimed] = []
-    new, id_type, claimed = bytes.__new__, JobId, Claimed
+    new, id_type, claimed = str.__new__, JobId, Claimed
     for item in reply:
         if type(item) is list and len(item) == 4:
             job_id, payload, token, group = item
-            if type(job_id) is type(payload) is type(group) is bytes and type(token) is int:
+            if type(job_id) is type(payload) is type(group) is bytes and type(token) is int and job_id.isascii():
                 name = group.decode("utf-8", "replace") if group else None
-                claims.append(claimed(new(id_type, job_id), payload, token, name))  # type: ignore[arg-type]  # a `Token` is an int
+                claims.append(claimed(new(id_type, job_id.decode()), payload, token, name))  # type: ignore[arg-type]  # a `Token` is an int
                 continue
         claims.append(_decode_claimed(item))
     return tuple(claims)

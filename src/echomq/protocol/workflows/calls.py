@@ -159,13 +159,13 @@ def _invert(workflow_id: JobId, steps: Sequence[NewStep]) -> tuple[list[list[int
 
 
 def _encode_step(step: NewStep, dependents: list[int], layouts: Mapping[str, ShardLayout]) -> tuple[bytes, ...]:
-    job, job_id, target = step.job, b"", ""
+    job, job_id, target = step.job, "", ""
     if job is not None:
         job_id = JobId.parse(job.job_id)
         target = layouts[job.queue].for_job(job_id, job.lane).wire_name
     name = truncate_utf8("name", step.name, _MAX_NAME_BYTES)
     trigger = Trigger(step.trigger).encode()
-    definition = b"%b\0%d\0%b\0%b\0%b" % (trigger, len(step.dependencies), job_id, target.encode(), name)
+    definition = b"%b\0%d\0%b\0%b\0%b" % (trigger, len(step.dependencies), job_id.encode(), target.encode(), name)
     spec = b"" if job is None else _encode_job(job)
     return definition, spec, _encode_indexes(step.dependencies), _encode_indexes(dependents)
 

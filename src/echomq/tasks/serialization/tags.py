@@ -212,7 +212,7 @@ class Packer:
             zone = value.tzinfo  # msgpack converts datetimes to UTC.
             return not (zone is None or zone is UTC or (self._is_json and type(zone) is timezone))
         elif (
-            issubclass(cls, dict | list)
+            issubclass(cls, dict | list | JobId)
             or self._types.find(cls) is not None
             or is_pydantic_model(cls)
             or has_partial_equality(cls)

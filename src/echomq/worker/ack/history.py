@@ -85,7 +85,7 @@ class HistoryWriter:
             recorded.append(ack)
             rows.append(
                 (
-                    job.job_id[:],  # a plain `bytes`, which the encoder requires
+                    job.job_id.encode(),
                     job.token,
                     job.task_name,
                     job.lane,

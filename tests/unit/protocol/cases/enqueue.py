@@ -55,7 +55,7 @@ CASES: tuple[CallCase, ...] = (
         (JOB, b"p", b"", b"", b"", b"", b"k", b"finished", 9, b"", 0),
         (1, Enqueued(JOB)),
         (0, Duplicate(JOB)),
-        (bytes(OTHER_JOB), Duplicate(OTHER_JOB)),
+        (OTHER_JOB.encode(), Duplicate(OTHER_JOB)),
     ),
     call_case(
         enqueue_unique(KEYS, JOB, b"p", UniqueKey("k", UniqueRule.DEBOUNCE, 0, 9), lane="red", delay_ms=8, priority=2),

@@ -20,7 +20,7 @@ CASES: tuple[CallCase, ...] = (
         "history",
         (1, 9, JOB),
         (
-            [8, [[8, b" %b %b " % (JOB, OTHER_JOB), b"r"]]],
+            [8, [[8, b" %b %b " % (JOB.encode(), OTHER_JOB.encode()), b"r"]]],
             HistoryBatches((HistoryBatch(8, (JOB, OTHER_JOB), b"r"),), 8),
         ),
     ),

@@ -23,7 +23,7 @@ from tests.unit.protocol.cases.base import JOB, JOB_GONE, KEYS, OTHER_JOB, STALE
 __all__ = ["CASES"]
 
 _STEPS = (NewStep("send", StepJob(OTHER_JOB, "mail", b"x", "red", 2, -5, 9)), NewStep("", None, (0,), Trigger.DONE))
-_DEFINITION = b"\0".join((b"success", b"0", OTHER_JOB, b"mail", b"send"))
+_DEFINITION = b"\0".join((b"success", b"0", OTHER_JOB.encode(), b"mail", b"send"))
 _JOIN = b"\0".join((b"done", b"1", b"", b"", b""))
 _BATCH = MessageBatch("sms", 7, (b"a", b"b"))
 _SUBMISSIONS = ((1, Submission.ACCEPTED), (0, Submission.DUPLICATE), (-1, Submission.INTERRUPTED))
@@ -53,7 +53,7 @@ CASES: tuple[CallCase, ...] = (
         (),
         ([b"gone"], Gone(JOB)),
         (
-            [b"awaiting_children", 1, [bytes(OTHER_JOB), b"r"], [], []],
+            [b"awaiting_children", 1, [OTHER_JOB.encode(), b"r"], [], []],
             Children(is_waiting=True, remaining=1, results={OTHER_JOB: b"r"}, errors={}),
         ),
     ),
@@ -103,7 +103,7 @@ CASES: tuple[CallCase, ...] = (
         (JOB, 0, 1, 2),
         ([], ()),
         (
-            [[_DEFINITION, b"", b"completed 0 -1", bytes(OTHER_JOB)], [_JOIN, b"000000", None, None], [None] * 4],
+            [[_DEFINITION, b"", b"completed 0 -1", OTHER_JOB.encode()], [_JOIN, b"000000", None, None], [None] * 4],
             (
                 StepInfo(0, "send", StepState.COMPLETED, Trigger.SUCCESS, (), OTHER_JOB, "mail", b""),
                 StepInfo(1, "", StepState.WAITING, Trigger.DONE, (0,)),
@@ -115,6 +115,6 @@ CASES: tuple[CallCase, ...] = (
         workflows.list_workflows(KEYS, WorkflowState.FAILED, cursor=OTHER_JOB, limit=5),
         "workflows",
         (b"failed", OTHER_JOB, 5),
-        ([bytes(JOB)], (JOB,)),
+        ([JOB.encode()], (JOB,)),
     ),
 )

@@ -61,7 +61,7 @@ class RawModelClient:
             (b"group", group.encode()),
         ):
             row.set(name, value)
-        self.space.zset(self.keys.lane(group)).add(job, 0)
+        self.space.zset(self.keys.lane(group)).add(job.encode(), 0)
 
     def claim(self, *, lease_ms: int = 1000) -> Reply:
         keys = {"pending": self.keys.pending, "active": self.keys.active, "base": self.keys.base}
@@ -70,10 +70,10 @@ class RawModelClient:
     def lease_grouped(self, job: JobId, group: str = "g", *, lease_ms: int = 1000) -> None:
         """Lease a lane's job like a foreign `gclaim`, without updating the ring."""
         row = self.space.hash(self.keys.job(job))
-        self.space.zset(self.keys.lane(group)).remove(job)
+        self.space.zset(self.keys.lane(group)).remove(job.encode())
         row.increment(b"attempts", 1)
         row.set(b"state", b"active")
-        self.space.zset(self.keys.active).add(job, self.space.now_ms + lease_ms)
+        self.space.zset(self.keys.active).add(job.encode(), self.space.now_ms + lease_ms)
         self.space.hash(self.keys.group_active).increment(group.encode(), 1)
 
     def complete(self, job: JobId, token: Arg = 1, *, result: bytes = b"", result_ttl_ms: Arg = b"") -> Reply:
@@ -99,5 +99,5 @@ class RawModelClient:
     def row(self, job: JobId) -> dict[bytes, bytes]:
         return dict(self.space.hash(self.keys.job(job)).pairs())
 
-    def members(self, key: bytes) -> list[bytes]:
-        return [member for member, _ in self.space.zset(key).pairs()]
+    def members(self, key: bytes) -> list[str]:
+        return [member.decode() for member, _ in self.space.zset(key).pairs()]

@@ -2,6 +2,7 @@
 
 import pytest
 
+from echomq.protocol.call import Arg
 from echomq.protocol.ids import JobId
 from tests.unit.testing.model.raw_client import MINTED_MS, RawModelClient
 
@@ -10,7 +11,7 @@ def add_child(client: RawModelClient, child: JobId, parent: JobId, *, policy: by
     """Enqueue a flow child and create its waiting parent."""
     client.enqueue(child)
     row, parent_row = client.space.hash(client.keys.job(child)), client.space.hash(client.keys.job(parent))
-    row.set(b"parent", bytes(parent))
+    row.set(b"parent", parent.encode())
     if policy:
         row.set(b"parent_policy", policy)
     if queue:
@@ -42,9 +43,9 @@ def test_node_leases_never_overlap(client: RawModelClient) -> None:
 
 
 def test_claim_rejects_corrupt_row_without_consuming_jobs(client: RawModelClient) -> None:
-    client.space.zset(client.keys.pending).add(client.job(1), 0)
+    client.space.zset(client.keys.pending).add(client.job(1).encode(), 0)
     client.space.string(client.keys.job(client.job(2))).set(b"x")
-    client.space.zset(client.keys.pending).add(client.job(2), 0)
+    client.space.zset(client.keys.pending).add(client.job(2).encode(), 0)
     client.enqueue(client.job(3))
     assert client.claim() == f"WRONGTYPE the row of {client.job(2)} is not a hash"
     assert client.members(client.keys.pending) == [client.job(1), client.job(2), client.job(3)]
@@ -52,12 +53,17 @@ def test_claim_rejects_corrupt_row_without_consuming_jobs(client: RawModelClient
 
 def test_claim_many_dead_letters_corrupt_row(client: RawModelClient) -> None:
     client.space.string(client.keys.job(client.job(1))).set(b"x")
-    client.space.zset(client.keys.pending).add(client.job(1), 0)
+    client.space.zset(client.keys.pending).add(client.job(1).encode(), 0)
     client.enqueue(client.job(2))
     client.enqueue(client.job(3))
     keys = {name: getattr(client.keys, name) for name in ("pending", "active", "meta", "dead", "base")}
     served = [[client.job(2), b"p", 1]]
-    assert client.send("claim_many", keys, {"lease_ms": 9, "size": 1}) == [b"claimed", 1, [client.job(1)], served]
+    assert client.send("claim_many", keys, {"lease_ms": 9, "size": 1}) == [
+        b"claimed",
+        1,
+        [client.job(1).encode()],
+        served,
+    ]
     assert client.members(client.keys.dead) == [client.job(1)]
 
 
@@ -68,14 +74,16 @@ def test_child_completed_after_reap_counts_for_parent(client: RawModelClient) ->
     client.reap()
     assert client.complete(client.job(1), result=b"r") == 1
     assert client.members(client.keys.pending) == [client.job(9)]
-    assert client.space.hash(client.keys.job(client.job(9)) + b":processed").pairs() == ((bytes(client.job(1)), b"r"),)
+    assert client.space.hash(client.keys.job(client.job(9)) + b":processed").pairs() == (
+        (client.job(1).encode(), b"r"),
+    )
 
 
 def test_ghosts_are_dropped_without_creating_rows(client: RawModelClient) -> None:
     for key in (client.keys.pending, client.keys.active, client.keys.schedule):
-        client.space.zset(key).add(client.job(1), 0)
+        client.space.zset(key).add(client.job(1).encode(), 0)
     assert client.promote() == 1
-    assert client.reap() == [b"reaped", 1, [], [], [client.job(1)]]
+    assert client.reap() == [b"reaped", 1, [], [], [client.job(1).encode()]]
     assert client.claim() == []
     assert client.space.dump() == {}
 
@@ -87,11 +95,11 @@ def test_reaped_job_cannot_be_extended(client: RawModelClient) -> None:
     client.reap()
     keys = {"active": client.keys.active, "job": client.keys.job(client.job(1))}
     assert str(client.send("extend", keys, {"id": client.job(1), "token": 1, "lease_ms": 9})).startswith("EMQSTALE")
-    many: dict[str, bytes | int] = {"base": client.keys.base, "lease_ms": 9}
+    many: dict[str, Arg] = {"base": client.keys.base, "lease_ms": 9}
     not_extended = client.send(
         "extend_many", {"active": client.keys.active}, many, more_args=(client.job(1), 1), width=2
     )
-    assert not_extended == [client.job(1)]
+    assert not_extended == [client.job(1).encode()]
     assert client.members(client.keys.active) == []
 
 
@@ -101,7 +109,7 @@ def test_delay_frees_lane_slot(client: RawModelClient) -> None:
     client.enqueue_grouped(client.job(2))
     client.lease_grouped(client.job(1))
     keys = {"job": client.keys.job(client.job(1)), "active": client.keys.active, "schedule": client.keys.schedule}
-    args: dict[str, bytes | int] = {"id": client.job(1), "token": 1, "mode": b"in", "value": 5}
+    args: dict[str, Arg] = {"id": client.job(1), "token": 1, "mode": b"in", "value": 5}
     args |= {"unspent": b"1", "unknown": b""}
     assert client.send("delay", keys, args) == 1
     assert list(client.space.list(client.keys.ring)) == [b"g"]
@@ -159,7 +167,7 @@ def test_child_dead_lettered_by_reap_fails_parent(client: RawModelClient) -> Non
     add_child(client, client.job(1), client.job(9))
     client.claim()
     client.space.advance(1000)
-    assert client.reap(max_attempts=1) == [b"reaped", 1, [], [client.job(1)], []]
+    assert client.reap(max_attempts=1) == [b"reaped", 1, [], [client.job(1).encode()], []]
     assert client.members(client.keys.dead) == [client.job(1), client.job(9)]
     assert client.row(client.job(1))[b"last_error"] == b"lease lapsed on attempt 1, and no attempt is left"
 
@@ -168,12 +176,12 @@ def test_failure_propagates_to_grandparent_once(client: RawModelClient) -> None:
     add_child(client, client.job(1), client.job(8))
     add_child(client, client.job(2), client.job(8))
     parent = client.space.hash(client.keys.job(client.job(8)))
-    parent.set(b"parent", bytes(client.job(9)))
+    parent.set(b"parent", client.job(9).encode())
     parent.set(b"parent_policy", b"id")
     for number in (1, 2):
         client.claim()
         assert client.retry(client.job(number), max_attempts=1) == b"dead"
-    entry = b"\0".join((b"", b"fail", b"q", client.job(9), client.job(8), b"id", b"boom"))
+    entry = b"\0".join((b"", b"fail", b"q", client.job(9).encode(), client.job(8).encode(), b"id", b"boom"))
     assert list(client.space.list(client.keys.flow_outbox)) == [entry]
 
 
@@ -184,8 +192,8 @@ def test_remote_parent_is_notified_through_outbox(client: RawModelClient) -> Non
     client.claim()
     client.complete(client.job(1))
     client.retry(client.job(2), max_attempts=1)
-    done = b"\0".join((b"other", client.job(9), client.job(1), client.job(1)))
-    failed = b"\0".join((b"", b"fail", b"other", client.job(9), client.job(2), b"id", b"boom"))
+    done = b"\0".join((b"other", client.job(9).encode(), client.job(1).encode(), client.job(1).encode()))
+    failed = b"\0".join((b"", b"fail", b"other", client.job(9).encode(), client.job(2).encode(), b"id", b"boom"))
     assert list(client.space.list(client.keys.flow_outbox)) == [done, failed]
 
 
@@ -194,7 +202,7 @@ def test_poison_job_dies_at_its_max_attempts(client: RawModelClient) -> None:
     for died in ([], [client.job(1)]):
         client.claim()
         client.space.advance(1000)
-        assert client.reap() == [b"reaped", 1, [] if died else [client.job(1)], died, []]
+        assert client.reap() == [b"reaped", 1, [] if died else [client.job(1).encode()], died, []]
     assert client.row(client.job(1))[b"died_at"] == b"%d" % client.space.now_ms
 
 
@@ -224,7 +232,7 @@ def test_dead_parent_is_not_made_ready(client: RawModelClient) -> None:
 
 def test_claim_skips_ghosts(client: RawModelClient) -> None:
     for number in range(99):
-        client.space.zset(client.keys.pending).add(client.job(number), 0)
+        client.space.zset(client.keys.pending).add(client.job(number).encode(), 0)
     client.enqueue(client.job(99))
     assert client.claim() == [client.job(99), b"p", 1]
 
@@ -299,7 +307,7 @@ def test_purge_deletes_old_jobs_in_batches(client: RawModelClient) -> None:
         client.space.advance(100)
     keys = {"dead": client.keys.dead, "base": client.keys.base}
     first = client.send("purge", keys, {"age_ms": 150, "limit": 2, "after": b""})
-    assert first == [b"purged", 2, client.job(1)]
+    assert first == [b"purged", 2, client.job(1).encode()]
     assert client.send("purge", keys, {"age_ms": 150, "limit": 2, "after": client.job(1)}) == [b"purged", 0, b""]
     assert client.members(client.keys.dead) == [client.job(2)]
 
@@ -309,7 +317,7 @@ def test_purge_stops_at_first_id_after_cutoff(client: RawModelClient) -> None:
     client.claim()
     client.retry(client.job(1), max_attempts=1)
     late = JobId.smallest_at(MINTED_MS + 1)
-    client.space.zset(client.keys.dead).add(late, 0)
+    client.space.zset(client.keys.dead).add(late.encode(), 0)
     keys = {"dead": client.keys.dead, "base": client.keys.base}
     assert client.send("purge", keys, {"age_ms": 0, "limit": 10, "after": b""}) == [b"purged", 1, b""]
     assert client.members(client.keys.dead) == [late]
@@ -358,18 +366,18 @@ def test_job_waiting_in_lane_is_pending(client: RawModelClient) -> None:
 def test_repair_restores_only_orphaned_jobs(client: RawModelClient) -> None:
     for number in range(1, 4):
         client.enqueue(client.job(number))
-    client.space.zset(client.keys.pending).remove(client.job(1))
-    client.space.zset(client.keys.pending).remove(client.job(2))
+    client.space.zset(client.keys.pending).remove(client.job(1).encode())
+    client.space.zset(client.keys.pending).remove(client.job(2).encode())
     client.space.hash(client.keys.job(client.job(2))).set(b"state", b"dead")
     add_child(client, client.job(4), client.job(9))
     reply = client.send("repair", {"base": client.keys.base}, {"cursor": b"0", "budget": 1000})
-    assert reply == [b"repaired", b"0", [client.job(1), client.job(2)]]
+    assert reply == [b"repaired", b"0", [client.job(1).encode(), client.job(2).encode()]]
     assert client.members(client.keys.pending) == [client.job(1), client.job(3), client.job(4)]
     assert client.members(client.keys.dead) == [client.job(2)]
 
 
 def test_remove_drops_ghost_and_reports_gone(client: RawModelClient) -> None:
-    client.space.zset(client.keys.schedule).add(client.job(1), 5)
+    client.space.zset(client.keys.schedule).add(client.job(1).encode(), 5)
     assert remove(client, client.job(1)) == -1
     assert client.space.dump() == {}
 

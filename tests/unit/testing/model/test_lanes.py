@@ -47,7 +47,7 @@ def script_of(client: RawModelClient) -> ScriptRun:
 
 def put(script: ScriptRun, client: RawModelClient, *groups: bytes, first: int = 1) -> None:
     for number, group in enumerate(groups, start=first):
-        script.ready_set(group).put(client.job(number))
+        script.ready_set(group).put(client.job(number).encode())
 
 
 def ring_of(client: RawModelClient) -> list[bytes]:
@@ -65,7 +65,7 @@ def test_lanes_enter_ring_once_in_load_order(client: RawModelClient) -> None:
     put(script, client, b"a", b"b", b"a", b"c")
     script.flush()
     assert ring_of(client) == [b"other", b"c", b"a", b"b"]
-    assert client.members(client.keys.lanes) == [b"a", b"b", b"c"]
+    assert client.members(client.keys.lanes) == ["a", "b", "c"]
     assert wakes_of(client) == [b"1", b"1", b"1", b"1"], "one token per lane, plus one for the fourth job"
 
 
@@ -86,9 +86,9 @@ def test_unserviceable_lane_stays_off_ring(client: RawModelClient, reason: str) 
         client.space.hash(client.keys.group_active).set(b"g", 2)
     script = script_of(client)
     lane = script.lane(b"g")
-    lane.put(client.job(1))
+    lane.put(client.job(1).encode())
     if reason == "empty":
-        lane.discard(client.job(1))
+        lane.discard(client.job(1).encode())
     script.flush()
     assert ring_of(client) == []
     assert wakes_of(client) == []
@@ -110,7 +110,7 @@ def test_emptied_lane_loses_its_last_ring_entry(client: RawModelClient) -> None:
     for group in (b"g", b"x", b"g"):
         client.space.list(client.keys.ring).push(group)
     script = script_of(client)
-    script.lane(b"g").discard(client.job(1))
+    script.lane(b"g").discard(client.job(1).encode())
     script.flush()
     assert ring_of(client) == [b"g", b"x"], "the duplicate entry is left for a claim to drop"
 

@@ -190,7 +190,7 @@ def _just_before(name: bytes) -> bytes | None:
 def _enqueued_at_ms(info: LaneInfo) -> int | None:
     """Return when a lane's first job was enqueued, for lanes that other client implementations have not registered."""
     with suppress(InvalidIdError):
-        return None if info.oldest is None else JobId.parse(bytes(info.oldest)).minted_at_ms
+        return None if info.oldest is None else JobId.parse(str(info.oldest)).minted_at_ms
     return None
 
 

@@ -139,7 +139,7 @@ class AsyncHistory:
             records, after = await _read_dead(jobs, after, newest_first=newest_first)
             found += filter(matcher.matches, records)
             if len(found) > limit:
-                return JobPage(tuple(found[:limit]), found[limit - 1].job_id.decode("latin-1"))
+                return JobPage(tuple(found[:limit]), found[limit - 1].job_id.encode().decode("latin-1"))
             if after is None:
                 return JobPage(tuple(found), None)
 

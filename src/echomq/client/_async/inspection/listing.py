@@ -33,7 +33,7 @@ class _Cursor(NamedTuple):
     lane: str | None = None
 
     def __str__(self) -> str:
-        job = b"" if self.after is None else b"%b,%b" % (self.after.score or b"0", self.after.job_id)
+        job = b"" if self.after is None else b"%b,%b" % (self.after.score or b"0", self.after.job_id.encode())
         return job.decode("latin-1") + ("" if self.lane is None else f",,{self.lane}")
 
 

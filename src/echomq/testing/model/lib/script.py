@@ -351,7 +351,9 @@ class CallArgs:
     @classmethod
     def of(cls, transition: Transition, keys: tuple[bytes, ...], args: tuple[Arg, ...]) -> Self:
         """Bind positional keys and arguments to their names. The arity must already be valid."""
-        values = tuple(b"%d" % arg if isinstance(arg, int) else bytes(arg) for arg in args)
+        values = tuple(
+            b"%d" % arg if isinstance(arg, int) else arg.encode() if isinstance(arg, str) else arg for arg in args
+        )
         named = dict.fromkeys(transition.args, b"") | dict(zip(transition.args, values, strict=False))
         rest, width = values[len(transition.args) :], len(transition.more_args)
         return cls(

@@ -173,7 +173,7 @@ def purge(space: Keyspace, call: CallArgs) -> Reply:
     else:
         cutoff_ms = space.now_ms - call.integer("age_ms")
         minted_later = JobId.smallest_at(cutoff_ms + 1)
-        scanned = [job_id for job_id in dead.after(call.args["after"], limit) if job_id < minted_later]
+        scanned = [job_id for job_id in dead.after(call.args["after"], limit) if job_id < minted_later.encode()]
     eligible = [job_id for job_id in scanned if _died_by(script, job_id, cutoff_ms)]
     for job_id in eligible:
         dead.remove(job_id)
