@@ -13,7 +13,7 @@ import pytest
 if TYPE_CHECKING:
     from echomq.app import EchoMQ
     from echomq.testing.app import AppUnderTest, MemoryApp
-    from echomq.testing.server import PrivateServer
+    from echomq.testing.server.private import PrivateServer
 
 __all__ = ["echomq_app", "echomq_application", "echomq_real_app", "echomq_server"]
 
@@ -46,7 +46,7 @@ def echomq_app(echomq_application: "EchoMQ") -> "Iterator[MemoryApp]":
 @pytest.fixture(scope="session")
 def echomq_server() -> "Iterator[PrivateServer]":
     """Start a private server for the test session (one per process with pytest-xdist)."""
-    from echomq.testing.server import private_server
+    from echomq.testing.server.private import private_server
 
     with private_server() as server:
         yield server

@@ -15,7 +15,7 @@ from echomq.testing.assertions import EnqueuedJob
 from echomq.testing.clock import ManualClock
 from echomq.testing.context import FakeJob
 from echomq.testing.drain import AttemptOutcome, DrainedAttempt, DrainReport
-from echomq.testing.server import PrivateServer, private_server
+from echomq.testing.server.private import PrivateServer, private_server
 
 __all__ = [
     "AppUnderTest",
