@@ -192,7 +192,7 @@ def keys() -> QueueKeys:
 
 @pytest.fixture(params=BODIES)
 def body(request: pytest.FixtureRequest) -> Iterator[Body]:
-    """Each implementation of the transitions (Lua, C and the model), with an empty database."""
+    """Each implementation of the transitions (Lua on a server, C, and Lua in memory), with an empty database."""
     servers = [partial(request.getfixturevalue, name) for name in ("real_server", "module_server")]
     with open_body(request.param, *servers) as opened:
         try:

@@ -49,7 +49,7 @@ CLIENT_COMMANDS = {
     Role.WORKER: {"blpop", "client|unblock", "info", "del", "pexpire", "hgetall", "lrange", "zrange"},
     Role.ADMIN: {"acl|whoami", "cluster|info", "cluster|nodes"},
 }
-lua_only = pytest.mark.parametrize("body", ["lua"], indirect=True)  # The model has no ACLs.
+lua_only = pytest.mark.parametrize("body", ["lua"], indirect=True)  # The in-memory server has no ACLs.
 USER = "app"
 
 

@@ -113,7 +113,7 @@ CHANGES_BELOW_RESOLUTION = {"reschedule"}
 """Repeating these moves a timestamp by milliseconds, which rounding to hours hides."""
 
 
-@pytest.mark.parametrize("body", ["lua", "module"], indirect=True)  # The model has no memory limit.
+@pytest.mark.parametrize("body", ["lua", "module"], indirect=True)  # Only a real server has `maxmemory`.
 @all_samples
 @pytest.mark.sample(30)
 def test_out_of_memory_is_atomic(case: Case, sample: Sample) -> None:

@@ -69,8 +69,6 @@ def test_enqueues_store_the_priority_unless_it_is_zero(case: Case, lane: str | N
 
 @pytest.mark.parametrize("priority", [b"101", b"-101", b"1.5", b"high"])
 def test_server_rejects_an_invalid_priority(case: Case, priority: bytes) -> None:
-    if case.body.name == "model":
-        pytest.skip("the model only receives arguments that the handles have validated")
     keys = case.keys
     case.given(case.seed())
     for call in (

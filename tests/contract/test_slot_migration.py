@@ -19,7 +19,7 @@ from tests.support.case import Case
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.jobs import J1
 from tests.support.lua_body import LuaBody
-from tests.support.model_body import ModelBody
+from tests.support.memory_body import MemoryBody
 from tests.support.module_body import ModuleBody, runs_natively
 from tests.support.servers import built_module
 from tests.support.state import HOUR
@@ -100,7 +100,7 @@ def code_of(reply: Reply) -> object:
 
 @all_samples
 def test_declared_keys_share_the_slot_of_the_queue(sample: Sample) -> None:
-    _, call = sample.build(Case(ModelBody(), KEYS))
+    _, call = sample.build(Case(MemoryBody(), KEYS))
     is_global = call.transition.name.endswith(
         ("_node", "_audit", "_queue", "_queues", "_worker", "_workers", "_reports")
     )
@@ -112,7 +112,7 @@ def test_declared_keys_share_the_slot_of_the_queue(sample: Sample) -> None:
 @all_samples
 def test_half_migrated_slot_rejects_transition_without_changes(peers: dict[Node, Peer], sample: Sample) -> None:
     """The declared keys decide which node runs a script, so move them both before and after the derived ones."""
-    routing_key = sample.build(Case(ModelBody(), KEYS))[1].keys[0]
+    routing_key = sample.build(Case(MemoryBody(), KEYS))[1].keys[0]
     for declared_first in (True, False):
         source, target = source_and_target(peers, routing_key)
         seed, call = sample.build(Case(source.body, KEYS))

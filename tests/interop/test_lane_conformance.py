@@ -12,11 +12,11 @@ from tests.interop.adapters import EchoMQAdapter, ForeignAdapter, LaneClient
 from tests.interop.foreign_client import ForeignClient
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
-from tests.support.model_body import ModelBody
+from tests.support.memory_body import MemoryBody
 from tests.support.state import HOUR, make_job_id
 
 GREEN = "PRT00000000003"
-PAIRS = ("echomq alone", "model alone", "echomq produces", "echomq consumes")
+PAIRS = ("echomq alone", "memory alone", "echomq produces", "echomq consumes")
 
 
 class SharedQueue:
@@ -43,8 +43,8 @@ def queue(request: pytest.FixtureRequest, echo: Case, foreign: ForeignClient) ->
     """Each pairing of clients, on an empty queue."""
     ours, theirs = EchoMQAdapter(echo), ForeignAdapter(foreign)
     match request.param:
-        case "model alone":
-            ours = EchoMQAdapter(case := Case(ModelBody(), echo.keys))
+        case "memory alone":
+            ours = EchoMQAdapter(case := Case(MemoryBody(), echo.keys))
             return SharedQueue(case, ours, ours)
         case "echomq alone":
             return SharedQueue(echo, ours, ours)

@@ -16,7 +16,7 @@ from tests.module.helpers import native_command
 from tests.support.case import Case
 from tests.support.connection import CommandPart
 from tests.support.jobs import J1
-from tests.support.model_body import ModelBody
+from tests.support.memory_body import MemoryBody
 from tests.support.module_body import ModuleBody
 from tests.support.servers import RealServer
 
@@ -32,7 +32,7 @@ CLAIMS: dict[str, Callable[[QueueKeys], Call[object]]] = {
     "take": lambda keys: take(keys, lease_ms=LEASE_MS, size=1),
 }
 CALLS: dict[str, Call[object]] = {
-    sample.name.split()[0]: sample.build(Case(ModelBody(), QueueKeys("q")))[1]
+    sample.name.split()[0]: sample.build(Case(MemoryBody(), QueueKeys("q")))[1]
     for sample in SAMPLES
     if sample.name.split()[0] in NATIVE_COMMANDS
 }

@@ -66,9 +66,7 @@ def test_public_definitions_are_in_all(name: str) -> None:
         and value.__module__ == name
     }
     exported = set(getattr(module, "__all__", ()))
-    # The model's transitions are looked up in BODIES instead of being imported.
-    registered = {body.__name__ for body in getattr(module, "BODIES", {}).values()}
-    assert defined - registered <= exported
+    assert defined <= exported
 
 
 @pytest.mark.parametrize("name", PUBLIC_MODULES)

@@ -1,4 +1,4 @@
-"""Random operation sequences give the same results on a real server and on the model."""
+"""Random operation sequences give the same results on a real server and in memory."""
 
 import hypothesis
 import pytest
@@ -8,13 +8,13 @@ from tests.property.combination_rules import COMBINATIONS
 from tests.property.lockstep import LockStep
 from tests.property.profiles import run_machine
 from tests.support.lua_body import LuaBody
-from tests.support.model_body import ModelBody
+from tests.support.memory_body import MemoryBody
 from tests.support.module_body import ModuleBody
 from tests.support.servers import RealServer
 
 
 @pytest.mark.parametrize(("body", "server"), [(LuaBody, "real_server"), (ModuleBody, "module_server")])
-def test_server_matches_model(
+def test_server_matches_memory(
     request: pytest.FixtureRequest, body: type[LuaBody], server: str, keys: QueueKeys
 ) -> None:
     running: RealServer = request.getfixturevalue(server)
@@ -22,7 +22,7 @@ def test_server_matches_model(
 
     class StateMachine(LockStep):
         def __init__(self) -> None:
-            super().__init__((ModelBody(), implementation), keys)
+            super().__init__((MemoryBody(), implementation), keys)
 
     StateMachine.seen.clear()
     try:

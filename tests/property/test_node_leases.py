@@ -87,7 +87,7 @@ class NodeLeases(RuleBasedStateMachine):
         self.body.advance(span)
 
 
-@pytest.mark.parametrize("body", ["lua", "model"], indirect=True)
+@pytest.mark.parametrize("body", ["lua", "memory"], indirect=True)
 def test_granted_time_ranges_never_overlap(body: Body) -> None:
     class StateMachine(NodeLeases):
         def __init__(self) -> None:

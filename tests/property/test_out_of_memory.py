@@ -10,7 +10,7 @@ from tests.contract.test_every_transition import NEEDS_MEMORY
 from tests.property.lockstep import LockStep
 from tests.property.profiles import run_machine
 from tests.support.lua_body import LuaBody
-from tests.support.model_body import ModelBody
+from tests.support.memory_body import MemoryBody
 from tests.support.module_body import ModuleBody
 from tests.support.servers import RealServer
 
@@ -39,7 +39,7 @@ class FullModule(FullLua, ModuleBody):
 
 
 @pytest.mark.parametrize(("body", "server"), [(FullLua, "real_server"), (FullModule, "module_server")])
-def test_out_of_memory_server_matches_model(
+def test_out_of_memory_server_matches_memory(
     request: pytest.FixtureRequest, body: type[LuaBody], server: str, keys: QueueKeys
 ) -> None:
     running: RealServer = request.getfixturevalue(server)
@@ -47,7 +47,7 @@ def test_out_of_memory_server_matches_model(
 
     class StateMachine(LockStep):
         def __init__(self) -> None:
-            super().__init__((ModelBody(), implementation), keys)
+            super().__init__((MemoryBody(), implementation), keys)
 
     try:
         run_machine(StateMachine, default=4, extended=60, steps=60)

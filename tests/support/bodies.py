@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterator
 
 from tests.support.body import Body
 from tests.support.lua_body import LuaBody
-from tests.support.model_body import ModelBody
+from tests.support.memory_body import MemoryBody
 from tests.support.module_body import ModuleBody
 from tests.support.servers import RealServer
 
 __all__ = ["BODIES", "open_body"]
 
-# The model uses no server, so it is left out when testing other server versions.
-BODIES = ("lua", "module") if "ECHOMQ_TEST_SERVER" in os.environ else ("lua", "module", "model")
+# The in-memory server is left out when testing other server versions.
+BODIES = ("lua", "module") if "ECHOMQ_TEST_SERVER" in os.environ else ("lua", "module", "memory")
 
 
 @contextlib.contextmanager
@@ -31,7 +31,7 @@ def open_body(
                 yield lua
             finally:
                 lua.close()
-        case "model":
-            yield ModelBody()
+        case "memory":
+            yield MemoryBody()
         case _:
             raise LookupError(name)

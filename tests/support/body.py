@@ -1,4 +1,4 @@
-"""The common test interface of the Lua scripts, the C module and the in-memory model."""
+"""The common test interface of the Lua scripts on a server, the same scripts in memory, and the C module."""
 
 import copy
 import dataclasses

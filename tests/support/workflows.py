@@ -9,7 +9,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.workflows.calls import stage_workflow
 from echomq.protocol.workflows.records import NewStep, StepJob, Submission, Trigger
-from tests.support.model_body import ModelBody
+from tests.support.memory_body import MemoryBody
 from tests.support.state import HOUR, Seed, make_job_id
 
 __all__ = ["HOME", "WORKFLOW", "join", "seed_of", "stage", "step"]
@@ -40,8 +40,8 @@ def stage(
 
 
 def seed_of(keys: QueueKeys, calls: Sequence[Call[object]]) -> Seed:
-    """Return the state that these calls produce in the model."""
-    body, seed = ModelBody(audit=False), Seed(keys)
+    """Return the state that these calls produce in memory."""
+    body, seed = MemoryBody(audit=False), Seed(keys)
     for call in calls:
         body.run(call)
     seed.explicit_keys = {keys.ring, keys.lanes}

@@ -18,7 +18,8 @@ from echomq.testing.assertions import EnqueuedJob, JobMatcher, list_enqueued
 from echomq.testing.clock import NO_JITTER, ManualClock
 from echomq.testing.drain import Drain, DrainReport
 from echomq.testing.errors import DrainInLoopError, DrainLimitError
-from echomq.testing.fakes import MemoryAsyncConnector, MemoryServer, MemorySyncConnector
+from echomq.testing.fakes import MemoryAsyncConnector, MemorySyncConnector
+from echomq.testing.server.memory import MemoryServer
 from echomq.worker.options import WorkerOptions
 
 __all__ = ["DEFAULT_DRAIN_LIMIT", "AppUnderTest", "MemoryApp", "memory_app", "server_app"]
@@ -295,6 +296,9 @@ def memory_app(app: EchoMQ | None = None, *, clock: ManualClock | None = None) -
 
     Yields:
         An object for inspecting and running the application's jobs.
+
+    Raises:
+        LuaUnavailableError: The `testing` extra is not installed.
     """
     app = EchoMQ() if app is None else app
     app.registry.load()

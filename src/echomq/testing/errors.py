@@ -2,7 +2,7 @@
 
 from echomq.errors import EchoMQError
 
-__all__ = ["DrainInLoopError", "DrainLimitError", "RequiresServerError"]
+__all__ = ["DrainInLoopError", "DrainLimitError", "LuaUnavailableError", "RequiresServerError"]
 
 
 class RequiresServerError(EchoMQError):
@@ -11,6 +11,16 @@ class RequiresServerError(EchoMQError):
     def __init__(self, feature: str) -> None:
         super().__init__(f"An in-memory application does not support {feature}. Run its jobs with `drain()`.")
         self.feature = feature
+
+
+class LuaUnavailableError(EchoMQError, ImportError):
+    """The in-memory server cannot run, because the `testing` extra is not installed."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            'Running echomq in memory requires lupa, from the "testing" extra.'
+            ' Install it with: pip install "/path/to/echomq[testing]", or: pip install "lupa>=2.6"'
+        )
 
 
 class DrainLimitError(EchoMQError):

@@ -1,13 +1,9 @@
-"""An in-memory server, and connectors that talk to it.
-
-The server wraps the reference implementation in `echomq.testing.model`. Each call executes immediately in the caller's
-thread; nothing runs in the background.
-"""
+"""Connectors that talk to an in-memory server."""
 
 import asyncio
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Final, Self, TypeVar
 
@@ -24,98 +20,16 @@ from echomq.connector.resp import PubSubMessage
 from echomq.connector.sync.connector import SyncConnector
 from echomq.connector.sync.pubsub import SyncPubSub
 from echomq.errors import EchoMQError
-from echomq.protocol.call import Arg, Call, ErrorReply, Reply, encode_args
-from echomq.testing.clock import ManualClock
+from echomq.protocol.call import Call, Reply
 from echomq.testing.errors import RequiresServerError
-from echomq.testing.model.engine import Model
-from echomq.testing.model.store.keyspace import Keyspace
+from echomq.testing.server.lua import LOCK
+from echomq.testing.server.memory import MemoryServer
 
-__all__ = [
-    "MemoryAsyncConnector",
-    "MemoryAsyncPubSub",
-    "MemoryServer",
-    "MemorySyncConnector",
-    "MemorySyncPubSub",
-    "OnMessage",
-]
-
+__all__ = ["MemoryAsyncConnector", "MemoryAsyncPubSub", "MemorySyncConnector", "MemorySyncPubSub"]
 
 A = TypeVar("A")
-OnMessage = Callable[[PubSubMessage], None]
-"""A subscriber callback. It runs in the publisher's thread and must not block or raise."""
 
 _ADDRESS: Final = Address(host="memory")
-
-
-class MemoryServer:
-    """Executes transitions and delivers pub/sub messages. Thread-safe."""
-
-    def __init__(self, clock: ManualClock) -> None:
-        self.clock = clock
-        self._keyspace = _PublishingKeyspace(self._publish, now_ms=clock.unix_ms())
-        self._model = Model(self._keyspace)
-        self._lock = threading.RLock()
-        self._listeners: dict[OnMessage, set[bytes]] = {}
-
-    def reply(self, call: Call[A]) -> Reply:
-        """Execute a transition and return its undecoded reply. Error replies are returned, not raised."""
-        with self._lock:
-            self._keyspace.now_ms = self.clock.unix_ms()
-            return self._model.reply(call)
-
-    def command(self, args: Iterable[Arg]) -> Reply:
-        """Execute one of the few raw commands that the client uses."""
-        match encode_args(args):
-            case [name] if name.upper() == b"PING":
-                return b"PONG"
-            case [name] if name.upper() == b"TIME":
-                seconds, ms = divmod(self.clock.unix_ms(), 1000)
-                return [b"%d" % seconds, b"%d" % (ms * 1000)]
-            case [name, channel, payload] if name.upper() == b"PUBLISH":
-                with self._lock:
-                    return self._publish(channel, payload)
-            case [name, subcommand, channel] if (name.upper(), subcommand.upper()) == (b"PUBSUB", b"NUMSUB"):
-                with self._lock:
-                    return [channel, sum(channel in channels for channels in self._listeners.values())]
-            case [b"HGET", key, field]:
-                with self._lock:
-                    return self._keyspace.hash(key).get(field)
-            case [name, *_]:
-                return ErrorReply(f"ERR the in-memory server does not support {name.decode('utf-8', 'replace')}")
-            case _:
-                return ErrorReply("ERR empty command")
-
-    def subscribe(self, on_message: OnMessage, channels: Iterable[bytes]) -> None:
-        """Subscribe a callback to additional channels."""
-        with self._lock:
-            self._listeners.setdefault(on_message, set()).update(channels)
-
-    def unsubscribe(self, on_message: OnMessage, channels: Iterable[bytes] | None = None) -> None:
-        """Unsubscribe a callback from the given channels, or from all. Idempotent."""
-        with self._lock:
-            if channels is None:
-                self._listeners.pop(on_message, None)
-            elif on_message in self._listeners:
-                self._listeners[on_message].difference_update(channels)
-
-    def _publish(self, channel: bytes, payload: bytes) -> int:
-        message = PubSubMessage(channel=channel, payload=payload)
-        listeners = [callback for callback, channels in tuple(self._listeners.items()) if channel in channels]
-        for on_message in listeners:
-            on_message(message)
-        return len(listeners)
-
-
-class _PublishingKeyspace(Keyspace):
-    """A keyspace that forwards published messages to a callback."""
-
-    def __init__(self, on_publish: Callable[[bytes, bytes], object], *, now_ms: int) -> None:
-        super().__init__(now_ms=now_ms)
-        self._on_publish = on_publish
-
-    def publish(self, channel: bytes, message: bytes) -> None:
-        super().publish(channel, message)
-        self._on_publish(channel, message)
 
 
 class MemoryAsyncPubSub(AsyncPubSub):
@@ -156,7 +70,7 @@ class MemorySyncPubSub(SyncPubSub):
         self.reconnects = 0
         self._server = server
         self._messages: deque[PubSubMessage] = deque()
-        self._not_empty = threading.Condition()
+        self._not_empty = threading.Condition(LOCK)
         server.subscribe(self._deliver, channels)
 
     def __enter__(self) -> Self:
@@ -185,7 +99,7 @@ class MemorySyncPubSub(SyncPubSub):
     def _deliver(self, message: PubSubMessage) -> None:
         with self._not_empty:
             self._messages.append(message)
-            self._not_empty.notify()
+            self._not_empty.notify_all()
 
 
 class MemoryAsyncConnector(AsyncConnector):

@@ -87,7 +87,6 @@ def test_reply_is_truncated_after_4_mib(case: Case) -> None:
     assert len(case.body.run(get_attempt_info(case.keys, jobs[65:]))) == 15
 
 
-@pytest.mark.parametrize("body", ["lua"], indirect=True)  # The model only receives validated batches.
 def test_server_rejects_more_than_1000_ids(case: Case) -> None:
     call = get_attempt_info(case.keys, [J1])
     assert len(case.body.run(get_attempt_info(case.keys, [J1] * 1000))) == 1000

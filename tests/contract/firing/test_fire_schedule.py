@@ -169,9 +169,8 @@ def test_rejects_non_ascending_ticks(case: Case, ticks: list[int], tick: int) ->
 def test_plan_is_required_for_cron_and_rejected_for_interval(case: Case) -> None:
     case.given(case.seed().schedule("s", due=-5))
     case.assert_error_code(fire_cron(case, -5, [J1], [-5], 7), "ERR")
-    if case.body.name != "model":  # The model only receives validated arguments.
-        case.given(case.seed().cron("s", due=-5))
-        case.assert_error_code(fire_interval(case, -5, J1), "ERR")
+    case.given(case.seed().cron("s", due=-5))
+    case.assert_error_code(fire_interval(case, -5, J1), "ERR")
 
 
 # --- concurrent changes -----------------------------------------------------------------------------------------------

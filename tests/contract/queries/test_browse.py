@@ -10,7 +10,7 @@ from echomq.protocol.states import SetName
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
 from tests.support.lua_body import LuaBody
-from tests.support.model_body import ModelBody
+from tests.support.memory_body import MemoryBody
 from tests.support.state import Seed, make_job_id
 
 
@@ -148,8 +148,8 @@ def put(case: Case, key: bytes, job: JobId, score: str) -> None:
     if isinstance(case.body, LuaBody):
         case.body.connection.execute("ZADD", key, score, job)
     else:
-        assert isinstance(case.body, ModelBody)
-        case.body.keyspace.zset(key).add(job.encode(), float(score))
+        assert isinstance(case.body, MemoryBody)
+        case.body.database.execute("ZADD", key, score, job)
 
 
 @pytest.mark.parametrize("after", ["JOB00000000001", b"JOB00000000001", make_job_id(1), 5])

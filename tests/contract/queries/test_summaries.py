@@ -52,7 +52,6 @@ def test_reply_is_truncated_after_reading_4_mib(case: Case) -> None:
     assert len(case.body.run(get_summaries(case.keys, jobs[65:], error_bytes=1, payload_bytes=1))) == 15
 
 
-@pytest.mark.parametrize("body", ["lua"], indirect=True)  # The model only receives validated batches.
 def test_server_rejects_more_than_1000_ids(case: Case) -> None:
     call = get_summaries(case.keys, [J1], error_bytes=0, payload_bytes=0)
     assert len(case.body.run(call)) == 1

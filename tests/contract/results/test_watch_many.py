@@ -108,7 +108,6 @@ def test_rejects_invalid_listener_name(case: Case, listener: bytes) -> None:
     case.assert_error_code(structs.replace(watch_job(case.keys, "me", J1), args=(listener, J1)), "ERR")
 
 
-@pytest.mark.parametrize("body", ["lua"], indirect=True)  # The model only receives validated batches.
 def test_server_rejects_more_than_1000_ids(case: Case) -> None:
     call = watch_job(case.keys, "me", J1)
     case.assert_error_code(structs.replace(call, args=(b"me", *(J1,) * 1001)), "ERR")

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from echomq.protocol.keys import QueueKeys
-from tests.integration.fairness.harness import LuaRunner, ModelRunner, ModuleRunner, TenantQueue
+from tests.integration.fairness.harness import LuaRunner, MemoryRunner, ModuleRunner, TenantQueue
 from tests.integration.fairness.observer import LimitObserver
 from tests.support.bodies import BODIES
 from tests.support.servers import RealServer
@@ -14,9 +14,9 @@ from tests.support.servers import RealServer
 
 @pytest.fixture(params=BODIES)
 def tenants(request: pytest.FixtureRequest, keys: QueueKeys) -> Iterator[TenantQueue]:
-    """An empty queue on each implementation: Lua, the native module and the model."""
-    if request.param == "model":
-        yield TenantQueue(ModelRunner(), keys)
+    """An empty queue on each implementation: Lua on a server, the native module, and Lua in memory."""
+    if request.param == "memory":
+        yield TenantQueue(MemoryRunner(), keys)
     else:
         server = request.getfixturevalue("module_server" if request.param == "module" else "real_server")
         with server_queue(server, keys, use_module=request.param == "module") as tenants:

@@ -17,13 +17,12 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import promote, reap
 from echomq.protocol.scripts import load_script
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.testing.model.engine import Model
-from echomq.testing.model.store.keyspace import Keyspace
 from tests.support.connection import RawConnection
+from tests.support.memory_body import MemoryDatabase
 from tests.support.module_body import native_commands, runs_natively
 from tests.support.state import HOUR, make_job_id
 
-__all__ = ["CallRunner", "LuaRunner", "ModelRunner", "ModuleRunner", "TenantQueue", "batched"]
+__all__ = ["CallRunner", "LuaRunner", "MemoryRunner", "ModuleRunner", "TenantQueue", "batched"]
 
 Verdict = TypeVar("Verdict")
 Item = TypeVar("Item")
@@ -67,16 +66,15 @@ class ModuleRunner(LuaRunner):
         return call.decode(self.connection.execute(f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args))
 
 
-class ModelRunner:
-    """Runs calls against the in-memory model, advancing its clock by one millisecond per call."""
+class MemoryRunner:
+    """Runs calls in memory, advancing the clock by one millisecond per call."""
 
     def __init__(self) -> None:
-        self.keyspace = Keyspace()
-        self._model = Model(self.keyspace)
+        self._database = MemoryDatabase()
 
     def run(self, call: Call[Verdict]) -> Verdict:
-        self.keyspace.advance(1)
-        return self._model.run(call)
+        self._database.advance(1)
+        return self._database.run(call)
 
 
 class TenantQueue:

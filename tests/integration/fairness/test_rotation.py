@@ -7,7 +7,7 @@ import pytest
 from echomq.protocol import Claimed, LaneUpdated
 from echomq.protocol.claim.calls import gwclaim
 from echomq.protocol.lanes.calls import glimit, gweight
-from tests.integration.fairness.harness import ModelRunner, TenantQueue
+from tests.integration.fairness.harness import MemoryRunner, TenantQueue
 from tests.integration.fairness.metrics import longest_wait, worst_jain
 
 LANES = [f"tenant-{number}" for number in range(50)]
@@ -23,7 +23,7 @@ def enqueue_skewed_backlogs(tenants: TenantQueue, minimum: int) -> None:
     "size", [pytest.param(1, marks=pytest.mark.extended), 3, pytest.param(100, marks=pytest.mark.extended)]
 )
 def test_single_job_starts_within_three_turns_despite_huge_backlog(tenants: TenantQueue, size: int) -> None:
-    backlog = 10_000 if isinstance(tenants.runner, ModelRunner) else 100_000
+    backlog = 10_000 if isinstance(tenants.runner, MemoryRunner) else 100_000
     tenants.enqueue("large", backlog)
     tenants.enqueue("middle", 100)
     tenants.enqueue("small", 1)

@@ -1,17 +1,17 @@
-"""The C policy layer makes the same decisions as the Python model."""
+"""The C policy layer makes the same decisions as the Python oracles."""
 
 import ctypes
+import re
 from dataclasses import dataclass, field
-from math import inf
+from math import ceil, inf
 from pathlib import Path
 
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from echomq.testing.model.lib.claiming import park
-from echomq.testing.model.lib.lanes import KeyNames
-from echomq.testing.model.lib.rotation import (
+from tests.module.helpers import POLICY_SOURCES, UBSAN_FLAGS, compile_c
+from tests.module.policy.rotation_oracle import (
     EntryKind,
     LaneName,
     PartialTurn,
@@ -21,9 +21,6 @@ from echomq.testing.model.lib.rotation import (
     flat_position,
     rotate,
 )
-from echomq.testing.model.lib.script import MAX_WAKEUPS_PER_TOKEN, split_wakeups, wakeup_count
-from echomq.testing.model.store.keyspace import Keyspace
-from tests.module.helpers import POLICY_SOURCES, UBSAN_FLAGS, compile_c
 
 ENTRY_KINDS = {"f": EntryKind.FRESH, "r": EntryKind.RETRY, "x": EntryKind.INVALID}
 
@@ -40,7 +37,7 @@ def policy(tmp_path_factory: pytest.TempPathFactory) -> ctypes.CDLL:
 
 @dataclass
 class FakeLane:
-    """A lane for the model's `rotate`, with one character per job as in policy.c."""
+    """A lane for the oracle's `rotate`, with one character per job as in policy.c."""
 
     jobs: str = ""
     weight: int = 1
@@ -133,7 +130,7 @@ def run_native(policy: ctypes.CDLL, scenario: Scenario) -> dict[str, object]:
     }
 
 
-def run_model(scenario: Scenario) -> dict[str, object]:
+def run_oracle(scenario: Scenario) -> dict[str, object]:
     lanes = [FakeLane(*item) for item in scenario.lanes]  # type: ignore[arg-type] # positional fields
     served_jobs: list[tuple[int, int]] = []
     for number, lane in enumerate(lanes):
@@ -193,8 +190,8 @@ def _scenarios(draw: st.DrawFn) -> Scenario:
 @given(scenario=_scenarios())
 @example(scenario=Scenario((("rrff", 1, 0, 0, False, False, False), ("ffr",)), (1,), 0, 0, 0, 4, 112))
 @example(scenario=Scenario((("",), ("rrrrfff", 2, 0, 0, False, False, True), ("f",)), (1, 2, 1), None, 1, 1, 5, 112))
-def test_rotation_matches_model(policy: ctypes.CDLL, scenario: Scenario) -> None:
-    assert run_native(policy, scenario) == run_model(scenario)
+def test_rotation_matches_oracle(policy: ctypes.CDLL, scenario: Scenario) -> None:
+    assert run_native(policy, scenario) == run_oracle(scenario)
 
 
 # Wake-ups and parking
@@ -205,18 +202,18 @@ WAKEUP_TOKENS = st.sampled_from(
 
 
 @given(token=WAKEUP_TOKENS | st.just(b"beat"), claimed=st.integers(0, 1000), left=st.integers(1, 2000))
-def test_forwarded_wakeups_match_model(policy: ctypes.CDLL, token: bytes, claimed: int, left: int) -> None:
+def test_forwarded_wakeups_match_oracle(policy: ctypes.CDLL, token: bytes, claimed: int, left: int) -> None:
     policy.policy_wakeups_to_forward.argtypes = (ctypes.c_char_p, ctypes.c_size_t, ctypes.c_longlong, ctypes.c_longlong)
     policy.policy_wakeups_to_forward.restype = ctypes.c_longlong
-    rest = wakeup_count(token) - max(claimed, 1) if token else 0
+    wakeups = int(token) if re.fullmatch(rb"[1-9][0-9]*", token) and int(token) <= 1_000_000 else 1
+    rest = wakeups - max(claimed, 1) if token else 0
     if token == b"beat":
-        rest = min(left, MAX_WAKEUPS_PER_TOKEN) if claimed else 0
+        rest = min(left, 1000) if claimed else 0
     found = policy.policy_wakeups_to_forward(token, len(token), claimed, left)
-    assert split_wakeups(found) == split_wakeups(max(rest, 0))
+    assert max(found, 0) == max(rest, 0)
 
 
 NOW = 1_700_000_000_000
-BASE = KeyNames(b"emq:{q}:")
 DUE_OFFSETS = st.sampled_from([0.0, -inf, inf, 1e15]) | st.sampled_from(
     [-1.5, 0.0, 0.25, 1.0, 7.5, 999.5, 1000.0, 1000.5]
 )
@@ -225,18 +222,32 @@ MALFORMED_WATCHES = [f"you  {NOW}", f" you {NOW}", f"you {NOW} ", f"you {NOW}x",
 WATCHES = st.sampled_from([*EDGE_WATCHES, *MALFORMED_WATCHES, *(f"you {NOW + after}" for after in (0, 1, 8, 2000))])
 
 
+def park(watcher: bytes, watch: str, due_ms: float, max_wait_ms: int) -> tuple[int, int, str]:
+    """Return whether something is due, how long to park, and the new watch. Only the watcher wakes up for `due_ms`."""
+    if due_ms <= NOW:
+        return 1, 0, watch
+    if due_ms - NOW > max_wait_ms:
+        return 0, max_wait_ms, watch
+    until_ms = ceil(due_ms)
+    if not watcher:
+        return 0, until_ms - NOW, watch
+    held = re.fullmatch(r"(\S+) ([0-9]+)", watch)
+    if held and held[1] != watcher.decode() and NOW < int(held[2]) <= until_ms:
+        return 0, max_wait_ms, watch
+    return 0, until_ms - NOW, f"{watcher.decode()} {until_ms}"
+
+
 @given(
     after=DUE_OFFSETS,
     watcher=st.sampled_from([b"", b"me"]),
     watch=WATCHES,
     max_wait_ms=st.sampled_from([1, 1000, 3_600_000]),
 )
-def test_parking_matches_model(policy: ctypes.CDLL, after: float, watcher: bytes, watch: str, max_wait_ms: int) -> None:
-    space, due_ms = Keyspace(now_ms=NOW), NOW + after
-    if watch:
-        space.string(BASE.key(b"watch")).set(watch.encode())
-    due, wait_ms = park(space, BASE, watcher, due_ms, max_wait_ms)
-    written = (space.string(BASE.key(b"watch")).get() or b"").decode()
+def test_parking_matches_oracle(
+    policy: ctypes.CDLL, after: float, watcher: bytes, watch: str, max_wait_ms: int
+) -> None:
+    due_ms = NOW + after
+    due, wait_ms, written = park(watcher, watch, due_ms, max_wait_ms)
     outcome = (ctypes.c_longlong * 3)()
     text = watch.encode()
     span_types = (ctypes.c_char_p, ctypes.c_size_t)

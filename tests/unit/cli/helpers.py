@@ -17,7 +17,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
-from tests.support.model_body import ModelBody
+from tests.support.memory_body import MemoryBody
 
 T = TypeVar("T")
 
@@ -26,13 +26,13 @@ SERVER_NAME = "valkey://here:6379/0"
 
 
 class FakeApp:
-    """Provides the real sync clients and executes their calls on the in-memory model."""
+    """Provides the real sync clients and executes their calls in memory."""
 
     server = SERVER_NAME
 
     def __init__(self) -> None:
-        self.body = ModelBody(audit=False)  # It would copy the keyspace for each call.
-        self.keyspace = self.body.keyspace
+        self.body = MemoryBody(audit=False)  # It would copy the database for each call.
+        self.database = self.body.database
         self.node_lease = NodeIdLease(node_id=1)
         self.round_trips: list[str] = []  # The transition or command name of each request.
         self.lose_replies_to: set[str] = set()
@@ -61,12 +61,12 @@ class FakeApp:
             self,
             get_jobs=self.jobs,
             known_queues=tuple,
-            now_ms=lambda: self.keyspace.now_ms,
+            now_ms=lambda: self.database.now_ms,
             status_reader=SyncStatusReader(self, lambda channel: [channel, 0], lambda: self.server),
         )
 
     def history(self) -> History:
-        return History(self.jobs, self.inspector(), tuple, lambda: self.keyspace.now_ms)
+        return History(self.jobs, self.inspector(), tuple, lambda: self.database.now_ms)
 
     def run(self, call: Call[T]) -> T:
         self.round_trips.append(call.transition.name)

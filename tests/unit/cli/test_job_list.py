@@ -156,9 +156,8 @@ def test_lane_filter_applies_to_every_state(jobs: Jobs, state: str) -> None:
 
 def test_missing_and_corrupt_rows_are_listed_by_id(app: FakeApp, jobs: Jobs) -> None:
     corrupt_id = JobId.parse(dead_job(jobs))
-    app.keyspace.delete(jobs.keys.job(corrupt_id))
-    app.keyspace.string(jobs.keys.job(corrupt_id)).set(b"not a hash")
-    app.keyspace.zset(jobs.keys.dead).add(UNKNOWN_ID.encode(), 0)
+    app.database.execute("SET", jobs.keys.job(corrupt_id), b"not a hash")
+    app.database.execute("ZADD", jobs.keys.dead, 0, UNKNOWN_ID)
 
     rows = cli("job list mail dead --json").data["jobs"]
 

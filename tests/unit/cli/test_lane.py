@@ -114,8 +114,8 @@ def test_unknown_queue_suggests_similar_name(command_line: str) -> None:
 
 
 def test_list_escapes_names_written_by_other_clients(app: FakeApp, lanes: Lanes) -> None:
-    app.keyspace.zset(lanes.keys.base + b"g:\xff\x1b[2J:pending").add(b"JOB\x1b!", 0)
-    app.keyspace.list(lanes.keys.ring).push(b"\xff\x1b[2J")
+    app.database.execute("ZADD", lanes.keys.base + b"g:\xff\x1b[2J:pending", 0, b"JOB\x1b!")
+    app.database.execute("RPUSH", lanes.keys.ring, b"\xff\x1b[2J")
 
     output = cli("lane list mail").stdout
 

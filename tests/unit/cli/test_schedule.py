@@ -10,8 +10,8 @@ from echomq.client._sync.queue.schedules import Schedules
 from echomq.errors import InvalidOptionError
 from echomq.protocol import NewSchedule, StoredSchedule
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every
-from echomq.testing.model.store.keyspace import START_MS
 from tests.support.cli import cli
+from tests.support.memory_body import START_MS
 from tests.unit.cli.helpers import SERVER_NAME, FakeApp, column
 
 HOUR_MS = 3_600_000
@@ -20,7 +20,7 @@ HOUR_MS = 3_600_000
 @pytest.fixture(autouse=True)
 def schedules(app: FakeApp) -> Schedules:
     """An hourly and a nightly schedule, with the clock stopped at 2026-01-01T00:00Z."""
-    app.keyspace.now_ms = START_MS
+    app.database.now_ms = START_MS
     client = app.schedules("mail")
     client.register("hourly", Every.from_ms(HOUR_MS, 0), b'{"task": "digest"}')
     cli(
@@ -52,7 +52,7 @@ def test_list_flags_schedules_removed_from_code(app: FakeApp, schedules: Schedul
 
     declare("kept", "removed", source="myapp.tasks")
     declare("other", source="another.app")
-    app.keyspace.advance(HOUR_MS // 2)
+    app.database.advance(HOUR_MS // 2)
     declare("kept", source="myapp.tasks")
 
     rows = cli("schedule list mail --json").data["schedules"]
@@ -82,9 +82,9 @@ def test_list_of_unknown_queue() -> None:
 
 
 def test_list_warns_about_overdue_schedules(app: FakeApp) -> None:
-    app.keyspace.advance(HOUR_MS + 50_000)
+    app.database.advance(HOUR_MS + 50_000)
     assert "overdue" not in cli("schedule list mail").stderr
-    app.keyspace.advance(20_000)
+    app.database.advance(20_000)
     assert "overdue: hourly;" in cli("schedule list mail").stderr
 
 
@@ -97,7 +97,7 @@ def test_show_describes_policies() -> None:
 
 
 def test_show_due_schedule(app: FakeApp) -> None:
-    app.keyspace.advance(2 * HOUR_MS)
+    app.database.advance(2 * HOUR_MS)
     assert cli("schedule show mail hourly --json").data["state"] == "due"
 
 

@@ -1,4 +1,4 @@
-"""The node id lease against the in-memory model."""
+"""The node id lease against the in-memory server."""
 
 import sys
 import threading
@@ -12,9 +12,8 @@ from echomq.errors import ClockOutOfRangeError, DisconnectedError, NodeIdsExhaus
 from echomq.protocol import NoNodeAvailable
 from echomq.protocol.ids import EPOCH_MS, MAX_ID_TIMESTAMP_MS, JobId
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
-from echomq.testing.model.engine import Model
-from echomq.testing.model.store.keyspace import Keyspace
 from tests.support.fakes import FakeClock
+from tests.support.memory_body import MemoryDatabase
 
 LEASE_MS = 60_000
 
@@ -25,8 +24,8 @@ def clock() -> FakeClock:
 
 
 @pytest.fixture
-def model() -> Model:
-    return Model(Keyspace())
+def database() -> MemoryDatabase:
+    return MemoryDatabase()
 
 
 def expect_request(holder: NodeIdLease) -> LeaseRequest:
@@ -35,87 +34,87 @@ def expect_request(holder: NodeIdLease) -> LeaseRequest:
     return action
 
 
-def acquire(holder: NodeIdLease, model: Model) -> None:
+def acquire(holder: NodeIdLease, database: MemoryDatabase) -> None:
     request = expect_request(holder)
-    holder.accept(request, model.run(request.call))
+    holder.accept(request, database.run(request.call))
 
 
-def test_first_mint_requires_a_lease(clock: FakeClock, model: Model) -> None:
+def test_first_mint_requires_a_lease(clock: FakeClock, database: MemoryDatabase) -> None:
     holder = NodeIdLease(clock=clock)
     with pytest.raises(NodeLeaseExpiredError):
         holder.mint()
-    acquire(holder, model)
+    acquire(holder, database)
     assert holder.prepare() is None
     assert holder.mint().node == holder.node_id
 
 
-def test_holders_get_different_node_ids(clock: FakeClock, model: Model) -> None:
+def test_holders_get_different_node_ids(clock: FakeClock, database: MemoryDatabase) -> None:
     first, second = NodeIdLease(clock=clock), NodeIdLease(clock=clock)
-    acquire(first, model)
-    acquire(second, model)
+    acquire(first, database)
+    acquire(second, database)
     assert first.node_id != second.node_id
 
 
-def test_renews_at_half_duration_with_same_node_id(clock: FakeClock, model: Model) -> None:
+def test_renews_at_half_duration_with_same_node_id(clock: FakeClock, database: MemoryDatabase) -> None:
     holder, other = NodeIdLease(clock=clock), NodeIdLease(clock=clock)
-    acquire(holder, model)
+    acquire(holder, database)
     node = holder.node_id
-    acquire(other, model)
+    acquire(other, database)
     clock.now_ms += LEASE_MS // 2
-    acquire(holder, model)
+    acquire(holder, database)
     assert holder.node_id == node
     clock.now_ms += LEASE_MS // 2 - 1
     assert holder.mint().node == node
 
 
-def test_expired_node_id_is_reused_above_its_high_water_mark(clock: FakeClock, model: Model) -> None:
+def test_expired_node_id_is_reused_above_its_high_water_mark(clock: FakeClock, database: MemoryDatabase) -> None:
     holders = [NodeIdLease(clock=clock) for _ in range(1024)]
     for holder in holders:
-        acquire(holder, model)
+        acquire(holder, database)
     late = NodeIdLease(clock=clock)
     request = expect_request(late)
     with pytest.raises(NodeIdsExhaustedError) as caught:
-        late.accept(request, model.run(request.call))
+        late.accept(request, database.run(request.call))
     assert 0 < caught.value.retry_after_ms <= LEASE_MS
     mark_ms = clock.now_ms + LEASE_MS
-    model.keyspace.advance(LEASE_MS)
-    acquire(late, model)
+    database.advance(LEASE_MS)
+    acquire(late, database)
     assert late.node_id in {holder.node_id for holder in holders}
     assert late.mint().minted_at_ms == mark_ms + 1
 
 
-def test_ids_stay_ascending_after_lease_expiry(clock: FakeClock, model: Model) -> None:
+def test_ids_stay_ascending_after_lease_expiry(clock: FakeClock, database: MemoryDatabase) -> None:
     first = NodeIdLease(clock=clock)
-    acquire(first, model)
+    acquire(first, database)
     before = first.mint()
     clock.now_ms += 10 * LEASE_MS
-    model.keyspace.advance(10 * LEASE_MS)
+    database.advance(10 * LEASE_MS)
     with pytest.raises(NodeLeaseExpiredError):
         first.mint()
-    acquire(first, model)
+    acquire(first, database)
     assert first.mint() > before
 
 
-def test_release_records_the_last_minted_timestamp(clock: FakeClock, model: Model) -> None:
+def test_release_records_the_last_minted_timestamp(clock: FakeClock, database: MemoryDatabase) -> None:
     holder = NodeIdLease(clock=clock)
-    acquire(holder, model)
+    acquire(holder, database)
     last = holder.mint()
     call = holder.release()
     assert call is not None
-    model.run(call)
-    entry = model.keyspace.dump()[b"{emq}:node_owners"]
+    database.run(call)
+    entry = database.execute("HGETALL", "{emq}:node_owners")
     assert str(last.minted_at_ms).encode() in repr(entry).encode()
     assert holder.release() is None
 
 
-def test_lease_follows_ids_that_run_ahead_of_the_clock(clock: FakeClock, model: Model) -> None:
+def test_lease_follows_ids_that_run_ahead_of_the_clock(clock: FakeClock, database: MemoryDatabase) -> None:
     holder = NodeIdLease(clock=clock, lease_ms=10)
-    acquire(holder, model)
+    acquire(holder, database)
     minted: list[JobId] = []
     while len(minted) < 4096 * 20:
         if (action := holder.prepare()) is not None:
             assert isinstance(action, LeaseRequest)
-            holder.accept(action, model.run(action.call))
+            holder.accept(action, database.run(action.call))
         minted.append(holder.mint())
     assert minted == sorted(set(minted))
     assert minted[-1].minted_at_ms > clock.now_ms + 10
@@ -135,17 +134,17 @@ def test_exhaustion_reports_retry_delay() -> None:
         holder.accept(request, NoNodeAvailable(1234))
 
 
-def test_concurrent_callers_wait_for_one_request(clock: FakeClock, model: Model) -> None:
+def test_concurrent_callers_wait_for_one_request(clock: FakeClock, database: MemoryDatabase) -> None:
     holder = NodeIdLease(clock=clock)
     request = expect_request(holder)
     waiting = [holder.prepare() for _ in range(3)]
     assert waiting == [request.done] * 3
-    holder.accept(request, model.run(request.call))
+    holder.accept(request, database.run(request.call))
     assert request.done.result(0) is None
     assert holder.prepare() is None
 
 
-def test_failed_request_notifies_waiters_and_can_be_retried(clock: FakeClock, model: Model) -> None:
+def test_failed_request_notifies_waiters_and_can_be_retried(clock: FakeClock, database: MemoryDatabase) -> None:
     holder = NodeIdLease(clock=clock)
     request = expect_request(holder)
     holder.fail(request, DisconnectedError("away"))
@@ -154,23 +153,23 @@ def test_failed_request_notifies_waiters_and_can_be_retried(clock: FakeClock, mo
     request = expect_request(holder)
     holder.fail(request, KeyboardInterrupt())
     assert request.done.result(0) is None
-    acquire(holder, model)
+    acquire(holder, database)
     assert holder.mint().node == holder.node_id
 
 
-def test_stalled_request_is_superseded(clock: FakeClock, model: Model) -> None:
+def test_stalled_request_is_superseded(clock: FakeClock, database: MemoryDatabase) -> None:
     holder = NodeIdLease(clock=clock)
     stalled = expect_request(holder)
     clock.now_ms += LEASE_WAIT_MS
-    acquire(holder, model)
+    acquire(holder, database)
     node = holder.node_id
     holder.fail(stalled, DisconnectedError("late"))
     assert holder.node_id == node
 
 
-def test_minting_continues_during_renewal(clock: FakeClock, model: Model) -> None:
+def test_minting_continues_during_renewal(clock: FakeClock, database: MemoryDatabase) -> None:
     holder = NodeIdLease(clock=clock)
-    acquire(holder, model)
+    acquire(holder, database)
     clock.now_ms += LEASE_MS // 2
     request = expect_request(holder)
     assert holder.prepare() is None
@@ -179,34 +178,34 @@ def test_minting_continues_during_renewal(clock: FakeClock, model: Model) -> Non
     assert expect_request(holder) is not request  # The first request has stalled.
 
 
-def test_verdict_is_ignored_after_node_id_is_dropped(clock: FakeClock, model: Model) -> None:
+def test_verdict_is_ignored_after_node_id_is_dropped(clock: FakeClock, database: MemoryDatabase) -> None:
     holder = NodeIdLease(clock=clock)
-    acquire(holder, model)
+    acquire(holder, database)
     colliding_id = holder.mint()
     clock.now_ms += LEASE_MS // 2
     request = expect_request(holder)
-    verdict = model.run(request.call)
+    verdict = database.run(request.call)
     holder.report_collision(colliding_id)
     holder.accept(request, verdict)
     assert holder.node_id is None
 
 
-def test_collision_drops_the_node_id(clock: FakeClock, model: Model) -> None:
+def test_collision_drops_the_node_id(clock: FakeClock, database: MemoryDatabase) -> None:
     holder = NodeIdLease(clock=clock)
-    acquire(holder, model)
+    acquire(holder, database)
     colliding_id = holder.mint()
     holder.report_collision(colliding_id)
     with pytest.raises(NodeLeaseExpiredError):
         holder.mint()
-    acquire(holder, model)
+    acquire(holder, database)
     assert holder.mint() > colliding_id
     holder.report_collision(colliding_id)
     assert (holder.node_id == colliding_id.node) == (holder.prepare() is not None)
 
 
-def test_out_of_range_clock_raises_without_changing_state(clock: FakeClock, model: Model) -> None:
+def test_out_of_range_clock_raises_without_changing_state(clock: FakeClock, database: MemoryDatabase) -> None:
     holder = NodeIdLease(clock=clock)
-    acquire(holder, model)
+    acquire(holder, database)
     before = holder.mint()
     correct_ms, clock.now_ms = clock.now_ms, MAX_ID_TIMESTAMP_MS + 1
     with pytest.raises(ClockOutOfRangeError, match="system clock"):
@@ -243,20 +242,20 @@ def test_only_one_thread_gets_the_request() -> None:
         sys.setswitchinterval(interval)
 
 
-def test_jobs_client_leases_before_minting(model: Model) -> None:
-    class ModelExecutor:
-        run = staticmethod(model.run)
+def test_jobs_client_leases_before_minting(database: MemoryDatabase) -> None:
+    class MemoryExecutor:
+        run = staticmethod(database.run)
         wait = staticmethod(lambda future: future.result(0))
 
         @staticmethod
         def run_all(calls: object) -> list[object]:
             raise AssertionError(calls)
 
-    jobs = Jobs("q", ModelExecutor(), cache(NodeIdLease), max_payload_bytes=MAX_PAYLOAD_BYTES)  # type: ignore[arg-type]
+    jobs = Jobs("q", MemoryExecutor(), cache(NodeIdLease), max_payload_bytes=MAX_PAYLOAD_BYTES)  # type: ignore[arg-type]
     assert jobs.mint() < jobs.mint()
 
 
-def test_unleased_node_id_is_used_until_a_lease_is_granted(clock: FakeClock, model: Model) -> None:
+def test_unleased_node_id_is_used_until_a_lease_is_granted(clock: FakeClock, database: MemoryDatabase) -> None:
     holder = NodeIdLease(clock=clock)
     minted = []
     for _ in range(3):
@@ -264,7 +263,7 @@ def test_unleased_node_id_is_used_until_a_lease_is_granted(clock: FakeClock, mod
         assert holder.prepare() is None
         minted.append(holder.mint())
         clock.now_ms += 2 * LEASE_MS
-    acquire(holder, model)
+    acquire(holder, database)
     minted.append(holder.mint())
     assert minted == sorted(set(minted))
     assert len({job_id.node for job_id in minted}) == 1

@@ -15,7 +15,7 @@ from echomq.errors import InvalidOptionError, PayloadTooLargeError
 from echomq.protocol.call import Call
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 from echomq.testing import MemoryApp, memory_app
-from echomq.testing.fakes import MemoryServer
+from echomq.testing.server.memory import MemoryServer
 
 Enqueue = Callable[[Task[..., Any]], list[JobHandle[Any]]]
 

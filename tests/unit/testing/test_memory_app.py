@@ -6,19 +6,19 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
-from typing import Any
 
 import pytest
 
 from echomq import Context, EchoMQ, Every, JobFailedError, ResultTimeoutError
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Cancelled, Duplicate, Enqueued, Logs
-from echomq.protocol.call import Call, Reply
+from echomq.protocol.call import Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 from echomq.testing import ManualClock, MemoryApp, memory_app
 from echomq.testing.errors import RequiresServerError
-from echomq.testing.model.engine import Model
+from echomq.testing.server import commands, lua
+from echomq.testing.server.store import Store
 
 NOWHERE = "unix:///nowhere/at/all.sock"
 NOON = datetime(2030, 5, 1, 12, tzinfo=UTC)
@@ -78,15 +78,14 @@ def test_drain_wakes_waiting_thread(test: MemoryApp) -> None:
 def test_serializes_calls_from_multiple_threads(test: MemoryApp, monkeypatch: pytest.MonkeyPatch) -> None:
     active_calls: list[int] = []
 
-    def reply(model: Model, call: Call[Any]) -> Reply:
+    def execute(store: Store, *words: bytes) -> Reply:
         active_calls.append(1)
         time.sleep(0)  # Yield to the other threads.
         assert len(active_calls) == 1, "calls must not overlap"
         active_calls.pop()
-        return original_reply(model, call)
+        return commands.execute(store, *words)
 
-    original_reply = Model.reply
-    monkeypatch.setattr(Model, "reply", reply)
+    monkeypatch.setattr(lua, "execute", execute)
     with ThreadPoolExecutor(8) as threads:
         jobs = [job for batch in threads.map(_enqueue_many, range(8)) for job in batch]
     assert len(set(jobs)) == mail.counts()["pending"] == 8 * 50

@@ -1,4 +1,4 @@
-"""The two scheduling policies of `take`, independent of the keyspace.
+"""An independent implementation of the two scheduling policies of `take`, to compare the C module with.
 
 `rotate` chooses the lane: weighted round-robin over the ring, with the flat set as one more lane.
 

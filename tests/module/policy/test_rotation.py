@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.testing.model.lib.rotation import LaneName, PartialTurn, ReadBudget, Rotation, flat_position, rotate
-from tests.unit.testing.model.fake_lanes import FakeLane, FakeQueue
+from tests.module.policy.fake_lanes import FakeLane, FakeQueue
+from tests.module.policy.rotation_oracle import LaneName, PartialTurn, ReadBudget, Rotation, flat_position, rotate
 
 A, B, C = b"a", b"b", b"c"
 SIZES = pytest.mark.parametrize("size", [1, 7, 100])

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from echomq.testing.model.lib.rotation import SCAN_MARGIN, LaneName, ReadBudget, Rotation, rotate
+from tests.module.policy.rotation_oracle import SCAN_MARGIN, LaneName, ReadBudget, Rotation, rotate
 
 __all__ = ["FakeLane", "FakeQueue"]
 

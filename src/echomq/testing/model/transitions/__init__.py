@@ -1,1 +1,0 @@
-"""One function per transition, grouped like `echomq.protocol.transitions`."""

@@ -1,0 +1,114 @@
+"""Runs scripts on a store in Lua 5.1, the version that servers embed, and converts values as they do.
+
+All stores in a process share one interpreter, so a script is compiled once, when it is first used.
+"""
+
+import json
+import os
+import threading
+from collections.abc import Callable, Iterable
+from functools import cache, partial
+from pathlib import Path
+from typing import Any, Final
+
+from echomq.protocol.call import Arg, ErrorReply, Reply, encode_args
+from echomq.protocol.scripts import Script
+from echomq.testing.errors import LuaUnavailableError
+from echomq.testing.server.commands import Status, execute, format_number
+from echomq.testing.server.store import Store
+
+__all__ = ["LOCK", "Interpreter", "get_interpreter"]
+
+LOCK: Final = threading.RLock()
+"""Guards the interpreter and every store."""
+
+# A fork waits for the running script, so that the child gets a usable interpreter and no partial transition.
+os.register_at_fork(before=LOCK.acquire, after_in_parent=LOCK.release, after_in_child=LOCK.release)
+
+
+class Interpreter:
+    """A Lua state and its compiled scripts.
+
+    Raises:
+        LuaUnavailableError: lupa is not installed.
+    """
+
+    def __init__(self) -> None:
+        try:
+            from lupa.lua51 import LuaRuntime  # noqa: PLC0415 - the helpers for real servers work without it
+        except ImportError as error:
+            raise LuaUnavailableError from error
+        runtime = LuaRuntime(encoding=None, register_eval=False, register_builtins=False)
+        sandbox = Path(__file__).with_name("sandbox.lua").read_bytes()
+        self._table = runtime.table
+        self._compile = runtime.execute(sandbox, _encode_json, _raise_unsupported)
+        self._compiled: dict[bytes, Callable[..., object]] = {}
+
+    def run(self, store: Store, script: Script, keys: Iterable[bytes], args: Iterable[Arg]) -> Reply:
+        """Run a script and return its reply, which may be an `ErrorReply`.
+
+        Raises:
+            NotImplementedError: The script uses a command or a library function that is not implemented.
+        """
+        with LOCK:
+            if script.sha1 not in self._compiled:
+                self._compiled[script.sha1] = self._compile(script.text, script.sha1)
+            argv = self._table(*encode_args(args))
+            run_command = partial(self._run_command, store)
+            return _from_lua(self._compiled[script.sha1](run_command, self._table(*keys), argv))
+
+    def _run_command(self, store: Store, *args: object) -> object:
+        words = [format_number(arg) if type(arg) in (int, float) else arg for arg in args]
+        if not words or any(type(word) is not bytes for word in words):
+            return self._to_lua(ErrorReply("ERR Command arguments must be strings or integers"))
+        return self._to_lua(execute(store, *words))
+
+    def _to_lua(self, reply: Reply) -> object:
+        if type(reply) is list:
+            return self._table(*map(self._to_lua, reply))
+        if type(reply) is Status or type(reply) is ErrorReply:
+            table = self._table()
+            if isinstance(reply, Status):
+                table[b"ok"] = bytes(reply)
+            else:
+                table[b"err"] = reply.text.encode()
+            return table
+        return False if reply is None else reply
+
+
+@cache
+def get_interpreter() -> Interpreter:
+    """Return the interpreter of this process. Raises `LuaUnavailableError`."""
+    return Interpreter()
+
+
+def _from_lua(value: Any) -> Reply:
+    if isinstance(value, bytes):
+        return value
+    if value is None or value is False:
+        return None
+    if isinstance(value, int | float):
+        return int(value) if abs(value) < 2**63 else -(2**63)
+    if isinstance(value, BaseException):
+        raise value
+    if isinstance(text := value[b"err"], bytes):
+        return ErrorReply(text.partition(b"\0")[0].replace(b"\r", b" ").replace(b"\n", b" ").decode(errors="replace"))
+    if isinstance(text := value[b"ok"], bytes):
+        return text
+    items: list[Reply] = []
+    while (item := value[len(items) + 1]) is not None:
+        items.append(_from_lua(item))
+    return items
+
+
+def _encode_json(table: Any) -> bytes:
+    """Encode a table of strings like `cjson.encode`, which passes bytes through without validating them."""
+    if not all(isinstance(part, bytes) for pair in table.items() for part in pair):
+        _raise_unsupported(b"cjson.encode of anything but a table of strings")
+    fields = {name.decode("latin-1"): text.decode("latin-1") for name, text in table.items()}
+    encoded = json.dumps(fields, ensure_ascii=False, separators=(",", ":"))
+    return encoded.replace("/", "\\/").replace("\x7f", "\\u007f").encode("latin-1")
+
+
+def _raise_unsupported(name: bytes) -> None:
+    raise NotImplementedError(f"the in-memory server does not support {name.decode()}")

@@ -1,0 +1,81 @@
+-- The environment that a server gives to scripts. Returns a function that compiles a script.
+--
+-- Python exceptions arrive here as userdata. Scripts cannot catch them, and they are handed back to be raised again.
+local encode_json, unsupported = ...
+local execute -- Runs a command on the store of the current call.
+
+-- Return a read-only view of a table. Reading a missing member calls `on_missing`.
+local function read_only(members, on_missing)
+  setmetatable(members, { __index = function(_, name) on_missing(name) end })
+  return setmetatable({}, {
+    __index = members,
+    __newindex = function() error('Attempt to modify a readonly table', 2) end,
+  })
+end
+
+local function library(name, members)
+  return read_only(members, function(member) unsupported(name .. '.' .. member) end)
+end
+
+local function pcall_results(ok, ...)
+  local failure = not ok and ...
+  if type(failure) == 'userdata' then
+    error(failure)
+  elseif type(failure) == 'table' and type(failure.err) == 'string' then
+    return false, failure.err
+  end
+  return ok, ...
+end
+
+local globals = {
+  redis = library('redis', {
+    call = function(...)
+      local reply = execute(...)
+      if type(reply) == 'table' and reply.err then
+        error(reply)
+      end
+      return reply
+    end,
+    pcall = function(...) return execute(...) end,
+    error_reply = function(text) return { err = string.find(text, ' ') and text or 'ERR ' .. text } end,
+    acl_check_cmd = function() return true end,
+  }),
+  cjson = library('cjson', { encode = encode_json }),
+  pcall = function(...) return pcall_results(pcall(...)) end,
+}
+for name in string.gmatch('bit cmsgpack struct math string table', '%S+') do
+  globals[name] = library(name, _G[name] or {})
+end
+for name in string.gmatch('assert error ipairs next pairs select setmetatable tonumber tostring type unpack', '%S+') do
+  globals[name] = _G[name]
+end
+local environment = read_only(globals, function(name)
+  error("Script attempted to access nonexistent global variable '" .. name .. "'", 3)
+end)
+
+-- Convert a raised error to an error reply that names the script and the line.
+local function describe(failure, sha1)
+  if type(failure) == 'userdata' then
+    return failure
+  end
+  local level, frame = 1
+  repeat
+    level = level + 1
+    frame = debug.getinfo(level, 'Sl')
+  until not frame or frame.source == '@user_script'
+  local text = type(failure) == 'table' and failure.err or 'ERR ' .. tostring(failure)
+  return { err = frame and text .. ' script: ' .. sha1 .. ', on @user_script:' .. frame.currentline .. '.' or text }
+end
+
+return function(source, sha1)
+  local script = setfenv(assert(loadstring(source, '@user_script')), environment)
+  local function on_error(failure) return describe(failure, sha1) end
+  return function(run_command, keys, args)
+    -- A finalizer or a signal handler can start a call in the middle of another.
+    local outer_execute, outer_keys, outer_args = execute, rawget(globals, 'KEYS'), rawget(globals, 'ARGV')
+    execute, globals.KEYS, globals.ARGV = run_command, keys, args
+    local _, reply = xpcall(script, on_error)
+    execute, globals.KEYS, globals.ARGV = outer_execute, outer_keys, outer_args
+    return reply
+  end
+end
