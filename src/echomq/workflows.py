@@ -2,12 +2,13 @@
 
 from echomq.errors import InvalidWorkflowError, WorkflowFailedError
 from echomq.protocol.workflows.records import StepState, WorkflowState
-from echomq.tasks.workflows.builder import Workflow, chain, group
+from echomq.tasks.workflows.builder import Step, Workflow, chain, group
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 from echomq.tasks.workflows.inputs import StepFailure
 
 __all__ = [
     "InvalidWorkflowError",
+    "Step",
     "StepFailure",
     "StepState",
     "Workflow",

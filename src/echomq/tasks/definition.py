@@ -2,7 +2,7 @@
 
 import inspect
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import partial
@@ -210,6 +210,20 @@ class TaskSchema:
             pass
         except UnsupportedHintError as error:
             raise self._invalid_task(error) from error
+
+    def find_errors(self) -> Iterator[InvalidTaskError]:
+        """Yield an error for each annotation that is invalid now."""
+        skipped = list(self._inspect.keywords["supplied"])
+        while True:
+            try:
+                self._inspect(supplied=skipped)
+            except (UnresolvedHintError, UnsupportedHintError) as error:
+                if error.parameter in skipped:  # It cannot be skipped, like "return".
+                    return
+                skipped.append(error.parameter)
+                yield self._invalid_task(error)
+            else:
+                return
 
     def _invalid_task(self, error: UnresolvedHintError | UnsupportedHintError) -> InvalidTaskError:
         if error.parameter == "return":

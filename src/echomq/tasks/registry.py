@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from echomq._utils.validation import check_number
-from echomq.errors import InvalidTaskError, UnknownTaskError
+from echomq.errors import InvalidTaskError, UnknownTaskError, ValidationError
 from echomq.protocol.keys import check_queue
 from echomq.tasks.context import DependencyOverrides
 from echomq.tasks.definition import TaskDefaults, TaskDefinition, check_defaults, define_reference
@@ -154,6 +154,16 @@ class TaskRegistry:
         self.load()
         for task in self:
             task.definition.schema.arguments(task.definition.encoding)
+
+    def find_errors(self) -> Iterator[ValidationError]:
+        """Like `check`, but yield every error. An invalid decorator still ends the import of its package."""
+        for entry in self._packages:
+            try:
+                import_task_modules(*entry)
+            except ValidationError as error:
+                yield error
+        for task in self:
+            yield from task.definition.schema.find_errors()
 
     def decode(self, payload: bytes | None) -> TaskRequest:
         """Decode and validate a payload, upgrading it if it has an older version.

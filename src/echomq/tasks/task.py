@@ -22,7 +22,7 @@ from echomq.tasks.serialization.arguments import ArgumentCodec
 
 if TYPE_CHECKING:
     from echomq.tasks.workflows import builder
-    from echomq.tasks.workflows.builder import Workflow
+    from echomq.tasks.workflows.builder import Step
     from echomq.tasks.workflows.handle import WorkflowBackend
 else:
     builder = LazyModule("echomq.tasks.workflows.builder")
@@ -203,7 +203,7 @@ class Task(Generic[P, R]):
         """
         return self._build_message(args, kwargs)
 
-    def step(self, /, *args: Any, **kwargs: Any) -> "Workflow[R]":
+    def step(self, /, *args: Any, **kwargs: Any) -> "Step[R]":
         """Describe a call as a step of a workflow, without sending it. See `echomq.workflows`.
 
         An argument can be another step, chain or group, or a list of them. This step then waits for it and receives
@@ -220,7 +220,8 @@ class Task(Generic[P, R]):
         codec = self._codec or self._load_codec()
         if kwargs and (unknown := codec.unknown_names(kwargs)):
             raise unexpected_keyword_error(self.name, min(unknown), codec.names)
-        return builder.create_step(self.definition, self.resolved_options, self._backend.workflow_backend, args, kwargs)
+        backend = self._backend.workflow_backend
+        return builder.Step(self.definition, self.resolved_options, backend, args, kwargs, self.overrides)
 
     def options(self, **options: Unpack[EnqueueOptions]) -> "Task[P, R]":
         """Return a copy of the task that enqueues jobs with these options.

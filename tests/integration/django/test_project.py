@@ -133,6 +133,32 @@ for settings.ECHOMQ in (
         assert expected in line
 
 
+def test_checks_report_every_error_in_one_run(project: Project) -> None:
+    header = "from socket import socket\nfrom echomq.contrib.django import app, task\n"
+    modules = {
+        "first": "@task(retries=3)\ndef a() -> None: ...\n",
+        "second": "@task(timeout=-1)\ndef b() -> None: ...\n",
+        "third": "@task\ndef c(x: socket, y: int, z: socket) -> socket: ...\n"
+        "@app.every(5, args=(1,))\ndef d(peer: socket) -> None: ...\n"
+        "@app.every(5, args=('text',))\ndef e(late: 'Late') -> None: ...\nLate = int\n",
+    }
+    for name, source in modules.items():
+        (project.path / f"{name}.py").write_text(header + source)
+    project.configure(ECHOMQ={"IMPORTS": list(modules)})
+    errors = [line for line in project.manage("check", code=1).splitlines() if "echomq.E001" in line]
+    expected = ("retries", "timeout", "`x`", "`z`", "return value", "`peer`", "late")
+    assert len(errors) == len(expected)
+    assert all(any(word in line for line in errors) for word in expected), errors
+
+
+def test_task_defaults_come_from_the_setting(project: Project) -> None:
+    project.configure(ECHOMQ={"TASK_DEFAULTS": {"timeout": 7}})
+    source = (
+        "from echomq.contrib.django import task\ndef ping(): ...\nprint(task(name='a')(ping).definition.timeout_ms)"
+    )
+    assert project.shell(source) == "7000"
+
+
 def test_checks_report_invalid_tasks_and_the_embedded_server(project: Project) -> None:
     assert "echomq." not in project.manage("check", "--deploy")
     del project.environ["ECHOMQ_URL"]

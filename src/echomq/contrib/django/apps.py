@@ -37,11 +37,14 @@ class EchoMQConfig(AppConfig):
 
 def _check_tasks(**_: object) -> Iterator[checks.CheckMessage]:
     app = get_app()
-    try:
-        app.registry.check()
-        app.periodic_registry.check()
-    except ValidationError as error:
-        yield checks.Error(str(error), hint="Workers cannot start until this is fixed.", id="echomq.E001")
+    errors = list(app.registry.find_errors())
+    for periodic in app.periodic_registry:
+        try:
+            periodic.to_schedule()
+        except ValidationError as error:
+            errors.append(error)
+    for message in dict.fromkeys(map(str, errors)):  # A schedule repeats the error of its task.
+        yield checks.Error(message, hint="Workers cannot start until this is fixed.", id="echomq.E001")
 
 
 def _check_server(**_: object) -> Iterator[checks.CheckMessage]:

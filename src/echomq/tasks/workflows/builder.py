@@ -6,7 +6,8 @@ node, which completes if it succeeds. A step that is used in several places is o
 
 # ruff: noqa: SLF001 - the members are hidden from users, not from this module
 
-from collections.abc import Iterable, Mapping, Sequence
+import reprlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from types import GeneratorType, NoneType
 from typing import TYPE_CHECKING, Any, Final, Generic, Optional, TypeVar, Union, overload
@@ -24,13 +25,16 @@ from echomq.tasks.workflows.graph import Graph, Node, Source
 from echomq.tasks.workflows.handle import WorkflowBackend, WorkflowHandle, WorkflowRequest
 from echomq.tasks.workflows.inputs import StepFailure
 
-__all__ = ["Workflow", "build_graph", "chain", "create_step", "group"]
+__all__ = ["Step", "Workflow", "build_graph", "chain", "group"]
 
 R_co = TypeVar("R_co", covariant=True)
 T = TypeVar("T")
 
 _PREVIOUS: Final = object()
 """Stands for the result of the previous step in a chain."""
+
+_MAX_REPR_PARTS: Final = 10
+_MAX_REPR_DEPTH: Final = 4
 
 _MAX_TUPLE_LENGTH: Final = 16
 """The result of a group up to this size is checked position by position."""
@@ -41,6 +45,8 @@ class Workflow(Generic[R_co]):
 
     Create one with `Task.step`, `chain` or `group`. The type parameter is its result. A workflow can be enqueued more
     than once.
+
+    Workflows are equal if they have the same structure, tasks, arguments and options. They are not hashable.
     """
 
     __slots__ = ("_entries", "_exit", "_parts", "_result")
@@ -59,6 +65,37 @@ class Workflow(Generic[R_co]):
     def __or__(self, following: "Workflow[T]") -> "Workflow[T]":
         """Return `chain(self, following)`."""
         return chain(self, following)
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Workflow):
+            return NotImplemented
+        pairs: list[tuple[Workflow[Any], Workflow[Any]]] = [(self, other)]
+        visited: set[tuple[int, int]] = set()
+        while pairs:
+            left, right = pairs.pop()
+            if (id(left), id(right)) not in visited:
+                visited.add((id(left), id(right)))
+                if not left._matches(right) or len(left.parts) != len(right.parts):
+                    return False
+                pairs += zip(left.parts, right.parts, strict=True)
+        # A step that is used twice is one job, whereas two equal steps are two.
+        steps = {id(step) for step in self.steps}
+        return sum(left in steps for left, _ in visited) == len(steps) == len(other.steps)
+
+    __hash__ = None  # type: ignore[assignment]
+
+    def __repr__(self) -> str:
+        return self._format(_MAX_REPR_DEPTH)
+
+    @property
+    def parts(self) -> list["Workflow[Any]"]:
+        """The members of a chain or group, the work and callback of `on_error`, or the workflows passed to a step."""
+        return list(self._parts)
+
+    @property
+    def steps(self) -> list["Step[Any]"]:
+        """Every task call at any depth, once each. They are in the order written, with a step's inputs before it."""
+        return [workflow for workflow in _walk(self) if isinstance(workflow, Step)]
 
     def optional(self) -> "Workflow[Any]":
         """Return the same work as a dependency that may fail.
@@ -127,6 +164,14 @@ class Workflow(Generic[R_co]):
             raise InvalidWorkflowError("it has no steps. Check for an empty group before enqueueing it.")
         return builder.backend, WorkflowRequest.create(builder.build(), name, retention, workflow_id)
 
+    def _matches(self, other: "Workflow[Any]") -> bool:
+        """Return whether the workflows are equal, apart from their parts."""
+        return type(self) is type(other)
+
+    def _format(self, depth: int) -> str:
+        """Return the expression that builds the workflow, with `depth` levels of parts."""
+        raise NotImplementedError
+
     def _connect(self, builder: "_GraphBuilder") -> None:
         """Add the nodes and edges that this workflow contributes to those of its parts."""
 
@@ -157,33 +202,71 @@ class _Result:
         self.definitions = definitions
 
 
-class _Step(Workflow[Any]):
-    """One call of a task."""
+class Step(Workflow[R_co]):
+    """One call of a task in a workflow. Create one with `Task.step`.
 
-    __slots__ = ("_open_arguments", "backend", "message")
+    Attributes:
+        args: The positional arguments, without the result that a chain supplies. A list of workflows is a group.
+        kwargs: The keyword arguments.
+        options: The options that were set with `Task.options`.
+    """
 
-    def __init__(self, message: Message[Any], open_arguments: Sequence[OpenArgument], backend: WorkflowBackend):
-        definition = message.definition
+    __slots__ = ("_backend", "_message", "_open_arguments", "args", "kwargs", "options")
+
+    def __init__(
+        self,
+        definition: TaskDefinition,
+        resolved_options: ResolvedOptions,
+        backend: WorkflowBackend,
+        args: tuple[object, ...],
+        kwargs: Mapping[str, object],
+        options: Mapping[str, object],
+    ) -> None:
+        self.args: tuple[Any, ...] = tuple(map(_as_argument, args))
+        self.kwargs: dict[str, Any] = {name: _as_argument(value) for name, value in kwargs.items()}
+        self.options: dict[str, Any] = dict(options)
+        codec = definition.schema.arguments(definition.encoding)
+        args, kwargs = codec.fill_missing(self.args, self.kwargs, _PREVIOUS)
+        if any(map(_is_open, (*args, *kwargs.values()))):
+            encoded, open_arguments = codec.encode_partial(args, kwargs, _is_open)
+        else:
+            encoded, open_arguments = codec.encode(args, kwargs), []
         hint = NoneType if definition.kind is TaskKind.GENERATOR else definition.schema.signature.returns
-        self.message = message
-        self.backend = backend
+        self._message: Message[Any] = Message(definition, encoded, resolved_options)
+        self._backend = backend
         self._open_arguments = open_arguments
         self._parts = [argument.value for argument in open_arguments if argument.value is not _PREVIOUS]
         self._entries = (self,)
-        self._exit = Node(message)
+        self._exit = Node(self._message)
         self._result = _Result(self._exit, hint, Optional[hint], {definition.name: definition})  # noqa: UP045
         for argument in open_arguments:
             if argument.value is not _PREVIOUS:
                 self._check_argument(argument, argument.value._result)
 
-    def __repr__(self) -> str:
-        return f"{self.message.definition.name}.step(...)"
+    @property
+    def task(self) -> str:
+        """The name of the task."""
+        return self._message.definition.name
+
+    def _matches(self, other: Workflow[Any]) -> bool:
+        return isinstance(other, Step) and self._describe_call() == other._describe_call()
+
+    def _describe_call(self) -> object:
+        """Return a value that does not depend on whether arguments were passed by position or by keyword."""
+        definition = self._message.definition
+        arguments = definition.schema.arguments(definition.encoding).decode_untyped(self._message.arguments)
+        inputs = [(argument.key, argument.value is _PREVIOUS) for argument in self._open_arguments]
+        return self.task, definition.queue, self._message.options, arguments, inputs
+
+    def _format(self, depth: int) -> str:
+        options = f".options({_format_arguments((), self.options, depth)})" if self.options else ""
+        return f"{self.task}{options}.step({_format_arguments(self.args, self.kwargs, depth)})"
 
     def _connect(self, builder: "_GraphBuilder") -> None:
         builder.add_step(self)
         for argument in self._open_arguments:
             if argument.value is _PREVIOUS:
-                builder.unfilled[self] = argument
+                builder.unfilled[self._exit] = (self, argument)
             else:
                 builder.add(self._exit, argument.value._exit)
                 builder.inputs.setdefault(self._exit, {})[argument.key] = argument.value._result.source
@@ -192,10 +275,12 @@ class _Step(Workflow[Any]):
         builder.add(self._exit, previous)
         for argument in self._open_arguments:
             if argument.value is _PREVIOUS:
-                builder.unfilled.pop(self, None)
+                builder.unfilled.pop(self._exit, None)
                 inputs = builder.inputs.setdefault(self._exit, {})
                 if inputs.setdefault(argument.key, result.source) is not result.source:
-                    raise InvalidWorkflowError(f"{self!r} follows two different steps. Call `step()` for each use.")
+                    raise InvalidWorkflowError(
+                        f"{self.task}.step(...) follows two different steps. Call `step()` for each use."
+                    )
 
     def _check_previous(self, result: _Result) -> None:
         for argument in self._open_arguments:
@@ -203,7 +288,7 @@ class _Step(Workflow[Any]):
                 self._check_argument(argument, result)
 
     def _check_argument(self, argument: OpenArgument, result: _Result) -> None:
-        definition = self.message.definition
+        definition = self._message.definition
         problem = (
             None if definition.is_reference else describe_mismatch(result.hint, argument.hint, definition.schema.types)
         )
@@ -235,8 +320,8 @@ class _Group(Workflow[Any]):
             {name: definition for result in results for name, definition in result.definitions.items()},
         )
 
-    def __repr__(self) -> str:
-        return f"group({_format_parts(self._parts)})"
+    def _format(self, depth: int) -> str:
+        return f"group({_format_arguments(self._parts, {}, depth)})"
 
     def _connect(self, builder: "_GraphBuilder") -> None:
         builder.add(self._exit, *[member._exit for member in self._parts])
@@ -252,8 +337,19 @@ class _Chain(Workflow[Any]):
             for entry in following._entries:
                 entry._check_previous(previous._result)
 
-    def __repr__(self) -> str:
-        return f"chain({_format_parts(self._parts)})"
+    @property
+    def parts(self) -> list[Workflow[Any]]:
+        """The members, with nested chains spliced in, so that `a | b | c` has the parts of `chain(a, b, c)`."""
+        members, stack = [], list(reversed(self._parts))
+        while stack:
+            if isinstance(part := stack.pop(), _Chain):
+                stack += reversed(part._parts)
+            else:
+                members.append(part)
+        return members
+
+    def _format(self, depth: int) -> str:
+        return f"chain({_format_arguments(self.parts, {}, depth)})"
 
     def _connect(self, builder: "_GraphBuilder") -> None:
         for previous, following in pairwise(self._parts):
@@ -273,8 +369,8 @@ class _Optional(Workflow[Any]):
         self._finished, self._exit = Node(trigger=Trigger.DONE), Node()
         self._result = _Result(result.source, result.optional_hint, result.optional_hint, result.definitions)
 
-    def __repr__(self) -> str:
-        return f"{self._parts[0]!r}.optional()"
+    def _format(self, depth: int) -> str:
+        return f"{_format_value(self._parts[0], depth)}.optional()"
 
     def _connect(self, builder: "_GraphBuilder") -> None:
         builder.add(self._finished, self._parts[0]._exit)
@@ -292,13 +388,13 @@ class _Guarded(Workflow[Any]):
         for entry in callback._entries:
             entry._check_previous(self._failure)
 
-    def __repr__(self) -> str:
-        return f"{self._parts[0]!r}.on_error({self._parts[1]!r})"
+    def _format(self, depth: int) -> str:
+        return f"{_format_value(self._parts[0], depth)}.on_error({_format_value(self._parts[1], depth)})"
 
     def _connect(self, builder: "_GraphBuilder") -> None:
         # Uses of one callback share a join. With one each, it would run only if all the guarded work failed.
         callback = self._parts[1]
-        first = builder.guards.setdefault(callback, self)
+        first = builder.guards.setdefault(id(callback), self)
         builder.add(first._failed, self._exit)
         if first is self:
             for entry in callback._entries:
@@ -306,38 +402,34 @@ class _Guarded(Workflow[Any]):
 
 
 class _GraphBuilder:
-    """Collects the nodes and edges of a workflow. It does not recurse, because workflows can be deeply nested."""
+    """Collects the nodes and edges of a workflow."""
 
     def __init__(self, root: Workflow[Any]) -> None:
         self.backend: WorkflowBackend | None = None
         self.inputs: dict[Node, dict[str, Source]] = {}
-        self.unfilled: dict[_Step, OpenArgument] = {}
-        self.guards: dict[Workflow[Any], _Guarded] = {}
+        self.unfilled: dict[Node, tuple[Step[Any], OpenArgument]] = {}
+        self.guards: dict[int, _Guarded] = {}  # By the id of the callback.
         self._root = root
         self._dependencies: dict[Node, list[Node]] = {}
-        visited, stack = {root}, [(root, iter(root._parts))]
-        while stack:
-            workflow, parts = stack[-1]
-            if (part := next(parts, None)) is None:
-                stack.pop()
-                workflow._connect(self)
-            elif part not in visited:
-                visited.add(part)
-                stack.append((part, iter(part._parts)))
+        for workflow in _walk(root):
+            workflow._connect(self)
 
     def add(self, node: Node, *dependencies: Node) -> None:
         self._dependencies.setdefault(node, []).extend(dependencies)
 
-    def add_step(self, step: _Step) -> None:
-        self.backend = self.backend or step.backend
-        if step.backend is not self.backend:
-            raise InvalidWorkflowError(f"{step!r} belongs to another application. Use `app.task_by_name` for it.")
+    def add_step(self, step: Step[Any]) -> None:
+        self.backend = self.backend or step._backend
+        if step._backend is not self.backend:
+            raise InvalidWorkflowError(
+                f"{step.task}.step(...) belongs to another application. Use `app.task_by_name` for it."
+            )
         self.add(step._exit)
 
     def build(self) -> Graph:
-        for step, argument in self.unfilled.items():
+        for step, argument in self.unfilled.values():
             raise InvalidWorkflowError(
-                f"{step!r} has no value for `{argument.name}`. Pass one, or put the step after another in a chain."
+                f"{step.task}.step(...) has no value for `{argument.name}`."
+                " Pass one, or put the step after another in a chain."
             )
         return Graph(self._dependencies, self.inputs, self._root._exit, self._root._result.source)
 
@@ -387,24 +479,6 @@ def group(*steps: Any) -> Workflow[list[Any]]:
     return _Group(_check_members("group", steps))
 
 
-def create_step(
-    definition: TaskDefinition,
-    options: ResolvedOptions,
-    backend: WorkflowBackend,
-    args: tuple[object, ...],
-    kwargs: Mapping[str, object],
-) -> Workflow[Any]:
-    """Implement `Task.step`."""
-    codec = definition.schema.arguments(definition.encoding)
-    args = tuple(map(_as_argument, args))
-    kwargs = {name: _as_argument(value) for name, value in kwargs.items()}
-    args, kwargs = codec.fill_missing(args, kwargs, _PREVIOUS)
-    if not any(map(_is_open, (*args, *kwargs.values()))):
-        return _Step(Message(definition, codec.encode(args, kwargs), options), (), backend)
-    encoded, open_arguments = codec.encode_partial(args, kwargs, _is_open)
-    return _Step(Message(definition, encoded, options), open_arguments, backend)
-
-
 def build_graph(workflow: Workflow[Any]) -> Graph:
     """Return the steps of a workflow, or raise `InvalidWorkflowError`."""
     return _GraphBuilder(*_check_members("wait_for", (workflow,), allow_iterable=False)).build()
@@ -443,6 +517,29 @@ def _list_hint(hints: Sequence[Any]) -> Any:
     return list[Union[distinct]] if distinct else list  # type: ignore[valid-type]  # noqa: UP007 - built at runtime
 
 
-def _format_parts(parts: Sequence[Workflow[Any]]) -> str:
-    names = [repr(part) if isinstance(part, _Step) else "..." for part in parts[:3]]
-    return ", ".join([*names, f"and {len(parts) - 3} more"] if len(parts) > len(names) else names)
+def _walk(root: Workflow[Any]) -> Iterator[Workflow[Any]]:
+    """Yield each distinct workflow after its parts. This does not recurse, because they can be deeply nested."""
+    visited, stack = {id(root)}, [(root, iter(root._parts))]
+    while stack:
+        workflow, parts = stack[-1]
+        if (part := next(parts, None)) is None:
+            stack.pop()
+            yield workflow
+        elif id(part) not in visited:
+            visited.add(id(part))
+            stack.append((part, iter(part._parts)))
+
+
+def _format_value(value: object, depth: int) -> str:
+    if isinstance(value, Workflow):
+        return value._format(depth - 1) if depth else "..."
+    formatter = reprlib.Repr()
+    formatter.maxstring = formatter.maxother = 80
+    return formatter.repr(value)
+
+
+def _format_arguments(args: Sequence[object], kwargs: Mapping[str, object], depth: int) -> str:
+    texts = [_format_value(value, depth) for value in args[:_MAX_REPR_PARTS]]
+    if len(args) > len(texts):
+        texts.append(f"and {len(args) - len(texts)} more")
+    return ", ".join([*texts, *(f"{name}={_format_value(value, depth)}" for name, value in kwargs.items())])
