@@ -1,4 +1,8 @@
-"""The web dashboard. Requires the `dashboard` extra."""
+"""The web dashboard. Requires the `dashboard` extra.
+
+Pages are rendered on the server, and actions are ordinary links and forms. htmx requests a page again to make it live,
+and Chart.js draws the charts. The build downloads both into the wheel.
+"""
 
 try:
     from echomq.dashboard.app import Dashboard

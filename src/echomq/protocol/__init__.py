@@ -13,7 +13,7 @@ Terms (see also `docs/architecture.md`):
 
 * A *transition* is one atomic server operation, such as `enqueue` or `complete`.
 * Its *handle* is the function in `<family>/calls.py` that builds the `Call`. It is unrelated to `JobHandle`.
-* Its *body* is the code that executes it: a Lua script, a C command or a function of the in-memory model.
+* Its *body* is the code that executes it: a Lua script or a C command.
 * Its *verdict* is the decoded reply, such as `Completed` or `Stale`.
 * A *lane* is a partition of a queue. The wire protocol calls it a group, hence the `g` in `gclaim` and `gpause`.
   The tests use two lanes, `RED` and `BLUE`.

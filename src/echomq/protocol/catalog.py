@@ -1,4 +1,4 @@
-"""The list of all transitions. Each has a handle, a Lua script and an implementation in the model."""
+"""The list of all transitions. Each has a handle and a Lua script."""
 
 from typing import Final
 

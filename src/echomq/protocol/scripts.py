@@ -18,6 +18,9 @@ copies of such a fragment, but only one of a fragment that has variables.
 Scripts do not roll back, so bodies read and validate before their first write. A read whose result is discarded, such
 as a bare `ZCARD`, is a type check. At `maxmemory` the server only checks a script's first write, so bodies that must
 work there start with a deletion.
+
+The most frequent scripts first try a fast path for queues without limits, weights or retries. It only reads until it
+has validated everything, and leaves any irregularity to the general path, which includes its own fragments.
 """
 
 import hashlib

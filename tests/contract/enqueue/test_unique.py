@@ -32,7 +32,7 @@ from tests.support.state import HOUR, Seed
 FINISHED = UniqueKey("k")
 STARTED = UniqueKey("k", UniqueRule.STARTED)
 DEBOUNCED = UniqueKey("k", UniqueRule.DEBOUNCE)
-THROTTLED = UniqueKey("k", period_ms=2 * HOUR)
+PERIODIC = UniqueKey("k", period_ms=2 * HOUR)
 LANE = RED.encode()
 
 
@@ -49,7 +49,7 @@ def test_new_job_acquires_the_key(case: Case) -> None:
 def test_new_job_joins_its_lane_at_its_priority(case: Case) -> None:
     after = case.seed().pending(J1, group=LANE, priority=5, unique=b"k", unique_rule=b"finished").wake_tokens(1)
     with_key(after.member(case.keys.lane(RED), J1, -5), J1, check_at=2, period=2)
-    case.assert_step(enqueue_unique(case.keys, J1, b"p", THROTTLED, lane=RED, priority=5), Enqueued(J1), after)
+    case.assert_step(enqueue_unique(case.keys, J1, b"p", PERIODIC, lane=RED, priority=5), Enqueued(J1), after)
 
 
 HOLDERS: dict[str, tuple[Callable[[Seed], Seed], bool, bool]] = {  # The state, and whether each rule holds the key.
@@ -99,14 +99,14 @@ def test_period_outlasts_completion_and_sweeps(case: Case) -> None:
     case.given(with_key(case.seed().active(J1, 1, expires=1, unique=b"k"), J1, period=2))
     case.body.run(complete(case.keys, J1, Token(1)))
     assert case.body.run(sweep_unique(case.keys, recheck_ms=HOUR)) == 1
-    case.assert_no_change(enqueue_unique(case.keys, J2, b"x", THROTTLED), Duplicate(J1))
+    case.assert_no_change(enqueue_unique(case.keys, J2, b"x", PERIODIC), Duplicate(J1))
     case.body.advance(3)
-    assert case.body.run(enqueue_unique(case.keys, J2, b"x", THROTTLED)) == Enqueued(J2)
+    assert case.body.run(enqueue_unique(case.keys, J2, b"x", PERIODIC)) == Enqueued(J2)
 
 
 def test_dead_job_does_not_hold_its_period(case: Case) -> None:
     case.given(with_key(case.seed().dead(J1, 1), J1, period=2))
-    assert case.body.run(enqueue_unique(case.keys, J2, b"x", THROTTLED)) == Enqueued(J2)
+    assert case.body.run(enqueue_unique(case.keys, J2, b"x", PERIODIC)) == Enqueued(J2)
 
 
 DELETIONS: dict[str, tuple[Callable[[Seed], Seed], Callable[[QueueKeys], Call[object]]]] = {

@@ -90,7 +90,7 @@ def test_duplicate_during_an_attempt_that_fails(app: EchoMQ, test: MemoryApp, un
     assert work.enqueue().is_new
 
 
-def test_period_throttles_completed_jobs_but_not_dead_or_cancelled_ones(app: EchoMQ, test: MemoryApp) -> None:
+def test_period_blocks_on_completed_jobs_but_not_dead_or_cancelled_ones(app: EchoMQ, test: MemoryApp) -> None:
     @app.task(unique=Unique(by=["host"], period=60))
     def alert(host: str, text: str) -> str:
         if not text:

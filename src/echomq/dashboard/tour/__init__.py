@@ -1,4 +1,8 @@
-"""The interactive protocol tour, an application of its own that dashboards do not include. See docs/how-to/tour.md."""
+"""The interactive protocol tour, an application of its own that dashboards do not include. See docs/how-to/tour.md.
+
+A chapter runs once on a scratch queue, which is then deleted. Its pages show a recording kept in the web process, so
+going back or opening another tab runs nothing again.
+"""
 
 from echomq.dashboard.tour.app import Tour
 

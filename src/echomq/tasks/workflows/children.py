@@ -1,4 +1,9 @@
-"""Workflows that a running job starts and waits for. See `Context.wait_for`."""
+"""Workflows that a running job starts and waits for. See `Context.wait_for`.
+
+The task runs again instead of being suspended: a Python frame cannot outlive its worker, and keeping one would hold a
+slot. The call drafts the workflow and raises `AwaitWorkflow`. The acknowledgement then commits the workflow and ends
+the attempt in one fenced transition, so a worker that has lost the job starts nothing.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

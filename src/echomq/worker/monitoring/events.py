@@ -1,4 +1,8 @@
-"""Publishes the life-cycle events of a worker's jobs in the background."""
+"""Publishes the life-cycle events of a worker's jobs in the background.
+
+Clients publish events after the server's verdict, so transitions cost nothing extra while events are off. A crash in
+between loses the event.
+"""
 
 import asyncio
 from collections.abc import Sequence

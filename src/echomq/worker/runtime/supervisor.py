@@ -1,6 +1,8 @@
 """Start worker processes, forward signals to them, and replace them when they exit, get stuck or the code changes.
 
 The supervisor never imports the application, so no task can block it.
+
+A credentials callback is user code too, so worker processes call it and send the result over the control channel.
 """
 
 import asyncio

@@ -1,4 +1,7 @@
-"""The inspection API, which the CLI, the dashboard and the exporter share."""
+"""The inspection API, which the CLI, the dashboard and the exporter share.
+
+Producers register their queues and workers report themselves, so nothing here scans keys.
+"""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress

@@ -1,5 +1,8 @@
 # Generated from client/_async/inspection/inspector.py by tools/generate_sync.py. Do not edit.
-"""The inspection API, which the CLI, the dashboard and the exporter share."""
+"""The inspection API, which the CLI, the dashboard and the exporter share.
+
+Producers register their queues and workers report themselves, so nothing here scans keys.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress

@@ -1,5 +1,9 @@
 # Generated from client/_async/queue/limits.py by tools/generate_sync.py. Do not edit.
-"""Read and write the limits of a queue and its lanes, over all of its shards."""
+"""Read and write the limits of a queue and its lanes, over all of its shards.
+
+Each shard keeps the last `app.limits()` declaration, and only the limits that differ from it are written. An operator's
+change therefore survives restarts, until the code changes that same limit.
+"""
 
 import logging
 import math
