@@ -157,11 +157,11 @@ class TaskRegistry:
 
     def find_errors(self) -> Iterator[ValidationError]:
         """Like `check`, but yield every error. An invalid decorator still ends the import of its package."""
-        for entry in self._packages:
+        for package, module in self._packages:
             try:
-                import_task_modules(*entry)
+                import_task_modules(package, module)
             except ValidationError as error:
-                yield error
+                yield ValidationError(f"Cannot import {package}: {error}")
         for task in self:
             yield from task.definition.schema.find_errors()
 

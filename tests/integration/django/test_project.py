@@ -138,16 +138,17 @@ def test_checks_report_every_error_in_one_run(project: Project) -> None:
     modules = {
         "first": "@task(retries=3)\ndef a() -> None: ...\n",
         "second": "@task(timeout=-1)\ndef b() -> None: ...\n",
-        "third": "@task\ndef c(x: socket, y: int, z: socket) -> socket: ...\n"
+        "third": "class Late: ...\n@task\ndef c(x: socket, y: int, z: socket) -> socket: ...\n"
         "@app.every(5, args=(1,))\ndef d(peer: socket) -> None: ...\n"
-        "@app.every(5, args=('text',))\ndef e(late: 'Late') -> None: ...\nLate = int\n",
+        "@app.every(5, args=('text',))\ndef e(late: Late) -> None: ...\n"
+        "app.register_type(Late, encode=str, decode=str)\n",
     }
     for name, source in modules.items():
         (project.path / f"{name}.py").write_text(header + source)
     project.configure(ECHOMQ={"IMPORTS": list(modules)})
     errors = [line for line in project.manage("check", code=1).splitlines() if "echomq.E001" in line]
-    expected = ("retries", "timeout", "`x`", "`z`", "return value", "`peer`", "late")
-    assert len(errors) == len(expected)
+    expected = ("first: ", "second: ", "'x'", "'z'", "return value", "'peer'", "third.e")
+    assert len(errors) == len(expected), errors
     assert all(any(word in line for line in errors) for word in expected), errors
 
 

@@ -30,7 +30,7 @@ BUILDERS: list[Callable[[], Workflow[Any]]] = [
     lambda: add.step(2, 1),
     lambda: add.step(2),
     lambda: add.step(x=2),
-    lambda: show.step(),
+    show.step,
     lambda: show.step(None),
     lambda: add.options(lane="a").step(1, 2),
     lambda: add.options(queue="a").step(1, 2),
