@@ -1,7 +1,7 @@
 """Transition declarations, calls and replies.
 
-A `Transition` names its keys and arguments once; the Lua scripts and the in-memory model both access them by those
-names. A `Call` is one invocation, which a connector sends to the server or the model executes.
+A `Transition` names its keys and arguments once; its Lua script accesses them by those names. A `Call` is one
+invocation, which a connector sends to the server.
 """
 
 import re

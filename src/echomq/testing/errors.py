@@ -19,7 +19,7 @@ class LuaUnavailableError(EchoMQError, ImportError):
     def __init__(self) -> None:
         super().__init__(
             'Running echomq in memory requires lupa, from the "testing" extra.'
-            ' Install it with: pip install "/path/to/echomq[testing]", or: pip install "lupa>=2.6"'
+            ' Run pip install ".[testing]" in a checkout of echomq, or pip install "lupa>=2.6".'
         )
 
 

@@ -52,7 +52,7 @@ class Interpreter:
         """
         with LOCK:
             if script.sha1 not in self._compiled:
-                self._compiled[script.sha1] = self._compile(script.text, script.sha1)
+                self._compiled[script.sha1] = self._compile(script.text)
             argv = self._table(*encode_args(args))
             run_command = partial(self._run_command, store)
             return _from_lua(self._compiled[script.sha1](run_command, self._table(*keys), argv))

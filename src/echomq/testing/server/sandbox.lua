@@ -53,8 +53,8 @@ local environment = read_only(globals, function(name)
   error("Script attempted to access nonexistent global variable '" .. name .. "'", 3)
 end)
 
--- Convert a raised error to an error reply that names the script and the line.
-local function describe(failure, sha1)
+-- Convert a raised error to an error reply that names the line. A tail call of `redis.call` leaves no line.
+local function describe(failure)
   if type(failure) == 'userdata' then
     return failure
   end
@@ -64,17 +64,16 @@ local function describe(failure, sha1)
     frame = debug.getinfo(level, 'Sl')
   until not frame or frame.source == '@user_script'
   local text = type(failure) == 'table' and failure.err or 'ERR ' .. tostring(failure)
-  return { err = frame and text .. ' script: ' .. sha1 .. ', on @user_script:' .. frame.currentline .. '.' or text }
+  return { err = frame and text .. ' script: on @user_script:' .. frame.currentline .. '.' or text }
 end
 
-return function(source, sha1)
+return function(source)
   local script = setfenv(assert(loadstring(source, '@user_script')), environment)
-  local function on_error(failure) return describe(failure, sha1) end
   return function(run_command, keys, args)
     -- A finalizer or a signal handler can start a call in the middle of another.
     local outer_execute, outer_keys, outer_args = execute, rawget(globals, 'KEYS'), rawget(globals, 'ARGV')
     execute, globals.KEYS, globals.ARGV = run_command, keys, args
-    local _, reply = xpcall(script, on_error)
+    local _, reply = xpcall(script, describe)
     execute, globals.KEYS, globals.ARGV = outer_execute, outer_keys, outer_args
     return reply
   end
