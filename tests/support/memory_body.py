@@ -1,5 +1,6 @@
 """Runs the Lua scripts in memory. Each call advances the clock by 1 ms to keep timestamps ordered."""
 
+import hashlib
 from collections import deque
 from collections.abc import Sequence
 from math import inf
@@ -8,7 +9,7 @@ from typing import TypeVar, cast
 
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, encode_args
 from echomq.protocol.keys import VERSION_KEY
-from echomq.protocol.scripts import load_script
+from echomq.protocol.scripts import Script, load_script
 from echomq.testing.server import store
 from echomq.testing.server.commands import execute
 from echomq.testing.server.lua import get_interpreter
@@ -26,12 +27,17 @@ from tests.support.state import (
     map_watch_deadline,
 )
 
-__all__ = ["START_MS", "MemoryBody", "MemoryDatabase"]
+__all__ = ["START_MS", "MemoryBody", "MemoryDatabase", "make_script"]
 
 Verdict = TypeVar("Verdict")
 
 START_MS = 1_767_225_600_000
 """2026-01-01T00:00:00Z, in Unix ms."""
+
+
+def make_script(source: str) -> Script:
+    """Wrap Lua source that belongs to no transition."""
+    return Script(text=source.encode(), sha1=hashlib.sha1(source.encode()).hexdigest().encode(), origins=())
 
 
 class MemoryDatabase(Store):
@@ -61,6 +67,9 @@ class MemoryDatabase(Store):
         if isinstance(reply, ErrorReply):
             raise reply
         return reply
+
+    def eval(self, source: str, *args: str) -> Reply:
+        return get_interpreter().run(self, make_script(source), (), [arg.encode() for arg in args])
 
     def advance(self, ms: int) -> None:
         self.now_ms += ms

@@ -21,6 +21,7 @@ def connections_received(server: RealServer) -> int:
     "command",
     [
         "manage.py test cases.runner --shuffle",
+        "manage.py test cases.runner --parallel=2",
         "manage.py test cases.backend --shuffle",
         "-m pytest --ds=settings -p no:randomly -p no:hypothesispytest cases/with_pytest.py",
     ],
@@ -29,6 +30,16 @@ def test_project_tests_pass_without_contacting_the_server(project: Project, valk
     before = connections_received(valkey)
     assert re.search(r"Ran [1-9]\d* tests|[1-9]\d* passed", project.python(*command.split()))
     assert connections_received(valkey) == before + 1  # Our own INFO.
+
+
+def test_site_in_production_does_not_load_the_in_memory_server(project: Project) -> None:
+    source = """
+import sys
+from demo.tasks import audit
+audit.enqueue()
+print([name for name in sys.modules if name.startswith(("lupa", "echomq.testing"))])
+"""
+    assert project.shell(source) == "[]"
 
 
 def test_connections_opened_before_the_tests_are_blocked(project: Project) -> None:

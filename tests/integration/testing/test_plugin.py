@@ -184,6 +184,6 @@ def test_loading_the_plugin_does_not_import_echomq() -> None:
     subprocess.run([sys.executable, "-W", "error", "-c", script], check=True, timeout=60)
 
 
-def test_testing_package_does_not_require_pytest() -> None:
-    script = "import sys; sys.modules['pytest'] = None; import echomq.testing; echomq.testing.memory_app"
+def test_testing_package_imports_without_pytest_and_lupa() -> None:
+    script = "import sys; sys.modules.update(pytest=None, lupa=None); import echomq.testing; echomq.testing.memory_app"
     subprocess.run([sys.executable, "-W", "error", "-c", script], check=True, timeout=60)
