@@ -132,6 +132,14 @@ def test_class_that_needs_an_annotation_is_rejected_on_both_routes(value: object
         chain(pair.produce.step(), pair.consume.step())
 
 
+def test_result_without_a_tagged_form_is_still_stored() -> None:
+    pair = Pair(msgspec.Raw(b"[1]"), msgspec.Raw, msgspec.Raw)
+    with memory_app(pair.app) as test:
+        chain(pair.produce.step(), pair.consume.step()).enqueue()
+        test.drain()
+    assert pair.received == [msgspec.Raw(b"[1]")]
+
+
 def test_error_callback_receives_results_unchanged() -> None:
     pair = Pair({2030: (1,)}, dict[int, tuple[int]], dict)
 

@@ -128,13 +128,15 @@ class ValueCodec:
         try:
             if self._has_iterables:
                 value = self._collect(value, self._annotation)
-            encoded = None if with_tags or self.needs_tags(value) else self._encode_plain(value)
-            if encoded is None:
-                encoded = self._encode(self._packer.pack(value))
-                self._check(value, self._decode(encoded))
+            if with_tags:
+                try:
+                    return self._encode_tagged(value)
+                except Exception as error:  # A few types, such as `msgspec.Raw`, only have the plain form.
+                    reraise_if_from_signal_handler(error)
+            encoded = None if self.needs_tags(value) else self._encode_plain(value)
+            return self._encode_tagged(value) if encoded is None else encoded
         except Exception as error:
             raise self._translate(error) from _root_cause(error)
-        return encoded
 
     def encode_unchecked(self, value: object) -> bytes:
         """Serialize a value with type tags, leaving it to `decode` to validate it."""
@@ -173,6 +175,11 @@ class ValueCodec:
         if find_tag(encoded) is None:
             return self._decode_plain(encoded)
         return _convert(self._packer.unpack(self._decode_untyped(encoded)), self.hint)
+
+    def _encode_tagged(self, value: object) -> bytes:
+        encoded = self._encode(self._packer.pack(value))
+        self._check(value, self._decode(encoded))
+        return encoded
 
     def _encode_plain(self, value: object) -> bytes | None:
         """Serialize a value without tags, or return None if it would not survive that."""
