@@ -72,7 +72,7 @@ def test_variables_flags_and_extras_exist() -> None:
     flags = {flag for parameter in WORKER_COMMAND.params for flag in parameter.opts}
     assert set(re.findall(r"`(--[a-z-]+)`", PAGE)) <= flags
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["optional-dependencies"]
-    assert set(find(r"echomq\[(.*)\]").split(",")) <= extras.keys()
+    assert set(find(r"\.whl\)\[(.*)\]").split(",")) <= extras.keys()
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
