@@ -132,6 +132,7 @@ nav:
       - protocol/unique.md
       - protocol/workflows.md
       - protocol/events.md
+      - protocol/notices.md
       - protocol/history.md
       - protocol/monitoring.md
       - protocol/envelope.md

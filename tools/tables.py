@@ -73,6 +73,9 @@ EXTENSION_KEYS = [
     ("workflows:sent", "hash", "Sequence number of the first undelivered message per target queue"),
     ("workflows:received", "hash", "Next expected sequence number per source queue"),
     ("flow:rejected", "list", "The last 100 outbox entries that could not be delivered"),
+    ("notices:ticks", "list", "Ids of the [held jobs](notices.md#ticks) of schedules"),
+    ("notices:discards", "list", "The last 100,000 [discarded jobs](notices.md#discards) that no worker has taken"),
+    ("subscribed:<kind>", "string", "Exists while [notices](notices.md) of that kind are wanted; has a TTL"),
     ("bulk", "string", "The progress of the dashboard's latest bulk operation, as JSON; has a TTL"),
     ("bulk:lock", "string", "The id of the running bulk operation, or `stop`; has a TTL"),
     ("backlog", "hash", "[Backlog limits](backlog.md) of the queue, and its count"),
@@ -122,6 +125,7 @@ FAMILY_TITLES = {
     "limits": "Managing limits",
     "schedules": "Managing schedules",
     "workflows": "Workflows",
+    "notices": "Notices",
     "monitoring": "Monitoring",
     "nodes": "Node ids",
 }

@@ -72,6 +72,8 @@ from echomq.protocol.monitoring.calls import (
     unregister_queue,
 )
 from echomq.protocol.nodes.calls import lease_node, return_node
+from echomq.protocol.notices.calls import take_notices
+from echomq.protocol.notices.records import Subscription
 from echomq.protocol.queries.calls import (
     browse,
     counts,
@@ -587,6 +589,13 @@ SAMPLES: Final = (
     ),
     Sample("set_max_backlog", lambda c: (c.seed().fields(c.keys.backlog, max=1), set_max_backlog(c.keys, 2))),
     Sample("get_max_backlog", lambda c: (c.seed().fields(c.keys.backlog, max=1), get_max_backlog(c.keys, [RED]))),
+    Sample(
+        "take_notices",
+        lambda c: (
+            c.seed().list_items(c.keys.base + b"notices:discards", b"a", b"b"),
+            take_notices(c.keys, Subscription(ticks=True, discards=True), limit=1),
+        ),
+    ),
     Sample("append_audit", lambda c: (c.seed().list_items(b"{emq}:audit", b"a"), append_audit(None, b"b", keep=9))),
     Sample("read_audit", lambda c: (c.seed().list_items(b"{emq}:audit", b"a"), read_audit(None, start=0, count=9))),
     Sample("register_queues", lambda c: (c.seed().member(b"{emq}:queues", b"a", -1), register_queues([c.keys]))),

@@ -153,6 +153,7 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
         *("stage_workflow", "deliver"),
         "enqueue_unique",
         "append_audit",
+        "take_notices",
         "register_queues",
         "report_worker",
         "record_series",

@@ -51,6 +51,7 @@ from echomq.protocol.monitoring.calls import (
     UNREGISTER_QUEUE,
 )
 from echomq.protocol.nodes.calls import LEASE_NODE, RETURN_NODE
+from echomq.protocol.notices.calls import TAKE_NOTICES
 from echomq.protocol.queries.calls import (
     BROWSE,
     COUNTS,
@@ -197,6 +198,7 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     SHARD_COUNTS,
     SWEEP_UNIQUE,
     TAKE,
+    TAKE_NOTICES,
     UNREGISTER_QUEUE,
     UPDATE_DATA,
     UPDATE_PROGRESS,

@@ -33,6 +33,7 @@
 --@use release_key
 --@use abandon_workflow
 --@use delete_job
+--@use add_discard
 --@use flush_lanes
 
 local call, base = redis.call, base_key
@@ -76,6 +77,7 @@ end
 release_key(base, id)
 abandon_workflow(base, job_key)
 delete_job(job_key)
+add_discard(base, id, 'cancelled', reason)
 if parent and parent.key ~= job_key then
   child_died(base, parent, id, row[6] == 'id' and 'id' or 'fp', 'cancelled: ' .. reason, now_ms())
 end

@@ -28,13 +28,14 @@
 --@use release_key
 --@use abandon_workflow
 --@use delete_job
+--@use add_discard
 --@use notify_watchers
 --@use load_concurrency
 --@use flush_lanes
 
 local call, pcall = redis.call, redis.pcall
 local result_key = job_key .. ':result'
-local row = pcall('HMGET', job_key, 'group', 'lock', 'watchers', 'attempts')
+local row = pcall('HMGET', job_key, 'group', 'lock', 'watchers', 'attempts', 'state')
 local corrupt = row.err and is_wrong_type(row)
 local leased_until = call('ZSCORE', active_key, id)
 local owns_dedup
@@ -87,6 +88,9 @@ release_key(base, id)
 abandon_workflow(base, job_key)
 delete_job(job_key)
 call('DEL', result_key)
+if corrupt or (row[4] and row[5] ~= 'dead') then
+  add_discard(base, id, 'removed')
+end
 if not corrupt and row[4] and row[3] then
   notify_watchers(base, row[3], 'removed', id)
 end

@@ -19,6 +19,7 @@
 --@use child_lost
 --@use release_key
 --@use delete_job
+--@use add_discard
 --@use flush_lanes
 
 local max_count = parse_limit('limit', limit, 1000)
@@ -31,6 +32,7 @@ for i = 1, #ids do
   child_lost(base_key, row_prefix .. ids[i], ids[i], 'removed')
   release_key(base_key, ids[i])
   delete_job(row_prefix .. ids[i])
+  add_discard(base_key, ids[i], 'removed')
 end
 flush_lanes(base_key)
 return #ids

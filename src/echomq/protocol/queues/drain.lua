@@ -15,6 +15,7 @@
 --@use child_lost
 --@use release_key
 --@use delete_job
+--@use add_discard
 
 local max_count = parse_limit('limit', limit, 1000)
 local row_prefix = base_key .. 'job:'
@@ -35,6 +36,7 @@ for _, ids in ipairs({ waiting, scheduled }) do
     child_lost(base_key, row_prefix .. ids[i], ids[i], 'removed')
     release_key(base_key, ids[i])
     delete_job(row_prefix .. ids[i])
+    add_discard(base_key, ids[i], 'removed')
   end
 end
 return #waiting + #scheduled

@@ -1,6 +1,17 @@
 """Sample calls of every handle, with each possible reply and its expected verdict."""
 
-from tests.unit.protocol.cases import attempts, audit, history, jobs, lanes, limits, monitoring, schedules, workflows
+from tests.unit.protocol.cases import (
+    attempts,
+    audit,
+    history,
+    jobs,
+    lanes,
+    limits,
+    monitoring,
+    notices,
+    schedules,
+    workflows,
+)
 from tests.unit.protocol.cases import enqueue as admission
 from tests.unit.protocol.cases import maintenance as moving
 from tests.unit.protocol.cases import queues as queue
@@ -19,6 +30,7 @@ CASES: tuple[CallCase, ...] = (
     *lanes.CASES,
     *limits.CASES,
     *monitoring.CASES,
+    *notices.CASES,
     *schedules.CASES,
     *workflows.CASES,
 )

@@ -10,6 +10,7 @@
 --@use mark_corrupt
 --@use changes
 --@use acquire_key
+--@use hold_ticks
 local function enqueue_occurrences(base, name, record, lane, corruption, jobs, now)
   if #jobs == 0 then
     return
@@ -19,8 +20,11 @@ local function enqueue_occurrences(base, name, record, lane, corruption, jobs, n
     ids[i], priorities[jobs[i].id] = jobs[i].id, priority
     scored[2 * i - 1], scored[2 * i] = corruption and 0 or 0 - priority, jobs[i].id
   end
+  local state = 'pending'
   if corruption then
     call_in_chunks('ZADD', base .. 'dead', scored)
+  elseif hold_ticks(base, ids, now) then
+    state = 'scheduled'
   elseif lane then
     add_many_to_lane(lane, ids, priorities)
   else
@@ -30,7 +34,7 @@ local function enqueue_occurrences(base, name, record, lane, corruption, jobs, n
   local group = record.group
   for i = 1, #jobs do
     local job = jobs[i]
-    create_job(job.key, job.fields, 'pending', record.template, record.max_attempts, group, priority)
+    create_job(job.key, job.fields, state, record.template, record.max_attempts, group, priority)
     redis.call('HSET', job.key, 'schedule', name, 'tick', format_int(job.tick))
     if corruption then
       mark_corrupt(job.key, corruption, now)

@@ -8,6 +8,7 @@
 --@use try_read
 --@use apply_message
 --@use send_message
+--@use add_discard
 
 -- A step has `left` unfinished dependencies. `cause` is the index of the step that made it fail, or '-1'.
 local function load_step(workflow, index)
@@ -136,6 +137,9 @@ end
 local function trigger_step(workflow, step, now, last)
   if step.trigger ~= 'done' and (step.trigger == 'failure') ~= (step.cause ~= '-1') then
     finish_step(workflow, step, 'skipped')
+    if step.job then
+      add_discard(workflow.base, step.job, 'skipped')
+    end
   elseif not step.job then
     finish_step(workflow, step, 'completed')
   else
@@ -206,6 +210,8 @@ local function visit_step(workflow, kind, step, now)
   elseif kind == 'cancel' and (step.state == 'waiting' or step.state == 'released') then
     if step.state == 'released' then
       send_for_step(workflow, step, 'cancel', get_field(workflow, 'reason') or '', now)
+    elseif step.job then
+      add_discard(workflow.base, step.job, 'cancelled', get_field(workflow, 'reason'))
     end
     set_step(workflow, step, 'cancelled')
   elseif kind == 'free' then

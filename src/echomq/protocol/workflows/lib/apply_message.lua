@@ -13,6 +13,7 @@
 --@use revive
 --@use remove_from_ready
 --@use delete_job
+--@use add_discard
 --@use failure_entry
 --@use notify_watchers
 --@use flush_lanes
@@ -129,6 +130,7 @@ local function cancel_job(base, workflow_id, id, reason)
   end
   abandon_workflow(base, job_key)
   delete_job(job_key)
+  add_discard(base, id, 'cancelled', reason)
   if row[6] then
     notify_watchers(base, row[6], 'removed', id)
   end

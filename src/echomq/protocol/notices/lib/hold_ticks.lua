@@ -1,0 +1,23 @@
+-- hold_ticks schedules the new jobs of a schedule and leaves a notice for each, if a worker has subscribed. The worker
+-- that takes a notice promotes its job. Returns whether the jobs are held. It can be a script's first write.
+--@use try_read
+--@use call_in_chunks
+--@use format_int
+local function hold_until(now)
+  return format_int(now + 30000)
+end
+
+local function hold_ticks(base, ids, now)
+  local key = base .. 'notices:ticks'
+  if redis.call('EXISTS', base .. 'subscribed:ticks') == 0 or not try_read('ZCARD', base .. 'schedule')
+    or (try_read('LLEN', key) or math.huge) >= 10000 then
+    return false
+  end
+  local scored = {}
+  for i = 1, #ids do
+    scored[2 * i - 1], scored[2 * i] = hold_until(now), ids[i]
+  end
+  call_in_chunks('ZADD', base .. 'schedule', scored)
+  call_in_chunks('RPUSH', key, ids)
+  return true
+end

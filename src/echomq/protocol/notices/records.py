@@ -1,0 +1,61 @@
+"""Records for notices."""
+
+from enum import StrEnum
+
+from msgspec import Struct
+
+from echomq.protocol.ids import JobId
+
+__all__ = ["DiscardNotice", "DiscardReason", "Notices", "Subscription"]
+
+
+class DiscardReason(StrEnum):
+    """Why a job ended without succeeding or failing.
+
+    Attributes:
+        CANCELLED: The job or its workflow was cancelled.
+        EXPIRED: The job did not start within `expires_in`.
+        SKIPPED: The job is a workflow step whose trigger was not met, usually because an earlier step failed.
+        REMOVED: An operator removed the job, or drained its queue or lane.
+        DUPLICATE: The job was not enqueued, because another job holds its unique key or its workflow's id is in use.
+        NOT_SENT: The job was not enqueued, because a hook or the send raised an exception.
+        UNCONFIRMED: The send raised an exception after the server may have stored the job, so it might still run.
+    """
+
+    CANCELLED = "cancelled"
+    EXPIRED = "expired"
+    SKIPPED = "skipped"
+    REMOVED = "removed"
+    DUPLICATE = "duplicate"
+    NOT_SENT = "not_sent"
+    UNCONFIRMED = "unconfirmed"
+
+
+class Subscription(Struct, frozen=True, kw_only=True):
+    """The kinds of notice that a queue should keep."""
+
+    ticks: bool = False
+    discards: bool = False
+
+
+class DiscardNotice(Struct, frozen=True, gc=False):
+    """A job that the server has deleted or will never create. `detail` is the reason for a cancellation."""
+
+    job_id: JobId
+    reason: DiscardReason
+    detail: str = ""
+
+
+class Notices(Struct, frozen=True):
+    """The verdict of `take_notices`.
+
+    Attributes:
+        ticks: The jobs of schedules that are held for the caller to promote.
+        more: Whether more notices are waiting.
+        has_schedules: Whether the shard has any schedule.
+    """
+
+    ticks: tuple[JobId, ...]
+    discards: tuple[DiscardNotice, ...]
+    more: bool
+    has_schedules: bool

@@ -1,0 +1,45 @@
+-- take_notices: Renew the subscriptions to notices, and remove and return the oldest ones.
+--
+-- Keys:
+--   base      the queue's key prefix
+-- Args:
+--   limit     maximum notices of each kind, 0 to 1000
+--   ticks     `1` to subscribe to the jobs of schedules for a minute, or empty
+--   discards  `1` to subscribe to discarded jobs for a week, or empty
+-- Reply:
+--   `[[id, ...], [discard, ...], more, schedules]`: `more` is 1 if notices remain, and `schedules` if the queue has any
+--
+-- The hold of each returned id starts again. A job that is no longer held is left out.
+--@use parse_int
+--@use now_ms
+--@use hold_ticks
+
+local call, count = redis.call, parse_int('limit', limit, 0, 1000)
+local ticks_key, discards_key = base_key .. 'notices:ticks', base_key .. 'notices:discards'
+local schedule_key = base_key .. 'schedule'
+local more = math.max(call('LLEN', ticks_key), call('LLEN', discards_key)) > count
+call('GET', base_key .. 'subscribed:ticks') -- type check
+call('GET', base_key .. 'subscribed:discards') -- type check
+local held, discarded = {}, {}
+if count > 0 then
+  discarded = call('LRANGE', discards_key, 0, count - 1)
+  for _, id in ipairs(call('LRANGE', ticks_key, 0, count - 1)) do
+    if call('ZSCORE', schedule_key, id) and try_read('HGET', base_key .. 'job:' .. id, 'attempts') == '0' then
+      held[#held + 1] = id
+    end
+  end
+end
+
+-- LTRIM first: it is allowed at maxmemory, and so is every write after the first.
+call('LTRIM', ticks_key, count, -1)
+call('LTRIM', discards_key, count, -1)
+for _, id in ipairs(held) do
+  call('ZADD', schedule_key, hold_until(now_ms()), id)
+end
+if ticks == '1' then
+  call('SET', base_key .. 'subscribed:ticks', '1', 'PX', '60000')
+end
+if discards == '1' then
+  call('SET', base_key .. 'subscribed:discards', '1', 'PX', '604800000')
+end
+return { held, discarded, more and 1 or 0, call('EXISTS', base_key .. 'schedules') }
