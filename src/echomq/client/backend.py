@@ -142,17 +142,19 @@ class ClientBackend:
             middleware,
             ajobs,
             self,
-            self._send_deferred,
+            lambda messages, originals: self._hooked.send(messages, originals),  # noqa: PLW0108 - not assigned yet
             apply_deferral=Deferral.aapply,
+            subscribed_until=lambda: sessions.current.subscribed_until,
             max_payload_bytes=max_payload_bytes,
         )
-        self._hooked = SyncHookedProducer(
+        self._hooked: SyncHookedProducer = SyncHookedProducer(
             self._producer,
             middleware,
             jobs,
             self,
-            self._send_deferred,
+            lambda messages, originals: self._hooked.send(messages, originals),  # noqa: PLW0108 - not assigned yet
             apply_deferral=Deferral.apply,
+            subscribed_until=lambda: sessions.current.subscribed_until,
             max_payload_bytes=max_payload_bytes,
         )
         self.astatus_reader = AsyncStatusReader(
@@ -195,6 +197,7 @@ class ClientBackend:
             self.sessions.node_lease,
             max_payload_bytes=self._max_payload_bytes,
             directory=self.sessions.sync_shards,
+            subscription=self.middleware.subscription,
         )
 
     def aschedules(self, queue: str) -> AsyncSchedules:
@@ -205,6 +208,7 @@ class ClientBackend:
             self.sessions.node_lease,
             max_payload_bytes=self._max_payload_bytes,
             directory=self.sessions.async_shards,
+            subscription=self.middleware.subscription,
         )
 
     def inspector(self) -> Inspector:
@@ -414,10 +418,6 @@ class ClientBackend:
 
     def _select_producer(self) -> SyncProducer | SyncHookedProducer:
         return self._hooked if self.middleware.has_producer_hooks else self._producer
-
-    def _send_deferred(self, messages: Sequence[Message[Any]]) -> list[JobHandle[Any]]:
-        producer = self._hooked
-        return [producer.send(messages[0])] if len(messages) == 1 else producer.send_many(messages)
 
     async def _acheck_task(self, handle: JobHandle[Any]) -> None:
         _check_row(handle, await self._aclient(handle).get_job(handle.job_id))

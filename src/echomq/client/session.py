@@ -129,6 +129,8 @@ class Session:
         self.shard_layouts: dict[str, ShardLayout] = {}
         # By queue, the monotonic time at which a producer next stores the declared limits. Infinite once it has.
         self.limits_due_at: dict[str, float] = {}
+        # By queue, the monotonic time at which a producer next subscribes to notices of discarded jobs.
+        self.subscribed_until: dict[str, float] = {}
         self.is_simulated = fakes is not None
         self.is_closed = False
         # Each waiter is listed with the key that its subscription follows, because addresses change in a failover.

@@ -9,7 +9,6 @@ from sentry_sdk.integrations import logging as sentry_logging
 from sentry_sdk.scope import use_isolation_scope, use_scope
 from sentry_sdk.utils import event_from_exception
 
-from echomq.errors import JobFailedError, parse_dead_reason
 from echomq.tasks import Context, EnqueueRequest, Middleware, Snooze
 
 __all__ = ["SentryMiddleware"]
@@ -38,6 +37,8 @@ class SentryMiddleware(Middleware):
         propagate_traces: Whether jobs continue the trace of the code that enqueued them.
     """
 
+    skips_schedules = True  # Their jobs would all continue the worker's trace.
+
     def __init__(self, *, propagate_traces: bool = True) -> None:
         self._propagate_traces = propagate_traces
 
@@ -62,9 +63,7 @@ class SentryMiddleware(Middleware):
         raise snooze
 
     def on_failure(self, ctx: Context, error: BaseException) -> None:
-        """Report the exception. Expired jobs are not reported."""
-        if isinstance(error, JobFailedError) and error.job_id == str(ctx.job_id) and parse_dead_reason(error.error):
-            return
+        """Report the exception."""
         event, hint = event_from_exception(error, mechanism={"type": "echomq", "handled": False})
         if scopes := ctx.state.get(_SCOPES_KEY):
             with use_isolation_scope(scopes[0]), use_scope(scopes[1]):

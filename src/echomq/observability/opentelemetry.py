@@ -80,7 +80,9 @@ class OpenTelemetryMiddleware(Middleware):
         links = list({link.context.span_id: link for link in preset if link is not None}.values())
         # A span is only the producer of the jobs that carry its context.
         kind = SpanKind.CLIENT if all(preset) else SpanKind.PRODUCER
-        with self._span(kind, attributes, links, parent=None) as span:
+        # Each tick starts a trace, even if an embedded worker is running inside a span.
+        parent = None if requests[0].schedule is None else context.Context()
+        with self._span(kind, attributes, links, parent=parent) as span:
             headers: dict[str, str] = {}
             (self._propagator or propagate.get_global_textmap()).inject(headers)
             for request, link in zip(requests, preset, strict=True):
@@ -92,7 +94,7 @@ class OpenTelemetryMiddleware(Middleware):
                 _record_error(span, error)
                 raise
             finally:
-                if len(requests) == 1 and requests[0].job_id is not None:
+                if len(requests) == 1:
                     span.set_attribute("messaging.message.id", str(requests[0].job_id))
 
     @contextmanager

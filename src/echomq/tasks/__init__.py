@@ -7,6 +7,7 @@ This package does no I/O. Tasks and job handles reach the server through `TaskBa
 from typing import TYPE_CHECKING
 
 from echomq._utils.lazy import lazy_exports
+from echomq.protocol.notices.records import DiscardReason
 from echomq.tasks.batch import BatchItem
 from echomq.tasks.context import Context, Depends
 from echomq.tasks.decorator import BatchTaskDecorator, TaskDecorator
@@ -14,7 +15,7 @@ from echomq.tasks.definition import TaskDefaults, TaskDefinition, TaskKind, Task
 from echomq.tasks.handle import CancelResult, HandleBackend, JobHandle, unwrap_result
 from echomq.tasks.limits import LaneLimitOptions, LimitOptions, Rate
 from echomq.tasks.message import EnqueueOptions, Message, ResolvedOptions
-from echomq.tasks.middleware import EnqueueRequest, Middleware
+from echomq.tasks.middleware import DiscardedJob, EnqueueRequest, Middleware
 from echomq.tasks.periodic import PeriodicRegistry, PeriodicTask, ScheduleDecorator, ScheduleOptions, TriggerOptions
 from echomq.tasks.registry import TaskRegistry, TaskRequest
 from echomq.tasks.retry import Backoff, ControlFlow, Fail, RateLimited, Retry, RetryPolicy, Snooze, decide_retry
@@ -42,6 +43,8 @@ __all__ = [
     "Context",
     "ControlFlow",
     "Depends",
+    "DiscardReason",
+    "DiscardedJob",
     "EnqueueOptions",
     "EnqueueRequest",
     "Fail",

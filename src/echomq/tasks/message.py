@@ -18,7 +18,14 @@ from echomq.tasks.definition import TaskDefinition, TaskOptions, check_on_commit
 from echomq.tasks.serialization.envelope import StepLink
 from echomq.tasks.unique import Unique, check_unique, check_unique_key
 
-__all__ = ["EnqueueOptions", "Message", "ResolvedOptions", "resolve_options", "unexpected_keyword_error"]
+__all__ = [
+    "EnqueueOptions",
+    "Message",
+    "ResolvedOptions",
+    "check_headers",
+    "resolve_options",
+    "unexpected_keyword_error",
+]
 
 R = TypeVar("R")
 
@@ -55,7 +62,6 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Validated enqueue options, in milliseconds.
 
     At most one of `delay_ms` and `at_ms` (Unix time) is set. `timeout_ms` is set only if it overrides the task's.
-    `is_id_minted` means that `job_id` is new and was never sent, so a job that has this id is a collision.
     """
 
     lane: str | None = None
@@ -63,7 +69,6 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     delay_ms: int | None = None
     at_ms: int | None = None
     job_id: JobId | None = None
-    is_id_minted: bool = False
     max_attempts: int | None = None
     timeout_ms: int | None = None
     expires_in_ms: int | None = None
@@ -139,19 +144,22 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         """Return a copy with some fields of its `options` replaced. Internal."""
         return msgspec.structs.replace(self, options=msgspec.structs.replace(self.options, **changes))
 
-    def payload(self, *, expires_at: int | None = None, workflow: StepLink | None = None) -> bytes:
-        """Return the job's payload, with an optional expiry time computed by `expires_at()`."""
+    def payload(
+        self, *, expires_at: int | None = None, expires_in_ms: int | None = None, workflow: StepLink | None = None
+    ) -> bytes:
+        """Return the job's payload, with an expiry time from `expires_at()`, or one relative to a schedule's tick."""
         options = self.options
         writer = self.definition.writer
         max_attempts = None if options.max_attempts == self.definition.policy.max_attempts else options.max_attempts
         has_limits = expires_at is not None or options.timeout_ms is not None or max_attempts is not None
         # The steps of a workflow are never unique, and so not debounced.
         delay_ms = options.delay_ms if options.unique is None or workflow else options.effective_delay_ms
-        if not (has_limits or delay_ms or options.at_ms or options.headers or workflow):
+        if not (has_limits or expires_in_ms or delay_ms or options.at_ms or options.headers or workflow):
             return writer.write(self.arguments)
         return writer.write_with_options(
             self.arguments,
             expires_at=expires_at,
+            expires_in_ms=expires_in_ms,
             timeout_ms=options.timeout_ms,
             max_attempts=max_attempts,
             delay_ms=delay_ms or None,
@@ -217,7 +225,8 @@ def _parse_job_id(value: JobId | str) -> JobId:
         raise InvalidIdError(value, f"{error.reason}. {hint}") from None
 
 
-def _check_headers(value: object) -> dict[str, str]:
+def check_headers(value: object) -> dict[str, str]:
+    """Validate the `headers` option."""
     if not isinstance(value, Mapping) or not all(_is_utf8(text) for pair in value.items() for text in pair):
         raise InvalidOptionError("headers", value, "a mapping of strings to strings")
     return {str.__str__(name): str.__str__(text) for name, text in value.items()}  # msgspec rejects subclasses.
@@ -243,7 +252,7 @@ _RESOLVERS: Final[Mapping[str, tuple[str, Callable[[Any], object]]]] = {
     "max_attempts": ("max_attempts", check_max_attempts),
     "timeout": ("timeout_ms", lambda value: to_ms("timeout", value, minimum=1)),
     "expires_in": ("expires_in_ms", lambda value: None if value is None else to_ms("expires_in", value, minimum=1)),
-    "headers": ("headers", _check_headers),
+    "headers": ("headers", check_headers),
     "on_commit": ("on_commit", check_on_commit),
     "wait_for_capacity": (
         "wait_for_capacity_ms",

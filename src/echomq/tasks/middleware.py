@@ -1,19 +1,21 @@
-"""Hooks for enqueueing, execution, failures and the life cycle of worker processes."""
+"""Hooks for enqueueing, execution, outcomes and the life cycle of worker processes."""
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+import logging
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager, nullcontext
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 
 import msgspec
 
 from echomq._utils.introspection import get_signature
-from echomq.errors import InvalidOptionError
+from echomq.errors import EchoMQError, InvalidOptionError, PartialEnqueueError
 from echomq.protocol.ids import JobId
+from echomq.protocol.notices.records import DiscardReason, Subscription
 from echomq.tasks.context import Context
 from echomq.tasks.message import Message, resolve_options
 
-__all__ = ["Deferral", "EnqueueRequest", "Middleware", "MiddlewareStack"]
+__all__ = ["Deferral", "DiscardedJob", "EnqueueRequest", "Middleware", "MiddlewareStack", "id_of"]
 
 R = TypeVar("R")
 
@@ -24,11 +26,17 @@ _HOOK_PARAMETERS: Final = {
     "around_send": ("requests",),
     "around": ("ctx",),
     "around_async": ("ctx",),
+    "on_success": ("ctx", "result"),
     "on_retry": ("ctx", "error"),
     "on_failure": ("ctx", "error"),
+    "on_discard": ("job",),
+    "after_hooks": (),
     "on_process_start": (),
     "on_process_stop": (),
 }
+_MAY_BE_ASYNC: Final = frozenset({"on_success", "on_retry", "on_failure"})
+
+_log: Final = logging.getLogger("echomq.middleware")
 
 
 class Deferral(NamedTuple):
@@ -49,36 +57,69 @@ class Deferral(NamedTuple):
             await self.schedule_async(send)
 
 
+class DiscardedJob(msgspec.Struct, frozen=True):
+    """A job that ended without succeeding or failing, as passed to `Middleware.on_discard`.
+
+    Attributes:
+        job_id: The id that `on_enqueue` saw.
+        reason: Why the job was discarded.
+        detail: The reason given for a cancellation, the id of the job that a duplicate yielded to, or the error of a
+            failed send. May be empty.
+        ctx: The context of the attempt, if a worker had claimed the job.
+    """
+
+    job_id: JobId
+    reason: DiscardReason
+    detail: str = ""
+    ctx: Context | None = None
+
+
 class EnqueueRequest:
     """A job that is about to be enqueued, as passed to `Middleware.on_enqueue` and `Middleware.around_send`.
 
     Attributes:
+        job_id: The id that the job will have. When `around_send` exits, a duplicate has the id of the existing job.
+        task: The task name.
+        queue: The queue name.
+        lane: The job's lane, or None if it has none.
         headers: The job's headers, which the hook can change. Keys and values must be strings.
-        job_id: The id of the job. None until the job has been sent, unless the caller chose it or it was deferred.
+        on_commit: The `on_commit` option of the call or the task, or None if neither sets it.
+        schedule: The name of the schedule that created the job, if any.
     """
 
-    __slots__ = ("_deferral", "_message", "headers", "job_id")
+    __slots__ = (
+        "_decode_arguments",
+        "_deferral",
+        "headers",
+        "job_id",
+        "lane",
+        "on_commit",
+        "queue",
+        "schedule",
+        "task",
+    )
 
-    def __init__(self, message: Message[Any]) -> None:
-        self.headers: dict[str, str] = dict(message.options.headers or ())
-        self.job_id: JobId | None = message.options.job_id
-        self._message = message
+    def __init__(
+        self,
+        job_id: JobId,
+        task: str,
+        queue: str,
+        *,
+        lane: str | None,
+        headers: Mapping[str, str] | None,
+        on_commit: bool | None,
+        decode_arguments: Callable[[], dict[str, Any]],
+        schedule: str | None = None,
+    ) -> None:
+        self.job_id = job_id
+        self.task = task
+        self.queue = queue
+        self.lane = lane
+        self.headers: dict[str, str] = dict(headers or ())
+        self.on_commit = on_commit
+        self.schedule = schedule
+        self._decode_arguments = decode_arguments
         self._deferral: Deferral | None = None
-
-    @property
-    def task(self) -> str:
-        """The task name."""
-        return self._message.definition.name
-
-    @property
-    def queue(self) -> str:
-        """The queue name."""
-        return self._message.definition.queue
-
-    @property
-    def lane(self) -> str | None:
-        """The job's lane, or None if it has none."""
-        return self._message.options.lane
 
     @property
     def arguments(self) -> dict[str, Any]:
@@ -86,13 +127,7 @@ class EnqueueRequest:
 
         Annotations are not applied, so an annotated UUID is a string and a dataclass is a dict.
         """
-        definition = self._message.definition
-        return definition.schema.arguments(definition.encoding).decode_untyped(self._message.arguments)
-
-    @property
-    def on_commit(self) -> bool | None:
-        """The `on_commit` option of the call or the task, or None if neither sets it."""
-        return self._message.options.on_commit
+        return self._decode_arguments()
 
     def defer(
         self,
@@ -104,7 +139,7 @@ class EnqueueRequest:
 
         The arguments are already validated and serialized, and the caller still gets a handle with the job's id.
         The jobs of an `enqueue_many` call stay together: if one is deferred, all are. Only the first `defer` of a call
-        takes effect, and only in `on_enqueue`.
+        takes effect, and only in `on_enqueue`. The job of a schedule cannot be deferred.
 
         Args:
             schedule: Called once, after all hooks have run, with a sync function that sends the jobs. That function
@@ -117,8 +152,13 @@ class EnqueueRequest:
 class Middleware:
     """Base class for hooks. Override the ones you need, and register an instance with `EchoMQ.add_middleware`.
 
-    The middleware added first is outermost: its `on_retry`, `on_failure` and `on_process_stop` run last, and its other
-    hooks run first. One instance serves all threads of a process.
+    The middleware added first is outermost: its `on_enqueue`, `around` and `on_process_start` hooks run first, and its
+    other hooks last. One instance serves all threads of a process.
+
+    A job that `on_enqueue` has seen ends in `on_success`, `on_failure` or `on_discard`.
+
+    Attributes:
+        skips_schedules: Set it to True if `on_enqueue` and `around_send` have no use for the jobs of schedules.
 
     Example:
         ```python
@@ -131,17 +171,23 @@ class Middleware:
         ```
     """
 
+    skips_schedules: ClassVar[bool] = False
+
+    def _before_enqueue(self) -> None:
+        """Run before an enqueue call first contacts the server. For the test isolation of integrations."""
+
     def on_enqueue(self, request: EnqueueRequest) -> None:
         """Inspect a job, add headers or defer it. Runs in the caller's thread or event loop, once per job.
 
-        An exception propagates to the caller, and nothing is enqueued. Jobs created by schedules skip this hook.
+        No worker can start the job before this returns. An exception propagates to the caller, and nothing is enqueued.
+        For the job of a schedule, it runs in a thread of one worker, where an exception is only logged.
         """
 
     def around_send(self, requests: Sequence[EnqueueRequest]) -> AbstractContextManager[Any]:
         """Return a context manager that wraps the sending of the jobs of one `enqueue` or `enqueue_many` call.
 
-        It can change each request's `headers` on entry, and read its `job_id` on exit. It sees the errors of the send
-        but cannot suppress them. For deferred jobs it runs when they are sent, with the context variables of the call.
+        It can change each request's `headers` on entry. It sees the errors of the send but cannot suppress them.
+        For deferred jobs it runs when they are sent, with the context variables of the call.
         """
         return nullcontext()
 
@@ -157,21 +203,41 @@ class Middleware:
         """Replace `around` for async tasks. The context manager can be sync or async."""
         return self.around(ctx)
 
+    def on_success(self, ctx: Context, result: Any) -> Awaitable[None] | None:
+        """Run after the server has recorded that a job completed. It runs like `on_failure`.
+
+        Args:
+            ctx: The context of the last attempt.
+            result: The task's return value, even if it is not stored. For a process task it is a decoded copy, or None
+                if it cannot be serialized. For a batch task it is the result of the job's item.
+        """
+        return None
+
     def on_retry(self, ctx: Context, error: BaseException) -> Awaitable[None] | None:
         """Run after an attempt has failed and the server has scheduled a retry. See `on_failure` for details."""
         return None
 
     def on_failure(self, ctx: Context, error: BaseException) -> Awaitable[None] | None:
-        """Run after a job has been dead-lettered for any reason other than cancellation.
+        """Run after a job has been dead-lettered for any reason other than cancellation or expiry.
 
         Runs in the worker process: in a thread, or on the event loop if it is `async def`. Exceptions are logged.
 
         Args:
             ctx: The context of the last attempt.
             error: The exception that ended the attempt. For a process task it is a copy. If there was none, because the
-                job expired or its worker was killed, it is a `JobFailedError`.
+                job's worker was killed, it is a `JobFailedError`.
         """
         return None
+
+    def on_discard(self, job: DiscardedJob) -> None:
+        """Run after a job has been cancelled, skipped or removed, has expired, or was not enqueued after all.
+
+        For a job that was not enqueued, it runs where `on_enqueue` or `around_send` ran. Otherwise it runs in a thread
+        of one worker, whichever process discarded the job. Exceptions are logged.
+        """
+
+    def after_hooks(self) -> None:
+        """Run in a worker's thread after sync hooks have run there outside an attempt, to close its connections."""
 
     def on_process_start(self) -> None:
         """Run in each worker process and each task process before its first job. Exceptions are logged."""
@@ -183,13 +249,16 @@ class Middleware:
 class MiddlewareStack:
     """The middleware of an application, outermost first."""
 
-    __slots__ = ("_enqueue_hooks", "_items", "_send_hooks", "has_producer_hooks")
+    __slots__ = ("_enqueue_hooks", "_items", "_prepare_hooks", "_send_hooks", "has_producer_hooks", "subscription")
 
     def __init__(self) -> None:
         self._items: list[tuple[Middleware, str]] = []
+        self._prepare_hooks: list[Callable[[], None]] = []
         self._enqueue_hooks: list[Callable[[EnqueueRequest], None]] = []
         self._send_hooks: list[Callable[[Sequence[EnqueueRequest]], AbstractContextManager[Any]]] = []
         self.has_producer_hooks = False
+        self.subscription = Subscription()
+        """The notices that the server has to keep for the hooks."""
 
     def __iter__(self) -> Iterator[Middleware]:
         return (middleware for middleware, _ in self._items)
@@ -203,7 +272,11 @@ class MiddlewareStack:
                 _check_hook(middleware, name)
         self._items.append((middleware, _importing_module()))
         self._enqueue_hooks, self._send_hooks = self.hooks("on_enqueue"), self.hooks("around_send")
-        self.has_producer_hooks = bool(self._enqueue_hooks or self._send_hooks)
+        self._prepare_hooks = self.hooks("_before_enqueue")
+        self.subscription = Subscription(ticks=bool(self._for_ticks()), discards=bool(self.hooks("on_discard")))
+        self.has_producer_hooks = bool(
+            self._prepare_hooks or self._enqueue_hooks or self._send_hooks or self.subscription.discards
+        )
 
     def hooks(self, name: str, *, inherited_from: str | None = None) -> list[Callable[..., Any]]:
         """Return the hook `name` of all middleware that overrides it or `inherited_from`, outermost first."""
@@ -221,42 +294,135 @@ class MiddlewareStack:
             if any(_overrides(middleware, name) for name in hooks)
         }
 
+    def prepare_enqueue(self) -> None:
+        """Call this before minting the ids for `run_enqueue_hooks`."""
+        for hook in self._prepare_hooks:
+            hook()
+
     def run_enqueue_hooks(self, messages: Sequence[Message[R]]) -> tuple[list[Message[R]], Deferral | None]:
-        """Return the messages with their final headers, and the deferral if a hook requested one."""
+        """Return messages that have ids with their final headers, and the deferral if a hook requested one."""
         if not self._enqueue_hooks:
             return list(messages), None
         results: list[Message[R]] = []
         deferral = None
-        for message in messages:
-            request = EnqueueRequest(message)
-            for hook in self._enqueue_hooks:
-                hook(request)
-            deferral = deferral or request._deferral  # noqa: SLF001 - hidden from hooks, not from this module
-            results.append(_with_headers(message, request.headers))
+        seen: list[Message[R]] = []
+        with self.reporting_unsent(seen):
+            for message in messages:
+                seen.append(message)
+                request = _request_for(message)
+                for hook in self._enqueue_hooks:
+                    hook(request)
+                deferral = deferral or request._deferral  # noqa: SLF001 - hidden from hooks, not from this module
+                results.append(_with_headers(message, request.headers))
         return results, deferral
 
     @contextmanager
     def run_send_hooks(self, messages: Sequence[Message[R]]) -> Iterator[tuple[Sequence[Message[R]], list[JobId]]]:
-        """Yield the messages with their final headers, and a list to which the caller adds the ids of the sent jobs."""
+        """Yield the messages with their final headers, and a list to which the caller adds the ids of the sent jobs.
+
+        Reports a job as discarded if the caller adds another id for it, or if an exception comes first.
+        """
         job_ids: list[JobId] = []
-        if not (self._send_hooks and messages):
-            yield messages, job_ids
-            return
-        requests = [EnqueueRequest(message) for message in messages]
-        failure = None
-        with ExitStack() as stack:
-            try:
-                for hook in self._send_hooks:
-                    stack.enter_context(hook(requests))
-                pairs = zip(messages, requests, strict=True)
-                yield [_with_headers(message, request.headers) for message, request in pairs], job_ids
-            except BaseException as error:
-                failure = error
-                raise
-            for request, job_id in zip(requests, job_ids, strict=True):
-                request.job_id = job_id
+        requests = [_request_for(message) for message in messages] if self._send_hooks else []
+        failure, is_sending = None, False
+        try:
+            with ExitStack() as stack:
+                try:
+                    final = messages
+                    if requests:
+                        for hook in self._send_hooks:
+                            stack.enter_context(hook(requests))
+                        final = [*map(_with_headers, messages, [request.headers for request in requests])]
+                    is_sending = True
+                    yield final, job_ids
+                except BaseException as error:
+                    failure = error
+                    raise
+                for request, job_id in zip(requests, job_ids, strict=False):
+                    request.job_id = job_id
+        finally:
+            if failure is not None and not job_ids:
+                self._report_unsent(messages, failure, may_be_stored=is_sending)
+            for message, job_id in zip(messages, job_ids, strict=False):
+                self._report_duplicate(message, job_id)
         if failure is not None:  # A hook suppressed it, but there are no handles to return.
             raise failure
+
+    @contextmanager
+    def run_tick_hooks(self, request: EnqueueRequest) -> Iterator[None]:
+        """Run `on_enqueue` for the job of a schedule, and wrap its release in `around_send`."""
+        interested = self._for_ticks()
+        for middleware in interested:
+            middleware.on_enqueue(request)
+        with ExitStack() as stack:
+            for middleware in interested:
+                stack.enter_context(middleware.around_send([request]))
+            yield
+
+    def run_discard_hooks(self, job: DiscardedJob) -> None:
+        """Run `on_discard` in this thread, and log its exceptions."""
+        for hook in reversed(self.hooks("on_discard")):
+            try:
+                hook(job)
+            except Exception:
+                _log.exception("Ignoring an exception from %s for job %s", hook.__qualname__, job.job_id)
+
+    @contextmanager
+    def reporting_unsent(self, messages: Sequence[Message[Any]]) -> Iterator[None]:
+        """Report the jobs as discarded if the block, which does not send them, raises an exception."""
+        try:
+            yield
+        except BaseException as error:
+            self._report_unsent(messages, error, may_be_stored=False)
+            raise
+
+    def _report_unsent(self, messages: Sequence[Message[Any]], error: BaseException, *, may_be_stored: bool) -> None:
+        """Run `on_discard` for the jobs that an exception has kept from being enqueued."""
+        if not self.subscription.discards:
+            return
+        results: Sequence[Any] = [None] * len(messages)
+        if may_be_stored and isinstance(error, PartialEnqueueError):
+            results, error = error.results, error.cause
+        # Other exceptions, such as a cancellation, can interrupt a send at any point.
+        is_unknown = may_be_stored and (not isinstance(error, EchoMQError) or error.is_outcome_unknown)
+        reason = DiscardReason.UNCONFIRMED if is_unknown else DiscardReason.NOT_SENT
+        for message, handle in zip(messages, results, strict=True):
+            if handle is None:
+                self.run_discard_hooks(DiscardedJob(id_of(message), reason, f"{type(error).__name__}: {error}"))
+            else:
+                self._report_duplicate(message, handle.job_id)
+
+    def _report_duplicate(self, message: Message[Any], actual_id: JobId) -> None:
+        """Run `on_discard` if sending a job has returned another one, which holds its unique key."""
+        if actual_id != id_of(message):
+            self.run_discard_hooks(DiscardedJob(id_of(message), DiscardReason.DUPLICATE, actual_id))
+
+    def _for_ticks(self) -> list[Middleware]:
+        return [
+            middleware
+            for middleware in self
+            if not middleware.skips_schedules
+            and (_overrides(middleware, "on_enqueue") or _overrides(middleware, "around_send"))
+        ]
+
+
+def id_of(message: Message[Any]) -> JobId:
+    """Return the id of a message that has been given one for the hooks."""
+    assert message.options.job_id is not None
+    return message.options.job_id
+
+
+def _request_for(message: Message[Any]) -> EnqueueRequest:
+    definition, options = message.definition, message.options
+    return EnqueueRequest(
+        id_of(message),
+        definition.name,
+        definition.queue,
+        lane=options.lane,
+        headers=options.headers,
+        on_commit=options.on_commit,
+        decode_arguments=lambda: definition.schema.arguments(definition.encoding).decode_untyped(message.arguments),
+    )
 
 
 def _with_headers(message: Message[R], headers: dict[str, str]) -> Message[R]:
@@ -289,7 +455,7 @@ def _check_hook(middleware: Middleware, name: str) -> None:
         decorator = "@contextmanager" if inspect.isgeneratorfunction(hook) else "@asynccontextmanager"
         expected = f"decorated with `{decorator}`" if is_around else "a method with no `yield`"
         raise InvalidOptionError(label, "a generator function", expected)
-    if inspect.iscoroutinefunction(hook) and "error" not in parameters:
+    if inspect.iscoroutinefunction(hook) and name not in _MAY_BE_ASYNC:
         expected = "a function that returns a context manager" if is_around else "a sync method"
         raise InvalidOptionError(label, "a coroutine function", expected)
     try:

@@ -36,6 +36,7 @@ __all__ = [
 T = TypeVar("T", bound=Task[..., Any] | Callable[..., Any])
 
 _MAX_SOURCE_LENGTH: Final = 128
+_JOB_OPTIONS: Final = frozenset({"lane", "headers", "expires_in"})
 _INTERVAL_ONLY_OPTIONS: Final = frozenset({"offset"})
 _CRON_ONLY_OPTIONS: Final = frozenset({"tz", "dst_gap", "dst_fold"})
 
@@ -68,6 +69,8 @@ class ScheduleOptions(TypedDict, total=False):
         args: Positional arguments for the task.
         kwargs: Keyword arguments for the task.
         lane: The lane for its jobs. Defaults to the task's lane.
+        headers: The headers of its jobs.
+        expires_in: How long after its tick a job may start, in seconds or as a timedelta. Defaults to the task's.
         misfire: What to do about ticks missed while no worker was running. Defaults to `MisfirePolicy.once()`.
         overlaps: If False, skip a tick while the previous job is waiting or running. Defaults to True.
     """
@@ -76,6 +79,8 @@ class ScheduleOptions(TypedDict, total=False):
     args: Sequence[object]
     kwargs: Mapping[str, object]
     lane: LaneName | None
+    headers: Mapping[str, str]
+    expires_in: Duration | None
     misfire: MisfirePolicy
     overlaps: bool
 
@@ -114,9 +119,9 @@ class PeriodicTask(Struct, frozen=True):
             InvalidArgumentsError: The arguments do not match the task.
             InvalidTaskError: The task's annotations cannot be resolved.
         """
-        options, task = self.options, self.task
-        if "lane" in options:
-            task = task.options(lane=options["lane"])
+        options = self.options
+        job_options: dict[str, Any] = {name: value for name, value in options.items() if name in _JOB_OPTIONS}
+        task = self.task.options(**job_options)
         return build_schedule(
             self.name,
             task.message(*options.get("args", ()), **options.get("kwargs", {})),
@@ -237,14 +242,15 @@ def build_schedule(
     """Return a schedule that enqueues `message` on every tick.
 
     Raises:
-        InvalidOptionError: `message` is not a `Message`, or it sets `job_id`, `delay`, `at` or `expires_in`, which only
-            make sense for a single job.
+        InvalidOptionError: `message` is not a `Message`, or it sets `job_id`, `delay` or `at`, which only make
+            sense for a single job.
     """
     _check_message(message)
+    template = replace(message, options=replace(message.options, unique=None))  # Ticks are not debounced.
     return NewSchedule(
         name=name,
         trigger=trigger,
-        payload=replace(message, options=replace(message.options, unique=None)).payload(),  # Ticks are not debounced.
+        payload=template.payload(expires_in_ms=message.options.expires_in_ms),
         lane=message.options.lane,
         max_attempts=message.options.max_attempts,
         priority=message.options.priority,
@@ -294,9 +300,7 @@ def _check_message(message: object) -> None:
         task_name = getattr(message, "__name__", "task")  # The usual mistake is to pass the task itself.
         raise InvalidOptionError("message", message, f"the result of `{task_name}.message(...)`")
     options = message.options
-    # A task's default expiry is ignored, not rejected: the misfire policy handles late ticks.
-    expiry = None if options.expires_in_ms == message.definition.expires_in_ms else options.expires_in_ms
-    single_job = {"job_id": options.job_id, "delay": options.delay_ms, "at": options.at_ms, "expires_in": expiry}
+    single_job = {"job_id": options.job_id, "delay": options.delay_ms, "at": options.at_ms}
     for name, value in single_job.items():
         if value is not None:
             raise InvalidOptionError(name, value, "unset for a schedule")

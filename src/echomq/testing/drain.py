@@ -36,6 +36,7 @@ from echomq.worker.execution.invoke import TaskResolver
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.job import ActiveJob, QueueResources
 from echomq.worker.monitoring.events import EventPublisher
+from echomq.worker.notices import NoticeReader
 from echomq.worker.options import WorkerOptions
 from echomq.worker.outcome import AckAction, BuryAction, DeferAction, DropAction, RetryAction, resolve_action
 from echomq.worker.scheduler import KnownTaskFilter, Scheduler
@@ -218,6 +219,8 @@ class Drain:
                 while self._is_busy():
                     await self._wait_and_ack()
                 await self._release_collected()
+                for queue in self._queues:  # The last job may have caused steps to be skipped.
+                    await queue.read_notices()
             except BaseException:
                 await self._abort()
                 raise
@@ -330,9 +333,11 @@ class Drain:
             if queue.events is not None:
                 queue.events.record_ack(job, action, verdict)
             await queue.workflows.pump()  # Even if the drain stops here, workflows reflect the outcome.
-        if isinstance(verdict, Scheduled | Dead) and not isinstance(action, DropAction):
-            queue.executor.failure_hooks.dispatch(job, action, is_dead=isinstance(verdict, Dead))
-            await queue.executor.failure_hooks.wait_idle()
+            if isinstance(verdict, Completed):
+                queue.executor.hooks.dispatch_success(job)
+            elif isinstance(verdict, Scheduled | Dead):
+                queue.executor.hooks.dispatch_failure(job, action, is_dead=isinstance(verdict, Dead))
+            await queue.executor.hooks.wait_idle()
         error = queue.errors.pop(job, None) or self._decode_error(job)
         attempt = _describe_attempt(job, action, verdict, error)
         is_repeated = job.is_batched and id(error) in self._error_ids  # One exception can fail a whole batch.
@@ -395,6 +400,7 @@ class _DrainedQueue:
         self.executor.batcher.on_ready = self.executor.start
         self.executor.batcher.uses_timers = False
         self._options = resources.options
+        self._notices = NoticeReader(queue, self.executor.hooks)
         self._scheduler = Scheduler(
             app.aschedules(name).shard(jobs.keys.shard),
             resources.stats,
@@ -417,6 +423,7 @@ class _DrainedQueue:
     async def _run_maintenance(self) -> None:
         """Reap expired leases, promote due jobs, fire due schedules and advance workflows."""
         options, has_more = self._options, True
+        await self.read_notices()  # Before a hold can expire, however far the clock has moved.
         while has_more:
             reaped = await self.jobs.reap(
                 limit=options.maintenance_batch_size, max_attempts=options.max_attempts, max_crashes=options.max_crashes
@@ -430,6 +437,12 @@ class _DrainedQueue:
             has_more = reaped.more or promoted.more or (fired.more and fired.moved)
         await self.workflows.sweep()
         await self.workflows.pump()
+        await self.read_notices()
+
+    async def read_notices(self) -> None:
+        """Run the hooks of the jobs that the server has created or discarded."""
+        while (await self._notices.step()).more:
+            pass
 
 
 def _describe_attempt(

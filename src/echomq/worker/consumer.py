@@ -39,6 +39,7 @@ from echomq.worker.log import LOG, describe_shard, log_ack, log_job_event
 from echomq.worker.maintenance import Maintenance, RecoveryWindow
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.monitoring.metrics import QueueMetrics
+from echomq.worker.notices import NoticeReader
 from echomq.worker.options import WorkerOptions
 from echomq.worker.outcome import AckAction, BuryAction, DeferAction, DropAction, ReleaseAction, resolve_action
 from echomq.worker.scheduler import Scheduler, ScheduleRegistrar
@@ -113,6 +114,7 @@ class QueueConsumer:
         "_job_limit",
         "_maintenance",
         "_metrics",
+        "_notices",
         "_only_batches",
         "_only_processes",
         "_options",
@@ -188,7 +190,8 @@ class QueueConsumer:
         events = self._events = EventPublisher.for_app(app, jobs.keys)
         self._resources.on_started = None if events is None else events.record_started
         self._executor = new_executor(self._resources, self._on_finished)
-        self._hooks = self._executor.failure_hooks
+        self._hooks = self._executor.hooks
+        self._notices = NoticeReader(self._resources, self._hooks)
         self._stall_detector = StallDetector(self._executor.waiting, self._on_stall)
         self._batcher = self._executor.batcher
         self._batcher.on_ready, self._batcher.on_prepared = self._on_batch_ready, self._on_batch_jobs_prepared
@@ -199,6 +202,7 @@ class QueueConsumer:
             stats,
             on_scheduled=self._on_scheduled,
             on_failed=self._on_failed,
+            on_completed=self._on_completed if self._hooks.needs_results else None,
             events=events,
             metrics=metrics,
         )
@@ -242,6 +246,7 @@ class QueueConsumer:
                 opens_at_start=job_limit is None,  # Workers that never outlive the window would never reap.
             ),
             fire=scheduler.step,
+            notices=self._notices,
             outage=outage,
             registrar=None if shard else registrar,
             on_recovered=None if events is None else events.record_recovered,
@@ -296,7 +301,7 @@ class QueueConsumer:
             last_fetch_ms=self._fetcher.last_fetch_ms,
             last_successful_fetch_ms=self._fetcher.last_successful_fetch_ms,
             has_capacity=self._limit_capacity(self._slots.free_for_queue()) > 0,
-            is_idle=self._fetcher.is_queue_empty and not (is_busy or self._pump.is_busy),
+            is_idle=self._fetcher.is_queue_empty and not (is_busy or self._pump.is_busy or self._notices.is_busy),
             crash="" if self._crash is None else repr(self._crash),
             stuck=stuck,
             slots=self._options.concurrency,
@@ -538,11 +543,17 @@ class QueueConsumer:
         self._resources.recently_scheduled.append(job_id)
         self._fetcher.job_scheduled(delay_ms)
 
+    def _on_completed(self, job: ActiveJob) -> None:
+        self._wake_fetcher_after(self._hooks.dispatch_success(job))
+
     def _on_failed(self, job: ActiveJob, action: AckAction, is_dead: bool) -> None:  # noqa: FBT001 - a callback
         if self._metrics is not None:
             self._metrics.record_failed(job, is_dead=is_dead)
-        if (call := self._hooks.dispatch(job, action, is_dead=is_dead)) is not None:
-            call.add_done_callback(lambda _: self.wake_fetcher())
+        self._wake_fetcher_after(self._hooks.dispatch_failure(job, action, is_dead=is_dead))
+
+    def _wake_fetcher_after(self, hooks: asyncio.Task[None] | None) -> None:
+        if hooks is not None:
+            hooks.add_done_callback(lambda _: self.wake_fetcher())
 
     async def _report_reaped(self, job_id: JobId) -> None:
         """Log a job that died with its worker and run its failure hooks, since that worker cannot."""

@@ -113,6 +113,8 @@ class ActiveJob:
     """Whether the handler has outlasted its hard timeout, or a cancellation by `cancel_timeout`."""
     error: BaseException | None = None
     """The exception that failed the attempt, kept for the log and the hooks until the job is acknowledged."""
+    result: object = None
+    """The handler's return value, kept for the hooks."""
     _state: dict[str, Any] | None = None
 
     # Reasons to stop early.

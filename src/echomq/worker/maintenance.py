@@ -28,6 +28,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.queues.calls import declared_limits
 from echomq.tasks.limits import DeclaredLimits
 from echomq.worker.log import LOG, describe_shard
+from echomq.worker.notices import NoticeReader
 from echomq.worker.options import WorkerOptions
 from echomq.worker.scheduler import ScheduleRegistrar
 from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
@@ -43,6 +44,8 @@ _KEY_RECHECK_INTERVALS: Final = 10
 
 # Declared limits are checked again in case the server has lost them, or a process with older code has replaced them.
 _LIMITS_INTERVAL_MS: Final = 10_000
+
+_NOTICE_INTERVAL_MS: Final = 1_000
 
 _MIN_WINDOW_MS: Final = 1_000
 _MAX_WINDOW_MS: Final = 2_000
@@ -107,6 +110,7 @@ class Maintenance:
         is_idle: Returns whether the fetcher is idle and therefore tracks due times itself.
         recovery: Decides when expired leases may be reaped.
         fire: Fires one batch of due schedules.
+        notices: Runs the hooks of the jobs that `fire` creates, and of discarded jobs.
         outage: Logs connection failures.
         registrar: Registers the application's schedules at startup.
         on_recovered: Called with the jobs that were requeued because their leases expired.
@@ -125,6 +129,7 @@ class Maintenance:
         recovery: RecoveryWindow,
         fire: Callable[[], Awaitable[BatchResult]],
         outage: OutageLogger,
+        notices: NoticeReader | None = None,
         registrar: ScheduleRegistrar | None = None,
         on_recovered: Callable[[Sequence[JobId]], None] | None = None,
         on_dead: Callable[[JobId], Awaitable[None]] | None = None,
@@ -146,6 +151,17 @@ class Maintenance:
             interval_ms=options.reap_interval_ms,
             is_suspended=lambda: is_idle() and not recovery.is_reap_postponed,
         )
+        self.services: list[PeriodicService] = []
+        if notices is not None and notices.is_enabled:
+            reader = periodic(
+                "notices",
+                notices.step,
+                interval_ms=min(_NOTICE_INTERVAL_MS, options.poll_interval_ms),
+                is_suspended=lambda: is_idle() and not notices.expects_notices,
+                sweep_ms=_SCHEDULE_SWEEP_MS,
+            )
+            self.services.append(reader)
+            fire = partial(notices.fire, fire, reader.trigger)
         self._due_services = [
             self._reaper,
             periodic("promote", self._promote, interval_ms=options.promote_interval_ms, is_suspended=is_idle),
@@ -153,7 +169,7 @@ class Maintenance:
                 "scheduler", fire, interval_ms=options.schedule_interval_ms, is_suspended=is_idle, sweep_ms=sweep_ms
             ),
         ]
-        self.services = list(self._due_services)
+        self.services += self._due_services
         if registrar is not None:
             registration = periodic(
                 "schedule registration",

@@ -71,6 +71,11 @@ def process(ctx: Context, behavior: str) -> str | None:
     return behave(ctx, behavior)
 
 
+@app.task(name="process_unstored", executor="process", result_ttl=None)
+def process_unstored(number: int) -> list[int]:
+    return [number]
+
+
 @app.task(name="thread")
 def thread(ctx: Context, behavior: str) -> str | None:
     return behave(ctx, behavior)

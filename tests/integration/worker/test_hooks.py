@@ -16,6 +16,8 @@ import pytest
 from echomq import (
     Backoff,
     Context,
+    DiscardedJob,
+    DiscardReason,
     EchoMQ,
     Fail,
     JobFailedError,
@@ -26,11 +28,12 @@ from echomq import (
     current_job,
 )
 from echomq.errors import DecodeError, InvalidTaskError, TaskProcessExitedError
-from echomq.protocol import Failed, Finished
+from echomq.protocol import Failed, Finished, StoredSchedule
 from echomq.worker.execution import process_pool
 from tests.integration.worker import hook_setup, hook_tasks
 from tests.integration.worker.helpers import enqueue, poll_until, wait_for_result
 from tests.integration.worker.hook_tasks import FileRecorder, PaymentError
+from tests.support.tracking import Tracking
 from tests.support.workers import fast_options, running_worker
 
 every_executor = pytest.mark.parametrize("kind", ["coroutine", "thread", "process"])
@@ -41,6 +44,10 @@ class Failures(Middleware):
     def __init__(self) -> None:
         self.calls: list[tuple[str, int, type[BaseException]]] = []
         self.errors: list[BaseException] = []
+        self.discards: list[DiscardReason] = []
+
+    def on_discard(self, job: DiscardedJob) -> None:
+        self.discards.append(job.reason)
 
     def on_retry(self, ctx: Context, error: BaseException) -> None:
         self._record("retry", ctx, error)
@@ -170,16 +177,78 @@ async def test_failure_hooks_receive_task_process_crash(run: Run, failures: Fail
 
 
 @pytest.mark.parametrize(
-    ("payload", "error_type"),
-    [(b"{not json", DecodeError), (b'{"task":"thread","args":{"behavior":""},"expires_at":1}', JobFailedError)],
+    ("payload", "calls", "reasons"),
+    [
+        (b"{not json", [("failure", 1, DecodeError)], []),
+        (b'{"task":"thread","args":{"behavior":""},"expires_at":1}', [], [DiscardReason.EXPIRED]),
+    ],
 )
-async def test_on_failure_runs_for_jobs_that_never_start(
-    app: EchoMQ, queue: str, worker: Worker, failures: Failures, payload: bytes, error_type: type[Exception]
+async def test_one_hook_runs_for_a_job_that_never_starts(
+    app: EchoMQ, queue: str, worker: Worker, failures: Failures, payload: bytes, calls: object, reasons: object
 ) -> None:
     job = await app.ajobs(queue).enqueue(payload)
     async with running_worker(worker):
         await wait_for_result(app, queue, job.job_id)
-    assert failures.calls == [("failure", 1, error_type)]
+    assert failures.calls == calls
+    assert failures.discards == reasons
+
+
+def noop() -> None: ...
+
+
+class Results(Middleware):
+    def __init__(self) -> None:
+        self.values: list[object] = []
+
+    async def on_success(self, ctx: Context, result: object) -> None:
+        self.values.append(result)
+
+
+@every_executor
+async def test_on_success_receives_the_return_value(app: EchoMQ, run: Run, kind: str) -> None:
+    app.add_middleware(results := Results())
+    finished = await run(kind, "return")
+    assert isinstance(finished, Finished)
+    assert results.values == [json.loads(finished.result)]
+
+
+@pytest.mark.slow
+async def test_on_success_receives_what_a_process_task_does_not_store(app: EchoMQ, queue: str, worker: Worker) -> None:
+    app.add_middleware(results := Results())
+    job_id = await enqueue(app, queue, hook_tasks.process_unstored, 7)
+    async with running_worker(worker):
+        await poll_until(lambda: bool(results.values))
+    assert results.values == [[7]]
+    stored = await app.ajobs(queue).get_result(job_id)
+    assert not (isinstance(stored, Finished) and stored.result)
+
+
+async def test_competing_workers_run_the_enqueue_hooks_once_per_tick(app: EchoMQ, queue: str) -> None:
+    app.add_middleware(rows := Tracking())
+    app.every(0.02, name="beat")(app.task(name="beat", queue=queue)(noop))
+    async with contextlib.AsyncExitStack() as stack:
+        for _ in range(3):
+            await stack.enter_async_context(running_worker(Worker(app, queue, options=fast_options())))
+        await poll_until(lambda: len(rows.events) >= 10)
+        await app.aschedules(queue).pause("beat")
+        schedule = await app.aschedules(queue).get("beat")
+        assert isinstance(schedule, StoredSchedule)
+        await poll_until(lambda: sum(map(len, list(rows.events.values()))) >= 2 * schedule.fires)
+    assert rows.outcomes == ["returned None"] * schedule.fires
+
+
+async def test_idle_worker_reports_what_a_client_without_middleware_does(app: EchoMQ, queue: str) -> None:
+    app.add_middleware(rows := Tracking())
+    task = app.task(name="noop", queue=queue)(noop)
+    await app.aschedule("beat", task.message(), every=86_400)
+    async with EchoMQ(app.server) as operator, running_worker(Worker(app, queue, options=fast_options())):
+        await task.aenqueue()
+        handle = await task.options(delay=3600).aenqueue()
+        await operator.ajobs(queue).cancel(handle.job_id)
+        await poll_until(lambda: bool(rows.discarded))
+        await operator.aschedules(queue).run_now("beat")
+        await poll_until(lambda: sum(map(len, list(rows.events.values()))) >= 6)
+    assert rows.outcomes == ["returned None", "cancelled", "returned None"]
 
 
 async def test_reaping_worker_reports_a_job_that_died_with_its_worker(
@@ -213,6 +282,7 @@ async def test_cancellation_is_not_a_failure(
         await app.ajobs(queue).cancel(job_id)
         assert isinstance(await wait_for_result(app, queue, job_id), Failed)
     assert failures.calls == []
+    assert failures.discards == [DiscardReason.CANCELLED]
 
 
 @pytest.mark.parametrize("kind", ["thread", pytest.param("process", marks=pytest.mark.extended)])

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import msgspec
@@ -224,13 +224,16 @@ def test_schedule_takes_payload_and_lane_from_message(app: EchoMQ) -> None:
     assert msgspec.json.decode(schedule.payload) == {
         "task": "welcome",
         "args": {"user_id": 7},
+        "expires_in_ms": 60_000,
         "timeout_ms": 2_000,
         "headers": {"a": "b"},
     }
     assert (schedule.lane, schedule.source) == ("acme", None)
 
 
-@pytest.mark.parametrize("option", [{"delay": 5}, {"job_id": "JOB0NgWefAEJfs"}, {"expires_in": 9}])
+@pytest.mark.parametrize(
+    "option", [{"delay": 5}, {"job_id": "JOB0NgWefAEJfs"}, {"at": datetime(2030, 1, 1, tzinfo=UTC)}]
+)
 def test_rejects_single_job_options(app: EchoMQ, option: dict[str, Any]) -> None:
     @app.task(name="welcome")
     async def welcome(user_id: int) -> None: ...

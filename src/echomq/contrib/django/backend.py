@@ -10,9 +10,10 @@ import socket
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import cache, partial
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 import django
@@ -21,11 +22,12 @@ from django.conf import settings
 from django.core import checks
 from django.utils import timezone
 
-from echomq.contrib.django.conf import APP_NAME, get_app, get_settings
-from echomq.contrib.django.db import call_on_commit
+from echomq.contrib.django.conf import APP_NAME, get_app
 from echomq.errors import InvalidIdError
+from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 from echomq.tasks import Context, JobRecord, Middleware, Task
+from echomq.tasks.middleware import EnqueueRequest
 
 if TYPE_CHECKING or django.VERSION < (6,) or "django_tasks" in settings.INSTALLED_APPS:
     from django_tasks import base, exceptions, signals, task_backends
@@ -85,15 +87,7 @@ class EchoMQBackend(BaseTaskBackend):
             at = task.run_after if timezone.is_aware(task.run_after) else timezone.make_aware(task.run_after)
         configured = _REGISTRATIONS[task.module_path].task.options(queue=task.queue_name, priority=priority, at=at)
         handle = configured.enqueue(**call)
-        enqueued_at = datetime.fromtimestamp(handle.job_id.minted_at_ms / 1000, UTC)
-        result = _build_result(task, call, str(handle.job_id), _Status.READY, enqueued_at=enqueued_at)
-        notify = partial(signals.task_enqueued.send, EchoMQBackend, task_result=result)
-        on_commit = _REGISTRATIONS[task.module_path].task.resolved_options.on_commit
-        if get_settings()["ENQUEUE_ON_COMMIT"] if on_commit is None else on_commit:
-            call_on_commit(notify)
-        else:
-            notify()
-        return result
+        return _enqueued_result(task, call, handle.job_id)
 
     def get_result(self, result_id: str) -> "base.TaskResult[Any]":
         """Return the current state of a task.
@@ -193,8 +187,19 @@ def _mark_successful(result: "base.TaskResult[Any]", value: object) -> object:
     return value
 
 
-class _FailureSignal(Middleware):
-    """Sends `task_finished` for dead jobs. Only the worker knows whether a failed attempt was the last."""
+class _Signals(Middleware):
+    """Sends the signals whose time only echomq knows: a send can wait for a commit, and a failure can be retried."""
+
+    skips_schedules = True
+
+    @contextmanager
+    def around_send(self, requests: Sequence[EnqueueRequest]) -> Iterator[None]:
+        yield
+        for request in requests:
+            if request.task in _REGISTRATIONS:
+                call = request.arguments
+                task = _as_enqueued(_REGISTRATIONS[request.task].declared, request.queue, call)
+                signals.task_enqueued.send(EchoMQBackend, task_result=_enqueued_result(task, call, request.job_id))
 
     def on_failure(self, ctx: Context, error: BaseException) -> None:
         if ctx.task not in _REGISTRATIONS:
@@ -214,7 +219,12 @@ class _FailureSignal(Middleware):
 
 @cache
 def _add_middleware() -> None:
-    get_app().add_middleware(_FailureSignal())
+    get_app().add_middleware(_Signals())
+
+
+def _enqueued_result(task: "base.Task[..., Any]", call: Mapping[str, Any], job_id: JobId) -> "base.TaskResult[Any]":
+    enqueued_at = datetime.fromtimestamp(job_id.minted_at_ms / 1000, UTC)
+    return _build_result(task, call, job_id, _Status.READY, enqueued_at=enqueued_at)
 
 
 def _result_from_context(

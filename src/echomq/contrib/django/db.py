@@ -19,7 +19,7 @@ from echomq.errors import PartialEnqueueError, QueueFullError
 from echomq.tasks.context import Context
 from echomq.tasks.middleware import EnqueueRequest, Middleware
 
-__all__ = ["DatabaseMiddleware", "call_on_commit"]
+__all__ = ["DatabaseMiddleware"]
 
 _log: Final = logging.getLogger("echomq.django")
 
@@ -37,6 +37,8 @@ class DatabaseMiddleware(Middleware):
         on_commit: Whether to defer jobs that do not set the `on_commit` option.
     """
 
+    skips_schedules = True
+
     def __init__(self, *, on_commit: bool) -> None:
         self._on_commit = on_commit
         connection_created.connect(_record_connection)
@@ -47,11 +49,11 @@ class DatabaseMiddleware(Middleware):
         if not should_wait:
             return
         if any(map(_will_commit, connections.all(initialized_only=True))):
-            request.defer(call_on_commit)
+            request.defer(_call_on_commit)
         elif any(map(_will_commit, _parent_connections())):
             # That thread also runs the ORM calls of concurrent coroutines, whose rollbacks must not discard this job.
             # Between those calls, only transactions that enclose the caller are open.
-            request.defer(call_on_commit, schedule_async=sync_to_async(call_on_commit))
+            request.defer(_call_on_commit, schedule_async=sync_to_async(_call_on_commit))
 
     @contextmanager
     def around(self, ctx: Context) -> Iterator[None]:
@@ -70,11 +72,7 @@ class DatabaseMiddleware(Middleware):
             finally:
                 await sync_to_async(stack.close)()
 
-    def on_retry(self, ctx: Context, error: BaseException) -> None:
-        """Close the connections that other hooks have opened."""
-        self.on_process_stop()
-
-    def on_failure(self, ctx: Context, error: BaseException) -> None:
+    def after_hooks(self) -> None:
         """Close the connections that other hooks have opened."""
         self.on_process_stop()
 
@@ -123,7 +121,7 @@ def _will_commit(connection: BaseDatabaseWrapper) -> bool:
     return connection.in_atomic_block and connection.commit_on_exit
 
 
-def call_on_commit(function: Callable[[], object]) -> None:
+def _call_on_commit(function: Callable[[], object]) -> None:
     """Call a function once all of the caller's transactions have committed, or now if there are none."""
     pending = list(filter(_will_commit, [*connections.all(initialized_only=True), *_parent_connections()]))
     if not pending:

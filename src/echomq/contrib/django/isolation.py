@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 from echomq.app import EchoMQ
 from echomq.connector.isolation import ACTIVE_OVERRIDES, block_real_servers_when
-from echomq.tasks.middleware import EnqueueRequest, Middleware
+from echomq.tasks.middleware import Middleware
 
 __all__ = ["IsolationMiddleware", "is_under_test"]
 
@@ -26,7 +26,7 @@ class IsolationMiddleware(Middleware):
         self._override: ExitStack | None = None
         block_real_servers_when(is_under_test)  # Covers the calls that have no hook.
 
-    def on_enqueue(self, request: EnqueueRequest) -> None:
+    def _before_enqueue(self) -> None:
         """Switch servers if the test environment was set up or torn down since the last job."""
         if is_under_test() == (self._override is not None):
             return

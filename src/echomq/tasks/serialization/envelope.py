@@ -33,6 +33,7 @@ __all__ = [
     "peek_step",
     "peek_task_name",
     "replace_arguments",
+    "replace_headers",
 ]
 
 MAX_VERSION: Final = 2**31 - 1
@@ -104,6 +105,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         v: The version of the task's argument schema.
         compression: The format of the arguments, if they are compressed.
         expires_at: The deadline for starting the job, in Unix milliseconds on the server clock.
+        expires_in_ms: For the job of a schedule, the deadline for starting it, counted from its tick.
         timeout_ms: Overrides the task's timeout.
         max_attempts: A copy of the job's attempt limit if it overrides the task's. The server enforces the original.
         delay_ms: A copy of the delay that the job was enqueued with, which does not count as wait time.
@@ -117,6 +119,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     v: Annotated[int, Meta(ge=1, le=MAX_VERSION)] = 1
     compression: str | None = None
     expires_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
+    expires_in_ms: Annotated[int, Meta(ge=1, le=MAX_SAFE_INTEGER)] | None = None
     timeout_ms: Annotated[int, Meta(ge=1, le=MAX_SAFE_INTEGER)] | None = None
     max_attempts: Annotated[int, Meta(ge=1)] | None = None
     delay_ms: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
@@ -188,6 +191,11 @@ def replace_arguments(payload: bytes, arguments: bytes | Raw, encoding: Encoding
     return encode(encoding, fields)
 
 
+def replace_headers(payload: bytes, headers: Mapping[str, str], encoding: Encoding) -> bytes:
+    """Return a valid envelope with other headers. Unknown keys are preserved."""
+    return encode(encoding, {**split_map(encoding, payload), "headers": headers})
+
+
 def peek_step(payload: bytes | None) -> StepLink | None:
     """Return the workflow that a job belongs to, if any. Most other payloads are not even decoded."""
     if payload is None or payload.find(b"workflow") < 0:  # `in` is three times slower on bytes.
@@ -241,6 +249,7 @@ class EnvelopeWriter:
         arguments: bytes,
         *,
         expires_at: int | None = None,
+        expires_in_ms: int | None = None,
         timeout_ms: int | None = None,
         max_attempts: int | None = None,
         delay_ms: int | None = None,
@@ -251,6 +260,7 @@ class EnvelopeWriter:
         """Return an envelope that includes the optional fields that are set."""
         optional = {
             "expires_at": expires_at,
+            "expires_in_ms": expires_in_ms,
             "timeout_ms": timeout_ms,
             "max_attempts": max_attempts,
             "delay_ms": delay_ms,

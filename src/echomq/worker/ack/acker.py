@@ -366,6 +366,7 @@ class AckRecorder:
         stats: The worker's counters.
         on_scheduled: Called with the id and the delay in milliseconds of each retried or deferred job.
         on_failed: Called for each retried or dead-lettered job, with whether it is dead.
+        on_completed: Called for each completed job.
         events: Publishes the outcomes, if events are enabled.
         metrics: Receives the completed jobs, unless metrics are off.
 
@@ -381,6 +382,7 @@ class AckRecorder:
         *,
         on_scheduled: Callable[[JobId, int], None],
         on_failed: Callable[[ActiveJob, AckAction, bool], None] | None = None,
+        on_completed: Callable[[ActiveJob], None] | None = None,
         events: EventPublisher | None = None,
         metrics: QueueMetrics | None = None,
     ) -> None:
@@ -389,6 +391,7 @@ class AckRecorder:
         self._stats = stats
         self._on_scheduled = on_scheduled
         self._on_failed = on_failed
+        self._on_completed = on_completed
         self._events = events
         self._metrics = metrics
         self._log_throttle = LogThrottle()
@@ -406,6 +409,8 @@ class AckRecorder:
             ack.is_recorded = True
             if self._events is not None:
                 self._events.record_ack(ack.job, ack.action, Completed(ack.job.job_id))
+            if self._on_completed is not None:
+                self._on_completed(ack.job)
             if self.on_acked is not None:
                 self.on_acked(ack, Completed(ack.job.job_id))
 
@@ -482,6 +487,8 @@ class AckRecorder:
             if isinstance(ack.action, RetryAction | BuryAction):  # Nothing else would report this failure.
                 is_dead = isinstance(ack.action, BuryAction) or job.is_last_attempt
                 self._report(ack, Dead(job.job_id) if is_dead else Scheduled(job.job_id))
+            elif isinstance(ack.action, Completion) and isinstance(verdict, Gone) and self._on_completed is not None:
+                self._on_completed(job)
         else:
             self._stats.stale += 1
             reason = (
@@ -495,6 +502,8 @@ class AckRecorder:
             self._events.record_ack(ack.job, ack.action, verdict)
         if self._on_failed is not None and isinstance(verdict, Scheduled | Dead):
             self._on_failed(ack.job, ack.action, isinstance(verdict, Dead))
+        elif self._on_completed is not None and isinstance(verdict, Completed):
+            self._on_completed(ack.job)
 
     def _finish(self, ack: PendingAck, verdict: AckVerdict | None) -> None:
         ack.is_recorded = True

@@ -36,7 +36,7 @@ from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.retry import ControlFlow, Retry, RetryPolicy
 from echomq.worker.execution.batches import Batcher
 from echomq.worker.execution.context import LocalContextBackend
-from echomq.worker.execution.hooks import FailureHooks
+from echomq.worker.execution.hooks import EncodedResult, OutcomeHooks
 from echomq.worker.execution.invoke import Invoker, MiddlewareChain, Resolver
 from echomq.worker.execution.ipc import TASK_PROCESS_HOOKS, RunRequest
 from echomq.worker.execution.prepare import JobPreparer, PoisonJobGate
@@ -87,7 +87,7 @@ class WorkerResources:
     lifespan_resources: Mapping[type, object]
     middleware: MiddlewareStack = field(default_factory=MiddlewareStack)
     hook_threads: ThreadPool | None = None
-    """Runs sync failure hooks, which do not occupy a slot. If None, they use `threads`."""
+    """Runs sync outcome hooks, which do not occupy a slot. If None, they use `threads`."""
     poison_gate: PoisonJobGate = field(default_factory=PoisonJobGate)
 
 
@@ -110,7 +110,7 @@ class Executor:
         running: The jobs that occupy a slot, as an ordered set.
         waiting: The claimed jobs that have no slot yet, as an ordered set. The consumer maintains it.
         batcher: Collects the jobs of batch tasks. The caller offers it claimed jobs, and starts the closed batches.
-        failure_hooks: The `on_retry` and `on_failure` hooks. The caller dispatches them after acknowledging a job.
+        hooks: The hooks for outcomes. The caller dispatches them after acknowledging a job.
     """
 
     # Without slots, CPython looks up the attributes and methods of a class with this many attributes much more slowly.
@@ -144,7 +144,7 @@ class Executor:
         "_time_slice_end",
         "_timeouts",
         "batcher",
-        "failure_hooks",
+        "hooks",
         "running",
         "waiting",
     )
@@ -195,7 +195,7 @@ class Executor:
         self._threads = resources.threads
         self._thread_kinds = {TaskKind.THREAD} if resources.processes else {TaskKind.THREAD, TaskKind.PROCESS}
         hook_threads = resources.hook_threads or resources.threads
-        self.failure_hooks = FailureHooks(resources.middleware, self._backend, hook_threads)
+        self.hooks = OutcomeHooks(resources.middleware, self._backend, hook_threads)
         self._timeouts = TimeoutTracker(self._handle_timeout)
         self._cancel_timeouts = TimeoutTracker(self._handle_ignored_cancellation)
         self._hard_timeouts = TimeoutTracker(self._handle_hard_timeout)
@@ -284,7 +284,7 @@ class Executor:
         self._cancel_timeouts.close()
         self._hard_timeouts.close()
         self._preparer.close()
-        self.failure_hooks.close()
+        self.hooks.close()
         for job in self.running:
             if job.in_thread:
                 self._loop.call_soon(self._on_thread_done, job, asyncio.CancelledError("the worker has stopped"))
@@ -355,7 +355,9 @@ class Executor:
                 self._submit_to_thread(job, invoker)
                 return
             else:
-                action = Completion(job.job_id, job.token, await self._run_in_subprocess(job), invoker.result_ttl_ms)
+                job.result = result = EncodedResult(await self._run_in_subprocess(job))
+                stored = result.data if invoker.stores_result(job) else None
+                action = Completion(job.job_id, job.token, stored, invoker.result_ttl_ms)
         except BaseException as error:
             self._fail(job, error, may_be_ctrl_c=invoker is None or invoker.is_async)
         else:
@@ -469,7 +471,13 @@ class Executor:
         self._jobs_since_process_job = 0
         assert self._resources.processes is not None
         return await self._resources.processes.run(
-            RunRequest.for_job(job, self._queue.jobs.keys.shard, self._retry_defaults, self._process_middleware),
+            RunRequest.for_job(
+                job,
+                self._queue.jobs.keys.shard,
+                self._retry_defaults,
+                self._process_middleware,
+                needs_result=self.hooks.needs_results,
+            ),
             on_started=on_started,
             on_update=partial(self._backend.forward_update, job),
             start_deadline=job.start_deadline,
@@ -560,6 +568,7 @@ class Executor:
             return Completion(job.job_id, job.token, None, None)
         if value is None and job.abort_observed:  # `if ctx.cancelled: return` does not complete the job.
             return self._action_for_interruption(job)
+        job.result = value
         return Completion(job.job_id, job.token, invoker.encode_result(job, value), invoker.result_ttl_ms)
 
     def _action_for_exception(self, job: ActiveJob, error: BaseException) -> AckAction:

@@ -1,60 +1,86 @@
-"""Calls the middleware hooks that cannot affect a job: `on_retry`, `on_failure` and the process hooks.
+"""Calls the middleware hooks that cannot affect a job: those for its outcome, and the process hooks.
 
-Failure hooks follow the server's verdict instead of the task's exception. The server decides whether a job has attempts
+Outcome hooks follow the server's verdict instead of the task's exception. The server decides whether a job has attempts
 left, and it accepts one acknowledgement per attempt, so a hook runs once however the attempt ended.
 """
 
 import asyncio
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
-from echomq.errors import JobFailedError
+from echomq.errors import DecodeError, JobFailedError, parse_dead_reason
+from echomq.protocol.notices.records import DiscardReason
 from echomq.tasks.context import Context, ContextBackend
-from echomq.tasks.middleware import MiddlewareStack
+from echomq.tasks.middleware import DiscardedJob, MiddlewareStack
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.job import CURRENT_JOB, ActiveJob
 from echomq.worker.log import LOG
-from echomq.worker.outcome import AckAction, BuryAction, RetryAction, is_cancellation
+from echomq.worker.outcome import AckAction, BuryAction, RetryAction
 from echomq.worker.tracebacks import user_traceback
 
-__all__ = ["FailureHooks", "ProcessHooks"]
+__all__ = ["EncodedResult", "OutcomeHooks", "ProcessHooks"]
 
 _Hook = Callable[..., Any]
 
 
-class FailureHooks:
-    """Runs the `on_retry` and `on_failure` hooks of one queue in the background.
+class EncodedResult(NamedTuple):
+    """The return value of a process task, which is only decoded if a hook needs it."""
+
+    data: bytes | None
+
+
+class OutcomeHooks:
+    """Runs the `on_success`, `on_retry`, `on_failure` and `on_discard` hooks of one queue in the background.
 
     Attributes:
+        middleware: The middleware whose hooks are run.
         pending: The calls that have not finished.
+        needs_results: Whether there is an `on_success` hook.
     """
 
     def __init__(self, middleware: MiddlewareStack, backend: ContextBackend, threads: ThreadPool) -> None:
+        self.middleware = middleware
         self.pending: set[asyncio.Task[None]] = set()
+        self._on_success = middleware.hooks("on_success")[::-1]
         self._on_retry = middleware.hooks("on_retry")[::-1]
         self._on_failure = middleware.hooks("on_failure")[::-1]
+        self._on_discard = middleware.hooks("on_discard")[::-1]
+        self._after_hooks = middleware.hooks("after_hooks")[::-1]
+        self.needs_results = bool(self._on_success)
         self._backend = backend
         self._threads = threads
         self._context_vars = copy_context()
 
-    def dispatch(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> asyncio.Task[None] | None:
-        """Start the hooks for an acknowledged attempt, if it failed and there are any."""
-        hooks = self._on_failure if is_dead else self._on_retry
-        if not hooks or not isinstance(action, RetryAction | BuryAction):
+    def dispatch_success(self, job: ActiveJob) -> asyncio.Task[None] | None:
+        """Start the hooks for a job whose completion the server has accepted, if there are any."""
+        if not self._on_success:
             return None
-        if isinstance(action, BuryAction) and job.error is None and is_cancellation(action.error):
+        return self._start(self._run(self._on_success, job, Context(job, self._backend), _result_of(job)))
+
+    def dispatch_failure(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> asyncio.Task[None] | None:
+        """Start the hooks for a job that the server has retried or dead-lettered, if there are any."""
+        if not isinstance(action, RetryAction | BuryAction):
+            return None
+        context = Context(job, self._backend)
+        if isinstance(action, BuryAction) and job.error is None and (reason := parse_dead_reason(action.error)):
+            detail = action.error.partition(":")[2].strip()
+            discarded = DiscardedJob(job.job_id, DiscardReason(reason.kind), detail, context)
+            return self._start(self._run(self._on_discard, job, discarded)) if self._on_discard else None
+        if not (hooks := self._on_failure if is_dead else self._on_retry):
             return None
         error = job.error
         if error is None:
             error = JobFailedError(str(job.job_id), job.task_name, action.error, job.attempt)
-        task = asyncio.create_task(self._run(hooks, job, error), context=self._context_vars.copy())
-        self.pending.add(task)
-        task.add_done_callback(self.pending.discard)
-        return task
+        return self._start(self._run(hooks, job, context, error))
+
+    async def run_in_thread(self, calls: Sequence[Callable[[], None]]) -> None:
+        """Make calls that run hooks, in order. Cancelling the caller does not stop them, so that a shutdown waits."""
+        await asyncio.shield(self._start(self._threads.run(partial(self._call_sync_hooks, calls))))
 
     async def wait_idle(self) -> None:
         """Wait until no hook is running."""
@@ -64,23 +90,41 @@ class FailureHooks:
     def close(self) -> None:
         """Give up on the hooks that have not finished."""
         if self.pending:
-            LOG.warning("Shutting down without waiting for the hooks of %d failed attempts", len(self.pending))
+            LOG.warning("Shutting down without waiting for the hooks of %d jobs", len(self.pending))
         for task in self.pending:
             task.cancel()
 
-    async def _run(self, hooks: Sequence[_Hook], job: ActiveJob, error: BaseException) -> None:
+    def _start(self, call: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(call, context=self._context_vars.copy())
+        self.pending.add(task)
+        task.add_done_callback(self.pending.discard)
+        return task
+
+    async def _run(self, hooks: Sequence[_Hook], job: ActiveJob, *args: object) -> None:
         CURRENT_JOB.set(job)
-        context = Context(job, self._backend)
         sync_hooks = [hook for hook in hooks if not inspect.iscoroutinefunction(hook)]
         for hook in filter(inspect.iscoroutinefunction, hooks):
             try:
-                await hook(context, error)
+                await hook(*args)
             except (asyncio.CancelledError, KeyboardInterrupt):
                 raise
             except BaseException as hook_error:
                 _log_hook_error(hook, hook_error)
-        if sync_hooks:  # They share a thread, so that the outermost can clean up thread-local connections.
-            await self._threads.run(partial(_call_all, sync_hooks, context, error))
+        if sync_hooks:
+            await self._threads.run(partial(self._call_sync_hooks, sync_hooks, *args))
+
+    def _call_sync_hooks(self, hooks: Sequence[_Hook], *args: object) -> None:
+        _call_all(hooks, *args)
+        _call_all(self._after_hooks)
+
+
+def _result_of(job: ActiveJob) -> object:
+    if type(job.result) is not EncodedResult:
+        return job.result
+    if job.result.data is not None and job.request is not None:
+        with suppress(DecodeError):  # The value could not be encoded, which the task process has logged.
+            return job.request.definition.schema.results.decode(job.result.data)
+    return None
 
 
 class ProcessHooks:

@@ -61,6 +61,10 @@ class Invoker(Protocol):
         """Encode the handler's return value, or raise `InvalidResultError`."""
         ...
 
+    def stores_result(self, job: ActiveJob) -> bool:
+        """Return whether the server or a workflow keeps the job's result."""
+        ...
+
 
 class Resolver(Protocol):
     """Finds the handler for a job."""
@@ -135,7 +139,7 @@ class TaskInvoker:
 
     def encode_result(self, job: ActiveJob, value: object) -> bytes | None:
         """Validate and encode the return value. Returns None if nothing stores it, not even a workflow."""
-        if self.result_ttl_ms is None and (job.step is None or self._has_no_result):
+        if self.result_ttl_ms is None and (job.step is None or not self.stores_result(job)):
             if value is not None:
                 self._discard_result(value)
             return None
@@ -149,9 +153,11 @@ class TaskInvoker:
             self._warn_once(f"{error.reason}. The job completed without it. To discard results, set `result_ttl=None`")
             return codec.encode_error(error)
 
-    @property
-    def _has_no_result(self) -> bool:
-        return self.kind is TaskKind.GENERATOR or self._definition.schema.results.returns_none
+    def stores_result(self, job: ActiveJob) -> bool:
+        """Return whether the server or a workflow keeps the job's result."""
+        if self.result_ttl_ms is not None or job.step is None:
+            return self.result_ttl_ms is not None
+        return not (self.kind is TaskKind.GENERATOR or self._definition.schema.results.returns_none)
 
     def _call(self, job: ActiveJob, injected: Mapping[str, object]) -> Any:
         assert job.request is not None
@@ -237,6 +243,10 @@ class RawInvoker:
     def call_sync(self, _job: ActiveJob, context: Context) -> object:
         """Call a sync handler."""
         return _reject_awaitable(self._name, self._handler(context))
+
+    def stores_result(self, _job: ActiveJob) -> bool:
+        """Return whether the server keeps results."""
+        return self.result_ttl_ms is not None
 
     def encode_result(self, _job: ActiveJob, value: object) -> bytes | None:
         """Return the value unchanged if it is bytes or None."""

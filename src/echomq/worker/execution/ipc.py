@@ -65,11 +65,21 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     children: ChildWorkflows | None = None
     middleware: dict[str, str] = {}
     """The worker's middleware that has hooks for task processes: class name to the module that adds it."""
+    needs_result: bool = False
+    """Whether a hook receives the return value, even if it is not stored."""
     run_id: int = 0
     """Assigned when the request is sent, counting from 1 for each process."""
 
     @classmethod
-    def for_job(cls, job: ActiveJob, shard: int, retry_defaults: RetryDefaults, middleware: dict[str, str]) -> Self:
+    def for_job(
+        cls,
+        job: ActiveJob,
+        shard: int,
+        retry_defaults: RetryDefaults,
+        middleware: dict[str, str],
+        *,
+        needs_result: bool = False,
+    ) -> Self:
         """Build the request for a prepared job. `middleware` comes from `MiddlewareStack.origins`."""
         assert job.request is not None
         function = job.request.definition.function
@@ -90,6 +100,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
             shard=shard,
             children=job.children,
             middleware=middleware,
+            needs_result=needs_result,
         )
 
 
@@ -129,7 +140,7 @@ class RunResult(msgspec.Struct, tag=True):
 
     run_id: int
     value: bytes | None = None
-    """The encoded return value, if the task stores results."""
+    """The encoded return value, if the task stores results or the request needs it."""
     failure: RetryAction | DeferAction | BuryAction | None = None
     """The action for the task's exception, or None if the task returned."""
     error: ExceptionInfo | None = None

@@ -119,6 +119,8 @@ class JobPreparer:
             job.is_decoding = False
         if job.is_prefetched and job.max_attempts == 1:
             return None
+        if job.request is not None and job.request.envelope.expires_in_ms is not None:
+            return None
         if job.request is not None and (expires_at_ms := job.request.envelope.expires_at) is not None:
             if (now_ms := self._server_clock.cached_ms()) is None:
                 return None
@@ -143,8 +145,7 @@ class JobPreparer:
             invoker = self._resolver.resolve(job)
         except (UnknownTaskError, DecodeError) as error:
             raise self._reject(job, error, info) from None
-        expires_at_ms = None if job.request is None else job.request.envelope.expires_at
-        if expires_at_ms is not None and not _may_have_run(job, info):
+        if not _may_have_run(job, info) and (expires_at_ms := await self._load_expiry(job)) is not None:
             if (now_ms := self._server_clock.cached_ms()) is None:
                 now_ms = await _retry(job, "read the server clock", self._server_clock.anow_ms)
             _check_expiry(job, expires_at_ms - now_ms)
@@ -189,6 +190,17 @@ class JobPreparer:
                 is_resumed = job.attempt == info.awaiting_attempt + 1
                 job.children = ChildWorkflows([*map(str, info.workflows)], is_resumed=is_resumed)
         return info
+
+    async def _load_expiry(self, job: ActiveJob) -> int | None:
+        """Return the job's start deadline. The jobs of a schedule share a payload, so theirs depends on the row."""
+        if job.request is None:
+            return None
+        envelope = job.request.envelope
+        if envelope.expires_in_ms is not None:
+            row = await _retry(job, "load the tick", lambda: self._jobs.get_job(job.job_id))
+            if isinstance(row, StoredJob) and row.tick_ms is not None:
+                return row.tick_ms + envelope.expires_in_ms
+        return envelope.expires_at
 
     async def _bind_inputs(self, job: ActiveJob, step: StepLink) -> None:
         """Put the results of earlier steps into the payload, so that it decodes like any other."""

@@ -240,7 +240,11 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
     def encode_result(value: object) -> bytes | None:
         if value is None and job.abort_observed:  # As in the worker, giving up does not complete the job.
             raise JobTimeoutError(job.abort_reason)
-        return invoker.encode_result(job, value)
+        encoded = invoker.encode_result(job, value)
+        if encoded is None and value is not None and request.needs_result:
+            with contextlib.suppress(InvalidResultError):  # Adding a hook must not fail the job.
+                return task.definition.schema.results.encode(value)
+        return encoded
 
     with _SignalStateGuard():
         if job.timeout_ms is not None:

@@ -95,6 +95,8 @@ from echomq.protocol.limits.calls import pause_for
 from echomq.protocol.limits.records import PausedUntil
 from echomq.protocol.maintenance.calls import promote, purge, purge_jobs, reap, repair
 from echomq.protocol.monitoring.calls import register_queues, unregister_queue
+from echomq.protocol.notices.calls import take_notices
+from echomq.protocol.notices.records import Notices, Subscription
 from echomq.protocol.queries.calls import browse, counts, get_job, get_state, get_summaries, logs, metrics
 from echomq.protocol.queues.calls import drain, is_paused, obliterate, pause, resume
 from echomq.protocol.results.calls import get_result, read_history, save_failures, watch_job, watch_many
@@ -548,6 +550,14 @@ class AsyncJobs(AsyncFlowEnqueuer):
         if self.publishes_events and isinstance(verdict, Cancelled):  # The worker of an active job publishes its own.
             await publish(self._runner, {keys: [encode_event(EventType.CANCELLED, verdict.job_id)]})
         return verdict
+
+    async def subscribe_to_notices(self, subscription: Subscription) -> None:
+        """Have every shard keep the notices that workers pass to middleware. The subscription expires by itself."""
+        await self._run_on_shards(lambda keys: take_notices(keys, subscription, limit=0))
+
+    async def take_notices(self, subscription: Subscription, *, limit: int) -> Notices:
+        """Renew the subscription of one shard, and take up to `limit` notices of each kind. Workers do this."""
+        return await self._run_on_only_shard(lambda keys: take_notices(keys, subscription, limit=limit))
 
     async def reprocess(self, job_id: JobId | str, *, reset_attempts: bool = False) -> Reprocessed | NotDead | Gone:
         """Make a dead job pending again. With `reset_attempts`, earlier attempts no longer count."""

@@ -1,23 +1,45 @@
-"""Run the `on_enqueue` and `around_send` hooks for the jobs that are sent."""
+"""Run the `on_enqueue`, `around_send` and `on_discard` hooks for the jobs that are sent."""
 
-from collections.abc import Awaitable, Callable, Sequence
+import logging
+import time
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import copy_context
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
+from echomq.client._async.queue.enqueue import MAX_COLLISION_RETRIES
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.tasks.producer import AsyncProducer, shard_of
+from echomq.errors import EchoMQError
+from echomq.protocol.notices.records import Subscription
 from echomq.protocol.sizes import check_sizes
 from echomq.tasks import HandleBackend, JobHandle, Message, ResolvedOptions, TaskDefinition
 from echomq.tasks.handle import DeferredHandle
-from echomq.tasks.middleware import Deferral, MiddlewareStack
+from echomq.tasks.middleware import Deferral, MiddlewareStack, id_of
 
-__all__ = ["AsyncHookedProducer"]
+__all__ = ["AsyncHookedProducer", "subscribe_to_discards"]
 
 R = TypeVar("R")
+_Handles = list[JobHandle[R]]
+_SendAll = Callable[[Sequence[Message[R]]], Awaitable[_Handles[R]]]
+
+_RESUBSCRIBE_S: Final = 60
+
+_log: Final = logging.getLogger("echomq.middleware")
 
 
 class AsyncHookedProducer:
-    """Wraps a producer for applications that have enqueue hooks. `send_deferred` must bypass `on_enqueue`."""
+    """Wraps a producer for applications that have enqueue hooks, and gives each job its id before they run.
+
+    Args:
+        producer: Sends the jobs.
+        middleware: The application's middleware.
+        get_jobs: Returns the jobs client of a queue.
+        backend: Serves the handles of deferred jobs.
+        send_deferred: The synchronous producer's `send`.
+        apply_deferral: Hands a deferred send to the hook that requested it.
+        subscribed_until: Returns the session's record of when `subscribe_to_discards` is due for each queue.
+        max_payload_bytes: The size limit of each payload.
+    """
 
     def __init__(
         self,
@@ -25,9 +47,10 @@ class AsyncHookedProducer:
         middleware: MiddlewareStack,
         get_jobs: Callable[[str], AsyncJobs],
         backend: HandleBackend,
-        send_deferred: Callable[[Sequence[Message[Any]]], list[JobHandle[Any]]],
+        send_deferred: Callable[[Sequence[Message[Any]], Sequence[Message[Any] | None]], list[JobHandle[Any]]],
         *,
         apply_deferral: Callable[[Deferral, Callable[[], None]], Awaitable[None]],
+        subscribed_until: Callable[[], dict[str, float]],
         max_payload_bytes: int,
     ) -> None:
         self._producer = producer
@@ -36,67 +59,87 @@ class AsyncHookedProducer:
         self._backend = backend
         self._send_deferred = send_deferred
         self._apply_deferral = apply_deferral
+        self._subscribed_until = subscribed_until
         self._max_payload_bytes = max_payload_bytes
 
     async def enqueue(self, message: Message[R]) -> JobHandle[R]:
         """Enqueue or defer one job."""
-        messages, deferral = self._middleware.run_enqueue_hooks([message])
-        if deferral is not None:
-            return (await self._defer(messages, deferral))[0]
-        return await self.send(messages[0])
+
+        async def send_one(messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
+            return [await self._producer.enqueue(messages[0])]
+
+        return (await self._enqueue([message], send_one))[0]
 
     async def enqueue_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         """Enqueue or defer several jobs."""
-        messages, deferral = self._middleware.run_enqueue_hooks(messages)
-        if deferral is not None:
-            return await self._defer(messages, deferral)
-        return await self.send_many(messages)
+        return await self._enqueue(messages, self._producer.enqueue_many)
 
     async def enqueue_uniform(
         self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
     ) -> list[JobHandle[Any]]:
         """Enqueue or defer jobs that differ only in their arguments, using the fast path if no hook changes them."""
-        messages, deferral = self._middleware.run_enqueue_hooks(
-            [Message[Any](definition, encoded, options) for encoded in arguments]
-        )
-        if deferral is not None:
-            return await self._defer(messages, deferral)
+
+        async def send_all(messages: Sequence[Message[Any]]) -> list[JobHandle[Any]]:
+            if any(message.options.headers for message in messages):
+                return await self._producer.enqueue_many(messages)
+            return await self._producer.enqueue_uniform(definition, arguments, options, [*map(id_of, messages)])
+
+        return await self._enqueue([Message[Any](definition, encoded, options) for encoded in arguments], send_all)
+
+    async def send(
+        self,
+        messages: Sequence[Message[R]],
+        originals: Sequence[Message[R] | None],
+        send_all: _SendAll[R] | None = None,
+        retries: int = MAX_COLLISION_RETRIES,
+    ) -> list[JobHandle[R]]:
+        """Send jobs that have been through `on_enqueue`.
+
+        Args:
+            messages: The jobs, with their ids.
+            originals: For each job whose id was never sent before, its message as the caller passed it.
+            send_all: Sends the final messages.
+            retries: How often a job whose new id turns out to exist starts over with another.
+        """
         with self._middleware.run_send_hooks(messages) as (final, job_ids):
-            if all(message.options is options for message in final):
-                handles = await self._producer.enqueue_uniform(definition, arguments, options)
+            if send_all is None and len(final) == 1:
+                handles = [await self._producer.enqueue(final[0])]
             else:
-                handles = await self._producer.enqueue_many(final)
+                handles = await (send_all or self._producer.enqueue_many)(final)
             job_ids += [handle.job_id for handle in handles]
+        for index, (message, original, handle) in enumerate(zip(messages, originals, handles, strict=True)):
+            if not handle.is_new and handle.job_id == id_of(message) and original is not None and retries:
+                # The old id is not discarded: the job that has it will report its own outcome.
+                job_id = await self._get_jobs(message.definition.queue).mint_after_collision(handle.job_id)
+                again, _ = self._middleware.run_enqueue_hooks([original.with_options(job_id=job_id)])
+                [handles[index]] = await self.send(again, [original], retries=retries - 1)
+        if self._middleware.subscription.discards:
+            due_at, now = self._subscribed_until(), time.monotonic()
+            queues = {queue for message in messages if due_at.get(queue := message.definition.queue, 0) <= now}
+            due_at.update(dict.fromkeys(queues, now + _RESUBSCRIBE_S))
+            await subscribe_to_discards(map(self._get_jobs, queues))
         return handles
 
-    async def send(self, message: Message[R]) -> JobHandle[R]:
-        """Send a job that has been through `on_enqueue`."""
-        with self._middleware.run_send_hooks([message]) as (final, job_ids):
-            handle = await self._producer.enqueue(final[0])
-            job_ids.append(handle.job_id)
-        return handle
+    async def _enqueue(self, originals: Sequence[Message[R]], send_all: _SendAll[R]) -> list[JobHandle[R]]:
+        if not originals:
+            return []
+        self._middleware.prepare_enqueue()
+        unnamed = [message if message.options.job_id is None else None for message in originals]
+        ids = iter(await self._get_jobs(originals[0].definition.queue).mint_many(len(unnamed) - unnamed.count(None)))
+        messages, deferral = self._middleware.run_enqueue_hooks(
+            [message if message.options.job_id else message.with_options(job_id=next(ids)) for message in originals]
+        )
+        if deferral is None:
+            return await self.send(messages, unnamed, send_all)
+        return await self._defer(messages, unnamed, deferral)
 
-    async def send_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
-        """Send jobs that have been through `on_enqueue`."""
-        with self._middleware.run_send_hooks(messages) as (final, job_ids):
-            handles = await self._producer.enqueue_many(final)
-            job_ids += [handle.job_id for handle in handles]
-        return handles
-
-    async def _defer(self, messages: Sequence[Message[R]], deferral: Deferral) -> list[JobHandle[R]]:
+    async def _defer(
+        self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral
+    ) -> list[JobHandle[R]]:
         """Do everything that can fail before the send, then give the hook a function that sends the jobs."""
-        check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
-        jobs = self._get_jobs(messages[0].definition.queue)
-        minted = iter(await jobs.mint_many(sum(message.options.job_id is None for message in messages)))
-        ids = [message.options.job_id or next(minted) for message in messages]
-        handles: list[DeferredHandle[R]] = []
-        for message, job_id in zip(messages, ids, strict=True):
-            client, job = self._get_jobs(message.definition.queue), message.to_job(job_id, b"")
-            await client.keys_for(job_id, job.lane, job.unique)  # Checks the shard count.
-            expected = JobHandle[R](
-                job_id, message.definition, backend=self._backend, shard=shard_of(client, job, job_id)
-            )
-            handles.append(DeferredHandle.expecting(expected))
+        with self._middleware.reporting_unsent(messages):
+            check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
+            handles = [await self._deferred_handle(message) for message in messages]
         is_first_try, is_sent = True, False
 
         def send() -> None:
@@ -104,12 +147,8 @@ class AsyncHookedProducer:
             if is_sent:
                 return
             # After a failed try, an existing id is probably our own job.
-            may_collide, is_first_try = is_first_try, False
-            with_ids = [
-                message.with_options(job_id=job_id, is_id_minted=may_collide and message.options.job_id is None)
-                for message, job_id in zip(messages, ids, strict=True)
-            ]
-            for handle, sent in zip(handles, self._send_deferred(with_ids), strict=True):
+            unsent, is_first_try = originals if is_first_try else [None] * len(messages), False
+            for handle, sent in zip(handles, self._send_deferred(messages, unsent), strict=True):
                 if sent.job_id != handle.job_id:
                     handle.resolve(sent)
             is_sent = True
@@ -117,3 +156,20 @@ class AsyncHookedProducer:
         context = copy_context()  # By the time of the send, the caller may have left its span or request.
         await self._apply_deferral(deferral, lambda: context.copy().run(send))
         return [*handles]
+
+    async def _deferred_handle(self, message: Message[R]) -> DeferredHandle[R]:
+        jobs, job = self._get_jobs(message.definition.queue), message.to_job(id_of(message), b"")
+        await jobs.keys_for(job.job_id, job.lane, job.unique)  # Checks the shard count.
+        shard = shard_of(jobs, job, job.job_id)
+        return DeferredHandle.expecting(
+            JobHandle[R](job.job_id, message.definition, backend=self._backend, shard=shard)
+        )
+
+
+async def subscribe_to_discards(queues: Iterable[AsyncJobs]) -> None:
+    """Have queues keep notices of discarded jobs even before a worker has started. Errors are only logged."""
+    for jobs in queues:
+        try:
+            await jobs.subscribe_to_notices(Subscription(discards=True))
+        except EchoMQError as error:
+            _log.debug("Queue %s: failed to subscribe to discarded jobs: %s", jobs.queue, error)

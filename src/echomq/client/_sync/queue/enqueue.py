@@ -202,8 +202,10 @@ class SyncEnqueuer(SyncQueueBase):
         round_trips = self._plan(layout, jobs, range(len(jobs)))
         return self._send_bulk(layout, round_trips, len(jobs), cache(lambda: list(jobs)), minted)
 
-    def send_uniform(self, template: NewJob, ids: Sequence[JobId], payloads: Sequence[bytes]) -> list[_Verdict]:
-        """Fast path of `send_many` for jobs that have new ids and the options of a batchable `template`. Internal."""
+    def send_uniform(
+        self, template: NewJob, ids: Sequence[JobId], payloads: Sequence[bytes], *, are_minted: bool = True
+    ) -> list[_Verdict]:
+        """Fast path of `send_many` for jobs that have the options of a batchable `template`. Internal."""
         layout = self._layout_for(ids[0], template.lane)
         everything = range(len(ids))
         groups = (
@@ -218,7 +220,12 @@ class SyncEnqueuer(SyncQueueBase):
         def get_jobs() -> list[NewJob]:
             return [replace(template, job_id=ids[index], payload=payloads[index]) for index in everything]
 
-        return self._send_bulk(layout, self._pipeline(parts), len(ids), get_jobs, everything)
+        return self._send_bulk(layout, self._pipeline(parts), len(ids), get_jobs, everything if are_minted else ())
+
+    def mint_after_collision(self, job_id: JobId) -> JobId:
+        """Return an id from another node id, because this new one belongs to another process's job. Internal."""
+        self._node_lease().report_collision(job_id)
+        return self.mint()
 
     def _check_job(self, payload: bytes, job_id: JobId | str | None) -> JobId | None:
         """Validate the input before any I/O, and return the job's id unless minting it needs the server."""
@@ -306,8 +313,7 @@ class SyncEnqueuer(SyncQueueBase):
         return failure
 
     def _replace_collided_id(self, job: NewJob) -> NewJob:
-        self._node_lease().report_collision(job.job_id)
-        return replace(job, job_id=self.mint())
+        return replace(job, job_id=self.mint_after_collision(job.job_id))
 
     def _mint_with_lease(self, mint: Callable[[NodeIdLease], T]) -> T:
         lease = self._node_lease()

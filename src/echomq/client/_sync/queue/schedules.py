@@ -44,6 +44,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, lane_name
+from echomq.protocol.notices.records import Subscription
 from echomq.protocol.schedules.calls import (
     due_schedules,
     fire_repeats,
@@ -86,12 +87,14 @@ class Schedules(SyncQueueBase):
         max_payload_bytes: int,
         clock: Clock = SYSTEM_CLOCK,
         directory: SyncShardDirectory | None = None,
+        subscription: Subscription | None = None,
     ) -> None:
         super().__init__(jobs.queue, runner, namespace=jobs.keys.namespace, directory=directory)
         self._jobs = jobs
         self._node_lease = node_lease
         self._max_payload_bytes = max_payload_bytes
         self._clock = clock
+        self._subscription = subscription
 
     # Managing schedules
 
@@ -227,6 +230,8 @@ class Schedules(SyncQueueBase):
             `ScheduleGone`.
         """
         keys = self._locate_schedule(name)
+        if self._subscription is not None and self._subscription.ticks:  # In case no worker has done so yet.
+            self._jobs.subscribe_to_notices(self._subscription)
         verdict = self._run_now(keys, name, job_id, tick_ms)
         if isinstance(verdict, Occurrence):
             self._publish_enqueued(keys, [(name, verdict)])

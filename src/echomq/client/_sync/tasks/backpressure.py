@@ -83,7 +83,7 @@ def _send_batch(
         if not isinstance(error.cause, QueueFullError):  # These jobs may exist, so a retry must use the same ids.
             failed = [index for index, handle in zip(batch, error.results, strict=True) if handle is None]
             for index, sent in zip(failed, error.remaining, strict=True):
-                messages[index] = messages[index].with_options(job_id=sent.options.job_id, is_id_minted=False)
+                messages[index] = messages[index].with_options(job_id=sent.options.job_id)
         return error.results, error.cause, True
     except EchoMQError as error:
         return [None] * len(batch), error, False

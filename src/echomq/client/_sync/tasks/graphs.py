@@ -2,13 +2,13 @@
 """Submit workflows of tasks, and read their results. `workflows.py` is the client for encoded steps underneath."""
 
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from contextvars import copy_context
 from typing import Any, Final
 
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.workflows import Workflows, find_workflow
+from echomq.client._sync.tasks.hooks import subscribe_to_discards
 from echomq.errors import (
     DecodeError,
     NoPermissionError,
@@ -24,7 +24,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import check_sizes
 from echomq.protocol.workflows.records import NewStep, StepInfo, StepState, Trigger, WorkflowInfo, WorkflowState
 from echomq.tasks import Message, TaskRegistry
-from echomq.tasks.middleware import Deferral, MiddlewareStack
+from echomq.tasks.middleware import Deferral, MiddlewareStack, id_of
 from echomq.tasks.serialization.envelope import StepLink
 from echomq.tasks.serialization.results import decode_stored_result
 from echomq.tasks.workflows.builder import Workflow, build_graph
@@ -71,7 +71,7 @@ class SyncGraphClient:
         list_queues: Callable[[], list[str]],
         wait: Callable[[str, JobId, int | None], object],
         sleep: Callable[[float], None],
-        send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]], Sequence[JobId]], None],
+        send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]]], None],
         apply_deferral: Callable[[Deferral, Callable[[], None]], None],
         max_payload_bytes: int,
     ) -> None:
@@ -88,29 +88,27 @@ class SyncGraphClient:
 
     def submit(self, request: WorkflowRequest) -> JobId:
         """Submit a workflow, or defer that if a hook asks for it, and return its id."""
-        messages, deferral = self._middleware.run_enqueue_hooks(request.graph.messages)
-        minted_id, *job_ids = self._get_jobs(request.queue).mint_many(len(messages) + 1)
+        minted_id, messages, deferral = self._run_enqueue_hooks(request.graph, request.queue)
         workflow_id = request.workflow_id or minted_id
         if deferral is None:
-            self.send(request, workflow_id, messages, job_ids)
+            self.send(request, workflow_id, messages)
         else:
-            check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
+            with self._middleware.reporting_unsent(messages):
+                check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
             context = copy_context()  # By the time of the send, the caller may have left its span or request.
             self._apply_deferral(
-                deferral, lambda: context.copy().run(self._send_deferred, request, workflow_id, messages, job_ids)
+                deferral, lambda: context.copy().run(self._send_deferred, request, workflow_id, messages)
             )
         return workflow_id
 
-    def send(
-        self, request: WorkflowRequest, workflow_id: JobId, messages: Sequence[Message[Any]], job_ids: Sequence[JobId]
-    ) -> None:
-        """Send a workflow whose messages have been through `on_enqueue`. `job_ids` has one id per message."""
-        home = self._get_jobs(request.queue).keys_for(workflow_id, None)
-        with self._sending(request.graph, workflow_id, home, messages, job_ids) as steps:
+    def send(self, request: WorkflowRequest, workflow_id: JobId, messages: Sequence[Message[Any]]) -> None:
+        """Send a workflow whose messages have been through `on_enqueue`."""
+        with self._middleware.run_send_hooks(messages) as (final, sent_ids):
+            home = self._get_jobs(request.queue).keys_for(workflow_id, None)
             try:
-                self._get_workflows(home.queue).submit(
+                is_new = self._get_workflows(home.queue).submit(
                     workflow_id,
-                    steps,
+                    self._build_steps(request.graph, workflow_id, home, final),
                     name=request.name,
                     retention_ms=request.retention_ms,
                     success_retention_ms=request.success_retention_ms,
@@ -119,6 +117,12 @@ class SyncGraphClient:
             except OutcomeUnknownError as error:
                 error.job_id = str(workflow_id)
                 raise
+            # A workflow with a minted id can only duplicate itself, when a deferred send is repeated.
+            is_duplicate = not is_new and request.workflow_id is not None
+            sent_ids.extend(workflow_id if is_duplicate else id_of(message) for message in messages)
+        if self._middleware.subscription.discards:
+            queues = {request.queue, *(message.definition.queue for message in messages)}
+            subscribe_to_discards(map(self._get_jobs, queues))
 
     def get(self, queue: str | None, workflow_id: JobId) -> WorkflowInfo:
         """Return the summary of a workflow, or raise `WorkflowNotFoundError`. Without a queue, search all of them."""
@@ -183,9 +187,9 @@ class SyncGraphClient:
         """Store a workflow for the job's acknowledgement to start."""
         request = WorkflowRequest.create(build_graph(workflow), None, None, None)
         # Nothing starts before the task has exited, so there is no need to defer.
-        messages, _ = self._middleware.run_enqueue_hooks(request.graph.messages)
-        workflow_id, *job_ids = self._get_jobs(workflows.queue).mint_many(len(messages) + 1)
-        with self._sending(request.graph, workflow_id, workflows.keys, messages, job_ids) as steps:
+        workflow_id, messages, _ = self._run_enqueue_hooks(request.graph, workflows.queue)
+        with self._middleware.run_send_hooks(messages) as (final, sent_ids):
+            steps = self._build_steps(request.graph, workflow_id, workflows.keys, final)
             submission = workflows.stage(
                 workflow_id,
                 steps,
@@ -194,23 +198,24 @@ class SyncGraphClient:
                 success_retention_ms=request.success_retention_ms,
                 output=request.graph.output,
             )
+            sent_ids.extend(map(id_of, messages))
         return AwaitWorkflow(workflow_id, submission or b"")
 
-    @contextmanager
-    def _sending(
-        self,
-        graph: Graph,
-        workflow_id: JobId,
-        home: QueueKeys,
-        messages: Sequence[Message[Any]],
-        job_ids: Sequence[JobId],
-    ) -> Iterator[list[NewStep]]:
-        """Yield the steps to send, inside the `around_send` hooks, which may have changed their messages."""
-        with self._middleware.run_send_hooks(messages) as (final, sent_ids):
-            steps = graph.build_steps(final, job_ids, workflow_id=workflow_id, queue=home.queue, shard=home.shard)
-            check_sizes("payload", [step.job.payload for step in steps if step.job], self._max_payload_bytes)
-            yield steps
-            sent_ids.extend(job_ids)
+    def _run_enqueue_hooks(self, graph: Graph, queue: str) -> tuple[JobId, list[Message[Any]], Deferral | None]:
+        """Return a new workflow id, the messages with their ids and final headers, and any deferral."""
+        self._middleware.prepare_enqueue()
+        workflow_id, *job_ids = self._get_jobs(queue).mint_many(len(graph.messages) + 1)
+        pairs = zip(graph.messages, job_ids, strict=True)
+        messages = [message.with_options(job_id=job_id) for message, job_id in pairs]
+        return workflow_id, *self._middleware.run_enqueue_hooks(messages)
+
+    def _build_steps(
+        self, graph: Graph, workflow_id: JobId, home: QueueKeys, messages: Sequence[Message[Any]]
+    ) -> list[NewStep]:
+        job_ids = [*map(id_of, messages)]
+        steps = graph.build_steps(messages, job_ids, workflow_id=workflow_id, queue=home.queue, shard=home.shard)
+        check_sizes("payload", [step.job.payload for step in steps if step.job], self._max_payload_bytes)
+        return steps
 
 
 def load_inputs(workflows: Workflows, payload: bytes, link: StepLink) -> bytes:

@@ -55,7 +55,7 @@ class SyncProducer:
         check_size("payload", payload, self._max_payload_bytes)
         jobs = self._get_jobs(message.definition.queue)
         job = message.to_job(options.job_id or jobs.mint(), payload)
-        verdict = jobs.send(job, is_minted=options.job_id is None or options.is_id_minted)
+        verdict = jobs.send(job, is_minted=options.job_id is None)
         return self._handle(jobs, message.definition, job, verdict)
 
     def enqueue_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
@@ -79,7 +79,7 @@ class SyncProducer:
         for queue, positions in by_queue.items():
             jobs = self._get_jobs(queue)
             options = [messages[index].options for index in positions]
-            minted = {offset for offset, each in enumerate(options) if each.job_id is None or each.is_id_minted}
+            minted = {offset for offset, each in enumerate(options) if each.job_id is None}
             verdicts, final_jobs, error = _try_send(jobs, [new_jobs[index] for index in positions], minted)
             for index, verdict, job in zip(positions, verdicts, final_jobs, strict=True):
                 new_jobs[index] = job
@@ -95,19 +95,23 @@ class SyncProducer:
         raise PartialEnqueueError(handles, remaining, failure) from failure
 
     def enqueue_uniform(
-        self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
+        self,
+        definition: TaskDefinition,
+        arguments: Sequence[bytes],
+        options: ResolvedOptions,
+        ids: Sequence[JobId] = (),
     ) -> list[JobHandle[Any]]:
-        """Fast path of `enqueue_many` for immediate jobs that differ only in their arguments."""
+        """Fast path of `enqueue_many` for immediate jobs that differ only in their arguments. Mints `ids` if empty."""
         if not arguments:
             return []
         self._limits.before_enqueue([definition.queue])
         payloads = definition.writer.write_batch(arguments)
         check_sizes("payload", payloads, self._max_payload_bytes)
         jobs = self._get_jobs(definition.queue)
-        ids = jobs.mint_many(len(payloads))
+        are_minted, ids = not ids, ids or jobs.mint_many(len(payloads))
         template = Message[Any](definition, arguments[0], options).to_job(ids[0], payloads[0])
         try:
-            verdicts = jobs.send_uniform(template, ids, payloads)
+            verdicts = jobs.send_uniform(template, ids, payloads, are_minted=are_minted)
         except PartialEnqueueError as error:
             handles = [verdict and self._handle(jobs, definition, template, verdict) for verdict in error.results]
             failed = [encoded for encoded, handle in zip(arguments, handles, strict=True) if handle is None]
@@ -159,4 +163,4 @@ def _try_send(
 
 def _for_retry(message: Message[R], job: NewJob) -> Message[R]:
     """Pin the id of a job that may have been sent, so that sending it again is idempotent."""
-    return message.with_options(job_id=job.job_id, is_id_minted=False)
+    return message.with_options(job_id=job.job_id)

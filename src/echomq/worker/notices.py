@@ -1,0 +1,108 @@
+"""Runs the hooks of jobs that the server creates or discards by itself. See docs/protocol/notices.md."""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.protocol import StoredJob
+from echomq.protocol.ids import JobId
+from echomq.tasks.message import check_headers
+from echomq.tasks.middleware import DiscardedJob, EnqueueRequest
+from echomq.tasks.serialization.envelope import decode_envelope, peek_task_name, replace_headers
+from echomq.tasks.serialization.values import decode_stored_arguments
+from echomq.worker.execution.hooks import OutcomeHooks
+from echomq.worker.job import QueueResources
+from echomq.worker.log import LOG
+from echomq.worker.service import BatchResult
+
+__all__ = ["NoticeReader"]
+
+_BATCH_SIZE: Final = 100
+
+
+class NoticeReader:
+    """Takes the notices of one shard. It does not contact the server unless the middleware has a hook for them.
+
+    Attributes:
+        is_enabled: Whether the middleware has such a hook.
+        expects_notices: Whether notices can arrive while the queue is empty.
+    """
+
+    def __init__(self, queue: QueueResources, hooks: OutcomeHooks) -> None:
+        self._queue = queue
+        self._middleware = hooks.middleware
+        self._hooks = hooks
+        self._subscription = hooks.middleware.subscription
+        self._is_subscribed = False
+        self.is_enabled = self._subscription.ticks or self._subscription.discards
+        self._fires = 0  # That no `step` has followed yet.
+        self.expects_notices = self._subscription.discards
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether jobs that this worker has fired may still be held."""
+        return self._fires > 0
+
+    async def fire(self, fire: Callable[[], Awaitable[BatchResult]], on_held: Callable[[], None]) -> BatchResult:
+        """Call `fire` once the server holds the jobs of schedules, and then `on_held` if `step` has work to do."""
+        if self._subscription.ticks and not self._is_subscribed:
+            await self._queue.jobs.subscribe_to_notices(self._subscription)
+            self._is_subscribed = True
+        result = await fire()
+        if result.moved and self._subscription.ticks:
+            self._fires += 1
+            on_held()
+        return result
+
+    async def step(self) -> BatchResult:
+        """Take one batch of notices and wait for their hooks."""
+        if not self.is_enabled:
+            return BatchResult(moved=False, more=False)
+        fires = self._fires
+        try:
+            notices = await self._queue.jobs.take_notices(self._subscription, limit=_BATCH_SIZE)
+            self._is_subscribed = True
+            self.expects_notices = self._subscription.discards or notices.has_schedules
+            if notices.more:
+                fires = 0
+            calls: list[Callable[[], None]] = [partial(self._release_tick, job_id) for job_id in notices.ticks]
+            discarded = [DiscardedJob(notice.job_id, notice.reason, notice.detail) for notice in notices.discards]
+            calls += [partial(self._middleware.run_discard_hooks, job) for job in discarded]
+            if calls:
+                await self._hooks.run_in_thread(calls)
+        finally:
+            self._fires -= fires
+        return BatchResult(moved=bool(calls), more=notices.more)
+
+    def _release_tick(self, job_id: JobId) -> None:
+        """Pass the held job of a schedule through the enqueue hooks, and promote it. Runs in a thread."""
+        jobs = self._queue.sync_jobs()
+        if not isinstance(row := jobs.get_job(job_id), StoredJob):
+            return
+        if peek_task_name(row.payload) is not None:
+            try:
+                self._send_through_hooks(jobs, row)
+            except Exception:  # There is no caller to tell, and a broken hook must not stop the schedule.
+                LOG.exception("Ignoring an exception from the enqueue hooks of %s (schedule %s)", job_id, row.schedule)
+            else:
+                return
+        jobs.promote_now(job_id)
+
+    def _send_through_hooks(self, jobs: Jobs, row: StoredJob) -> None:
+        assert row.payload is not None
+        envelope, encoding = decode_envelope(row.payload)
+        request = EnqueueRequest(
+            row.job_id,
+            envelope.task,
+            jobs.queue,
+            lane=row.lane,
+            headers=envelope.headers,
+            on_commit=False,
+            schedule=row.schedule,
+            decode_arguments=lambda: decode_stored_arguments(envelope.arguments(encoding), encoding),
+        )
+        with self._middleware.run_tick_hooks(request):
+            if request.headers != (envelope.headers or {}):
+                jobs.update_data(row.job_id, replace_headers(row.payload, check_headers(request.headers), encoding))
+            jobs.promote_now(row.job_id)

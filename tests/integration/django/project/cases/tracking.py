@@ -1,0 +1,60 @@
+"""A table with one row per job, kept by middleware. Run by `manage.py test`, on its own."""
+
+from contextlib import suppress
+
+from django.db import transaction
+from django.test import TransactionTestCase
+
+from demo.models import Note
+from demo.standard import add
+from echomq import Middleware
+from echomq.contrib.django import app
+from echomq.testing import memory_app
+
+
+class Tracking(Middleware):
+    def on_enqueue(self, request):
+        Note.objects.create(text=f"{request.job_id} queued")
+
+    def on_success(self, ctx, result):
+        Note.objects.filter(text=f"{ctx.job_id} queued").update(text=f"{ctx.job_id} {result}")
+
+    def on_discard(self, job):
+        Note.objects.filter(text=f"{job.job_id} queued").update(text=f"{job.job_id} {job.reason}")
+
+
+app.add_middleware(Tracking())
+
+
+@app.task(unique=True)
+def once() -> str:
+    return "done"
+
+
+class TrackingTests(TransactionTestCase):
+    databases = frozenset({"default", "other"})
+
+    def setUp(self):
+        self.jobs = self.enterContext(memory_app(app))
+
+    def rows(self):
+        return [tuple(note.text.split(maxsplit=1)) for note in Note.objects.order_by("pk")]
+
+    def test_row_of_a_django_task_exists_before_the_commit(self):
+        with transaction.atomic():
+            result = add.enqueue(1)
+            assert self.rows() == [(result.id, "queued")]
+        self.jobs.drain("default")
+        assert self.rows() == [(result.id, "{'sum': [1]}")]
+
+    def test_rollback_leaves_no_row_job_or_signal(self):
+        with suppress(LookupError), transaction.atomic():
+            add.enqueue(1)
+            raise LookupError
+        assert (self.rows(), self.jobs.enqueued(), Note.objects.using("other").count()) == ([], [], 0)
+
+    def test_duplicate_is_discarded_at_the_commit(self):
+        with transaction.atomic():
+            first, second = once.enqueue().job_id, once.enqueue().job_id
+        self.jobs.drain("default")
+        assert self.rows() == [(first, "done"), (second, "duplicate")]
