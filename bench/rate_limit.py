@@ -40,7 +40,7 @@ def work(url: str) -> None:
     """Run a worker until the process is killed."""
     app = EchoMQ(url)
     define(app)
-    asyncio.run(Worker(app, QUEUE).run())
+    asyncio.run(Worker(app, QUEUE).arun())
 
 
 def measure(app: EchoMQ, task: Task[[], float], rate: Rate, lane: str | None, seconds: float) -> dict[str, float]:

@@ -40,7 +40,7 @@ if os.environ["MIXED"]:
 
 if __name__ == "__main__":
     import uvloop
-    uvloop.run(Worker(app).run())
+    uvloop.run(Worker(app).arun())
 """
 COMMAND = ("-m", "echomq", "worker", "tasks:app", "--no-log-completed")
 SETUPS = {"embedded": ("tasks.py",), "supervised": COMMAND, "mixed_queue": COMMAND}

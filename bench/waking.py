@@ -246,7 +246,7 @@ async def _monitor(server: RealServer) -> AsyncIterator[list[bytes]]:
 
 @contextlib.asynccontextmanager
 async def _serving(worker: Worker) -> AsyncIterator[None]:
-    task = asyncio.ensure_future(worker.run())
+    task = asyncio.ensure_future(worker.arun())
     try:
         yield
     finally:

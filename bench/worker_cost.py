@@ -126,7 +126,7 @@ def _counting(count: int) -> tuple[Callable[[], None], asyncio.Event]:
 
 
 async def _run_until(worker: Worker, done: asyncio.Event, count: int) -> None:
-    task = asyncio.ensure_future(worker.run())
+    task = asyncio.ensure_future(worker.arun())
     await done.wait()
     worker.stop()
     await task

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast
 
 from echomq import tasks as task_types  # Its `HistoryOptions` is imported on first access.
+from echomq._utils.blocking import blocking
 from echomq._utils.lazy import import_before_fork
 from echomq._utils.locks import ForkSafeLock
 from echomq._utils.text import AttributeHint
@@ -112,9 +113,9 @@ class EchoMQ:
         app = EchoMQ("valkey://localhost:6379")
 
         @app.task(queue="mail")
-        async def welcome(user_id: int) -> None: ...
+        def welcome(user_id: int) -> None: ...
 
-        await welcome.aenqueue(42)
+        welcome.enqueue(42)
         ```
 
     Args:
@@ -145,7 +146,7 @@ class EchoMQ:
         embedded: Whether to use the embedded server if there is no URL. False makes a missing URL an error. Defaults to
             `ECHOMQ_EMBEDDED` (1 or 0). If neither is set, the embedded server is used and a warning is logged.
         home: The state directory of the embedded server. Defaults to `ECHOMQ_HOME`.
-        environ: The mapping to read environment variables from.
+        environ: The mapping to read environment variables from. Defaults to `os.environ`.
 
     Raises:
         InvalidUrlError: The URL is empty or invalid, or it is missing and `embedded` is False.
@@ -181,8 +182,9 @@ class EchoMQ:
         max_payload_bytes: int = MAX_PAYLOAD_BYTES,
         embedded: bool | None = None,
         home: Path | None = None,
-        environ: Mapping[str, str] = os.environ,
+        environ: Mapping[str, str] | None = None,
     ) -> None:
+        environ = os.environ if environ is None else environ  # As a default, `help` would print its contents.
         options = connection or ConnectionOptions(version=select_version(environ))
         if url is not None and options.url is not None:
             raise InvalidOptionError("url", "both", "passed to either EchoMQ or ConnectionOptions")
@@ -347,6 +349,7 @@ class EchoMQ:
         """The limits declared with `limits`, by queue."""
         return self._declared_limits
 
+    @blocking
     def store_limits(self, queue: str, shard: int | None = None) -> None:
         """Store the declared limits of a queue, if any, on one shard or on all. Internal: used by workers."""
         self._backend.limits.store(queue, shard)
@@ -370,7 +373,7 @@ class EchoMQ:
             ```py
             @app.cron("30 2 * * *", tz="Europe/Berlin")
             @app.task(queue="mail")
-            async def nightly() -> None: ...
+            def nightly() -> None: ...
             ```
 
         Args:
@@ -410,6 +413,7 @@ class EchoMQ:
             self._periodic_registry, self._task, build_trigger(every=period, offset=offset), options
         )
 
+    @blocking
     def schedule(
         self,
         name: str,
@@ -419,12 +423,12 @@ class EchoMQ:
         overlaps: bool = True,
         **trigger: Unpack[TriggerOptions],
     ) -> ScheduleRegistered:
-        """Create or update a schedule at run time. Manage it later with `app.aschedules(queue)`.
+        """Create or update a schedule at run time. Manage it later with `app.schedules(queue)`.
 
         Example:
             ```py
-            await app.aschedule("digest-42", digest.message(42), every=3600)
-            await app.aschedule("report", report.message("eu"), cron="0 8 * * MON", tz="Europe/Berlin")
+            app.schedule("digest-42", digest.message(42), every=3600)
+            app.schedule("report", report.message("eu"), cron="0 8 * * MON", tz="Europe/Berlin")
             ```
 
         Args:
@@ -606,6 +610,7 @@ class EchoMQ:
         """
         return self._sessions.async_shards.require_count(queue)
 
+    @blocking
     def add_shards(self, queue: str, count: int) -> int:
         """Raise the number of shards of a queue on the server, as `echomq queue shard` does.
 
@@ -657,12 +662,10 @@ class EchoMQ:
 
         Only producers and workers that have `events=True` publish events, and each is delivered at most once.
 
-        The server buffers the unread events.
-
         Example:
             ```py
-            async with app.aevents("mail", types=["dead"]) as events:
-                async for event in events:
+            with app.events("mail", types=["dead"]) as events:
+                for event in events:
                     print(event.task, event.job_id)
             ```
 
@@ -671,11 +674,10 @@ class EchoMQ:
             types: The `EventType` members or names to receive. Defaults to all events.
             on_gap: A sync function to call, while the subscription is being read, after events were or may have been
                 lost. By default a warning is logged.
-            max_buffered: The number of unread events to keep. The oldest are dropped first.
 
         Raises:
             InvalidNameError: A queue name is invalid.
-            InvalidOptionError: There is no queue, or `max_buffered` is not positive.
+            InvalidOptionError: There is no queue.
         """
         return self._backend.subscription([self.jobs(queue) for queue in queues], types=types, on_gap=on_gap)
 
@@ -686,7 +688,7 @@ class EchoMQ:
         on_gap: Callable[[EventGap], object] | None = None,
         max_buffered: int = 10_000,
     ) -> AsyncSubscription:
-        """Asynchronous version of `events`."""
+        """Asynchronous version of `events`. It keeps up to `max_buffered` unread events, and drops the oldest first."""
         clients = [self.ajobs(queue) for queue in queues]
         return self._backend.asubscription(clients, types=types, on_gap=on_gap, max_buffered=max_buffered)
 
@@ -705,7 +707,7 @@ class EchoMQ:
         """Return a handle for an existing workflow. Does not contact the server.
 
         Args:
-            workflow_id: The id of the workflow, for example a stored `str(handle.workflow_id)`.
+            workflow_id: The id of the workflow, for example a stored `handle.workflow_id`.
             queue: The `queue` of its original handle. By default, every call on the handle searches the queues.
 
         Raises:
@@ -748,6 +750,7 @@ class EchoMQ:
         """Asynchronous version of `schedules`."""
         return self._backend.aschedules(queue)
 
+    @blocking
     def is_ready(self, timeout: Duration = 1) -> bool:
         """Return whether the server responds, connecting if necessary. Use this for a readiness endpoint.
 
@@ -763,8 +766,9 @@ class EchoMQ:
         """Asynchronous version of `is_ready`."""
         return await self.session.ais_ready(to_ms("timeout", timeout, minimum=1))
 
+    @blocking
     def open(self) -> Self:
-        """Connect now, and unlike `async with app:`, fail if the server is unreachable. Reopens a closed application.
+        """Connect now, and unlike `with app:`, fail if the server is unreachable. Reopens a closed application.
 
         Returns:
             This application.
@@ -780,6 +784,7 @@ class EchoMQ:
         await self._sessions.aopen()
         return self
 
+    @blocking
     def close(self) -> None:
         """Wait for in-flight calls and close all connections, even inside a `with app:` scope. Idempotent."""
         self._sessions.close()

@@ -70,6 +70,7 @@ __all__ = [
     "RequiresResp3Error",
     "ResultNotFoundError",
     "ResultTimeoutError",
+    "RunningLoopError",
     "ServerError",
     "ServerLoadingError",
     "ServiceCrashedError",
@@ -814,6 +815,14 @@ class AlreadyRunningError(EchoMQError, RuntimeError):
     def __init__(self, queue: str) -> None:
         super().__init__(f"The worker for {queue} is already running. Create a second worker to run more jobs.")
         self.queue = queue
+
+
+class RunningLoopError(EchoMQError, RuntimeError):
+    """A sync method that runs its own event loop, such as `Worker.run` or `drain`, was called from async code."""
+
+    def __init__(self, method: str) -> None:
+        super().__init__(f"Cannot call `{method}` from a running event loop. Use `await a{method}(...)` instead.")
+        self.method = method
 
 
 class ServiceCrashedError(EchoMQError, RuntimeError):

@@ -76,7 +76,7 @@ def serving(application: ASGIApp) -> Iterator[str]:
 def running(worker: Worker) -> Iterator[Worker]:
     """Run a worker in a thread for the duration of the block."""
     with ThreadPoolExecutor(1) as thread:
-        run = thread.submit(asyncio.run, worker.run())
+        run = thread.submit(asyncio.run, worker.arun())
         try:
             yield worker
         finally:

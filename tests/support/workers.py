@@ -64,7 +64,7 @@ async def wait_for_counts(jobs: AsyncJobs, **expected: int) -> None:
 @contextlib.asynccontextmanager
 async def running_worker(worker: Worker) -> AsyncIterator["asyncio.Task[ShutdownReport]"]:
     """Run the worker for the duration of the block. If it crashes, the error is raised on exit."""
-    task = asyncio.ensure_future(worker.run())
+    task = asyncio.ensure_future(worker.arun())
     await asyncio.sleep(0)
     try:
         yield task

@@ -9,12 +9,31 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from typing import Any, Final, TypeVar
 
-__all__ = ["BlockingCallGuard", "allow_abandoning", "create_lazy_task", "run_in_thread", "wait_event", "wait_for_any"]
+from echomq.errors import RunningLoopError
+
+__all__ = [
+    "BlockingCallGuard",
+    "allow_abandoning",
+    "create_lazy_task",
+    "run_coroutine",
+    "run_in_thread",
+    "wait_event",
+    "wait_for_any",
+]
 
 
 T = TypeVar("T")
 
 _log: Final = logging.getLogger("echomq")
+
+
+def run_coroutine(coroutine: Coroutine[Any, Any, T], name: str) -> T:
+    """Implement the sync method `name` by running its async twin on a temporary event loop."""
+    if _get_running_loop() is not None:
+        coroutine.close()
+        raise RunningLoopError(name)
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # A factory keeps the thread's current loop.
+        return runner.run(coroutine)
 
 
 async def run_in_thread(function: Callable[[], T], *, defer_cancel: bool = False) -> T:

@@ -1,8 +1,9 @@
 """Low-level clients for jobs, lanes and schedules.
 
-Get instances from the application, for example with `app.ajobs(queue)` or `app.jobs(queue)`.
+Get instances from the application, for example with `app.jobs(queue)` or `app.ajobs(queue)`.
 """
 
+from echomq._utils.blocking import blocking_client
 from echomq.client._async.inspection.history import AsyncHistory
 from echomq.client._async.inspection.inspector import AsyncInspector
 from echomq.client._async.queue.jobs import AsyncJobs
@@ -73,3 +74,11 @@ __all__ = [
     "WorkflowOutline",
     "Workflows",
 ]
+
+blocking_client(History, AsyncHistory, "ahistory")
+blocking_client(Inspector, AsyncInspector, "ainspector")
+blocking_client(Jobs, AsyncJobs, "ajobs")
+blocking_client(Lanes, AsyncLanes, "alanes")
+blocking_client(Schedules, AsyncSchedules, "aschedules")
+blocking_client(Workflows, AsyncWorkflows, "aworkflows")
+blocking_client(Subscription, AsyncSubscription, "aevents", runs=False)

@@ -3,7 +3,7 @@
 import asyncio
 import math
 import time
-from collections.abc import AsyncGenerator, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Coroutine, Generator, Sequence
 from contextlib import aclosing, suppress
 from functools import cache, partial
 from typing import Any, TypeVar
@@ -35,7 +35,7 @@ from echomq.client._sync.queue.workflows import Workflows
 from echomq.client._sync.tasks.hooks import SyncHookedProducer
 from echomq.client._sync.tasks.producer import SyncProducer
 from echomq.client.events import AsyncSubscription, Subscription
-from echomq.client.job_stream import stream_events
+from echomq.client.job_stream import astream_events, stream_events
 from echomq.client.results import diagnostics
 from echomq.client.results.common import MAX_POLL_INTERVAL_S, TerminalState
 from echomq.client.results.diagnostics import DEADLOCK_CHECK, LOOKUP_ERRORS, WaitDiagnostics, describe_lookup_error
@@ -370,10 +370,14 @@ class ClientBackend:
             await self._acheck_task(handle)
         return await self._aclient(handle).cancel(handle.job_id, reason=reason)
 
-    async def events(self, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
+    def events(self, handle: JobHandle[Any]) -> Generator[JobEvent, None, None]:
         """Stream the job's events until it finishes."""
+        return stream_events(self.sessions, self._client(handle), handle)
+
+    async def aevents(self, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
+        """Asynchronous version of `events`."""
         keys = await self._await_for_keys(handle)
-        async with aclosing(stream_events(self.sessions.current, keys, handle)) as events:
+        async with aclosing(astream_events(self.sessions.current, keys, handle)) as events:
             async for event in events:
                 yield event
 

@@ -2,23 +2,26 @@
 
 import asyncio
 import logging
+import time
 from collections import deque
-from collections.abc import AsyncGenerator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Generator, Iterator
+from contextlib import closing, contextmanager, suppress
 from typing import Any, Final, assert_never
 
 from echomq._utils.aio import wait_event
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.client.events import Subscription
 from echomq.client.results.common import TerminalState
-from echomq.client.session import Session
+from echomq.client.session import Session, SessionManager
 from echomq.errors import EchoMQError
 from echomq.protocol import Failed, Finished, Gone, Removed
-from echomq.protocol.events import EventType, decode_event
+from echomq.protocol.events import EventType, QueueEvent, decode_event
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.states import JobState
 from echomq.tasks import JobChanged, JobEvent, JobHandle, JobLogged, JobProgressed, JobStatus
 
-__all__ = ["stream_events"]
+__all__ = ["astream_events", "stream_events"]
 
 _log: Final = logging.getLogger("echomq.results")
 
@@ -28,8 +31,29 @@ _POLL_INTERVAL_S: Final = 0.5
 _MAX_BUFFERED_EVENTS: Final = 10_000
 
 
-async def stream_events(session: Session, keys: QueueKeys, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
+def stream_events(sessions: SessionManager, jobs: Jobs, handle: JobHandle[Any]) -> Generator[JobEvent, None, None]:
     """Yield a job's state changes, progress updates and log lines until it finishes."""
+    buffer = _EventBuffer(jobs.queue, handle.job_id)
+    last: JobStatus | None = None
+    with closing(Subscription(sessions, [jobs], types=None, on_gap=lambda _: None)) as subscription:
+        _receive(subscription, buffer, 0)
+        while True:
+            status = None
+            with _tolerate_outage():
+                status = handle.status()
+            if status is not None and status.state.is_terminal:
+                _receive(subscription, buffer, 0)
+                yield from (*buffer.drain(), JobChanged(status))
+                return
+            if status is not None and _has_changed(last, status):
+                last = status
+                yield JobChanged(status)
+            yield from buffer.drain()
+            _receive(subscription, buffer, _POLL_INTERVAL_S)
+
+
+async def astream_events(session: Session, keys: QueueKeys, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
+    """Asynchronous version of `stream_events`."""
     buffer = _EventBuffer(keys.queue, handle.job_id)
     waiter = await session.aresult_waiter(keys)
     waiter.pubsub.add_handler(keys.events, buffer.handle_message)
@@ -41,7 +65,9 @@ async def stream_events(session: Session, keys: QueueKeys, handle: JobHandle[Any
         last: JobStatus | None = None
         while not finished.done():
             buffer.changed.clear()
-            status = await _read_status(handle)
+            status = None
+            with _tolerate_outage():
+                status = await handle.astatus()
             if status is not None and not status.state.is_terminal and _has_changed(last, status):
                 last = status
                 yield JobChanged(status)
@@ -71,8 +97,12 @@ class _EventBuffer:
     def handle_message(self, message: bytes) -> None:
         """Buffer a message from the queue's events channel if it is about this job."""
         # Every stream sees the events of the whole queue, so the cheap test comes first.
-        event = decode_event(self._queue, message) if message.find(self._job_id.encode()) >= 0 else None
-        if event is None or event.job_id != self._job_id:
+        if self._job_id.encode() in message and (event := decode_event(self._queue, message)):
+            self.add(event)
+
+    def add(self, event: QueueEvent) -> None:
+        """Buffer an event if it is a progress report or a log line of this job."""
+        if event.job_id != self._job_id:
             return
         if event.type == EventType.PROGRESS and "progress" in event.fields:
             self._append(JobProgressed(event.fields["progress"]))
@@ -96,13 +126,28 @@ class _EventBuffer:
         self.changed.set()
 
 
-async def _read_status(handle: JobHandle[Any]) -> JobStatus | None:
+def _receive(subscription: Subscription, buffer: _EventBuffer, timeout_s: float) -> None:
+    """Wait for an event of the job, and buffer the messages that have already arrived."""
+    deadline = time.monotonic() + timeout_s
     try:
-        return await handle.astatus()
+        subscription.__enter__()
+        for _ in range(_MAX_BUFFERED_EVENTS):
+            wait_s = 0 if buffer.changed.is_set() else max(0, deadline - time.monotonic())
+            if (event := subscription.get(wait_s)) is None:
+                break
+            buffer.add(event)
+    except EchoMQError:  # Polling still works, and the next call subscribes again.
+        time.sleep(max(0, deadline - time.monotonic()))
+    buffer.changed.clear()
+
+
+@contextmanager
+def _tolerate_outage() -> Iterator[None]:
+    try:
+        yield
     except EchoMQError as error:
         if not error.is_transient:
             raise
-        return None
 
 
 def _has_changed(last: JobStatus | None, status: JobStatus) -> bool:

@@ -8,11 +8,11 @@ from typing import Any, Literal, NoReturn, Protocol, TypeVar, cast
 
 import msgspec
 
+from echomq._utils.blocking import blocking, blocking_wait
 from echomq._utils.validation import Duration
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.tasks.retry import Fail, Retry, Snooze
-from echomq.tasks.serialization.codecs import get_encoder
 
 __all__ = [
     "Context",
@@ -154,8 +154,8 @@ class Context:
     Example:
         ```py
         @app.task
-        async def export(ctx: Context, report_id: int) -> None:
-            await ctx.aprogress(0.5, "rendering")
+        def export(ctx: Context, report_id: int) -> None:
+            ctx.progress(0.5, "rendering")
         ```
     """
 
@@ -286,6 +286,7 @@ class Context:
             raise InvalidOptionError("resource_type", resource_type.__name__, expected)
         return cast("T", resource)
 
+    @blocking
     def progress(self, fraction: float | None = None, message: str | None = None) -> None:
         """Store the job's progress and publish it to subscribers.
 
@@ -305,6 +306,7 @@ class Context:
         """Asynchronous version of `progress`."""
         await self._backend.aupdate(self._job, "progress", encode_progress(fraction, message))
 
+    @blocking
     def log(self, line: str) -> None:
         """Append a line to the job's log on the server. Only the most recent lines are kept.
 
@@ -319,6 +321,7 @@ class Context:
         """Asynchronous version of `log`."""
         await self._backend.aupdate(self._job, "log", _encode_log_line(line))
 
+    @blocking
     def checkpoint(self, value: object) -> None:
         """Save a value that later attempts can read from `checkpoint_value`, replacing the previous one.
 
@@ -335,6 +338,7 @@ class Context:
         """Asynchronous version of `checkpoint`."""
         await self._backend.aupdate(self._job, "checkpoint", _encode_checkpoint(value))
 
+    @blocking_wait
     def wait_for(self, workflow: WorkflowLike[T]) -> T:
         """Run a workflow and return its result, without occupying a slot in the meantime.
 
@@ -434,6 +438,6 @@ def _encode_log_line(line: str) -> bytes:
 
 def _encode_checkpoint(value: object) -> bytes:
     try:
-        return get_encoder("json")(value)
+        return msgspec.json.encode(value, enc_hook=str.__str__)  # The hook only accepts subclasses, such as JobId.
     except Exception as error:
         raise InvalidOptionError("checkpoint", value, "JSON-serializable") from error

@@ -1,10 +1,11 @@
 """`JobHandle`: wait for, inspect or cancel an enqueued job."""
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Generator
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, assert_never, cast
 
 import msgspec
 
+from echomq._utils.blocking import blocking, blocking_wait
 from echomq._utils.text import AttributeHint
 from echomq._utils.validation import Duration, to_timeout_ms
 from echomq.errors import JobFailedError, ResultNotFoundError
@@ -45,7 +46,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
 
     if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
         get = AttributeHint("`job.result()` or `await job.aresult()`")
-        id = AttributeHint("`str(job.job_id)`")
+        id = AttributeHint("`job.job_id`")
         state = AttributeHint("`job.status().state` or `(await job.astatus()).state`")
         ready = AttributeHint("`job.status().state` or `(await job.astatus()).state`")
         revoke = AttributeHint("`job.cancel()` or `await job.acancel()`")
@@ -55,6 +56,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         """The job's queue."""
         return self.definition.queue
 
+    @blocking_wait
     def result(self, timeout: Duration | None = None) -> R:
         """Wait for the job to finish and return its result.
 
@@ -81,6 +83,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         """Asynchronous version of `result`."""
         return await self._require_backend().aresult(self, to_timeout_ms(timeout))
 
+    @blocking
     def status(self) -> "JobStatus":
         """Return the job's current state, progress and position in the queue."""
         return self._require_backend().status(self)
@@ -89,6 +92,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         """Asynchronous version of `status`."""
         return await self._require_backend().astatus(self)
 
+    @blocking
     def cancel(self, reason: str = "") -> CancelResult:
         """Cancel the job. Idempotent.
 
@@ -105,14 +109,18 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         """Asynchronous version of `cancel`."""
         return await self._require_backend().acancel(self, reason)
 
-    def events(self) -> AsyncGenerator["JobEvent", None]:
+    def events(self) -> Generator["JobEvent", None, None]:
         """Stream the job's state changes, progress and log lines until it finishes.
 
         The first event is the current status and the last is the final status. Progress and log events use pub/sub, so
         they are missed while disconnected, over RESP2, or without ACL access to the queue's channels. Use
-        `contextlib.aclosing` if you might stop iterating early.
+        `contextlib.closing` if you might stop iterating early, because each stream has its own connection.
         """
         return self._require_backend().events(self)
+
+    def aevents(self) -> AsyncGenerator["JobEvent", None]:
+        """Asynchronous version of `events`. The streams of an event loop share one connection."""
+        return self._require_backend().aevents(self)
 
     def decode(self, result: bytes) -> R:
         """Deserialize a stored result. Raises `DecodeError` if it does not match the task's return type."""
@@ -186,8 +194,12 @@ class HandleBackend(Protocol):
         """Asynchronous version of `cancel`."""
         ...
 
-    def events(self, handle: JobHandle[Any]) -> AsyncGenerator["JobEvent", None]:
+    def events(self, handle: JobHandle[Any]) -> Generator["JobEvent", None, None]:
         """Stream the job's events."""
+        ...
+
+    def aevents(self, handle: JobHandle[Any]) -> AsyncGenerator["JobEvent", None]:
+        """Asynchronous version of `events`."""
         ...
 
 

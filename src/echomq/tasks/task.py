@@ -4,6 +4,7 @@ import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast
 
+from echomq._utils.blocking import blocking
 from echomq._utils.lazy import LazyModule
 from echomq._utils.text import AttributeHint
 from echomq.errors import InvalidArgumentsError, InvalidOptionError
@@ -141,12 +142,11 @@ class Task(Generic[P, R]):
         """Performs the I/O for the workflows of the task's application. Internal."""
         return self._backend.workflow_backend
 
+    @blocking
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]:
         """Enqueue a job that calls the function with these arguments.
 
         To set a lane, a delay or other job options, use `task.options(...).enqueue(...)`.
-
-        Does not need an event loop.
 
         Returns:
             A handle to wait for, inspect or cancel the job. The duplicate of a unique job gets the existing one,
@@ -165,6 +165,7 @@ class Task(Generic[P, R]):
         """Asynchronous version of `enqueue`."""
         return await self._backend.asend(self._build_message(args, kwargs))
 
+    @blocking
     def enqueue_many(self, items: Iterable[tuple[Any, ...] | Message[R]]) -> list[JobHandle[R]]:
         """Enqueue many jobs in batches. All items are validated before any is sent.
 
@@ -226,7 +227,7 @@ class Task(Generic[P, R]):
     def options(self, **options: Unpack[EnqueueOptions]) -> "Task[P, R]":
         """Return a copy of the task that enqueues jobs with these options.
 
-        For example, `await send_email.options(lane="acme", delay=60).aenqueue(42)`. Calls can be chained. Durations
+        For example, `send_email.options(lane="acme", delay=60).enqueue(42)`. Calls can be chained. Durations
         are seconds or a timedelta.
 
         Keyword Args:
@@ -235,7 +236,7 @@ class Task(Generic[P, R]):
             priority: From -100 to 100. Higher runs first among the jobs of the same lane, or those without a lane.
             delay: How long to wait before the job can run.
             at: When the job can run, as a timezone-aware datetime. Cannot be combined with `delay`.
-            job_id: An id from `app.ajobs(queue).mint()`. Enqueueing an id that is still in the queue has no effect.
+            job_id: An id from `app.jobs(queue).mint()`. Enqueueing an id that is still in the queue has no effect.
             max_attempts: Total number of attempts, including the first.
             timeout: Time limit for each attempt.
             expires_in: Dead-letter the job if it has not started this long after it was due. None disables expiry.
@@ -262,7 +263,7 @@ class Task(Generic[P, R]):
         """Return a handle for an existing job of this task. Does not contact the server.
 
         Args:
-            job_id: The id of the job, for example a stored `str(handle.job_id)`.
+            job_id: The id of the job, for example a stored `handle.job_id`.
             queue: The job's queue, if it was not enqueued on the task's. See `JobHandle.queue`.
 
         Raises:

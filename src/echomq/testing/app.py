@@ -1,11 +1,10 @@
 """Redirect an application to a test backend, inspect its jobs and run them on demand."""
 
-import asyncio
 import contextlib
-from asyncio.events import _get_running_loop
-from collections.abc import Callable, Coroutine, Iterator, Mapping
-from typing import Any, Final, ParamSpec, TypeVar, overload
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, ParamSpec, overload
 
+from echomq._utils.aio import run_coroutine
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
 from echomq._utils.validation import Duration, to_ms
 from echomq.app import EchoMQ
@@ -17,7 +16,7 @@ from echomq.tasks.context import DependencyOverrides
 from echomq.testing.assertions import EnqueuedJob, JobMatcher, list_enqueued
 from echomq.testing.clock import NO_JITTER, ManualClock
 from echomq.testing.drain import Drain, DrainReport
-from echomq.testing.errors import DrainInLoopError, DrainLimitError
+from echomq.testing.errors import DrainLimitError
 from echomq.testing.fakes import MemoryAsyncConnector, MemorySyncConnector
 from echomq.testing.server.memory import MemoryServer
 from echomq.worker.options import WorkerOptions
@@ -25,7 +24,6 @@ from echomq.worker.options import WorkerOptions
 __all__ = ["DEFAULT_DRAIN_LIMIT", "AppUnderTest", "MemoryApp", "memory_app", "server_app"]
 
 P = ParamSpec("P")
-T = TypeVar("T")
 
 DEFAULT_DRAIN_LIMIT: Final = 1_000
 """The default maximum number of attempts in one drain."""
@@ -86,7 +84,7 @@ class AppUnderTest:
             DrainLimitError: Jobs are still ready after `limit` attempts.
         """
         __tracebackhide__ = True
-        report = _run_sync(self._drain(queues, raise_errors=raise_errors, limit=limit, options=options), "drain")
+        report = run_coroutine(self._drain(queues, raise_errors=raise_errors, limit=limit, options=options), "drain")
         _raise_errors(report, raise_errors=raise_errors)
         return report
 
@@ -238,7 +236,9 @@ class MemoryApp(AppUnderTest):
             A report of every attempt.
         """
         __tracebackhide__ = True
-        report = _run_sync(self._run_for(duration, raise_errors=raise_errors, limit=limit, options=options), "run_for")
+        report = run_coroutine(
+            self._run_for(duration, raise_errors=raise_errors, limit=limit, options=options), "run_for"
+        )
         _raise_errors(report, raise_errors=raise_errors)
         return report
 
@@ -346,16 +346,6 @@ def _register_schedules(app: EchoMQ) -> None:
             app.schedules(queue).register_many(
                 [periodic.to_schedule() for periodic in app.periodic_registry.for_queue(queue)]
             )
-
-
-def _run_sync(coroutine: "Coroutine[Any, Any, T]", method: str) -> T:
-    if _get_running_loop() is not None:
-        coroutine.close()
-        raise DrainInLoopError(method)
-    with asyncio.Runner(
-        loop_factory=asyncio.new_event_loop
-    ) as runner:  # A factory preserves the thread's current loop.
-        return runner.run(coroutine)
 
 
 def _interrupts(report: DrainReport) -> tuple[BaseException, ...]:

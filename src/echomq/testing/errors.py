@@ -2,7 +2,7 @@
 
 from echomq.errors import EchoMQError
 
-__all__ = ["DrainInLoopError", "DrainLimitError", "LuaUnavailableError", "RequiresServerError"]
+__all__ = ["DrainLimitError", "LuaUnavailableError", "RequiresServerError"]
 
 
 class RequiresServerError(EchoMQError):
@@ -37,10 +37,3 @@ class DrainLimitError(EchoMQError):
             " attempts are expected, raise `limit`."
         )
         self.attempts = attempts
-
-
-class DrainInLoopError(EchoMQError, RuntimeError):
-    """`drain` or `run_for` was called from a running event loop."""
-
-    def __init__(self, method: str) -> None:
-        super().__init__(f"Cannot call `{method}` from a running event loop. Use `await a{method}(...)` instead.")

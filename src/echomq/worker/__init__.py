@@ -7,7 +7,7 @@ from echomq.worker.monitoring.metrics import Histogram, TaskMetrics
 from echomq.worker.options import WorkerOptions
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.worker.stats import WorkerStats
-from echomq.worker.worker import Worker, run_until_signal
+from echomq.worker.worker import Worker, arun_until_signal, run_until_signal
 
 __all__ = [
     "Histogram",
@@ -19,6 +19,7 @@ __all__ = [
     "Worker",
     "WorkerOptions",
     "WorkerStats",
+    "arun_until_signal",
     "current_job",
     "run_until_signal",
 ]

@@ -60,7 +60,7 @@ class ChildInterpreter:
         kwargs: Mapping[str, object],
         *,
         pass_fds: Sequence[int] = (),
-        environ: Mapping[str, str] = os.environ,
+        environ: Mapping[str, str] | None = None,
     ) -> None:
         with contextlib.ExitStack() as on_failure, contextlib.ExitStack() as child_ends:
             self.socket, child_socket = socket.socketpair()
@@ -73,7 +73,7 @@ class ChildInterpreter:
             command, variables = _bootstrap(entry_point, {**kwargs, **fds})
             self.popen = subprocess.Popen(  # noqa: S603 - the command contains no untrusted input
                 [*command, title],
-                env={**environ, **variables},
+                env={**(os.environ if environ is None else environ), **variables},
                 pass_fds=[*fds.values(), *pass_fds],
                 stdin=subprocess.DEVNULL,
                 start_new_session=True,

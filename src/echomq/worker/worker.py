@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from types import TracebackType
 from typing import Any, Final, Self
 
+from echomq._utils.aio import run_coroutine
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
 from echomq._utils.text import pluralize
 from echomq._utils.validation import check_number
@@ -50,7 +51,7 @@ from echomq.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.worker.stats import ConsumerHealth, WorkerStats
 from echomq.worker.subprocesses import STOP_SIGNALS, default_signals_in_forks
 
-__all__ = ["Supervision", "Worker", "run_until_signal"]
+__all__ = ["Supervision", "Worker", "arun_until_signal", "run_until_signal"]
 
 _DEFAULT_OPTIONS: Final = WorkerOptions()
 _MAX_LOGGED_TASKS: Final = 20
@@ -84,9 +85,8 @@ class Worker:
 
     Example:
         ```py
-        async with app, Worker(app):
-            handle = await greet.aenqueue("world")
-            print(await handle.aresult())
+        with app, Worker(app):  # or `async with`, to run it on the current event loop
+            print(greet.enqueue("world").result())
         ```
 
     Args:
@@ -144,6 +144,7 @@ class Worker:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._consumers: ConsumerSet | None = None
         self._background: _BackgroundRun | None = None
+        self._thread: _BackgroundThread | None = None
         self._error: KeyboardInterrupt | ShardCountError | None = None
 
     @classmethod
@@ -248,10 +249,10 @@ class Worker:
         """
         self._shutdown_callbacks.append(callback)
 
-    async def run(self, *, ctrl_c_raises: bool = True) -> ShutdownReport:
+    def run(self, *, ctrl_c_raises: bool = True) -> ShutdownReport:
         """Process jobs until `stop` is called. A stopped worker can be run again.
 
-        Connection failures and transient server errors are retried. If this call is cancelled or a fatal error
+        Connection failures and transient server errors are retried. If this call is interrupted or a fatal error
         occurs, the worker releases its jobs immediately before the exception propagates.
 
         Args:
@@ -269,7 +270,12 @@ class Worker:
             ShardCountError: The app's shard count for a queue differs from the server's. If the count changes while
                 the worker runs, it shuts down gracefully first.
             EchoMQError: A fatal error occurred, such as `AuthenticationError` or `ClosedError`.
+            RunningLoopError: This thread is running an event loop.
         """
+        return run_coroutine(self.arun(ctrl_c_raises=ctrl_c_raises), "run")
+
+    async def arun(self, *, ctrl_c_raises: bool = True) -> ShutdownReport:
+        """Asynchronous version of `run`. Async tasks run on the caller's event loop."""
         if self._loop is not None:
             raise AlreadyRunningError(self._name)
         self._loop = asyncio.get_running_loop()
@@ -313,6 +319,25 @@ class Worker:
                 loop.call_soon_threadsafe(self._forward_stop)
         self._notify_shutdown(phase)
 
+    def __enter__(self) -> Self:
+        """Run the worker in a background thread until the block ends, then shut it down gracefully.
+
+        If the worker crashes, its exception is logged at once and raised at the end of the block.
+        """
+        if self._thread is not None:
+            raise AlreadyRunningError(self._name)
+        self._thread = _BackgroundThread(self)
+        return self
+
+    def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
+        thread, self._thread = self._thread, None
+        assert thread is not None
+        if thread.is_alive():
+            self.stop()
+        thread.join()
+        if thread.error is not None and exc_type is None:
+            raise thread.error
+
     async def __aenter__(self) -> Self:
         """Run the worker in the background until the block ends, then shut it down gracefully.
 
@@ -320,7 +345,7 @@ class Worker:
         """
         if self._background is not None:
             raise AlreadyRunningError(self._name)
-        self._background = _BackgroundRun(self.run())
+        self._background = _BackgroundRun(self.arun())
         return self
 
     async def __aexit__(
@@ -495,7 +520,7 @@ class Worker:
             callback(phase)
 
 
-async def run_until_signal(worker: Worker, *, signals: Sequence[signal.Signals] = STOP_SIGNALS) -> ShutdownReport:
+def run_until_signal(worker: Worker, *, signals: Sequence[signal.Signals] = STOP_SIGNALS) -> ShutdownReport:
     """Run a worker until the process receives a signal. Must be called from the main thread.
 
     The first signal shuts the worker down gracefully and the second immediately. The previous signal handlers are
@@ -508,12 +533,17 @@ async def run_until_signal(worker: Worker, *, signals: Sequence[signal.Signals] 
     Returns:
         The worker's shutdown report.
     """
+    return run_coroutine(arun_until_signal(worker, signals=signals), "run_until_signal")
+
+
+async def arun_until_signal(worker: Worker, *, signals: Sequence[signal.Signals] = STOP_SIGNALS) -> ShutdownReport:
+    """Asynchronous version of `run_until_signal`."""
     loop = asyncio.get_running_loop()
     previous_handlers = {signum: signal.getsignal(signum) for signum in signals}
     for signum in signals:
         loop.add_signal_handler(signum, worker.stop)
     try:
-        return await worker.run(ctrl_c_raises=signal.SIGINT not in signals)
+        return await worker.arun(ctrl_c_raises=signal.SIGINT not in signals)
     finally:
         # remove_signal_handler installs the default action. Block the signals so that a late one cannot trigger it.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
@@ -521,6 +551,23 @@ async def run_until_signal(worker: Worker, *, signals: Sequence[signal.Signals] 
             loop.remove_signal_handler(signum)
             signal.signal(signum, previous_handlers[signum] or signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+class _BackgroundThread(threading.Thread):
+    """The thread behind `with worker`. It starts when it is created."""
+
+    def __init__(self, worker: Worker) -> None:
+        super().__init__(name="echomq worker", daemon=True)
+        self.error: BaseException | None = None
+        self._worker = worker
+        self.start()
+
+    def run(self) -> None:
+        try:
+            self._worker.run(ctrl_c_raises=False)  # Only the main thread receives Ctrl-C.
+        except BaseException as error:
+            self.error = error
+            LOG.error("The worker has crashed: %s", error)
 
 
 class _BackgroundRun:

@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 from echomq import Context, EchoMQ, Worker
 from echomq.client._async.queue.schedules import AsyncSchedules
-from echomq.worker import WorkerOptions, run_until_signal
+from echomq.worker import WorkerOptions, arun_until_signal
 
 
 def emit(text: str) -> None:
@@ -73,7 +73,7 @@ async def main(url: str, queue: str, options: dict[str, int]) -> None:
     async with EchoMQ(url) as app:
         worker = Worker.raw(app, queue, handle, options=WorkerOptions(**options))  # type: ignore[arg-type]
         asyncio.get_running_loop().call_soon(emit, "ready")
-        report = await (run_until_signal(worker) if handles_signals else worker.run())
+        report = await (arun_until_signal(worker) if handles_signals else worker.arun())
         emit("report " + json.dumps({name: list(map(str, ids)) for name, ids in dataclasses.asdict(report).items()}))
         emit("counts " + json.dumps(dataclasses.asdict(worker.stats)))
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from echomq import Context, EchoMQ, RateLimited
-from echomq.worker import Worker, WorkerOptions, run_until_signal
+from echomq.worker import Worker, WorkerOptions, arun_until_signal
 
 app = EchoMQ("valkey://nowhere.invalid:1")
 
@@ -135,7 +135,7 @@ async def main(url: str, queue: str, options: dict[str, Any]) -> None:
         register_tasks(served)
         worker = Worker(served, queue, options=WorkerOptions(**options))
         asyncio.get_running_loop().call_soon(emit, "ready")
-        await run_until_signal(worker)
+        await arun_until_signal(worker)
         stats = worker.stats
         emit(f"discarded {stats.lost + stats.stale} completed {stats.completed}")
 

@@ -35,7 +35,7 @@ async def work(is_long: bool) -> None:
 
 async def main():
     async with app:
-        await Worker(app, options=WorkerOptions(concurrency={SLOTS}, max_prefetch={PREFETCHED}, lease=2)).run()
+        await Worker(app, options=WorkerOptions(concurrency={SLOTS}, max_prefetch={PREFETCHED}, lease=2)).arun()
 
 asyncio.run(main())
 """

@@ -93,7 +93,7 @@ async def produce(app: EchoMQ) -> str:
     await holder.acancel()
     await later.acancel()
     running = await hang.aenqueue()
-    async with aclosing(running.events()) as events:
+    async with aclosing(running.aevents()) as events:
         await anext(events)
     await running.acancel()
     failed = await fail.aenqueue()

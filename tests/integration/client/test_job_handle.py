@@ -58,7 +58,7 @@ async def test_events_stream_until_completion(server: RealServer, queue: str) ->
         handle, other = await define_double(app, queue).aenqueue_many([(21,), (22,)])
         updates: list[Any] = []
         states: list[tuple[JobState, int]] = []
-        async for event in handle.events():
+        async for event in handle.aevents():
             match event:
                 case JobChanged(status):
                     states.append((status.state, status.attempts))
@@ -82,7 +82,7 @@ async def test_events_stream_until_completion(server: RealServer, queue: str) ->
 async def test_events_survive_disconnect_and_report_failure(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
         handle = await define_double(app, queue).aenqueue(21)
-        async with aclosing(handle.events()) as events:
+        async with aclosing(handle.aevents()) as events:
             assert isinstance(await anext(events), JobChanged)
             await asyncio.to_thread(server.execute, "CLIENT", "KILL", "TYPE", "pubsub")
             await asyncio.to_thread(server.execute, "CLIENT", "KILL", "TYPE", "normal")
@@ -100,7 +100,7 @@ async def test_events_survive_disconnect_and_report_failure(server: RealServer, 
 async def test_events_raise_when_app_is_closed(server: RealServer, queue: str) -> None:
     app = EchoMQ(server.url)
     handle = await define_double(app, queue).aenqueue(21)
-    events = handle.events()
+    events = handle.aevents()
     await anext(events)
     await app.aclose()
     with pytest.raises(ClosedError):
@@ -113,7 +113,7 @@ async def test_events_raise_when_app_is_closed(server: RealServer, queue: str) -
 async def test_closing_last_event_stream_unsubscribes(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
         handle = await define_double(app, queue).aenqueue(21)
-        async with aclosing(handle.events()) as events, aclosing(handle.events()) as others:
+        async with aclosing(handle.aevents()) as events, aclosing(handle.aevents()) as others:
             await anext(events)
             await anext(others)
             assert count_subscribers(server, app, queue) == 1
@@ -133,7 +133,7 @@ async def test_handle_for_wrong_task_raises_without_side_effects(app: EchoMQ, qu
     message = f"Job {job_id} belongs to task double, not no_result"
     for state in (JobState.PENDING, JobState.DEAD):
         assert (await double.handle(job_id).astatus()).state is state
-        for method in (wrong.astatus, wrong.aresult, wrong.acancel, wrong.events().__anext__):
+        for method in (wrong.astatus, wrong.aresult, wrong.acancel, wrong.aevents().__anext__):
             with pytest.raises(TaskMismatchError, match=message):
                 await method()
         for sync_method in (wrong.status, wrong.result, wrong.cancel):
@@ -161,3 +161,27 @@ async def test_raw_job_matches_any_task(app: EchoMQ, queue: str) -> None:
     with pytest.raises(ResultTimeoutError):
         await double.handle(job_id).aresult(timeout=0.01)
     assert isinstance(await double.handle(job_id).acancel(), Cancelled)
+
+
+@pytest.mark.parametrize("disconnects", [False, True])
+def test_sync_events_stream_until_completion(server: RealServer, queue: str, disconnects: bool) -> None:
+    with EchoMQ(server.url) as app:
+        jobs = app.jobs(queue)
+        handle, other = define_double(app, queue).enqueue_many([(21,), (22,)])
+        events = handle.events()
+        seen = [next(events)]
+        if disconnects:
+            server.execute("CLIENT", "KILL", "TYPE", "pubsub")
+        claimed, _ = claim_one(app, queue), claim_one(app, queue)
+        seen.append(next(events))
+        jobs.update_progress(other.job_id, b"of another")
+        jobs.update_progress(handle.job_id, b"half")
+        assert next(events) == JobProgressed("half")
+        jobs.add_log(handle.job_id, b"page 3")
+        jobs.complete(handle.job_id, claimed.token, result=b"42", result_ttl_ms=60_000)
+        *updates, last = events
+
+        assert updates == [JobLogged("page 3")]
+        states = [event.status.state for event in (*seen, last) if isinstance(event, JobChanged)]
+        assert states == [JobState.PENDING, JobState.ACTIVE, JobState.COMPLETED]
+        jobs.remove(other.job_id)

@@ -68,7 +68,7 @@ async def test_frozen_node_does_not_delay_other_queues(cluster: ClusterDeploymen
         try:
             async with asyncio.timeout(WAIT_TIMEOUT_S / 2):
                 stalled.append(start_waits(second))
-                waits, events = start_waits(handle), handle.events()
+                waits, events = start_waits(handle), handle.aevents()
                 await wait_for_watchers(cluster, handle)
                 assert isinstance(await anext(events), JobChanged)
                 assert (await asyncio.to_thread(handle.status)).state is JobState.PENDING
@@ -148,7 +148,7 @@ async def test_waits_resume_after_a_failover_that_loses_their_registration(
     with start() as deployment:
         async with EchoMQ(deployment.url) as app, asyncio.timeout(WAIT_TIMEOUT_S * 0.9):
             handle = await enqueue(app, "mail")
-            waits, events = start_waits(handle), handle.events()
+            waits, events = start_waits(handle), handle.aevents()
             await anext(events)
             await wait_for_watchers(deployment, handle)
             old = deployment.owner(keys.base)

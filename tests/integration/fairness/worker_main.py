@@ -8,7 +8,7 @@ import json
 import sys
 
 from echomq import Context, EchoMQ, Worker
-from echomq.worker import WorkerOptions, run_until_signal
+from echomq.worker import WorkerOptions, arun_until_signal
 from tests.support.connection import RawConnection
 
 STARTS = b"tests:starts"
@@ -22,7 +22,7 @@ async def main(url: str, unix_path: str, queue: str, options: dict[str, int]) ->
         await asyncio.sleep(float(ctx.payload or b"0"))
 
     async with EchoMQ(url) as app:
-        await run_until_signal(Worker.raw(app, queue, handle, options=WorkerOptions(**options)))  # type: ignore[arg-type]
+        await arun_until_signal(Worker.raw(app, queue, handle, options=WorkerOptions(**options)))  # type: ignore[arg-type]
     connection.close()
 
 

@@ -132,7 +132,7 @@ def test_private_server_is_shared_and_cleared_between_tests(project: pytest.Pyte
 
             handle = await welcome.aenqueue(3)
             import asyncio
-            running = asyncio.create_task(worker.run())
+            running = asyncio.create_task(worker.arun())
             assert await handle.aresult(timeout=20) == "welcome 3"
             worker.stop()
             await running

@@ -89,7 +89,7 @@ async def test_event_stream(test: AppUnderTest) -> None:
     started = asyncio.Event()
 
     async def collect() -> None:
-        async for event in handle.events():
+        async for event in handle.aevents():
             events.append(event)
             started.set()
 

@@ -322,7 +322,7 @@ async def test_graceful_shutdown_runs_the_open_batch(app: EchoMQ, queue: str) ->
 
     jobs = await size.aenqueue_many([(0,)] * 5)
     async with asyncio.timeout(WAIT_TIMEOUT_S):
-        report = await Worker(app, max_jobs=3, options=fast_options()).run()
+        report = await Worker(app, max_jobs=3, options=fast_options()).arun()
     assert await results_of(jobs[:3]) == [3, 3, 3]
     assert not report.abandoned
 

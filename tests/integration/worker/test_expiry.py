@@ -50,7 +50,7 @@ async def test_released_job_expires_only_if_it_never_started(
     waiting_for_process = await enqueue_expiring(app, queue, "cpu_task", 3_600_000, mode="quick")
     beyond_max_jobs = await enqueue_expiring(app, queue, "async_task", 3_600_000, mode="quiet")
     options = fast_options(process_pool_size=1, shutdown_timeout=0.2, lease=3600)
-    report = await Worker(app, queue, options=options, max_jobs=3).run()
+    report = await Worker(app, queue, options=options, max_jobs=3).arun()
     assert {started, waiting_for_process, beyond_max_jobs} <= set(report.released)
     monkeypatch.setattr(ServerClock, "cached_ms", lambda _: 3_600_001)
     async with running_worker(Worker(app, queue, options=options)):

@@ -226,7 +226,7 @@ async def test_paused_queue_does_not_hold_slots(app: EchoMQ, queue: str) -> None
 async def test_cancelling_run_stops_all_queues(app: EchoMQ, queue: str) -> None:
     workload = Workload(app, queue)
     worker = Worker(app, workload.weighted(1, 1, 1), options=fast_options(concurrency=3))
-    run_task = asyncio.ensure_future(worker.run())
+    run_task = asyncio.ensure_future(worker.arun())
     await workload.add("a", 1)
     await workload.wait_for_starts(1)
     run_task.cancel()

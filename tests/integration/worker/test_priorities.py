@@ -51,7 +51,7 @@ async def test_retried_job_overtakes_older_jobs_again(app: EchoMQ, queue: str) -
     older = await flaky.options(priority=0).aenqueue()
     urgent = await flaky.aenqueue()
     async with running_worker(Worker(app, queue, options=fast_options(concurrency=1))), asyncio.timeout(WAIT_TIMEOUT_S):
-        async for _ in urgent.events():
+        async for _ in urgent.aevents():
             if (await urgent.astatus()).state is JobState.SCHEDULED:
                 break
     await app.ajobs(queue).promote_now(urgent.job_id)

@@ -189,7 +189,7 @@ async def test_invalid_schedule_arguments_prevent_startup(app: EchoMQ, queue: st
     (declared,) = app.periodic_registry
     declared.options["args"] = (7,)
     with pytest.raises(InvalidArgumentsError):
-        await Worker(app, queue).run()
+        await Worker(app, queue).arun()
 
 
 # Registration at run time

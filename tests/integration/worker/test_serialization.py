@@ -51,7 +51,7 @@ async def test_old_worker_leaves_a_new_argument_for_a_new_worker(app: EchoMQ, qu
     async with EchoMQ(app.server) as old_app:
         old_app.task(name="job", queue=queue)(old)
         handle = await app.task(name="job", queue=queue, max_attempts=1)(new).aenqueue(1, fast=True)
-        await Worker(old_app, queue, options=fast_options(), max_jobs=1).run()
+        await Worker(old_app, queue, options=fast_options(), max_jobs=1).arun()
     assert (await handle.astatus()).unknown_task_count == 1
 
     async with running_worker(Worker(app, queue, options=fast_options())):

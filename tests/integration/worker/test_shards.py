@@ -254,7 +254,7 @@ async def test_worker_with_another_count_does_not_start(
     async with EchoMQ(server.url, shards={queue: declared}) as other:
         worker = Worker.raw(other, queue, lambda _: None)
         with pytest.raises(ShardCountError) as raised:
-            await worker.run()
+            await worker.arun()
     assert (raised.value.declared, raised.value.stored) == (declared, SHARDS)
     assert worker.stats.claimed == 0
 
@@ -267,7 +267,7 @@ async def test_worker_finishes_its_jobs_and_stops_when_the_count_changes(
     workload.gate.clear()
     job_ids = await workload.add(3)
     worker = Worker(app, options=fast_options(shutdown_timeout=3600))
-    run = asyncio.create_task(worker.run())
+    run = asyncio.create_task(worker.arun())
     await workload.wait_for_starts(1)
     server.execute("HSET", QueueKeys(queue).meta.decode(), "shards", f"{SHARDS} 12")
     await poll_until(lambda: worker.is_stopping)
@@ -295,4 +295,4 @@ async def test_rejects_more_shards_than_one_worker_can_serve(server: RealServer,
     queues = [f"{queue}-{number}" for number in range(3)]
     async with EchoMQ(server.url, shards=dict.fromkeys(queues, 192)) as app:
         with pytest.raises(InvalidOptionError):
-            await Worker(app, queues).run()
+            await Worker(app, queues).arun()

@@ -141,7 +141,7 @@ async def test_keyboard_interrupt_is_raised_by_run_after_all_queues_have_stopped
     blocked, interrupted = await block.aenqueue(), await interrupt.aenqueue()
     worker = Worker(app, options=fast_options(**OPTIONS))
     with pytest.raises(KeyboardInterrupt):
-        await worker.run()
+        await worker.arun()
     assert worker.current_report() == ShutdownReport(failed=(interrupted.job_id,), released=(blocked.job_id,))
 
 
@@ -292,7 +292,7 @@ async def test_stop_before_run_applies_to_next_run(app: EchoMQ, queue: str) -> N
     worker.stop()
     worker.stop()
     async with asyncio.timeout(WAIT_TIMEOUT_S):
-        await worker.run()
+        await worker.arun()
     assert await app.ajobs(queue).get_state(job_id) is JobState.PENDING
 
 
@@ -357,7 +357,7 @@ async def test_cancelling_run_releases_jobs(app: EchoMQ, queue: str) -> None:
 
     jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(b"")).job_id
-    task = asyncio.ensure_future(Worker.raw(app, queue, handler).run())
+    task = asyncio.ensure_future(Worker.raw(app, queue, handler).arun())
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         await started.wait()
         task.cancel()
@@ -370,7 +370,7 @@ async def test_closing_app_stops_worker_with_closed_error(server: RealServer, qu
     app = EchoMQ(server.url)
     worker = Worker.raw(app, queue, hang, options=fast_options(**OPTIONS))
     await app.aopen()
-    task = asyncio.ensure_future(worker.run())
+    task = asyncio.ensure_future(worker.arun())
     await wait_for_counts(app.ajobs(queue), pending=0)
     await app.aclose()
     async with asyncio.timeout(WAIT_TIMEOUT_S):
@@ -387,7 +387,7 @@ async def test_worker_can_run_again_but_not_concurrently(app: EchoMQ, queue: str
     for cycle in (1, 2):
         async with running_worker(worker):
             with pytest.raises(AlreadyRunningError):
-                await worker.run()
+                await worker.arun()
             await jobs.enqueue(b"")
             await wait_for_counts(jobs, completed=cycle)
     assert worker.stats.completed == 2
@@ -405,11 +405,11 @@ async def test_restarts_leak_no_tasks_threads_or_sockets(app: EchoMQ, queue: str
         handler,
         options=WorkerOptions(poll_interval=0.01, reap_interval=0.005, promote_interval=0.005, lease=300),
     )
-    await asyncio.gather(worker.run(), _stop_soon(worker, 0))
+    await asyncio.gather(worker.arun(), _stop_soon(worker, 0))
     tasks, threads, files = asyncio.all_tasks(), set(threading.enumerate()), _open_files()
     for cycle in range(cycles):
         await jobs.enqueue_many([b""] * 5)
-        await asyncio.gather(worker.run(), _stop_soon(worker, cycle % 12))
+        await asyncio.gather(worker.arun(), _stop_soon(worker, cycle % 12))
     assert asyncio.all_tasks() == tasks
 
     # Only additions count, since garbage from earlier tests may be collected meanwhile. Sockets close asynchronously.

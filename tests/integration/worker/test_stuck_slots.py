@@ -46,7 +46,7 @@ async def test_shutdown_does_not_release_a_timed_out_thread(app: EchoMQ, queue: 
 
     job = await hang.aenqueue()
     worker = Worker(app, queue, options=fast_options(lease=3600, shutdown_timeout=3600))
-    run = asyncio.create_task(worker.run())
+    run = asyncio.create_task(worker.arun())
     try:
         await wait_until(lambda: worker.stats.stuck == 1)
         worker.stop()

@@ -75,7 +75,7 @@ async def test_unknown_task_count_is_shared_between_workers(app: EchoMQ, queue: 
     await jobs.delay(job_id, claimed.token, delay_ms=0, uncounted=True, unknown_deferrals=MAX_UNKNOWN_TASK_ATTEMPTS - 4)
     await jobs.promote_now(job_id)
     for _ in range(3):
-        await Worker(app, queue, options=fast_options(), max_jobs=1).run()
+        await Worker(app, queue, options=fast_options(), max_jobs=1).arun()
         await jobs.promote_now(job_id)
     async with running_worker(Worker(app, queue, options=fast_options())):
         outcome = await wait_for_result(app, queue, job_id)

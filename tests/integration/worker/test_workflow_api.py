@@ -125,7 +125,7 @@ async def test_step_fails_if_its_worker_may_not_read_its_inputs(shop: Shop, serv
     with RawConnection(server.unix_path) as admin:
         admin.execute("ACL", "SETUSER", other, "on", ">secret", *acl_rules(Role.WORKER, queues=[other]))
     await (group(shop.check.step(1)) | shop.collect.options(queue=other).step()).aenqueue()
-    await Worker(shop.app, shop.queue, options=fast_options(), max_jobs=1).run()
+    await Worker(shop.app, shop.queue, options=fast_options(), max_jobs=1).arun()
     async with EchoMQ(server.url, credentials=lambda: (other, "secret")) as limited:
         Shop(limited, other)
         async with running_worker(Worker(limited, other, options=fast_options())):

@@ -115,7 +115,7 @@ async def use_handles(text: JobHandle[str], number: JobHandle[int]) -> None:
         case other:
             assert_never(other)
     print(sorted({text: 1}, key=str))
-    async with aclosing(text.events()) as events:
+    async with aclosing(text.aevents()) as events:
         async for event in events:
             match event:
                 case JobChanged(status):

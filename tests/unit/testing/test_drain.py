@@ -11,12 +11,12 @@ from typing import Annotated
 import pytest
 
 from echomq import Context, Depends, EchoMQ, JobFailedError, Worker, WorkerOptions
-from echomq.errors import DecodeError
+from echomq.errors import DecodeError, RunningLoopError
 from echomq.protocol import CancelRequested, Claimed, Removed
 from echomq.protocol.states import JobState
 from echomq.tasks import Middleware
 from echomq.testing import AttemptOutcome, ManualClock, MemoryApp, memory_app
-from echomq.testing.errors import DrainInLoopError, DrainLimitError
+from echomq.testing.errors import DrainLimitError
 
 NOON = datetime(2030, 5, 1, 12, tzinfo=UTC)
 TWO_SLOTS = WorkerOptions(concurrency=2)
@@ -419,9 +419,9 @@ class TestLimits:
         assert len(test.drain()) == 1
 
     async def test_sync_methods_reject_running_loop(self, test: MemoryApp) -> None:
-        with pytest.raises(DrainInLoopError, match="await adrain"):
+        with pytest.raises(RunningLoopError, match="await adrain"):
             test.drain()
-        with pytest.raises(DrainInLoopError, match="run_for"):
+        with pytest.raises(RunningLoopError, match="run_for"):
             test.run_for(1)
 
     async def test_cancelled_drain_releases_running_jobs(self, test: MemoryApp) -> None:
@@ -468,5 +468,5 @@ async def test_worker_falls_back_to_polling_in_memory(test: MemoryApp) -> None:
         return "done"
 
     handle = await task.aenqueue()
-    await worker.run()
+    await worker.arun()
     assert await handle.aresult(timeout=1) == "done"

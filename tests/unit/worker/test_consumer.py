@@ -174,7 +174,7 @@ class WorkerHarness:
     async def start_with_running_job(self) -> "asyncio.Task[ShutdownReport]":
         """Start the worker and wait until it runs one job, which blocks until `proceed` is set."""
         self.app.ready = [make_claimed(1)]
-        task = asyncio.ensure_future(self.worker.run())
+        task = asyncio.ensure_future(self.worker.arun())
         await wait_until(lambda: len(self.runs) == 1)
         return task
 
@@ -189,7 +189,7 @@ async def test_jobs_received_after_lease_expiry_are_released(
     harness = WorkerHarness()
     harness.app.ready = [make_claimed(1), make_claimed(2)]
     harness.app.fetch_latency_ms = LEASE_MS
-    task = asyncio.ensure_future(harness.worker.run())
+    task = asyncio.ensure_future(harness.worker.arun())
     with caplog.at_level(logging.WARNING, "echomq.worker"):
         await wait_until(lambda: len(harness.app.released) == 2)
     harness.worker.stop()
@@ -203,7 +203,7 @@ async def test_jobs_received_during_shutdown_are_released() -> None:
     harness = WorkerHarness()
     harness.app.ready = [make_claimed(1), make_claimed(2)]
     harness.app.fetch_gate.clear()
-    task = asyncio.ensure_future(harness.worker.run())
+    task = asyncio.ensure_future(harness.worker.arun())
     await wait_until(lambda: harness.app.fetches == 1)
     harness.worker.stop()
     await asyncio.sleep(0)
@@ -283,7 +283,7 @@ async def test_crash_while_starting_batch_releases_remaining_jobs(monkeypatch: p
 
     monkeypatch.setattr(Executor, "start", start_then_crash)
     with pytest.raises(ZeroDivisionError):
-        await harness.worker.run()
+        await harness.worker.arun()
     assert set(harness.app.released) == {make_job_id(number) for number in range(1, 6)}
 
 
@@ -294,7 +294,7 @@ async def test_fetching_resumes_after_ack_backlog_clears() -> None:
     harness.app.ack_gate.clear()
     jobs = MAX_PENDING_ACKS + 1_000
     harness.app.ready = [make_claimed(number) for number in range(jobs)]
-    task = asyncio.ensure_future(harness.worker.run())
+    task = asyncio.ensure_future(harness.worker.arun())
     await wait_until(lambda: len(harness.runs) >= MAX_PENDING_ACKS and not harness.worker.health()[0].has_capacity)
     await wait_until(lambda: harness.worker.running == 0)
     assert len(harness.runs) < jobs, "fetching pauses while too many acks are pending"

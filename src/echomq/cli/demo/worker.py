@@ -232,7 +232,7 @@ async def serve(config: DemoWorkerConfig, commands: IO[bytes], handler: DigestHa
         # A daemon thread, because a blocking read cannot be cancelled.
         threading.Thread(target=_read_commands, args=(commands, worker, gate), daemon=True).start()
         print("ready", flush=True)
-        await worker.run()
+        await worker.arun()
 
 
 def _read_commands(commands: IO[bytes], worker: Worker, gate: KillGate) -> None:

@@ -12,6 +12,7 @@ from itertools import pairwise
 from types import GeneratorType, NoneType
 from typing import TYPE_CHECKING, Any, Final, Generic, Optional, TypeVar, Union, overload
 
+from echomq._utils.blocking import blocking
 from echomq._utils.text import AttributeHint
 from echomq._utils.validation import Duration
 from echomq.errors import InvalidWorkflowError
@@ -119,6 +120,7 @@ class Workflow(Generic[R_co]):
         """
         return _Guarded(self, *_check_members("on_error", (callback,), allow_iterable=False))
 
+    @blocking
     def enqueue(
         self,
         *,
@@ -132,7 +134,7 @@ class Workflow(Generic[R_co]):
             name: A label for the CLI and the dashboard. Defaults to the name of the first task.
             retention: How long to keep the workflow and its results after it has finished. Defaults to one hour,
                 or one day if a step has failed or the workflow was cancelled.
-            workflow_id: An id from `app.ajobs(queue).mint()`. Submitting an id that is still stored has no effect.
+            workflow_id: An id from `app.jobs(queue).mint()`. Submitting an id that is still stored has no effect.
 
         Returns:
             A handle to wait for, inspect, cancel or retry the workflow.

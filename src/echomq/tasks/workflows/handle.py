@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar
 
+from echomq._utils.blocking import blocking, blocking_wait
 from echomq._utils.text import AttributeHint, pluralize
 from echomq._utils.validation import Duration, to_ms
 from echomq.errors import InvalidOptionError
@@ -124,10 +125,11 @@ class WorkflowHandle(Generic[R_co]):
 
     if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
         get = AttributeHint("`handle.result()` or `await handle.aresult()`")
-        id = AttributeHint("`str(handle.workflow_id)`")
+        id = AttributeHint("`handle.workflow_id`")
         ready = AttributeHint("`handle.status().state` or `(await handle.astatus()).state`")
         revoke = AttributeHint("`handle.cancel()` or `await handle.acancel()`")
 
+    @blocking_wait
     def result(self, timeout: Duration | None = None) -> R_co:
         """Wait until every step has finished, and return the workflow's result.
 
@@ -147,6 +149,7 @@ class WorkflowHandle(Generic[R_co]):
         result: R_co = await self.backend.aresult(self, timeout)
         return result
 
+    @blocking
     def status(self) -> WorkflowStatus:
         """Return the workflow's state and progress. The cost does not depend on its size."""
         return self.backend.status(self)
@@ -155,6 +158,7 @@ class WorkflowHandle(Generic[R_co]):
         """Asynchronous version of `status`."""
         return await self.backend.astatus(self)
 
+    @blocking
     def cancel(self, reason: str = "") -> bool:
         """Cancel every unfinished step, like `JobHandle.cancel`. Returns False if the workflow was not running."""
         return self.backend.cancel(self, reason)
@@ -163,6 +167,7 @@ class WorkflowHandle(Generic[R_co]):
         """Asynchronous version of `cancel`."""
         return await self.backend.acancel(self, reason)
 
+    @blocking
     def retry(self) -> bool:
         """Continue a failed or cancelled workflow. Completed steps keep their results and do not run again.
 

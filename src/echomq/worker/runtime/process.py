@@ -123,7 +123,7 @@ class _WorkerProcess:
         loop = asyncio.get_running_loop()
         threading.Thread(target=self._watch, args=(loop,), name="echomq-monitor", daemon=True).start()
         async with self._app, run_monitors(reason, self._create_monitors()):
-            await self._worker.run(ctrl_c_raises=False)
+            await self._worker.arun(ctrl_c_raises=False)
         if self._worker.reached_max_jobs and reason.code is WorkerExitCode.OK:
             reason.message, reason.code = "job limit reached", WorkerExitCode.LIMIT_REACHED
 

@@ -103,7 +103,7 @@ async def test_traceback_starts_at_task_and_keeps_deeper_frames(
         harness.app.add_middleware(NoopMiddleware())
     action = await harness.run(harness.task(kind, body))
     assert isinstance(action, RetryAction)
-    assert frame_names(action.error) == [kind, "body", "progress", "encode_progress"]
+    assert frame_names(action.error) == [kind, "body", "wrapper", "progress", "encode_progress"]
 
 
 async def test_subprocess_traceback_starts_at_task(harness: ExecutorHarness) -> None:

@@ -363,7 +363,9 @@ class TestMainScript:
         assert output.split() == ["42"] * 3
 
     def test_starting_worker_at_import_time_explains_main_guard(self, tmp_path: Path) -> None:
-        output = self.run_script(tmp_path, 'asyncio.run(main(answer) if __name__ == "__main__" else Worker(app).run())')
+        output = self.run_script(
+            tmp_path, 'asyncio.run(main(answer) if __name__ == "__main__" else Worker(app).arun())'
+        )
         assert 'under `if __name__ == "__main__":`' in output
 
 

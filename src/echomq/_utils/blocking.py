@@ -1,0 +1,62 @@
+"""Explain the mistake when the sync method of a pair is awaited, as in `await task.enqueue()`.
+
+Python's own error only names the type of the return value, and that value can be None, a list or the user's own result.
+Making it awaitable is no option either, because frameworks await whatever `inspect.isawaitable` accepts. So the method
+looks at its caller's next instruction. An `await` elsewhere, of a stored value, raises Python's own `TypeError`.
+"""
+
+import functools
+import inspect
+import sys
+from collections.abc import Callable
+from dis import opmap
+from types import FrameType
+from typing import Any, Final, TypeVar, cast
+
+__all__ = ["blocking", "blocking_client", "blocking_wait"]
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_ASYNC_FLAGS: Final = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+_CACHE: Final = opmap.get("CACHE")
+_GET_AWAITABLE: Final = opmap.get("GET_AWAITABLE")
+
+
+def blocking(method: F) -> F:
+    """Mark the sync twin of `a<name>`. If a call is awaited, it does its work and then raises `TypeError`."""
+    return _reject_await(method, f"Use `await a{method.__name__}(...)` instead.", runs=True)
+
+
+def blocking_wait(method: F) -> F:
+    """Like `blocking`, but raise at once, because the wait could block the loop that has to end it."""
+    return _reject_await(method, f"Use `await a{method.__name__}(...)` instead.", runs=False)
+
+
+def blocking_client(client: type, async_client: type, factory: str, *, runs: bool = True) -> None:
+    """Apply `blocking` to the methods of a client that are coroutines in its twin, which `app.<factory>` returns."""
+    for name, _ in inspect.getmembers(async_client, inspect.iscoroutinefunction):
+        if not name.startswith("_") and hasattr(client, name):
+            advice = f"Use the client that `app.{factory}(...)` returns instead."
+            setattr(client, name, _reject_await(getattr(client, name), advice, runs=runs))
+
+
+def _reject_await(method: F, advice: str, *, runs: bool) -> F:
+    @functools.wraps(method)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        __tracebackhide__ = True
+        caller = sys._getframe().f_back  # noqa: SLF001 - documented. There is no caller in an `atexit` callback.
+        if caller is None or not caller.f_code.co_flags & _ASYNC_FLAGS or not _is_about_to_await(caller):
+            return method(*args, **kwargs)
+        if runs:
+            method(*args, **kwargs)
+        outcome = "The call has already taken effect" if runs else "The call has had no effect"
+        raise TypeError(f"`{method.__name__}()` is synchronous and cannot be awaited. {outcome}. {advice}")
+
+    return cast("F", wrapper)
+
+
+def _is_about_to_await(frame: FrameType) -> bool:
+    code, offset = frame.f_code.co_code, frame.f_lasti + 2
+    while offset < len(code) and code[offset] == _CACHE:
+        offset += 2
+    return offset < len(code) and code[offset] == _GET_AWAITABLE

@@ -1,0 +1,45 @@
+"""Running a worker from code that has no event loop."""
+
+import threading
+from typing import NoReturn
+
+import pytest
+
+from echomq import EchoMQ, Worker
+from echomq.errors import AlreadyRunningError
+from tests.support.servers import RealServer
+
+
+def answer() -> int:
+    return 42
+
+
+def test_run_blocks_until_the_worker_stops(real_server: RealServer, queue: str) -> None:
+    with EchoMQ(real_server.url, queue=queue) as app:
+        handle = app.task(answer).enqueue()
+        Worker(app, max_jobs=1).run()
+        assert handle.result(timeout=0) == 42
+
+
+def test_with_block_runs_the_worker_in_a_thread(real_server: RealServer, queue: str) -> None:
+    with EchoMQ(real_server.url, queue=queue) as app:
+        task, worker = app.task(answer), Worker(app)
+        with worker:
+            pass
+        with worker:
+            assert task.enqueue().result(timeout=30) == 42
+            with pytest.raises(AlreadyRunningError), worker:
+                pass
+        assert "echomq worker" not in [thread.name for thread in threading.enumerate()]
+
+
+def test_with_block_raises_the_error_of_a_crashed_worker(real_server: RealServer) -> None:
+    app = EchoMQ(real_server.url)
+    app.task(answer)
+
+    @app.lifespan
+    def broken() -> NoReturn:
+        raise LookupError
+
+    with app, pytest.raises(LookupError), Worker(app):
+        pass
