@@ -20,7 +20,15 @@ TARGET = SOURCE.with_name("_sync")
 HEADER = "# Generated from client/_async/{name} by tools/generate_sync.py. Do not edit.\n"
 # The public clients have the short name, like the sync method of every pair.
 PUBLIC = ("ConsumerClient", "History", "Inspector", "Jobs", "Lanes", "Schedules", "Workflows")
-RENAMED = {"_async": "_sync", **{f"Async{name}": name for name in PUBLIC}}
+# Members of objects that serve both kinds of caller.
+MEMBERS = {
+    "aio": "sync",
+    "aio_writer": "sync_writer",
+    "aapply": "apply",
+    "anow_ms": "now_ms",
+    "await_finished": "wait_finished",
+}
+RENAMED = {"_async": "_sync", **MEMBERS, **{f"Async{name}": name for name in PUBLIC}}
 # unasync replaces single tokens, so it cannot unwrap a type.
 AWAITABLE = re.compile(r"Awaitable\[((?:[^][]|\[[^][]*\])+)\]")
 

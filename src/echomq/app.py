@@ -68,6 +68,7 @@ if TYPE_CHECKING:
         Subscription,
         Workflows,
     )
+    from echomq.client._async.clients import AsyncClients
     from echomq.client.backend import ClientBackend
     from echomq.client.session import Session, SessionManager
     from echomq.tasks import HistoryOptions
@@ -212,7 +213,7 @@ class EchoMQ:
         def create_backend() -> ClientBackend:
             from echomq.client.backend import ClientBackend  # noqa: PLC0415 - see the module docstring
             from echomq.client.connections import ServerAddress  # noqa: PLC0415
-            from echomq.client.session import EnqueuePolicy, SessionManager  # noqa: PLC0415
+            from echomq.client.session import ClientSettings, EnqueuePolicy, SessionManager  # noqa: PLC0415
 
             sessions = SessionManager(
                 partial(ServerAddress, url, home=home, environ=environ, is_fallback=is_fallback),
@@ -220,16 +221,17 @@ class EchoMQ:
                 node_id=node_id,
                 policy=EnqueuePolicy(retry_timeout_s, None if durability.level == "memory" else durability),
                 namespace=self._namespace,
-                shards=self._shards,
-                declared_limits=self._declared_limits,
             )
-            return ClientBackend(
-                sessions,
-                self._middleware,
-                self._registry,
+            settings = ClientSettings(
+                registry=self._registry,
+                middleware=self._middleware,
+                declared_limits=self._declared_limits,
+                shards=self._shards or {},
+                layouts=sessions.layouts,
                 max_payload_bytes=max_payload_bytes,
                 publishes_events=self._publishes_events,
             )
+            return ClientBackend(sessions, settings)
 
         self._create_backend = create_backend
         self._backend_lock = ForkSafeLock()
@@ -352,11 +354,11 @@ class EchoMQ:
     @blocking
     def store_limits(self, queue: str, shard: int | None = None) -> None:
         """Store the declared limits of a queue, if any, on one shard or on all. Internal: used by workers."""
-        self._backend.limits.store(queue, shard)
+        self._backend.sync.limits.store(queue, shard)
 
     async def astore_limits(self, queue: str, shard: int | None = None) -> None:
         """Asynchronous version of `store_limits`."""
-        await self._backend.alimits.store(queue, shard)
+        await self._backend.aio.limits.store(queue, shard)
 
     def cron(
         self,
@@ -503,6 +505,11 @@ class EchoMQ:
         return self._sessions
 
     @property
+    def async_clients(self) -> AsyncClients:
+        """The runner and the shard directory behind the asyncio clients. Internal: for workers and the dashboard."""
+        return self._backend.aio
+
+    @property
     def workflow_backend(self) -> WorkflowBackend:
         """Performs the I/O for workflows. Internal: used by workers."""
         return self._backend.workflow_backend
@@ -608,7 +615,7 @@ class EchoMQ:
         Raises:
             InvalidOptionError: The application was created with `shards="stored"`.
         """
-        return self._sessions.async_shards.require_count(queue)
+        return self._backend.aio.directory.require_count(queue)
 
     @blocking
     def add_shards(self, queue: str, count: int) -> int:
@@ -627,33 +634,33 @@ class EchoMQ:
         Raises:
             InvalidOptionError: `count` is below the current number, above 192 or above the queue's concurrency limit.
         """
-        return self._backend.resharder(queue).grow(count)
+        return self._backend.sync.resharder(queue).grow(count)
 
     async def aadd_shards(self, queue: str, count: int) -> int:
         """Asynchronous version of `add_shards`."""
-        return await self._backend.aresharder(queue).grow(count)
+        return await self._backend.aio.resharder(queue).grow(count)
 
     def jobs(self, queue: str) -> Jobs:
         """Return the low-level client for the jobs in `queue`. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.jobs(queue)
+        return self._backend.sync.jobs(queue)
 
     def ajobs(self, queue: str) -> AsyncJobs:
         """Asynchronous version of `jobs`."""
-        return self._backend.ajobs(queue)
+        return self._backend.aio.jobs(queue)
 
     def history(self) -> History:
         """Return the client for finding jobs and listing finished ones. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.history()
+        return self._backend.sync.history()
 
     def ahistory(self) -> AsyncHistory:
         """Asynchronous version of `history`."""
-        return self._backend.ahistory()
+        return self._backend.aio.history()
 
     def events(
         self, *queues: str, types: Iterable[str] | None = None, on_gap: Callable[[EventGap], object] | None = None
@@ -697,11 +704,11 @@ class EchoMQ:
 
         The client is thread-safe.
         """
-        return self._backend.lanes(queue)
+        return self._backend.sync.lanes(queue)
 
     def alanes(self, queue: str) -> AsyncLanes:
         """Asynchronous version of `lanes`."""
-        return self._backend.alanes(queue)
+        return self._backend.aio.lanes(queue)
 
     def workflow_handle(self, workflow_id: JobId | str, *, queue: str | None = None) -> WorkflowHandle[Any]:
         """Return a handle for an existing workflow. Does not contact the server.
@@ -722,33 +729,33 @@ class EchoMQ:
 
         The client is thread-safe.
         """
-        return self._backend.workflows(queue)
+        return self._backend.sync.workflows(queue)
 
     def aworkflows(self, queue: str) -> AsyncWorkflows:
         """Asynchronous version of `workflows`."""
-        return self._backend.aworkflows(queue)
+        return self._backend.aio.workflows(queue)
 
     def inspector(self) -> Inspector:
         """Return the client for inspecting queues, workers and jobs. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.inspector()
+        return self._backend.sync.inspector()
 
     def ainspector(self) -> AsyncInspector:
         """Asynchronous version of `inspector`."""
-        return self._backend.ainspector()
+        return self._backend.aio.inspector()
 
     def schedules(self, queue: str) -> Schedules:
         """Return the client for the schedules of `queue`. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.schedules(queue)
+        return self._backend.sync.schedules(queue)
 
     def aschedules(self, queue: str) -> AsyncSchedules:
         """Asynchronous version of `schedules`."""
-        return self._backend.aschedules(queue)
+        return self._backend.aio.schedules(queue)
 
     @blocking
     def is_ready(self, timeout: Duration = 1) -> bool:

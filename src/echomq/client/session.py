@@ -11,11 +11,10 @@ import os
 import ssl
 import threading
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
-from concurrent.futures import Future
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from functools import partial
-from typing import Any, Final, Literal, TypeVar, Unpack
+from typing import Final, Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -23,18 +22,14 @@ from msgspec.structs import replace
 from echomq._utils.aio import run_in_thread
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.locks import ForkSafeLock
-from echomq.client._async.retry import AsyncEnqueueExecutor
-from echomq.client._async.shards import AsyncShardDirectory
-from echomq.client._sync.retry import SyncEnqueueExecutor
-from echomq.client._sync.shards import SyncShardDirectory
+from echomq._utils.log_throttle import LogThrottle
 from echomq.client.connections import (
     AsyncConnectionManager,
-    CommandOptions,
     ServerAddress,
     SyncConnectionManager,
     SyncDurableManager,
 )
-from echomq.client.node_lease import LEASE_WAIT_MS, LeaseFuture, NodeIdLease
+from echomq.client.node_lease import NodeIdLease
 from echomq.client.registrar import QueueRegistrar
 from echomq.client.results.async_waiter import AsyncResultWaiter
 from echomq.client.results.sync_waiter import SyncResultWaiter
@@ -47,18 +42,15 @@ from echomq.connector.isolation import block_real_servers
 from echomq.connector.options import ConnectionOptions, Durability
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError
-from echomq.protocol.call import Call, Reply
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.monitoring.calls import LIST_QUEUES, UNREGISTER_QUEUE
-from echomq.protocol.nodes.calls import LEASE_NODE
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.workflows.calls import PUMP
+from echomq.tasks import TaskRegistry
 from echomq.tasks.limits import DeclaredLimits
+from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.status import TEST_SERVER
 
-__all__ = ["EnqueuePolicy", "Session", "SessionManager", "keep_sessions_open"]
+__all__ = ["ClientSettings", "EnqueuePolicy", "Session", "SessionManager", "keep_sessions_open"]
 
-T = TypeVar("T")
 
 # Limits the wait for a close in progress, which never finishes if this thread interrupted it or the process forked.
 _CLOSE_WAIT_S: Final = 10.0
@@ -93,6 +85,18 @@ class EnqueuePolicy(Struct, frozen=True):
     durability: Durability | None = None
 
 
+class ClientSettings(Struct, frozen=True, kw_only=True):
+    """What the clients of an application know about it. `layouts` returns the cache of checked shard layouts."""
+
+    registry: TaskRegistry
+    middleware: MiddlewareStack
+    declared_limits: Mapping[str, DeclaredLimits]
+    shards: Mapping[str, int] | Literal["stored"]
+    layouts: Callable[[], dict[str, ShardLayout]]
+    max_payload_bytes: int
+    publishes_events: bool
+
+
 class Session:
     """The connections, node id lease, server clock and result waiters for one server. Connects lazily."""
 
@@ -112,19 +116,14 @@ class Session:
         self.options = options
         self.aio = AsyncConnectionManager(address, options, async_fake)
         self.sync = SyncConnectionManager(address, options, sync_fake)
-        self._aio_writer, self._sync_writer = self.aio, self.sync
+        self.aio_writer, self.sync_writer = self.aio, self.sync
         if policy.durability is not None:  # A wait blocks its connection, so durable writes get their own.
             writer_options = durable_options(options, policy.durability, is_embedded=address.url is None)
-            self._aio_writer = AsyncConnectionManager(address, writer_options)
-            self._sync_writer = SyncDurableManager(address, writer_options)
+            self.aio_writer = AsyncConnectionManager(address, writer_options)
+            self.sync_writer = SyncDurableManager(address, writer_options)
         self.registrar = QueueRegistrar(self.sync)
-        timeout_s = policy.retry_timeout_s
-        self.aenqueue_executor = AsyncEnqueueExecutor(
-            address, self.aio, self._aio_writer, self.registrar, asyncio.sleep, timeout_s=timeout_s
-        )
-        self.enqueue_executor = SyncEnqueueExecutor(
-            address, self.sync, self._sync_writer, self.registrar, time.sleep, timeout_s=timeout_s
-        )
+        self.retry_timeout_s = policy.retry_timeout_s
+        self.retry_log = LogThrottle(initial=5, maximum=60)
         self.server_clock = ServerClock(self.aio, self.sync, clock=clock)
         self.shard_layouts: dict[str, ShardLayout] = {}
         # By queue, the monotonic time at which a producer next stores the declared limits. Infinite once it has.
@@ -219,21 +218,6 @@ class Session:
         waiters.append((keys.base, SyncResultWaiter(self.sync, keys)))
         return self.result_waiter(keys)  # If several threads added one, all use the first.
 
-    def run_after_registrations(self, call: Call[T]) -> T:
-        """Read or change the queue registry once this process's own registrations have reached it."""
-        self.registrar.wait()
-        if call.transition is UNREGISTER_QUEUE:
-            self.registrar.reset()
-        return self.sync.run(call)
-
-    async def arun_after_registrations(self, call: Call[T]) -> T:
-        """Asynchronous version of `run_after_registrations`."""
-        if self.registrar.is_busy:
-            await run_in_thread(self.registrar.wait)
-        if call.transition is UNREGISTER_QUEUE:
-            self.registrar.reset()
-        return await self.aio.run(call)
-
     async def aclose(self) -> None:
         """Release the node id, wait for in-flight calls and disconnect. Idempotent."""
         try:
@@ -243,7 +227,7 @@ class Session:
                         await self.aio.run(release)
                     else:
                         await run_in_thread(partial(self.sync.run, release))
-            await self._aio_writer.close()
+            await self.aio_writer.close()
             await self.aio.close()
         finally:
             # Finish even if cancelled: a half-closed session rejects calls but would not be replaced.
@@ -260,8 +244,8 @@ class Session:
         """Close all connections without releasing the node id. May block."""
         self.registrar.close()
         self.aio.close_nowait()
-        self._aio_writer.close_nowait()
-        self._sync_writer.close()
+        self.aio_writer.close_nowait()
+        self.sync_writer.close()
         for _, waiter in self._waiters_by_pid.get(os.getpid(), ()):
             waiter.close()
         self.sync.close()
@@ -283,22 +267,17 @@ class SessionManager:
         node_id: int | None,
         policy: EnqueuePolicy,
         namespace: str | None,
-        shards: Mapping[str, int] | Literal["stored"] | None,
-        declared_limits: dict[str, DeclaredLimits],
     ) -> None:
         self.namespace = namespace
-        self.declared_limits = declared_limits
         self.current = Session(address_factory(), options, NodeIdLease(node_id=node_id), policy)
-        self.async_executor = _AsyncSessionExecutor(self)
-        self.sync_executor = _SyncSessionExecutor(self)
-        self.async_shards = AsyncShardDirectory(self.async_executor, shards or {}, self._layouts, namespace=namespace)
-        self.sync_shards = SyncShardDirectory(self.sync_executor, shards or {}, self._layouts, namespace=namespace)
         self._address_factory = address_factory
         self._options = options
         self._node_id = node_id
         self._policy = policy
         self._is_overridden = False
         self._lock = ForkSafeLock()
+        self._recent_layouts: dict[str, ShardLayout] = {}
+        self._recent_period: tuple[Session, int] | None = None
         self._scopes = 0
         self._close_done: threading.Event | None = None  # Present while the last scope is closing the session.
 
@@ -313,16 +292,6 @@ class SessionManager:
     async def anow_ms(self) -> int:
         """Asynchronous version of `now_ms`."""
         return await self.current.server_clock.anow_ms()
-
-    def enqueue_time_ms(self) -> int:
-        """Like `now_ms`, but retried as a part of an enqueue."""
-        session = self.current
-        return session.server_clock.cached_ms() or session.enqueue_executor.retry(session.server_clock.now_ms)
-
-    async def aenqueue_time_ms(self) -> int:
-        """Asynchronous version of `enqueue_time_ms`."""
-        session = self.current
-        return session.server_clock.cached_ms() or await session.aenqueue_executor.retry(session.server_clock.anow_ms)
 
     def describe_server(self) -> str:
         """Describe the current server for logs and error messages."""
@@ -426,12 +395,16 @@ class SessionManager:
             self.current, self._is_overridden = previous
             session.disconnect()
 
-    def with_stored_shards(self) -> "SessionManager":
-        """Return a view that follows the server's shard counts. Open and close the original, not the view."""
-        return _StoredShardsView(self)
-
-    def _layouts(self) -> dict[str, ShardLayout]:
+    def layouts(self) -> dict[str, ShardLayout]:
+        """Return the shard layouts that the current session has read, by queue."""
         return self.current.shard_layouts
+
+    def recent_layouts(self) -> dict[str, ShardLayout]:
+        """Like `layouts`, for clients that follow changes on the server. Entries are dropped every few seconds."""
+        period = self.current, int(time.monotonic() / _STORED_LAYOUT_TTL_S)
+        if period != self._recent_period:
+            self._recent_layouts, self._recent_period = {}, period
+        return self._recent_layouts
 
     def _ensure_session(self) -> Session:
         with self._lock:
@@ -469,115 +442,3 @@ class SessionManager:
             with self._lock:
                 if self._close_done is done:
                     self._close_done = None
-
-
-class _StoredShardsView(SessionManager):
-    """Shares everything with another manager except the shard counts, which it reads from the server."""
-
-    def __init__(self, sessions: SessionManager) -> None:
-        self._shared = sessions
-        self._cache: dict[str, ShardLayout] = {}
-        self._cached_for: tuple[Session, int] | None = None
-        self.async_shards = AsyncShardDirectory(self.async_executor, "stored", self._layouts, namespace=self.namespace)
-        self.sync_shards = SyncShardDirectory(self.sync_executor, "stored", self._layouts, namespace=self.namespace)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._shared, name)
-
-    def _layouts(self) -> dict[str, ShardLayout]:
-        period = self.current, int(time.monotonic() / _STORED_LAYOUT_TTL_S)
-        if period != self._cached_for:
-            self._cache, self._cached_for = {}, period
-        return self._cache
-
-
-class _AsyncSessionExecutor:
-    """An `AsyncCallRunner` for the current session. Returns coroutines directly to avoid wrapping each call."""
-
-    def __init__(self, sessions: SessionManager) -> None:
-        self._sessions = sessions
-
-    def run(self, call: Call[T]) -> Coroutine[Any, Any, T]:
-        session = self._sessions.current
-        if call.transition.stores == "jobs":
-            return session.aenqueue_executor.run(call)
-        if call.transition is LEASE_NODE:
-            return session.aenqueue_executor.lease_node_id(call)
-        if call.transition.stores == "settings":
-            return session.aenqueue_executor.run_setting(call)
-        if call.transition is LIST_QUEUES or call.transition is UNREGISTER_QUEUE:
-            return session.arun_after_registrations(call)
-        return session.aio.run(call)
-
-    def run_all(self, calls: Sequence[Call[T]]) -> Coroutine[Any, Any, list[T | EchoMQError]]:
-        session = self._sessions.current
-        if calls and calls[0].transition.stores == "jobs":
-            return session.aenqueue_executor.run_all(calls)
-        if calls and calls[0].transition.stores == "settings":
-            return session.aenqueue_executor.run_settings(calls)
-        if calls and calls[0].transition.stores == "workflows":
-            return session.aenqueue_executor.run_workflow_writes(calls)
-        if calls and calls[0].transition is PUMP:
-            return session.aenqueue_executor.run_pumps(calls)
-        return session.aio.run_all(calls)
-
-    def command(self, *parts: bytes | str | int, **options: Unpack[CommandOptions]) -> Coroutine[Any, Any, Reply]:
-        return self._sessions.current.aio.command(*parts, **options)
-
-    def retry(self, operation: Callable[[], Awaitable[T]]) -> Coroutine[Any, Any, T]:
-        return self._sessions.current.aenqueue_executor.retry(operation)
-
-    def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:
-        """Wait for the server to change. The clock of an in-memory server stands still, so that takes no time."""
-        return asyncio.sleep(0 if self._sessions.current.is_simulated else seconds)
-
-    async def wait(self, future: "Future[None]") -> None:
-        with suppress(TimeoutError):
-            await asyncio.wait_for(asyncio.wrap_future(future), LEASE_WAIT_MS / 1000)
-
-
-class _SyncSessionExecutor:
-    """A `SyncCallRunner` for the current session."""
-
-    def __init__(self, sessions: SessionManager) -> None:
-        self._sessions = sessions
-
-    def run(self, call: Call[T]) -> T:
-        session = self._sessions.current
-        if call.transition.stores == "jobs":
-            return session.enqueue_executor.run(call)
-        if call.transition is LEASE_NODE:
-            return session.enqueue_executor.lease_node_id(call)
-        if call.transition.stores == "settings":
-            return session.enqueue_executor.run_setting(call)
-        if call.transition is LIST_QUEUES or call.transition is UNREGISTER_QUEUE:
-            return session.run_after_registrations(call)
-        return session.sync.run(call)
-
-    def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
-        session = self._sessions.current
-        if calls and calls[0].transition.stores == "jobs":
-            return session.enqueue_executor.run_all(calls)
-        if calls and calls[0].transition.stores == "settings":
-            return session.enqueue_executor.run_settings(calls)
-        if calls and calls[0].transition.stores == "workflows":
-            return session.enqueue_executor.run_workflow_writes(calls)
-        if calls and calls[0].transition is PUMP:
-            return session.enqueue_executor.run_pumps(calls)
-        return session.sync.run_all(calls)
-
-    def command(self, *parts: bytes | str | int, **options: Unpack[CommandOptions]) -> Reply:
-        return self._sessions.current.sync.command(*parts, **options)
-
-    def retry(self, operation: Callable[[], T]) -> T:
-        return self._sessions.current.enqueue_executor.retry(operation)
-
-    def sleep(self, seconds: float) -> None:
-        time.sleep(0 if self._sessions.current.is_simulated else seconds)
-
-    def wait(self, future: "Future[None]") -> None:
-        if isinstance(future, LeaseFuture) and future.thread == threading.get_ident():
-            future.is_abandoned = True  # Waiting for our own thread would deadlock.
-            return
-        with suppress(TimeoutError):
-            future.result(LEASE_WAIT_MS / 1000)

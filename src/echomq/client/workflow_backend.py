@@ -1,48 +1,16 @@
 """Connect workflows and their handles, which do no I/O themselves, to the current session."""
 
-import asyncio
-import time
-from collections.abc import Awaitable, Callable
-from functools import cache
-from typing import Any, Protocol
-
-from msgspec.structs import replace
+from typing import Any
 
 from echomq._utils.aio import BlockingCallGuard
 from echomq._utils.validation import Duration, to_timeout_ms
-from echomq.client._async.queue.jobs import AsyncJobs
-from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.client._async.tasks.graphs import AsyncGraphClient
-from echomq.client._sync.queue.jobs import Jobs
-from echomq.client._sync.queue.workflows import Workflows
 from echomq.client._sync.tasks.graphs import SyncGraphClient
-from echomq.protocol.ids import JobId
-from echomq.tasks import JobHandle, TaskDefinition, TaskRegistry
-from echomq.tasks.definition import define_reference
-from echomq.tasks.middleware import Deferral, MiddlewareStack
 from echomq.tasks.workflows.builder import Workflow
 from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest, WorkflowStatus
 
 __all__ = ["ClientWorkflowBackend"]
-
-
-class _JobBackend(Protocol):
-    """The parts of `ClientBackend` that workflows use."""
-
-    middleware: MiddlewareStack
-
-    @property
-    def ajobs(self) -> Callable[[str], AsyncJobs]: ...
-    @property
-    def jobs(self) -> Callable[[str], Jobs]: ...
-    @property
-    def aworkflows(self) -> Callable[[str], AsyncWorkflows]: ...
-    @property
-    def workflows(self) -> Callable[[str], Workflows]: ...
-    def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]: ...
-    async def await_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
-    def wait_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
 
 
 class ClientWorkflowBackend:
@@ -53,48 +21,10 @@ class ClientWorkflowBackend:
         sync: The synchronous client behind it.
     """
 
-    def __init__(
-        self,
-        backend: _JobBackend,
-        registry: TaskRegistry,
-        *,
-        list_queues: Callable[[], Awaitable[list[str]]],
-        list_queues_sync: Callable[[], list[str]],
-        max_payload_bytes: int,
-    ) -> None:
+    def __init__(self, sync: SyncGraphClient, aio: AsyncGraphClient) -> None:
         self._guard = BlockingCallGuard()
-
-        # A running workflow has the row of a job, so the result waiters can wait for it.
-        definition = cache(lambda queue: define_reference("workflow", queue=queue, version=1, types=registry.types))
-
-        def row(queue: str, workflow_id: JobId) -> JobHandle[Any]:
-            # `is_new` skips reading the row to check its task.
-            return replace(backend.handle(definition(queue), workflow_id), is_new=True)
-
-        self.sync: SyncGraphClient = SyncGraphClient(
-            cache(backend.jobs),
-            backend.workflows,
-            backend.middleware,
-            registry,
-            list_queues=list_queues_sync,
-            wait=lambda queue, workflow_id, timeout_ms: backend.wait_finished(row(queue, workflow_id), timeout_ms),
-            sleep=time.sleep,
-            send_deferred=lambda *arguments: self.sync.send(*arguments),  # noqa: PLW0108 - not assigned yet
-            apply_deferral=Deferral.apply,
-            max_payload_bytes=max_payload_bytes,
-        )
-        self.aio = AsyncGraphClient(
-            cache(backend.ajobs),
-            backend.aworkflows,
-            backend.middleware,
-            registry,
-            list_queues=list_queues,
-            wait=lambda queue, workflow_id, timeout_ms: backend.await_finished(row(queue, workflow_id), timeout_ms),
-            sleep=asyncio.sleep,
-            send_deferred=self.sync.send,
-            apply_deferral=Deferral.aapply,
-            max_payload_bytes=max_payload_bytes,
-        )
+        self.sync = sync
+        self.aio = aio
 
     def submit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
         """Submit a workflow."""

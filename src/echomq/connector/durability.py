@@ -23,8 +23,6 @@ from echomq.connector.options import ConnectionOptions, Durability
 from echomq.errors import DurabilityError, NotEnoughReplicasError, OutcomeUnknownError
 from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.monitoring.calls import REGISTER_QUEUES
-from echomq.protocol.workflows.calls import DELIVER, PUMP
 
 __all__ = ["Confirmation", "Confirmer", "DurableOptions", "Steps", "durable_options", "unconfirmed_error"]
 
@@ -124,9 +122,9 @@ def _check_policy(reply: Reply, server: str) -> DurabilityError | None:
 
 def _needs_barrier(call: Call[object], reply: Reply) -> bool:
     """Return whether an enqueue may have written nothing. It replies 1 for each job that it creates."""
-    if call.transition is REGISTER_QUEUES:  # It is pipelined with enqueues, but need not be durable.
+    if call.transition.registry == "changes":  # A registration is pipelined with enqueues, but need not be durable.
         return False
-    if call.transition is DELIVER or call.transition is PUMP:  # Their replies do not show whether they wrote.
+    if call.transition.confirm in ("always", "messages"):
         return True
     return not (reply == 1 or (isinstance(reply, list) and 1 in reply))
 

@@ -62,14 +62,14 @@ async def record(request: Request, action: str, target: Mapping[str, object], ou
     call = append_audit(app.namespace, msgspec.json.encode(entry), keep=MAX_ENTRIES)
     try:  # In a cluster, the log's node can be down while the queue's is up.
         async with asyncio.timeout(_STORE_TIMEOUT_S):
-            await app.session_manager.async_executor.run(call)
+            await app.async_clients.runner.run(call)
     except (EchoMQError, TimeoutError) as error:
         _log.warning("Could not store the audit entry for %s: %s", action, str(error) or "timed out")
 
 
 async def read_entries(app: EchoMQ, *, start: int, count: int) -> tuple[int, list[AuditEntry]]:
     """Return the number of stored entries and a range of them, newest first. Corrupt ones are left out."""
-    total, stored = await app.session_manager.async_executor.run(read_audit(app.namespace, start=start, count=count))
+    total, stored = await app.async_clients.runner.run(read_audit(app.namespace, start=start, count=count))
     entries = []
     for encoded in stored:
         with suppress(msgspec.DecodeError, ValueError):

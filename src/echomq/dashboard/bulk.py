@@ -200,4 +200,4 @@ class BulkRuns:
         return None
 
     async def _command(self, name: str, key: bytes, *arguments: bytes | str | int) -> Reply:
-        return await self._app.session_manager.async_executor.command(name, key, *arguments, key=key)
+        return await self._app.async_clients.runner.command(name, key, *arguments, key=key)

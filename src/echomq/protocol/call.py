@@ -81,8 +81,14 @@ class Transition(Struct, frozen=True, kw_only=True):
         idempotent: Whether a call is safe to resend after a lost reply.
         blocking: Whether a call can block on the server, and so needs a dedicated connection.
         fails_fast: Whether a call fails during a failover or a slot migration, instead of being resent until it ends.
-        stores: What a call adds to its queue, or None if it cannot create a queue. The client uses this to decide
-            whether to register the queue, retry the call and confirm its durability.
+        retry: What the client does after a transient error. `resend` sends the call again. `resend_missing` first looks
+            up the jobs of a call that may have run, because the server accepts an id again once its job has completed.
+            `outside_cluster` resends on a single primary, but gives up quickly in a cluster, where other nodes work.
+        confirm: Whether a call waits for the application's durability level. `created` is for a reply of 1 per item
+            that was written, and `always` for one that does not show that. `messages` only confirms a call that
+            returns messages for other shards.
+        registry: How a call relates to the queue registry. `adds` can create its queue, which the client then
+            registers. `reads` and `changes` access the registry itself.
     """
 
     name: str
@@ -95,7 +101,9 @@ class Transition(Struct, frozen=True, kw_only=True):
     idempotent: bool
     blocking: bool = False
     fails_fast: bool = False
-    stores: Literal["jobs", "workflows", "settings"] | None = None
+    retry: Literal["never", "resend", "resend_missing", "outside_cluster"] = "never"
+    confirm: Literal["never", "created", "always", "messages"] = "never"
+    registry: Literal["adds", "reads", "changes"] | None = None
 
     @property
     def usage(self) -> str:

@@ -4,7 +4,7 @@ A script blocks the server while it runs, so batches are limited both in items a
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, TypeVar
+from typing import Final, TypeVar, cast
 
 from echomq.errors import (
     EchoMQError,
@@ -21,6 +21,7 @@ __all__ = [
     "check_sizes",
     "select_batch_error",
     "split_batches",
+    "verdicts_or_raise",
 ]
 
 
@@ -67,6 +68,14 @@ def select_batch_error(results: Sequence[object]) -> EchoMQError | None:
     errors = [result for result in results if isinstance(result, EchoMQError)]
     errors.sort(key=lambda error: isinstance(error, QueueFullError))  # Waiting for capacity fixes nothing else.
     return next((error for error in errors if error.is_outcome_unknown), errors[0]) if errors else None
+
+
+def verdicts_or_raise(results: Sequence[Item | EchoMQError]) -> list[Item]:
+    """Return the verdicts of a pipeline, or raise its first error."""
+    for result in results:
+        if isinstance(result, EchoMQError):
+            raise result
+    return cast("list[Item]", results)
 
 
 def _count_fitting(items: Sequence[Item], size_of: Callable[[Item], int]) -> int:

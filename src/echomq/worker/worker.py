@@ -285,7 +285,7 @@ class Worker:
             weights = self._weights or _queue_weights(sorted(self._app.registry.queues))
             async with contextlib.AsyncExitStack() as stack:
                 resources = await self._open_resources(stack)
-                check_shards = self._app.session_manager.async_shards.load
+                check_shards = self._app.async_clients.directory.load
                 await stack.enter_async_context(ShardCountMonitor(weights, check_shards, self._handle_shard_mismatch))
                 stack.callback(asyncio.create_task(warn_about_eviction(self._app.session)).cancel)
                 if self._raw_invoker is None:

@@ -7,6 +7,7 @@ import pytest
 
 from echomq import EchoMQ, JobId
 from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.runner import SyncSessionRunner
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import ClosedError, InvalidNameError, InvalidOptionError, PayloadTooLargeError
 from echomq.protocol import (
@@ -105,10 +106,10 @@ class CollidingLease(NodeIdLease):
 def test_id_collision_is_retried_in_the_same_lane(app: EchoMQ, lane: str | None) -> None:
     existing_id = app.jobs("mail").enqueue(b"theirs", lane="zoo").job_id
     single_client = Jobs(
-        "mail", app.session_manager.sync_executor, cache(lambda: CollidingLease(existing_id)), max_payload_bytes=10
+        "mail", SyncSessionRunner(app.session_manager), cache(lambda: CollidingLease(existing_id)), max_payload_bytes=10
     )
     batch_client = Jobs(
-        "mail", app.session_manager.sync_executor, cache(lambda: CollidingLease(existing_id)), max_payload_bytes=10
+        "mail", SyncSessionRunner(app.session_manager), cache(lambda: CollidingLease(existing_id)), max_payload_bytes=10
     )
 
     single = single_client.enqueue(b"ours", lane=lane)

@@ -89,7 +89,7 @@ class FakeApp:
         name = call.transition.name
         if name in self.denied:
             raise NoPermissionError("NOPERM", operation=name)
-        if call.transition.stores is not None:  # As a session does.
+        if call.transition.registry == "adds":  # As a session does.
             self.body.run_exact(register_queues([QueueKeys.from_key(call.keys[0])]))
         return self.body.run_exact(call)
 

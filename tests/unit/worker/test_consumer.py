@@ -105,7 +105,7 @@ class FakeApp:
     def session(self) -> "FakeApp":
         return self
 
-    session_manager = async_shards = session
+    session_manager = async_clients = directory = session
     history_options = workflow_backend = None
     publishes_events = False
 

@@ -1,11 +1,11 @@
-"""The base class of the per-queue clients, and the interface they run calls through."""
+"""The base class of the per-queue clients."""
 
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 from copy import copy
-from typing import Final, Protocol, Self, TypeVar
+from typing import Final, Self, TypeVar
 
 from echomq._utils.validation import check_number
+from echomq.client._async.runner import AsyncCallRunner
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.errors import EchoMQError, InvalidOptionError, QueueFullError, WrongTypeError
 from echomq.protocol import Gone
@@ -14,42 +14,14 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, LaneName, QueueKeys
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.sizes import select_batch_error
+from echomq.protocol.sizes import select_batch_error, verdicts_or_raise
 
-__all__ = ["PIPELINE_SIZE", "AsyncCallRunner", "AsyncQueueBase", "run_or_raise"]
+__all__ = ["PIPELINE_SIZE", "AsyncQueueBase"]
 
 T = TypeVar("T")
 
 # Batch calls per round trip: enough to hide latency, few enough to keep buffers small.
 PIPELINE_SIZE: Final = 16
-
-
-class AsyncCallRunner(Protocol):
-    """Runs calls against a server."""
-
-    async def run(self, call: Call[T]) -> T:
-        """Run a call and return its verdict."""
-        ...
-
-    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
-        """Pipeline calls and return a verdict or an exception for each, in order."""
-        ...
-
-    async def wait(self, future: "Future[None]") -> None:
-        """Wait a limited time for another caller's node id lease request, and raise its error if it fails."""
-        ...
-
-
-async def run_or_raise(runner: AsyncCallRunner, calls: Sequence[Call[T]]) -> list[T]:
-    """Run calls in one round trip, and return their verdicts in order or raise the first error."""
-    if len(calls) <= 1:
-        return [await runner.run(call) for call in calls]
-    verdicts: list[T] = []
-    for result in await runner.run_all(calls):
-        if isinstance(result, EchoMQError):
-            raise result
-        verdicts.append(result)
-    return verdicts
 
 
 class AsyncQueueBase:
@@ -206,12 +178,7 @@ class AsyncQueueBase:
 
     async def _run_all(self, calls: Sequence[Call[T]], *, pipeline_size: int = PIPELINE_SIZE) -> list[T]:
         """Return the verdicts in order, or raise the first error."""
-        verdicts: list[T] = []
-        for result in await self._run_until_failure(calls, pipeline_size=pipeline_size):
-            if isinstance(result, EchoMQError):
-                raise result
-            verdicts.append(result)
-        return verdicts
+        return verdicts_or_raise(await self._run_until_failure(calls, pipeline_size=pipeline_size))
 
     async def _run_until_failure(
         self, calls: Sequence[Call[T]], *, pipeline_size: int = PIPELINE_SIZE

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from echomq._utils.log_throttle import LogThrottle
-from echomq.client._async.base import AsyncCallRunner, run_or_raise
+from echomq.client._async.runner import AsyncCallRunner, run_or_raise
 from echomq.errors import EchoMQError
 from echomq.protocol import Duplicate, Enqueued, Scheduled
 from echomq.protocol.events import EventType, encode_event

@@ -1,12 +1,4 @@
-"""Send the calls that need a retry, a durability level or the registration of their queue.
-
-The session picks the method by the transition of a call, or of the first call in a pipeline:
-
-    Transition            Method                 Retried       Confirmed        Registers the queue
-    stores jobs           run, run_all           yes           yes              yes
-    stores workflows      run_workflow_writes    submissions   yes              yes
-    `pump`                run_pumps              no            with messages    no
-    stores settings       run_setting(s)         no            no               yes
+"""Send the writes that register their queue, and retry them as their transition declares.
 
 An enqueue that was not executed is simply sent again. After a lost reply, the jobs are looked up first and only the
 missing ones are sent, because the server accepts an id again once its job has completed.
@@ -15,17 +7,15 @@ missing ones are sent, because the server accepts an id again once its job has c
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from enum import Enum, auto
-from typing import Any, Final, Protocol, TypeVar
-
-from msgspec import Struct
+from typing import Any, Final, TypeVar
 
 from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import SYSTEM_RANDOM
-from echomq._utils.log_throttle import LogThrottle
-from echomq.client.connections import AsyncConnectionManager, ServerAddress
+from echomq.client.connections import AsyncConnectionManager
 from echomq.client.node_lease import CLUSTER_LEASE_TIMEOUT_MS, LeaseUnreachableError
-from echomq.client.registrar import QueueRegistrar
+from echomq.client.records.retries import PendingEnqueue, Presence
+from echomq.client.session import Session
+from echomq.client.waits import AsyncWaits
 from echomq.connector.handshake import ServerNotReadyError
 from echomq.errors import (
     ConnectTimeoutError,
@@ -43,10 +33,8 @@ from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.queries.calls import get_job
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.sizes import MAX_BATCH_SIZE, select_batch_error
-from echomq.protocol.workflows.calls import DELIVER
-from echomq.protocol.workflows.records import Pumped
 
-__all__ = ["AsyncEnqueueExecutor"]
+__all__ = ["AsyncRetrier"]
 
 T = TypeVar("T")
 
@@ -56,138 +44,27 @@ _MAX_DELAY_MS: Final = 250
 _log: Final = logging.getLogger("echomq.connector")
 
 
-class _Writer(Protocol):
-    async def run(self, call: Call[T]) -> T: ...
+class AsyncRetrier:
+    """Runs one operation on one session. No retry starts later than the retry timeout after the monotonic `started`."""
 
-    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]: ...
+    def __init__(self, session: Session, started: float) -> None:
+        self._session = session
+        self._address = session.address
+        self._connections = session.aio
+        self._deadline = started + session.retry_timeout_s
 
-
-class _Presence(Enum):
-    """What the server has under a job id."""
-
-    MISSING = auto()
-    SAME_JOB = auto()  # The same payload, or a finished job, whose payload cannot be compared.
-    OTHER_JOB = auto()
-
-
-class _Enqueue(Struct):
-    """An enqueue call and its latest verdict or error. `unconfirmed` is the error of the last try that may have run."""
-
-    call: Call[Any]
-    result: object
-    unconfirmed: OutcomeUnknownError | None = None
-
-    def outcome(self) -> Any:
-        """Return the verdict or the final error, which is `OutcomeUnknownError` if any try may have run."""
-        error = self.result
-        if (
-            self.unconfirmed is not None
-            and isinstance(error, EchoMQError)
-            and not isinstance(error, OutcomeUnknownError)
-        ):
-            reason = f"{self.unconfirmed.reason}, and the last retry failed ({str(error).rstrip('.')})"
-            error = OutcomeUnknownError(self.call.description, idempotent=True, reason=reason)
-            error.__cause__ = self.result if isinstance(self.result, EchoMQError) else None
-        elif isinstance(error, OutcomeUnknownError) and error.operation != self.call.description:  # From a lookup.
-            error = type(error)(self.call.description, idempotent=True, reason=error.reason)
-        if isinstance(error, OutcomeUnknownError) and not self.call.transition.more_args:
-            error.job_id = str(self.call.subject)
-        return error
-
-
-class AsyncEnqueueExecutor:
-    """Runs the calls of an enqueue, and retries them for up to `timeout_s` after the first try began.
-
-    Args:
-        address: The server.
-        connections: Runs the calls that need no confirmation.
-        writer: Runs calls at the application's durability level.
-        registrar: Decides when a call also has to register its queue.
-        sleep: Sleeps for a number of seconds.
-        timeout_s: No retry starts later than this. 0 disables retries.
-    """
-
-    def __init__(
-        self,
-        address: ServerAddress,
-        connections: AsyncConnectionManager,
-        writer: _Writer,
-        registrar: QueueRegistrar,
-        sleep: Callable[[float], Awaitable[None]],
-        *,
-        timeout_s: float,
-    ) -> None:
-        self._address = address
-        self._connections = connections
-        self._writer = writer
-        self._registrar = registrar
-        self._sleep = sleep
-        self._timeout_s = timeout_s
-        self._log_throttle = LogThrottle(initial=5, maximum=60)
-
-    async def run(self, call: Call[T]) -> T:
-        """Run an enqueue call. A job that an earlier try has created is reported as new."""
-        started = time.monotonic()
-        try:
-            if self._registrar.is_due(call, started):
-                verdict = _unwrap(await self._send(self._writer, [call]))
-            else:
-                verdict = await self._writer.run(call)
-        except EchoMQError as error:
-            first_error = error
-        else:
-            self._address.was_reached = True
-            return verdict
-        return _unwrap(await self._retry_failed([call], [first_error], started))
-
-    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
-        """Pipeline enqueue calls and return a verdict or an exception for each, in order."""
-        started = time.monotonic()
-        results = await self._send(self._writer, calls)
-        if select_batch_error(results) is None:
-            self._address.was_reached = True
-            return results
-        return await self._retry_failed(calls, results, started)
-
-    async def run_settings(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
-        """Pipeline calls that store settings or schedules, and register their queues. They are not retried."""
-        return await self._send(self._connections, calls)
-
-    async def run_setting(self, call: Call[T]) -> T:
-        """Like `run_settings`, for one call."""
-        return _unwrap(await self.run_settings([call]))
-
-    async def run_workflow_writes(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
-        """Pipeline calls that store workflows or their jobs at the durability level, and register their queues.
-
-        A submission is simply sent again after a transient error. A delivery is left to the next pump.
-        """
-        results = await self._send(self._writer, calls)
-        for delay_s in () if calls[0].transition is DELIVER else self._delays(time.monotonic()):
+    async def write(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        """Pipeline calls that can create their queues, and return a verdict or an exception for each, in order."""
+        policy = calls[0].transition.retry
+        results = await self.send(calls)
+        if policy == "resend_missing" and select_batch_error(results) is not None:
+            return await self.resend_missing(calls, results)
+        for delay_s in self._delays() if policy == "resend" else ():
             if not self._should_retry(error := select_batch_error(results)):
                 break
-            self._log_retry(error)
-            await self._sleep(delay_s)
-            self._registrar.reset()
-            results = await self._send(self._writer, calls)
+            await self._pause(delay_s, error)
+            results = await self.send(calls)
         self._address.was_reached |= select_batch_error(results) is None
-        return results
-
-    async def run_pumps(self, calls: Sequence[Call[Any]]) -> list[Any]:
-        """Pipeline pumps, and repeat at the durability level those that have messages for other shards.
-
-        If a failover undid a message that had been delivered, its shard would release the step again, or give the
-        number to a different message, which the target would ignore. Other pumps need not wait for a confirmation.
-        """
-        results = await self._connections.run_all(calls)
-        if self._writer is self._connections:
-            return results
-        sending = {i: result for i, result in enumerate(results) if isinstance(result, Pumped) and result.batches}
-        confirmed = await _run_all(self._writer, [calls[index] for index in sending])
-        for (index, first), second in zip(sending.items(), confirmed, strict=True):
-            results[index] = second
-            if isinstance(second, Pumped):
-                results[index] = Pumped(first.count + second.count, second.more, second.batches)
         return results
 
     async def lease_node_id(self, call: Call[T]) -> T:
@@ -210,57 +87,57 @@ class AsyncEnqueueExecutor:
 
     async def retry(self, operation: Callable[[], Awaitable[T]]) -> T:
         """Run an operation that an enqueue depends on and that is safe to retry."""
-        delays = self._delays(time.monotonic())
+        delays = self._delays()
         while True:
             try:
-                result = await operation()
+                return await operation()
             except EchoMQError as error:
                 if not self._should_retry(error) or (delay_s := next(delays, None)) is None:
                     raise
-                self._log_retry(error)
-            else:
-                return result
-            await self._sleep(delay_s)
+                failure = error
+            await self._pause(delay_s, failure)
 
-    async def _send(self, runner: _Writer, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
-        """Pipeline calls, and register their queues if that is due. The registration never affects the results."""
-        registrar = self._registrar
-        if not (queues := registrar.take_due(calls)):
-            return await _run_all(runner, calls)
+    async def send(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        """Pipeline calls once, and register their queues if that is due. The registration never affects the results."""
+        if not calls:
+            return []
+        session, registrar, transition = self._session, self._session.registrar, calls[0].transition
+        connections = session.aio if transition.confirm == "never" else session.aio_writer
+        if transition.registry != "adds" or not (queues := registrar.take_due(calls)):
+            return await _run_all(connections, calls)
         if not (registrar.is_single_node or self._connections.is_single_node):
-            results = await _run_all(runner, calls)
+            results = await _run_all(connections, calls)
             registrar.register_in_background(queues)
             return results
         registrar.is_single_node = True  # Other event loops need not find that out again.
         pipeline: list[Call[Any]] = [*calls, register_queues(queues)]
-        results = await _run_all(runner, pipeline)
+        results = await _run_all(connections, pipeline)
         registrar.record_result(queues, results.pop())
         return results
 
-    async def _retry_failed(
-        self, calls: Sequence[Call[T]], results: Sequence[T | EchoMQError], started: float
+    async def resend_missing(
+        self, calls: Sequence[Call[T]], results: Sequence[T | EchoMQError]
     ) -> list[T | EchoMQError]:
-        enqueues = [_Enqueue(call, result) for call, result in zip(calls, results, strict=True)]
-        for delay_s in self._delays(started):
+        """Retry the enqueues that have failed. A job that an earlier try has created is reported as new."""
+        enqueues = [PendingEnqueue(call, result) for call, result in zip(calls, results, strict=True)]
+        for delay_s in self._delays():
             failed = [enqueue for enqueue in enqueues if self._should_retry(enqueue.result)]
             if not failed:
                 break
-            self._log_retry(failed[0].result)
             for enqueue in failed:
                 if isinstance(enqueue.result, OutcomeUnknownError):
                     enqueue.unconfirmed = enqueue.result
-            await self._sleep(delay_s)
-            self._registrar.reset()  # The server may come back without its data.
+            await self._pause(delay_s, failed[0].result)
             await self._resend([enqueue for enqueue in failed if enqueue.unconfirmed is None])
-            await self._resend_missing([enqueue for enqueue in failed if enqueue.unconfirmed is not None])
+            await self._resend_unconfirmed([enqueue for enqueue in failed if enqueue.unconfirmed is not None])
         return [enqueue.outcome() for enqueue in enqueues]
 
-    async def _resend(self, enqueues: Sequence[_Enqueue]) -> None:
-        results = await self._send(self._writer, [enqueue.call for enqueue in enqueues])
+    async def _resend(self, enqueues: Sequence[PendingEnqueue]) -> None:
+        results = await self.send([enqueue.call for enqueue in enqueues])
         for enqueue, result in zip(enqueues, results, strict=True):
             enqueue.result = result
 
-    async def _resend_missing(self, enqueues: Sequence[_Enqueue]) -> None:
+    async def _resend_unconfirmed(self, enqueues: Sequence[PendingEnqueue]) -> None:
         """Look up the jobs of calls that may have run, and resend those that the server does not have."""
         try:
             by_call = await self._look_up([enqueue.call for enqueue in enqueues])
@@ -268,49 +145,54 @@ class AsyncEnqueueExecutor:
             for enqueue in enqueues:
                 enqueue.result = error
             return
-        resent: list[_Enqueue] = []
+        resent: list[PendingEnqueue] = []
         calls: list[Call[Any]] = []
         for enqueue, presences in zip(enqueues, by_call, strict=True):
             # If a missing job turns out to be a duplicate, the first copy has only just arrived.
-            enqueue.result = verdict_for(enqueue.call, [found is not _Presence.OTHER_JOB for found in presences])
-            if _Presence.MISSING in presences:
+            enqueue.result = verdict_for(enqueue.call, [found is not Presence.OTHER_JOB for found in presences])
+            if Presence.MISSING in presences:
                 resent.append(enqueue)
-                calls.append(select_jobs(enqueue.call, [found is _Presence.MISSING for found in presences]))
-        for enqueue, result in zip(resent, await self._send(self._writer, calls), strict=True):
+                calls.append(select_jobs(enqueue.call, [found is Presence.MISSING for found in presences]))
+        for enqueue, result in zip(resent, await self.send(calls), strict=True):
             if isinstance(result, EchoMQError) or _is_held_by_other_job(enqueue.call, result):
                 enqueue.result = result
 
-    async def _look_up(self, calls: Sequence[Call[Any]]) -> list[list[_Presence]]:
+    async def _look_up(self, calls: Sequence[Call[Any]]) -> list[list[Presence]]:
         """Return what the server has under the id of each job, grouped by call."""
         jobs_by_call = [(QueueKeys.from_key(call.keys[0]), jobs_in(call)) for call in calls]
         jobs = [(keys, job_id, payload) for keys, sent in jobs_by_call for job_id, payload in sent]
-        presences: list[_Presence] = []
+        presences: list[Presence] = []
         for start in range(0, len(jobs), MAX_BATCH_SIZE):
             batch = jobs[start : start + MAX_BATCH_SIZE]
             # The writer confirms what it reads, so a job that is found is as durable as one that is written.
-            states = await _run_or_raise(self._writer, [get_result(keys, job_id) for keys, job_id, _ in batch])
+            states = await _run_or_raise(
+                self._session.aio_writer, [get_result(keys, job_id) for keys, job_id, _ in batch]
+            )
             unfinished = [job for job, state in zip(batch, states, strict=True) if type(state) not in (Finished, Gone)]
             rows = iter(await _run_or_raise(self._connections, [get_job(keys, id_) for keys, id_, _ in unfinished]))
             for (_, _, payload), state in zip(batch, states, strict=True):
                 if isinstance(state, Gone):
-                    presences.append(_Presence.MISSING)
+                    presences.append(Presence.MISSING)
                 else:
                     row = None if isinstance(state, Finished) else next(rows)
                     # A duplicate may have replaced the payload of a debounced job.
                     is_other = isinstance(row, StoredJob) and row.payload != payload and not row.duplicates
-                    presences.append(_Presence.OTHER_JOB if is_other else _Presence.SAME_JOB)
+                    presences.append(Presence.OTHER_JOB if is_other else Presence.SAME_JOB)
         remaining = iter(presences)
         return [[next(remaining) for _ in sent] for _, sent in jobs_by_call]
 
-    def _log_retry(self, error: object) -> None:
-        """Explain why callers are waiting, without logging a warning for each of them."""
-        level = logging.WARNING if self._log_throttle.should_log(now=int(time.monotonic())) else logging.DEBUG
-        _log.log(level, "Enqueue failed, retrying for up to %gs: %s", self._timeout_s, error)
+    async def _pause(self, delay_s: float, error: object) -> None:
+        """Wait before a retry. Explains why callers are waiting, without logging a warning for each of them."""
+        session = self._session
+        level = logging.WARNING if session.retry_log.should_log(now=int(time.monotonic())) else logging.DEBUG
+        _log.log(level, "Enqueue failed, retrying for up to %gs: %s", session.retry_timeout_s, error)
+        await AsyncWaits.sleep(delay_s)
+        session.registrar.reset()  # The server may come back without its data.
 
-    def _delays(self, started: float) -> Iterator[float]:
+    def _delays(self) -> Iterator[float]:
         """Yield the pause before each retry, in seconds, for as long as there is time left."""
         attempt = 0
-        while (remaining_s := started + self._timeout_s - time.monotonic()) > 0:
+        while (remaining_s := self._deadline - time.monotonic()) > 0:
             delay_ms = backoff_delay_ms(attempt, SYSTEM_RANDOM, initial_ms=_INITIAL_DELAY_MS, max_ms=_MAX_DELAY_MS)
             yield min(delay_ms / 1000, remaining_s)
             attempt += 1
@@ -327,13 +209,6 @@ class AsyncEnqueueExecutor:
         return self._address.was_reached
 
 
-def _unwrap(results: Sequence[T | EchoMQError]) -> T:
-    (result,) = results
-    if isinstance(result, EchoMQError):
-        raise result
-    return result
-
-
 def _is_held_by_other_job(call: Call[Any], verdict: object) -> bool:
     return call.transition is ENQUEUE_UNIQUE and isinstance(verdict, Duplicate) and verdict.job_id != call.subject
 
@@ -342,15 +217,15 @@ def _is_transient(error: EchoMQError) -> bool:
     return error.is_transient and not isinstance(error, OverloadedError)
 
 
-async def _run_all(runner: _Writer, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+async def _run_all(connections: AsyncConnectionManager, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
     try:
-        return await runner.run_all(calls) if calls else []
+        return await connections.run_all(calls) if calls else []
     except EchoMQError as error:
         return [error] * len(calls)
 
 
-async def _run_or_raise(runner: _Writer, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
-    results = await _run_all(runner, calls)
+async def _run_or_raise(connections: AsyncConnectionManager, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    results = await _run_all(connections, calls)
     if (error := select_batch_error(results)) is not None:
         raise error
     return results

@@ -1,8 +1,9 @@
 """The shard counts of an application's queues, checked against those on the server."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
+from echomq.client._async.runner import AsyncSessionRunner
 from echomq.errors import (
     ConnectTimeoutError,
     DisconnectedError,
@@ -15,9 +16,6 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queues.calls import shard_counts
 from echomq.protocol.queues.records import ShardCounts
 from echomq.protocol.shards import ShardLayout
-
-if TYPE_CHECKING:
-    from echomq.client._async.base import AsyncCallRunner
 
 __all__ = ["AsyncShardDirectory"]
 
@@ -34,7 +32,7 @@ class AsyncShardDirectory:
 
     def __init__(
         self,
-        runner: "AsyncCallRunner",
+        runner: AsyncSessionRunner,
         counts: Mapping[str, int] | Literal["stored"],
         checked: Callable[[], dict[str, ShardLayout]],
         *,

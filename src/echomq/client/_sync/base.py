@@ -1,12 +1,12 @@
 # Generated from client/_async/base.py by tools/generate_sync.py. Do not edit.
-"""The base class of the per-queue clients, and the interface they run calls through."""
+"""The base class of the per-queue clients."""
 
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 from copy import copy
-from typing import Final, Protocol, Self, TypeVar
+from typing import Final, Self, TypeVar
 
 from echomq._utils.validation import check_number
+from echomq.client._sync.runner import SyncCallRunner
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.errors import EchoMQError, InvalidOptionError, QueueFullError, WrongTypeError
 from echomq.protocol import Gone
@@ -15,42 +15,14 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, LaneName, QueueKeys
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.sizes import select_batch_error
+from echomq.protocol.sizes import select_batch_error, verdicts_or_raise
 
-__all__ = ["PIPELINE_SIZE", "SyncCallRunner", "SyncQueueBase", "run_or_raise"]
+__all__ = ["PIPELINE_SIZE", "SyncQueueBase"]
 
 T = TypeVar("T")
 
 # Batch calls per round trip: enough to hide latency, few enough to keep buffers small.
 PIPELINE_SIZE: Final = 16
-
-
-class SyncCallRunner(Protocol):
-    """Runs calls against a server."""
-
-    def run(self, call: Call[T]) -> T:
-        """Run a call and return its verdict."""
-        ...
-
-    def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
-        """Pipeline calls and return a verdict or an exception for each, in order."""
-        ...
-
-    def wait(self, future: "Future[None]") -> None:
-        """Wait a limited time for another caller's node id lease request, and raise its error if it fails."""
-        ...
-
-
-def run_or_raise(runner: SyncCallRunner, calls: Sequence[Call[T]]) -> list[T]:
-    """Run calls in one round trip, and return their verdicts in order or raise the first error."""
-    if len(calls) <= 1:
-        return [runner.run(call) for call in calls]
-    verdicts: list[T] = []
-    for result in runner.run_all(calls):
-        if isinstance(result, EchoMQError):
-            raise result
-        verdicts.append(result)
-    return verdicts
 
 
 class SyncQueueBase:
@@ -207,12 +179,7 @@ class SyncQueueBase:
 
     def _run_all(self, calls: Sequence[Call[T]], *, pipeline_size: int = PIPELINE_SIZE) -> list[T]:
         """Return the verdicts in order, or raise the first error."""
-        verdicts: list[T] = []
-        for result in self._run_until_failure(calls, pipeline_size=pipeline_size):
-            if isinstance(result, EchoMQError):
-                raise result
-            verdicts.append(result)
-        return verdicts
+        return verdicts_or_raise(self._run_until_failure(calls, pipeline_size=pipeline_size))
 
     def _run_until_failure(
         self, calls: Sequence[Call[T]], *, pipeline_size: int = PIPELINE_SIZE

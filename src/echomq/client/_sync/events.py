@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from echomq._utils.log_throttle import LogThrottle
-from echomq.client._sync.base import SyncCallRunner, run_or_raise
+from echomq.client._sync.runner import SyncCallRunner, run_or_raise
 from echomq.errors import EchoMQError
 from echomq.protocol import Duplicate, Enqueued, Scheduled
 from echomq.protocol.events import EventType, encode_event

@@ -2,8 +2,9 @@
 """The shard counts of an application's queues, checked against those on the server."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
+from echomq.client._sync.runner import SyncSessionRunner
 from echomq.errors import (
     ConnectTimeoutError,
     DisconnectedError,
@@ -16,9 +17,6 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queues.calls import shard_counts
 from echomq.protocol.queues.records import ShardCounts
 from echomq.protocol.shards import ShardLayout
-
-if TYPE_CHECKING:
-    from echomq.client._sync.base import SyncCallRunner
 
 __all__ = ["SyncShardDirectory"]
 
@@ -35,7 +33,7 @@ class SyncShardDirectory:
 
     def __init__(
         self,
-        runner: "SyncCallRunner",
+        runner: SyncSessionRunner,
         counts: Mapping[str, int] | Literal["stored"],
         checked: Callable[[], dict[str, ShardLayout]],
         *,

@@ -89,7 +89,9 @@ ENQUEUE = Transition(
     optional_args=2,
     optional_keys=1,
     idempotent=True,
-    stores="jobs",
+    retry="resend_missing",
+    confirm="created",
+    registry="adds",
 )
 
 GENQUEUE = Transition(
@@ -99,7 +101,9 @@ GENQUEUE = Transition(
     optional_args=2,
     optional_keys=1,
     idempotent=True,
-    stores="jobs",
+    retry="resend_missing",
+    confirm="created",
+    registry="adds",
 )
 
 SCHEDULE = Transition(
@@ -109,7 +113,9 @@ SCHEDULE = Transition(
     optional_args=3,
     optional_keys=1,
     idempotent=True,
-    stores="jobs",
+    retry="resend_missing",
+    confirm="created",
+    registry="adds",
 )
 
 ENQUEUE_UNIQUE = Transition(
@@ -129,7 +135,9 @@ ENQUEUE_UNIQUE = Transition(
         "priority",
     ),
     idempotent=True,
-    stores="jobs",
+    retry="resend_missing",
+    confirm="created",
+    registry="adds",
 )
 
 ENQUEUE_MANY = Transition(
@@ -138,7 +146,9 @@ ENQUEUE_MANY = Transition(
     args=(),
     more_args=("id", "payload", "max_attempts", "group", "priority"),
     idempotent=True,
-    stores="jobs",
+    retry="resend_missing",
+    confirm="created",
+    registry="adds",
 )
 
 ENQUEUE_FLOW = Transition(
@@ -147,7 +157,9 @@ ENQUEUE_FLOW = Transition(
     args=(),
     more_args=("id", "payload", "max_attempts", "group", "children", "parent", "parent_queue", "policy"),
     idempotent=True,
-    stores="jobs",
+    retry="resend_missing",
+    confirm="created",
+    registry="adds",
 )
 
 
@@ -323,7 +335,7 @@ def decode_enqueue_many(
     raise reply_error(transition, queue, reply)
 
 
-# The functions below accept the calls of any transition that stores jobs.
+# The functions below accept the calls of any transition with `retry="resend_missing"`.
 
 
 def jobs_in(call: Call[object]) -> list[tuple[JobId, bytes]]:

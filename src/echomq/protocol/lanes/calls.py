@@ -200,7 +200,7 @@ def _decode_waiting_lane(reply: Reply) -> WaitingLane:
     return WaitingLane(_decode_lane_info(reply[:-1]), decode_optional_int(reply[-1]))
 
 
-GPAUSE = Transition(name="gpause", keys=("paused", "ring"), args=("group",), idempotent=True, stores="settings")
+GPAUSE = Transition(name="gpause", keys=("paused", "ring"), args=("group",), idempotent=True, registry="adds")
 
 
 def gpause(keys: QueueKeys, lane: LaneName) -> Call[LaneUpdated]:
@@ -247,7 +247,7 @@ GLIMIT = Transition(
     keys=("glimit", "gactive", "ring", "paused", "wake"),
     args=("base", "group", "most"),
     idempotent=True,
-    stores="settings",
+    registry="adds",
 )
 
 
@@ -265,7 +265,7 @@ def glimit(keys: QueueKeys, lane: LaneName, limit: int | None) -> Call[LaneUpdat
     )
 
 
-GWEIGHT = Transition(name="gweight", keys=("gweight",), args=("group", "weight"), idempotent=True, stores="settings")
+GWEIGHT = Transition(name="gweight", keys=("gweight",), args=("group", "weight"), idempotent=True, registry="adds")
 
 
 def gweight(keys: QueueKeys, lane: LaneName, weight: int | None) -> Call[LaneUpdated]:

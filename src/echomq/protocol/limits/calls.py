@@ -60,7 +60,7 @@ SET_LIMITS = Transition(
     keys=("meta", "base"),
     args=("rate", "lane_rate", "lane_concurrency"),
     idempotent=True,
-    stores="settings",
+    registry="adds",
 )
 
 
@@ -127,7 +127,7 @@ SET_LANE_LIMITS = Transition(
     keys=("base",),
     args=("group", "rate", "concurrency"),
     idempotent=True,
-    stores="settings",
+    registry="adds",
 )
 
 
@@ -258,7 +258,7 @@ SET_MAX_BACKLOG = Transition(
     args=("scope", "most", "group"),
     optional_args=1,
     idempotent=True,
-    stores="settings",
+    registry="adds",
 )
 
 

@@ -49,7 +49,13 @@ _QUEUES: Final = "the queue registry"
 _WORKERS: Final = "the worker registry"
 
 REGISTER_QUEUES = Transition(
-    name="register_queues", keys=("queues",), args=(), more_args=("name",), idempotent=True, fails_fast=True
+    name="register_queues",
+    keys=("queues",),
+    args=(),
+    more_args=("name",),
+    idempotent=True,
+    registry="changes",
+    fails_fast=True,
 )
 
 
@@ -60,7 +66,9 @@ def register_queues(queues: Sequence[QueueKeys]) -> Call[int]:
     return Call(REGISTER_QUEUES, (QUEUES_KEY,), [_registered_name(keys) for keys in queues], decode, _QUEUES)
 
 
-UNREGISTER_QUEUE = Transition(name="unregister_queue", keys=("queues",), args=("name",), idempotent=True)
+UNREGISTER_QUEUE = Transition(
+    name="unregister_queue", keys=("queues",), args=("name",), idempotent=True, registry="changes"
+)
 
 
 def unregister_queue(keys: QueueKeys) -> Call[int]:
@@ -73,7 +81,7 @@ def _registered_name(keys: QueueKeys) -> bytes:
     return (QueueKeys(keys.queue, keys.namespace) if keys.shard else keys).wire_name.encode()
 
 
-LIST_QUEUES = Transition(name="list_queues", keys=("queues",), args=(), idempotent=True)
+LIST_QUEUES = Transition(name="list_queues", keys=("queues",), args=(), idempotent=True, registry="reads")
 
 
 def list_queues() -> Call[list[bytes]]:

@@ -20,6 +20,7 @@ LEASE_NODE = Transition(
     args=("owner", "node", "mark_ms", "lease_ms", "wish"),
     optional_args=1,
     idempotent=False,
+    retry="outside_cluster",
 )
 
 _MAX_OWNER_BYTES = 128

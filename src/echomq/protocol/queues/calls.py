@@ -40,7 +40,7 @@ __all__ = [
 ]
 
 
-PAUSE = Transition(name="pause", keys=("meta",), args=(), idempotent=True, stores="settings")
+PAUSE = Transition(name="pause", keys=("meta",), args=(), idempotent=True, registry="adds")
 
 
 def pause(keys: QueueKeys) -> Call[Paused]:
@@ -89,7 +89,7 @@ SET_CONCURRENCY = Transition(
     keys=("meta", "base"),
     args=("most",),
     idempotent=True,
-    stores="settings",
+    registry="adds",
 )
 
 

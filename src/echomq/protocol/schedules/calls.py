@@ -103,7 +103,7 @@ REGISTER_SCHEDULE = Transition(
         "next_ms",
     ),
     idempotent=True,
-    stores="settings",
+    registry="adds",
 )
 
 

@@ -89,7 +89,9 @@ STAGE_WORKFLOW = Transition(
     args=("id", "token", "first", "size", "jobs", "retention_ms", "success_ms", "name", "output", "roots"),
     more_args=("definition", "job", "dependencies", "dependents"),
     idempotent=True,
-    stores="workflows",
+    retry="resend",
+    confirm="created",
+    registry="adds",
 )
 
 
@@ -191,7 +193,13 @@ def _decode_submission(transition: Transition, workflow_id: JobId, reply: Reply)
 
 
 COMMIT_WORKFLOW = Transition(
-    name="commit_workflow", keys=("base",), args=("id", "token"), idempotent=True, stores="workflows"
+    name="commit_workflow",
+    keys=("base",),
+    args=("id", "token"),
+    idempotent=True,
+    retry="resend",
+    confirm="created",
+    registry="adds",
 )
 
 
@@ -288,7 +296,9 @@ def sweep_workflows(keys: QueueKeys, *, limit: int = 100) -> Call[int]:
     return Call(SWEEP_WORKFLOWS, (keys.base,), (check_limit(limit),), decode, keys.queue)
 
 
-PUMP = Transition(name="pump", keys=("base",), args=("limit",), more_args=("target", "sequence"), idempotent=True)
+PUMP = Transition(
+    name="pump", keys=("base",), args=("limit",), more_args=("target", "sequence"), idempotent=True, confirm="messages"
+)
 
 
 def pump(keys: QueueKeys, *, delivered: Sequence[MessageBatch] = (), limit: int = PUMP_BATCH_SIZE) -> Call[Pumped]:
@@ -325,7 +335,8 @@ DELIVER = Transition(
     args=("source", "sequence"),
     more_args=("message",),
     idempotent=True,
-    stores="workflows",
+    confirm="always",
+    registry="adds",
 )
 
 

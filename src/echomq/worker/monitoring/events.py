@@ -11,8 +11,8 @@ from typing import Final, Self
 
 from echomq._utils.log_throttle import LogThrottle
 from echomq.app import EchoMQ
-from echomq.client._async.base import AsyncCallRunner
 from echomq.client._async.events import publish
+from echomq.client._async.runner import AsyncCallRunner
 from echomq.errors import CANCELLED, EXPIRED, parse_dead_reason
 from echomq.protocol import Completed, Dead, Delayed, Released, Scheduled
 from echomq.protocol.events import EventType, encode_event
@@ -46,7 +46,7 @@ class EventPublisher:
     @classmethod
     def for_app(cls, app: EchoMQ, keys: QueueKeys) -> Self | None:
         """Return a publisher for a queue or shard, or None if the application does not publish events."""
-        return cls(app.session_manager.async_executor, keys) if app.publishes_events else None
+        return cls(app.async_clients.runner, keys) if app.publishes_events else None
 
     def record_started(self, job: ActiveJob) -> None:
         """Record the start of an attempt."""

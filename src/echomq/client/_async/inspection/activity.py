@@ -6,7 +6,8 @@ from contextlib import suppress
 from typing import Final, TypeVar
 
 from echomq._utils.validation import check_number
-from echomq.client._async.base import PIPELINE_SIZE, AsyncCallRunner, run_or_raise
+from echomq.client._async.base import PIPELINE_SIZE
+from echomq.client._async.runner import AsyncCallRunner, run_or_raise
 from echomq.client.records.activity import (
     MinuteStats,
     TaskStats,

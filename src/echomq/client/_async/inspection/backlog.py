@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Final
 
 from echomq._utils.clock import from_unix_ms
-from echomq.client._async.base import AsyncCallRunner, run_or_raise
+from echomq.client._async.runner import AsyncCallRunner, run_or_raise
 from echomq.client.records.inspection import MAX_RANKED_LANES, Backlog, LaneStats, LaneStatsPage, QueueInfo
 from echomq.errors import InvalidIdError, InvalidOptionError, ServerError
 from echomq.protocol import LaneInfo, Overview, WaitingLane

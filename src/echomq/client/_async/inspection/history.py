@@ -4,7 +4,7 @@ import heapq
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final, NamedTuple, Unpack
+from typing import Final, NamedTuple, Protocol, Unpack
 
 from echomq._utils.validation import MAX_SAFE_INTEGER, check_number
 from echomq.client._async.queue.jobs import AsyncJobs
@@ -12,6 +12,7 @@ from echomq.client.records.inspection import BulkProgress
 from echomq.errors import CANCELLED, InvalidOptionError, parse_dead_reason
 from echomq.protocol import BrowsedJob, Finished, JobSummary, Reprocessed, StoredJob
 from echomq.protocol.ids import JobId
+from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import CountName, JobState, SetName
 from echomq.tasks.history import (
@@ -25,15 +26,17 @@ from echomq.tasks.history import (
     record_from_summary,
 )
 
-if TYPE_CHECKING:
-    from echomq.client._async.inspection.inspector import AsyncInspector
-
 __all__ = ["AsyncHistory", "find_completed", "find_job", "list_completed", "scan_dead_jobs"]
 
 _DEAD_BATCH_SIZE: Final = 100
 _SCAN_BATCH_SIZE: Final = 250
 _START: Final = "0-0"
 _END: Final = "end"
+
+
+class _Inspector(Protocol):
+    async def queues(self) -> list[str]: ...
+    async def layout(self, queue: str) -> ShardLayout: ...
 
 
 class _Entry(NamedTuple):
@@ -53,7 +56,7 @@ class AsyncHistory:
     def __init__(
         self,
         get_jobs: Callable[[str], AsyncJobs],
-        inspector: "AsyncInspector",
+        inspector: _Inspector,
         known_queues: Callable[[], Iterable[str]],
         now_ms: Callable[[], Awaitable[int]],
     ) -> None:

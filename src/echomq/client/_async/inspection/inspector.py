@@ -8,7 +8,6 @@ from contextlib import suppress
 from typing import Final, Unpack
 
 from echomq._utils.validation import check_number
-from echomq.client._async.base import AsyncCallRunner
 from echomq.client._async.inspection.activity import AsyncActivityReader
 from echomq.client._async.inspection.backlog import AsyncBacklogReader
 from echomq.client._async.inspection.history import AsyncHistory, find_job, list_completed, scan_dead_jobs
@@ -16,6 +15,7 @@ from echomq.client._async.inspection.listing import AsyncJobLister
 from echomq.client._async.inspection.status import AsyncStatusReader
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.workflows import AsyncWorkflows, find_workflow
+from echomq.client._async.runner import AsyncCallRunner
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.client.records.activity import WorkerInfo
 from echomq.client.records.inspection import (

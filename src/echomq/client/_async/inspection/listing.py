@@ -6,8 +6,8 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from echomq._utils.clock import from_unix_ms
-from echomq.client._async.base import AsyncCallRunner, run_or_raise
 from echomq.client._async.inspection.backlog import AsyncBacklogReader
+from echomq.client._async.runner import AsyncCallRunner, run_or_raise
 from echomq.client.records.inspection import JobListing, ListedJob
 from echomq.errors import EchoMQError, InvalidOptionError, UnexpectedReplyError, WrongTypeError
 from echomq.protocol import Absent, BrowsedJob, StoredJob

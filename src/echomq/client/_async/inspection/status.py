@@ -5,9 +5,9 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from echomq.client._async.base import AsyncCallRunner
 from echomq.client._async.inspection.history import find_completed
 from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.runner import AsyncCallRunner
 from echomq.errors import NoPermissionError
 from echomq.protocol import Absent, Failed, Finished, Position, StoredJob
 from echomq.protocol.call import Reply

@@ -8,8 +8,9 @@ from typing import Any, Final, NamedTuple, TypeVar, Unpack, cast
 from msgspec.structs import replace
 
 from echomq._utils.validation import check_number
-from echomq.client._async.base import PIPELINE_SIZE, AsyncCallRunner, AsyncQueueBase
+from echomq.client._async.base import PIPELINE_SIZE, AsyncQueueBase
 from echomq.client._async.events import publish_enqueued
+from echomq.client._async.runner import AsyncCallRunner
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.client.node_lease import LeaseRequest, LeaseUnreachableError, NodeIdLease
 from echomq.errors import (

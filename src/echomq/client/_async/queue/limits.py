@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from echomq._utils.text import pluralize
-from echomq.client._async.base import AsyncCallRunner, run_or_raise
+from echomq.client._async.runner import AsyncCallRunner, run_or_raise
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.client.records.limits import LaneLimitInfo, QueueLimitInfo, merge_lane_limits, merge_queue_limits, share_of
 from echomq.errors import EchoMQError, ServerError

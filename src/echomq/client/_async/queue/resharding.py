@@ -7,13 +7,13 @@ to be copied and schedules moved.
 from typing import Final
 
 from echomq._utils.validation import check_number
-from echomq.client._async.base import AsyncCallRunner, run_or_raise
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.lanes import AsyncLanes
 from echomq.client._async.queue.limits import AsyncLimitStore
 from echomq.client._async.queue.schedules import AsyncSchedules
+from echomq.client._async.runner import AsyncCallRunner, run_or_raise
 from echomq.client._async.shards import AsyncShardDirectory
-from echomq.errors import EchoMQError, InvalidOptionError, ShardCountError
+from echomq.errors import InvalidOptionError, ShardCountError
 from echomq.protocol import LaneInfo, LaneUpdated, NewSchedule
 from echomq.protocol.call import Call
 from echomq.protocol.keys import MAX_SHARDS, is_lane_name
@@ -98,9 +98,7 @@ class AsyncResharder:
             limits = {lane: info.own for lane, info in (await lanes.get_limits_many(moved)).items()}
             await store.write({}, limits, shards=[other for other in layout.shards if other is not keys])
         for start in range(0, len(calls), MAX_BATCH_SIZE):
-            for result in await self._runner.run_all(calls[start : start + MAX_BATCH_SIZE]):
-                if isinstance(result, EchoMQError):
-                    raise result
+            await run_or_raise(self._runner, calls[start : start + MAX_BATCH_SIZE])
 
     async def _move_schedules(self, layout: ShardLayout) -> None:
         """Register misplaced schedules again, which moves them. Unreadable ones stay where they are."""

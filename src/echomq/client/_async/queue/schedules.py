@@ -10,10 +10,11 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
-from echomq.client._async.base import AsyncCallRunner, AsyncQueueBase
+from echomq.client._async.base import AsyncQueueBase
 from echomq.client._async.events import publish
 from echomq.client._async.queue.enqueue import MAX_COLLISION_RETRIES
 from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.runner import AsyncCallRunner
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import EchoMQError, ServerError, UnexpectedReplyError

@@ -1,11 +1,12 @@
 """Turn task messages into enqueue calls, and their verdicts into job handles."""
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar, cast
 
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.limits import AsyncLimitDeclarer
+from echomq.client._async.runner import AsyncSessionRunner
 from echomq.client._async.tasks.backpressure import enqueue_many_with_wait, enqueue_with_wait
 from echomq.errors import EchoMQError, PartialEnqueueError, QueueFullError
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled
@@ -26,18 +27,16 @@ class AsyncProducer:
     def __init__(
         self,
         get_jobs: Callable[[str], AsyncJobs],
-        server_ms: Callable[[], Awaitable[int]],
+        runner: AsyncSessionRunner,
         backend: HandleBackend,
         *,
         max_payload_bytes: int,
         limits: AsyncLimitDeclarer,
-        sleep: Callable[[float], Awaitable[None]],
     ) -> None:
         self._get_jobs = get_jobs
-        self._server_ms = server_ms
+        self._runner = runner
         self._backend = backend
         self._limits = limits
-        self._sleep = sleep
         self._max_payload_bytes = max_payload_bytes
 
     async def enqueue(self, message: Message[R]) -> JobHandle[R]:
@@ -46,10 +45,10 @@ class AsyncProducer:
             await self._limits.before_enqueue([message.definition.queue])
         options = message.options
         if options.wait_for_capacity_ms:
-            return await enqueue_with_wait(self.enqueue, message, self._sleep)
+            return await enqueue_with_wait(self.enqueue, message, self._runner.sleep)
         expires_at = None
         if options.expires_in_ms is not None:
-            expires_at = message.expires_at(await self._server_ms())
+            expires_at = message.expires_at(await self._runner.enqueue_time_ms())
         payload = message.payload(expires_at=expires_at)
         check_size("payload", payload, self._max_payload_bytes)
         jobs = self._get_jobs(message.definition.queue)
@@ -68,7 +67,7 @@ class AsyncProducer:
             return []
         await self._limits.before_enqueue(message.definition.queue for message in messages)
         if any(message.options.wait_for_capacity_ms for message in messages):
-            return await enqueue_many_with_wait(self.enqueue_many, messages, self._sleep)
+            return await enqueue_many_with_wait(self.enqueue_many, messages, self._runner.sleep)
         new_jobs = await self._build_jobs(messages)
         by_queue: defaultdict[str, list[int]] = defaultdict(list)
         for index, message in enumerate(messages):
@@ -82,7 +81,7 @@ class AsyncProducer:
             verdicts, final_jobs, error = await _try_send(jobs, [new_jobs[index] for index in positions], minted)
             for index, verdict, job in zip(positions, verdicts, final_jobs, strict=True):
                 new_jobs[index] = job
-                handles[index] = verdict and self._handle(jobs, messages[index].definition, job, verdict)
+                handles[index] = self._handle(jobs, messages[index].definition, job, verdict) if verdict else None
             failure = error or failure
             if failure is not None and not isinstance(failure, QueueFullError):  # Other queues may have room.
                 break
@@ -125,7 +124,7 @@ class AsyncProducer:
 
     async def _build_jobs(self, messages: Sequence[Message[R]]) -> list[NewJob]:
         has_expiry = any(message.options.expires_in_ms is not None for message in messages)
-        now_ms = await self._server_ms() if has_expiry else 0
+        now_ms = await self._runner.enqueue_time_ms() if has_expiry else 0
         payloads = [message.payload(expires_at=message.expires_at(now_ms)) for message in messages]
         check_sizes("payload", payloads, self._max_payload_bytes)
         missing_ids = sum(message.options.job_id is None for message in messages)

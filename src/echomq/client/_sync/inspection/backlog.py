@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Final
 
 from echomq._utils.clock import from_unix_ms
-from echomq.client._sync.base import SyncCallRunner, run_or_raise
+from echomq.client._sync.runner import SyncCallRunner, run_or_raise
 from echomq.client.records.inspection import MAX_RANKED_LANES, Backlog, LaneStats, LaneStatsPage, QueueInfo
 from echomq.errors import InvalidIdError, InvalidOptionError, ServerError
 from echomq.protocol import LaneInfo, Overview, WaitingLane

@@ -9,7 +9,6 @@ from contextlib import suppress
 from typing import Final, Unpack
 
 from echomq._utils.validation import check_number
-from echomq.client._sync.base import SyncCallRunner
 from echomq.client._sync.inspection.activity import SyncActivityReader
 from echomq.client._sync.inspection.backlog import SyncBacklogReader
 from echomq.client._sync.inspection.history import History, find_job, list_completed, scan_dead_jobs
@@ -17,6 +16,7 @@ from echomq.client._sync.inspection.listing import SyncJobLister
 from echomq.client._sync.inspection.status import SyncStatusReader
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.workflows import Workflows, find_workflow
+from echomq.client._sync.runner import SyncCallRunner
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.client.records.activity import WorkerInfo
 from echomq.client.records.inspection import (

@@ -7,8 +7,8 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from echomq._utils.clock import from_unix_ms
-from echomq.client._sync.base import SyncCallRunner, run_or_raise
 from echomq.client._sync.inspection.backlog import SyncBacklogReader
+from echomq.client._sync.runner import SyncCallRunner, run_or_raise
 from echomq.client.records.inspection import JobListing, ListedJob
 from echomq.errors import EchoMQError, InvalidOptionError, UnexpectedReplyError, WrongTypeError
 from echomq.protocol import Absent, BrowsedJob, StoredJob

@@ -6,9 +6,9 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from echomq.client._sync.base import SyncCallRunner
 from echomq.client._sync.inspection.history import find_completed
 from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.runner import SyncCallRunner
 from echomq.errors import NoPermissionError
 from echomq.protocol import Absent, Failed, Finished, Position, StoredJob
 from echomq.protocol.call import Reply

@@ -9,8 +9,9 @@ from typing import Any, Final, NamedTuple, TypeVar, Unpack, cast
 from msgspec.structs import replace
 
 from echomq._utils.validation import check_number
-from echomq.client._sync.base import PIPELINE_SIZE, SyncCallRunner, SyncQueueBase
+from echomq.client._sync.base import PIPELINE_SIZE, SyncQueueBase
 from echomq.client._sync.events import publish_enqueued
+from echomq.client._sync.runner import SyncCallRunner
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.client.node_lease import LeaseRequest, LeaseUnreachableError, NodeIdLease
 from echomq.errors import (

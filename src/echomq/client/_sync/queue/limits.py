@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from echomq._utils.text import pluralize
-from echomq.client._sync.base import SyncCallRunner, run_or_raise
+from echomq.client._sync.runner import SyncCallRunner, run_or_raise
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.client.records.limits import LaneLimitInfo, QueueLimitInfo, merge_lane_limits, merge_queue_limits, share_of
 from echomq.errors import EchoMQError, ServerError

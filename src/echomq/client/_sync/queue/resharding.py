@@ -8,13 +8,13 @@ to be copied and schedules moved.
 from typing import Final
 
 from echomq._utils.validation import check_number
-from echomq.client._sync.base import SyncCallRunner, run_or_raise
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.limits import SyncLimitStore
 from echomq.client._sync.queue.schedules import Schedules
+from echomq.client._sync.runner import SyncCallRunner, run_or_raise
 from echomq.client._sync.shards import SyncShardDirectory
-from echomq.errors import EchoMQError, InvalidOptionError, ShardCountError
+from echomq.errors import InvalidOptionError, ShardCountError
 from echomq.protocol import LaneInfo, LaneUpdated, NewSchedule
 from echomq.protocol.call import Call
 from echomq.protocol.keys import MAX_SHARDS, is_lane_name
@@ -97,9 +97,7 @@ class SyncResharder:
             limits = {lane: info.own for lane, info in (lanes.get_limits_many(moved)).items()}
             store.write({}, limits, shards=[other for other in layout.shards if other is not keys])
         for start in range(0, len(calls), MAX_BATCH_SIZE):
-            for result in self._runner.run_all(calls[start : start + MAX_BATCH_SIZE]):
-                if isinstance(result, EchoMQError):
-                    raise result
+            run_or_raise(self._runner, calls[start : start + MAX_BATCH_SIZE])
 
     def _move_schedules(self, layout: ShardLayout) -> None:
         """Register misplaced schedules again, which moves them. Unreadable ones stay where they are."""

@@ -11,10 +11,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
-from echomq.client._sync.base import SyncCallRunner, SyncQueueBase
+from echomq.client._sync.base import SyncQueueBase
 from echomq.client._sync.events import publish
 from echomq.client._sync.queue.enqueue import MAX_COLLISION_RETRIES
 from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.runner import SyncCallRunner
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import EchoMQError, ServerError, UnexpectedReplyError

@@ -7,6 +7,7 @@ from typing import Any, TypeVar, cast
 
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.limits import SyncLimitDeclarer
+from echomq.client._sync.runner import SyncSessionRunner
 from echomq.client._sync.tasks.backpressure import enqueue_many_with_wait, enqueue_with_wait
 from echomq.errors import EchoMQError, PartialEnqueueError, QueueFullError
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled
@@ -27,18 +28,16 @@ class SyncProducer:
     def __init__(
         self,
         get_jobs: Callable[[str], Jobs],
-        server_ms: Callable[[], int],
+        runner: SyncSessionRunner,
         backend: HandleBackend,
         *,
         max_payload_bytes: int,
         limits: SyncLimitDeclarer,
-        sleep: Callable[[float], None],
     ) -> None:
         self._get_jobs = get_jobs
-        self._server_ms = server_ms
+        self._runner = runner
         self._backend = backend
         self._limits = limits
-        self._sleep = sleep
         self._max_payload_bytes = max_payload_bytes
 
     def enqueue(self, message: Message[R]) -> JobHandle[R]:
@@ -47,10 +46,10 @@ class SyncProducer:
             self._limits.before_enqueue([message.definition.queue])
         options = message.options
         if options.wait_for_capacity_ms:
-            return enqueue_with_wait(self.enqueue, message, self._sleep)
+            return enqueue_with_wait(self.enqueue, message, self._runner.sleep)
         expires_at = None
         if options.expires_in_ms is not None:
-            expires_at = message.expires_at(self._server_ms())
+            expires_at = message.expires_at(self._runner.enqueue_time_ms())
         payload = message.payload(expires_at=expires_at)
         check_size("payload", payload, self._max_payload_bytes)
         jobs = self._get_jobs(message.definition.queue)
@@ -69,7 +68,7 @@ class SyncProducer:
             return []
         self._limits.before_enqueue(message.definition.queue for message in messages)
         if any(message.options.wait_for_capacity_ms for message in messages):
-            return enqueue_many_with_wait(self.enqueue_many, messages, self._sleep)
+            return enqueue_many_with_wait(self.enqueue_many, messages, self._runner.sleep)
         new_jobs = self._build_jobs(messages)
         by_queue: defaultdict[str, list[int]] = defaultdict(list)
         for index, message in enumerate(messages):
@@ -83,7 +82,7 @@ class SyncProducer:
             verdicts, final_jobs, error = _try_send(jobs, [new_jobs[index] for index in positions], minted)
             for index, verdict, job in zip(positions, verdicts, final_jobs, strict=True):
                 new_jobs[index] = job
-                handles[index] = verdict and self._handle(jobs, messages[index].definition, job, verdict)
+                handles[index] = self._handle(jobs, messages[index].definition, job, verdict) if verdict else None
             failure = error or failure
             if failure is not None and not isinstance(failure, QueueFullError):  # Other queues may have room.
                 break
@@ -126,7 +125,7 @@ class SyncProducer:
 
     def _build_jobs(self, messages: Sequence[Message[R]]) -> list[NewJob]:
         has_expiry = any(message.options.expires_in_ms is not None for message in messages)
-        now_ms = self._server_ms() if has_expiry else 0
+        now_ms = self._runner.enqueue_time_ms() if has_expiry else 0
         payloads = [message.payload(expires_at=message.expires_at(now_ms)) for message in messages]
         check_sizes("payload", payloads, self._max_payload_bytes)
         missing_ids = sum(message.options.job_id is None for message in messages)

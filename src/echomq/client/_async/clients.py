@@ -1,0 +1,164 @@
+"""Create the clients of an application, and run the requests of job handles that need no waiting."""
+
+from collections.abc import Sequence
+from functools import cache, partial
+from typing import Any, Protocol
+
+from echomq.client._async.inspection.history import AsyncHistory, find_completed
+from echomq.client._async.inspection.inspector import AsyncInspector
+from echomq.client._async.inspection.status import AsyncStatusReader
+from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.queue.lanes import AsyncLanes
+from echomq.client._async.queue.limits import AsyncLimitDeclarer
+from echomq.client._async.queue.resharding import AsyncResharder
+from echomq.client._async.queue.schedules import AsyncSchedules
+from echomq.client._async.queue.workflows import AsyncWorkflows
+from echomq.client._async.runner import AsyncSessionRunner
+from echomq.client._async.shards import AsyncShardDirectory
+from echomq.client._async.tasks.graphs import AsyncGraphClient
+from echomq.client._async.tasks.hooks import AsyncHookedProducer
+from echomq.client._async.tasks.producer import AsyncProducer
+from echomq.client.results.common import TerminalState
+from echomq.client.session import ClientSettings, SessionManager
+from echomq.client.waits import AsyncWaits
+from echomq.protocol import Finished, Gone, StoredJob
+from echomq.protocol.ids import JobId
+from echomq.tasks import CancelResult, HandleBackend, JobHandle, JobStatus, Message
+from echomq.tasks.definition import define_reference
+from echomq.tasks.middleware import Deferral
+from echomq.tasks.serialization.envelope import check_task
+
+__all__ = ["AsyncClients"]
+
+
+class _Backend(HandleBackend, Protocol):
+    """The parts of `ClientBackend` that the clients call back."""
+
+    async def await_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
+    def send_deferred(
+        self, messages: Sequence[Message[Any]], originals: Sequence[Message[Any] | None]
+    ) -> list[JobHandle[Any]]: ...
+    def send_deferred_workflow(self, *arguments: Any) -> None: ...
+
+
+class AsyncClients:
+    """The clients of an application, which share one runner and one shard directory."""
+
+    def __init__(self, sessions: SessionManager, settings: ClientSettings, backend: _Backend) -> None:
+        self._sessions = sessions
+        self._settings = settings
+        self._backend = backend
+        namespace, max_payload_bytes = sessions.namespace, settings.max_payload_bytes
+        self.runner = runner = AsyncSessionRunner(sessions)
+        self.directory = directory = AsyncShardDirectory(runner, settings.shards, settings.layouts, namespace=namespace)
+        self.jobs = partial(
+            AsyncJobs,
+            runner=runner,
+            node_lease=sessions.node_lease,
+            max_payload_bytes=max_payload_bytes,
+            namespace=namespace,
+            directory=directory,
+            publishes_events=settings.publishes_events,
+        )
+        self.lanes = partial(AsyncLanes, runner=runner, namespace=namespace, directory=directory)
+        self.workflows = cache(partial(AsyncWorkflows, runner=runner, namespace=namespace, directory=directory))
+        # Cached, because building a queue's keys costs more than a call.
+        self._jobs = jobs = cache(self.jobs)
+        self._shard = cache(lambda queue, index: jobs(queue).shard(index))
+        self._workflow_row = cache(
+            lambda queue: define_reference("workflow", queue=queue, version=1, types=settings.registry.types)
+        )
+        self._status_reader = AsyncStatusReader(
+            runner, lambda channel: runner.command("PUBSUB", "NUMSUB", channel, key=channel), sessions.describe_server
+        )
+        self.limits = AsyncLimitDeclarer(
+            runner, directory, settings.declared_limits, lambda: sessions.current.limits_due_at
+        )
+        self.producer = AsyncProducer(jobs, runner, backend, max_payload_bytes=max_payload_bytes, limits=self.limits)
+        self.hooked_producer = AsyncHookedProducer(
+            self.producer,
+            settings.middleware,
+            jobs,
+            backend,
+            backend.send_deferred,
+            subscribed_until=lambda: sessions.current.subscribed_until,
+            apply_deferral=Deferral.aapply,
+            max_payload_bytes=max_payload_bytes,
+        )
+        self.graphs = AsyncGraphClient(
+            jobs,
+            self.workflows,
+            settings.middleware,
+            settings.registry,
+            list_queues=self.inspector().queues,
+            wait=self._wait_for_workflow,
+            sleep=AsyncWaits.sleep,
+            send_deferred=backend.send_deferred_workflow,
+            apply_deferral=Deferral.aapply,
+            max_payload_bytes=max_payload_bytes,
+        )
+
+    def select_producer(self) -> AsyncProducer | AsyncHookedProducer:
+        """Return the producer for the next enqueue. Middleware can be added at any time."""
+        return self.hooked_producer if self._settings.middleware.has_producer_hooks else self.producer
+
+    def schedules(self, queue: str) -> AsyncSchedules:
+        """Return a client for the schedules of a queue."""
+        return AsyncSchedules(
+            self.jobs(queue),
+            self.runner,
+            self._sessions.node_lease,
+            max_payload_bytes=self._settings.max_payload_bytes,
+            directory=self.directory,
+            subscription=self._settings.middleware.subscription,
+        )
+
+    def inspector(self) -> AsyncInspector:
+        """Return a client for inspecting queues, workers and jobs."""
+        return AsyncInspector(
+            self.runner,
+            get_jobs=self.jobs,
+            known_queues=lambda: self._settings.registry.used_queues,
+            now_ms=self._sessions.anow_ms,
+            status_reader=self._status_reader,
+            namespace=self._sessions.namespace,
+            directory=self.directory,
+        )
+
+    def history(self) -> AsyncHistory:
+        """Return a client for finding jobs and listing finished ones."""
+        registry = self._settings.registry
+        return AsyncHistory(self.jobs, self.inspector(), lambda: registry.used_queues, self._sessions.anow_ms)
+
+    def resharder(self, queue: str) -> AsyncResharder:
+        """Return a client for adding shards to a queue."""
+        return AsyncResharder(self.runner, self.directory, self.jobs(queue), self.lanes(queue), self.schedules(queue))
+
+    def jobs_for(self, handle: JobHandle[Any]) -> AsyncJobs:
+        """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""
+        return self._jobs(handle.queue) if handle.shard is None else self._shard(handle.queue, handle.shard)
+
+    async def status(self, handle: JobHandle[Any]) -> JobStatus:
+        """Return the job's current status."""
+        return await self._status_reader.status(self.jobs_for(handle), handle.job_id, names=handle.definition.names)
+
+    async def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
+        """Cancel the job."""
+        await self.check_task(handle)
+        return await self.jobs_for(handle).cancel(handle.job_id, reason=reason)
+
+    async def check_task(self, handle: JobHandle[Any]) -> None:
+        """Raise `TaskMismatchError` if the handle was created from the id of another task's job."""
+        if not handle.is_new and isinstance(row := await self.jobs_for(handle).get_job(handle.job_id), StoredJob):
+            check_task(row.payload, handle.job_id, handle.definition.names)
+
+    async def check_history(self, handle: JobHandle[Any], outcome: TerminalState | str) -> TerminalState | str:
+        """Correct `Gone` for a job that stores no result, and completed so long ago that its receipt has expired."""
+        if not isinstance(outcome, Gone) or handle.definition.result_ttl_ms is not None:
+            return outcome
+        record = await find_completed(self.jobs_for(handle), handle.job_id)
+        return outcome if record is None else Finished(handle.job_id, b"", record.attempt_count, 0)
+
+    async def _wait_for_workflow(self, queue: str, workflow_id: JobId, timeout_ms: int | None) -> object:
+        """A running workflow has the row of a job, so the result waiters can wait for it."""
+        return await self._backend.await_finished(JobHandle(workflow_id, self._workflow_row(queue)), timeout_ms)

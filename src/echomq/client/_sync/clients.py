@@ -1,0 +1,165 @@
+# Generated from client/_async/clients.py by tools/generate_sync.py. Do not edit.
+"""Create the clients of an application, and run the requests of job handles that need no waiting."""
+
+from collections.abc import Sequence
+from functools import cache, partial
+from typing import Any, Protocol
+
+from echomq.client._sync.inspection.history import History, find_completed
+from echomq.client._sync.inspection.inspector import Inspector
+from echomq.client._sync.inspection.status import SyncStatusReader
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.lanes import Lanes
+from echomq.client._sync.queue.limits import SyncLimitDeclarer
+from echomq.client._sync.queue.resharding import SyncResharder
+from echomq.client._sync.queue.schedules import Schedules
+from echomq.client._sync.queue.workflows import Workflows
+from echomq.client._sync.runner import SyncSessionRunner
+from echomq.client._sync.shards import SyncShardDirectory
+from echomq.client._sync.tasks.graphs import SyncGraphClient
+from echomq.client._sync.tasks.hooks import SyncHookedProducer
+from echomq.client._sync.tasks.producer import SyncProducer
+from echomq.client.results.common import TerminalState
+from echomq.client.session import ClientSettings, SessionManager
+from echomq.client.waits import SyncWaits
+from echomq.protocol import Finished, Gone, StoredJob
+from echomq.protocol.ids import JobId
+from echomq.tasks import CancelResult, HandleBackend, JobHandle, JobStatus, Message
+from echomq.tasks.definition import define_reference
+from echomq.tasks.middleware import Deferral
+from echomq.tasks.serialization.envelope import check_task
+
+__all__ = ["SyncClients"]
+
+
+class _Backend(HandleBackend, Protocol):
+    """The parts of `ClientBackend` that the clients call back."""
+
+    def wait_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
+    def send_deferred(
+        self, messages: Sequence[Message[Any]], originals: Sequence[Message[Any] | None]
+    ) -> list[JobHandle[Any]]: ...
+    def send_deferred_workflow(self, *arguments: Any) -> None: ...
+
+
+class SyncClients:
+    """The clients of an application, which share one runner and one shard directory."""
+
+    def __init__(self, sessions: SessionManager, settings: ClientSettings, backend: _Backend) -> None:
+        self._sessions = sessions
+        self._settings = settings
+        self._backend = backend
+        namespace, max_payload_bytes = sessions.namespace, settings.max_payload_bytes
+        self.runner = runner = SyncSessionRunner(sessions)
+        self.directory = directory = SyncShardDirectory(runner, settings.shards, settings.layouts, namespace=namespace)
+        self.jobs = partial(
+            Jobs,
+            runner=runner,
+            node_lease=sessions.node_lease,
+            max_payload_bytes=max_payload_bytes,
+            namespace=namespace,
+            directory=directory,
+            publishes_events=settings.publishes_events,
+        )
+        self.lanes = partial(Lanes, runner=runner, namespace=namespace, directory=directory)
+        self.workflows = cache(partial(Workflows, runner=runner, namespace=namespace, directory=directory))
+        # Cached, because building a queue's keys costs more than a call.
+        self._jobs = jobs = cache(self.jobs)
+        self._shard = cache(lambda queue, index: jobs(queue).shard(index))
+        self._workflow_row = cache(
+            lambda queue: define_reference("workflow", queue=queue, version=1, types=settings.registry.types)
+        )
+        self._status_reader = SyncStatusReader(
+            runner, lambda channel: runner.command("PUBSUB", "NUMSUB", channel, key=channel), sessions.describe_server
+        )
+        self.limits = SyncLimitDeclarer(
+            runner, directory, settings.declared_limits, lambda: sessions.current.limits_due_at
+        )
+        self.producer = SyncProducer(jobs, runner, backend, max_payload_bytes=max_payload_bytes, limits=self.limits)
+        self.hooked_producer = SyncHookedProducer(
+            self.producer,
+            settings.middleware,
+            jobs,
+            backend,
+            backend.send_deferred,
+            subscribed_until=lambda: sessions.current.subscribed_until,
+            apply_deferral=Deferral.apply,
+            max_payload_bytes=max_payload_bytes,
+        )
+        self.graphs = SyncGraphClient(
+            jobs,
+            self.workflows,
+            settings.middleware,
+            settings.registry,
+            list_queues=self.inspector().queues,
+            wait=self._wait_for_workflow,
+            sleep=SyncWaits.sleep,
+            send_deferred=backend.send_deferred_workflow,
+            apply_deferral=Deferral.apply,
+            max_payload_bytes=max_payload_bytes,
+        )
+
+    def select_producer(self) -> SyncProducer | SyncHookedProducer:
+        """Return the producer for the next enqueue. Middleware can be added at any time."""
+        return self.hooked_producer if self._settings.middleware.has_producer_hooks else self.producer
+
+    def schedules(self, queue: str) -> Schedules:
+        """Return a client for the schedules of a queue."""
+        return Schedules(
+            self.jobs(queue),
+            self.runner,
+            self._sessions.node_lease,
+            max_payload_bytes=self._settings.max_payload_bytes,
+            directory=self.directory,
+            subscription=self._settings.middleware.subscription,
+        )
+
+    def inspector(self) -> Inspector:
+        """Return a client for inspecting queues, workers and jobs."""
+        return Inspector(
+            self.runner,
+            get_jobs=self.jobs,
+            known_queues=lambda: self._settings.registry.used_queues,
+            now_ms=self._sessions.now_ms,
+            status_reader=self._status_reader,
+            namespace=self._sessions.namespace,
+            directory=self.directory,
+        )
+
+    def history(self) -> History:
+        """Return a client for finding jobs and listing finished ones."""
+        registry = self._settings.registry
+        return History(self.jobs, self.inspector(), lambda: registry.used_queues, self._sessions.now_ms)
+
+    def resharder(self, queue: str) -> SyncResharder:
+        """Return a client for adding shards to a queue."""
+        return SyncResharder(self.runner, self.directory, self.jobs(queue), self.lanes(queue), self.schedules(queue))
+
+    def jobs_for(self, handle: JobHandle[Any]) -> Jobs:
+        """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""
+        return self._jobs(handle.queue) if handle.shard is None else self._shard(handle.queue, handle.shard)
+
+    def status(self, handle: JobHandle[Any]) -> JobStatus:
+        """Return the job's current status."""
+        return self._status_reader.status(self.jobs_for(handle), handle.job_id, names=handle.definition.names)
+
+    def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
+        """Cancel the job."""
+        self.check_task(handle)
+        return self.jobs_for(handle).cancel(handle.job_id, reason=reason)
+
+    def check_task(self, handle: JobHandle[Any]) -> None:
+        """Raise `TaskMismatchError` if the handle was created from the id of another task's job."""
+        if not handle.is_new and isinstance(row := self.jobs_for(handle).get_job(handle.job_id), StoredJob):
+            check_task(row.payload, handle.job_id, handle.definition.names)
+
+    def check_history(self, handle: JobHandle[Any], outcome: TerminalState | str) -> TerminalState | str:
+        """Correct `Gone` for a job that stores no result, and completed so long ago that its receipt has expired."""
+        if not isinstance(outcome, Gone) or handle.definition.result_ttl_ms is not None:
+            return outcome
+        record = find_completed(self.jobs_for(handle), handle.job_id)
+        return outcome if record is None else Finished(handle.job_id, b"", record.attempt_count, 0)
+
+    def _wait_for_workflow(self, queue: str, workflow_id: JobId, timeout_ms: int | None) -> object:
+        """A running workflow has the row of a job, so the result waiters can wait for it."""
+        return self._backend.wait_finished(JobHandle(workflow_id, self._workflow_row(queue)), timeout_ms)

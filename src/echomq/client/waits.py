@@ -1,0 +1,57 @@
+"""The waits that differ between asyncio and threads. `_async/` uses one class, and the generated `_sync/` the other."""
+
+import asyncio
+import threading
+import time
+from concurrent.futures import Future
+from contextlib import suppress
+
+from echomq._utils.aio import run_in_thread
+from echomq.client.node_lease import LEASE_WAIT_MS, LeaseFuture
+from echomq.client.registrar import QueueRegistrar
+
+__all__ = ["AsyncWaits", "SyncWaits"]
+
+
+class SyncWaits:
+    """Blocks the calling thread."""
+
+    @staticmethod
+    def sleep(seconds: float) -> None:
+        """Wait for a number of seconds."""
+        time.sleep(seconds)
+
+    @staticmethod
+    def for_lease(future: "Future[None]") -> None:
+        """Wait a limited time for another caller's node id lease request, and raise its error if it fails."""
+        if isinstance(future, LeaseFuture) and future.thread == threading.get_ident():
+            future.is_abandoned = True  # Waiting for our own thread would deadlock.
+            return
+        with suppress(TimeoutError):
+            future.result(LEASE_WAIT_MS / 1000)
+
+    @staticmethod
+    def for_registrations(registrar: QueueRegistrar) -> None:
+        """Wait a limited time until the registrations in the background have been sent."""
+        registrar.wait()
+
+
+class AsyncWaits:
+    """Like `SyncWaits`, without blocking the event loop."""
+
+    @staticmethod
+    async def sleep(seconds: float) -> None:
+        """See `SyncWaits.sleep`."""
+        await asyncio.sleep(seconds)
+
+    @staticmethod
+    async def for_lease(future: "Future[None]") -> None:
+        """See `SyncWaits.for_lease`."""
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.wrap_future(future), LEASE_WAIT_MS / 1000)
+
+    @staticmethod
+    async def for_registrations(registrar: QueueRegistrar) -> None:
+        """See `SyncWaits.for_registrations`."""
+        if registrar.is_busy:
+            await run_in_thread(registrar.wait)
