@@ -21,7 +21,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from echomq import Context, EchoMQ, Worker
 from echomq.client._async.queue.jobs import AsyncJobs
-from echomq.protocol import ClaimedMany, Completion
+from echomq.protocol import Completion, Taken
 from echomq.worker import RawHandler, WorkerOptions
 from tests.support.servers import RealServer, valkey_server
 
@@ -91,11 +91,11 @@ async def _compare(server: RealServer, rounds: int, total: int) -> dict[str, Cos
 
 async def _bare(jobs: AsyncJobs, slots: int) -> None:
     while True:
-        verdict = await jobs.claim_many(lease_ms=30_000, size=slots)
-        assert isinstance(verdict, ClaimedMany)
+        verdict = await jobs.consumer.take(lease_ms=30_000, size=slots)
+        assert isinstance(verdict, Taken)
         if not verdict.jobs:
             return
-        await jobs.complete_many([Completion(claimed.job_id, claimed.token) for claimed in verdict.jobs])
+        await jobs.consumer.complete_many([Completion(claimed.job_id, claimed.token) for claimed in verdict.jobs])
 
 
 async def _work(

@@ -144,7 +144,7 @@ def test_job_page_shows_hostile_data_as_text(page: Page, deployment: Deployment,
 def test_open_traceback_survives_live_updates(page: Page, deployment: Deployment, url: str) -> None:
     page.goto(f"{url}/jobs/{deployment.dead[0]}")
     page.locator("#attempt-1 summary").press("Enter")
-    deployment.app.jobs("default").add_log(deployment.dead[0], HOSTILE_STRINGS[1].encode())
+    deployment.app.jobs("default").consumer.add_log(deployment.dead[0], HOSTILE_STRINGS[1].encode())
     expect(page.locator("#logs")).to_contain_text(HOSTILE_STRINGS[1])
     expect(page.locator("#attempt-1 pre")).to_be_visible()
 
@@ -195,8 +195,8 @@ def test_bulk_run_survives_its_tab_and_can_be_stopped(
     monkeypatch.setattr(AsyncJobs, "purge_each", wait_and_purge)
     jobs = app.jobs("mail")
     app.task_by_name("send", queue="mail").enqueue_many([()] * 1500)
-    while isinstance(claimed := jobs.claim(lease_ms=600_000), Claimed):
-        jobs.bury(claimed.job_id, claimed.token, error=HOSTILE_STRINGS[1])
+    while isinstance(claimed := jobs.consumer.claim(lease_ms=600_000), Claimed):
+        jobs.consumer.bury(claimed.job_id, claimed.token, error=HOSTILE_STRINGS[1])
     url, first = dashboard(app), new_page()
     first.goto(f"{url}/dead")
     first.get_by_role("link", name="Delete…").click()

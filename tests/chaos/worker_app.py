@@ -7,18 +7,18 @@ from typing import Any
 
 import msgspec
 
-from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.protocol import Completed, Completion
 from tests.chaos.application import SETTINGS_VARIABLE, Application, Settings
 from tests.chaos.history import Attempt, Confirmed
 from tests.chaos.sabotage import SABOTAGES
 
 _application = Application(msgspec.json.decode(os.environ[SETTINGS_VARIABLE], type=Settings))
-_original = AsyncJobs.complete_recorded
+_original = AsyncConsumerClient.complete_recorded
 app = _application.app
 
 
-async def _complete_recorded(self: AsyncJobs, items: Sequence[Completion], *args: Any, **kwargs: Any) -> Any:
+async def _complete_recorded(self: AsyncConsumerClient, items: Sequence[Completion], *args: Any, **kwargs: Any) -> Any:
     sent_at = time.time()
     verdicts = await _original(self, items, *args, **kwargs)
     _application.history.append(
@@ -31,6 +31,6 @@ async def _complete_recorded(self: AsyncJobs, items: Sequence[Completion], *args
     return verdicts
 
 
-AsyncJobs.complete_recorded = _complete_recorded  # type: ignore[method-assign]
+AsyncConsumerClient.complete_recorded = _complete_recorded  # type: ignore[method-assign]
 if _application.settings.sabotage:
     SABOTAGES[_application.settings.sabotage]()

@@ -246,13 +246,13 @@ def test_application_works_with_admin_role(real_server: RealServer) -> None:
                 SyncConnector(ConnectionOptions(url=url)) as client,
                 client.subscribe("emq:{rights}:events") as subscription,
             ):
-                claimed = jobs.claim(lease_ms=HOUR)
+                claimed = jobs.consumer.claim(lease_ms=HOUR)
                 assert isinstance(claimed, Claimed)
-                assert jobs.update_progress(job, b"50%", token=claimed.token) == Updated(job)
+                assert jobs.consumer.update_progress(job, b"50%", token=claimed.token) == Updated(job)
                 message = subscription.get(timeout_ms=5000)
                 assert message is not None
                 assert b"50%" in message.payload
-            assert jobs.complete(job, claimed.token) == Completed(job)
+            assert jobs.consumer.complete(job, claimed.token) == Completed(job)
             jobs.pause()
             jobs.obliterate()
     finally:

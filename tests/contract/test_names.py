@@ -105,9 +105,9 @@ def test_batch_methods_reject_invalid_job_id(job: str) -> None:
     with pytest.raises(ValidationError):
         client.enqueue_many([NewJob(job, b"p")])  # type: ignore[arg-type]  # deliberately invalid
     with pytest.raises(ValidationError):
-        client.complete_many([Completion(job, Token(1))])  # type: ignore[arg-type]  # deliberately invalid
+        client.consumer.complete_many([Completion(job, Token(1))])  # type: ignore[arg-type]  # deliberately invalid
     with pytest.raises(ValidationError):
-        client.extend_many([(job, Token(1))], lease_ms=1000)  # type: ignore[list-item]  # deliberately invalid
+        client.consumer.extend_many([(job, Token(1))], lease_ms=1000)  # type: ignore[list-item]  # deliberately invalid
 
 
 @pytest.mark.parametrize("name", ["{x}", "", "x" * 300, " ", "\n", "a\n", "\x00", "a b"])

@@ -46,7 +46,7 @@ def app(real_server: RealServer) -> Iterator[EchoMQ]:
 
 
 def take(mail: Jobs, size: int) -> tuple[Claimed, ...]:
-    taken = mail.take(lease_ms=30_000, size=size)
+    taken = mail.consumer.take(lease_ms=30_000, size=size)
     assert isinstance(taken, Taken)
     return taken.jobs
 

@@ -285,9 +285,9 @@ def test_grant_enables_module_commands(server: RealServer, connection: RawConnec
     assert connection.execute(*args) == b"OK"
     with EchoMQ(f"unix://app:secret@{server.unix_path}") as app:
         jobs = app.jobs(keys.queue)
-        claimed = jobs.claim(lease_ms=10_000)
+        claimed = jobs.consumer.claim(lease_ms=10_000)
         assert isinstance(claimed, Claimed)
-        assert jobs.complete(claimed.job_id, claimed.token) == Completed(claimed.job_id)
+        assert jobs.consumer.complete(claimed.job_id, claimed.token) == Completed(claimed.job_id)
     assert sorted(native_calls(connection)) == ["CLAIM", "COMPLETE"]
 
 

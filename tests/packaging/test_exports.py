@@ -93,6 +93,7 @@ def test_sync_clients_mirror_async_clients() -> None:
         }
 
     assert methods(client.Jobs) == methods(client.AsyncJobs)
+    assert methods(client.ConsumerClient) == methods(client.AsyncConsumerClient)
     assert methods(client.Workflows) == methods(client.AsyncWorkflows)
     assert methods(client.Lanes) == methods(client.AsyncLanes)
     assert methods(client.Schedules) == methods(client.AsyncSchedules)

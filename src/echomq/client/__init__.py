@@ -6,12 +6,14 @@ Get instances from the application, for example with `app.jobs(queue)` or `app.a
 from echomq._utils.blocking import blocking_client
 from echomq.client._async.inspection.history import AsyncHistory
 from echomq.client._async.inspection.inspector import AsyncInspector
+from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.lanes import AsyncLanes
 from echomq.client._async.queue.schedules import AsyncSchedules
 from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.client._sync.inspection.history import History
 from echomq.client._sync.inspection.inspector import Inspector
+from echomq.client._sync.queue.consumer import ConsumerClient
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.schedules import Schedules
@@ -36,6 +38,7 @@ from echomq.client.records.outline import Stage, WorkflowOutline
 from echomq.protocol.events import EventType, QueueEvent
 
 __all__ = [
+    "AsyncConsumerClient",
     "AsyncHistory",
     "AsyncInspector",
     "AsyncJobs",
@@ -45,6 +48,7 @@ __all__ = [
     "AsyncWorkflows",
     "Backlog",
     "BulkProgress",
+    "ConsumerClient",
     "DeadGroup",
     "DeadSummary",
     "EventGap",

@@ -186,7 +186,7 @@ class ClientBackend:
 
     def events(self, handle: JobHandle[Any]) -> Generator[JobEvent, None, None]:
         """Stream the job's events until it finishes."""
-        return stream_events(self.sessions, self._client(handle), handle)
+        return stream_events(self.sessions, self.sync.jobs_for(handle), handle)
 
     async def aevents(self, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
         """Asynchronous version of `events`."""

@@ -290,7 +290,7 @@ class Drain:
 
     async def _start(self, queue: "_DrainedQueue", claimed: Claimed) -> None:
         if self._started >= self._limit:
-            await queue.jobs.release(claimed.job_id, claimed.token)
+            await queue.jobs.consumer.release(claimed.job_id, claimed.token)
             raise DrainLimitError(self._started)
         self._started += 1
         deadline_ms = self._clock.monotonic_ms() + _LEASE_MS
@@ -329,7 +329,7 @@ class Drain:
         action = resolve_action(job, requested, now_ms=self._clock.monotonic_ms())
         verdict = None
         if not isinstance(action, DropAction):
-            verdict = await send_ack(queue.jobs, PendingAck(job, action), self._history)
+            verdict = await send_ack(queue.jobs.consumer, PendingAck(job, action), self._history)
             if queue.events is not None:
                 queue.events.record_ack(job, action, verdict)
             await queue.workflows.pump()  # Even if the drain stops here, workflows reflect the outcome.
@@ -412,7 +412,7 @@ class _DrainedQueue:
         """Claim the next job that is due, or return None if the queue is empty or paused."""
         await self._run_maintenance()
         while True:
-            taken = await self.jobs.take(lease_ms=_LEASE_MS, size=1)
+            taken = await self.jobs.consumer.take(lease_ms=_LEASE_MS, size=1)
             if isinstance(taken, Paused):
                 return None
             if taken.jobs:

@@ -207,7 +207,7 @@ class QueueConsumer:
             metrics=metrics,
         )
         self._acker = Acker(
-            jobs,
+            jobs.consumer,
             self._recorder,
             options,
             history=HistoryWriter(app.history_options, clock),
@@ -254,7 +254,7 @@ class QueueConsumer:
             store_limits=store_limits,
         )
         self._fetcher = Fetcher(
-            jobs,
+            jobs.consumer,
             options,
             stats,
             self._maintenance,

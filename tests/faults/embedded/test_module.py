@@ -53,9 +53,9 @@ def can_process_job(url: str) -> bool:
     with EchoMQ(url) as app:
         jobs = app.jobs("mail")
         jobs.enqueue(b"x")
-        claimed = jobs.claim(lease_ms=60_000)
+        claimed = jobs.consumer.claim(lease_ms=60_000)
         assert isinstance(claimed, Claimed)
-        return isinstance(jobs.complete(claimed.job_id, claimed.token), Completed)
+        return isinstance(jobs.consumer.complete(claimed.job_id, claimed.token), Completed)
 
 
 def test_loads_module(state_dir: StateDir) -> None:

@@ -24,7 +24,7 @@ async def test_expired_lease_with_non_utf8_id_does_not_block_recovery(
         ran.append(ctx.job_id)
 
     enqueued = {verdict.job_id for verdict in await jobs.enqueue_many([b""] * 20)}
-    expired = {claimed.job_id for claimed in (await jobs.claim_many(lease_ms=1, size=10)).jobs}  # type: ignore[union-attr]
+    expired = {claimed.job_id for claimed in (await jobs.consumer.take(lease_ms=1, size=10)).jobs}  # type: ignore[union-attr]
     await probe.client.command("HSET", jobs.keys.job(NON_UTF8_ID), "state", "active", "attempts", "1", "payload", "x")
     await probe.client.command("ZADD", jobs.keys.active, 1, NON_UTF8_ID)
     worker = Worker.raw(app, queue, handler, options=fast_options())
@@ -101,7 +101,7 @@ async def test_corrupt_key_blocks_only_one_maintenance_service_until_repaired(
         ran.append(ctx.payload)
 
     expired = (await jobs.enqueue(b"expired", max_attempts=1)).job_id
-    await jobs.claim(lease_ms=1)  # the last attempt expires, so reaping has to write to the dead set
+    await jobs.consumer.claim(lease_ms=1)  # the last attempt expires, so reaping has to write to the dead set
     await probe.client.command("SET", jobs.keys.dead, "wrong type")
     worker = Worker.raw(app, queue, handler, options=fast_options())
     async with running_worker(worker):

@@ -116,7 +116,7 @@ async def test_rejected_renewal_cancels_async_handler_and_discards_result(
     assert "rejected" in seen[0]
     assert (worker.stats.lost, worker.stats.completed) == (1, 0)
     assert (str(job_id), 1) in _lost_attempts(caplog)
-    await jobs.complete(job_id, new_claim.token, result=b"second attempt", result_ttl_ms=60_000)
+    await jobs.consumer.complete(job_id, new_claim.token, result=b"second attempt", result_ttl_ms=60_000)
     assert await _result(jobs, job_id) == b"second attempt"
 
 
@@ -141,7 +141,7 @@ async def test_rejected_renewal_is_visible_to_sync_handler_and_discards_result(
         new_claim = await _steal(jobs, probe)
         await eventually(lambda: _is_idle(worker))
     assert (worker.stats.lost, worker.stats.completed, worker.stats.stale) == (1, 0, 0)
-    await jobs.complete(job_id, new_claim.token, result=b"second attempt", result_ttl_ms=60_000)
+    await jobs.consumer.complete(job_id, new_claim.token, result=b"second attempt", result_ttl_ms=60_000)
     assert await _result(jobs, job_id) == b"second attempt"
 
 

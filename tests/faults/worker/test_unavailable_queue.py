@@ -120,7 +120,7 @@ async def test_dead_workers_job_is_reaped_after_a_migration(cluster: ClusterDepl
     async with EchoMQ(cluster.url) as app:
         jobs = app.ajobs("orphaned")
         await jobs.enqueue(b"")
-        await jobs.take(lease_ms=1, size=1)
+        await jobs.consumer.take(lease_ms=1, size=1)
         move = cluster.begin_move(jobs.keys.base)
         move.migrate([jobs.keys.active])
         worker = Worker.raw(app, "orphaned", handler, options=fast_options(lease=LEASE_S))
@@ -172,7 +172,7 @@ async def test_supervisor_renews_leases_beside_a_frozen_node(cluster: ClusterDep
         with closing(JobTable.create(2)) as table:
             for number, queue in enumerate(queues):
                 await app.ajobs(queue).enqueue(b"")
-                taken = await app.ajobs(queue).take(lease_ms=60_000, size=1)
+                taken = await app.ajobs(queue).consumer.take(lease_ms=60_000, size=1)
                 assert isinstance(taken, Taken)
                 table.add(taken.jobs[0].job_id, number, taken.jobs[0].token, lease_deadline_ms=1)
             ready = WorkerReady(ConnectionOptions(url=cluster.url), [(queue, 0) for queue in queues], None)

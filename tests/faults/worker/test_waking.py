@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from echomq import Backoff, Context, EchoMQ, Worker
 from echomq.errors import ServerError
 from echomq.protocol import ClaimedMany, NewJob
+from echomq.protocol.claim.calls import claim_many
 from echomq.protocol.enqueue.calls import enqueue
 from echomq.worker import WorkerOptions
 from tests.support.server_probe import ServerProbe, open_probe, record_commands
@@ -75,6 +76,7 @@ class Arrival:
     def __init__(self, app: EchoMQ, queue: str) -> None:
         self.jobs = app.ajobs(queue)
         self.lanes = app.alanes(queue)
+        self.session = app.session
 
     async def prepare(self) -> None: ...
 
@@ -87,7 +89,7 @@ class Arrival:
         if lane is not None:
             await self.lanes.claim_lane(lease_ms=HOUR_MS)
             return ClaimedMany((), 0)
-        verdict = await self.jobs.claim_many(lease_ms=HOUR_MS, size=count)
+        verdict = await self.session.aio.run(claim_many(self.jobs.keys, lease_ms=HOUR_MS, size=count))
         assert isinstance(verdict, ClaimedMany)
         assert len(verdict.jobs) == count
         return verdict
@@ -144,7 +146,7 @@ class Recovery(Arrival):
 
     async def trigger(self) -> None:
         for claimed in self.claimed:
-            await self.jobs.extend(claimed.job_id, claimed.token, lease_ms=1)
+            await self.jobs.consumer.extend(claimed.job_id, claimed.token, lease_ms=1)
 
         await asyncio.sleep(0.01)  # let the leases expire
         await self.jobs.reap()
@@ -156,7 +158,7 @@ class Release(Arrival):
 
     async def trigger(self) -> None:
         for claimed in self.claimed:
-            await self.jobs.release(claimed.job_id, claimed.token)
+            await self.jobs.consumer.release(claimed.job_id, claimed.token)
 
 
 class Resume(Arrival):
@@ -396,7 +398,7 @@ async def test_worker_tracks_due_time_of_its_own_retries(app: EchoMQ, queue: str
 async def test_idle_worker_reaps_expired_lease(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     jobs = app.ajobs(queue)
     await jobs.enqueue(b"")
-    await jobs.claim(lease_ms=300)  # simulates a worker that dies after claiming
+    await jobs.consumer.claim(lease_ms=300)  # simulates a worker that dies after claiming
     fleet = Fleet(app, queue, size=2, expected=1)
     async with running_workers(fleet.workers):
         await fleet.wait_until_all_running()

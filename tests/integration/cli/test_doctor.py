@@ -135,7 +135,7 @@ def test_counts_calls(module: str) -> None:
         assert run_doctor(server.url)["calls"].facts == {"by_module": 0, "by_script": 0}
         with EchoMQ(server.url) as app:
             app.jobs("mail").enqueue(b"x")
-            app.jobs("mail").claim(lease_ms=1000)
+            app.jobs("mail").consumer.claim(lease_ms=1000)
         finding = run_doctor(server.url)["calls"]
     assert (finding.level, finding.facts["by_module"]) == (Level.OK, 2)
     assert finding.facts["by_script"], "leasing the node id uses a script"

@@ -80,9 +80,9 @@ def test_dead_jobs_are_removed_by_group_after_confirmation(app: EchoMQ) -> None:
     jobs = app.jobs("mail")
     for error in ("OSError: port 1", "OSError: port 2", "KeyError: 'a'"):
         jobs.enqueue(b"x")
-        job = jobs.claim(lease_ms=60_000)
+        job = jobs.consumer.claim(lease_ms=60_000)
         assert isinstance(job, Claimed)
-        jobs.bury(job.job_id, job.token, error=error)
+        jobs.consumer.bury(job.job_id, job.token, error=error)
     jobs.enqueue(b"x")
     largest, _ = cli("job errors mail --json").data["groups"]
     command = f"job remove mail --group {largest['group']}"

@@ -24,7 +24,7 @@ def define_no_result(app: EchoMQ, queue: str) -> Task[..., None]:
 
 
 def claim_one(app: EchoMQ, queue: str) -> Claimed:
-    taken = app.jobs(queue).take(lease_ms=LEASE_MS, size=1)
+    taken = app.jobs(queue).consumer.take(lease_ms=LEASE_MS, size=1)
     assert isinstance(taken, Taken)
     return taken.jobs[0]
 
@@ -33,13 +33,13 @@ def run_ready_jobs(app: EchoMQ, queue: str) -> int:
     """Run and complete all pending jobs, and return their number."""
     jobs = app.jobs(queue)
     done = 0
-    while isinstance(taken := jobs.take(lease_ms=LEASE_MS, size=1000), Taken) and taken.jobs:
+    while isinstance(taken := jobs.consumer.take(lease_ms=LEASE_MS, size=1000), Taken) and taken.jobs:
         for job in taken.jobs:
             request = app.registry.decode(job.payload)
             args, kwargs = request.to_call_args({})
             value = request.definition.function(*args, **kwargs)
             result = request.definition.schema.results.encode(value)
             completion = Completion(job.job_id, job.token, result, request.definition.result_ttl_ms)
-            jobs.complete_recorded([completion], b"", RETENTION)
+            jobs.consumer.complete_recorded([completion], b"", RETENTION)
         done += len(taken.jobs)
     return done

@@ -140,7 +140,7 @@ async def test_step_is_not_sent_to_another_queue_before_its_release_is_confirmed
 
         async def finish_step_and_pump() -> None:
             claimed = claim_one(plain, queue)
-            await plain.ajobs(queue).complete(claimed.job_id, claimed.token)
+            await plain.ajobs(queue).consumer.complete(claimed.job_id, claimed.token)
             await (asyncio.to_thread(app.workflows(queue).pump) if is_sync else app.aworkflows(queue).pump())
 
         with pair.lagging():
@@ -316,17 +316,20 @@ def test_rolled_back_claim_reissues_its_token_but_completes_once(pair: Pair, que
         jobs.enqueue_many([b"y", b"z"], lane="a")
         with pair.rolled_back():
             first = claim_one(app, queue)
-        assert isinstance(jobs.extend(job_id, first.token, lease_ms=LEASE_MS), Stale)
-        assert isinstance(jobs.complete(job_id, first.token), Stale)
+        assert isinstance(jobs.consumer.extend(job_id, first.token, lease_ms=LEASE_MS), Stale)
+        assert isinstance(jobs.consumer.complete(job_id, first.token), Stale)
 
         second = claim_one(app, queue)
         assert (second.job_id, second.token) == (job_id, first.token)
-        assert isinstance(jobs.complete(job_id, first.token, result=b"first", result_ttl_ms=LEASE_MS), Completed)
-        assert isinstance(jobs.complete(job_id, second.token, result=b"second", result_ttl_ms=LEASE_MS), Gone)
+        assert isinstance(
+            jobs.consumer.complete(job_id, first.token, result=b"first", result_ttl_ms=LEASE_MS), Completed
+        )
+        assert isinstance(jobs.consumer.complete(job_id, second.token, result=b"second", result_ttl_ms=LEASE_MS), Gone)
         result = jobs.get_result(job_id)
         assert isinstance(result, Finished)
         assert result.result == b"first"
-        assert len(jobs.take(lease_ms=LEASE_MS, size=10).jobs) == 1, "the lane's slot must be freed exactly once"  # type: ignore[union-attr]
+        taken = jobs.consumer.take(lease_ms=LEASE_MS, size=10)
+        assert len(taken.jobs) == 1, "the lane's slot must be freed exactly once"  # type: ignore[union-attr]
 
 
 def test_rolled_back_completion_runs_again_after_the_lease(pair: Pair, queue: str) -> None:
@@ -334,9 +337,9 @@ def test_rolled_back_completion_runs_again_after_the_lease(pair: Pair, queue: st
         jobs = app.jobs(queue)
         job_id = jobs.enqueue(b"x").job_id
         first = claim_one(app, queue)
-        jobs.extend(job_id, first.token, lease_ms=1)
+        jobs.consumer.extend(job_id, first.token, lease_ms=1)
         with pair.rolled_back():
-            assert isinstance(jobs.complete(job_id, first.token), Completed)
+            assert isinstance(jobs.consumer.complete(job_id, first.token), Completed)
 
         def is_reaped() -> bool:
             jobs.reap()

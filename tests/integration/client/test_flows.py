@@ -15,7 +15,7 @@ def test_flow_across_queues_can_be_added_again(server: RealServer) -> None:
         book, first, second = books.mint_many(3)
         flow = FlowJob(b"book", [FlowJob(b"page", queue="pages", job_id=page) for page in (first, second)], job_id=book)
         assert books.enqueue_flow(flow) == [Enqueued(book), Enqueued(first), Enqueued(second)]
-        page = pages.claim(lease_ms=60_000)
+        page = pages.consumer.claim(lease_ms=60_000)
         assert isinstance(page, Claimed)
         assert books.enqueue_flow(flow) == [Duplicate(book), Duplicate(first), Duplicate(second)]
         assert pages.get_state(first) is JobState.ACTIVE

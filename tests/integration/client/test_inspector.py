@@ -46,7 +46,7 @@ def payload(task: str) -> bytes:
 
 
 def take_all(app: EchoMQ) -> list[Claimed]:
-    verdicts = [shard.take(lease_ms=HOUR_MS, size=1000) for shard in app.jobs(QUEUE).shards()]
+    verdicts = [shard.consumer.take(lease_ms=HOUR_MS, size=1000) for shard in app.jobs(QUEUE).shards()]
     return [job for verdict in verdicts if isinstance(verdict, Taken) for job in verdict.jobs]
 
 
@@ -54,7 +54,7 @@ def bury(app: EchoMQ, task: str, errors: list[str]) -> None:
     jobs = app.jobs(QUEUE)
     jobs.enqueue_many([payload(task)] * len(errors))
     for job, error in zip(take_all(app), errors, strict=True):
-        jobs.bury(job.job_id, job.token, error=error)
+        jobs.consumer.bury(job.job_id, job.token, error=error)
 
 
 def pages(read: Callable[..., Any], *args: object, **options: object) -> list[Any]:
@@ -177,10 +177,10 @@ async def test_why_follows_a_job_through_its_obstacles(app: EchoMQ) -> None:
     await jobs.set_limits(concurrency=len(await jobs.shards()))
     (first,) = await asyncio.to_thread(take_all, app)
     assert await codes() == ["queue_limit", "lane_limit", "ready"]
-    await jobs.complete(first.job_id, first.token)
+    await jobs.consumer.complete(first.job_id, first.token)
     (job,) = await asyncio.to_thread(take_all, app)
     assert await codes() == ["running"]
-    await jobs.retry(job_id, job.token, delay_ms=HOUR_MS, max_attempts=2, error="boom")
+    await jobs.consumer.retry(job_id, job.token, delay_ms=HOUR_MS, max_attempts=2, error="boom")
     assert await codes() == ["retry_backoff", "attempt_failed"]
     await jobs.remove(job_id)
     assert (await codes(), await inspector.job(job_id, queue=QUEUE)) == (["not_found"], None)

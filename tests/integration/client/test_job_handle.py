@@ -24,10 +24,10 @@ async def test_status_tracks_job_lifecycle(server: RealServer, queue: str) -> No
         await app.ajobs(queue).promote_now(handle.job_id)
         assert (await handle.astatus()).state is JobState.PENDING
         claimed = await asyncio.to_thread(claim_one, app, queue)
-        await app.ajobs(queue).update_progress(claimed.job_id, b"half", token=claimed.token)
+        await app.ajobs(queue).consumer.update_progress(claimed.job_id, b"half", token=claimed.token)
         running = await asyncio.to_thread(handle.status)
         assert (running.state, running.attempts, running.progress) == (JobState.ACTIVE, 1, b"half")
-        await app.ajobs(queue).complete(claimed.job_id, claimed.token, result=b"42", result_ttl_ms=60_000)
+        await app.ajobs(queue).consumer.complete(claimed.job_id, claimed.token, result=b"42", result_ttl_ms=60_000)
         assert str(await handle.astatus()) == "completed on attempt 1"
         gone = await handle_for_missing_job(app, queue).astatus()
         assert (gone.state, gone.state.is_terminal) == (JobState.ABSENT, True)
@@ -46,7 +46,7 @@ async def test_cancel_deletes_pending_job_and_signals_active_job(server: RealSer
         assert isinstance(await waiting.acancel(), Gone)
         claimed = await asyncio.to_thread(claim_one, app, queue)
         assert isinstance(await asyncio.to_thread(running.cancel, "not needed"), CancelRequested)
-        await app.ajobs(queue).bury(claimed.job_id, claimed.token, error="cancelled: not needed")
+        await app.ajobs(queue).consumer.bury(claimed.job_id, claimed.token, error="cancelled: not needed")
         assert isinstance(await running.acancel(), AlreadyDead)
         with pytest.raises(JobFailedError, match="cancelled: not needed"):
             await running.aresult(timeout=30)
@@ -65,16 +65,18 @@ async def test_events_stream_until_completion(server: RealServer, queue: str) ->
                     if status.state is JobState.PENDING:
                         claimed, other_claimed = [await asyncio.to_thread(claim_one, app, queue) for _ in range(2)]
                         assert (claimed.job_id, other_claimed.job_id) == (handle.job_id, other.job_id)
-                        await jobs.update_progress(other_claimed.job_id, b"of another", token=other_claimed.token)
-                        await jobs.update_progress(claimed.job_id, b"half", token=claimed.token)
-                        await jobs.add_log(claimed.job_id, b"page 3", token=claimed.token)
-                        await jobs.add_log(claimed.job_id, b"x" * 5_000, token=claimed.token)
+                        await jobs.consumer.update_progress(
+                            other_claimed.job_id, b"of another", token=other_claimed.token
+                        )
+                        await jobs.consumer.update_progress(claimed.job_id, b"half", token=claimed.token)
+                        await jobs.consumer.add_log(claimed.job_id, b"page 3", token=claimed.token)
+                        await jobs.consumer.add_log(claimed.job_id, b"x" * 5_000, token=claimed.token)
                 case JobProgressed(progress):
                     updates.append(progress)
                 case JobLogged(line):
                     updates.append(line)
             if len(updates) == 3 and states[-1] == (JobState.ACTIVE, 1):
-                await jobs.complete(handle.job_id, Token(1), result=b"42")
+                await jobs.consumer.complete(handle.job_id, Token(1), result=b"42")
         assert updates == ["half", "page 3", None]
         assert states == [(JobState.PENDING, 0), (JobState.ACTIVE, 1), (JobState.COMPLETED, 1)]
 
@@ -90,7 +92,7 @@ async def test_events_survive_disconnect_and_report_failure(server: RealServer, 
             running = await anext(events)
             assert isinstance(running, JobChanged)
             assert running.status.state is JobState.ACTIVE
-            await app.ajobs(queue).bury(claimed.job_id, claimed.token, error="no paper")
+            await app.ajobs(queue).consumer.bury(claimed.job_id, claimed.token, error="no paper")
             last = [event async for event in events]
             assert [str(event.status) for event in last if isinstance(event, JobChanged)] == [
                 "dead after 1 attempt (no paper)"
@@ -142,7 +144,7 @@ async def test_handle_for_wrong_task_raises_without_side_effects(app: EchoMQ, qu
         if state is JobState.PENDING:
             claimed = claim_one(app, queue)
             assert claimed.job_id == job_id
-            await app.ajobs(queue).bury(job_id, claimed.token, error="why")
+            await app.ajobs(queue).consumer.bury(job_id, claimed.token, error="why")
 
 
 async def test_duplicate_id_of_another_task_raises_on_result(app: EchoMQ, queue: str) -> None:
@@ -174,11 +176,11 @@ def test_sync_events_stream_until_completion(server: RealServer, queue: str, dis
             server.execute("CLIENT", "KILL", "TYPE", "pubsub")
         claimed, _ = claim_one(app, queue), claim_one(app, queue)
         seen.append(next(events))
-        jobs.update_progress(other.job_id, b"of another")
-        jobs.update_progress(handle.job_id, b"half")
+        jobs.consumer.update_progress(other.job_id, b"of another")
+        jobs.consumer.update_progress(handle.job_id, b"half")
         assert next(events) == JobProgressed("half")
-        jobs.add_log(handle.job_id, b"page 3")
-        jobs.complete(handle.job_id, claimed.token, result=b"42", result_ttl_ms=60_000)
+        jobs.consumer.add_log(handle.job_id, b"page 3")
+        jobs.consumer.complete(handle.job_id, claimed.token, result=b"42", result_ttl_ms=60_000)
         *updates, last = events
 
         assert updates == [JobLogged("page 3")]

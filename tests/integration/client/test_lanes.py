@@ -46,7 +46,7 @@ def lane_of(app: EchoMQ, job: JobId) -> str | None:
 
 
 def taken_lanes(app: EchoMQ, size: int) -> list[str | None]:
-    taken = app.jobs("mail").take(lease_ms=60_000, size=size)
+    taken = app.jobs("mail").consumer.take(lease_ms=60_000, size=size)
     assert isinstance(taken, Taken)
     return [job.lane for job in taken.jobs]
 
@@ -146,7 +146,7 @@ def test_queue_concurrency_limit_covers_all_lanes(app: EchoMQ) -> None:
 
     mail.set_limits(concurrency=2)
     assert len(taken_lanes(app, 10)) == 2
-    full = mail.take(lease_ms=60_000, size=10)
+    full = mail.consumer.take(lease_ms=60_000, size=10)
     assert isinstance(full, Taken)
     assert (full.jobs, full.full) == ((), True)
     mail.set_limits(concurrency=None)
@@ -166,7 +166,7 @@ def test_manual_claims(app: EchoMQ) -> None:
     assert not isinstance(weighted, Paused)
     assert not isinstance(batch, Paused)
     assert (claimed.lane, len(weighted), len(batch)) == ("acme", 2, 5)
-    assert mail.complete(claimed.job_id, claimed.token) == Completed(claimed.job_id)
+    assert mail.consumer.complete(claimed.job_id, claimed.token) == Completed(claimed.job_id)
 
     mail.pause()
     assert lanes.claim(lease_ms=1000) == lanes.claim_weighted(lease_ms=1000) == lanes.claim_lane(lease_ms=1000)
@@ -292,12 +292,12 @@ async def test_get_and_browse(server: RealServer, app: EchoMQ) -> None:
 
 def test_wake_adds_token_only_if_needed(app: EchoMQ) -> None:
     mail = app.jobs("mail")
-    assert mail.wake(wakeups=3) is False, "no pending jobs"
+    assert mail.consumer.wake(wakeups=3) is False, "no pending jobs"
     mail.enqueue_many([b"x"] * 3, lane="acme")
     with app.session.create_sync_connector() as client:
         client.command("DEL", mail.keys.wake)
-        assert mail.wake(wakeups=3, watcher="w") is True
-        assert mail.wake(wakeups=3) is False, "a token already exists"
+        assert mail.consumer.wake(wakeups=3, watcher="w") is True
+        assert mail.consumer.wake(wakeups=3) is False, "a token already exists"
         assert client.command("LRANGE", mail.keys.wake, 0, -1) == [b"3"]
 
 
@@ -341,8 +341,8 @@ def test_invalid_numbers_are_rejected_before_sending() -> None:
         lambda: lanes.list(limit=1001),
         lambda: list(lanes.list_all(limit=0)),
         lambda: mail.set_limits(concurrency=0),
-        lambda: mail.take(lease_ms=1000, size=0),
-        lambda: mail.wake(wakeups=0),
+        lambda: mail.consumer.take(lease_ms=1000, size=0),
+        lambda: mail.consumer.wake(wakeups=0),
     ):
         with pytest.raises(InvalidOptionError):
             call()

@@ -13,7 +13,7 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.client._sync.queue.jobs import Jobs
-from echomq.protocol import ClaimedMany, Completed, Completion, Finished
+from echomq.protocol import Completed, Completion, Finished, Taken
 from echomq.worker import Worker, WorkerOptions
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, running_worker, wait_for_counts
@@ -31,10 +31,10 @@ def server() -> Iterator[RealServer]:
 def run_round(jobs: Jobs, *, result_ttl_ms: int | None = None) -> None:
     """Enqueue, claim, log and complete a batch of jobs, and read their results if they are stored."""
     ids = [verdict.job_id for verdict in jobs.enqueue_many([b"payload"] * JOBS)]
-    while isinstance(claimed := jobs.claim_many(lease_ms=60_000, size=500), ClaimedMany) and claimed.jobs:
-        jobs.add_log(claimed.jobs[0].job_id, b"begun", token=claimed.jobs[0].token)
+    while isinstance(claimed := jobs.consumer.take(lease_ms=60_000, size=500), Taken) and claimed.jobs:
+        jobs.consumer.add_log(claimed.jobs[0].job_id, b"begun", token=claimed.jobs[0].token)
         done = [Completion(job.job_id, job.token, b"result", result_ttl_ms) for job in claimed.jobs]
-        assert {type(verdict) for verdict in jobs.complete_many(done)} == {Completed}
+        assert {type(verdict) for verdict in jobs.consumer.complete_many(done)} == {Completed}
     if result_ttl_ms == RESULT_TTL_MS:
         assert {type(verdict) for verdict in jobs.get_results(ids)} == {Finished}
 

@@ -49,7 +49,9 @@ async def test_dead_job_raises_its_error(server: RealServer, queue: str) -> None
     async with EchoMQ(server.url) as app:
         handle = await define_double(app, queue).aenqueue(21)
         claimed = await asyncio.to_thread(claim_one, app, queue)
-        await app.ajobs(queue).bury(claimed.job_id, claimed.token, error="ZeroDivisionError: by nothing\nand more")
+        await app.ajobs(queue).consumer.bury(
+            claimed.job_id, claimed.token, error="ZeroDivisionError: by nothing\nand more"
+        )
         with pytest.raises(JobFailedError, match="ZeroDivisionError: by nothing") as failed:
             await handle.aresult(timeout=30)
         assert (failed.value.attempts, failed.value.error) == (1, "ZeroDivisionError: by nothing\nand more")
@@ -80,7 +82,7 @@ async def test_task_without_stored_results_returns_none(server: RealServer, queu
 def test_result_of_wrong_type_raises_decode_error(app: EchoMQ, queue: str) -> None:
     handle = define_double(app, queue).enqueue(21)
     claimed = claim_one(app, queue)
-    app.jobs(queue).complete(claimed.job_id, claimed.token, result=b'"text"', result_ttl_ms=60_000)
+    app.jobs(queue).consumer.complete(claimed.job_id, claimed.token, result=b'"text"', result_ttl_ms=60_000)
     with pytest.raises(DecodeError, match="result"):
         handle.result(timeout=30)
 
@@ -133,7 +135,7 @@ async def test_timeout_explains_job_status(server: RealServer, queue: str) -> No
         running = await asyncio.to_thread(claim_one, app, queue)
         assert running.job_id == first.job_id
         assert await timeout_reason(first) == "running attempt 1"
-        await app.ajobs(queue).retry(
+        await app.ajobs(queue).consumer.retry(
             running.job_id, running.token, delay_ms=3_600_000, max_attempts=3, error="no paper"
         )
         assert (await timeout_reason(first)).endswith("attempt 1 failed (no paper)")
@@ -145,7 +147,9 @@ async def test_timeout_reports_unknown_task_deferrals(server: RealServer, queue:
         jobs = app.ajobs(queue)
         for times in (1, 2):
             taken = await asyncio.to_thread(claim_one, app, queue)
-            await jobs.delay(taken.job_id, taken.token, delay_ms=3_600_000, uncounted=True, unknown_deferrals=times)
+            await jobs.consumer.delay(
+                taken.job_id, taken.token, delay_ms=3_600_000, uncounted=True, unknown_deferrals=times
+            )
             if times == 1:
                 await jobs.promote_now(taken.job_id)
         status = await handle.astatus()
@@ -309,7 +313,7 @@ def test_slow_wait_for_active_job_is_logged_at_info(app: EchoMQ, queue: str, log
     with ThreadPoolExecutor(1) as pool:
         result = pool.submit(handle.result, 60)
         assert "running attempt 1" in log.wait()
-        app.jobs(queue).complete(claimed.job_id, claimed.token, result=b"42", result_ttl_ms=60_000)
+        app.jobs(queue).consumer.complete(claimed.job_id, claimed.token, result=b"42", result_ttl_ms=60_000)
         assert result.result() == 42
     assert {record.levelname for record in log.records} == {"INFO"}
 

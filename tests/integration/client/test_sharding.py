@@ -68,7 +68,7 @@ def lane_on(shard: int) -> str:
 
 
 def take(shard: Jobs) -> list[Claimed]:
-    verdict = shard.take(lease_ms=60_000, size=1000)
+    verdict = shard.consumer.take(lease_ms=60_000, size=1000)
     return list(verdict.jobs) if isinstance(verdict, Taken) else []
 
 
@@ -406,7 +406,7 @@ def test_commands_use_the_stored_count(server: RealServer, jobs: Jobs, queue: st
     assert sorted(row["job_id"] for row in run(f"job list {queue} pending")["jobs"]) == sorted(ids)
     for job in take_everywhere(jobs):
         assert run(f"job show {job.job_id}")["lease_expires_at"] is not None
-        jobs.bury(job.job_id, job.token, error="boom")
+        jobs.consumer.bury(job.job_id, job.token, error="boom")
     assert len(run(f"job list {queue} dead")["jobs"]) == SHARDS
     assert run(f"job retry {ids[0]}")["retried"]
     assert run(f"job retry {queue} --all --yes")["retried"] == SHARDS - 1

@@ -86,9 +86,9 @@ async def add_dead(app: EchoMQ, error: str, count: int = 1, data: bytes = payloa
     """Add dead jobs. `{}` in the error stands for a number. The queue must have no pending jobs."""
     job_ids = await add(app, count, data)
     for shard in await app.ajobs("mail").shards():
-        while isinstance(taken := await shard.take(lease_ms=600_000, size=1000), Taken) and taken.jobs:
+        while isinstance(taken := await shard.consumer.take(lease_ms=600_000, size=1000), Taken) and taken.jobs:
             await asyncio.gather(
-                *(shard.bury(job.job_id, job.token, error=error.format(n)) for n, job in enumerate(taken.jobs))
+                *(shard.consumer.bury(job.job_id, job.token, error=error.format(n)) for n, job in enumerate(taken.jobs))
             )
     return job_ids
 
@@ -250,7 +250,7 @@ async def test_shows_and_edits_rate_limits_and_timed_pauses(app: EchoMQ, client:
     page = await page.click("Save", rate="50/s", lane_rate="1/h")
     assert "The application declares other limits: rate limit 100/s." in page.text
 
-    await jobs.take(lease_ms=60_000, size=2)
+    await jobs.consumer.take(lease_ms=60_000, size=2)
     page = await visit(client, "/queues/limited/lanes")
     assert re.search(r"acme Rate limited 1 .* 1/h", page.text)
     await lanes.pause_for("acme", duration_ms=3_600_000)
@@ -313,15 +313,15 @@ async def test_truncates_oversized_job_data(app: EchoMQ, client: httpx.AsyncClie
     nested = json.loads("[" * 200 + "]" * 200)
     data = payload(text="x" * 300_000, nested=nested, rows=list(range(20_000)))
     (job_id,) = await add_dead(app, f"ValueError: {'y' * 100_000}\n{'z' * 100_000}", data=data)
-    await app.ajobs("mail").add_log(job_id, b"\xff" * 500_000)
-    await app.ajobs("mail").update_progress(job_id, b'{"fraction": 1e300, "value": %b}' % (b"9" * 4000))
+    await app.ajobs("mail").consumer.add_log(job_id, b"\xff" * 500_000)
+    await app.ajobs("mail").consumer.update_progress(job_id, b'{"fraction": 1e300, "value": %b}' % (b"9" * 4000))
     for path in (f"/jobs/{job_id}", "/queues/mail?state=dead", "/dead"):
         assert len((await visit(client, path)).response.text) < 80_000
 
 
 async def test_pages_through_logs_from_the_end(app: EchoMQ, client: httpx.AsyncClient) -> None:
     (job_id,) = await add(app)
-    await asyncio.gather(*(app.ajobs("mail").add_log(job_id, b"line-%d" % number) for number in range(250)))
+    await asyncio.gather(*(app.ajobs("mail").consumer.add_log(job_id, b"line-%d" % number) for number in range(250)))
     pages = [await visit(client, f"/jobs/{job_id}")]
     for label in ("Older lines", "Older lines", "Newer lines", "Newer lines"):
         pages.append(await pages[-1].click(label))

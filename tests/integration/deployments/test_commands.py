@@ -55,11 +55,11 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
 
     with EchoMQ(cluster.url) as app:
         jobs = app.jobs(queue)
-        job = jobs.claim(lease_ms=3_600_000)
+        job = jobs.consumer.claim(lease_ms=3_600_000)
         assert isinstance(job, Claimed)
-        jobs.add_log(job.job_id, b"line")
+        jobs.consumer.add_log(job.job_id, b"line")
         assert run(f"job show {job.job_id}")["state"] == "active"
-        jobs.bury(job.job_id, job.token, error="failed")
+        jobs.consumer.bury(job.job_id, job.token, error="failed")
     assert "line" in str(run(f"job logs {job.job_id}"))
     assert [row["job_id"] for row in run(f"job list {queue} dead")["jobs"]] == [str(job.job_id)]
     assert [group["example"] for group in run(f"job errors {queue}")["groups"]] == [str(job.job_id)]

@@ -56,7 +56,7 @@ def test_tour_makes_every_public_call(expected: list[Outcome]) -> None:
         if not name.startswith("_")
     }
     assert EchoMQ in owners
-    assert len(owners) == 9
+    assert len(owners) == 10
     assert {(owner.__name__, name) for owner, name in public - called if name not in NOT_CALLED} == set()
 
 

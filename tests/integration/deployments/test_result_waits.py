@@ -36,10 +36,10 @@ async def enqueue(app: EchoMQ, queue: str) -> JobHandle[Any]:
 
 async def complete(app: EchoMQ, queue: str) -> None:
     jobs = app.ajobs(queue)
-    job = await jobs.claim(lease_ms=3_600_000)
+    job = await jobs.consumer.claim(lease_ms=3_600_000)
     assert isinstance(job, Claimed)
-    await jobs.add_log(job.job_id, b"line")
-    await jobs.complete(job.job_id, job.token, result=b"42", result_ttl_ms=3_600_000)
+    await jobs.consumer.add_log(job.job_id, b"line")
+    await jobs.consumer.complete(job.job_id, job.token, result=b"42", result_ttl_ms=3_600_000)
 
 
 def start_waits(handle: JobHandle[Any]) -> "asyncio.Future[Any]":

@@ -32,9 +32,9 @@ def run_ready_jobs(app: EchoMQ, queue: str) -> list[Claimed]:
     """Complete the ready jobs with their payloads as results, and pump their shards."""
     ran: list[Claimed] = []
     for index, jobs in enumerate(app.jobs(queue).shards()):
-        while isinstance(taken := jobs.take(lease_ms=HOUR, size=500), Taken) and taken.jobs:
+        while isinstance(taken := jobs.consumer.take(lease_ms=HOUR, size=500), Taken) and taken.jobs:
             for job in taken.jobs:
-                jobs.complete(job.job_id, job.token, result=job.payload or b"")
+                jobs.consumer.complete(job.job_id, job.token, result=job.payload or b"")
             ran += taken.jobs
         app.workflows(queue).pump(index)
     return ran

@@ -41,6 +41,10 @@ class _Recorded:
     def __init__(self, tour: "Tour", target: object) -> None:
         self._tour, self.target = tour, target
 
+    @property
+    def consumer(self) -> "_Recorded":
+        return _Recorded(self._tour, self.target.consumer)  # type: ignore[attr-defined]
+
     def __getattr__(self, name: str) -> Callable[..., Any]:
         method = getattr(self.target, name)
         if not self._tour.is_sync:
@@ -114,17 +118,17 @@ class Tour:
         await jobs.enqueue(b"x", job_id=await jobs.mint())
         await jobs.mint_many(2)
         await jobs.enqueue_many([b"x"] * 7)
-        await jobs.wake(wakeups=1)
-        first = await jobs.claim(lease_ms=LEASE_MS)
+        await jobs.consumer.wake(wakeups=1)
+        first = await jobs.consumer.claim(lease_ms=LEASE_MS)
         job_id, token = first.job_id, first.token
-        await jobs.mark_started(job_id, token)
-        await jobs.extend(job_id, token, lease_ms=LEASE_MS)
-        await jobs.extend_many([(job_id, token)], lease_ms=LEASE_MS)
-        await jobs.update_progress(job_id, b"1", token=token)
+        await jobs.consumer.mark_started(job_id, token)
+        await jobs.consumer.extend(job_id, token, lease_ms=LEASE_MS)
+        await jobs.consumer.extend_many([(job_id, token)], lease_ms=LEASE_MS)
+        await jobs.consumer.update_progress(job_id, b"1", token=token)
         await jobs.update_data(job_id, b"y", token=token)
-        await jobs.add_log(job_id, b"line", token=token)
-        await jobs.save_checkpoint(job_id, token, b"1")
-        await jobs.save_failures(job_id, token, b"")
+        await jobs.consumer.add_log(job_id, b"line", token=token)
+        await jobs.consumer.save_checkpoint(job_id, token, b"1")
+        await jobs.consumer.save_failures(job_id, token, b"")
         await jobs.watch_job(job_id, listener="tour")
         await jobs.watch_many([job_id], listener="tour")
         for read in (jobs.logs, jobs.get_job, jobs.get_state):
@@ -132,19 +136,19 @@ class Tour:
         for read in (jobs.get_jobs, jobs.get_summaries, jobs.get_attempt_info):
             await read([job_id])
         assert (await self.inspector.job(job_id)).lease_expires_at
-        await jobs.complete(job_id, token, result=b"1", result_ttl_ms=HOUR_MS)
+        await jobs.consumer.complete(job_id, token, result=b"1", result_ttl_ms=HOUR_MS)
         await jobs.get_result(job_id)
         await jobs.get_results([job_id])
 
-        a, b = (await jobs.claim_many(lease_ms=LEASE_MS, size=2)).jobs
-        await jobs.complete_many([Completion(a.job_id, a.token)])
-        await jobs.complete_recorded([Completion(b.job_id, b.token)], b"", RETENTION)
-        a, b, c, d = (await jobs.take(lease_ms=LEASE_MS, size=4)).jobs
-        await jobs.release(a.job_id, a.token)
-        await jobs.delay(b.job_id, b.token, delay_ms=HOUR_MS)
-        await jobs.retry(c.job_id, c.token, delay_ms=HOUR_MS, max_attempts=3, error="failed")
-        await jobs.bury(d.job_id, d.token, error="failed")
-        await jobs.pause_and_release(a.job_id, a.token, lane=None, duration_ms=1)
+        a, b = (await jobs.consumer.take(lease_ms=LEASE_MS, size=2)).jobs
+        await jobs.consumer.complete_many([Completion(a.job_id, a.token)])
+        await jobs.consumer.complete_recorded([Completion(b.job_id, b.token)], b"", RETENTION)
+        a, b, c, d = (await jobs.consumer.take(lease_ms=LEASE_MS, size=4)).jobs
+        await jobs.consumer.release(a.job_id, a.token)
+        await jobs.consumer.delay(b.job_id, b.token, delay_ms=HOUR_MS)
+        await jobs.consumer.retry(c.job_id, c.token, delay_ms=HOUR_MS, max_attempts=3, error="failed")
+        await jobs.consumer.bury(d.job_id, d.token, error="failed")
+        await jobs.consumer.pause_and_release(a.job_id, a.token, lane=None, duration_ms=1)
         await jobs.reap()
         await jobs.metrics("completed")
 
@@ -167,8 +171,8 @@ class Tour:
             lambda: self.history.retry_dead(queue),
         )
         for revive in revivals:
-            claimed = await jobs.claim(lease_ms=LEASE_MS)
-            await jobs.bury(claimed.job_id, claimed.token, error="failed")
+            claimed = await jobs.consumer.claim(lease_ms=LEASE_MS)
+            await jobs.consumer.bury(claimed.job_id, claimed.token, error="failed")
             await self.history.dead(queue)
             await inspector.scan_dead(queue)
             await revive()
@@ -290,12 +294,12 @@ class Tour:
         ]
         await workflows.stage(staged_id, steps, name="staged", retention_ms=HOUR_MS)
         await self.jobs.enqueue(b"parent")
-        parent = await self.jobs.claim(lease_ms=LEASE_MS)
-        await self.jobs.await_workflow(parent.job_id, parent.token, staged_id, b"another submission")
+        parent = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
+        await self.jobs.consumer.await_workflow(parent.job_id, parent.token, staged_id, b"another submission")
         await self.jobs.remove(parent.job_id)
         await workflows.submit(workflow_id, steps, name="chain", retention_ms=HOUR_MS)
-        claimed = await self.jobs.claim(lease_ms=LEASE_MS)
-        await self.jobs.complete(claimed.job_id, claimed.token, result=b"r")
+        claimed = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
+        await self.jobs.consumer.complete(claimed.job_id, claimed.token, result=b"r")
         for call in (workflows.pump, workflows.sweep, workflows.list):
             await call()
         await workflows.steps(workflow_id, [0, 1])

@@ -183,7 +183,7 @@ async def test_interrupted_jobs_are_reported(server: RealServer) -> None:
         dies = await send.options(max_attempts=1).aenqueue("succeed")
         survives = await send.aenqueue("hang")
         for _ in range(2):
-            assert isinstance(await app.ajobs("mail").claim(lease_ms=1), Claimed)
+            assert isinstance(await app.ajobs("mail").consumer.claim(lease_ms=1), Claimed)
         async with running_worker(Worker(app, options=fast_options(shutdown_timeout=0))):
             events = await reader.take(3)
         events += await reader.take(1)

@@ -70,10 +70,10 @@ def test_counts_jobs_in_lanes_while_the_pending_key_is_empty(app: EchoMQ) -> Non
 def test_reports_states_settings_and_totals(app: EchoMQ) -> None:
     jobs = app.jobs("mail")
     enqueue(app, "mail", 10)
-    claimed = [job for _ in range(6) if isinstance(job := jobs.claim(lease_ms=HOUR_MS), Claimed)]
+    claimed = [job for _ in range(6) if isinstance(job := jobs.consumer.claim(lease_ms=HOUR_MS), Claimed)]
     for job in claimed[:3]:
-        jobs.complete(job.job_id, job.token)
-    jobs.bury(claimed[3].job_id, claimed[3].token, error="failed")
+        jobs.consumer.complete(job.job_id, job.token)
+    jobs.consumer.bury(claimed[3].job_id, claimed[3].token, error="failed")
     enqueue(app, "mail", 5, delay=3600)
     jobs.set_limits(concurrency=7)
 
@@ -94,7 +94,7 @@ def test_runnable_jobs_are_what_a_new_worker_would_act_on(app: EchoMQ) -> None:
     enqueue(app, "due", 2, delay=0.001)
     enqueue(app, "due", delay=3600)
     enqueue(app, "expired")
-    app.jobs("expired").claim(lease_ms=1)
+    app.jobs("expired").consumer.claim(lease_ms=1)
     app.schedule("tick", app.task_by_name("send", queue="schedule").message(), every=1)
     enqueue(app, "paused", lane="red")
     app.jobs("paused").pause()

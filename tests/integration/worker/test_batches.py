@@ -302,7 +302,7 @@ async def test_losing_one_lease_does_not_affect_the_other_jobs(app: EchoMQ, queu
     @app.batch_task(queue=queue, max_size=2, max_wait=NEVER, result_ttl=60)
     async def steal(items: list[BatchItem[int]]) -> None:
         lost = items[0].context
-        await app.ajobs(queue).complete(lost.job_id, Token(lost.attempt))
+        await app.ajobs(queue).consumer.complete(lost.job_id, Token(lost.attempt))
         await lost.aprogress(0.5)
         assert lost.cancelled
         assert not items[1].context.cancelled

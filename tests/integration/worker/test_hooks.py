@@ -256,7 +256,7 @@ async def test_reaping_worker_reports_a_job_that_died_with_its_worker(
 ) -> None:
     jobs = app.ajobs(queue)
     job = await jobs.enqueue(hook_tasks.thread.message("return").payload(), max_attempts=1)
-    await jobs.take(lease_ms=1, size=1)
+    await jobs.consumer.take(lease_ms=1, size=1)
     async with running_worker(worker):
         await poll_until(lambda: bool(failures.calls))
     assert failures.calls == [("failure", 1, JobFailedError)]

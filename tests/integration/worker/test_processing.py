@@ -25,7 +25,7 @@ async def test_busy_queue_does_not_starve_maintenance(app: EchoMQ, queue: str) -
             await jobs.enqueue(b"")  # keep the queue from emptying
 
     await jobs.enqueue(b"expired")
-    await jobs.claim(lease_ms=100)  # simulates a worker that dies after claiming
+    await jobs.consumer.claim(lease_ms=100)  # simulates a worker that dies after claiming
     await jobs.enqueue_in(b"due", delay_ms=100)
     await jobs.enqueue_many([b""] * 200)
     options = fast_options(concurrency=20)
@@ -48,7 +48,7 @@ async def test_worker_reaps_and_promotes_without_separate_process(app: EchoMQ, q
             both_ran.set()
 
     await jobs.enqueue(b"expired")
-    await jobs.claim(lease_ms=1)  # simulates a worker that dies after claiming
+    await jobs.consumer.claim(lease_ms=1)  # simulates a worker that dies after claiming
     await jobs.enqueue_in(b"due", delay_ms=1)
     worker = Worker.raw(app, queue, handler, options=fast_options())
     async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):

@@ -169,14 +169,14 @@ async def test_shard_that_cannot_acknowledge_does_not_block_the_others(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     workload, resume = Workload(app, queue), asyncio.Event()
-    complete = type(workload.jobs).complete_recorded
+    complete = type(workload.jobs.consumer).complete_recorded
 
     async def hang_on_first_shard(jobs: Any, *args: Any) -> Any:
         if jobs.keys.shard == 0:
             await resume.wait()
         return await complete(jobs, *args)
 
-    monkeypatch.setattr(type(workload.jobs), "complete_recorded", hang_on_first_shard)
+    monkeypatch.setattr(type(workload.jobs.consumer), "complete_recorded", hang_on_first_shard)
     monkeypatch.setattr("echomq.worker.consumer.MAX_PENDING_ACKS", 3)
     await workload.add(0, 20)
     async with running_worker(Worker(app, options=WorkerOptions(concurrency=2, **NO_POLLING))):
@@ -193,7 +193,7 @@ async def test_maintenance_covers_every_shard(app: EchoMQ, queue: str) -> None:
     payload = workload.task.message(-1).payload()
     for shard in range(SHARDS):
         await workload.add(shard)
-        await workload.jobs.shard(shard).claim(lease_ms=1)  # by a worker that then crashes
+        await workload.jobs.shard(shard).consumer.claim(lease_ms=1)  # by a worker that then crashes
         await workload.jobs.shard(shard).enqueue_in(payload, delay_ms=100)
     async with Worker(app, options=WorkerOptions(**NO_POLLING)) as worker:
         await workload.wait_for_starts(2 * SHARDS)
@@ -206,7 +206,7 @@ async def test_worker_with_a_job_limit_reaps_without_waiting_at_startup(
     monkeypatch.setattr(maintenance, "_MAX_WINDOW_MS", 3_600_000)  # Longer than the worker lives.
     workload = Workload(app, queue)
     await workload.add(1)
-    await workload.jobs.shard(1).take(lease_ms=1, size=1)
+    await workload.jobs.shard(1).consumer.take(lease_ms=1, size=1)
     async with running_worker(Worker(app, max_jobs=100, options=fast_options(lease=3600, failover_grace=60))):
         await wait_for_counts(workload.jobs, completed=1)
 

@@ -57,9 +57,9 @@ async def test_subprocess_crashes_are_counted_separately_from_failures(app: Echo
     jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(samples.cpu_task.message("exit").payload(), max_attempts=25)).job_id
     for crashed in (False, True, False, False, True):
-        claimed = await jobs.claim(lease_ms=60_000)
+        claimed = await jobs.consumer.claim(lease_ms=60_000)
         assert isinstance(claimed, Claimed)
-        await jobs.retry(job_id, claimed.token, delay_ms=0, max_attempts=25, error="boom", crashed=crashed)
+        await jobs.consumer.retry(job_id, claimed.token, delay_ms=0, max_attempts=25, error="boom", crashed=crashed)
         await jobs.promote_now(job_id)
     async with running_worker(worker):
         outcome = await wait_for_result(app, queue, job_id)
@@ -70,9 +70,11 @@ async def test_subprocess_crashes_are_counted_separately_from_failures(app: Echo
 async def test_unknown_task_count_is_shared_between_workers(app: EchoMQ, queue: str) -> None:
     jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(b'{"task": "missing"}')).job_id
-    claimed = await jobs.claim(lease_ms=60_000)
+    claimed = await jobs.consumer.claim(lease_ms=60_000)
     assert isinstance(claimed, Claimed)
-    await jobs.delay(job_id, claimed.token, delay_ms=0, uncounted=True, unknown_deferrals=MAX_UNKNOWN_TASK_ATTEMPTS - 4)
+    await jobs.consumer.delay(
+        job_id, claimed.token, delay_ms=0, uncounted=True, unknown_deferrals=MAX_UNKNOWN_TASK_ATTEMPTS - 4
+    )
     await jobs.promote_now(job_id)
     for _ in range(3):
         await Worker(app, queue, options=fast_options(), max_jobs=1).arun()
@@ -181,10 +183,10 @@ async def test_job_cancelled_during_earlier_attempt_is_buried_without_running(
 ) -> None:
     jobs = app.ajobs(queue)
     job_id = await enqueue(app, queue, samples.async_task, "run")
-    claimed = await jobs.claim(lease_ms=60_000)
+    claimed = await jobs.consumer.claim(lease_ms=60_000)
     assert isinstance(claimed, Claimed)
     await jobs.cancel(job_id, reason="too late")
-    await jobs.release(job_id, claimed.token)
+    await jobs.consumer.release(job_id, claimed.token)
     async with running_worker(worker):
         outcome = await wait_for_result(app, queue, job_id)
     assert isinstance(outcome, Failed)
@@ -206,9 +208,9 @@ async def test_retry_strategy_does_not_count_released_attempts(app: EchoMQ, queu
     jobs = app.ajobs(queue)
     job_id = await enqueue(app, queue, fail)
     for _ in range(3):
-        claimed = await jobs.claim(lease_ms=60_000)
+        claimed = await jobs.consumer.claim(lease_ms=60_000)
         assert isinstance(claimed, Claimed)
-        await jobs.release(job_id, claimed.token)
+        await jobs.consumer.release(job_id, claimed.token)
     async with running_worker(Worker(app, queue, options=fast_options())):
         assert isinstance(await wait_for_result(app, queue, job_id), Failed)
     assert attempts == [1]
@@ -257,9 +259,9 @@ async def test_claim_released_before_its_start_is_not_an_attempt(
     app: EchoMQ, queue: str, worker: Worker, task: Task[[], str]
 ) -> None:
     jobs, job_id = app.ajobs(queue), await enqueue(app, queue, task)
-    claimed = await jobs.claim(lease_ms=60_000)
+    claimed = await jobs.consumer.claim(lease_ms=60_000)
     assert isinstance(claimed, Claimed)
-    await jobs.release(job_id, claimed.token, not_started=True)
+    await jobs.consumer.release(job_id, claimed.token, not_started=True)
     details = await app.ainspector().job(job_id)
     assert details is not None
     assert details.record.attempt_count == 0

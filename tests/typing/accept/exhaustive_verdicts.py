@@ -13,7 +13,7 @@ async def enqueue_and_claim(app: EchoMQ) -> JobId | None:
             pass
         case never:
             assert_never(never)
-    match await jobs.claim(lease_ms=1000):
+    match await jobs.consumer.claim(lease_ms=1000):
         case Claimed(job, _, token):
             return await acknowledge(app, job, token)
         case Empty() | Paused():
@@ -23,7 +23,7 @@ async def enqueue_and_claim(app: EchoMQ) -> JobId | None:
 
 
 async def acknowledge(app: EchoMQ, job: JobId, token: Token) -> JobId | None:
-    match await app.ajobs("mail").complete(job, token, result=b"done", result_ttl_ms=1000):
+    match await app.ajobs("mail").consumer.complete(job, token, result=b"done", result_ttl_ms=1000):
         case Completed():
             return job
         case Gone() | Stale():

@@ -10,7 +10,7 @@ def use(app: EchoMQ) -> int:
     job_id = jobs.mint()
     jobs.enqueue_many([b"one", NewJob(job_id, b"two", max_attempts=2)])
     page: Page = jobs.browse("pending")
-    verdict = jobs.claim(lease_ms=1000)
+    verdict = jobs.consumer.claim(lease_ms=1000)
     if isinstance(verdict, Claimed):
-        jobs.retry(verdict.job_id, verdict.token, delay_ms=10, max_attempts=3, error="late")
+        jobs.consumer.retry(verdict.job_id, verdict.token, delay_ms=10, max_attempts=3, error="late")
     return len(page.jobs)

@@ -16,7 +16,7 @@ async def misuse(app: EchoMQ, job_id: JobId) -> None:
     await lanes.claim()  # error: call-arg
     for info in lanes.list_all():  # error: attr-defined
         print(info)
-    taken: Taken = await app.ajobs("mail").take(lease_ms=1, size=1)  # error: assignment
+    taken: Taken = await app.ajobs("mail").consumer.take(lease_ms=1, size=1)  # error: assignment
     match await lanes.reassign(job_id, "zoo"):
         case Reassigned():
             pass

@@ -18,9 +18,9 @@ async def misuse(app: EchoMQ, claimed: Claimed, event: BrandedId) -> None:
     complete(keys, claimed.job_id, 7)  # error: arg-type
     claimed.token = claimed.token  # error: misc
     await app.ajobs("mail").enqueue(b"", None)  # error: call-arg
-    app.jobs("mail").claim()  # error: call-arg
+    app.jobs("mail").consumer.claim()  # error: call-arg
     job_id: JobId = await app.ajobs("mail").enqueue(b"")  # error: assignment
-    match await app.ajobs("mail").claim(lease_ms=1):
+    match await app.ajobs("mail").consumer.claim(lease_ms=1):
         case Claimed() | Empty():
             pass
         case unhandled:

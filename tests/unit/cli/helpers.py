@@ -109,18 +109,18 @@ def active_job(jobs: Jobs, payload: bytes = b"x", *, lane: str | None = None) ->
 
 def completed_job(jobs: Jobs, result: bytes = b"1") -> str:
     job_id = active_job(jobs)
-    jobs.complete(job_id, Token(1), result=result, result_ttl_ms=60_000)
+    jobs.consumer.complete(job_id, Token(1), result=result, result_ttl_ms=60_000)
     return job_id
 
 
 def dead_job(jobs: Jobs, error: str = "boom", payload: bytes = b"x", *, lane: str | None = None) -> str:
     job_id = active_job(jobs, payload, lane=lane)
-    jobs.retry(job_id, Token(1), delay_ms=0, max_attempts=1, error=error)
+    jobs.consumer.retry(job_id, Token(1), delay_ms=0, max_attempts=1, error=error)
     return job_id
 
 
 def take_all(jobs: Jobs) -> Sequence[Claimed]:
-    verdict = jobs.take(lease_ms=60_000, size=100)
+    verdict = jobs.consumer.take(lease_ms=60_000, size=100)
     return verdict.jobs if isinstance(verdict, Taken) else ()
 
 

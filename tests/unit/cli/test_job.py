@@ -135,7 +135,7 @@ def test_state(jobs: Jobs) -> None:
 def test_logs_prints_most_recent_lines(jobs: Jobs) -> None:
     job_id = pending_job(jobs)
     for number in range(5):
-        jobs.add_log(job_id, b"line %d\x07" % number)
+        jobs.consumer.add_log(job_id, b"line %d\x07" % number)
     assert cli(f"job logs mail {job_id} --limit 2").stdout == "line 3\\x07\nline 4\\x07\n"
 
 
@@ -144,8 +144,8 @@ def test_logs_explains_empty_output(jobs: Jobs) -> None:
     result = cli(f"job logs mail {job_id}")
     assert (result.stdout, result.notices) == ("", [f"job {job_id} has no log lines"])
 
-    jobs.add_log(job_id, b"a line")
-    jobs.complete(job_id, Token(1), result=b"1", result_ttl_ms=60_000)
+    jobs.consumer.add_log(job_id, b"a line")
+    jobs.consumer.complete(job_id, Token(1), result=b"1", result_ttl_ms=60_000)
     result = cli(f"job logs mail {job_id} --json")
     assert result.data == {"queue": "mail", "job_id": job_id, "total": 0, "lines": []}
     assert "deleted when it completed" in result.stderr

@@ -85,7 +85,7 @@ def test_empty_input_sends_nothing() -> None:
         jobs.get_attempt_info([])
         == jobs.watch_many([], listener="me")
         == jobs.get_results([])
-        == jobs.complete_many([])
+        == jobs.consumer.complete_many([])
         == []
     )
     assert (executor.batch_sizes, executor.pipeline_sizes) == ([], [])
@@ -107,7 +107,7 @@ def test_get_results_pipelines_1000_calls() -> None:
 def test_complete_many_pipelines_16_batches() -> None:
     executor = FakeExecutor()
     completions = [Completion(IDS[number % 1_000], Token(1)) for number in range(17_001)]
-    assert make_jobs(executor).complete_many(completions) == [
+    assert make_jobs(executor).consumer.complete_many(completions) == [
         Completed(completion.job_id) for completion in completions
     ]
     assert executor.pipeline_sizes == [16, 2]

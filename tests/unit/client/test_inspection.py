@@ -8,7 +8,7 @@ from echomq import EchoMQ
 from echomq.client import BulkProgress
 from echomq.client.records.inspection import DeadGrouper
 from echomq.errors import InvalidOptionError
-from echomq.protocol import ClaimedMany
+from echomq.protocol import Taken
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 from echomq.protocol.timing import Every
@@ -34,9 +34,9 @@ def app(memory: MemoryApp) -> EchoMQ:
 def bury(app: EchoMQ, count: int) -> list[JobId]:
     jobs = app.jobs(QUEUE)
     ids = [verdict.job_id for verdict in jobs.enqueue_many([b"x"] * count)]
-    while isinstance(claimed := jobs.claim_many(lease_ms=1000, size=1000), ClaimedMany) and claimed.jobs:
+    while isinstance(claimed := jobs.consumer.take(lease_ms=1000, size=1000), Taken) and claimed.jobs:
         for job in claimed.jobs:
-            jobs.bury(job.job_id, job.token, error="failed")
+            jobs.consumer.bury(job.job_id, job.token, error="failed")
     return ids
 
 
@@ -68,7 +68,7 @@ def test_retried_dead_job_waits_only_since_the_retry(memory: MemoryApp, app: Ech
 def test_expired_leases_and_due_schedules_are_runnable_without_a_worker(memory: MemoryApp, app: EchoMQ) -> None:
     jobs, inspector = app.jobs(QUEUE), app.inspector()
     job_id = jobs.enqueue(b"x").job_id
-    jobs.claim(lease_ms=1000)
+    jobs.consumer.claim(lease_ms=1000)
     app.schedules(QUEUE).register("daily", Every(DAY_S), b"x")
     assert inspector.backlog(QUEUE).runnable == 0
     memory.clock.advance(DAY_S + 1)

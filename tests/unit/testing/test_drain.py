@@ -270,7 +270,7 @@ class TestExecution:
             return ctx.attempt
 
         handle = task.enqueue()
-        claimed = test.app.jobs("default").claim(lease_ms=1000)
+        claimed = test.app.jobs("default").consumer.claim(lease_ms=1000)
         assert isinstance(claimed, Claimed)
         assert drain_outcomes(test) == []
         test.clock.advance(1)

@@ -106,7 +106,7 @@ def test_waiting_job_is_cancelled_once(events: Subscription) -> None:
 @pytest.mark.parametrize(("max_attempts", "expected"), [(1, "dead"), (2, "requeued")])
 def test_expired_lease_is_reported(memory: MemoryApp, events: Subscription, max_attempts: int, expected: str) -> None:
     send.options(max_attempts=max_attempts).enqueue()
-    assert isinstance(app.jobs("mail").claim(lease_ms=1000), Claimed)
+    assert isinstance(app.jobs("mail").consumer.claim(lease_ms=1000), Claimed)
     memory.clock.advance(60)
     memory.drain()
     assert summary(events)[1] == (expected, {"reason": "lease_expired"})

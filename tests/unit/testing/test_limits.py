@@ -27,7 +27,7 @@ def recorder(test: MemoryApp) -> tuple[Task[[str], None], list[tuple[str, int]]]
 
 def redeclare(app: EchoMQ, **limits: Any) -> None:
     """Act as a new deployment of the application."""
-    app.session_manager.declared_limits.clear()
+    app._declared_limits.clear()
     app.limits("default", **limits)
     app.store_limits("default")
 
@@ -126,7 +126,7 @@ def test_looser_default_releases_every_waiting_lane() -> None:
         jobs.set_limits(lane_rate="1/h")
         record, _ = recorder(test)
         record.enqueue_many([record.options(lane=lane % 510).message("") for lane in range(1020)])
-        jobs.take(lease_ms=60_000, size=510)
+        jobs.consumer.take(lease_ms=60_000, size=510)
         assert jobs.get_limits().throttled_lanes == 510  # More than one batch.
         jobs.set_limits(lane_rate=None)
         assert jobs.get_limits().throttled_lanes == 0
@@ -207,5 +207,5 @@ def test_status_names_the_limit_that_holds_a_job_back(limits: dict[str, Any], co
         redeclare(test.app, **limits)
         _, second = recorder(test)[0].options(lane="a").enqueue_many([("",), ("",)])
         assert [reason.code for reason in second.status().reasons] == ["no_worker", "jobs_ahead"]
-        test.app.jobs("default").take(lease_ms=60_000, size=2)
+        test.app.jobs("default").consumer.take(lease_ms=60_000, size=2)
         assert [reason.code for reason in second.status().reasons] == [code, "ready"]

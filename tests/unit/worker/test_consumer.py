@@ -62,10 +62,10 @@ class FakeApp:
         self.ack_gate = asyncio.Event()
         self.ack_gate.set()
 
-    def jobs(self, _queue: str) -> "FakeApp":
+    def ajobs(self, _queue: str) -> "FakeApp":
         return self
 
-    def workflows(self, _queue: str) -> "FakeApp":
+    def aworkflows(self, _queue: str) -> "FakeApp":
         return self
 
     def with_layout(self, _layout: object) -> "FakeApp":
@@ -88,7 +88,7 @@ class FakeApp:
     def keep_open(self) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()
 
-    def schedules(self, _queue: str) -> "FakeApp":
+    def aschedules(self, _queue: str) -> "FakeApp":
         return self
 
     def create_async_connector(self) -> "FakeApp":
@@ -105,7 +105,7 @@ class FakeApp:
     def session(self) -> "FakeApp":
         return self
 
-    session_manager = async_clients = directory = session
+    session_manager = async_clients = directory = consumer = session
     history_options = workflow_backend = None
     publishes_events = False
 

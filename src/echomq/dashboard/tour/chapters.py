@@ -209,7 +209,7 @@ async def _paused(queue: ScratchQueue) -> AsyncIterator[Step]:
     yield Step(
         "The pause gate",
         """The `claim` script never reads that field. A client has to ask first, and this is the call that
-        `app.ajobs(queue).claim()` starts with. The queue is paused, so the method returns `Paused` without sending the
+        `jobs.consumer.claim()` starts with. The queue is paused, so the method returns `Paused` without sending the
         claim. The job stays in `pending`.""",
         await queue.run(is_paused),
         [Mark("is_paused.lua", "'HGET', meta_key", "Any value means paused.")],

@@ -24,7 +24,7 @@ from echomq._utils.backoff import ExponentialBackoff, backoff_delay_ms
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
-from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.errors import (
     ConnectionFailedError,
     EchoMQError,
@@ -102,7 +102,7 @@ class Acker(Service):
 
     def __init__(
         self,
-        jobs: AsyncJobs,
+        jobs: AsyncConsumerClient,
         recorder: "AckRecorder",
         options: WorkerOptions,
         *,
@@ -303,7 +303,7 @@ class Acker(Service):
         self.add(ack)
 
 
-async def send_ack(jobs: AsyncJobs, ack: PendingAck, history: HistoryWriter) -> AckVerdict:
+async def send_ack(jobs: AsyncConsumerClient, ack: PendingAck, history: HistoryWriter) -> AckVerdict:
     """Send a single ack and its history record, without retries, and return the server's verdict."""
     job, action = ack.job, ack.action
     failures = history.failures(job, action.error) if isinstance(action, RetryAction | BuryAction) else None
@@ -321,7 +321,7 @@ async def send_ack(jobs: AsyncJobs, ack: PendingAck, history: HistoryWriter) -> 
     return verdict
 
 
-async def _send_action(jobs: AsyncJobs, ack: PendingAck, history: HistoryWriter) -> AckVerdict:
+async def _send_action(jobs: AsyncConsumerClient, ack: PendingAck, history: HistoryWriter) -> AckVerdict:
     job_id, token, action = ack.job.job_id, ack.job.token, ack.action
     match action:
         case Completion():

@@ -47,7 +47,7 @@ class LocalContextBackend:
             for member in job.members:
                 self.update(member, kind, data)
             return
-        jobs = self._queue.sync_jobs()
+        jobs = self._queue.sync_jobs().consumer
         if kind == "checkpoint":
             _check_lease(job, jobs.save_checkpoint(job.job_id, job.token, data))
             job.checkpoint_data = data
@@ -61,7 +61,7 @@ class LocalContextBackend:
         if isinstance(job, ActiveBatch):
             await asyncio.gather(*(self.aupdate(member, kind, data) for member in job.members))
             return
-        jobs = self._queue.jobs
+        jobs = self._queue.jobs.consumer
         if kind == "checkpoint":
             _check_lease(job, await jobs.save_checkpoint(job.job_id, job.token, data))
             job.checkpoint_data = data

@@ -233,7 +233,7 @@ class JobPreparer:
         await self._mark_started(job)
 
     async def _mark_started(self, job: ActiveJob) -> None:
-        verdict = await _retry(job, "record the start", lambda: self._jobs.mark_started(job.job_id, job.token))
+        verdict = await _retry(job, "record the start", lambda: self._jobs.consumer.mark_started(job.job_id, job.token))
         if not isinstance(verdict, Updated):
             raise EndAttempt(ReleaseAction())  # The server rejects this too, and the acker logs why.
 

@@ -29,7 +29,7 @@ from typing import Final
 from echomq._utils.backoff import ExponentialBackoff
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.log_throttle import LogThrottle
-from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol import Paused, Taken
@@ -108,7 +108,7 @@ class Fetcher(Service):
 
     def __init__(
         self,
-        jobs: AsyncJobs,
+        jobs: AsyncConsumerClient,
         options: WorkerOptions,
         stats: WorkerStats,
         maintenance: Maintenance,

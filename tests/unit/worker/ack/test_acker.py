@@ -8,7 +8,7 @@ from typing import cast
 
 import pytest
 
-from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.errors import (
     DisconnectedError,
     EchoMQError,
@@ -98,7 +98,7 @@ class AckerHarness:
         )
         recorder.on_acked = lambda ack, verdict: self.acked.append((ack.job.job_id, verdict))
         self.acker = Acker(
-            cast("AsyncJobs", self.queue),
+            cast("AsyncConsumerClient", self.queue),
             recorder,
             WorkerOptions(batch_window=batch_window_ms / 1000),
             history=HistoryWriter(None, self.clock),

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from echomq import Context, Fail, JobId, Retry
-from echomq.client import AsyncJobs
+from echomq.client import AsyncConsumerClient
 from echomq.errors import DisconnectedError
 from echomq.protocol import Completion
 from echomq.worker import outcome
@@ -194,11 +194,11 @@ async def test_connection_error_while_publishing_yielded_progress_does_not_fail_
 ) -> None:
     sent: list[bytes] = []
 
-    async def update_progress(_jobs: AsyncJobs, _job_id: JobId, progress: bytes, **_: object) -> None:
+    async def update_progress(_jobs: AsyncConsumerClient, _job_id: JobId, progress: bytes, **_: object) -> None:
         sent.append(progress)
         raise DisconnectedError("connection lost")
 
-    monkeypatch.setattr(AsyncJobs, "update_progress", update_progress)
+    monkeypatch.setattr(AsyncConsumerClient, "update_progress", update_progress)
 
     @harness.app.task
     async def stream() -> AsyncIterator[object]:

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from echomq import JobId
-from echomq.client import AsyncJobs
+from echomq.client import AsyncConsumerClient
 from echomq.errors import DisconnectedError
 from echomq.protocol import Completion, Gone, Stale, Token, Updated
 from echomq.worker.execution import prepare
@@ -104,7 +104,7 @@ class Suspects:
 def suspects(harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch) -> Suspects:
     suspects = Suspects(harness)
     stub_attempt_info(monkeypatch, expired_attempt=2)
-    monkeypatch.setattr(AsyncJobs, "mark_started", suspects.mark_started)
+    monkeypatch.setattr(AsyncConsumerClient, "mark_started", suspects.mark_started)
     monkeypatch.setattr(prepare, "_RETRY_DELAY_S", 0.0)
     monkeypatch.setattr(prepare, "_GATE_TIMEOUT_S", 600.0)
     return suspects
@@ -187,7 +187,7 @@ async def test_suspect_interrupted_before_start_releases_gate(
         await asyncio.Event().wait()
 
     with monkeypatch.context() as patch:
-        patch.setattr(AsyncJobs, "mark_started", hang)
+        patch.setattr(AsyncConsumerClient, "mark_started", hang)
         holder, waiter = suspects.start(), suspects.start()
         await requested.wait()
         harness.executor.cancel(holder, "shutdown")

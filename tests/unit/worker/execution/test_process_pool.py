@@ -13,7 +13,7 @@ from unittest import mock
 import msgspec
 import pytest
 
-from echomq.client import AsyncJobs
+from echomq.client import AsyncConsumerClient
 from echomq.errors import DisconnectedError, TaskProcessExitedError
 from echomq.worker.execution import process_pool
 from echomq.worker.execution.ipc import UpdateReply, UpdateRequest
@@ -148,7 +148,7 @@ class TestUpdates:
         async def save_checkpoint(*_args: object, **_kwargs: object) -> None:
             raise DisconnectedError("connection lost")
 
-        monkeypatch.setattr(AsyncJobs, "save_checkpoint", save_checkpoint)
+        monkeypatch.setattr(AsyncConsumerClient, "save_checkpoint", save_checkpoint)
         action = await harness.run(harness.register(cpu_tasks.report))
         assert isinstance(action, RetryAction)
         assert "connection lost" in action.error

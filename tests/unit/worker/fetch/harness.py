@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final, cast
 
-from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.errors import EchoMQError
 from echomq.protocol import Claimed, LongPollResult, Paused, Taken
@@ -109,7 +109,7 @@ class FetchHarness:
         self.claimed: list[ActiveJob] = []
         self.on_claimed: Callable[[], object] = lambda: None
         self.fetcher = Fetcher(
-            cast("AsyncJobs", self.queue),
+            cast("AsyncConsumerClient", self.queue),
             WorkerOptions(concurrency=slots, batch_window=batch_window_ms / 1000, poll_interval=poll_interval, lease=5),
             self.stats,
             cast("maintenance.Maintenance", self.maintenance),

@@ -2,10 +2,11 @@
 """The low-level client for jobs. Each method runs a transition from `echomq.protocol`."""
 
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Self, TypeVar, Unpack
 
 from echomq.client._sync.events import publish
+from echomq.client._sync.queue.consumer import ConsumerClient
 from echomq.client._sync.queue.flows import SyncFlowEnqueuer
 from echomq.client._sync.queue.limits import SyncLimitStore
 from echomq.client.records.limits import QueueLimitInfo
@@ -17,17 +18,9 @@ from echomq.protocol import (
     BrowsedJob,
     Cancelled,
     CancelRequested,
-    Claimed,
-    ClaimedMany,
-    Completed,
-    Completion,
     Corrupt,
     Counts,
-    Dead,
-    Delayed,
     Drained,
-    Empty,
-    Extended,
     Failed,
     Finished,
     Gone,
@@ -35,12 +28,10 @@ from echomq.protocol import (
     HistoryBatches,
     JobSummary,
     Locked,
-    Logged,
     Logs,
     Metrics,
     MoreToObliterate,
     NotDead,
-    NotExtended,
     NotPaused,
     NotScheduled,
     Obliterated,
@@ -50,48 +41,30 @@ from echomq.protocol import (
     PromotedMany,
     Purged,
     Reaped,
-    Released,
     Removed,
     Repaired,
     Reprocessed,
     ReprocessedMany,
     Rescheduled,
     Resumed,
-    Retention,
-    Scheduled,
     Stale,
     StoredJob,
-    Taken,
     Token,
     Updated,
     Waiting,
 )
 from echomq.protocol.ack.calls import (
     MAX_ERROR_BYTES,
-    bury,
-    complete,
-    complete_many,
-    complete_recorded,
-    delay,
-    release,
-    retry,
 )
 from echomq.protocol.attempt.calls import (
-    add_log,
-    extend,
-    extend_many,
     get_attempt_info,
-    mark_started,
-    save_checkpoint,
-    update_progress,
 )
 from echomq.protocol.call import Call
-from echomq.protocol.claim.calls import claim, claim_many, take, wake
 from echomq.protocol.enqueue.calls import sweep_unique
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reprocess_many, reschedule, update_data
-from echomq.protocol.keys import LaneName, QueueKeys, is_lane_name
+from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.limits.calls import pause_for
 from echomq.protocol.limits.records import PausedUntil
 from echomq.protocol.maintenance.calls import promote, purge, purge_jobs, reap, repair
@@ -100,11 +73,10 @@ from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Notices, Subscription
 from echomq.protocol.queries.calls import browse, counts, get_job, get_state, get_summaries, logs, metrics
 from echomq.protocol.queues.calls import drain, is_paused, obliterate, pause, resume
-from echomq.protocol.results.calls import get_result, read_history, save_failures, watch_job, watch_many
+from echomq.protocol.results.calls import get_result, read_history, watch_job, watch_many
 from echomq.protocol.shards import ShardLayout, merge_pages
-from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, split_batches
+from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.states import COUNT_NAMES, CountName, JobState, SetName
-from echomq.protocol.workflows.calls import await_workflow
 from echomq.tasks.limits import LimitOptions, check_queue_limits
 
 __all__ = ["Jobs"]
@@ -124,289 +96,34 @@ class Jobs(SyncFlowEnqueuer):
     reply arrived) or `ServerError` (the server rejected it).
 
     For a sharded queue, methods that take a job id find its shard, and the queries and queue controls cover all shards.
-    The methods for consumers (claiming, batched acknowledgements, `promote` and `reap`), `watch_many`,
-    `reprocess_many`, `purge` and `read_history` need the client of one shard; see `shard` and `shards`.
+    `promote`, `reap`, `watch_many`, `reprocess_many`, `purge` and `read_history` need the client of one shard; see
+    `shard` and `shards`.
     """
+
+    @cached_property
+    def consumer(self) -> ConsumerClient:
+        """The client for claiming and acknowledging the jobs of the same queue or shard."""
+        consumer = ConsumerClient(
+            self.queue,
+            self._runner,
+            max_payload_bytes=self._max_payload_bytes,
+            namespace=self._keys.namespace,
+            directory=self._directory,
+        )
+        return consumer if self._pinned is None else consumer.with_layout(self._pinned)
+
+    def with_layout(self, layout: ShardLayout) -> Self:
+        """Return a client that addresses these shards without checking their count. Internal."""
+        client = super().with_layout(layout)
+        vars(client).pop("consumer", None)  # The copied one addresses other shards.
+        return client
 
     def locate(self, job_id: JobId | str) -> Self:
         """Return a client for the shard that has a job or its result. If no shard does, the choice is arbitrary."""
         keys = self._locate_job(JobId.parse(job_id))
         return self if (self._layout()).only else self.with_layout(ShardLayout([keys]))
 
-    # Claiming
-
-    def claim(self, *, lease_ms: int) -> Claimed | Empty | Paused:
-        """Claim the first pending job that has no lane.
-
-        Not idempotent. If the reply is lost, the job becomes available again when its lease expires.
-
-        Args:
-            lease_ms: The lease duration.
-
-        Returns:
-            `Claimed` with the fencing token for this attempt, `Empty` if there is no such job, or `Paused`.
-        """
-        if self._run_on_only_shard(is_paused):
-            return Paused()
-        return self._run_on_only_shard(lambda keys: claim(keys, lease_ms=lease_ms))
-
-    def claim_many(self, *, lease_ms: int, size: int) -> ClaimedMany | Paused:
-        """Like `claim`, but claim up to `size` jobs (1 to 1000) with the same lease deadline."""
-        return self._run_on_only_shard(lambda keys: claim_many(keys, lease_ms=lease_ms, size=size))
-
-    def take(
-        self,
-        *,
-        lease_ms: int,
-        size: int,
-        wakeups: bytes = b"",
-        watcher: str | None = None,
-        park_ms: int = 1000,
-        prefetch: bool = False,
-    ) -> Taken | Paused:
-        """Claim jobs round-robin from all lanes and the jobs without a lane, as workers do. Not idempotent.
-
-        Args:
-            lease_ms: The lease duration.
-            size: The maximum number of jobs, from 1 to 1000.
-            wakeups: The wake-up token that the caller received, or `b"beat"` if its wait timed out.
-            watcher: The caller's name, if it offers to watch for due jobs and expired leases. A watcher must call
-                `wake` before it leaves.
-            park_ms: The longest time the caller will wait before calling again.
-            prefetch: Whether the jobs may wait in the caller before they start. An expired lease then counts neither as
-                an attempt nor as a crash, unless the caller has called `mark_started`.
-
-        Returns:
-            `Taken` or `Paused`. If `more` is set, call again. If `due` is set, call `promote` and `reap`. Otherwise
-            wait up to `wait_ms` for a wake-up token.
-        """
-        return self._run_on_only_shard(
-            lambda keys: take(
-                keys, lease_ms=lease_ms, size=size, wakeups=wakeups, watcher=watcher, park_ms=park_ms, prefetch=prefetch
-            )
-        )
-
-    def wake(self, *, wakeups: int, watcher: str | None = None) -> bool:
-        """Pass a wake-up on to another consumer before the caller stops waiting. Idempotent.
-
-        Args:
-            wakeups: The number of jobs that the wake-up token stands for, from 1 to 1000.
-            watcher: The name passed to `take`, to give up the watcher role.
-
-        Returns:
-            Whether a token was added. None is added if there is no work or a token already exists.
-        """
-        return self._run_on_only_shard(lambda keys: wake(keys, wakeups=wakeups, watcher=watcher))
-
-    # Acknowledging
-    def complete(
-        self, job_id: JobId | str, token: Token, *, result: bytes | None = None, result_ttl_ms: int | None = None
-    ) -> Completed | Gone | Stale:
-        """Complete an active job.
-
-        Args:
-            job_id: The job to complete.
-            token: The fencing token from the claim.
-            result: The result to store.
-            result_ttl_ms: How long `get_result` can read the result. None stores nothing.
-        """
-        if result is not None:
-            check_size("result", result, self._max_payload_bytes)
-        return self._run_for_job(
-            job_id, lambda keys: complete(keys, JobId.parse(job_id), token, result=result, result_ttl_ms=result_ttl_ms)
-        )
-
-    def complete_many(self, items: Sequence[Completion]) -> list[Completed | Gone | Stale | Corrupt]:
-        """Complete several jobs independently, and return one verdict per job, in order."""
-        for item in items:
-            if item.result is not None:
-                check_size("result", item.result, self._max_payload_bytes)
-        keys = self._only_shard()
-        calls = [complete_many(keys, batch) for batch in split_batches(items, _result_bytes)]
-        return [verdict for batch in self._run_all(calls) for verdict in batch]
-
-    def complete_recorded(
-        self, items: Sequence[Completion], records: bytes, retention: Retention
-    ) -> list[Completed | Gone | Stale | Corrupt]:
-        """Like `complete_many` for up to 1000 jobs, and record them in the history, as workers do.
-
-        Args:
-            items: The jobs to complete.
-            records: The encoded details of the jobs. If empty, only receipts are written.
-            retention: The limits of the history.
-        """
-        for item in items:
-            if item.result is not None:
-                check_size("result", item.result, self._max_payload_bytes)
-        return list(self._run_on_only_shard(lambda keys: complete_recorded(keys, items, records, retention)))
-
-    def save_failures(self, job_id: JobId | str, token: Token, failures: bytes) -> Updated | Gone | Stale:
-        """Replace the encoded record of a job's failed attempts, at most 16 KiB. Workers do this before `retry`."""
-        return self._run_for_job(job_id, lambda keys: save_failures(keys, JobId.parse(job_id), token, failures))
-
-    def retry(
-        self, job_id: JobId | str, token: Token, *, delay_ms: int, max_attempts: int, error: str, crashed: bool = False
-    ) -> Scheduled | Dead | Stale:
-        """Record a failed attempt.
-
-        Args:
-            job_id: The job that failed.
-            token: The fencing token from the claim.
-            delay_ms: The delay before the next attempt.
-            max_attempts: The limit for jobs that do not have their own. 0 dead-letters any job immediately.
-            error: The error message to store.
-            crashed: Add one to the job's crash count, because the attempt killed the process that ran it.
-
-        Returns:
-            `Scheduled`, `Dead` if no attempts remain, or `Stale`.
-        """
-        return self._run_for_job(
-            job_id,
-            lambda keys: retry(
-                keys,
-                JobId.parse(job_id),
-                token,
-                delay_ms=delay_ms,
-                max_attempts=max_attempts,
-                error=error,
-                crashed=crashed,
-            ),
-        )
-
-    def bury(self, job_id: JobId | str, token: Token, *, error: str) -> Dead | Gone | Stale:
-        """Dead-letter an active job, regardless of its remaining attempts.
-
-        Args:
-            job_id: The job to dead-letter.
-            token: The fencing token from the claim.
-            error: The error message to store.
-        """
-        return self._run_for_job(job_id, lambda keys: bury(keys, JobId.parse(job_id), token, error=error))
-
-    def release(self, job_id: JobId | str, token: Token, *, not_started: bool = False) -> Released | Stale | Gone:
-        """Return an active job to the queue without counting the attempt.
-
-        Args:
-            job_id: The job to release.
-            token: The fencing token from the claim.
-            not_started: The handler never ran, so the job can still expire.
-        """
-        return self._run_for_job(
-            job_id, lambda keys: release(keys, JobId.parse(job_id), token, not_started=not_started)
-        )
-
-    def await_workflow(
-        self, job_id: JobId | str, token: Token, workflow_id: JobId | str, submission: bytes = b""
-    ) -> Delayed | Gone | Stale:
-        """End an attempt without counting it, and run the job again once a workflow has ended.
-
-        Args:
-            job_id: The job that waits.
-            token: The fencing token from the claim.
-            workflow_id: A workflow that was staged on the job's shard, or one that the job has started before.
-            submission: The token returned by `stage`, to start the workflow with.
-        """
-        return self._run_for_job(
-            job_id, lambda keys: await_workflow(keys, JobId.parse(job_id), token, JobId.parse(workflow_id), submission)
-        )
-
-    def pause_and_release(
-        self, job_id: JobId | str, token: Token, *, lane: str | None, duration_ms: int
-    ) -> Released | Stale | Gone:
-        """Pause an active job's lane for a time, and then `release` the job, which keeps its place.
-
-        Without a lane, the whole queue is paused, including the other shards that can be reached.
-        """
-        parsed = JobId.parse(job_id)
-        own = self._locate_job(parsed)
-        release_call = release(own, parsed, token)  # Built first, so that invalid arguments pause nothing.
-        known = None if self._directory is None else self._directory.checked().get(self.queue)
-        lane = lane if lane is not None and is_lane_name(lane) else None
-        others = [] if known is None else known.shards if lane is None else known.for_lane(lane)
-        shards = [own, *(keys for keys in others if keys.shard != own.shard)]
-        paused = self._runner.run_all([pause_for(keys, duration_ms=duration_ms, lane=lane) for keys in shards])
-        if isinstance(paused[0], EchoMQError):
-            raise paused[0]
-        return self._runner.run(release_call)
-
-    def delay(
-        self,
-        job_id: JobId | str,
-        token: Token,
-        *,
-        delay_ms: int | None = None,
-        at_ms: int | None = None,
-        uncounted: bool = False,
-        unknown_deferrals: int | None = None,
-    ) -> Delayed | Gone | Stale:
-        """Defer an active job. Pass either `delay_ms` or `at_ms`.
-
-        Args:
-            job_id: The job to defer.
-            token: The fencing token from the claim.
-            delay_ms: The delay before the next attempt.
-            at_ms: The time of the next attempt, in Unix milliseconds.
-            uncounted: Do not count this attempt toward the maximum.
-            unknown_deferrals: The number of consecutive deferrals, including this one, by workers that lack the job's
-                task.
-        """
-        return self._run_for_job(
-            job_id,
-            lambda keys: delay(
-                keys,
-                JobId.parse(job_id),
-                token,
-                delay_ms=delay_ms,
-                at_ms=at_ms,
-                uncounted=uncounted,
-                unknown_deferrals=unknown_deferrals,
-            ),
-        )
-
-    # During an attempt
-    def extend(self, job_id: JobId | str, token: Token, *, lease_ms: int) -> Extended | Gone | Stale:
-        """Extend the lease of an active job.
-
-        Args:
-            job_id: The active job.
-            token: The fencing token from the claim.
-            lease_ms: The new lease duration, measured from now on the server clock.
-
-        Returns:
-            `Extended`, or `Stale` or `Gone` if the caller has lost the job and must stop working on it.
-        """
-        return self._run_for_job(job_id, lambda keys: extend(keys, JobId.parse(job_id), token, lease_ms=lease_ms))
-
-    def extend_many(self, jobs: Sequence[tuple[JobId, Token]], *, lease_ms: int) -> NotExtended:
-        """Extend several leases to `lease_ms` from now, and return the jobs that could not be extended."""
-        keys = self._only_shard()
-        calls = [
-            extend_many(keys, jobs[start : start + MAX_BATCH_SIZE], lease_ms=lease_ms)
-            for start in range(0, len(jobs), MAX_BATCH_SIZE)
-        ]
-        return NotExtended(tuple(job_id for batch in self._run_all(calls) for job_id in batch.job_ids))
-
-    def save_checkpoint(self, job_id: JobId | str, token: Token, checkpoint: bytes) -> Updated | Gone | Stale:
-        """Store a checkpoint for later attempts, replacing any previous one.
-
-        Args:
-            job_id: The active job.
-            token: The fencing token from the claim.
-            checkpoint: The data to store, at most 64 KiB.
-
-        Raises:
-            PayloadTooLargeError: The checkpoint is too large.
-        """
-        return self._run_for_job(job_id, lambda keys: save_checkpoint(keys, JobId.parse(job_id), token, checkpoint))
-
-    def mark_started(self, job_id: JobId | str, token: Token) -> Updated | Gone | Stale:
-        """Record that an attempt that was prefetched or follows a crash has started, so that a lease expiry counts.
-
-        Args:
-            job_id: The active job.
-            token: The fencing token from the claim.
-        """
-        return self._run_for_job(job_id, lambda keys: mark_started(keys, JobId.parse(job_id), token))
+    # Reading and changing a job
 
     def get_attempt_info(self, job_ids: Sequence[JobId | str]) -> list[AttemptInfo | Gone | Corrupt]:
         """Return each job's uncounted attempts, checkpoint and cancellation request, in order."""
@@ -418,27 +135,6 @@ class Jobs(SyncFlowEnqueuer):
         """Replace a job's payload. If `token` is given, it must belong to the current attempt."""
         check_size("payload", payload, self._max_payload_bytes)
         return self._run_for_job(job_id, lambda keys: update_data(keys, JobId.parse(job_id), payload, token=token))
-
-    def update_progress(
-        self, job_id: JobId | str, progress: bytes, *, token: Token | None = None
-    ) -> Updated | Gone | Stale:
-        """Store and publish a job's progress. If `token` is given, it must belong to the current attempt."""
-        check_size("progress", progress, self._max_payload_bytes)
-        return self._run_for_job(job_id, lambda keys: update_progress(keys, JobId.parse(job_id), progress, token=token))
-
-    def add_log(
-        self, job_id: JobId | str, line: bytes, *, keep: int | None = 1000, token: Token | None = None
-    ) -> Logged | Gone | Stale:
-        """Append a line to a job's log.
-
-        Args:
-            job_id: The job to log for.
-            line: The line to append.
-            keep: The number of most recent lines to retain. None retains all.
-            token: If given, it must belong to the current attempt.
-        """
-        check_size("log line", line, self._max_payload_bytes)
-        return self._run_for_job(job_id, lambda keys: add_log(keys, JobId.parse(job_id), line, keep=keep, token=token))
 
     def logs(self, job_id: JobId | str, *, start: int = 0, count: int = MAX_BATCH_SIZE) -> Logs | Gone:
         """Return up to `count` log lines from index `start`, where 0 is the oldest line."""
@@ -853,7 +549,3 @@ class Jobs(SyncFlowEnqueuer):
             verdicts += batch
             remaining = remaining[len(batch) :]
         return verdicts
-
-
-def _result_bytes(item: Completion) -> int:
-    return len(item.result or b"")
