@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast
 
 from echomq import tasks as task_types  # Its `HistoryOptions` is imported on first access.
 from echomq._utils.blocking import blocking
+from echomq._utils.declaration import Declaration
 from echomq._utils.lazy import import_before_fork
 from echomq._utils.locks import ForkSafeLock
 from echomq._utils.text import AttributeHint
@@ -206,9 +207,10 @@ class EchoMQ:
             raise InvalidOptionError("events", events, "True, False or None")
         self._publishes_events = bool(read_flag(environ, "ECHOMQ_EVENTS")) if events is None else events
         self._registry = TaskRegistry(task_defaults)
-        self._lifespans: list[Lifespan] = []
+        self._lifespans: list[tuple[Lifespan, Declaration]] = []
         self._middleware = MiddlewareStack()
         self._declared_limits: dict[str, DeclaredLimits] = {}
+        self._limit_declarations: dict[str, Declaration] = {}
 
         def create_backend() -> ClientBackend:
             from echomq.client.backend import ClientBackend  # noqa: PLC0415 - see the module docstring
@@ -242,6 +244,7 @@ class EchoMQ:
         self._task = TaskDecorator(self._registry, backend, {"queue": check_queue(queue)})
         self._batch_task = BatchTaskDecorator(self._registry, backend, {"queue": queue})
         self._periodic_registry = PeriodicRegistry()
+        self._registry.on_replace = self._periodic_registry.replace_task
 
     @property
     def _backend(self) -> ClientBackend:
@@ -342,9 +345,12 @@ class EchoMQ:
         check_queue(queue)
         shards = self._shards.get(queue, 1) if isinstance(self._shards, Mapping) else 1
         declared = DeclaredLimits.from_options(options, lanes, shards=shards)
-        if self._declared_limits.setdefault(queue, declared) != declared:
+        declaration = Declaration.of(queue)
+        is_rerun = declaration.replaces(self._limit_declarations.get(queue, declaration))
+        if self._declared_limits.get(queue, declared) != declared and not is_rerun:
             hint = "Declare all limits of a queue in one call."
             raise InvalidOptionError("queue", queue, "a queue whose limits are not declared yet", hint=hint)
+        self._declared_limits[queue], self._limit_declarations[queue] = declared, declaration
 
     @property
     def declared_limits(self) -> Mapping[str, DeclaredLimits]:
@@ -549,9 +555,8 @@ class EchoMQ:
         if inspect.isgeneratorfunction(function) or inspect.iscoroutinefunction(function) or not callable(function):
             raise InvalidOptionError("lifespan", function, "an `async def` that yields once")
         is_generator = inspect.isasyncgenfunction(function)
-        self._lifespans.append(
-            asynccontextmanager(cast("Any", function)) if is_generator else cast("Lifespan", function)
-        )
+        lifespan = asynccontextmanager(cast("Any", function)) if is_generator else cast("Lifespan", function)
+        self._lifespans = Declaration.of(function).add_to(self._lifespans, lifespan)
         return function
 
     def register_type(
@@ -602,7 +607,7 @@ class EchoMQ:
     @property
     def lifespans(self) -> tuple[Lifespan, ...]:
         """The registered lifespans, in the order they are entered."""
-        return tuple(self._lifespans)
+        return tuple(lifespan for lifespan, _ in self._lifespans)
 
     @property
     def middleware(self) -> MiddlewareStack:

@@ -8,6 +8,7 @@ from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 
 import msgspec
 
+from echomq._utils.declaration import Declaration
 from echomq._utils.introspection import get_signature
 from echomq.errors import EchoMQError, InvalidOptionError, PartialEnqueueError
 from echomq.protocol.ids import JobId
@@ -252,7 +253,7 @@ class MiddlewareStack:
     __slots__ = ("_enqueue_hooks", "_items", "_prepare_hooks", "_send_hooks", "has_producer_hooks", "subscription")
 
     def __init__(self) -> None:
-        self._items: list[tuple[Middleware, str]] = []
+        self._items: list[tuple[Middleware, Declaration]] = []
         self._prepare_hooks: list[Callable[[], None]] = []
         self._enqueue_hooks: list[Callable[[EnqueueRequest], None]] = []
         self._send_hooks: list[Callable[[Sequence[EnqueueRequest]], AbstractContextManager[Any]]] = []
@@ -270,7 +271,7 @@ class MiddlewareStack:
         for name in _HOOK_PARAMETERS:
             if _overrides(middleware, name):
                 _check_hook(middleware, name)
-        self._items.append((middleware, _importing_module()))
+        self._items = Declaration.of(type(middleware)).add_to(self._items, middleware)
         self._enqueue_hooks, self._send_hooks = self.hooks("on_enqueue"), self.hooks("around_send")
         self._prepare_hooks = self.hooks("_before_enqueue")
         self.subscription = Subscription(ticks=bool(self._for_ticks()), discards=bool(self.hooks("on_discard")))
@@ -290,7 +291,7 @@ class MiddlewareStack:
         """Map the class name of all middleware that overrides one of `hooks` to the module whose import added it."""
         return {
             type(middleware).__qualname__: module
-            for middleware, module in self._items
+            for middleware, (_, module, _) in self._items
             if any(_overrides(middleware, name) for name in hooks)
         }
 
@@ -433,14 +434,6 @@ def _with_headers(message: Message[R], headers: dict[str, str]) -> Message[R]:
 
 def _overrides(middleware: Middleware, name: str) -> bool:
     return getattr(type(middleware), name) is not getattr(Middleware, name)
-
-
-def _importing_module() -> str:
-    """Return the name of the innermost module whose top-level code is running."""
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_code.co_name != "<module>":
-        frame = frame.f_back
-    return "" if frame is None else str(frame.f_globals.get("__name__", ""))
 
 
 def _check_hook(middleware: Middleware, name: str) -> None:

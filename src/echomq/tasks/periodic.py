@@ -9,6 +9,7 @@ from typing import Any, Final, TypedDict, TypeVar, Unpack, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
+from echomq._utils.declaration import Declaration
 from echomq._utils.text import did_you_mean
 from echomq._utils.validation import Duration, to_ms
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTaskError, UnknownOptionError
@@ -91,6 +92,7 @@ class PeriodicTask(Struct, frozen=True):
     task: Task[..., Any]
     trigger: Trigger
     options: ScheduleOptions
+    declaration: Declaration
 
     @property
     def name(self) -> str:
@@ -150,7 +152,7 @@ class PeriodicRegistry:
         """Add a periodic task. Raises `ValidationError` if its name or arguments are invalid."""
         check_schedule(periodic.name)
         existing = self._entries.get((periodic.queue, periodic.name))
-        if existing is not None:
+        if existing is not None and not periodic.declaration.replaces(existing.declaration):
             raise InvalidTaskError(
                 periodic.task.name,
                 f"queue {periodic.queue} already has a schedule named {periodic.name}, for task {existing.task.name}."
@@ -165,6 +167,16 @@ class PeriodicRegistry:
         except InvalidTaskError:
             pass  # A forward reference; check() tries again later.
         self._entries[periodic.queue, periodic.name] = periodic
+
+    def replace_task(self, declaration: Declaration, old: Task[..., Any], new: Task[..., Any]) -> None:
+        """Drop the schedules that were declared together with a redefined task, and pass the others on to `new`."""
+        for key, periodic in list(self._entries.items()):
+            if periodic.task.definition.is_same_task(old.definition):
+                del self._entries[key]
+                if periodic.declaration.code is not declaration.code:
+                    overrides: Any = periodic.task.overrides
+                    moved = replace(periodic, task=new.options(**overrides))
+                    self._entries[moved.queue, moved.name] = moved
 
     def check(self) -> None:
         """Validate the arguments of every schedule. Call this once all modules are imported."""
@@ -210,7 +222,7 @@ class ScheduleDecorator:
             InvalidTaskError: The function cannot be a task, or the schedule name is taken.
         """
         task = target if isinstance(target, Task) else self._task_decorator(cast("Callable[..., object]", target))
-        self._registry.add(PeriodicTask(task, self._trigger, self._options))
+        self._registry.add(PeriodicTask(task, self._trigger, self._options, Declaration.of(task.name)))
         return cast("T", task)
 
 

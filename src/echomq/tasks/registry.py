@@ -1,11 +1,12 @@
 """Look up an application's tasks by name, and decode job payloads into calls."""
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import msgspec
 
+from echomq._utils.declaration import Declaration
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidTaskError, UnknownTaskError, ValidationError
 from echomq.protocol.keys import check_queue
@@ -53,6 +54,7 @@ class TaskRegistry:
     Attributes:
         defaults: The options of tasks that do not set their own.
         dependency_overrides: The replacements for providers, which workers read when they start.
+        on_replace: Called with the declaration of a task that was redefined, that task and its replacement.
         types: The classes that were registered with `EchoMQ.register_type`.
     """
 
@@ -65,6 +67,7 @@ class TaskRegistry:
         "_tasks",
         "defaults",
         "dependency_overrides",
+        "on_replace",
         "types",
     )
 
@@ -72,7 +75,8 @@ class TaskRegistry:
         self.defaults = check_defaults({} if defaults is None else defaults)
         self.dependency_overrides: DependencyOverrides = {}
         self.types = TypeRegistry()
-        self._tasks: list[Task[..., Any]] = []
+        self.on_replace: Callable[[Declaration, Task[..., Any], Task[..., Any]], None] = lambda *_: None
+        self._tasks: dict[Task[..., Any], Declaration] = {}
         self._by_name: dict[str, Task[..., Any]] = {}  # Includes aliases.
         self._modules: dict[str, str] = {}  # The name under which each file was imported.
         self._packages: list[tuple[str, str | None]] = []
@@ -80,7 +84,7 @@ class TaskRegistry:
         self._queues: set[str] = set()
 
     def __iter__(self) -> Iterator[Task[..., Any]]:
-        return iter(self._tasks)
+        return iter(tuple(self._tasks))
 
     def __len__(self) -> int:
         return len(self._tasks)
@@ -103,13 +107,22 @@ class TaskRegistry:
         return frozenset(queue for definition in definitions for queue in (definition.queue, *definition.by_queue))
 
     def add(self, task: Task[..., Any]) -> None:
-        """Register a task. Raises `InvalidTaskError` if its name or one of its aliases is taken."""
+        """Register a task, or replace it if its notebook cell or module runs again.
+
+        Raises:
+            InvalidTaskError: Its name or one of its aliases is taken.
+        """
         self._check_imported_once(task)
-        for name in task.definition.names:
-            if (existing := self._by_name.get(name)) is not None:
-                raise InvalidTaskError(task.name, _describe_duplicate(name, existing, task))
-        self._tasks.append(task)
+        declaration = Declaration.of(task.definition.function)
+        replaced = {self._by_name[name]: name for name in task.definition.names if name in self._by_name}
+        for old, name in replaced.items():
+            if not declaration.replaces(self._tasks[old]):
+                raise InvalidTaskError(task.name, _describe_duplicate(name, old, task))
+        self._tasks[task] = declaration
         self._by_name.update(dict.fromkeys(task.definition.names, task))
+        for old in replaced:
+            self._by_name = {name: other for name, other in self._by_name.items() if other is not old}
+            self.on_replace(self._tasks.pop(old), old, task)
 
     def get(self, name: str) -> Task[..., Any]:
         """Return the task with this name or alias, or raise `UnknownTaskError`."""

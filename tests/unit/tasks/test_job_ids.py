@@ -65,7 +65,7 @@ def test_id_is_an_argument_and_a_result(encoding: Any, hint: Any, value: object)
     app = EchoMQ()
     task = app.task(encoding=encoding)(echo)
     with memory_app(app) as memory:
-        handles = [task.enqueue(value), *task.enqueue_many([(value,)]), task.step(value).enqueue()]
+        handles: list[Any] = [task.enqueue(value), *task.enqueue_many([(value,)]), task.step(value).enqueue()]
         memory.drain()
         assert [handle.result() for handle in handles] == [value] * 3
 

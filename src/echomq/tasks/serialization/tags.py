@@ -22,6 +22,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 from msgspec import Struct
 
+from echomq._utils.declaration import Declaration
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.tasks.serialization.codecs import (
@@ -131,11 +132,12 @@ class RegisteredType(Struct, frozen=True):
 class TypeRegistry:
     """The classes that an application registered. Codecs consult it on every use, so it can grow at any time."""
 
-    __slots__ = ("by_class", "by_name")
+    __slots__ = ("_declarations", "by_class", "by_name")
 
     def __init__(self) -> None:
         self.by_class: dict[type, RegisteredType] = {}
         self.by_name: dict[str, RegisteredType] = {}
+        self._declarations: dict[str, Declaration] = {}
 
     def add(
         self,
@@ -146,7 +148,11 @@ class TypeRegistry:
         name: str | None = None,
     ) -> None:
         """Register a class, or raise `InvalidOptionError`. See `EchoMQ.register_type`."""
-        if not isinstance(cls, type) or cls in _BUILT_IN_CLASSES or cls in self.by_class:
+        declaration = Declaration.of(cls)
+        taken = {
+            name: self.by_name[name].cls for name, old in self._declarations.items() if not declaration.replaces(old)
+        }
+        if not isinstance(cls, type) or cls in _BUILT_IN_CLASSES or cls in taken.values():
             raise InvalidOptionError("cls", cls, "a class that is neither built in nor already registered")
         if encode is not None or decode is not None or not _has_structure(cls):
             for option, function in (("encode", encode), ("decode", decode)):
@@ -157,9 +163,10 @@ class TypeRegistry:
         name = re.sub(r"\W", "_", cls.__name__) if name is None else name
         if not isinstance(name, str) or _TYPE_NAME.fullmatch(name) is None:
             raise InvalidOptionError("name", name, "1 to 128 letters, digits or characters from . _ -")
-        if name in self.by_name or name in _READERS or name == "error":
+        if name in taken or name in _READERS or name == "error":
             raise InvalidOptionError("name", name, "unique", hint=f"Pass another `name=` for {cls.__qualname__}.")
         self.by_class[cls] = self.by_name[name] = RegisteredType(cls, name, encode, decode)
+        self._declarations[name] = declaration
 
     def can_restore(self, cls: type) -> bool:
         """Return whether instances of a class come back equal without an annotation."""
