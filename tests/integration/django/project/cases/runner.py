@@ -130,13 +130,23 @@ class OnCommitCases:
         self.jobs.assert_enqueued_once(write)
         self.jobs.assert_enqueued(write, "kept")
 
+    def test_sync_call_in_async_code_waits_for_the_transaction(self):
+        async def enqueue():
+            return write.enqueue("a")
+
+        with transaction.atomic():
+            handle = async_to_sync(enqueue)()
+            self.jobs.assert_not_enqueued(write)
+        Note.objects.create(text=self.jobs.assert_enqueued_once(write).job_id)
+        assert Note.objects.get(text=handle.job_id).text == handle.job_id
+
     def test_views(self):
-        for path, total in (("/sync/?rollback", 0), ("/sync/", 1), ("/async/", 2)):
+        for path, total in (("/sync/?rollback", 0), ("/sync/", 1), ("/async/", 2), ("/blocking/", 3)):
             self.client.get(path)
             assert len(self.jobs.enqueued(write)) == total
 
     async def test_views_under_asgi(self):
-        for path, total in (("/sync/?rollback", 0), ("/sync/", 1), ("/async/", 2)):
+        for path, total in (("/sync/?rollback", 0), ("/sync/", 1), ("/async/", 2), ("/blocking/", 3)):
             await self.async_client.get(path)
             assert len(self.jobs.enqueued(write)) == total
 

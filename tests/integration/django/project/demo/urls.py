@@ -1,5 +1,5 @@
 from django.db import transaction
-from django.http import HttpResponse
+from django.http import HttpResponse, JsonResponse
 from django.urls import path
 
 from demo import standard  # noqa: F401 - workers find these tasks through the URLconf
@@ -18,4 +18,8 @@ async def async_view(request):
     return HttpResponse()
 
 
-urlpatterns = [path("sync/", sync_view), path("async/", async_view)]
+async def blocking_view(request):
+    return JsonResponse({"job": write.enqueue("view").job_id})
+
+
+urlpatterns = [path("sync/", sync_view), path("async/", async_view), path("blocking/", blocking_view)]
