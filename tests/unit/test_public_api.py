@@ -13,6 +13,7 @@ import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Worker, client
 from echomq._utils.blocking import blocking
+from echomq.dashboard import Dashboard
 from echomq.errors import RunningLoopError
 from echomq.testing import FakeJob, MemoryApp, memory_app
 
@@ -56,6 +57,7 @@ def pairs() -> list[tuple[object, str, object]]:
         if is_async(value)
         and not getattr(owner, "__name__", "").startswith("Async")
         and not getattr(owner, "_is_protocol", False)
+        and owner is not Dashboard  # An ASGI application, which only exists on an event loop.
         and name != "around_async"  # A hook that wraps async tasks, which users implement instead of calling.
     ]
 

@@ -14,15 +14,15 @@ def answer() -> int:
     return 42
 
 
-def test_run_blocks_until_the_worker_stops(real_server: RealServer, queue: str) -> None:
-    with EchoMQ(real_server.url, queue=queue) as app:
+def test_run_blocks_until_the_worker_stops(server: RealServer, queue: str) -> None:
+    with EchoMQ(server.url, queue=queue) as app:
         handle = app.task(answer).enqueue()
         Worker(app, max_jobs=1).run()
         assert handle.result(timeout=0) == 42
 
 
-def test_with_block_runs_the_worker_in_a_thread(real_server: RealServer, queue: str) -> None:
-    with EchoMQ(real_server.url, queue=queue) as app:
+def test_with_block_runs_the_worker_in_a_thread(server: RealServer, queue: str) -> None:
+    with EchoMQ(server.url, queue=queue) as app:
         task, worker = app.task(answer), Worker(app)
         with worker:
             pass
@@ -33,8 +33,8 @@ def test_with_block_runs_the_worker_in_a_thread(real_server: RealServer, queue: 
         assert "echomq worker" not in [thread.name for thread in threading.enumerate()]
 
 
-def test_with_block_raises_the_error_of_a_crashed_worker(real_server: RealServer) -> None:
-    app = EchoMQ(real_server.url)
+def test_with_block_raises_the_error_of_a_crashed_worker(server: RealServer) -> None:
+    app = EchoMQ(server.url)
     app.task(answer)
 
     @app.lifespan
