@@ -20,7 +20,7 @@ api = FastAPI(lifespan=lifespan)
 @api.post("/reports", status_code=202)
 async def create_report(document: Document) -> dict[str, str]:
     job = await build_report.aenqueue(document)
-    return {"id": str(job.job_id)}
+    return {"id": job.job_id}
 
 
 @api.get("/reports/{job_id}")
