@@ -12,7 +12,7 @@ import echomq
 from echomq import client, errors
 
 TOP_LEVEL_NAMES = [
-    "EchoMQ", "ConnectionOptions", "Durability",
+    "EchoMQ", "ConnectionOptions", "DiscardReason", "DiscardedJob", "Durability",
     "Task", "Message", "Context", "Depends", "Middleware", "EnqueueRequest",
     "BatchItem",
     "Backoff", "Retry", "Snooze", "Fail", "Unique",

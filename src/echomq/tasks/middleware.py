@@ -2,6 +2,8 @@
 
 import inspect
 import logging
+import os
+import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar
@@ -295,10 +297,24 @@ class MiddlewareStack:
             if any(_overrides(middleware, name) for name in hooks)
         }
 
-    def prepare_enqueue(self) -> None:
-        """Call this before minting the ids for `run_enqueue_hooks`."""
+    @contextmanager
+    def minting(self, messages: Sequence[Message[Any]]) -> Iterator[None]:
+        """Wrap the minting of the ids for `run_enqueue_hooks`.
+
+        Minting may need the server. If it fails, the hooks see a failed send of jobs that have placeholder ids.
+        """
         for hook in self._prepare_hooks:
             hook()
+        try:
+            yield
+        except EchoMQError:
+            first = JobId.smallest_at(time.time_ns() // 1_000_000).snowflake + int.from_bytes(os.urandom(3)) // 4
+            with_ids = [
+                message.with_options(job_id=message.options.job_id or JobId.from_snowflake(first + index))
+                for index, message in enumerate(messages)
+            ]
+            with self.run_send_hooks(self.run_enqueue_hooks(with_ids)[0]):
+                raise
 
     def run_enqueue_hooks(self, messages: Sequence[Message[R]]) -> tuple[list[Message[R]], Deferral | None]:
         """Return messages that have ids with their final headers, and the deferral if a hook requested one."""
@@ -324,6 +340,9 @@ class MiddlewareStack:
         Reports a job as discarded if the caller adds another id for it, or if an exception comes first.
         """
         job_ids: list[JobId] = []
+        if not (self._send_hooks or self.subscription.discards):
+            yield messages, job_ids
+            return
         requests = [_request_for(message) for message in messages] if self._send_hooks else []
         failure, is_sending = None, False
         try:

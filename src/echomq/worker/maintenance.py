@@ -160,6 +160,7 @@ class Maintenance:
                 is_suspended=lambda: is_idle() and not notices.expects_notices,
                 sweep_ms=_SCHEDULE_SWEEP_MS,
             )
+            reader.trigger()
             self.services.append(reader)
             fire = partial(notices.fire, fire, reader.trigger)
         self._due_services = [

@@ -36,13 +36,13 @@ class NoticeReader:
         self._subscription = hooks.middleware.subscription
         self._is_subscribed = False
         self.is_enabled = self._subscription.ticks or self._subscription.discards
-        self._fires = 0  # That no `step` has followed yet.
+        self._steps_owed = int(self.is_enabled)  # One at the start, and one for each `fire` that held jobs.
         self.expects_notices = self._subscription.discards
 
     @property
     def is_busy(self) -> bool:
-        """Whether jobs that this worker has fired may still be held."""
-        return self._fires > 0
+        """Whether notices are known or likely to be waiting, which keeps a burst worker from exiting."""
+        return self._steps_owed > 0
 
     async def fire(self, fire: Callable[[], Awaitable[BatchResult]], on_held: Callable[[], None]) -> BatchResult:
         """Call `fire` once the server holds the jobs of schedules, and then `on_held` if `step` has work to do."""
@@ -51,7 +51,7 @@ class NoticeReader:
             self._is_subscribed = True
         result = await fire()
         if result.moved and self._subscription.ticks:
-            self._fires += 1
+            self._steps_owed += 1
             on_held()
         return result
 
@@ -59,20 +59,20 @@ class NoticeReader:
         """Take one batch of notices and wait for their hooks."""
         if not self.is_enabled:
             return BatchResult(moved=False, more=False)
-        fires = self._fires
+        settled = self._steps_owed
         try:
             notices = await self._queue.jobs.take_notices(self._subscription, limit=_BATCH_SIZE)
             self._is_subscribed = True
             self.expects_notices = self._subscription.discards or notices.has_schedules
             if notices.more:
-                fires = 0
+                settled = 0
             calls: list[Callable[[], None]] = [partial(self._release_tick, job_id) for job_id in notices.ticks]
             discarded = [DiscardedJob(notice.job_id, notice.reason, notice.detail) for notice in notices.discards]
             calls += [partial(self._middleware.run_discard_hooks, job) for job in discarded]
             if calls:
                 await self._hooks.run_in_thread(calls)
         finally:
-            self._fires -= fires
+            self._steps_owed -= settled
         return BatchResult(moved=bool(calls), more=notices.more)
 
     def _release_tick(self, job_id: JobId) -> None:

@@ -251,6 +251,18 @@ async def test_idle_worker_reports_what_a_client_without_middleware_does(app: Ec
     assert rows.outcomes == ["returned None", "cancelled", "returned None"]
 
 
+async def test_new_worker_is_not_idle_before_it_has_taken_the_waiting_notices(app: EchoMQ, queue: str) -> None:
+    app.add_middleware(rows := Tracking())
+    task = app.task(name="noop", queue=queue)(noop)
+    await (await task.aenqueue()).acancel()
+    await app.aschedule("beat", task.message(), every=86_400)
+    await app.aschedules(queue).run_now("beat")
+    worker = Worker(app, queue, options=fast_options())
+    async with running_worker(worker):
+        await poll_until(lambda: any(health.is_idle for health in worker.health()))
+        assert (len(rows.discarded), len(rows.events)) == (1, 2)
+
+
 async def test_reaping_worker_reports_a_job_that_died_with_its_worker(
     app: EchoMQ, queue: str, worker: Worker, failures: Failures, caplog: pytest.LogCaptureFixture
 ) -> None:

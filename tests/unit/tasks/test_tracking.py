@@ -222,6 +222,18 @@ def test_failed_send(
     assert rows.outcomes == [outcome]
 
 
+@pytest.mark.parametrize("is_step", [False, True])
+def test_server_is_down_before_there_is_an_id(
+    test: MemoryApp, rows: Tracking, echo: Echo, monkeypatch: pytest.MonkeyPatch, is_step: bool
+) -> None:
+    sends = defer_sends(test)
+    monkeypatch.setattr(AsyncJobs, "mint_many", AsyncMock(side_effect=DisconnectedError("down")))
+    call = chain(echo.step("a"), echo.step()).aenqueue() if is_step else echo.aenqueue_many([("a",), ("b",)])
+    with pytest.raises(DisconnectedError):
+        asyncio.run(call)
+    assert (rows.outcomes, sends) == (["not_sent", "not_sent"], [])
+
+
 def test_error_after_the_send_discards_nothing(test: MemoryApp, rows: Tracking, echo: Echo) -> None:
     class FailOnExit(Middleware):
         @contextmanager

@@ -16,7 +16,7 @@ TAKE_NOTICES = Transition(name="take_notices", keys=("base",), args=("limit", "t
 
 
 def take_notices(keys: QueueKeys, subscription: Subscription, *, limit: int) -> Call[Notices]:
-    """Renew a subscription, and take up to `limit` notices of each kind. They are lost if the reply is."""
+    """Renew a subscription, and take up to `limit` notices of each kind. Not safe to retry."""
     flags = [b"1" if is_wanted else b"" for is_wanted in (subscription.ticks, subscription.discards)]
     args: tuple[Arg, ...] = (check_number("limit", limit, maximum=MAX_BATCH_SIZE), *flags)
     return Call(TAKE_NOTICES, (keys.base,), args, partial(_decode_notices, keys.queue), keys.queue)

@@ -12,7 +12,8 @@
 -- The hold of each returned id starts again. A job that is no longer held is left out.
 --@use parse_int
 --@use now_ms
---@use hold_ticks
+--@use try_read
+--@use hold_until
 
 local call, count = redis.call, parse_int('limit', limit, 0, 1000)
 local ticks_key, discards_key = base_key .. 'notices:ticks', base_key .. 'notices:discards'

@@ -202,8 +202,8 @@ class AsyncGraphClient:
 
     async def _run_enqueue_hooks(self, graph: Graph, queue: str) -> tuple[JobId, list[Message[Any]], Deferral | None]:
         """Return a new workflow id, the messages with their ids and final headers, and any deferral."""
-        self._middleware.prepare_enqueue()
-        workflow_id, *job_ids = await self._get_jobs(queue).mint_many(len(graph.messages) + 1)
+        with self._middleware.minting(graph.messages):
+            workflow_id, *job_ids = await self._get_jobs(queue).mint_many(len(graph.messages) + 1)
         pairs = zip(graph.messages, job_ids, strict=True)
         messages = [message.with_options(job_id=job_id) for message, job_id in pairs]
         return workflow_id, *self._middleware.run_enqueue_hooks(messages)

@@ -123,9 +123,11 @@ class AsyncHookedProducer:
     async def _enqueue(self, originals: Sequence[Message[R]], send_all: _SendAll[R]) -> list[JobHandle[R]]:
         if not originals:
             return []
-        self._middleware.prepare_enqueue()
         unnamed = [message if message.options.job_id is None else None for message in originals]
-        ids = iter(await self._get_jobs(originals[0].definition.queue).mint_many(len(unnamed) - unnamed.count(None)))
+        with self._middleware.minting(originals):
+            jobs = self._get_jobs(originals[0].definition.queue)
+            count = len(unnamed) - unnamed.count(None)
+            ids = iter([await jobs.mint()] if count == 1 else await jobs.mint_many(count))  # `mint` is faster.
         messages, deferral = self._middleware.run_enqueue_hooks(
             [message if message.options.job_id else message.with_options(job_id=next(ids)) for message in originals]
         )

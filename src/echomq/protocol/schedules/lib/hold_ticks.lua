@@ -2,11 +2,7 @@
 -- that takes a notice promotes its job. Returns whether the jobs are held. It can be a script's first write.
 --@use try_read
 --@use call_in_chunks
---@use format_int
-local function hold_until(now)
-  return format_int(now + 30000)
-end
-
+--@use hold_until
 local function hold_ticks(base, ids, now)
   local key = base .. 'notices:ticks'
   if redis.call('EXISTS', base .. 'subscribed:ticks') == 0 or not try_read('ZCARD', base .. 'schedule')
