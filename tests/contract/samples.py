@@ -56,7 +56,16 @@ from echomq.protocol.limits.calls import (
     set_max_backlog,
 )
 from echomq.protocol.limits.records import RateLimit
-from echomq.protocol.maintenance.calls import greap_group, promote, purge, purge_jobs, reap, repair
+from echomq.protocol.maintenance.calls import (
+    greap_group,
+    index_lanes,
+    promote,
+    purge,
+    purge_jobs,
+    reap,
+    recount_lanes,
+    repair,
+)
 from echomq.protocol.monitoring.calls import (
     append_audit,
     list_queues,
@@ -182,6 +191,8 @@ TOLERATES_CORRUPT_ROWS: Final = frozenset(
 ISOLATES_FAILURES: Final = frozenset(
     {
         "recheck_lanes",
+        "index_lanes",
+        "recount_lanes",
         "complete_many",
         "complete_recorded",
         "promote",
@@ -448,6 +459,8 @@ SAMPLES: Final = (
     Sample("reprocess_many", lambda c: (_dead_child(c).dead(J2, 3), reprocess_many(c.keys))),
     Sample("purge", lambda c: (_with_subkeys(_dead_child(c)), purge(c.keys, age_ms=HOUR))),
     Sample("repair", lambda c: (c.seed().row(J1, state=b"active", attempts=1).row(J2, state=b"dead"), repair(c.keys))),
+    Sample("index_lanes", lambda c: (_lanes(c).live_lanes(RED, "emptied"), index_lanes(c.keys))),
+    Sample("recount_lanes", lambda c: (_lanes(c).in_flight(BLUE, 3), recount_lanes(c.keys, max_active=10))),
     Sample("counts", lambda c: (c.seed().pending(J1).completed(1).failed(1), counts(c.keys))),
     Sample("purge ids", lambda c: (_with_subkeys(_dead_child(c)), purge_jobs(c.keys, [J1, J2]))),
     Sample("overview", lambda c: (c.seed().pending(J1).scheduled(J2, due=-1).concurrency(2), overview(c.keys))),

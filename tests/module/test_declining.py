@@ -65,7 +65,7 @@ def test_blocked_take_declines_when_it_is_woken(server: RealServer, connection: 
     with blocked_takers(server, KEYS, TakeRequest()) as (taker,):
         connection.pipeline([("MULTI",), native_command(CALLS[0]), MARK, ("EXEC",)])
         assert is_declined(taker.receive_error())
-    assert connection.execute("ZRANGE", KEYS.pending, 0, -1) == [str(JOBS[0]).encode()]
+    assert connection.execute("ZRANGE", KEYS.pending, 0, -1) == [JOBS[0].encode()]
     assert connection.execute("LLEN", KEYS.wake) == 1
 
 

@@ -60,7 +60,7 @@ from echomq.protocol.lanes.records import (
     WaitingJobs,
     WaitingLane,
 )
-from echomq.protocol.maintenance.records import PromotedMany, Purged, Reaped, Repaired
+from echomq.protocol.maintenance.records import LanesIndexed, MiscountedLane, PromotedMany, Purged, Reaped, Repaired
 from echomq.protocol.nodes.records import NodeLeased, NodeNotHeld, NodeReturned, NoNodeAvailable
 from echomq.protocol.queries.records import (
     BrowsedJob,
@@ -154,12 +154,14 @@ __all__ = [
     "LaneInfo",
     "LanePage",
     "LaneUpdated",
+    "LanesIndexed",
     "Locked",
     "Logged",
     "Logs",
     "LongPollResult",
     "Metrics",
     "Minter",
+    "MiscountedLane",
     "MisfireMode",
     "MisfirePolicy",
     "MoreToObliterate",

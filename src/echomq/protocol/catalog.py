@@ -35,7 +35,7 @@ from echomq.protocol.limits.calls import (
     SET_LIMITS,
     SET_MAX_BACKLOG,
 )
-from echomq.protocol.maintenance.calls import GREAP_GROUP, PROMOTE, PURGE, REAP, REPAIR
+from echomq.protocol.maintenance.calls import GREAP_GROUP, INDEX_LANES, PROMOTE, PURGE, REAP, RECOUNT_LANES, REPAIR
 from echomq.protocol.monitoring.calls import (
     APPEND_AUDIT,
     LIST_QUEUES,
@@ -147,6 +147,7 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     GRESUME,
     GWCLAIM,
     GWEIGHT,
+    INDEX_LANES,
     IS_PAUSED,
     LANES,
     LEASE_NODE,
@@ -171,6 +172,7 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     REAP,
     RECHECK_LANES,
     RECORD_SERIES,
+    RECOUNT_LANES,
     REGISTER_QUEUES,
     REGISTER_SCHEDULE,
     RELEASE,

@@ -71,6 +71,7 @@ class JobStatus:
         lane_paused: Whether the lane of a waiting job is paused.
         queue_limit: The concurrency limit of the queue, or of the job's shard, if it keeps the job from running.
         lane_limit: The concurrency limit of the lane, if it keeps the job from running.
+        lane_miscounted: Whether the lane only seems to be at that limit, because its count of active jobs is wrong.
         queue_paused_until_ms: When the timed pause of the queue ends, if it keeps the job from running.
         lane_paused_until_ms: The same for the lane.
         queue_limited_until_ms: When the queue's rate limit allows the next job, if it keeps this one from running.
@@ -108,6 +109,7 @@ class JobStatus:
     lane_paused: bool = False
     queue_limit: int | None = None
     lane_limit: int | None = None
+    lane_miscounted: bool = False
     queue_paused_until_ms: int | None = None
     lane_paused_until_ms: int | None = None
     queue_limited_until_ms: int | None = None
@@ -310,6 +312,9 @@ def _obstacles(status: JobStatus) -> Iterator[WaitReason]:
         yield WaitReason(
             "lane_limit", message, f"wait, or raise it with `echomq lane limit {queue} {lane} --concurrency N`"
         )
+    if status.lane_miscounted:
+        hint = "a running worker corrects the count, and so does `app.jobs(queue).repair()`"
+        yield WaitReason("lane_miscounted", "the lane is blocked by a wrong count of active jobs", hint)
     for scope, target, paused_until_ms, limited_until_ms in (
         ("queue", queue, status.queue_paused_until_ms, status.queue_limited_until_ms),
         ("lane", f"{queue} {lane}", status.lane_paused_until_ms, status.lane_limited_until_ms),

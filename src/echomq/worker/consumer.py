@@ -36,7 +36,7 @@ from echomq.worker.fetch.slots import JobLimit, SlotAllocation
 from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveBatch, ActiveJob, ActiveJobSet, QueueResources
 from echomq.worker.log import LOG, describe_shard, log_ack, log_job_event
-from echomq.worker.maintenance import Maintenance, RecoveryWindow
+from echomq.worker.maintenance import LaneReconciler, Maintenance, RecoveryWindow
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.monitoring.metrics import QueueMetrics
 from echomq.worker.notices import NoticeReader
@@ -252,6 +252,7 @@ class QueueConsumer:
             on_recovered=None if events is None else events.record_recovered,
             on_dead=self._report_reaped,
             store_limits=store_limits,
+            lanes=LaneReconciler(app.session, jobs.keys),
         )
         self._fetcher = Fetcher(
             jobs.consumer,

@@ -25,6 +25,8 @@ from echomq.client.session import Session
 from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError, OutcomeUnknownError
 from echomq.protocol.enqueue.calls import MAX_HOLD_MS
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.maintenance.calls import index_lanes, recount_lanes
 from echomq.protocol.queues.calls import declared_limits
 from echomq.tasks.limits import DeclaredLimits
 from echomq.worker.log import LOG, describe_shard
@@ -34,7 +36,7 @@ from echomq.worker.scheduler import ScheduleRegistrar
 from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
 from echomq.worker.stats import WorkerStats
 
-__all__ = ["Maintenance", "RecoveryWindow", "warn_about_eviction", "warn_about_undeclared_limits"]
+__all__ = ["LaneReconciler", "Maintenance", "RecoveryWindow", "warn_about_eviction", "warn_about_undeclared_limits"]
 
 # Fetch replies do not report schedules that are long overdue, so an idle worker checks for them at this interval.
 _SCHEDULE_SWEEP_MS: Final = 15_000
@@ -46,6 +48,12 @@ _KEY_RECHECK_INTERVALS: Final = 10
 _LIMITS_INTERVAL_MS: Final = 10_000
 
 _NOTICE_INTERVAL_MS: Final = 1_000
+_RECOUNT_INTERVAL_MS: Final = 15_000
+_INDEX_INTERVAL_MS: Final = 60_000
+
+# A recount blocks the server for about 1.5 ms per 1,000 active jobs, so a queue with more is recounted less often.
+_ACTIVE_JOBS_PER_INTERVAL: Final = 1_000
+_MAX_RECOUNT_INTERVALS: Final = 20
 
 _MIN_WINDOW_MS: Final = 1_000
 _MAX_WINDOW_MS: Final = 2_000
@@ -99,6 +107,38 @@ class RecoveryWindow:
         return wait_ms
 
 
+class LaneReconciler:
+    """Corrects the lane data of one shard that base clients leave out of date."""
+
+    def __init__(self, session: Session, keys: QueueKeys) -> None:
+        self._session = session
+        self._keys = keys
+        self._cursor: bytes | None = None
+        self._intervals = 1  # Since the last recount that found nothing wrong.
+
+    async def recount(self) -> BatchResult:
+        """Correct one batch of wrong counts of active jobs, which would block a lane or lift its limit."""
+        max_active = _ACTIVE_JOBS_PER_INTERVAL * self._intervals
+        wrong = await self._session.aio.run(recount_lanes(self._keys, max_active=max_active))
+        if wrong is None:
+            self._intervals = min(self._intervals + 1, _MAX_RECOUNT_INTERVALS)
+        elif wrong:
+            message = "Queue %s: corrected the count of active jobs in %s, such as %s (%d instead of %d)"
+            first = wrong[0]
+            LOG.warning(
+                message, self._keys.queue, pluralize(len(wrong), "lane"), first.lane, first.actual, first.stored
+            )
+        else:
+            self._intervals = 1
+        return BatchResult(moved=bool(wrong), more=bool(wrong))
+
+    async def index(self) -> BatchResult:
+        """Continue a pass over the `lanes` registry, which would otherwise keep every lane that base clients empty."""
+        batch = await self._session.aio.run(index_lanes(self._keys, cursor=self._cursor))
+        self._cursor = batch.cursor
+        return BatchResult(moved=False, more=batch.changes > 0 and batch.cursor is not None)
+
+
 class Maintenance:
     """The periodic services of one queue. The caller starts and stops them through `services`.
 
@@ -116,6 +156,7 @@ class Maintenance:
         on_recovered: Called with the jobs that were requeued because their leases expired.
         on_dead: Reports each job that was dead-lettered because its lease expired.
         store_limits: Stores the limits that the application declares for the queue.
+        lanes: Corrects the queue's lane data.
     """
 
     def __init__(
@@ -134,6 +175,7 @@ class Maintenance:
         on_recovered: Callable[[Sequence[JobId]], None] | None = None,
         on_dead: Callable[[JobId], Awaitable[None]] | None = None,
         store_limits: Callable[[], Awaitable[None]] | None = None,
+        lanes: LaneReconciler | None = None,
     ) -> None:
         self._jobs = jobs
         self._options = options
@@ -183,6 +225,10 @@ class Maintenance:
         key_sweeper = periodic("unique key sweep", self._sweep_unique, interval_ms=options.purge_interval_ms)
         key_sweeper.trigger()  # A burst worker may exit before the first periodic run.
         self.services.append(key_sweeper)
+        if lanes is not None:
+            recount = periodic("lane recount", lanes.recount, interval_ms=_RECOUNT_INTERVAL_MS)
+            recount.trigger()
+            self.services += (recount, periodic("lane index", lanes.index, interval_ms=_INDEX_INTERVAL_MS))
         if store_limits is not None:
             self.services.append(periodic("limits", partial(_run_once, store_limits), interval_ms=_LIMITS_INTERVAL_MS))
         if options.purge_dead_after_ms is not None:

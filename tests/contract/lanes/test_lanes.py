@@ -135,11 +135,17 @@ def test_unknown_lane_has_default_values(case: Case) -> None:
         assert case.body.run(get_lane(case.keys, name)) == info(name)
 
 
+def test_registered_lane_that_another_client_has_emptied_is_not_listed(case: Case) -> None:
+    case.given(case.seed().live_lanes(RED))
+    assert row_count(case, RED) == 0
+    assert case.body.run(get_lane(case.keys, RED)) == info(RED)
+    assert case.body.run(lanes(case.keys)).lanes == ()
+
+
 def test_any_job_or_setting_makes_lane_known(case: Case) -> None:
     empty = case.seed
     for seed, listed in (
         (empty().pending(J1, group=red).live_lanes(), info(RED, depth=1, oldest=J1)),
-        (empty().live_lanes(RED), info(RED)),
         (empty().paused_lanes(RED), info(RED, paused=True)),
         (empty().in_flight(RED, 2), info(RED, in_flight=2)),
         (empty().limit(RED, 2), info(RED, limit=2)),

@@ -190,7 +190,16 @@ def test_lane_lookup_cost_is_bounded(app: FakeApp, jobs: Jobs) -> None:
     app.round_trips.clear()
     cli("lane show mail t6999")
     cli("lane limit mail t6998 --concurrency 3")
-    assert app.round_trips == ["lanes", "pipeline", "overview", "lanes", "set_lane_limits", "pipeline", "depth"]
+    assert app.round_trips == [
+        "lanes",
+        "pipeline",
+        "index_lanes",
+        "overview",
+        "lanes",
+        "set_lane_limits",
+        "pipeline",
+        "depth",
+    ]
 
     app.round_trips.clear()
     assert "did you mean t4999?" in cli("lane show mail t4999x", code=ExitCode.PRECONDITION_FAILED).stderr

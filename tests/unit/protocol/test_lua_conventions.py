@@ -42,6 +42,8 @@ ALLOWED_UNBOUNDED = {
     "get_children": {"full collection"},  # Rejects hashes with more than 10,000 fields.
     "get_job": {"full collection"},  # a row has about ten fields
     "lanes": {"key scan"},  # one batch per call
+    "find_unindexed_lanes": {"key scan"},  # one batch per call
+    "recount_lanes": {"key scan"},  # a limited number of batches
     "obliterate": {"keyspace scan"},  # one batch per call
     "read_series": {"full collection"},  # a period has at most 202 fields
     "repair": {"keyspace scan", "full range"},  # a manual operation that reads the ring once per batch

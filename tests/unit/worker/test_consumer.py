@@ -23,6 +23,7 @@ from echomq.protocol import (
     Taken,
     Token,
 )
+from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.worker import ShutdownReport, WorkerOptions
@@ -35,6 +36,13 @@ from tests.unit.worker.helpers import FakeLongPoll, make_claimed, make_job_id, w
 LEASE_MS = 60_000
 
 
+class ConsistentLanes:
+    """Stands in for the connection on which maintenance checks the lanes."""
+
+    async def run(self, call: Call[object]) -> object:
+        return call.decode([b"indexed", b"", 0] if call.transition.name == "index_lanes" else [b"recounted", []])
+
+
 class FakeApp:
     """Stands in for the application, its session and all of its clients."""
 
@@ -44,6 +52,7 @@ class FakeApp:
     server = "valkey://here:1/0"
     server_clock = None
     has_discovery = False
+    aio = ConsistentLanes()
 
     def __init__(self, clock: FakeClock) -> None:
         self.clock = clock

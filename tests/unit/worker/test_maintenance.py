@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
@@ -9,11 +10,13 @@ import pytest
 from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import RandomSource
 from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client.session import Session
 from echomq.errors import ClosedError, DisconnectedError, ReadOnlyError, WrongTypeError
 from echomq.protocol import PromotedMany, Purged, Reaped
+from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.worker.maintenance import Maintenance, RecoveryWindow
+from echomq.worker.maintenance import LaneReconciler, Maintenance, RecoveryWindow
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import BatchResult, OutageLogger
 from echomq.worker.stats import WorkerStats
@@ -348,3 +351,16 @@ async def test_persistent_error_is_throttled_and_does_not_block_other_services(
     assert set(waits_ms[8:]) == {10_000}
     assert 8 <= len([record for record in caplog.records if "reap failed" in record.getMessage()]) <= 13
     await harness.stop()
+
+
+async def test_queue_with_many_active_jobs_is_recounted_less_often() -> None:
+    recounts: list[bool] = []
+
+    async def run(call: Call[object]) -> object:
+        recounts.append(cast("int", call.args[0]) >= 2_500)
+        return call.decode([b"recounted", []] if recounts[-1] else [b"skipped"])
+
+    lanes = LaneReconciler(cast("Session", SimpleNamespace(aio=SimpleNamespace(run=run))), QueueKeys("q"))
+    for _ in range(6):
+        await lanes.recount()
+    assert recounts == [False, False, True] * 2

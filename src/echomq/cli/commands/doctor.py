@@ -12,9 +12,11 @@ from typing import Annotated, Final
 import typer
 
 from echomq._utils.text import pluralize
+from echomq.app import EchoMQ
 from echomq.cli.doctor.collect import collect_snapshot
 from echomq.cli.doctor.deployment import collect_deployment
 from echomq.cli.doctor.diagnose import diagnose
+from echomq.cli.doctor.queue_checks import can_read_queues, check_lane_counts
 from echomq.cli.doctor.server_checks import connection_failure
 from echomq.cli.doctor.snapshot import Finding, Level, ServerLocation
 from echomq.cli.exit_codes import ExitCode
@@ -38,7 +40,9 @@ _MIN_MESSAGE_WIDTH: Final = 40
 
 def doctor(
     *,
-    queue: Annotated[str | None, typer.Option(metavar="NAME", help="Check ACL permissions for this queue.")] = None,
+    queue: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Check the permissions and lanes of this queue.")
+    ] = None,
     role: Annotated[Role, typer.Option(help="Check ACL permissions for this role.")] = Role.WORKER,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
@@ -56,6 +60,12 @@ def doctor(
     with contextlib.closing(ServerAddress.select(url, environ=os.environ)) as address:
         server = str(address)
         findings = _run_checks(address, queue, namespace, role, is_embedded=url is None)
+        if can_read_queues(findings):
+            with (
+                contextlib.suppress(EchoMQError),
+                contextlib.closing(EchoMQ(url, namespace=namespace, shards="stored")) as app,
+            ):
+                findings += check_lane_counts(app, queue)
 
     levels = Counter(finding.level for finding in findings)
     problems, notes = levels[Level.PROBLEM], levels[Level.NOTE]

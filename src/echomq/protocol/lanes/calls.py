@@ -158,7 +158,7 @@ def waiting(
 ) -> Call[WaitingJobs]:
     """Summarize the jobs waiting in one batch of lanes.
 
-    A lane filled by another client is included once a claim has visited it. Read-only.
+    Only reads the lanes in the registry; see `index_lanes`. Read-only.
 
     Args:
         keys: The queue's keys.

@@ -12,7 +12,7 @@
 -- Unset values are empty strings and corrupt keys read as missing. Registered lanes come first, in byte order. Lanes
 -- found only in `paused`, `gactive`, `glimit`, `gweight`, `grate`, `gbacklog` or `ring` follow, and may be missed or
 -- repeated if those keys change. At most 1000 entries are examined, so a page can be empty before the end. The cursor
--- `paused`, followed by a space, skips the registered lanes.
+-- `paused`, followed by a space, skips the registered lanes. A registered lane without jobs or settings is left out.
 --@use parse_limit
 --@use parse_counter
 --@use try_read
@@ -103,9 +103,9 @@ local function read_columns(groups)
   }
 end
 
--- Check whether the group appears in any of the first `count` source keys.
-local function appears_in(count, columns, index)
-  for earlier = 1, count do
+-- Check whether the group appears in any of the source keys from `first` to `last`.
+local function appears_in(first, last, columns, index)
+  for earlier = first, last do
     local has = columns[SOURCES[earlier]][index]
     if has and has ~= 0 then
       return true
@@ -136,7 +136,7 @@ end
 if single_lane then
   local columns = read_columns({ group })
   local row = describe_lane(group, columns, 1)
-  local is_known = row[2] > 0 or appears_in(#SOURCES - 1, columns, 1)
+  local is_known = row[2] > 0 or appears_in(2, #SOURCES - 1, columns, 1)
   return { 'lanes', '', is_known and { row } or {} }
 end
 
@@ -144,9 +144,12 @@ local page, known = {}, {}
 local function add_to_page(groups)
   local columns = #groups > 0 and read_columns(groups)
   for index, name in ipairs(groups) do
-    if name ~= '' and not known[name] and not appears_in(source - 1, columns, index) then
+    if name ~= '' and not known[name] and not appears_in(1, source - 1, columns, index) then
       known[name] = true
-      page[#page + 1] = describe_lane(name, columns, index)
+      local row = describe_lane(name, columns, index)
+      if source > 1 or row[2] > 0 or appears_in(2, #SOURCES - 1, columns, index) then
+        page[#page + 1] = row
+      end
     end
   end
 end

@@ -33,7 +33,7 @@ redis.call('HDEL', key, field)
 if value ~= '' then
   redis.call('HSET', key, field, value)
 elseif scope == 'max' then
-  redis.call('HDEL', backlog_key, 'total', 'cursor', 'counted', 'pass_total', 'pass_left')
+  redis.call('HDEL', backlog_key, 'total', 'cursor', 'counted', 'pass_total', 'pass_left', 'search')
 end
 if redis.call('EXISTS', gbacklog_key) == 1 then
   redis.call('HSET', backlog_key, 'overrides', '1')

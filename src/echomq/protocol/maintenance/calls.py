@@ -9,24 +9,34 @@ from functools import partial
 
 from echomq._utils.validation import check_number
 from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
-from echomq.protocol.decoding import MalformedReplyError, decode_count_reply, decode_id_cursor, decode_job_ids
+from echomq.protocol.decoding import (
+    MalformedReplyError,
+    decode_count_reply,
+    decode_id_cursor,
+    decode_job_ids,
+    decode_lane,
+)
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane
-from echomq.protocol.maintenance.records import PromotedMany, Purged, Reaped, Repaired
+from echomq.protocol.maintenance.records import LanesIndexed, MiscountedLane, PromotedMany, Purged, Reaped, Repaired
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_batch, check_cursor, check_limit
 
 __all__ = [
     "GREAP_GROUP",
+    "INDEX_LANES",
     "PROMOTE",
     "PURGE",
     "REAP",
+    "RECOUNT_LANES",
     "REPAIR",
     "greap_group",
+    "index_lanes",
     "promote",
     "purge",
     "purge_jobs",
     "reap",
+    "recount_lanes",
     "repair",
 ]
 
@@ -194,3 +204,63 @@ def _decode_repair(queue: str, reply: Reply) -> Repaired:
             case _:
                 pass
     raise reply_error(REPAIR, queue, reply)
+
+
+INDEX_LANES = Transition(name="index_lanes", keys=("base",), args=("cursor", "limit"), idempotent=True)
+
+
+def index_lanes(keys: QueueKeys, *, cursor: bytes | None = None, limit: int = 500) -> Call[LanesIndexed]:
+    """Register the lanes that base clients have filled, and unregister those that they have emptied.
+
+    Reads about `limit` entries of each lane key. Pass the verdict's `cursor` to the next call until it is None. Safe to
+    retry.
+    """
+    args = (cursor or b"", check_limit(limit))
+    return Call(INDEX_LANES, (keys.base,), args, partial(_decode_index_lanes, keys.queue), keys.queue)
+
+
+def _decode_index_lanes(queue: str, reply: Reply) -> LanesIndexed:
+    match reply:
+        case [b"indexed", bytes(cursor), int(changes)]:
+            return LanesIndexed(changes, cursor or None)
+        case _:
+            raise reply_error(INDEX_LANES, queue, reply)
+
+
+RECOUNT_LANES = Transition(
+    name="recount_lanes", keys=("base",), args=("max_active", "dry_run"), optional_args=1, idempotent=True
+)
+
+
+def recount_lanes(
+    keys: QueueKeys, *, max_active: int, dry_run: bool = False
+) -> Call[tuple[MiscountedLane, ...] | None]:
+    """Correct up to 500 lanes' counts of active jobs, and return what was wrong. Safe to retry.
+
+    Args:
+        keys: The queue's keys.
+        max_active: Every active job is read, so with more than this many, nothing is done and the verdict is None.
+        dry_run: Only report the wrong counts.
+    """
+    args: tuple[Arg, ...] = (check_number("max_active", max_active, minimum=1), *((b"1",) if dry_run else ()))
+    return Call(RECOUNT_LANES, (keys.base,), args, partial(_decode_recount_lanes, keys.queue), keys.queue)
+
+
+def _decode_recount_lanes(queue: str, reply: Reply) -> tuple[MiscountedLane, ...] | None:
+    with suppress(MalformedReplyError):
+        match reply:
+            case [b"skipped"]:
+                return None
+            case [b"recounted", list(lanes)]:
+                return tuple(map(_decode_miscounted_lane, lanes))
+            case _:
+                pass
+    raise reply_error(RECOUNT_LANES, queue, reply)
+
+
+def _decode_miscounted_lane(reply: Reply) -> MiscountedLane:
+    match reply:
+        case [name, int(stored), int(actual)]:
+            return MiscountedLane(decode_lane(name), stored, actual)
+        case _:
+            raise MalformedReplyError

@@ -4,7 +4,7 @@ from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 
-__all__ = ["PromotedMany", "Purged", "Reaped", "Repaired"]
+__all__ = ["LanesIndexed", "MiscountedLane", "PromotedMany", "Purged", "Reaped", "Repaired"]
 
 
 class PromotedMany(Struct, frozen=True):
@@ -42,3 +42,18 @@ class Repaired(Struct, frozen=True):
 
     job_ids: tuple[JobId, ...]
     cursor: str | None
+
+
+class LanesIndexed(Struct, frozen=True):
+    """`changes` lanes entered or left the `lanes` registry. Pass `cursor` to the next call until it is None."""
+
+    changes: int
+    cursor: bytes | None
+
+
+class MiscountedLane(Struct, frozen=True):
+    """A lane whose `stored` count of active jobs, which enforces its concurrency limit, is not the `actual` one."""
+
+    lane: str
+    stored: int
+    actual: int

@@ -5,7 +5,9 @@ from echomq.protocol import (
     Cancelled,
     CancelRequested,
     Gone,
+    LanesIndexed,
     Locked,
+    MiscountedLane,
     NotDead,
     NotScheduled,
     Promoted,
@@ -21,7 +23,7 @@ from echomq.protocol import (
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reprocess_many, reschedule
-from echomq.protocol.maintenance.calls import promote, purge, reap, repair
+from echomq.protocol.maintenance.calls import index_lanes, promote, purge, reap, recount_lanes, repair
 from tests.unit.protocol.cases.base import BASE, JOB, KEYS, OTHER_JOB, CallCase, call_case
 
 __all__ = ["CASES"]
@@ -78,6 +80,22 @@ CASES: tuple[CallCase, ...] = (
         ([b"repaired", b"0", [JOB]], Repaired((JOB,), None)),
         ([b"repaired", b"17", []], Repaired((), "17")),
     ),
+    call_case(
+        index_lanes(KEYS),
+        ".",
+        (b"", 500),
+        ([b"indexed", b"", 2], LanesIndexed(2, None)),
+        ([b"indexed", b"5 - - ", 0], LanesIndexed(0, b"5 - - ")),
+    ),
+    call_case(index_lanes(KEYS, cursor=b"5 - - ", limit=5), ".", (b"5 - - ", 5)),
+    call_case(
+        recount_lanes(KEYS, max_active=7),
+        ".",
+        (7,),
+        ([b"recounted", [[b"red", 2, 0]]], (MiscountedLane("red", 2, 0),)),
+        ([b"skipped"], None),
+    ),
+    call_case(recount_lanes(KEYS, max_active=7, dry_run=True), ".", (7, b"1")),
     call_case(repair(KEYS, cursor="17", budget=5), ".", (b"17", 5)),
     call_case(
         reprocess(KEYS, JOB),

@@ -5,7 +5,10 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from msgspec.structs import replace
+
 from echomq._utils.clock import from_unix_ms
+from echomq.client._async.queue.reconcile import AsyncLaneIndexer
 from echomq.client._async.runner import AsyncCallRunner, run_or_raise
 from echomq.client.records.inspection import MAX_RANKED_LANES, Backlog, LaneStats, LaneStatsPage, QueueInfo
 from echomq.errors import InvalidIdError, InvalidOptionError, ServerError
@@ -33,6 +36,7 @@ class AsyncBacklogReader:
 
     async def queue_info(self) -> QueueInfo:
         """Add up the overviews of the shards."""
+        await self.update_index()
         parts = await self._overviews()
         now = from_unix_ms(parts[0].now_ms)
         assert now is not None
@@ -51,8 +55,25 @@ class AsyncBacklogReader:
             now=now,
         )
 
+    async def update_index(self) -> None:
+        """Take in the lanes that base clients have filled or emptied, without reading every lane of a large queue."""
+        await AsyncLaneIndexer(self._runner, self._layout.shards).advance()
+
     async def scan(self) -> AsyncIterator[Backlog]:
         """Yield a cumulative snapshot after each batch of lanes."""
+        indexer = AsyncLaneIndexer(self._runner, self._layout.shards)
+        await indexer.advance()
+        async for snapshot in self._scan_index():
+            if indexer.is_done:
+                yield snapshot
+                continue
+            yield replace(snapshot, is_complete=False)  # The first snapshot does not wait for a whole pass.
+            if await indexer.finish() or snapshot.is_complete:
+                async for corrected in self._scan_index():
+                    yield corrected
+                return
+
+    async def _scan_index(self) -> AsyncIterator[Backlog]:
         parts = dict(zip(self._layout.shards, await self._overviews(), strict=True))
         now_ms = max(part.now_ms for part in parts.values())
         flat, total = sum(part.pending for part in parts.values()), sum(part.lanes for part in parts.values())
@@ -103,9 +124,12 @@ class AsyncBacklogReader:
         section, separator, position = ("live:" if cursor is None else str(cursor)).partition(":")
         if not separator or section not in ("live", *map(str, range(len(self._layout.shards)))):
             raise InvalidOptionError("cursor", cursor, "the `cursor` of the previous page")
+        if cursor is None:
+            await self.update_index()
         found: list[LaneStats] = []
         if section == "live":
             live, following = await self.live_lanes(max(prefix, position), limit)
+            live = [lane for lane in live if lane.info.depth or lane.info.in_flight]
             found = [_lane_stats(lane, now_ms) for lane in live if lane.info.lane.startswith(prefix)]
             if following is not None and following.startswith(prefix):
                 return LaneStatsPage(tuple(found), f"live:{following}")

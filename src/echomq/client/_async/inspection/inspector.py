@@ -14,6 +14,7 @@ from echomq.client._async.inspection.history import AsyncHistory, find_job, list
 from echomq.client._async.inspection.listing import AsyncJobLister
 from echomq.client._async.inspection.status import AsyncStatusReader
 from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.queue.reconcile import find_miscounts
 from echomq.client._async.queue.workflows import AsyncWorkflows, find_workflow
 from echomq.client._async.runner import AsyncCallRunner
 from echomq.client._async.shards import AsyncShardDirectory
@@ -32,6 +33,7 @@ from echomq.client.records.inspection import (
 )
 from echomq.client.records.outline import OutlineBuilder, WorkflowOutline
 from echomq.errors import EchoMQError, InvalidOptionError
+from echomq.protocol import MiscountedLane
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.shards import ShardLayout
@@ -53,8 +55,9 @@ _LISTED_STATES: Final = (JobState.PENDING, JobState.ACTIVE, JobState.SCHEDULED, 
 class AsyncInspector(AsyncActivityReader):
     """Reads the state of queues, workers and jobs. Returned by `EchoMQ.ainspector` (asyncio) or `EchoMQ.inspector`.
 
-    The methods change nothing and work for any queue of the namespace, whether or not the application declares it. They
-    make several small requests, so they never block the server for long, and their results are not atomic snapshots.
+    The methods change no jobs or settings, and work for any queue of the namespace, whether or not the application
+    declares it. They make several small requests, so they never block the server for long, and their results are not
+    atomic snapshots.
     They can raise `InvalidNameError`, `ConnectionFailedError`, `OutcomeUnknownError` and `ServerError`.
     """
 
@@ -84,11 +87,11 @@ class AsyncInspector(AsyncActivityReader):
     # Queues and lanes
 
     async def queue_info(self, queue: str) -> QueueInfo:
-        """Return a queue's settings and job counts, with one request per shard. An unknown queue is empty."""
+        """Return a queue's settings and job counts, with two requests per shard. An unknown queue is empty."""
         return await (await self._backlog_reader(queue)).queue_info()
 
     async def backlog(self, queue: str) -> Backlog:
-        """Return the last snapshot of `scan_backlog`. Takes one round trip per 500 lanes."""
+        """Return the last snapshot of `scan_backlog`. Takes two round trips per 500 lanes."""
         last = None
         async for snapshot in self.scan_backlog(queue):
             last = snapshot
@@ -97,8 +100,6 @@ class AsyncInspector(AsyncActivityReader):
 
     async def scan_backlog(self, queue: str) -> AsyncIterator[Backlog]:
         """Measure the work that is waiting in a queue, reading about 500 lanes at a time.
-
-        A lane that another client implementation has filled is included once a worker has visited it.
 
         Yields:
             A cumulative snapshot after each batch, and at least one. The last has `is_complete` set.
@@ -124,6 +125,14 @@ class AsyncInspector(AsyncActivityReader):
     async def lane(self, queue: str, name: LaneName) -> LaneStats:
         """Return a lane's jobs and settings. An unknown lane has no jobs and the default settings."""
         return await (await self._backlog_reader(queue)).lane(name, await self._now_ms())
+
+    async def miscounted_lanes(self, queue: str) -> list[MiscountedLane]:
+        """Return lanes whose count of active jobs is wrong, which other client implementations can cause.
+
+        Workers and `repair` correct the counts. This returns at most 500 lanes per shard, and skips shards with more
+        than 10,000 active jobs.
+        """
+        return await find_miscounts(self._runner, (await self.layout(queue)).shards)
 
     # Workflows
 

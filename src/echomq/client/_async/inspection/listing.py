@@ -96,7 +96,10 @@ class AsyncJobLister:
     async def _browse_lanes(
         self, first: str, after: BrowsedJob | None, size: int
     ) -> tuple[list[_Entry], _Cursor | None]:
-        live, following = await AsyncBacklogReader(self._runner, self._layout).live_lanes(first, _LANES_PER_BATCH)
+        reader = AsyncBacklogReader(self._runner, self._layout)
+        if not first:
+            await reader.update_index()
+        live, following = await reader.live_lanes(first, _LANES_PER_BATCH)
         requests: list[tuple[LaneName | None, BrowsedJob | None, int]] = []
         depths = {lane.info.lane: lane.info.depth for lane in live if lane.info.depth and is_lane_name(lane.info.lane)}
         for name, depth in depths.items():

@@ -7,6 +7,7 @@ from typing import Final
 
 from echomq.client._async.inspection.history import find_completed
 from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.queue.reconcile import find_miscounts
 from echomq.client._async.runner import AsyncCallRunner
 from echomq.errors import NoPermissionError
 from echomq.protocol import Absent, Failed, Finished, Position, StoredJob
@@ -99,10 +100,16 @@ class AsyncStatusReader:
             status = _add_limits(status, limits, active_in_lane)
         if not is_ready or status.is_paused:
             return status
+        workers = await self._count_workers(keys)
+        # Recounting reads every active job, so leave it to the workers unless the count is obviously wrong.
+        if status.lane_limit is not None and (not workers or active_in_lane > queue.active):
+            miscounts = await find_miscounts(self._runner, [keys])
+            if any(each.lane == lane and each.actual < status.lane_limit for each in miscounts):
+                status = replace(status, lane_limit=None, lane_miscounted=True)
         return replace(
             status,
             active_jobs=queue.active - queue.expired,
-            workers=await self._count_workers(keys),
+            workers=workers,
             server=self._describe_server(),
         )
 

@@ -8,6 +8,7 @@ from echomq.client._async.events import publish
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client._async.queue.flows import AsyncFlowEnqueuer
 from echomq.client._async.queue.limits import AsyncLimitStore
+from echomq.client._async.queue.reconcile import AsyncLaneIndexer, correct_counts
 from echomq.client.records.limits import QueueLimitInfo
 from echomq.errors import EchoMQError, UnexpectedReplyError, WrongTypeError
 from echomq.protocol import (
@@ -319,7 +320,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         return count
 
     async def repair(self, *, cursor: str | None = None, budget: int = 1000) -> Repaired:
-        """Requeue orphaned jobs, such as those left by deleting keys manually.
+        """Requeue orphaned jobs, such as those left by deleting keys manually, and correct the lanes' counts.
 
         This scans the keyspace and is meant for operators. Pass the returned `cursor` to continue.
 
@@ -329,7 +330,11 @@ class AsyncJobs(AsyncFlowEnqueuer):
         """
         layout = await self._layout()
         keys, inner = layout.open_cursor(cursor)
-        verdict = await self._runner.run(repair(keys, cursor=inner, budget=budget))
+        call = repair(keys, cursor=inner, budget=budget)
+        if inner is None:
+            await correct_counts(self._runner, keys)
+            await AsyncLaneIndexer(self._runner, [keys]).finish()
+        verdict = await self._runner.run(call)
         return Repaired(verdict.job_ids, layout.next_cursor(keys, verdict.cursor))
 
     # Queries

@@ -5,6 +5,7 @@ from typing import Unpack
 
 from echomq.client._async.base import AsyncQueueBase
 from echomq.client._async.queue.limits import AsyncLimitStore
+from echomq.client._async.queue.reconcile import AsyncLaneIndexer
 from echomq.client.records.limits import LaneLimitInfo
 from echomq.errors import InvalidOptionError
 from echomq.protocol import (
@@ -167,11 +168,11 @@ class AsyncLanes(AsyncQueueBase):
     async def waiting(self) -> int:
         """Return the total number of pending jobs in all lanes.
 
-        Reads 1,000 lanes per call, so the total is not a snapshot. A lane created by another client implementation is
-        only included once a claim has visited it.
+        Reads 1,000 lanes per call, so the total is not a snapshot.
         """
-        count = 0
-        cursors: dict[QueueKeys, bytes | None] = dict.fromkeys((await self._layout()).shards)
+        count, shards = 0, (await self._layout()).shards
+        await AsyncLaneIndexer(self._runner, shards).finish()
+        cursors: dict[QueueKeys, bytes | None] = dict.fromkeys(shards)
         while cursors:
             pages = await self._run_on([*cursors], lambda keys: waiting(keys, after=cursors[keys]))
             count += sum(page.count for page in pages)

@@ -6,7 +6,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
+from msgspec.structs import replace
+
 from echomq._utils.clock import from_unix_ms
+from echomq.client._sync.queue.reconcile import SyncLaneIndexer
 from echomq.client._sync.runner import SyncCallRunner, run_or_raise
 from echomq.client.records.inspection import MAX_RANKED_LANES, Backlog, LaneStats, LaneStatsPage, QueueInfo
 from echomq.errors import InvalidIdError, InvalidOptionError, ServerError
@@ -34,6 +37,7 @@ class SyncBacklogReader:
 
     def queue_info(self) -> QueueInfo:
         """Add up the overviews of the shards."""
+        self.update_index()
         parts = self._overviews()
         now = from_unix_ms(parts[0].now_ms)
         assert now is not None
@@ -52,8 +56,24 @@ class SyncBacklogReader:
             now=now,
         )
 
+    def update_index(self) -> None:
+        """Take in the lanes that base clients have filled or emptied, without reading every lane of a large queue."""
+        SyncLaneIndexer(self._runner, self._layout.shards).advance()
+
     def scan(self) -> Iterator[Backlog]:
         """Yield a cumulative snapshot after each batch of lanes."""
+        indexer = SyncLaneIndexer(self._runner, self._layout.shards)
+        indexer.advance()
+        for snapshot in self._scan_index():
+            if indexer.is_done:
+                yield snapshot
+                continue
+            yield replace(snapshot, is_complete=False)  # The first snapshot does not wait for a whole pass.
+            if indexer.finish() or snapshot.is_complete:
+                yield from self._scan_index()
+                return
+
+    def _scan_index(self) -> Iterator[Backlog]:
         parts = dict(zip(self._layout.shards, self._overviews(), strict=True))
         now_ms = max(part.now_ms for part in parts.values())
         flat, total = sum(part.pending for part in parts.values()), sum(part.lanes for part in parts.values())
@@ -104,9 +124,12 @@ class SyncBacklogReader:
         section, separator, position = ("live:" if cursor is None else str(cursor)).partition(":")
         if not separator or section not in ("live", *map(str, range(len(self._layout.shards)))):
             raise InvalidOptionError("cursor", cursor, "the `cursor` of the previous page")
+        if cursor is None:
+            self.update_index()
         found: list[LaneStats] = []
         if section == "live":
             live, following = self.live_lanes(max(prefix, position), limit)
+            live = [lane for lane in live if lane.info.depth or lane.info.in_flight]
             found = [_lane_stats(lane, now_ms) for lane in live if lane.info.lane.startswith(prefix)]
             if following is not None and following.startswith(prefix):
                 return LaneStatsPage(tuple(found), f"live:{following}")

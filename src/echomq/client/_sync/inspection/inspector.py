@@ -15,6 +15,7 @@ from echomq.client._sync.inspection.history import History, find_job, list_compl
 from echomq.client._sync.inspection.listing import SyncJobLister
 from echomq.client._sync.inspection.status import SyncStatusReader
 from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.reconcile import find_miscounts
 from echomq.client._sync.queue.workflows import Workflows, find_workflow
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.client._sync.shards import SyncShardDirectory
@@ -33,6 +34,7 @@ from echomq.client.records.inspection import (
 )
 from echomq.client.records.outline import OutlineBuilder, WorkflowOutline
 from echomq.errors import EchoMQError, InvalidOptionError
+from echomq.protocol import MiscountedLane
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.shards import ShardLayout
@@ -54,8 +56,9 @@ _LISTED_STATES: Final = (JobState.PENDING, JobState.ACTIVE, JobState.SCHEDULED, 
 class Inspector(SyncActivityReader):
     """Reads the state of queues, workers and jobs. Returned by `EchoMQ.ainspector` (asyncio) or `EchoMQ.inspector`.
 
-    The methods change nothing and work for any queue of the namespace, whether or not the application declares it. They
-    make several small requests, so they never block the server for long, and their results are not atomic snapshots.
+    The methods change no jobs or settings, and work for any queue of the namespace, whether or not the application
+    declares it. They make several small requests, so they never block the server for long, and their results are not
+    atomic snapshots.
     They can raise `InvalidNameError`, `ConnectionFailedError`, `OutcomeUnknownError` and `ServerError`.
     """
 
@@ -85,11 +88,11 @@ class Inspector(SyncActivityReader):
     # Queues and lanes
 
     def queue_info(self, queue: str) -> QueueInfo:
-        """Return a queue's settings and job counts, with one request per shard. An unknown queue is empty."""
+        """Return a queue's settings and job counts, with two requests per shard. An unknown queue is empty."""
         return (self._backlog_reader(queue)).queue_info()
 
     def backlog(self, queue: str) -> Backlog:
-        """Return the last snapshot of `scan_backlog`. Takes one round trip per 500 lanes."""
+        """Return the last snapshot of `scan_backlog`. Takes two round trips per 500 lanes."""
         last = None
         for snapshot in self.scan_backlog(queue):
             last = snapshot
@@ -98,8 +101,6 @@ class Inspector(SyncActivityReader):
 
     def scan_backlog(self, queue: str) -> Iterator[Backlog]:
         """Measure the work that is waiting in a queue, reading about 500 lanes at a time.
-
-        A lane that another client implementation has filled is included once a worker has visited it.
 
         Yields:
             A cumulative snapshot after each batch, and at least one. The last has `is_complete` set.
@@ -124,6 +125,14 @@ class Inspector(SyncActivityReader):
     def lane(self, queue: str, name: LaneName) -> LaneStats:
         """Return a lane's jobs and settings. An unknown lane has no jobs and the default settings."""
         return (self._backlog_reader(queue)).lane(name, self._now_ms())
+
+    def miscounted_lanes(self, queue: str) -> list[MiscountedLane]:
+        """Return lanes whose count of active jobs is wrong, which other client implementations can cause.
+
+        Workers and `repair` correct the counts. This returns at most 500 lanes per shard, and skips shards with more
+        than 10,000 active jobs.
+        """
+        return find_miscounts(self._runner, (self.layout(queue)).shards)
 
     # Workflows
 

@@ -95,7 +95,10 @@ class SyncJobLister:
         return entries, _Cursor(lane="") if has_lanes else None
 
     def _browse_lanes(self, first: str, after: BrowsedJob | None, size: int) -> tuple[list[_Entry], _Cursor | None]:
-        live, following = SyncBacklogReader(self._runner, self._layout).live_lanes(first, _LANES_PER_BATCH)
+        reader = SyncBacklogReader(self._runner, self._layout)
+        if not first:
+            reader.update_index()
+        live, following = reader.live_lanes(first, _LANES_PER_BATCH)
         requests: list[tuple[LaneName | None, BrowsedJob | None, int]] = []
         depths = {lane.info.lane: lane.info.depth for lane in live if lane.info.depth and is_lane_name(lane.info.lane)}
         for name, depth in depths.items():

@@ -8,6 +8,7 @@ from typing import Final
 
 from echomq.client._sync.inspection.history import find_completed
 from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.reconcile import find_miscounts
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.errors import NoPermissionError
 from echomq.protocol import Absent, Failed, Finished, Position, StoredJob
@@ -100,10 +101,16 @@ class SyncStatusReader:
             status = _add_limits(status, limits, active_in_lane)
         if not is_ready or status.is_paused:
             return status
+        workers = self._count_workers(keys)
+        # Recounting reads every active job, so leave it to the workers unless the count is obviously wrong.
+        if status.lane_limit is not None and (not workers or active_in_lane > queue.active):
+            miscounts = find_miscounts(self._runner, [keys])
+            if any(each.lane == lane and each.actual < status.lane_limit for each in miscounts):
+                status = replace(status, lane_limit=None, lane_miscounted=True)
         return replace(
             status,
             active_jobs=queue.active - queue.expired,
-            workers=self._count_workers(keys),
+            workers=workers,
             server=self._describe_server(),
         )
 

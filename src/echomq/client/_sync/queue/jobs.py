@@ -9,6 +9,7 @@ from echomq.client._sync.events import publish
 from echomq.client._sync.queue.consumer import ConsumerClient
 from echomq.client._sync.queue.flows import SyncFlowEnqueuer
 from echomq.client._sync.queue.limits import SyncLimitStore
+from echomq.client._sync.queue.reconcile import SyncLaneIndexer, correct_counts
 from echomq.client.records.limits import QueueLimitInfo
 from echomq.errors import EchoMQError, UnexpectedReplyError, WrongTypeError
 from echomq.protocol import (
@@ -316,7 +317,7 @@ class Jobs(SyncFlowEnqueuer):
         return count
 
     def repair(self, *, cursor: str | None = None, budget: int = 1000) -> Repaired:
-        """Requeue orphaned jobs, such as those left by deleting keys manually.
+        """Requeue orphaned jobs, such as those left by deleting keys manually, and correct the lanes' counts.
 
         This scans the keyspace and is meant for operators. Pass the returned `cursor` to continue.
 
@@ -326,7 +327,11 @@ class Jobs(SyncFlowEnqueuer):
         """
         layout = self._layout()
         keys, inner = layout.open_cursor(cursor)
-        verdict = self._runner.run(repair(keys, cursor=inner, budget=budget))
+        call = repair(keys, cursor=inner, budget=budget)
+        if inner is None:
+            correct_counts(self._runner, keys)
+            SyncLaneIndexer(self._runner, [keys]).finish()
+        verdict = self._runner.run(call)
         return Repaired(verdict.job_ids, layout.next_cursor(keys, verdict.cursor))
 
     # Queries

@@ -6,6 +6,7 @@ from typing import Unpack
 
 from echomq.client._sync.base import SyncQueueBase
 from echomq.client._sync.queue.limits import SyncLimitStore
+from echomq.client._sync.queue.reconcile import SyncLaneIndexer
 from echomq.client.records.limits import LaneLimitInfo
 from echomq.errors import InvalidOptionError
 from echomq.protocol import (
@@ -168,11 +169,11 @@ class Lanes(SyncQueueBase):
     def waiting(self) -> int:
         """Return the total number of pending jobs in all lanes.
 
-        Reads 1,000 lanes per call, so the total is not a snapshot. A lane created by another client implementation is
-        only included once a claim has visited it.
+        Reads 1,000 lanes per call, so the total is not a snapshot.
         """
-        count = 0
-        cursors: dict[QueueKeys, bytes | None] = dict.fromkeys((self._layout()).shards)
+        count, shards = 0, (self._layout()).shards
+        SyncLaneIndexer(self._runner, shards).finish()
+        cursors: dict[QueueKeys, bytes | None] = dict.fromkeys(shards)
         while cursors:
             pages = self._run_on([*cursors], lambda keys: waiting(keys, after=cursors[keys]))
             count += sum(page.count for page in pages)

@@ -4,10 +4,13 @@
 -- or failed gives the backlog, so no other transition has to maintain a counter. Jobs that are removed, or that arrive
 -- another way, cause drift. Each call therefore continues a pass over the lanes, and corrects `total` to agree with it.
 --
--- Returns the backlog and the fields to store. `wanted` is the number of jobs that the caller is trying to add.
+-- Returns the backlog and a function that stores the count, given the number of jobs admitted. `wanted` is the number
+-- of jobs that the caller is trying to add.
 --@use try_read
 --@use parse_counter
 --@use range_after
+--@use call_in_chunks
+--@use find_unindexed_lanes
 local function count_backlog(base, limit, wanted)
   local function size(suffix)
     return try_read('ZCARD', base .. suffix) or 0
@@ -18,7 +21,8 @@ local function count_backlog(base, limit, wanted)
   local flat = size('pending')
   local left = size('active') + size('schedule') + number(try_read('HGET', base .. 'metrics:completed', 'count'))
     + number(try_read('HGET', base .. 'metrics:failed', 'count'))
-  local stored = redis.call('HMGET', base .. 'backlog', 'total', 'cursor', 'counted', 'pass_total', 'pass_left')
+  local stored = redis.call('HMGET', base .. 'backlog', 'total', 'cursor', 'counted', 'pass_total', 'pass_left',
+    'search')
   local total, cursor = number(stored[1]), stored[2] or ''
   local counted, pass_total, pass_left = number(stored[3]), number(stored[4]), number(stored[5])
   local backlog = total - left
@@ -33,6 +37,9 @@ local function count_backlog(base, limit, wanted)
     counted = counted + size('g:' .. groups[i] .. ':pending')
   end
   cursor = #groups > budget and groups[budget] or ''
+  -- Lanes that base clients have filled join the registry now. An unfinished pass may still reach them there.
+  local to_register, unindexed, search = find_unindexed_lanes(base, stored[6] or nil, budget)
+  counted = counted + (cursor == '' and unindexed or 0)
 
   -- Jobs have come and gone since the pass began, so it only gives bounds. They are equal if it took a single call.
   local departed = left - pass_left
@@ -41,7 +48,14 @@ local function count_backlog(base, limit, wanted)
   end
   backlog = math.max(backlog, counted - math.max(departed, 0), flat)
   pass_total = pass_total + backlog + left - total -- A correction is not an arrival.
-  return backlog, {
-    'total', backlog + left, 'cursor', cursor, 'counted', counted, 'pass_total', pass_total, 'pass_left', pass_left,
-  }
+  return backlog, function(admitted)
+    redis.call('HSET', base .. 'backlog', 'total', backlog + left + admitted, 'cursor', cursor, 'counted', counted,
+      'pass_total', pass_total, 'pass_left', pass_left)
+    if search then
+      redis.call('HSET', base .. 'backlog', 'search', search)
+    elseif stored[6] then
+      redis.call('HDEL', base .. 'backlog', 'search')
+    end
+    call_in_chunks('ZADD', base .. 'lanes', to_register)
+  end
 end

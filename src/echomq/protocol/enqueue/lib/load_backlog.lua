@@ -15,7 +15,7 @@ local function load_backlog(base, wanted)
   local limits = try_read('HMGET', base .. 'backlog', 'max', 'lane_max') or {}
   local backlog = { base = base, limit = parse_max_backlog(limits[1]), lane_max = limits[2], lanes = {}, admitted = 0 }
   if backlog.limit then
-    backlog.size, backlog.fields = count_backlog(base, backlog.limit, wanted)
+    backlog.size, backlog.save = count_backlog(base, backlog.limit, wanted)
   end
   return backlog
 end
@@ -42,7 +42,6 @@ end
 
 local function save_backlog(backlog)
   if backlog.limit then
-    backlog.fields[2] = backlog.fields[2] + backlog.admitted -- The value of `total`.
-    redis.call('HSET', backlog.base .. 'backlog', unpack(backlog.fields))
+    backlog.save(backlog.admitted)
   end
 end

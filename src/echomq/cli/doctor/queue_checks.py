@@ -1,0 +1,35 @@
+"""Checks of the data in queues."""
+
+from collections.abc import Iterator, Sequence
+
+from echomq._utils.text import pluralize
+from echomq.app import EchoMQ
+from echomq.cli.doctor.snapshot import Finding, Level, Permission, problem
+
+__all__ = ["can_read_queues", "check_lane_counts"]
+
+
+def can_read_queues(findings: Sequence[Finding]) -> bool:
+    """Return whether queues can be read without waiting for a failed node or adding entries to the ACL log."""
+    failed = {finding.check for finding in findings if finding.level is Level.PROBLEM}
+    has_keys = all(
+        finding.facts["keys"] == Permission.GRANTED for finding in findings if finding.check == "permissions"
+    )
+    return has_keys and failed.isdisjoint({"connection", "version", "permissions"})
+
+
+def check_lane_counts(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
+    """Report wrong counts of active jobs in one queue, or in every registered queue."""
+    inspector = app.inspector()
+    for name in inspector.queues() if queue is None else [queue]:
+        if wrong := inspector.miscounted_lanes(name):
+            first = wrong[0]
+            yield problem(
+                "lanes",
+                f"Queue {name} has a wrong count of active jobs in {pluralize(len(wrong), 'lane')}, such as"
+                f" {first.lane} ({first.stored} instead of {first.actual}). A lane with a concurrency limit can then"
+                " stop, or exceed the limit.",
+                f"Start a worker, which corrects the counts, or call app.jobs({name!r}).repair()",
+                queue=name,
+                lanes=[lane.lane for lane in wrong],
+            )
