@@ -95,7 +95,7 @@ def _submit_and_die(settings: Settings, numbers: Sequence[int]) -> None:
     send = Workflows._run_until_failure
 
     def send_part(self: Workflows, calls: Sequence[Any]) -> None:
-        assert len(calls) > 3, "each step must be staged by a call of its own"
+        assert len(calls) > 3, "each step must be drafted by a call of its own"
         send(self, calls[: local.cut])
         end.wait()
 

@@ -202,7 +202,7 @@ class Run:
         assert self._cleanup_settings is not None
         ids = {key[-14:] for primary in primaries for key in _call(primary, "KEYS", "*}:workflow:*")}
         for primary in primaries:
-            _make_workflows_due(primary, b"staged", b"completed", b"failed")
+            _make_workflows_due(primary, b"draft", b"completed", b"failed")
         with Application(self._cleanup_settings).app as app:
             for queue in self._cleanup_settings.step_queues:
                 app.workflows(queue).sweep()
@@ -247,7 +247,7 @@ def _job_rows(primary: RawConnection) -> list[bytes]:
 def _stored_workflows(primary: RawConnection) -> Iterator[StoredWorkflow]:
     for key in _call(primary, "KEYS", "*}:workflow:*"):
         name, state = _call(primary, "HMGET", key, "name", "state")
-        if name.isdigit() and state != b"staged":  # Only the producers give their workflows a number as the name.
+        if name.isdigit() and state != b"draft":  # Only the producers give their workflows a number as the name.
             yield StoredWorkflow(int(name), state.decode(), at=time.time())
 
 

@@ -18,7 +18,7 @@ def remove_lua_fencing() -> None:
 
 def remove_deduplication() -> None:
     """Make this process deliver workflow messages a second time, as a slow pump does, and apply them again."""
-    _edit_script("deliver.lua", "check_message_keys(base_key)", "seen = 0")
+    _edit_script("deliver.lua", "check_instruction_keys(base_key)", "seen = 0")
     sent: list[Any] = []
     sweep = workflows.AsyncWorkflows.sweep
 
@@ -36,7 +36,7 @@ def remove_deduplication() -> None:
 
 
 def remove_fan_in() -> None:
-    """Make this process release a step as soon as one of its dependencies has finished."""
+    """Make this process enqueue a step as soon as one of its dependencies has finished."""
     _edit_script("lib/advance_workflow.lua", "math.max(step.left - 1, 0)", "0")
 
 

@@ -61,9 +61,9 @@ def test_correct_workflow_passes(shape: str) -> None:
         ([*finished(), Received(step_number(1, 6), [], at=AFTER)], {"step not skipped"}),
         (
             [*finished(without=5), *run_step(5, AFTER), *run_step(5, AFTER, pid=2)],
-            {"released twice", "completed twice"},
+            {"enqueued twice", "completed twice"},
         ),
-        ([*finished(without=5), *run_step(5, AFTER), *run_step(5, AFTER, pid=2, stored=False)], {"released twice"}),
+        ([*finished(without=5), *run_step(5, AFTER), *run_step(5, AFTER, pid=2, stored=False)], {"enqueued twice"}),
         ([*finished(), Unfinished("S9", "dead", workflow=1, at=AFTER)], {"unfinished"}),
     ],
 )
@@ -105,5 +105,5 @@ def test_interrupted_submission_is_all_or_nothing() -> None:
 
 @pytest.mark.parametrize("events", [finished(), run_step(0, stored=False)])
 def test_workflow_must_not_start_without_a_commit(events: list[Event]) -> None:
-    staged = Submitting(1, "chord", commits=False, at=BEFORE)
-    assert violations(staged, *events, fault=FAILOVER, durability="memory") == {"partial submission"}
+    drafted = Submitting(1, "chord", commits=False, at=BEFORE)
+    assert violations(drafted, *events, fault=FAILOVER, durability="memory") == {"partial submission"}

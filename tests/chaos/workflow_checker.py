@@ -47,7 +47,7 @@ def check_workflows(
             if number in states:
                 problems += _check_outcome(submission, states[number], completed)
             problems += _check_inputs(submission, inputs[number])
-            problems += _check_releases([start for start in starts[number] if start.at >= rollback_end])
+            problems += _check_enqueues([start for start in starts[number] if start.at >= rollback_end])
         for name, text in problems:
             found[name].append(f"{submission.shape} {number} {text}")
     return {
@@ -85,9 +85,9 @@ def _check_outcome(submission: Submitting, state: str, completed: AbstractSet[in
             yield "step lost", f"never completed job {job}"
 
 
-def _check_releases(starts: Sequence[Started]) -> Iterator[tuple[str, str]]:
+def _check_enqueues(starts: Sequence[Started]) -> Iterator[tuple[str, str]]:
     """The attempts of one job have one id and distinct tokens. A second copy of it starts counting again."""
     for job in {start.job for start in starts}:
         attempts = [start.attempt for start in starts if start.job == job]
         if len({a.job_id for a in attempts}) > 1 or len({a.token for a in attempts}) < len(attempts):
-            yield "released twice", f"enqueued job {job} again"
+            yield "enqueued twice", f"enqueued job {job} again"

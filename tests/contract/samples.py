@@ -120,12 +120,12 @@ from echomq.protocol.schedules.calls import (
 from echomq.protocol.states import CountName, SetName
 from echomq.protocol.timing import Every, FiringPlan, MisfirePolicy
 from echomq.protocol.workflows import calls as workflows
-from echomq.protocol.workflows.records import MessageBatch, WorkflowState
+from echomq.protocol.workflows.records import InstructionBatch, WorkflowState
 from tests.support.body import Body
 from tests.support.case import Case
 from tests.support.jobs import BLUE, GRANDPARENT, J1, J2, J3, J4, J5, J6, PARENT, RED
 from tests.support.state import HOUR, NEVER, Seed
-from tests.support.workflows import WORKFLOW, seed_of, stage, step
+from tests.support.workflows import WORKFLOW, draft, seed_of, step
 
 __all__ = ["ISOLATES_FAILURES", "SAMPLES", "TOLERATES_CORRUPT_ROWS", "UNCHECKED_KEYS", "Sample"]
 
@@ -273,8 +273,8 @@ _CHAIN: Final = (step(1, lane=RED), step(2, 0), step(3, 0, delay_ms=HOUR))
 
 
 def _workflow(case: Case, *calls: Call[object]) -> Seed:
-    """A workflow whose first step has been released, after these further calls."""
-    start = [*stage(case.keys, _CHAIN), workflows.commit_workflow(case.keys, WORKFLOW, b"t"), workflows.pump(case.keys)]
+    """A workflow whose first step has been enqueued, after these further calls."""
+    start = [*draft(case.keys, _CHAIN), workflows.commit_workflow(case.keys, WORKFLOW, b"t"), workflows.pump(case.keys)]
     return seed_of(case.keys, [*start, *calls])
 
 
@@ -290,7 +290,9 @@ def _overdue_workflow(case: Case) -> Seed:
     return _failed_workflow(case).member(case.keys.workflows + b":due", WORKFLOW, -1)
 
 
-_RELEASE: Final = MessageBatch("", 7, (b"release\0%b\0%b\0\0\0000\0000\0x" % (WORKFLOW.encode(), J1.encode()),))
+_ENQUEUE_STEP: Final = InstructionBatch(
+    "", 7, (b"enqueue\0%b\0%b\0\0\0000\0000\0x" % (WORKFLOW.encode(), J1.encode()),)
+)
 
 _THREE = Token(3)
 _ONE = Token(1)
@@ -641,15 +643,15 @@ SAMPLES: Final = (
         "read_series",
         lambda c: (c.seed().fields(c.keys.series(b"h0"), t=b"2 1"), read_series(c.keys, [b"h0"], task=None)),
     ),
-    Sample("stage_workflow", lambda c: (c.seed(), stage(c.keys, _CHAIN)[0])),
+    Sample("draft_workflow", lambda c: (c.seed(), draft(c.keys, _CHAIN)[0])),
     Sample(
         "commit_workflow",
-        lambda c: (seed_of(c.keys, stage(c.keys, _CHAIN)), workflows.commit_workflow(c.keys, WORKFLOW, b"t")),
+        lambda c: (seed_of(c.keys, draft(c.keys, _CHAIN)), workflows.commit_workflow(c.keys, WORKFLOW, b"t")),
     ),
     Sample(
         "await_workflow",
         lambda c: (
-            seed_of(c.keys, stage(c.keys, _CHAIN)).active(J6, 3, expires=1, unspent=1),
+            seed_of(c.keys, draft(c.keys, _CHAIN)).active(J6, 3, expires=1, unspent=1),
             workflows.await_workflow(c.keys, J6, _THREE, WORKFLOW, b"t"),
         ),
     ),
@@ -658,7 +660,7 @@ SAMPLES: Final = (
     Sample("delete_workflow", lambda c: (_failed_workflow(c), workflows.delete_workflow(c.keys, WORKFLOW))),
     Sample("sweep_workflows", lambda c: (_overdue_workflow(c), workflows.sweep_workflows(c.keys))),
     Sample("pump", lambda c: (_reporting_workflow(c), workflows.pump(c.keys))),
-    Sample("deliver", lambda c: (c.seed(), workflows.deliver(c.keys, QueueKeys("other"), _RELEASE))),
+    Sample("deliver", lambda c: (c.seed(), workflows.deliver(c.keys, QueueKeys("other"), _ENQUEUE_STEP))),
     Sample("get_workflow", lambda c: (_workflow(c), workflows.get_workflow(c.keys, WORKFLOW))),
     Sample("get_steps", lambda c: (_workflow(c), workflows.get_steps(c.keys, WORKFLOW, [0, 2]))),
     Sample("list_workflows", lambda c: (_workflow(c), workflows.list_workflows(c.keys, WorkflowState.RUNNING))),

@@ -150,7 +150,7 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
     if call.transition.name not in (
         *creates_keys,
         *limits,
-        *("stage_workflow", "deliver"),
+        *("draft_workflow", "deliver"),
         "enqueue_unique",
         "append_audit",
         "take_notices",
@@ -352,7 +352,7 @@ NEEDS_MEMORY = frozenset(
         "run_schedule",
         "fire_schedule",
         "fire_repeats",
-        "stage_workflow",
+        "draft_workflow",
     ]
 )
 """Transitions that add data. All others must work when out of memory, or a full server could not be drained."""

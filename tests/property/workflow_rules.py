@@ -20,14 +20,14 @@ from tests.property.invariants import QueueView
 from tests.property.machine import GROUPS, Machine, Rejected, picks
 from tests.support.body import Body
 from tests.support.state import HOUR, make_job_id
-from tests.support.workflows import join, stage, step
+from tests.support.workflows import draft, join, step
 
 __all__ = ["WorkflowRules"]
 
 REMOTE = QueueKeys("elsewhere")
 WORKFLOWS = [make_job_id(number) for number in (100, 200)]
 RAW_WORKFLOWS = [workflow_id.encode() for workflow_id in WORKFLOWS]
-UNFINISHED = (b"waiting", b"released")
+UNFINISHED = (b"waiting", b"enqueued")
 
 _step_options = st.sampled_from(
     [None, {}, {}, {"queue": REMOTE.queue}, {"lane": GROUPS[0], "max_attempts": 1}, {"priority": 3}, {"delay_ms": HOUR}]
@@ -57,7 +57,7 @@ class WorkflowRules(Machine):
             steps.append(
                 join(*earlier, trigger=trigger) if options is None else step(job, *earlier, trigger=trigger, **options)  # type: ignore[arg-type]
             )
-        (call,) = stage(self.keys, steps, WORKFLOWS[number], token=token)
+        (call,) = draft(self.keys, steps, WORKFLOWS[number], token=token)
         if self.step(call) is Submission.ACCEPTED and commits:
             self.step(workflows.commit_workflow(self.keys, WORKFLOWS[number], token))
 
@@ -144,7 +144,7 @@ class WorkflowRules(Machine):
         after, indexed = QueueView(self.keys, self.state), set()
         for workflow_id in WORKFLOWS:
             key = self.keys.workflow(workflow_id)
-            if (fields := after.fields(key)) and fields[b"state"] != b"staged":
+            if (fields := after.fields(key)) and fields[b"state"] != b"draft":
                 indexed.add(b"%b:%b" % (fields[b"state"], workflow_id.encode()))
                 _check_steps(fields, before.fields(key))
             assert (workflow_id.encode() in after.members(self.keys.workflows + b":due")) == bool(fields)
@@ -158,7 +158,7 @@ def _pump_once(body: Body, home: QueueKeys, limit: int) -> object:
     try:
         for source, target in ((REMOTE, home), (home, REMOTE)):
             pumped: Pumped = body.run(workflows.pump(source, limit=limit))
-            verdicts += [pumped.count, pumped.more, [batch.messages for batch in pumped.batches]]
+            verdicts += [pumped.count, pumped.more, [batch.instructions for batch in pumped.batches]]
             for batch in pumped.batches:
                 verdicts += [body.run(workflows.deliver(target, source, batch)) for _ in range(2)]
                 verdicts.append(body.run(workflows.pump(source, delivered=[batch], limit=limit)).count)
@@ -184,13 +184,13 @@ def _check_steps(fields: dict[bytes, bytes], old: dict[bytes, bytes]) -> None:
     for index, state in enumerate(states):
         edges = fields[b"a%d" % index]
         is_blocked = any(states[int(edges[at : at + 6])] in UNFINISHED for at in range(0, len(edges), 6))
-        if state == b"released" and b"reason" not in fields:
-            assert not is_blocked, f"step {index} was released early"
+        if state == b"enqueued" and b"reason" not in fields:
+            assert not is_blocked, f"step {index} was enqueued early"
         if state == b"waiting" and not _has_work(fields):
             assert is_blocked, f"step {index} is stranded"
         if index in with_jobs and _state(old, index) == b"completed":
             assert (state, fields[b"r%d" % index]) == (b"completed", old[b"r%d" % index]), f"step {index} ran again"
     if fields[b"state"] == b"running":
-        assert _has_work(fields) or counts[b"released"], "a running workflow waits for nothing"
+        assert _has_work(fields) or counts[b"enqueued"], "a running workflow waits for nothing"
     else:
         assert not set(states) & set(UNFINISHED), "a finished workflow has unfinished steps"

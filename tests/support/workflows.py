@@ -7,12 +7,12 @@ from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.workflows.calls import stage_workflow
+from echomq.protocol.workflows.calls import draft_workflow
 from echomq.protocol.workflows.records import NewStep, StepJob, Submission, Trigger
 from tests.support.memory_body import MemoryBody
 from tests.support.state import HOUR, Seed, make_job_id
 
-__all__ = ["HOME", "WORKFLOW", "join", "seed_of", "stage", "step"]
+__all__ = ["HOME", "WORKFLOW", "draft", "join", "seed_of", "step"]
 
 WORKFLOW: Final = make_job_id(9_000_000)
 HOME: Final = "home"
@@ -28,13 +28,13 @@ def join(*after: int, trigger: Trigger = Trigger.SUCCESS) -> NewStep:
     return NewStep("", None, after, trigger)
 
 
-def stage(
+def draft(
     keys: QueueKeys, steps: Sequence[NewStep], workflow_id: JobId = WORKFLOW, *, token: bytes = b"t"
 ) -> list[Call[Submission]]:
-    """Return the calls that stage a workflow with a retention of two hours."""
+    """Return the calls that draft a workflow with a retention of two hours."""
     queues = {step.job.queue for step in steps if step.job is not None}
     layouts = {queue: ShardLayout([keys if queue == HOME else QueueKeys(queue)]) for queue in queues}
-    return stage_workflow(
+    return draft_workflow(
         keys, workflow_id, steps, token=token, layouts=layouts, name="flow", retention_ms=2 * HOUR, output=b"out"
     )
 

@@ -91,12 +91,12 @@ from echomq.protocol.workflows.calls import (
     COMMIT_WORKFLOW,
     DELETE_WORKFLOW,
     DELIVER,
+    DRAFT_WORKFLOW,
     GET_STEPS,
     GET_WORKFLOW,
     LIST_WORKFLOWS,
     PUMP,
     RETRY_WORKFLOW,
-    STAGE_WORKFLOW,
     SWEEP_WORKFLOWS,
 )
 
@@ -216,6 +216,6 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     LIST_WORKFLOWS,
     PUMP,
     RETRY_WORKFLOW,
-    STAGE_WORKFLOW,
+    DRAFT_WORKFLOW,
     SWEEP_WORKFLOWS,
 )

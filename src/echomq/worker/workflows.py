@@ -1,6 +1,6 @@
 """Keeps the workflows and flows of one queue or shard moving.
 
-A finished step only leaves an entry in its queue's outbox. The steps that follow are released when a client pumps that
+A finished step only leaves an entry in its queue's outbox. The steps that follow are enqueued when a client pumps that
 outbox, so a worker pumps as soon as it has acknowledged a step. It also pumps periodically, which covers the children
 of flows, jobs that were deleted, and workers that died between the two calls.
 """
@@ -104,7 +104,7 @@ class WorkflowPump:
         self._is_pipelined = False
 
     async def close(self, *, timeout_ms: int) -> None:
-        """Stop the services, and release the steps that follow the last ones that this worker ran."""
+        """Stop the services, and enqueue the steps that follow the last ones that this worker ran."""
         self._cancel_timer()
         for service in self.services:
             service.stop()

@@ -20,17 +20,17 @@ from echomq.protocol.workflows.records import WorkflowState
 from tests.support.case import Case
 from tests.support.jobs import J1, PARENT, RED
 from tests.support.state import HOUR
-from tests.support.workflows import WORKFLOW, stage, step
+from tests.support.workflows import WORKFLOW, draft, step
 
 ONE, TWO = Token(1), Token(2)
 
 
 @pytest.fixture(autouse=True)
 def _running_parent(case: Case) -> None:
-    """A running job in a lane, which has staged a workflow of one step."""
+    """A running job in a lane, which has drafted a workflow of one step."""
     for call in (genqueue(case.keys, PARENT, b"x", lane=RED), gclaim(case.keys, lease_ms=HOUR)):
         case.body.run(call)
-    case.body.run(stage(case.keys, [step(1)])[0])
+    case.body.run(draft(case.keys, [step(1)])[0])
 
 
 def settle(case: Case) -> tuple[JobState, WorkflowState | None]:
@@ -71,7 +71,7 @@ def test_stale_worker_starts_nothing(case: Case) -> None:
     case.assert_no_change(await_workflow(case.keys, J1, ONE, WORKFLOW, b"t"), Gone(J1))
 
 
-def test_job_runs_again_if_the_staged_workflow_is_not_its_own(case: Case) -> None:
+def test_job_runs_again_if_the_draft_workflow_is_not_its_own(case: Case) -> None:
     case.body.run(await_workflow(case.keys, PARENT, ONE, WORKFLOW, b"other"))
     assert settle(case) == (JobState.PENDING, None)
 

@@ -37,7 +37,7 @@ from echomq.protocol.workflows.records import (
 from tests.support.case import Case
 from tests.support.jobs import GRANDPARENT, J1, J2, J3, PARENT, RED
 from tests.support.state import HOUR, Entry, make_job_id
-from tests.support.workflows import HOME, WORKFLOW, join, stage, step
+from tests.support.workflows import HOME, WORKFLOW, draft, join, step
 
 OTHER = QueueKeys("other")
 CHORD = (step(1), step(2), step(3, 0, 1))
@@ -52,7 +52,7 @@ class Driver:
         self._claims: dict[JobId, tuple[QueueKeys, Token]] = {}
 
     def submit(self, steps: Sequence[NewStep], workflow_id: JobId = WORKFLOW) -> None:
-        for call in (*stage(self.keys, steps, workflow_id), commit_workflow(self.keys, workflow_id, b"t")):
+        for call in (*draft(self.keys, steps, workflow_id), commit_workflow(self.keys, workflow_id, b"t")):
             assert self.run(call) is Submission.ACCEPTED
         self.pump()
 
@@ -123,13 +123,13 @@ def queue(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-def test_step_is_released_once_after_all_its_dependencies(driver: Driver) -> None:
+def test_step_is_enqueued_once_after_all_its_dependencies(driver: Driver) -> None:
     driver.submit([step(1), step(2, 0, queue="other"), step(3, 0, lane=RED), step(4, 1, 2, queue="other", lane=RED)])
     assert driver.claim() == {J1}
     driver.finish(J1)
     assert driver.claim() == {J2, J3}
     driver.finish(J2)
-    assert (driver.claim(), driver.states()) == (set(), "completed completed released waiting")
+    assert (driver.claim(), driver.states()) == (set(), "completed completed enqueued waiting")
     driver.finish(J3)
     assert driver.claim() == {make_job_id(4)}
     driver.finish(make_job_id(4))
@@ -144,7 +144,7 @@ def test_step_is_released_once_after_all_its_dependencies(driver: Driver) -> Non
     )
 
 
-def test_released_job_has_its_options(driver: Driver) -> None:
+def test_enqueued_job_has_its_options(driver: Driver) -> None:
     driver.submit([step(1, lane=RED, max_attempts=4, priority=7), step(2, 0, delay_ms=2 * HOUR)])
     state = driver.body.dump()
     assert state[driver.keys.lane(RED)].value == {J1.encode(): -7}
@@ -170,7 +170,7 @@ def test_released_job_has_its_options(driver: Driver) -> None:
 
 @pytest.mark.parametrize(
     ("error", "states"),
-    [(None, "completed released released skipped"), ("boom", "failed skipped released released")],
+    [(None, "completed enqueued enqueued skipped"), ("boom", "failed skipped enqueued enqueued")],
 )
 def test_triggers(driver: Driver, error: str | None, states: str) -> None:
     driver.submit([step(1), *(step(2 + n, 0, trigger=trigger) for n, trigger in enumerate(Trigger))])
@@ -205,7 +205,7 @@ def test_finishing_notifies_result_waiters(driver: Driver) -> None:
 
 
 def test_uncommitted_workflow_is_invisible_and_expires(driver: Driver) -> None:
-    first, _ = stage(driver.keys, [step(n) for n in range(1, 1002)])
+    first, _ = draft(driver.keys, [step(n) for n in range(1, 1002)])
     driver.run(first)
     assert driver.run(commit_workflow(driver.keys, WORKFLOW, b"t")) is Submission.INTERRUPTED
     assert (driver.run(get_workflow(driver.keys, WORKFLOW)), driver.claim()) == (None, set())
@@ -218,11 +218,11 @@ def test_uncommitted_workflow_is_invisible_and_expires(driver: Driver) -> None:
 
 
 def test_later_submission_replaces_an_abandoned_one(driver: Driver) -> None:
-    driver.run(*stage(driver.keys, [step(2), step(3), step(4)], token=b"abandoned"))
-    driver.run(*stage(driver.keys, [step(1)]))
+    driver.run(*draft(driver.keys, [step(2), step(3), step(4)], token=b"abandoned"))
+    driver.run(*draft(driver.keys, [step(1)]))
     assert driver.run(commit_workflow(driver.keys, WORKFLOW, b"abandoned")) is Submission.INTERRUPTED
     driver.submit([step(1)])
-    assert (driver.claim(), driver.states()) == ({J1}, "released")
+    assert (driver.claim(), driver.states()) == ({J1}, "enqueued")
 
 
 def test_submitting_again_never_reruns_or_waits_for_finished_steps(driver: Driver, case: Case) -> None:
@@ -230,14 +230,14 @@ def test_submitting_again_never_reruns_or_waits_for_finished_steps(driver: Drive
     for job_id in (J1, J2, J3):
         driver.finish(job_id)
         for token, verdict in ((b"t", Submission.ACCEPTED), (b"second", Submission.DUPLICATE)):
-            case.assert_no_change(stage(case.keys, CHORD, token=token)[0], verdict)
+            case.assert_no_change(draft(case.keys, CHORD, token=token)[0], verdict)
             case.assert_no_change(commit_workflow(case.keys, WORKFLOW, token), verdict)
     assert driver.info().state is WorkflowState.COMPLETED
 
 
 def test_ids_of_existing_jobs_are_not_taken_over(driver: Driver) -> None:
     driver.run(enqueue_many(driver.keys, [NewJob(J1, b"mine"), NewJob(J2, b"mine")]))
-    driver.run(*stage(driver.keys, [step(3)], J2))
+    driver.run(*draft(driver.keys, [step(3)], J2))
     assert driver.run(commit_workflow(driver.keys, J2, b"t")) is Submission.DUPLICATE
     driver.submit([step(1)])
     assert (driver.states(), driver.claim()) == ("failed", {J1, J2})
@@ -251,7 +251,7 @@ def test_workflow_ends_however_a_job_ends(driver: Driver, queue: str, ending: st
     keys = OTHER if queue == "other" else driver.keys
     driver.submit([step(1, queue=queue, max_attempts=1), step(2, 0)])
     driver.sweep()
-    assert driver.states() == "released waiting"
+    assert driver.states() == "enqueued waiting"
     match ending:
         case "cancelled":
             driver.run(cancel(keys, J1))
@@ -298,7 +298,7 @@ def test_outcomes_delivered_by_another_implementation_are_found(driver: Driver) 
 def test_corrupt_lane_fails_only_its_step(driver: Driver) -> None:
     driver.body.load({driver.keys.lane(RED): Entry("string", b"x")})
     driver.submit([step(1, lane=RED), step(2)])
-    assert driver.states() == "failed released"
+    assert driver.states() == "failed enqueued"
 
 
 def test_failed_workflows_leave_no_keys_after_retention(case: Case) -> None:
@@ -316,7 +316,7 @@ def test_failed_workflows_leave_no_keys_after_retention(case: Case) -> None:
     assert driver.leftovers() == set()
 
 
-def test_evicted_workflow_releases_its_waiters(driver: Driver) -> None:
+def test_evicted_workflow_wakes_its_waiters(driver: Driver) -> None:
     driver.submit([step(1)])
     driver.body.delete([driver.keys.workflow(WORKFLOW)])
     driver.finish(J1)
@@ -360,7 +360,7 @@ def test_retry_runs_only_what_did_not_complete(driver: Driver, queue: str) -> No
     assert driver.run(retry_workflow(driver.keys, WORKFLOW))
     driver.pump()
     assert isinstance(driver.run(get_result(driver.keys, WORKFLOW)), Waiting)
-    assert (driver.claim(), driver.states()) == ({J2}, "completed released waiting waiting")
+    assert (driver.claim(), driver.states()) == ({J2}, "completed enqueued waiting waiting")
     driver.finish(J2)
     driver.finish(J3)
     assert (driver.info().state, driver.info().failed_step) == (WorkflowState.COMPLETED, None)
@@ -370,11 +370,11 @@ def test_retry_runs_only_what_did_not_complete(driver: Driver, queue: str) -> No
 def test_retry_after_cancel(driver: Driver, queue: str) -> None:
     driver.submit([step(1, queue=queue), step(2, 0)])
     driver.run(cancel_workflow(driver.keys, WORKFLOW))
-    while driver.run(pump(driver.keys)).more:  # Leaves the messages undelivered.
+    while driver.run(pump(driver.keys)).more:  # Leaves the instructions undelivered.
         pass
     assert driver.run(retry_workflow(driver.keys, WORKFLOW))
     driver.pump()
-    assert (driver.claim(), driver.states(), driver.info().cancel_reason) == ({J1}, "released waiting", None)
+    assert (driver.claim(), driver.states(), driver.info().cancel_reason) == ({J1}, "enqueued waiting", None)
 
 
 @pytest.mark.parametrize("has_finished", [True, False])
@@ -387,7 +387,7 @@ def test_retrying_a_dead_job_resumes_the_workflow(driver: Driver, has_finished: 
     driver.finish(J1)
     if not has_finished:
         driver.finish(J2, error="stays dead")
-    assert (driver.claim(), driver.states()) == ({J3}, "completed failed released")
+    assert (driver.claim(), driver.states()) == ({J3}, "completed failed enqueued")
     driver.finish(J3)
     assert driver.info().state is WorkflowState.COMPLETED
 
@@ -423,7 +423,7 @@ def test_list_pages_by_state(driver: Driver) -> None:
 
 
 def test_repeated_delivery_does_not_rerun_a_completed_job(driver: Driver) -> None:
-    driver.run(*stage(driver.keys, [step(1, queue="other"), step(2, 0, queue="other")]))
+    driver.run(*draft(driver.keys, [step(1, queue="other"), step(2, 0, queue="other")]))
     driver.run(commit_workflow(driver.keys, WORKFLOW, b"t"))
     (batch,) = driver.run(pump(driver.keys)).batches
     driver.run(deliver(OTHER, driver.keys, batch))
@@ -432,8 +432,8 @@ def test_repeated_delivery_does_not_rerun_a_completed_job(driver: Driver) -> Non
     assert driver.claim() == {J2}
 
 
-def test_concurrent_pumps_lose_no_messages(driver: Driver) -> None:
-    driver.run(*stage(driver.keys, [step(n, queue="other") for n in range(1, 7)]))
+def test_concurrent_pumps_lose_no_instructions(driver: Driver) -> None:
+    driver.run(*draft(driver.keys, [step(n, queue="other") for n in range(1, 7)]))
     driver.run(commit_workflow(driver.keys, WORKFLOW, b"t"))
     for (batch,) in [driver.run(pump(driver.keys, limit=limit)).batches for limit in (2, 3, 2)]:
         driver.run(deliver(OTHER, driver.keys, batch))
@@ -452,10 +452,10 @@ def test_source_that_lost_its_data_is_not_ignored(driver: Driver) -> None:
 def test_large_fan_out_takes_many_calls_and_holds_up_no_other_workflow(driver: Driver) -> None:
     later = make_job_id(9_000_001)
     for workflow_id, steps in ((WORKFLOW, [step(n) for n in range(10, 410)]), (later, [join()])):
-        driver.run(*stage(driver.keys, steps, workflow_id))
+        driver.run(*draft(driver.keys, steps, workflow_id))
         driver.run(commit_workflow(driver.keys, workflow_id, b"t"))
     assert driver.run(pump(driver.keys, limit=20)).more
-    assert driver.info().counts[StepState.RELEASED] == 20
+    assert driver.info().counts[StepState.ENQUEUED] == 20
     assert driver.info(later).state is WorkflowState.COMPLETED
 
 

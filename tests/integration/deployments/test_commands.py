@@ -101,7 +101,7 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     assert [row["workflow_id"] for row in run("workflow list --state cancelled")["workflows"]] == [workflow_id]
     run(f"workflow retry {workflow_id}")
     assert [(row["task"], row["after"], row["steps"]) for row in run(f"workflow show {workflow_id}")["stages"]] == [
-        ("fetch", {}, {"released": 1}),
+        ("fetch", {}, {"enqueued": 1}),
         ("store", {"0": "success"}, {"waiting": 1}),
     ]
     run(f"workflow delete {workflow_id} --queue {queue} --yes")

@@ -107,7 +107,7 @@ def test_pump_does_not_carry_jobs_out_of_the_namespace(
     node.call(
         "RPUSH",
         dispatch,
-        b"\0".join([b"release", WORKFLOW.encode(), make_job_id(1).encode(), b"", b"", b"0", b"0", b"forged"]),
+        b"\0".join([b"enqueue", WORKFLOW.encode(), make_job_id(1).encode(), b"", b"", b"0", b"0", b"forged"]),
     )
     node.call("ZADD", source.base + b"workflows:targets", 0, target.wire_name)
     app.workflows("source").pump()

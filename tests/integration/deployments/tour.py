@@ -288,15 +288,15 @@ class Tour:
 
     async def _workflows(self) -> None:
         workflows = self.workflows
-        workflow_id, staged_id, *ids = await self.jobs.mint_many(4)
+        workflow_id, draft_id, *ids = await self.jobs.mint_many(4)
         steps = [
             NewStep("a", StepJob(ids[0], self._queue, b"x")),
             NewStep("b", StepJob(ids[1], self._queue, b"x"), (0,)),
         ]
-        await workflows.stage(staged_id, steps, name="staged", retention_ms=HOUR_MS)
+        await workflows.draft(draft_id, steps, name="draft", retention_ms=HOUR_MS)
         await self.jobs.enqueue(b"parent")
         parent = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
-        await self.jobs.consumer.await_workflow(parent.job_id, parent.token, staged_id, b"another submission")
+        await self.jobs.consumer.await_workflow(parent.job_id, parent.token, draft_id, b"another submission")
         await self.jobs.remove(parent.job_id)
         await workflows.submit(workflow_id, steps, name="chain", retention_ms=HOUR_MS)
         claimed = await self.jobs.consumer.claim(lease_ms=LEASE_MS)

@@ -66,7 +66,7 @@ def test_first_step_is_enqueued_when_the_commit_script_is_reloaded(
         assert app.jobs(queue).counts()["pending"] == 2
 
 
-async def test_stopping_worker_releases_the_next_step(app: EchoMQ, queue: str) -> None:
+async def test_stopping_worker_enqueues_the_next_step(app: EchoMQ, queue: str) -> None:
     add = define_add(app, queue)
     await chain(add.step(1, 1), add.options(queue=f"{queue}-next").step(1)).aenqueue()
     await Worker(app, queue, options=fast_options(), max_jobs=1).arun()

@@ -290,7 +290,7 @@ def test_result_type_is_compared_with_the_parameter(result: Any, parameter: Any,
     assert (describe_mismatch(result, parameter, app.registry.types) is None) is fits
 
 
-@pytest.mark.parametrize("state", [StepState.WAITING, StepState.RELEASED])
+@pytest.mark.parametrize("state", [StepState.WAITING, StepState.ENQUEUED])
 def test_result_that_a_failover_has_undone_is_not_passed_as_missing(state: StepState) -> None:
     _, second = compile_steps(one() | subtract.step(1))
     assert second.job is not None

@@ -101,10 +101,10 @@ class AsyncSessionRunner:
         await AsyncWaits.for_lease(future)
 
     async def _run_pumps(self, calls: Sequence[Call[Any]]) -> list[Any]:
-        """Pipeline pumps, and repeat at the durability level those that have messages for other shards.
+        """Pipeline pumps, and repeat at the durability level those that have instructions for other shards.
 
-        If a failover undid a message that had been delivered, its shard would release the step again, or give the
-        number to a different message, which the target would ignore. Other pumps need not wait for a confirmation.
+        If a failover undid an instruction that had been delivered, its shard would enqueue the step again, or give the
+        number to another instruction, which the target would ignore. Other pumps need not wait for a confirmation.
         """
         session = self._sessions.current
         results = await session.aio.run_all(calls)

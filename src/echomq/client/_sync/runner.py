@@ -102,10 +102,10 @@ class SyncSessionRunner:
         SyncWaits.for_lease(future)
 
     def _run_pumps(self, calls: Sequence[Call[Any]]) -> list[Any]:
-        """Pipeline pumps, and repeat at the durability level those that have messages for other shards.
+        """Pipeline pumps, and repeat at the durability level those that have instructions for other shards.
 
-        If a failover undid a message that had been delivered, its shard would release the step again, or give the
-        number to a different message, which the target would ignore. Other pumps need not wait for a confirmation.
+        If a failover undid an instruction that had been delivered, its shard would enqueue the step again, or give the
+        number to another instruction, which the target would ignore. Other pumps need not wait for a confirmation.
         """
         session = self._sessions.current
         results = session.sync.run_all(calls)

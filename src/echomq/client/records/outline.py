@@ -17,7 +17,7 @@ _MAX_SEPARATE_STEPS: Final = 20
 
 _BY_INTEREST: Final = (
     StepState.FAILED,
-    StepState.RELEASED,
+    StepState.ENQUEUED,
     StepState.WAITING,
     StepState.CANCELLED,
     StepState.SKIPPED,

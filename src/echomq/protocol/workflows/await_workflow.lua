@@ -8,14 +8,14 @@
 --   id          job id
 --   token       fencing token from the claim
 --   workflow    workflow id
---   submission  the token that the workflow was staged with, or empty if the job has awaited it before
+--   submission  the token that the workflow was drafted with, or empty if the job has awaited it before
 -- Reply:
 --   `1`: the job is awaiting children, or is ready because there is nothing to wait for
 --   `EMQSTALE job gone`: the job does not exist
 --   `EMQSTALE`: the caller does not hold the job
 --   `WRONGTYPE`: a key has the wrong type
 --
--- A staged workflow is committed, unless the job has been asked to cancel or has already started 1000. The row's
+-- A draft workflow is committed, unless the job has been asked to cancel or has already started 1000. The row's
 -- `awaited` field holds this attempt's token minus `unbegun`, followed by the ids of all workflows that the job has
 -- started. The next attempt that begins can thus tell that it directly follows this one.
 --@use stale_error
@@ -58,7 +58,7 @@ call('HLEN', job_key .. ':unsuccessful') -- type check
 call('GET', job_key .. ':dependencies') -- type check
 call('GET', child_key .. ':dependencies') -- type check
 local has_row = call('HEXISTS', child_key, 'attempts') == 1
-local is_new = child and not has_row and #awaited < 15000 and is_fully_staged(child, submission)
+local is_new = child and not has_row and #awaited < 15000 and is_complete_draft(child, submission)
 local is_running = child and has_row and child.fields.state == 'running'
   and string.find(awaited .. ' ', ' ' .. workflow .. ' ', 1, true)
 

@@ -26,7 +26,7 @@ from echomq.protocol.validation import (
     truncate_utf8,
 )
 from echomq.protocol.workflows.records import (
-    MessageBatch,
+    InstructionBatch,
     NewStep,
     Pumped,
     StepInfo,
@@ -44,6 +44,7 @@ __all__ = [
     "COMMIT_WORKFLOW",
     "DELETE_WORKFLOW",
     "DELIVER",
+    "DRAFT_WORKFLOW",
     "GET_STEPS",
     "GET_WORKFLOW",
     "LIST_WORKFLOWS",
@@ -52,19 +53,18 @@ __all__ = [
     "PUMP",
     "PUMP_BATCH_SIZE",
     "RETRY_WORKFLOW",
-    "STAGE_WORKFLOW",
     "SWEEP_WORKFLOWS",
     "await_workflow",
     "cancel_workflow",
     "commit_workflow",
     "delete_workflow",
     "deliver",
+    "draft_workflow",
     "get_steps",
     "get_workflow",
     "list_workflows",
     "pump",
     "retry_workflow",
-    "stage_workflow",
     "sweep_workflows",
 ]
 
@@ -83,8 +83,8 @@ _SUBMISSIONS: Final[dict[object, Submission]] = {
     -1: Submission.INTERRUPTED,
 }
 
-STAGE_WORKFLOW = Transition(
-    name="stage_workflow",
+DRAFT_WORKFLOW = Transition(
+    name="draft_workflow",
     keys=("base",),
     args=("id", "token", "first", "size", "jobs", "retention_ms", "success_ms", "name", "output", "roots"),
     more_args=("definition", "job", "dependencies", "dependents"),
@@ -95,7 +95,7 @@ STAGE_WORKFLOW = Transition(
 )
 
 
-def stage_workflow(
+def draft_workflow(
     keys: QueueKeys,
     workflow_id: JobId,
     steps: Sequence[NewStep],
@@ -131,13 +131,13 @@ def stage_workflow(
     success_ms = retention_ms if success_retention_ms is None else success_retention_ms
     retentions = (retention_ms, check_number("success_retention_ms", success_ms, maximum=MAX_TIMESTAMP_MS))
     header = (truncate_utf8("name", name, _MAX_NAME_BYTES), check_bytes("output", output), _encode_indexes(roots))
-    decode = partial(_decode_submission, STAGE_WORKFLOW, workflow_id)
+    decode = partial(_decode_submission, DRAFT_WORKFLOW, workflow_id)
     calls: list[Call[Submission]] = []
     first = 0
     for batch in split_batches(encoded, lambda parts: sum(map(len, parts))):
         args: list[Arg] = [workflow_id, token, first, *counts, *retentions, *(header if first == 0 else [b""] * 3)]
         args += [part for parts in batch for part in parts]
-        calls.append(Call(STAGE_WORKFLOW, (keys.base,), args, decode, workflow_id))
+        calls.append(Call(DRAFT_WORKFLOW, (keys.base,), args, decode, workflow_id))
         first += len(batch)
     return calls
 
@@ -204,7 +204,7 @@ COMMIT_WORKFLOW = Transition(
 
 
 def commit_workflow(keys: QueueKeys, workflow_id: JobId, token: bytes) -> Call[Submission]:
-    """Start a workflow that was staged with `token`. The next `pump` releases its roots. Safe to retry."""
+    """Start a workflow that was drafted with `token`. The next `pump` enqueues its roots. Safe to retry."""
     decode = partial(_decode_submission, COMMIT_WORKFLOW, workflow_id)
     return Call(COMMIT_WORKFLOW, (keys.base,), (workflow_id, token), decode, workflow_id)
 
@@ -231,8 +231,8 @@ def await_workflow(
         keys: The queue's keys.
         job_id: The job that waits.
         token: The fencing token from the claim.
-        workflow_id: A staged workflow, or one that the job has started before.
-        submission: The token that commits a staged workflow.
+        workflow_id: A draft workflow, or one that the job has started before.
+        submission: The token that commits a draft workflow.
     """
     args = (job_id, check_token(token), JobId.parse(workflow_id), check_bytes("submission", submission))
     decode = partial(_decode_await_workflow, job_id)
@@ -297,11 +297,16 @@ def sweep_workflows(keys: QueueKeys, *, limit: int = 100) -> Call[int]:
 
 
 PUMP = Transition(
-    name="pump", keys=("base",), args=("limit",), more_args=("target", "sequence"), idempotent=True, confirm="messages"
+    name="pump",
+    keys=("base",),
+    args=("limit",),
+    more_args=("target", "sequence"),
+    idempotent=True,
+    confirm="instructions",
 )
 
 
-def pump(keys: QueueKeys, *, delivered: Sequence[MessageBatch] = (), limit: int = PUMP_BATCH_SIZE) -> Call[Pumped]:
+def pump(keys: QueueKeys, *, delivered: Sequence[InstructionBatch] = (), limit: int = PUMP_BATCH_SIZE) -> Call[Pumped]:
     """Deliver one batch of a shard's outbox and advance its workflows. Safe to retry and to run concurrently.
 
     Pass each batch of the verdict to `deliver`, and then to the next `pump` as `delivered`. Until then it is returned
@@ -309,7 +314,7 @@ def pump(keys: QueueKeys, *, delivered: Sequence[MessageBatch] = (), limit: int 
     """
     args: list[Arg] = [check_limit(limit)]
     for batch in delivered:
-        args += (batch.target.encode(), batch.sequence + len(batch.messages))
+        args += (batch.target.encode(), batch.sequence + len(batch.instructions))
     return Call(PUMP, (keys.base,), args, partial(_decode_pump, keys.queue), keys.queue)
 
 
@@ -321,10 +326,10 @@ def _decode_pump(queue: str, reply: Reply) -> Pumped:
     raise reply_error(PUMP, queue, reply)
 
 
-def _decode_batch(reply: Reply) -> MessageBatch:
+def _decode_batch(reply: Reply) -> InstructionBatch:
     match reply:
-        case [target, sequence, list(messages)]:
-            return MessageBatch(_decode_text(target), decode_int(sequence), tuple(map(decode_bytes, messages)))
+        case [target, sequence, list(instructions)]:
+            return InstructionBatch(_decode_text(target), decode_int(sequence), tuple(map(decode_bytes, instructions)))
         case _:
             raise MalformedReplyError
 
@@ -333,16 +338,16 @@ DELIVER = Transition(
     name="deliver",
     keys=("base",),
     args=("source", "sequence"),
-    more_args=("message",),
+    more_args=("instruction",),
     idempotent=True,
     confirm="always",
     registry="adds",
 )
 
 
-def deliver(keys: QueueKeys, source: QueueKeys, batch: MessageBatch) -> Call[int]:
-    """Apply the messages of `source` to their target. The verdict is the length of its outbox. Safe to retry."""
-    args: tuple[Arg, ...] = (source.wire_name.encode(), batch.sequence, *batch.messages)
+def deliver(keys: QueueKeys, source: QueueKeys, batch: InstructionBatch) -> Call[int]:
+    """Apply the instructions of `source` to their target. The verdict is the length of its outbox. Safe to retry."""
+    args: tuple[Arg, ...] = (source.wire_name.encode(), batch.sequence, *batch.instructions)
     return Call(DELIVER, (keys.base,), args, partial(decode_count_reply, DELIVER, keys.queue), keys.queue)
 
 

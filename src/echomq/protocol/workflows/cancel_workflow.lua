@@ -1,4 +1,4 @@
--- cancel_workflow: Stop releasing the steps of a running workflow, and have the pump cancel its jobs.
+-- cancel_workflow: Stop enqueuing the steps of a running workflow, and have the pump cancel its jobs.
 --
 -- Keys:
 --   base    the queue's key prefix

@@ -1,16 +1,16 @@
--- commit_workflow: Start a workflow whose steps have all been staged.
+-- commit_workflow: Start a workflow whose steps have all been drafted.
 --
 -- Keys:
 --   base   the queue's key prefix
 -- Args:
 --   id     workflow id
---   token  the token that the steps were staged with
+--   token  the token that the steps were drafted with
 -- Reply:
 --   `1`: committed, by this call or by an earlier one with this token
 --   `0`: another workflow or a job has this id
---   `-1`: the steps are not all staged with this token; start again
+--   `-1`: the steps are not all drafted with this token; start again
 --
--- The next `pump` releases the roots.
+-- The next `pump` enqueues the roots.
 --@use or_raise
 --@use load_workflow
 --@use check_workflow_keys
@@ -21,9 +21,9 @@ local workflow = or_raise(load_workflow(base_key, id))
 check_workflow_keys(base_key)
 if not workflow or workflow.fields.state == 'deleted' then
   return -1
-elseif workflow.fields.state ~= 'staged' then
+elseif workflow.fields.state ~= 'draft' then
   return workflow.fields.token == token and 1 or 0
-elseif not is_fully_staged(workflow, token) then
+elseif not is_complete_draft(workflow, token) then
   return -1
 elseif is_row_taken(workflow) then
   return 0

@@ -16,7 +16,7 @@ if #ARGV - more_args_at >= 1000 then
 end
 local key, replies, bytes = base_key .. 'workflow:' .. id, {}, 0
 local state = redis.call('HGET', key, 'state')
-if not state or state == 'staged' or state == 'deleted' then
+if not state or state == 'draft' or state == 'deleted' then
   return {}
 end
 for pos = more_args_at, #ARGV do

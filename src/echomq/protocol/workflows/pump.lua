@@ -1,13 +1,13 @@
--- pump: Deliver one batch of the outbox, advance workflows, and read the messages for other shards.
+-- pump: Deliver one batch of the outbox, advance workflows, and read the instructions for other shards.
 --
 -- Keys:
 --   base        the queue's key prefix
 -- Args:
---   limit       maximum number of entries and of messages, 1 to 1000; it also scales the work on workflows
---   {target}    a queue whose messages have been delivered
---   {sequence}  the sequence number after the last delivered message
+--   limit       maximum number of entries and of instructions, 1 to 1000; it also scales the work on workflows
+--   {target}    a queue whose instructions have been delivered
+--   {sequence}  the sequence number after the last delivered instruction
 -- Reply:
---   `[count, more, [[target, sequence, [message, ...]], ...]]`: the work done, 1 if more remains, and what to `deliver`
+--   `[count, more, [[target, sequence, [instruction, ...]], ...]]`: work done, 1 if more remains, what to `deliver`
 --
 -- Any number of clients can pump a queue at once. Entries that cannot be delivered move to `flow:rejected`.
 --@use parse_limit
@@ -64,13 +64,13 @@ local function deliver_entry(entry, now)
     return false
   end
   if queue ~= queue_name(base) then
-    send_message(base, queue, 'report\0' .. entry, now)
+    send_instruction(base, queue, 'report\0' .. entry, now)
     return true
   end
   local value = string.sub(entry, value_at)
   local workflow, corruption = load_workflow(base, parent_id)
   local state, parent = workflow and workflow.fields.state, nil
-  if state and state ~= 'staged' then
+  if state and state ~= 'draft' then
     if state ~= 'deleted' then
       record_outcome(workflow, id, is_success, value)
     end
@@ -96,7 +96,7 @@ for pos = more_args_at + 1, #ARGV, 2 do
   parse_int('sequence', ARGV[pos], 0)
 end
 check_workflow_keys(base)
-check_message_keys(base)
+check_instruction_keys(base)
 redis.call('ZCARD', targets_key) -- type check
 redis.call('HLEN', base .. 'workflows:sent') -- type check
 redis.call('LLEN', base .. 'flow:rejected') -- type check
@@ -123,16 +123,16 @@ for _, workflow in ipairs(loaded_workflows) do
   count = count + advance_workflow(workflow, share, now)
 end
 save_workflows()
-flush_messages(base)
+flush_instructions(base)
 
 local batches, targets = {}, redis.call('ZRANGE', targets_key, 0, 999)
 for _, target in ipairs(targets) do
-  local messages = read_head(base .. 'workflows:dispatch:' .. target, math.ceil(max_count / #targets),
+  local instructions = read_head(base .. 'workflows:dispatch:' .. target, math.ceil(max_count / #targets),
     math.floor(4194304 / #targets))
-  if #messages == 0 then
+  if #instructions == 0 then
     redis.call('ZREM', targets_key, target)
   else
-    batches[#batches + 1] = { target, format_int(first_sequence(base, target)), messages }
+    batches[#batches + 1] = { target, format_int(first_sequence(base, target)), instructions }
   end
 end
 return { count, math.min(redis.call('EXISTS', outbox_key, busy_key), 1), batches }

@@ -7,7 +7,7 @@ from msgspec import Struct
 from echomq.protocol.ids import JobId
 
 __all__ = [
-    "MessageBatch",
+    "InstructionBatch",
     "NewStep",
     "Pumped",
     "StepInfo",
@@ -40,7 +40,7 @@ class StepState(StrEnum):
 
     Attributes:
         WAITING: A dependency has not finished. The step's job does not exist yet.
-        RELEASED: The job was enqueued, and is waiting, running or being retried.
+        ENQUEUED: The job is waiting, running or being retried.
         COMPLETED: The job succeeded.
         FAILED: The job was dead-lettered, or it disappeared.
         SKIPPED: The step's trigger was not met.
@@ -48,7 +48,7 @@ class StepState(StrEnum):
     """
 
     WAITING = "waiting"
-    RELEASED = "released"
+    ENQUEUED = "enqueued"
     COMPLETED = "completed"
     FAILED = "failed"
     SKIPPED = "skipped"
@@ -65,7 +65,7 @@ class WorkflowState(StrEnum):
 
 
 class StepJob(Struct, frozen=True, gc=False):
-    """The job that is enqueued when a step is released. `delay_ms` counts from the release."""
+    """The job of a step. `delay_ms` counts from when the step is enqueued."""
 
     job_id: JobId
     queue: str
@@ -151,12 +151,12 @@ class WorkflowPage(Struct, frozen=True):
 
 
 class Submission(Enum):
-    """The verdict of staging or committing a workflow.
+    """The verdict of drafting or committing a workflow.
 
     Attributes:
         ACCEPTED: The call succeeded, now or when it was first sent.
         DUPLICATE: Another workflow or a job has the id.
-        INTERRUPTED: The staged steps expired or were replaced by another client's. Start again.
+        INTERRUPTED: The drafted steps expired or were replaced by another client's. Start again.
     """
 
     ACCEPTED = auto()
@@ -164,12 +164,12 @@ class Submission(Enum):
     INTERRUPTED = auto()
 
 
-class MessageBatch(Struct, frozen=True, gc=False):
-    """Consecutive messages for the shard with the wire name `target`. `sequence` is the number of the first."""
+class InstructionBatch(Struct, frozen=True, gc=False):
+    """Consecutive instructions for the shard with the wire name `target`. `sequence` is the number of the first."""
 
     target: str
     sequence: int
-    messages: tuple[bytes, ...]
+    instructions: tuple[bytes, ...]
 
 
 class Pumped(Struct, frozen=True, gc=False):
@@ -178,9 +178,9 @@ class Pumped(Struct, frozen=True, gc=False):
     Attributes:
         count: The number of outbox entries and units of work that were processed.
         more: Whether the shard has more of those.
-        batches: The messages to deliver to other shards.
+        batches: The instructions to deliver to other shards.
     """
 
     count: int
     more: bool
-    batches: tuple[MessageBatch, ...] = ()
+    batches: tuple[InstructionBatch, ...] = ()

@@ -26,7 +26,7 @@ class AwaitWorkflow(Snooze):
 
     Args:
         workflow_id: The workflow to wait for.
-        submission: The token that starts the workflow, if it is only staged.
+        submission: The token that starts the workflow, if it is only a draft.
     """
 
     def __init__(self, workflow_id: JobId, submission: bytes = b"") -> None:

@@ -93,7 +93,7 @@ class WorkflowStatus:
     @property
     def finished(self) -> int:
         """The number of steps that completed, failed, or were skipped or cancelled."""
-        return self.total - self.counts[StepState.WAITING] - self.counts[StepState.RELEASED]
+        return self.total - self.counts[StepState.WAITING] - self.counts[StepState.ENQUEUED]
 
     @property
     def progress(self) -> float:

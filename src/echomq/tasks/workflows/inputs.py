@@ -103,7 +103,7 @@ def _encode_result(task: str, step: StepInfo | None, encoding: Encoding) -> Raw 
         raise DecodeError(
             task, "its inputs were stored in a workflow that has expired or was deleted. Enqueue a new one"
         )
-    if step.state in (StepState.WAITING, StepState.RELEASED):  # None would claim that the step has failed.
+    if step.state in (StepState.WAITING, StepState.ENQUEUED):  # None would claim that the step has failed.
         raise DecodeError(task, f"it needs the result of {step.name}, which has not finished. Retry the workflow")
     if step.state is not StepState.COMPLETED or not step.result:
         return None

@@ -185,7 +185,7 @@ class Fetcher(Service):
         self._capacity.slot_freed(is_last=is_last)
 
     def expect_job(self) -> None:
-        """Report that the calls that are being sent will probably release the next step of a workflow.
+        """Report that the calls that are being sent will probably enqueue the next step of a workflow.
 
         A fetch that is pipelined behind them claims it without a wake-up and a second round trip. A parked worker
         would receive the token anyway, so the fetcher lingers instead for as long as such steps keep arriving.

@@ -7,7 +7,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.workflows import calls as workflows
 from echomq.protocol.workflows.records import (
-    MessageBatch,
+    InstructionBatch,
     NewStep,
     Pumped,
     StepInfo,
@@ -25,7 +25,7 @@ __all__ = ["CASES"]
 _STEPS = (NewStep("send", StepJob(OTHER_JOB, "mail", b"x", "red", 2, -5, 9)), NewStep("", None, (0,), Trigger.DONE))
 _DEFINITION = b"\0".join((b"success", b"0", OTHER_JOB.encode(), b"mail", b"send"))
 _JOIN = b"\0".join((b"done", b"1", b"", b"", b""))
-_BATCH = MessageBatch("sms", 7, (b"a", b"b"))
+_BATCH = InstructionBatch("sms", 7, (b"a", b"b"))
 _SUBMISSIONS = ((1, Submission.ACCEPTED), (0, Submission.DUPLICATE), (-1, Submission.INTERRUPTED))
 _INFO = WorkflowInfo(
     workflow_id=JOB,
@@ -58,7 +58,7 @@ CASES: tuple[CallCase, ...] = (
         ),
     ),
     call_case(
-        workflows.stage_workflow(
+        workflows.draft_workflow(
             KEYS, JOB, _STEPS, token=b"t", layouts={"mail": ShardLayout([KEYS])}, name="w", retention_ms=8, output=b"o"
         )[0],
         ".",

@@ -244,8 +244,8 @@ class AsyncConsumerClient(AsyncQueueBase):
         Args:
             job_id: The job that waits.
             token: The fencing token from the claim.
-            workflow_id: A workflow that was staged on the job's shard, or one that the job has started before.
-            submission: The token returned by `stage`, to start the workflow with.
+            workflow_id: A workflow that was drafted on the job's shard, or one that the job has started before.
+            submission: The token returned by `draft`, to start the workflow with.
         """
         return await self._run_for_job(
             job_id, lambda keys: await_workflow(keys, JobId.parse(job_id), token, JobId.parse(workflow_id), submission)

@@ -172,7 +172,7 @@ class AsyncGraphClient:
         workflows = self._get_workflows(queue).shard(shard)
         with children.next_call() as workflow_id:
             if workflow_id is None:
-                raise await self._stage(workflows, workflow)
+                raise await self._draft(workflows, workflow)
             if (info := await workflows.get(workflow_id)) is None:
                 raise WorkflowNotFoundError(str(workflow_id), queue)
             is_retried = info.state is WorkflowState.FAILED and children.retries_failure
@@ -182,14 +182,14 @@ class AsyncGraphClient:
                 raise AwaitWorkflow(workflow_id)
             return await load_result(workflows, info, self._registry)
 
-    async def _stage(self, workflows: AsyncWorkflows, workflow: Workflow[Any]) -> AwaitWorkflow:
+    async def _draft(self, workflows: AsyncWorkflows, workflow: Workflow[Any]) -> AwaitWorkflow:
         """Store a workflow for the job's acknowledgement to start."""
         request = WorkflowRequest.create(build_graph(workflow), None, None, None)
         # Nothing starts before the task has exited, so there is no need to defer.
         workflow_id, messages, _ = await self._run_enqueue_hooks(request.graph, workflows.queue)
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
             steps = self._build_steps(request.graph, workflow_id, workflows.keys, final)
-            submission = await workflows.stage(
+            submission = await workflows.draft(
                 workflow_id,
                 steps,
                 name=request.name,

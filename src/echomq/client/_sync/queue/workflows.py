@@ -22,16 +22,16 @@ from echomq.protocol.workflows.calls import (
     commit_workflow,
     delete_workflow,
     deliver,
+    draft_workflow,
     get_steps,
     get_workflow,
     list_workflows,
     pump,
     retry_workflow,
-    stage_workflow,
     sweep_workflows,
 )
 from echomq.protocol.workflows.records import (
-    MessageBatch,
+    InstructionBatch,
     NewStep,
     Pumped,
     StepInfo,
@@ -90,7 +90,7 @@ class Workflows(SyncQueueBase):
         """
         keys, token = self._home(workflow_id, shard), secrets.token_hex(8).encode()
         calls: list[Call[Any]] = [
-            *self._staging_calls(keys, workflow_id, steps, token, name, retention_ms, success_retention_ms, output),
+            *self._draft_calls(keys, workflow_id, steps, token, name, retention_ms, success_retention_ms, output),
             commit_workflow(keys, workflow_id, token),
         ]
         verdict, pumped = self._run_submission(keys, workflow_id, calls)
@@ -98,7 +98,7 @@ class Workflows(SyncQueueBase):
             self._pump_change(keys, len(steps), pumped)
         return verdict is Submission.ACCEPTED
 
-    def stage(
+    def draft(
         self,
         workflow_id: JobId,
         steps: Sequence[NewStep],
@@ -115,7 +115,7 @@ class Workflows(SyncQueueBase):
             The token to commit it with, or None if a workflow with this id exists.
         """
         keys, token = self._home(workflow_id, shard), secrets.token_hex(8).encode()
-        calls = self._staging_calls(keys, workflow_id, steps, token, name, retention_ms, success_retention_ms, output)
+        calls = self._draft_calls(keys, workflow_id, steps, token, name, retention_ms, success_retention_ms, output)
         verdict, _ = self._run_submission(keys, workflow_id, calls)
         return token if verdict is Submission.ACCEPTED else None
 
@@ -124,7 +124,7 @@ class Workflows(SyncQueueBase):
             return self.shard(shard).keys
         return self._route(lambda layout: layout.for_job(workflow_id, None))
 
-    def _staging_calls(
+    def _draft_calls(
         self,
         keys: QueueKeys,
         workflow_id: JobId,
@@ -140,7 +140,7 @@ class Workflows(SyncQueueBase):
             layouts[queue] = ShardLayout([QueueKeys(queue, keys.namespace)])
             if self._directory is not None:
                 layouts[queue] = self._directory.checked().get(queue) or self._directory.load(queue)
-        return stage_workflow(
+        return draft_workflow(
             keys,
             workflow_id,
             steps,
@@ -272,7 +272,7 @@ class Workflows(SyncQueueBase):
             The amount of work done, which is 0 if there was nothing to do.
 
         Raises:
-            EchoMQError: A queue is unavailable. Its messages are kept, and those of the others have been delivered.
+            EchoMQError: A queue is unavailable. Its instructions are kept, and those of the others have been delivered.
         """
         return self._pump(self._select_shards(shard), max_rounds)
 
@@ -348,9 +348,9 @@ class _PumpState:
         self.work = 0
         self.errors: dict[str, EchoMQError] = {}
         self._keys = {keys.wire_name: keys for keys in shards}
-        self._next: dict[str, list[MessageBatch]] = {name: [] for name in self._keys}
+        self._next: dict[str, list[InstructionBatch]] = {name: [] for name in self._keys}
         self._pumping: list[str] = []
-        self._delivering: list[tuple[str, MessageBatch]] = []
+        self._delivering: list[tuple[str, InstructionBatch]] = []
 
     def pump_calls(self) -> list[Call[Pumped]]:
         due, self._next = self._next, {}
@@ -369,8 +369,8 @@ class _PumpState:
                 self._next[source] = []
             for batch in result.batches:
                 if not self._resolve(batch.target, self._keys[source].namespace):
-                    message = "Dropping %d messages from queue %s for %r, which is not a queue of its namespace"
-                    _log.warning(message, len(batch.messages), source, batch.target)
+                    message = "Dropping %d instructions from queue %s for %r, which is not a queue of its namespace"
+                    _log.warning(message, len(batch.instructions), source, batch.target)
                     self._next.setdefault(source, []).append(batch)
                 elif batch.target not in self.errors:
                     self._delivering.append((source, batch))
@@ -381,7 +381,7 @@ class _PumpState:
             if isinstance(result, EchoMQError):
                 self.errors[batch.target] = result
                 continue
-            self.work += len(batch.messages)
+            self.work += len(batch.instructions)
             self._next.setdefault(source, []).append(batch)
             if result:
                 self._next.setdefault(batch.target, [])

@@ -173,7 +173,7 @@ class SyncGraphClient:
         workflows = self._get_workflows(queue).shard(shard)
         with children.next_call() as workflow_id:
             if workflow_id is None:
-                raise self._stage(workflows, workflow)
+                raise self._draft(workflows, workflow)
             if (info := workflows.get(workflow_id)) is None:
                 raise WorkflowNotFoundError(str(workflow_id), queue)
             is_retried = info.state is WorkflowState.FAILED and children.retries_failure
@@ -183,14 +183,14 @@ class SyncGraphClient:
                 raise AwaitWorkflow(workflow_id)
             return load_result(workflows, info, self._registry)
 
-    def _stage(self, workflows: Workflows, workflow: Workflow[Any]) -> AwaitWorkflow:
+    def _draft(self, workflows: Workflows, workflow: Workflow[Any]) -> AwaitWorkflow:
         """Store a workflow for the job's acknowledgement to start."""
         request = WorkflowRequest.create(build_graph(workflow), None, None, None)
         # Nothing starts before the task has exited, so there is no need to defer.
         workflow_id, messages, _ = self._run_enqueue_hooks(request.graph, workflows.queue)
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
             steps = self._build_steps(request.graph, workflow_id, workflows.keys, final)
-            submission = workflows.stage(
+            submission = workflows.draft(
                 workflow_id,
                 steps,
                 name=request.name,

@@ -28,7 +28,7 @@ local function child_died(base, parent, id, policy, reason, now)
   if state ~= 'awaiting_children' and state ~= 'pending' then
     return
   end
-  -- Other clients release a parent into the flat set even if it has a lane, so remove it from both.
+  -- Other clients move a parent to the flat set even if it has a lane, so remove it from both.
   redis.call('ZREM', base .. 'pending', parent.id)
   if parent.group then
     remove_from_ready(base, parent.id, parent.group, parent.lane)

@@ -6,8 +6,8 @@
 --@use now_ms
 --@use queue_name
 --@use try_read
---@use apply_message
---@use send_message
+--@use apply_instruction
+--@use send_instruction
 --@use add_discard
 
 -- A step has `left` unfinished dependencies. `cause` is the index of the step that made it fail, or '-1'.
@@ -43,13 +43,13 @@ local function set_step(workflow, step, state)
   set_field(workflow, 's' .. step.index, state .. ' ' .. left .. ' ' .. step.cause)
 end
 
--- A message for this shard is applied at once, without being encoded.
+-- An instruction for this shard is applied at once, without being encoded.
 local function send_for_step(workflow, step, kind, rest, now)
   local base, target = workflow.base, step.target
   if target == queue_name(base) then
-    apply_message(base, target, kind, workflow.id, step.job, rest, now)
+    apply_instruction(base, target, kind, workflow.id, step.job, rest, now)
   else
-    send_message(base, target, table.concat({ kind, workflow.id, step.job, rest }, '\0'), now)
+    send_instruction(base, target, table.concat({ kind, workflow.id, step.job, rest }, '\0'), now)
   end
 end
 
@@ -99,7 +99,7 @@ local function record_outcome(workflow, id, is_success, value)
   if result then
     is_success, value = true, result
   end
-  if step.state == 'released' then
+  if step.state == 'enqueued' then
     set_field(workflow, 'r' .. index, value)
     finish_step(workflow, step, is_success and 'completed' or 'failed')
   elseif is_success and (step.state == 'failed' or step.state == 'cancelled') then
@@ -132,8 +132,8 @@ local function inline_result(workflow, spec, index)
   return string.sub(spec, 1, -4) .. result .. ']}}'
 end
 
--- Release, complete or skip a step whose dependencies have finished, `last` being the index of the last to do so.
--- Returns the size of a released job in bytes.
+-- Enqueue, complete or skip a step whose dependencies have finished, `last` being the index of the last to do so.
+-- Returns the size of an enqueued job in bytes.
 local function trigger_step(workflow, step, now, last)
   if step.trigger ~= 'done' and (step.trigger == 'failure') ~= (step.cause ~= '-1') then
     finish_step(workflow, step, 'skipped')
@@ -147,8 +147,8 @@ local function trigger_step(workflow, step, now, last)
     if step.needs == 1 then
       spec = inline_result(workflow, spec, last)
     end
-    set_step(workflow, step, 'released')
-    send_for_step(workflow, step, 'release', spec, now)
+    set_step(workflow, step, 'enqueued')
+    send_for_step(workflow, step, 'enqueue', spec, now)
     return #spec
   end
   return 0
@@ -197,7 +197,7 @@ local function check_step(workflow, step, now)
   local result = take_foreign_outcome(workflow, ':processed', step.job)
   if result or reason then
     record_outcome(workflow, step.job, result and true or false, result or reason)
-  elseif step.state == 'released' then
+  elseif step.state == 'enqueued' then
     send_for_step(workflow, step, 'check', '', now)
   end
 end
@@ -205,10 +205,10 @@ end
 local function visit_step(workflow, kind, step, now)
   if kind == 'retry' or kind == 'resume' then
     return replay_step(workflow, step, kind == 'retry', now)
-  elseif kind == 'check' and (step.state == 'released' or step.state == 'failed') then
+  elseif kind == 'check' and (step.state == 'enqueued' or step.state == 'failed') then
     check_step(workflow, step, now)
-  elseif kind == 'cancel' and (step.state == 'waiting' or step.state == 'released') then
-    if step.state == 'released' then
+  elseif kind == 'cancel' and (step.state == 'waiting' or step.state == 'enqueued') then
+    if step.state == 'enqueued' then
       send_for_step(workflow, step, 'cancel', get_field(workflow, 'reason') or '', now)
     elseif step.job then
       add_discard(workflow.base, step.job, 'cancelled', get_field(workflow, 'reason'))
@@ -257,7 +257,7 @@ local function advance_workflow(workflow, budget, now)
     end
     used = used + 1 + math.floor(bytes / 4096)
   end
-  if workflow.fields.state == 'running' and not has_work(workflow) and get_number(workflow, 'released') <= 0 then
+  if workflow.fields.state == 'running' and not has_work(workflow) and get_number(workflow, 'enqueued') <= 0 then
     if not get_field(workflow, 'stale') or get_field(workflow, 'reason') then
       finish_workflow(workflow, now)
     elseif get_field(workflow, 'stale') ~= '0' then

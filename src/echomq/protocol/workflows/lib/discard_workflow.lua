@@ -2,7 +2,7 @@
 --@use load_workflow
 --@use set_workflow_state
 local function discard_workflow(workflow)
-  local was_committed = workflow.fields.state ~= 'staged'
+  local was_committed = workflow.fields.state ~= 'draft'
   set_workflow_state(workflow, 'deleted')
   redis.call('ZREM', workflow.base .. 'workflows:due', workflow.id)
   if was_committed then

@@ -6,7 +6,7 @@
 --@use parse_counter
 --@use call_in_chunks
 local loaded_workflows, workflows_by_id = {}, {}
-local workflow_header = { 'state', 'token', 'size', 'depth', 'waiting', 'released', 'completed', 'failed', 'cancelled' }
+local workflow_header = { 'state', 'token', 'size', 'depth', 'waiting', 'enqueued', 'completed', 'failed', 'cancelled' }
 
 local function load_workflow(base, id)
   if not workflows_by_id[id] then

@@ -1,6 +1,6 @@
 -- Mark a workflow as running and create its row, which makes it a flow parent. Returns the key of the row.
 --
--- Other clients release a parent when its `:dependencies` counter reaches zero, so that starts out of reach.
+-- Other clients make a parent ready when its `:dependencies` counter reaches zero, so that starts out of reach.
 --@use load_workflow
 --@use delete_job
 --@use set_workflow_state

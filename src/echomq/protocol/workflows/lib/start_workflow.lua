@@ -1,4 +1,4 @@
--- Commit a fully staged workflow. The next pump releases its roots. Returns the key of its row.
+-- Commit a complete draft. The next pump enqueues its roots. Returns the key of its row.
 --@use load_workflow
 --@use now_ms
 --@use open_workflow
@@ -9,7 +9,7 @@ local function start_workflow(workflow)
   return row_key
 end
 
-local function is_fully_staged(workflow, token)
-  return workflow.fields.state == 'staged' and workflow.fields.token == token
-    and get_number(workflow, 'staged') == get_number(workflow, 'size')
+local function is_complete_draft(workflow, token)
+  return workflow.fields.state == 'draft' and workflow.fields.token == token
+    and get_number(workflow, 'stored') == get_number(workflow, 'size')
 end

@@ -1,4 +1,4 @@
--- stage_workflow: Store up to 1000 steps of a workflow that has not been committed.
+-- draft_workflow: Store up to 1000 steps of a workflow that has not been committed.
 --
 -- Keys:
 --   base            the queue's key prefix
@@ -41,22 +41,22 @@ parse_int('retention_ms', retention_ms, 0, 999999999999999)
 parse_int('success_ms', success_ms, 0, 999999999999999)
 local count = (#ARGV - more_args_at + 1) / more_args_width
 if count > 1000 or from + count > total then
-  return redis.error_reply('ERR stage_workflow takes at most 1000 steps, and no more than the size')
+  return redis.error_reply('ERR draft_workflow takes at most 1000 steps, and no more than the size')
 end
 local workflow = or_raise(load_workflow(base_key, id))
 check_workflow_keys(base_key)
 local state, is_own = workflow and workflow.fields.state, workflow and workflow.fields.token == token
 if state == 'deleted' then
   return -1
-elseif state and state ~= 'staged' then
+elseif state and state ~= 'draft' then
   return is_own and 1 or 0
 end
-local staged = is_own and get_number(workflow, 'staged') or 0
-if from ~= staged then
-  return from < staged and 1 or -1
+local stored = is_own and get_number(workflow, 'stored') or 0
+if from ~= stored then
+  return from < stored and 1 or -1
 end
 
-local fields, used = { 'staged', from + count }, 2
+local fields, used = { 'stored', from + count }, 2
 local function add(name, value)
   fields[used + 1] = name
   fields[used + 2] = value
@@ -79,7 +79,7 @@ end
 local key = base_key .. 'workflow:' .. id
 redis.call('ZADD', base_key .. 'workflows:due', now_ms() + 3600000, id)
 if from == 0 then
-  redis.call('HSET', key, 'state', 'staged', 'token', token, 'size', total, 'waiting', jobs, 'retention_ms',
+  redis.call('HSET', key, 'state', 'draft', 'token', token, 'size', total, 'waiting', jobs, 'retention_ms',
     retention_ms, 'success_ms', success_ms, 'name', name, 'output', output, 'e-1', roots)
 end
 call_in_chunks('HSET', key, fields)

@@ -1,6 +1,6 @@
--- send_message appends a message for another shard to its dispatch list.
+-- send_instruction appends an instruction for another shard to its dispatch list.
 --
--- `workflows:sent` holds the sequence number of the first message of each list. It is raised to the time in
+-- `workflows:sent` holds the sequence number of the first instruction of each list. It is raised to the time in
 -- microseconds whenever a list starts, so that numbers are not reused after this shard has lost its data.
 --@use try_read
 --@use format_int
@@ -15,20 +15,20 @@ local function reject_entry(base, entry)
   redis.call('LTRIM', base .. 'flow:rejected', 0, 99)
 end
 
-local function send_message(base, target, message, now)
+local function send_instruction(base, target, instruction, now)
   local list_key = base .. 'workflows:dispatch:' .. target
   local length = #target <= 128 and string.find(target, '^[%w._-]+$') and try_read('LLEN', list_key)
   if not length then
-    reject_entry(base, message)
+    reject_entry(base, instruction)
     return
   end
   -- Checks are repeated anyway, and would pile up while the target is unavailable.
-  if length >= 10000 and string.sub(message, 1, 6) == 'check\0' then
+  if length >= 10000 and string.sub(instruction, 1, 6) == 'check\0' then
     return
   end
   if length == 0 then
     redis.call('HSET', base .. 'workflows:sent', target, format_int(math.max(first_sequence(base, target), now * 1000)))
     redis.call('ZADD', base .. 'workflows:targets', 0, target)
   end
-  redis.call('RPUSH', list_key, message)
+  redis.call('RPUSH', list_key, instruction)
 end

@@ -1,7 +1,7 @@
--- apply_message applies a message from the shard `source`, which may be this one. See docs/protocol/workflows.md.
+-- Apply an instruction from the shard `source`, which may be this one. See docs/protocol/workflows.md.
 --
--- Call check_message_keys before the first write and flush_messages at the end. A problem with one job is reported as
--- the failure of that job, so that it cannot hold up other messages.
+-- Call check_instruction_keys before the first write and flush_instructions at the end. A problem with one job is
+-- reported as the failure of that job, so that it cannot hold up other instructions.
 --@use try_read
 --@use or_raise
 --@use parse_counter
@@ -19,7 +19,7 @@
 --@use flush_lanes
 local has_scheduled = false
 
-local function check_message_keys(base)
+local function check_instruction_keys(base)
   for _, name in ipairs({ 'pending', 'active', 'schedule', 'dead' }) do
     redis.call('ZCARD', base .. name) -- type check
   end
@@ -74,7 +74,7 @@ local function create_step_job(base, job_key, source, workflow_id, id, payload, 
   end
 end
 
-local function release_job(base, source, workflow_id, id, spec, now)
+local function enqueue_job(base, source, workflow_id, id, spec, now)
   local lane_name, options, payload_at = string.match(spec, '^(%Z*)%z(%Z*%z%Z*%z%Z*)%z()')
   if not lane_name then
     return nil
@@ -145,10 +145,10 @@ local function check_job(base, workflow_id, id)
   return row[2] == 'dead' and (row[5] or '') or nil
 end
 
-local function apply_message(base, source, kind, workflow_id, id, rest, now)
+local function apply_instruction(base, source, kind, workflow_id, id, rest, now)
   local problem
-  if kind == 'release' then
-    problem = release_job(base, source, workflow_id, id, rest, now)
+  if kind == 'enqueue' then
+    problem = enqueue_job(base, source, workflow_id, id, rest, now)
   elseif kind == 'cancel' then
     cancel_job(base, workflow_id, id, rest)
   elseif kind == 'check' then
@@ -159,7 +159,7 @@ local function apply_message(base, source, kind, workflow_id, id, rest, now)
   end
 end
 
-local function flush_messages(base)
+local function flush_instructions(base)
   flush_lanes(base)
   -- A parked worker may have to shorten its wait.
   if has_scheduled and redis.call('LLEN', base .. 'wake') == 0 then
