@@ -58,7 +58,7 @@
       "active schedule dead job", "id token delay_ms max_attempts reason base [crashed]",                              \
       "Schedules a retry of a failed job, or dead-letters it.")                                                        \
     X("EMQ.RELEASE", release, "write fast", 2, 3, 0, KEYS({"active", RW}, {"job", RW}, {"base", NOT_KEY}),             \
-      "active job base", "id token [unbegun]", "Requeues a job without counting the attempt.")                         \
+      "active job base", "id token [unstarted]", "Requeues a job without counting the attempt.")                       \
     X("EMQ.EXTEND", extend, "write fast", 3, 3, 0, KEYS({"active", RW}, {"job", RO}), "active job",                    \
       "id token lease_ms", "Extends the lease of a job.")                                                              \
     X("EMQ.ENQUEUE_MANY", enqueue_many, "write deny-oom", 0, 0, 5, KEYS({"pending", RW}, {"base", NOT_KEY}),           \

@@ -16,7 +16,7 @@ _TYPICAL_VALUES: dict[str, list[bytes]] = {
     "worth": [b"", b"beat", b"1", b"7", b"1000"],
     "watcher": [b"", b"me", b"you", b"w" * 64, b"w" * 65, b"a b", b"\xff"],
     "naming": [b"", b"ids", b"id", b"x"],
-    "unbegun": [b"", b"1", b"0"],
+    "unstarted": [b"", b"1", b"0"],
     "crashed": [b"", b"1", b"0"],
     "max_crashes": [b"", b"1", b"2", b"3"],
     "begins": [b"", b"1", b"0"],

@@ -69,7 +69,7 @@ def _row(rng: Random, job: bytes) -> list[bytes]:
         (0.9, b"payload", lambda: rng.choice([b"", b"p", b"p" * 100, b"\x00"])),
         (0.4, b"group", lambda: rng.choice(GROUPS)),
         (0.2, b"unspent", lambda: rng.choice([b"0", b"1", *NUMBERS])),
-        (0.2, b"unbegun", lambda: rng.choice([b"0", b"1", *NUMBERS])),
+        (0.2, b"unstarted_claims", lambda: rng.choice([b"0", b"1", *NUMBERS])),
         (0.2, b"crashes", lambda: rng.choice([b"0", b"1", b"2", *NUMBERS])),
         (0.2, b"prefetched", lambda: rng.choice([b"0", b"1", b"2", *NUMBERS])),
         (0.2, b"lapsed", lambda: rng.choice([b"0", b"1", b"2", *NUMBERS])),

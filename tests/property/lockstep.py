@@ -180,9 +180,9 @@ class LockStep(CombinationRules, ScheduleRules):
         self.step(reprocess(self.keys, job, reset_attempts=fresh))
         self.step(claim_many(self.keys, lease_ms=HOUR, size=5))
 
-    @rule(choice=holders, not_started=st.booleans())
-    def release(self, choice: tuple[int, int], not_started: bool) -> None:
-        self.step(release(self.keys, *self.holder(choice), not_started=not_started))
+    @rule(choice=holders, unstarted=st.booleans())
+    def release(self, choice: tuple[int, int], unstarted: bool) -> None:
+        self.step(release(self.keys, *self.holder(choice), unstarted=unstarted))
 
     @rule(choice=holders, due=hours, uncounted=st.booleans(), unknown=st.sampled_from([None, 1, 2]))
     def delay(self, choice: tuple[int, int], due: int, uncounted: bool, unknown: int | None) -> None:

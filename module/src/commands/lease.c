@@ -60,9 +60,9 @@ int emq_extend_many(struct emq_cmd *cmd) {
 }
 
 int emq_release(struct emq_cmd *cmd) {
-    enum { ACTIVE, JOB, BASE, ID, TOKEN, NOT_STARTED };
+    enum { ACTIVE, JOB, BASE, ID, TOKEN, UNSTARTED };
     RedisModuleString *id = cmd->argv[ID];
-    long long uncounted, not_started_count;
+    long long uncounted, unstarted_claims;
     double score;
     struct emq_lane_ref *lane;
     struct emq_key *row = emq_open_arg(cmd, JOB, EMQ_HASH, true);
@@ -80,14 +80,16 @@ int emq_release(struct emq_cmd *cmd) {
     if (error.code == EMQ_OK) error = emq_type_error(active);
     if (error.code != EMQ_OK) return emq_reply_error(cmd, error);
     if (!emq_zscore(active, id, &score)) return emq_reply_status(cmd, "stale");
-    bool not_started = cmd->argc > NOT_STARTED && emq_equal_cstr(cmd->argv[NOT_STARTED], "1");
-    if (!emq_to_counter(emq_hget(cmd, row, emq_interned[EMQ_UNBEGUN]), 0, &not_started_count)) not_started_count = 0;
+    bool unstarted = cmd->argc > UNSTARTED && emq_equal_cstr(cmd->argv[UNSTARTED], "1");
+    if (!emq_to_counter(emq_hget(cmd, row, emq_interned[EMQ_UNSTARTED_CLAIMS]), 0, &unstarted_claims)) {
+        unstarted_claims = 0;
+    }
     if (!emq_begin_writes(cmd, 5)) return REDISMODULE_OK;
 
     emq_end_lease(cmd, active, id, lane);
     RedisModuleString *pairs[] = {emq_interned[EMQ_UNSPENT], emq_int_string(cmd, uncounted + 1),
-                                  emq_interned[EMQ_UNBEGUN], emq_int_string(cmd, not_started_count + 1)};
-    emq_hset(cmd, row, pairs, not_started ? 4 : 2);
+                                  emq_interned[EMQ_UNSTARTED_CLAIMS], emq_int_string(cmd, unstarted_claims + 1)};
+    emq_hset(cmd, row, pairs, unstarted ? 4 : 2);
     emq_make_ready(cmd, row, id, lane);
     emq_flush_lanes(cmd);
     return emq_reply_status(cmd, "released");

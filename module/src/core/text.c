@@ -17,7 +17,7 @@ void emq_intern_strings(void) {
         [EMQ_MAX_ATTEMPTS] = "max_attempts",
         [EMQ_PRIORITY] = "priority",
         [EMQ_UNSPENT] = "unspent",
-        [EMQ_UNBEGUN] = "unbegun",
+        [EMQ_UNSTARTED_CLAIMS] = "unstarted_claims",
         [EMQ_PARENT] = "parent",
         [EMQ_PARENT_QUEUE] = "parent_queue",
         [EMQ_PARENT_POLICY] = "parent_policy",

@@ -562,7 +562,7 @@ class QueueConsumer:
         with contextlib.suppress(EchoMQError):  # Report whatever is known.
             if isinstance(row := await self._resources.jobs.get_job(job_id), StoredJob):
                 job = ActiveJob(job_id, Token(row.attempts), row.payload, row.lane, 0, self._queue)
-                job.unstarted_claims, reason = row.not_started, row.last_error or reason
+                job.unstarted_claims, reason = row.unstarted_claims, row.last_error or reason
         self._pump.record_acks(has_steps=True)
         job.task_name, job.max_attempts = peek_task_name(job.payload) or "", 0
         job.error = JobFailedError(str(job_id), job.task_name, reason, job.attempt)

@@ -17,10 +17,10 @@ def test_requeues_job_without_counting_attempt(case: Case) -> None:
 
 @pytest.mark.parametrize(("before", "after"), [(b"0", 1), (b"2", 3), (b"many", 1), (b"9" * 15, 10**15)])
 def test_counts_claims_that_never_started(case: Case, before: bytes, after: int) -> None:
-    seed = case.seed().active(J1, 3, expires=1, unbegun=before)
+    seed = case.seed().active(J1, 3, expires=1, unstarted_claims=before)
     case.given(seed)
-    ready = seed.copy().pending(J1, unspent=1, unbegun=after).wake_tokens(1)
-    case.assert_step(release(case.keys, J1, Token(3), not_started=True), Released(J1), ready)
+    ready = seed.copy().pending(J1, unspent=1, unstarted_claims=after).wake_tokens(1)
+    case.assert_step(release(case.keys, J1, Token(3), unstarted=True), Released(J1), ready)
 
 
 def test_token_is_not_decremented(case: Case) -> None:

@@ -36,8 +36,8 @@ def test_empty_values_differ_from_missing_ones(case: Case) -> None:
 
 
 def test_reports_claims_that_never_started(case: Case) -> None:
-    case.given(case.seed().active(J1, 5, expires=1, unspent=3, unbegun=2))
-    case.assert_no_change(get_attempt_info(case.keys, [J1]), (AttemptInfo(J1, 3, not_started=2),))
+    case.given(case.seed().active(J1, 5, expires=1, unspent=3, unstarted_claims=2))
+    case.assert_no_change(get_attempt_info(case.keys, [J1]), (AttemptInfo(J1, 3, unstarted_claims=2),))
 
 
 def test_reports_attempt_limit_of_the_job(case: Case) -> None:
@@ -52,7 +52,7 @@ def test_reports_final_attempt_marker(case: Case) -> None:
 
 @pytest.mark.parametrize("count", [b"many", b"", b"01", b"9" * 16])
 def test_invalid_counters_read_as_zero(case: Case, count: bytes) -> None:
-    case.given(case.seed().active(J1, 2, expires=1, unspent=count, lapsed=count, unbegun=count))
+    case.given(case.seed().active(J1, 2, expires=1, unspent=count, lapsed=count, unstarted_claims=count))
     case.assert_reply(get_attempt_info(case.keys, [J1]), [[b"0", None, None, b"0", b"0", b"0", b"0", None]])
 
 

@@ -261,7 +261,7 @@ async def test_claim_released_before_its_start_is_not_an_attempt(
     jobs, job_id = app.ajobs(queue), await enqueue(app, queue, task)
     claimed = await jobs.consumer.claim(lease_ms=60_000)
     assert isinstance(claimed, Claimed)
-    await jobs.consumer.release(job_id, claimed.token, not_started=True)
+    await jobs.consumer.release(job_id, claimed.token, unstarted=True)
     details = await app.ainspector().job(job_id)
     assert details is not None
     assert details.record.attempt_count == 0

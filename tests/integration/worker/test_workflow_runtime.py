@@ -161,7 +161,7 @@ async def test_release_of_a_resumed_job_does_not_retry_its_failed_workflow(app: 
         """Do what a worker does with a prefetched job that gets no slot."""
         taken = await jobs.consumer.take(lease_ms=60_000, size=1, prefetch=True)
         assert isinstance(taken, Taken)
-        await jobs.consumer.release(job.job_id, taken.jobs[0].token, not_started=True)
+        await jobs.consumer.release(job.job_id, taken.jobs[0].token, unstarted=True)
 
     async def is_resumed() -> bool:
         await app.aworkflows(queue).pump()

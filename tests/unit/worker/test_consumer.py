@@ -149,7 +149,7 @@ class FakeApp:
         self.completed += [item.job_id for item in items]
         return [Completed(item.job_id) for item in items]
 
-    async def release(self, job: JobId, token: Token, *, not_started: bool) -> Released:
+    async def release(self, job: JobId, token: Token, *, unstarted: bool) -> Released:
         if self.error is not None:
             raise self.error
         self.released.append(job)

@@ -168,7 +168,7 @@ def show(
             record |= {
                 "attempts": job.started_attempts,
                 "max_attempts": job.max_attempts,
-                "uncounted_attempts": job.uncounted - job.not_started or None,
+                "uncounted_attempts": job.uncounted - job.unstarted_claims or None,
                 "lane": job.lane,
                 "priority": job.priority if json else job.priority or None,
                 "unique": job.unique_rule,

@@ -260,24 +260,22 @@ def _decode_bury(job_id: JobId, reply: Reply) -> Dead | Gone | Stale:
 RELEASE = Transition(
     name="release",
     keys=("active", "job", "base"),
-    args=("id", "token", "unbegun"),
+    args=("id", "token", "unstarted"),
     optional_args=1,
     idempotent=True,
 )
 
 
-def release(
-    keys: QueueKeys, job_id: JobId, token: Token, *, not_started: bool = False
-) -> Call[Released | Stale | Gone]:
+def release(keys: QueueKeys, job_id: JobId, token: Token, *, unstarted: bool = False) -> Call[Released | Stale | Gone]:
     """Make an active job ready again without counting the attempt.
 
-    Set `not_started` if the handler never ran; `get_attempt_info` reports this to later attempts. Safe to retry: the
+    Set `unstarted` if the handler never ran; `get_attempt_info` reports this to later attempts. Safe to retry: the
     second call returns `Stale`.
     """
     return Call(
         RELEASE,
         (keys.active, keys.job(job_id), keys.base),
-        (job_id, check_token(token), *([b"1"] if not_started else [])),
+        (job_id, check_token(token), *([b"1"] if unstarted else [])),
         partial(_decode_release, job_id),
         job_id,
     )

@@ -7,7 +7,7 @@
 -- Args:
 --   id         job id
 --   token      fencing token from the claim
---   [unbegun]  1 if the handler never started
+--   [unstarted]  1 if the handler never started
 -- Reply:
 --   `["released"]`: the job is ready
 --   `["stale"]`: wrong token, or the job is not active
@@ -26,7 +26,7 @@
 --@use make_ready
 --@use flush_lanes
 
-local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'unspent', 'unbegun')
+local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'unspent', 'unstarted_claims')
 if row.err and is_wrong_type(row) then
   return corrupt_row_error(id)
 end
@@ -53,8 +53,8 @@ if group then
   adjust_in_flight(lane, -1)
 end
 redis.call('HSET', job_key, 'unspent', uncounted + 1)
-if unbegun == '1' then
-  redis.call('HSET', job_key, 'unbegun', string.format('%.0f', (parse_counter(row[4] or '0') or 0) + 1))
+if unstarted == '1' then
+  redis.call('HSET', job_key, 'unstarted_claims', string.format('%.0f', (parse_counter(row[4] or '0') or 0) + 1))
 end
 make_ready(base_key, id, job_key, group, lane)
 flush_lanes(base_key)

@@ -162,7 +162,7 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
             return Gone(job_id)
         case b"broken":
             return Corrupt(job_id)
-        case [uncounted, checkpoint, cancel, unknown, lease_expired, not_started, crashes, failures, *optional]:
+        case [uncounted, checkpoint, cancel, unknown, lease_expired, unstarted_claims, crashes, failures, *optional]:
             limit, awaited, *_ = *optional, None, None
             awaited_token, *workflows = decode_bytes(awaited or b"0").split(b" ")
             reason = None if cancel is None else decode_bytes(cancel).decode("utf-8", "replace")
@@ -174,7 +174,7 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
                 reason,
                 decode_int(unknown),
                 decode_int(lease_expired),
-                decode_int(not_started),
+                decode_int(unstarted_claims),
                 decode_int(crashes),
                 None if failures is None else decode_bytes(failures),
                 None if limit is None else decode_int(limit),

@@ -5,7 +5,7 @@
 -- Args:
 --   {id}  job id
 -- Reply:
---   `[entry, ...]`: per job, `[unspent, checkpoint, cancel, unknown, lapsed, unbegun, crashes, failures]` or a status
+--   `[entry, ...]`: `[unspent, checkpoint, cancel, unknown, lapsed, unstarted_claims, crashes, failures]` or a status
 --
 -- The status is "gone" or "broken". `checkpoint`, `cancel` and `failures` may be null; missing counters are "0".
 -- `unknown` is also "0" unless the previous attempt was deferred for an unknown task. If `lapsed` is not "0", call
@@ -29,8 +29,8 @@ local function unknown_deferrals(attempts, unknown)
 end
 
 local fields = {
-  'attempts', 'unspent', 'checkpoint', 'cancel', 'unknown', 'lapsed', 'unbegun', 'crashes', 'failures', 'max_attempts',
-  'awaited',
+  'attempts', 'unspent', 'checkpoint', 'cancel', 'unknown', 'lapsed', 'unstarted_claims', 'crashes', 'failures',
+  'max_attempts', 'awaited',
 }
 
 return map_rows('get_attempt_info', base_key, more_args_at, fields, function(row)

@@ -29,12 +29,12 @@ class AttemptInfo(Struct, frozen=True):
         unknown_deferrals: How many directly preceding attempts were deferred because the task was unknown.
         expired_attempt: The attempt whose lease expiry left the job one expiry from being dead-lettered, or 0. If set,
             call `mark_started` before running the job.
-        not_started: Attempts that were released before the handler started.
+        unstarted_claims: Attempts that were released before the handler started.
         failures: The encoded record of failed attempts.
         crashes: Attempts that ended with an expired lease or a crashed process.
         max_attempts: The job's own attempt limit, if it has one.
         workflows: The workflows that the job has started with `await_workflow`, in order.
-        awaiting_attempt: The last attempt that ended with `await_workflow`, not counting those in `not_started`, or 0.
+        awaiting_attempt: The last attempt that ended with `await_workflow`, not counting `unstarted_claims`, or 0.
     """
 
     job_id: JobId
@@ -43,7 +43,7 @@ class AttemptInfo(Struct, frozen=True):
     cancel_reason: str | None = None
     unknown_deferrals: int = 0
     expired_attempt: int = 0
-    not_started: int = 0
+    unstarted_claims: int = 0
     crashes: int = 0
     failures: bytes | None = None
     max_attempts: int | None = None

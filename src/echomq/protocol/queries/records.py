@@ -26,7 +26,7 @@ class StoredJob(Struct, frozen=True, kw_only=True):
         max_attempts: The job's own attempt limit, if it has one.
         priority: From -100 to 100. Higher runs first within the job's lane.
         uncounted: Attempts that do not count against the limit.
-        not_started: Those of them that were released before the handler started.
+        unstarted_claims: Those of them that were released before the handler started.
         died_at_ms: When the job was dead-lettered.
         ready_at_ms: When the job was last promoted or reprocessed.
         schedule: The name of the schedule that created the job.
@@ -49,7 +49,7 @@ class StoredJob(Struct, frozen=True, kw_only=True):
     max_attempts: int | None = None
     priority: int = 0
     uncounted: int = 0
-    not_started: int = 0
+    unstarted_claims: int = 0
     died_at_ms: int | None = None
     ready_at_ms: int | None = None
     schedule: str | None = None
@@ -64,8 +64,8 @@ class StoredJob(Struct, frozen=True, kw_only=True):
 
     @property
     def started_attempts(self) -> int:
-        """The attempt number that tasks and users see: `attempts` without `not_started`."""
-        return self.attempts - self.not_started
+        """The attempt number that tasks and users see: `attempts` without `unstarted_claims`."""
+        return self.attempts - self.unstarted_claims
 
 
 class JobSummary(Struct, frozen=True):

@@ -16,8 +16,8 @@
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- A draft workflow is committed, unless the job has been asked to cancel or has already started 1000. The row's
--- `awaited` field holds this attempt's token minus `unbegun`, followed by the ids of all workflows that the job has
--- started. The next attempt that begins can thus tell that it directly follows this one.
+-- `awaited` field holds this attempt's token minus `unstarted_claims`, followed by the ids of all workflows that the
+-- job has started. The next attempt that begins can thus tell that it directly follows this one.
 --@use stale_error
 --@use read_row
 --@use or_raise
@@ -33,16 +33,16 @@
 --@use flush_lanes
 
 local call, base = redis.call, base_key
-local row, rejection = read_row(job_key, 'attempts', 'group', 'unspent', 'cancel', 'awaited', 'unbegun')
+local row, rejection = read_row(job_key, 'attempts', 'group', 'unspent', 'cancel', 'awaited', 'unstarted_claims')
 if not row then
   return rejection
 elseif not row[1] then
   return redis.error_reply('EMQSTALE job gone')
 end
-local last_begun, awaited = string.match(row[5] or '', '^([^ ]*)(.*)$')
-local attempts, unbegun = parse_counter(token), parse_counter(row[6] or '0')
-local begun = attempts and unbegun and string.format('%.0f', attempts - unbegun) or token
-if row[1] ~= token or token == '0' or last_begun == begun then
+local last_attempt, awaited = string.match(row[5] or '', '^([^ ]*)(.*)$')
+local attempts, unstarted_claims = parse_counter(token), parse_counter(row[6] or '0')
+local attempt = attempts and unstarted_claims and string.format('%.0f', attempts - unstarted_claims) or token
+if row[1] ~= token or token == '0' or last_attempt == attempt then
   return stale_error()
 end
 local group, uncounted = row[2] or nil, parse_counter(row[3] or '0')
@@ -82,6 +82,6 @@ else
   call('SET', job_key .. ':dependencies', 1)
   call('HSET', job_key, 'state', 'awaiting_children')
 end
-call('HSET', job_key, 'unspent', uncounted + 1, 'awaited', begun .. awaited)
+call('HSET', job_key, 'unspent', uncounted + 1, 'awaited', attempt .. awaited)
 flush_lanes(base)
 return 1

@@ -180,7 +180,7 @@ class JobPreparer:
         if info is not None:
             if info.cancel_reason is not None:
                 raise EndAttempt(action_for_cancellation(info.cancel_reason))
-            job.unstarted_claims = info.not_started
+            job.unstarted_claims = info.unstarted_claims
             job.uncounted_attempts = info.uncounted
             job.crashes = info.crashes
             job.max_attempts = info.max_attempts

@@ -68,7 +68,7 @@ class FakeQueue:
         self._maybe_raise(job_id)
         return Dead(job_id)
 
-    async def release(self, job_id: JobId, token: Token, *, not_started: bool) -> Released:
+    async def release(self, job_id: JobId, token: Token, *, unstarted: bool) -> Released:
         self.single_calls.append("release")
         self._maybe_raise(job_id)
         return Released(job_id)

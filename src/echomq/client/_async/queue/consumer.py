@@ -224,16 +224,16 @@ class AsyncConsumerClient(AsyncQueueBase):
         """
         return await self._run_for_job(job_id, lambda keys: bury(keys, JobId.parse(job_id), token, error=error))
 
-    async def release(self, job_id: JobId | str, token: Token, *, not_started: bool = False) -> Released | Stale | Gone:
+    async def release(self, job_id: JobId | str, token: Token, *, unstarted: bool = False) -> Released | Stale | Gone:
         """Return an active job to the queue without counting the attempt.
 
         Args:
             job_id: The job to release.
             token: The fencing token from the claim.
-            not_started: The handler never ran, so the job can still expire.
+            unstarted: The handler never ran, so the job can still expire.
         """
         return await self._run_for_job(
-            job_id, lambda keys: release(keys, JobId.parse(job_id), token, not_started=not_started)
+            job_id, lambda keys: release(keys, JobId.parse(job_id), token, unstarted=unstarted)
         )
 
     async def await_workflow(

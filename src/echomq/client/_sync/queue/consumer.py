@@ -225,17 +225,15 @@ class ConsumerClient(SyncQueueBase):
         """
         return self._run_for_job(job_id, lambda keys: bury(keys, JobId.parse(job_id), token, error=error))
 
-    def release(self, job_id: JobId | str, token: Token, *, not_started: bool = False) -> Released | Stale | Gone:
+    def release(self, job_id: JobId | str, token: Token, *, unstarted: bool = False) -> Released | Stale | Gone:
         """Return an active job to the queue without counting the attempt.
 
         Args:
             job_id: The job to release.
             token: The fencing token from the claim.
-            not_started: The handler never ran, so the job can still expire.
+            unstarted: The handler never ran, so the job can still expire.
         """
-        return self._run_for_job(
-            job_id, lambda keys: release(keys, JobId.parse(job_id), token, not_started=not_started)
-        )
+        return self._run_for_job(job_id, lambda keys: release(keys, JobId.parse(job_id), token, unstarted=unstarted))
 
     def await_workflow(
         self, job_id: JobId | str, token: Token, workflow_id: JobId | str, submission: bytes = b""
