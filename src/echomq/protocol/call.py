@@ -85,8 +85,8 @@ class Transition(Struct, frozen=True, kw_only=True):
             up the jobs of a call that may have run, because the server accepts an id again once its job has completed.
             `outside_cluster` resends on a single primary, but gives up quickly in a cluster, where other nodes work.
         confirm: Whether a call waits for the application's durability level. `created` is for a reply of 1 per item
-            that was written, and `always` for one that does not show that. `messages` only confirms a call that
-            returns messages for other shards.
+            that was written, and `always` for one that does not show that. `instructions` only confirms a call that
+            returns instructions for other shards.
         registry: How a call relates to the queue registry. `adds` can create its queue, which the client then
             registers. `reads` and `changes` access the registry itself.
     """
@@ -102,7 +102,7 @@ class Transition(Struct, frozen=True, kw_only=True):
     blocking: bool = False
     fails_fast: bool = False
     retry: Literal["never", "resend", "resend_missing", "outside_cluster"] = "never"
-    confirm: Literal["never", "created", "always", "messages"] = "never"
+    confirm: Literal["never", "created", "always", "instructions"] = "never"
     registry: Literal["adds", "reads", "changes"] | None = None
 
     @property

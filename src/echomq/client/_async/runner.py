@@ -75,7 +75,7 @@ class AsyncSessionRunner:
         session = self._sessions.current
         if calls and calls[0].transition.registry == "adds":
             return await AsyncRetrier(session, time.monotonic()).write(calls)
-        if calls and calls[0].transition.confirm == "messages" and session.aio_writer is not session.aio:
+        if calls and calls[0].transition.confirm == "instructions" and session.aio_writer is not session.aio:
             return await self._run_pumps(calls)
         return await session.aio.run_all(calls)
 

@@ -76,7 +76,7 @@ class SyncSessionRunner:
         session = self._sessions.current
         if calls and calls[0].transition.registry == "adds":
             return SyncRetrier(session, time.monotonic()).write(calls)
-        if calls and calls[0].transition.confirm == "messages" and session.sync_writer is not session.sync:
+        if calls and calls[0].transition.confirm == "instructions" and session.sync_writer is not session.sync:
             return self._run_pumps(calls)
         return session.sync.run_all(calls)
 
