@@ -40,7 +40,7 @@ class Interpreter:
             raise LuaUnavailableError from error
         runtime = LuaRuntime(encoding=None, register_eval=False, register_builtins=False)
         sandbox = Path(__file__).with_name("sandbox.lua").read_bytes()
-        self._table = runtime.table
+        self._table, self._table_from = runtime.table, runtime.table_from
         self._compile = runtime.execute(sandbox, _encode_json, _raise_unsupported)
         self._compiled: dict[bytes, Callable[..., object]] = {}
 
@@ -57,29 +57,35 @@ class Interpreter:
             run_command = partial(self._run_command, store)
             return _from_lua(self._compiled[script.sha1](run_command, self._table(*keys), argv))
 
-    def _run_command(self, store: Store, *args: object) -> object:
-        words = [format_number(arg) if type(arg) in (int, float) else arg for arg in args]
-        if not words or any(type(word) is not bytes for word in words):
-            return self._to_lua(ErrorReply("ERR Command arguments must be strings or integers"))
-        return self._to_lua(execute(store, *words))
+    def _run_command(self, store: Store, *args: Any) -> object:
+        try:
+            name, *words = [arg if type(arg) is bytes else _format_argument(arg) for arg in args]
+        except ErrorReply as error:
+            return self._to_lua(error)
+        return self._to_lua(execute(store, name, *words))
 
     def _to_lua(self, reply: Reply) -> object:
+        if reply is None:
+            return False
         if type(reply) is list:
-            return self._table(*map(self._to_lua, reply))
-        if type(reply) is Status or type(reply) is ErrorReply:
-            table = self._table()
-            if isinstance(reply, Status):
-                table[b"ok"] = bytes(reply)
-            else:
-                table[b"err"] = reply.text.encode()
-            return table
-        return False if reply is None else reply
+            return self._table(*[item if type(item) is bytes else self._to_lua(item) for item in reply])
+        if type(reply) is Status:
+            return self._table_from({b"ok": bytes(reply)})
+        if type(reply) is ErrorReply:
+            return self._table_from({b"err": reply.text.encode()})
+        return reply
 
 
 @cache
 def get_interpreter() -> Interpreter:
     """Return the interpreter of this process. Raises `LuaUnavailableError`."""
     return Interpreter()
+
+
+def _format_argument(value: Any) -> bytes:
+    if type(value) not in (int, float):
+        raise ErrorReply("ERR Command arguments must be strings or integers")
+    return format_number(value)
 
 
 def _from_lua(value: Any) -> Reply:
