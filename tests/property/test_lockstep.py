@@ -1,4 +1,8 @@
-"""Random operation sequences give the same results on a real server and in memory."""
+"""Random operation sequences give the same results on a real server and in memory.
+
+Both runs check the invariants. One compares the C module with Lua. The other runs Lua on both sides, so it only compares
+the in-memory commands with the real ones, and is short by default.
+"""
 
 import hypothesis
 import pytest
@@ -26,7 +30,7 @@ def test_server_matches_memory(
 
     StateMachine.seen.clear()
     try:
-        run_machine(StateMachine, default=15, extended=250, steps=60, soak=True)
+        run_machine(StateMachine, default=15 if body is ModuleBody else 3, extended=250, steps=60, soak=True)
     finally:
         implementation.flush()
         implementation.close()

@@ -12,7 +12,8 @@ from tests.support.bodies import BODIES
 from tests.support.servers import RealServer
 
 
-@pytest.fixture(params=BODIES)
+# In memory, these long runs repeat what the same scripts do on a server.
+@pytest.fixture(params=[pytest.param(name, marks=pytest.mark.extended if name == "memory" else ()) for name in BODIES])
 def tenants(request: pytest.FixtureRequest, keys: QueueKeys) -> Iterator[TenantQueue]:
     """An empty queue on each implementation: Lua on a server, the native module, and Lua in memory."""
     if request.param == "memory":
