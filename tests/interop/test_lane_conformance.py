@@ -184,7 +184,7 @@ def test_grouped_batch_affinity(queue: SharedQueue) -> None:
     batch = queue.consumer.claim_lane()
     assert batch == [(J1.encode(), 1, RED), (J2.encode(), 1, RED), (J3.encode(), 1, RED)]
     deadlines = queue.case.body.dump()[queue.case.keys.active].value
-    assert set(deadlines) == {J1, J2, J3}
+    assert set(deadlines) == {J1.encode(), J2.encode(), J3.encode()}
     assert queue.consumer.claim_lane() == [(J4.encode(), 1, BLUE)]
     assert queue.consumer.claim_lane() == []
 
