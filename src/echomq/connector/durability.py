@@ -124,7 +124,7 @@ def _needs_barrier(call: Call[object], reply: Reply) -> bool:
     """Return whether an enqueue may have written nothing. It replies 1 for each job that it creates."""
     if call.transition.registry == "changes":  # A registration is pipelined with enqueues, but need not be durable.
         return False
-    if call.transition.confirm in ("always", "messages"):
+    if call.transition.confirm in ("always", "instructions"):
         return True
     return not (reply == 1 or (isinstance(reply, list) and 1 in reply))
 
