@@ -1,7 +1,7 @@
 """Random operation sequences give the same results on a real server and in memory.
 
-Both runs check the invariants. One compares the C module with Lua. The other runs Lua on both sides, so it only compares
-the in-memory commands with the real ones, and is short by default.
+Both runs check the invariants. One compares the C module with Lua. The other runs Lua on both sides, so it only
+compares the in-memory commands with the real ones, and is short by default.
 """
 
 import hypothesis

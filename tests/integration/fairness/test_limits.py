@@ -92,7 +92,7 @@ def drain(lua_queue: TenantQueue, observer: LimitObserver, total: int) -> None:
     for lane in ("free", *LIMITS):
         lua_queue.run(gresume(lua_queue.keys, lane))
     for _ in range(1_000):
-        lua_queue.complete(lua_queue.consumer.take(100))
+        lua_queue.complete(lua_queue.take(100))
         observer.check()
         lua_queue.reap()
         if lua_queue.completed == total:
