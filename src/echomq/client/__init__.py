@@ -79,6 +79,7 @@ __all__ = [
     "Workflows",
 ]
 
+blocking_client(ConsumerClient, AsyncConsumerClient, "ajobs")
 blocking_client(History, AsyncHistory, "ahistory")
 blocking_client(Inspector, AsyncInspector, "ainspector")
 blocking_client(Jobs, AsyncJobs, "ajobs")

@@ -5,7 +5,7 @@ from copy import copy
 from typing import Final, Self, TypeVar
 
 from echomq._utils.validation import check_number
-from echomq.client._async.runner import AsyncCallRunner
+from echomq.client._async.runner import AsyncCallRunner, run_or_raise
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.errors import EchoMQError, InvalidOptionError, QueueFullError, WrongTypeError
 from echomq.protocol import Gone
@@ -14,7 +14,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, LaneName, QueueKeys
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.sizes import select_batch_error, verdicts_or_raise
+from echomq.protocol.sizes import select_batch_error
 
 __all__ = ["PIPELINE_SIZE", "AsyncQueueBase"]
 
@@ -172,13 +172,11 @@ class AsyncQueueBase:
         return await self._run_on((await self._layout()).shards, build_call)
 
     async def _run_on(self, shards: Sequence[QueueKeys], build_call: Callable[[QueueKeys], Call[T]]) -> list[T]:
-        if len(shards) == 1:
-            return [await self._runner.run(build_call(shards[0]))]
         return await self._run_all([build_call(keys) for keys in shards], pipeline_size=MAX_SHARDS)
 
     async def _run_all(self, calls: Sequence[Call[T]], *, pipeline_size: int = PIPELINE_SIZE) -> list[T]:
         """Return the verdicts in order, or raise the first error."""
-        return verdicts_or_raise(await self._run_until_failure(calls, pipeline_size=pipeline_size))
+        return await run_or_raise(self._runner, calls, pipeline_size=pipeline_size)
 
     async def _run_until_failure(
         self, calls: Sequence[Call[T]], *, pipeline_size: int = PIPELINE_SIZE

@@ -11,7 +11,7 @@ from echomq.client.session import SessionManager
 from echomq.client.waits import AsyncWaits
 from echomq.errors import EchoMQError
 from echomq.protocol.call import Call, Reply
-from echomq.protocol.sizes import verdicts_or_raise
+from echomq.protocol.sizes import MAX_BATCH_SIZE, verdicts_or_raise
 from echomq.protocol.workflows.records import Pumped
 
 __all__ = ["AsyncCallRunner", "AsyncSessionRunner", "run_or_raise"]
@@ -35,11 +35,16 @@ class AsyncCallRunner(Protocol):
         ...
 
 
-async def run_or_raise(runner: AsyncCallRunner, calls: Sequence[Call[T]]) -> list[T]:
-    """Run calls in one round trip, and return their verdicts in order or raise the first error."""
-    if len(calls) <= 1:
-        return [await runner.run(call) for call in calls]
-    return verdicts_or_raise(await runner.run_all(calls))
+async def run_or_raise(
+    runner: AsyncCallRunner, calls: Sequence[Call[T]], *, pipeline_size: int = MAX_BATCH_SIZE
+) -> list[T]:
+    """Pipeline calls and return their verdicts in order. Raise the first error once its round trip has ended."""
+    if len(calls) == 1:
+        return [await runner.run(calls[0])]
+    verdicts: list[T] = []
+    for start in range(0, len(calls), pipeline_size):
+        verdicts += verdicts_or_raise(await runner.run_all(calls[start : start + pipeline_size]))
+    return verdicts
 
 
 class AsyncSessionRunner:

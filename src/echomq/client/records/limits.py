@@ -1,23 +1,42 @@
 """The limits that clients report, and how a limit of a whole queue is divided among its shards."""
 
 from collections.abc import Mapping, Sequence
-from typing import Final, cast
+from typing import Any, Final, cast
 
 from msgspec import Struct
 
+from echomq._utils.text import pluralize
+from echomq.protocol.call import Call
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.limits.calls import (
+    set_lane_limits,
+    set_limits,
+    set_max_backlog,
+)
 from echomq.protocol.limits.records import BacklogLimits, LaneLimits, QueueLimits, RateLimit, Unlimited
+from echomq.protocol.queues.calls import set_concurrency
 from echomq.tasks.limits import (
     MAX_BURST,
     MAX_RATE_COUNT,
     MAX_RATE_PERIOD_MS,
     DeclaredLimits,
     LaneLimitOptions,
+    LimitChanges,
     LimitOptions,
     LimitValue,
     Rate,
 )
 
-__all__ = ["LaneLimitInfo", "QueueLimitInfo", "merge_lane_limits", "merge_queue_limits", "share_of"]
+__all__ = [
+    "LaneLimitInfo",
+    "QueueLimitInfo",
+    "describe_changes",
+    "lane_limit_calls",
+    "merge_lane_limits",
+    "merge_queue_limits",
+    "queue_limit_calls",
+    "share_of",
+]
 
 _MIN_COUNT_WITH_SLACK: Final = 20  # Below this, one job is more than 5% of the count.
 _MAX_SLACK_MS: Final = 100
@@ -167,3 +186,38 @@ def merge_lane_limits(queue: QueueLimits, backlog: BacklogLimits, lane: LaneLimi
         paused_until_ms=lane.paused_until_ms,
         limited_until_ms=lane.limited_until_ms,
     )
+
+
+def queue_limit_calls(keys: QueueKeys, changes: LimitChanges, shard: int, shard_count: int) -> list[Call[object]]:
+    # A lane is on one shard, so only the limits of the whole queue are divided.
+    """Return the calls that apply changes of a queue's limits to one of its shards."""
+    values: dict[str, Any] = {
+        name: share_of(value) if name.startswith("lane_") else share_of(value, shard, shard_count)
+        for name, value in changes.items()
+    }
+    calls: list[Call[object]] = []
+    if "concurrency" in values:
+        calls.append(set_concurrency(keys, values.pop("concurrency")))
+    for name, each_lane in (("max_backlog", False), ("lane_max_backlog", True)):
+        if name in values:
+            calls.append(set_max_backlog(keys, values.pop(name), each_lane=each_lane))
+    if values:
+        calls.append(set_limits(keys, **values))
+    return calls
+
+
+def lane_limit_calls(keys: QueueKeys, lane: str, changes: LimitChanges) -> list[Call[object]]:
+    """Return the calls that apply changes of a lane's limits."""
+    values: dict[str, Any] = {name: share_of(value) for name, value in changes.items()}
+    calls: list[Call[object]] = []
+    if "max_backlog" in values:
+        calls.append(set_max_backlog(keys, values.pop("max_backlog"), lane=lane))
+    if values:
+        calls.append(set_lane_limits(keys, lane, **values))
+    return calls
+
+
+def describe_changes(queue: LimitChanges, lanes: Mapping[str, LimitChanges]) -> str:
+    """Summarize changes of limits for the log."""
+    parts = [f"{name}={'none' if value is None else value}" for name, value in queue.items()]
+    return ", ".join([*parts, f"overrides of {pluralize(len(lanes), 'lane')}"] if lanes else parts)

@@ -160,10 +160,7 @@ class AsyncActivityReader:
         return [value for batch in batches for value in batch]
 
     async def _run_batches(self, calls: Sequence[Call[T]]) -> list[T]:
-        verdicts: list[T] = []
-        for batch in _split(calls, PIPELINE_SIZE):
-            verdicts += await run_or_raise(self._runner, batch)
-        return verdicts
+        return await run_or_raise(self._runner, calls, pipeline_size=PIPELINE_SIZE)
 
 
 def _split(items: Sequence[T], size: int) -> list[Sequence[T]]:

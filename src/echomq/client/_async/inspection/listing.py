@@ -1,6 +1,5 @@
 """List the pending, active, scheduled or dead jobs of a queue, over all of its shards and lanes."""
 
-import re
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -8,10 +7,10 @@ from msgspec.structs import replace
 from echomq._utils.clock import from_unix_ms
 from echomq.client._async.inspection.backlog import AsyncBacklogReader
 from echomq.client._async.runner import AsyncCallRunner, run_or_raise
+from echomq.client.records.cursors import JobCursor, parse_job_cursor
 from echomq.client.records.inspection import JobListing, ListedJob
-from echomq.errors import EchoMQError, InvalidOptionError, UnexpectedReplyError, WrongTypeError
+from echomq.errors import EchoMQError, UnexpectedReplyError, WrongTypeError
 from echomq.protocol import Absent, BrowsedJob, StoredJob
-from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, is_lane_name
 from echomq.protocol.queries.calls import browse, get_job
 from echomq.protocol.shards import ShardLayout, merge_jobs
@@ -23,18 +22,6 @@ __all__ = ["AsyncJobLister"]
 
 _FILTERED_BATCH_SIZE: Final = 200
 _LANES_PER_BATCH: Final = 200
-_CURSOR: Final = re.compile(r"(?:(-?(?:inf|[0-9]+(?:\.[0-9]+)?(?:e[+-]?[0-9]{1,2})?)),([^,]+))?(?:,,(.*))?", re.DOTALL)
-
-
-class _Cursor(NamedTuple):
-    """A position after a job, or at the start. With `lane`, it is in the first lane from that name on."""
-
-    after: BrowsedJob | None = None
-    lane: str | None = None
-
-    def __str__(self) -> str:
-        job = b"" if self.after is None else b"%b,%b" % (self.after.score or b"0", self.after.job_id.encode())
-        return job.decode("latin-1") + ("" if self.lane is None else f",,{self.lane}")
 
 
 class _Entry(NamedTuple):
@@ -64,7 +51,7 @@ class AsyncJobLister:
 
     async def page(self, matcher: RecordMatcher, cursor: str | None, limit: int) -> JobListing:
         """Return up to `limit` matching jobs, or fewer once about 1,000 others have been examined."""
-        position: _Cursor | None = _parse_cursor(cursor)
+        position: JobCursor | None = parse_job_cursor(cursor)
         found: list[tuple[ListedJob, _Entry]] = []
         skipped, min_size = 0, 1
         while position is not None and skipped < MAX_BATCH_SIZE:
@@ -75,14 +62,14 @@ class AsyncJobLister:
             found += matches
             if len(found) > limit:
                 last = found[limit - 1][1]
-                position = _Cursor(last.job, last.lane)
+                position = JobCursor(last.job, last.lane)
                 break
             if len(matches) < len(entries):
                 min_size = _FILTERED_BATCH_SIZE
             skipped += len(entries) - len(matches) if entries else _LANES_PER_BATCH
         return JobListing(tuple(job for job, _ in found[:limit]), None if position is None else str(position))
 
-    async def _browse(self, position: _Cursor, size: int) -> tuple[list[_Entry], _Cursor | None]:
+    async def _browse(self, position: JobCursor, size: int) -> tuple[list[_Entry], JobCursor | None]:
         """Return about `size` ids, and where to continue."""
         has_lanes = self._state is JobState.PENDING and self._lane is None
         if has_lanes and position.lane is not None:
@@ -90,12 +77,12 @@ class AsyncJobLister:
         (jobs,) = await self._browse_sets([(self._lane, position.after, size)])
         entries = [_Entry(job, keys, None) for job, keys in jobs]
         if len(entries) == size:
-            return entries, _Cursor(entries[-1].job)
-        return entries, _Cursor(lane="") if has_lanes else None
+            return entries, JobCursor(entries[-1].job)
+        return entries, JobCursor(lane="") if has_lanes else None
 
     async def _browse_lanes(
         self, first: str, after: BrowsedJob | None, size: int
-    ) -> tuple[list[_Entry], _Cursor | None]:
+    ) -> tuple[list[_Entry], JobCursor | None]:
         reader = AsyncBacklogReader(self._runner, self._layout)
         if not first:
             await reader.update_index()
@@ -113,8 +100,8 @@ class AsyncJobLister:
         for (lane, _, requested), jobs in zip(requests, await self._browse_sets(requests), strict=True):
             entries += (_Entry(job, keys, str(lane)) for job, keys in jobs)
             if len(jobs) == requested < depths[str(lane)]:
-                return entries, _Cursor(entries[-1].job, str(lane))
-        return entries, None if following is None else _Cursor(lane=following)
+                return entries, JobCursor(entries[-1].job, str(lane))
+        return entries, None if following is None else JobCursor(lane=following)
 
     async def _browse_sets(
         self, requests: list[tuple[LaneName | None, BrowsedJob | None, int]]
@@ -152,14 +139,3 @@ class AsyncJobLister:
             )
             found.append((job, entry))
         return found
-
-
-def _parse_cursor(cursor: str | None) -> _Cursor:
-    if cursor is None:
-        return _Cursor()
-    if not (isinstance(cursor, str) and cursor and (match := _CURSOR.fullmatch(cursor))):
-        raise InvalidOptionError("cursor", cursor, "the `cursor` of the previous page")
-    score, job_id, lane = match.groups()
-    if job_id is None:
-        return _Cursor(lane=lane)
-    return _Cursor(BrowsedJob(JobId.from_server(job_id.encode("latin-1", "replace")), None, score.encode()), lane)

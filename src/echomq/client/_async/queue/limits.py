@@ -10,10 +10,17 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from echomq._utils.text import pluralize
 from echomq.client._async.runner import AsyncCallRunner, run_or_raise
 from echomq.client._async.shards import AsyncShardDirectory
-from echomq.client.records.limits import LaneLimitInfo, QueueLimitInfo, merge_lane_limits, merge_queue_limits, share_of
+from echomq.client.records.limits import (
+    LaneLimitInfo,
+    QueueLimitInfo,
+    describe_changes,
+    lane_limit_calls,
+    merge_lane_limits,
+    merge_queue_limits,
+    queue_limit_calls,
+)
 from echomq.errors import EchoMQError, ServerError
 from echomq.protocol.call import Call
 from echomq.protocol.keys import LaneName, QueueKeys, lane_name
@@ -21,12 +28,9 @@ from echomq.protocol.limits.calls import (
     get_limits,
     get_max_backlog,
     recheck_lanes,
-    set_lane_limits,
-    set_limits,
-    set_max_backlog,
 )
 from echomq.protocol.limits.records import LimitsUpdated
-from echomq.protocol.queues.calls import declared_limits, set_concurrency
+from echomq.protocol.queues.calls import declared_limits
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.limits import DeclaredLimits, LimitChanges
@@ -76,13 +80,12 @@ class AsyncLimitStore:
             for lane, changes in lanes.items()
             for keys in self._layout.for_lane(lane)
             if keys in targets
-            for call in _lane_calls(keys, lane, changes)
+            for call in lane_limit_calls(keys, lane, changes)
         ]
         # Overrides come first, so that a new default never holds back a lane that is exempt from it.
-        for start in range(0, len(lane_calls), MAX_BATCH_SIZE):
-            await run_or_raise(self._runner, lane_calls[start : start + MAX_BATCH_SIZE])
+        await run_or_raise(self._runner, lane_calls)
         count = len(self._layout.shards)
-        calls = [(keys, call) for keys in targets for call in _queue_calls(keys, queue, keys.shard % count, count)]
+        calls = [(keys, call) for keys in targets for call in queue_limit_calls(keys, queue, keys.shard % count, count)]
         verdicts = await run_or_raise(self._runner, [call for _, call in calls])
         for (keys, _), verdict in zip(calls, verdicts, strict=True):
             needs_recheck = isinstance(verdict, LimitsUpdated) and verdict.needs_recheck
@@ -146,36 +149,4 @@ class AsyncLimitDeclarer:
             # Written last, so that nobody relies on limits that are not stored yet.
             await self._runner.run(declared_limits(keys, encoded))
             if keys.shard == 0 and (changes or lanes):
-                _log.info("Queue %s: stored the declared limits (%s)", queue, _describe(changes, lanes))
-
-
-def _queue_calls(keys: QueueKeys, changes: LimitChanges, shard: int, shard_count: int) -> list[Call[object]]:
-    # A lane is on one shard, so only the limits of the whole queue are divided.
-    values: dict[str, Any] = {
-        name: share_of(value) if name.startswith("lane_") else share_of(value, shard, shard_count)
-        for name, value in changes.items()
-    }
-    calls: list[Call[object]] = []
-    if "concurrency" in values:
-        calls.append(set_concurrency(keys, values.pop("concurrency")))
-    for name, each_lane in (("max_backlog", False), ("lane_max_backlog", True)):
-        if name in values:
-            calls.append(set_max_backlog(keys, values.pop(name), each_lane=each_lane))
-    if values:
-        calls.append(set_limits(keys, **values))
-    return calls
-
-
-def _lane_calls(keys: QueueKeys, lane: str, changes: LimitChanges) -> list[Call[object]]:
-    values: dict[str, Any] = {name: share_of(value) for name, value in changes.items()}
-    calls: list[Call[object]] = []
-    if "max_backlog" in values:
-        calls.append(set_max_backlog(keys, values.pop("max_backlog"), lane=lane))
-    if values:
-        calls.append(set_lane_limits(keys, lane, **values))
-    return calls
-
-
-def _describe(queue: LimitChanges, lanes: Mapping[str, LimitChanges]) -> str:
-    parts = [f"{name}={'none' if value is None else value}" for name, value in queue.items()]
-    return ", ".join([*parts, f"overrides of {pluralize(len(lanes), 'lane')}"] if lanes else parts)
+                _log.info("Queue %s: stored the declared limits (%s)", queue, describe_changes(changes, lanes))

@@ -20,7 +20,6 @@ from echomq.protocol.keys import MAX_SHARDS, is_lane_name
 from echomq.protocol.lanes.calls import gpause, gweight
 from echomq.protocol.queues.calls import declared_limits, shard_counts
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.limits import check_queue_limits
 
 __all__ = ["AsyncResharder"]
@@ -97,8 +96,7 @@ class AsyncResharder:
                     moved += [info.lane] if layout.for_lane(info.lane) != [keys] else []
             limits = {lane: info.own for lane, info in (await lanes.get_limits_many(moved)).items()}
             await store.write({}, limits, shards=[other for other in layout.shards if other is not keys])
-        for start in range(0, len(calls), MAX_BATCH_SIZE):
-            await run_or_raise(self._runner, calls[start : start + MAX_BATCH_SIZE])
+        await run_or_raise(self._runner, calls)
 
     async def _move_schedules(self, layout: ShardLayout) -> None:
         """Register misplaced schedules again, which moves them. Unreadable ones stay where they are."""

@@ -10,7 +10,8 @@ from types import NoneType
 from typing import Any, Final
 
 from echomq.client._async.base import AsyncQueueBase
-from echomq.errors import EchoMQError, InvalidNameError, InvalidOptionError, ShardCountError
+from echomq.client.records.pump import PumpState
+from echomq.errors import EchoMQError, InvalidOptionError, ShardCountError
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
@@ -20,7 +21,6 @@ from echomq.protocol.workflows.calls import (
     cancel_workflow,
     commit_workflow,
     delete_workflow,
-    deliver,
     draft_workflow,
     get_steps,
     get_workflow,
@@ -30,7 +30,6 @@ from echomq.protocol.workflows.calls import (
     sweep_workflows,
 )
 from echomq.protocol.workflows.records import (
-    InstructionBatch,
     NewStep,
     Pumped,
     StepInfo,
@@ -314,7 +313,7 @@ class AsyncWorkflows(AsyncQueueBase):
         self, shards: Sequence[QueueKeys], max_rounds: int | None = None, first: Pumped | None = None
     ) -> int:
         """Pump shards in rounds of two pipelines. `first` is a verdict that the caller has for the only shard."""
-        state = _PumpState(shards)
+        state = PumpState(shards)
         for number in count() if max_rounds is None else range(max_rounds):
             if not (calls := state.pump_calls()):
                 break
@@ -342,58 +341,3 @@ async def find_workflow(
 
     known = set(known_queues)
     return await search(known) or await search(set(await list_queues()) - known)
-
-
-class _PumpState:
-    """Decides which shards to pump and what to deliver next. Shards are identified by their wire names."""
-
-    def __init__(self, shards: Sequence[QueueKeys]) -> None:
-        self.work = 0
-        self.errors: dict[str, EchoMQError] = {}
-        self._keys = {keys.wire_name: keys for keys in shards}
-        self._next: dict[str, list[InstructionBatch]] = {name: [] for name in self._keys}
-        self._pumping: list[str] = []
-        self._delivering: list[tuple[str, InstructionBatch]] = []
-
-    def pump_calls(self) -> list[Call[Pumped]]:
-        due, self._next = self._next, {}
-        self._pumping = [*due]
-        return [pump(self._keys[name], delivered=delivered) for name, delivered in due.items()]
-
-    def record_pumps(self, results: Sequence[Pumped | EchoMQError]) -> list[Call[int]]:
-        """Return the deliveries that the verdicts call for."""
-        self._delivering = []
-        for source, result in zip(self._pumping, results, strict=True):
-            if isinstance(result, EchoMQError):
-                self.errors[source] = result
-                continue
-            self.work += result.count
-            if result.more:
-                self._next[source] = []
-            for batch in result.batches:
-                if not self._resolve(batch.target, self._keys[source].namespace):
-                    message = "Dropping %d instructions from queue %s for %r, which is not a queue of its namespace"
-                    _log.warning(message, len(batch.instructions), source, batch.target)
-                    self._next.setdefault(source, []).append(batch)
-                elif batch.target not in self.errors:
-                    self._delivering.append((source, batch))
-        return [deliver(self._keys[batch.target], self._keys[source], batch) for source, batch in self._delivering]
-
-    def record_deliveries(self, results: Sequence[int | EchoMQError]) -> None:
-        for (source, batch), result in zip(self._delivering, results, strict=True):
-            if isinstance(result, EchoMQError):
-                self.errors[batch.target] = result
-                continue
-            self.work += len(batch.instructions)
-            self._next.setdefault(source, []).append(batch)
-            if result:
-                self._next.setdefault(batch.target, [])
-
-    def _resolve(self, wire_name: str, namespace: str | None) -> bool:
-        """Stay within the namespace, or any writer of the source could borrow this client's permissions."""
-        if wire_name not in self._keys:
-            try:
-                self._keys[wire_name] = QueueKeys.from_key(b"emq:{%b}:" % wire_name.encode())
-            except InvalidNameError:
-                return False
-        return self._keys[wire_name].namespace == namespace

@@ -157,10 +157,7 @@ class SyncActivityReader:
         return [value for batch in batches for value in batch]
 
     def _run_batches(self, calls: Sequence[Call[T]]) -> list[T]:
-        verdicts: list[T] = []
-        for batch in _split(calls, PIPELINE_SIZE):
-            verdicts += run_or_raise(self._runner, batch)
-        return verdicts
+        return run_or_raise(self._runner, calls, pipeline_size=PIPELINE_SIZE)
 
 
 def _split(items: Sequence[T], size: int) -> list[Sequence[T]]:

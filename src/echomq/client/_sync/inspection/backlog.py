@@ -2,8 +2,7 @@
 """Read the sizes of a queue and of its lanes, over all of its shards."""
 
 import heapq
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -11,13 +10,12 @@ from msgspec.structs import replace
 from echomq._utils.clock import from_unix_ms
 from echomq.client._sync.queue.reconcile import SyncLaneIndexer
 from echomq.client._sync.runner import SyncCallRunner, run_or_raise
+from echomq.client.records.backlog import earliest, enqueued_at_ms, lane_stats, merge_by_name, seconds_since
 from echomq.client.records.inspection import MAX_RANKED_LANES, Backlog, LaneStats, LaneStatsPage, QueueInfo
-from echomq.errors import InvalidIdError, InvalidOptionError, ServerError
+from echomq.errors import InvalidOptionError, ServerError
 from echomq.protocol import LaneInfo, Overview, WaitingLane
-from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane, is_lane_name
 from echomq.protocol.lanes.calls import IDLE_LANES, get_lane, lanes, waiting
-from echomq.protocol.limits.calls import UNLIMITED_CONCURRENCY
 from echomq.protocol.queries.calls import overview
 from echomq.protocol.shards import ShardLayout, merge_lane_info
 
@@ -78,7 +76,7 @@ class SyncBacklogReader:
         now_ms = max(part.now_ms for part in parts.values())
         flat, total = sum(part.pending for part in parts.values()), sum(part.lanes for part in parts.values())
         ready = {keys: part.pending + part.due + part.expired + part.due_schedules for keys, part in parts.items()}
-        since_ms = _earliest(part.since_ms for part in parts.values())
+        since_ms = earliest(part.since_ms for part in parts.values())
         in_lanes = scanned = 0
         ranked: list[WaitingLane] = []
         cursors: dict[QueueKeys, bytes | None] = {keys: None for keys, part in parts.items() if part.lanes}
@@ -90,10 +88,10 @@ class SyncBacklogReader:
                 in_lanes += batch.count
                 scanned += batch.lanes
                 ready[keys] += batch.count - batch.paused - batch.limited
-                since_ms = _earliest([since_ms, batch.since_ms])
+                since_ms = earliest([since_ms, batch.since_ms])
                 ranked += (lane for lane in batch.top if lane.info.depth)
             cursors = {keys: batch.after for keys, batch in batches.items() if batch.after is not None}
-            ranked = _merge_by_name(ranked)
+            ranked = merge_by_name(ranked)
             largest = heapq.nlargest(MAX_RANKED_LANES, ranked, key=lambda lane: lane.info.depth)
             slowest = heapq.nsmallest(MAX_RANKED_LANES, ranked, key=lambda lane: lane.since_ms or now_ms)
             ranked = [*{lane.info.lane: lane for lane in largest + slowest}.values()]
@@ -101,11 +99,11 @@ class SyncBacklogReader:
                 pending=flat + in_lanes,
                 pending_in_lanes=in_lanes,
                 runnable=sum(_count_runnable(parts[keys], count) for keys, count in ready.items()),
-                oldest_wait=_seconds_since(since_ms, now_ms),
+                oldest_wait=seconds_since(since_ms, now_ms),
                 lanes_scanned=scanned,
                 lanes_total=max(total, scanned) if cursors else scanned,
-                largest_lanes=tuple(_lane_stats(lane, now_ms) for lane in largest),
-                slowest_lanes=tuple(_lane_stats(lane, now_ms) for lane in slowest),
+                largest_lanes=tuple(lane_stats(lane, now_ms) for lane in largest),
+                slowest_lanes=tuple(lane_stats(lane, now_ms) for lane in slowest),
                 is_complete=not cursors,
             )
             if not cursors:
@@ -116,8 +114,8 @@ class SyncBacklogReader:
         shards, after = self._layout.for_lane(name), _just_before(check_lane(name))
         info = merge_lane_info(run_or_raise(self._runner, [get_lane(keys, name) for keys in shards]))
         batches = run_or_raise(self._runner, [waiting(keys, after=after, limit=1, top=1) for keys in shards])
-        since_ms = _earliest(lane.since_ms for batch in batches for lane in batch.top if lane.info.lane == info.lane)
-        return _lane_stats(WaitingLane(info, since_ms or _enqueued_at_ms(info)), now_ms)
+        since_ms = earliest(lane.since_ms for batch in batches for lane in batch.top if lane.info.lane == info.lane)
+        return lane_stats(WaitingLane(info, since_ms or enqueued_at_ms(info)), now_ms)
 
     def lanes(self, prefix: str, cursor: str | None, limit: int, now_ms: int) -> LaneStatsPage:
         """List the lanes with jobs, and then the others. A cursor is `live:<name>` or `<shard>:<its cursor>`."""
@@ -130,7 +128,7 @@ class SyncBacklogReader:
         if section == "live":
             live, following = self.live_lanes(max(prefix, position), limit)
             live = [lane for lane in live if lane.info.depth or lane.info.in_flight]
-            found = [_lane_stats(lane, now_ms) for lane in live if lane.info.lane.startswith(prefix)]
+            found = [lane_stats(lane, now_ms) for lane in live if lane.info.lane.startswith(prefix)]
             if following is not None and following.startswith(prefix):
                 return LaneStatsPage(tuple(found), f"live:{following}")
             section, position = "0", IDLE_LANES
@@ -157,7 +155,7 @@ class SyncBacklogReader:
         """Return up to `limit` (at most 999) lanes with jobs from the name `first` on, and the name of the next."""
         after = _just_before(first.encode(errors="replace"))
         calls = [waiting(keys, after=after, limit=limit + 1, top=limit + 1) for keys in self._layout.shards]
-        found = _merge_by_name(lane for batch in run_or_raise(self._runner, calls) for lane in batch.top)
+        found = merge_by_name(lane for batch in run_or_raise(self._runner, calls) for lane in batch.top)
         return found[:limit], found[limit].info.lane if len(found) > limit else None
 
     def _idle_lanes(self, keys: QueueKeys, infos: Sequence[LaneInfo], now_ms: int) -> list[LaneStats]:
@@ -166,7 +164,7 @@ class SyncBacklogReader:
         for info in infos:
             shards = self._layout.for_lane(info.lane) if is_lane_name(info.lane) else [keys]
             if len(shards) == 1 or keys not in shards:
-                found.append(_lane_stats(WaitingLane(info, _enqueued_at_ms(info)), now_ms))
+                found.append(lane_stats(WaitingLane(info, enqueued_at_ms(info)), now_ms))
             elif keys is shards[0]:
                 merged = self.lane(info.lane, now_ms)
                 if (merged.pending, merged.active) == (info.depth, info.in_flight):  # Otherwise it was listed before.
@@ -181,46 +179,8 @@ def _count_runnable(shard: Overview, ready: int) -> int:
     return 0 if shard.paused else min(ready, shard.startable or ready)
 
 
-def _merge_by_name(parts: Iterable[WaitingLane]) -> list[WaitingLane]:
-    """Sort lanes by name, combining those that are on several shards because shards were added."""
-    merged: dict[str, WaitingLane] = {}
-    for part in parts:
-        if (other := merged.setdefault(part.info.lane, part)) is not part:
-            since_ms = _earliest([part.since_ms, other.since_ms])
-            merged[part.info.lane] = WaitingLane(merge_lane_info([part.info, other.info]), since_ms)
-    return [merged[name] for name in sorted(merged)]
-
-
-def _lane_stats(lane: WaitingLane, now_ms: int) -> LaneStats:
-    info = lane.info
-    return LaneStats(
-        lane=info.lane,
-        pending=info.depth,
-        active=info.in_flight,
-        oldest_wait=_seconds_since(lane.since_ms, now_ms),
-        weight=info.weight,
-        limit=None if info.limit == UNLIMITED_CONCURRENCY else info.limit,
-        paused=info.paused,
-    )
-
-
 def _just_before(name: bytes) -> bytes | None:
     """Return an exclusive lower bound that admits `name` and no UTF-8 string before it."""
     if not name or not name[-1]:
         return name[:-1] or None
     return name[:-1] + bytes([name[-1] - 1, 0xFF])
-
-
-def _enqueued_at_ms(info: LaneInfo) -> int | None:
-    """Return when a lane's first job was enqueued, for lanes that other client implementations have not registered."""
-    with suppress(InvalidIdError):
-        return None if info.oldest is None else JobId.parse(str(info.oldest)).minted_at_ms
-    return None
-
-
-def _earliest(times_ms: Iterable[int | None]) -> int | None:
-    return min(filter(None, times_ms), default=None)
-
-
-def _seconds_since(since_ms: int | None, now_ms: int) -> float | None:
-    return None if since_ms is None else max(now_ms - since_ms, 0) / 1000

@@ -4,30 +4,26 @@
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final
 
 from echomq.client._sync.inspection.history import find_completed
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.reconcile import find_miscounts
 from echomq.client._sync.runner import SyncCallRunner
+from echomq.client.records.status import add_limits, add_position, status_from_row
 from echomq.errors import NoPermissionError
-from echomq.protocol import Absent, Failed, Finished, Position, StoredJob
+from echomq.protocol import Absent, Failed, Finished, Position
 from echomq.protocol.call import Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.lanes.calls import get_lane
 from echomq.protocol.limits.calls import get_limits
-from echomq.protocol.limits.records import QueueLimits
 from echomq.protocol.queries.calls import get_position, overview
 from echomq.protocol.states import JobState, SetName
 from echomq.protocol.workflows.calls import get_workflow
 from echomq.tasks import JobStatus
-from echomq.tasks.serialization.envelope import check_task, peek_task_name
+from echomq.tasks.serialization.envelope import check_task
 
 __all__ = ["SyncStatusReader"]
-
-# A running worker would have promoted a job that has been due for this long.
-_OVERDUE_MS: Final = 3_000
 
 
 class SyncStatusReader:
@@ -56,7 +52,7 @@ class SyncStatusReader:
             return self._add_workflow(jobs.keys, self._terminal_status(searched, job_id))
         if names:
             check_task(row.payload, job_id, names)
-        status = _status_from_row(jobs.queue, row, state)
+        status = status_from_row(jobs.queue, row, state)
         if state in (JobState.PENDING, JobState.SCHEDULED, JobState.ACTIVE):
             return self._add_queue_state(jobs.keys, status)
         return self._add_workflow(jobs.keys, status)
@@ -85,7 +81,7 @@ class SyncStatusReader:
         position = self._runner.run(get_position(keys, SetName(status.state), status.job_id, lane=set_lane))
         queue = self._runner.run(overview(keys))
         if isinstance(position, Position):  # Otherwise the job has just moved on.
-            status = _add_position(status, position, queue.now_ms)
+            status = add_position(status, position, queue.now_ms)
         if status.state is JobState.ACTIVE and status.overdue_ms is None:
             return status
         is_ready = status.state is JobState.PENDING or status.overdue_ms is not None
@@ -98,7 +94,7 @@ class SyncStatusReader:
             status, active_in_lane = replace(status, lane_paused=info.paused), info.in_flight
         if is_ready:
             limits = self._runner.run(get_limits(keys, [] if lane is None else [lane]))
-            status = _add_limits(status, limits, active_in_lane)
+            status = add_limits(status, limits, active_in_lane)
         if not is_ready or status.is_paused:
             return status
         workers = self._count_workers(keys)
@@ -125,56 +121,3 @@ class SyncStatusReader:
                 case [_, int(count)]:
                     return count
         return None
-
-
-def _add_limits(status: JobStatus, limits: QueueLimits, active_in_lane: int) -> JobStatus:
-    status = replace(
-        status, queue_paused_until_ms=limits.paused_until_ms, queue_limited_until_ms=limits.limited_until_ms
-    )
-    for lane in limits.lanes:
-        concurrency = limits.concurrency_of(lane)
-        status = replace(
-            status,
-            lane_limit=concurrency if concurrency is not None and active_in_lane >= concurrency else None,
-            lane_paused_until_ms=lane.paused_until_ms,
-            lane_limited_until_ms=lane.limited_until_ms,
-        )
-    return status
-
-
-def _add_position(status: JobStatus, position: Position, now_ms: int) -> JobStatus:
-    if status.state is JobState.PENDING:
-        return replace(status, ahead=position.ahead, higher_priority=position.higher_priority)
-    if position.at_ms is None:
-        return status
-    late_ms = now_ms - position.at_ms
-    if status.state is JobState.ACTIVE:
-        return replace(status, lease_expires_at_ms=position.at_ms, overdue_ms=late_ms if late_ms >= 0 else None)
-    return replace(status, due_at_ms=position.at_ms, overdue_ms=late_ms if late_ms >= _OVERDUE_MS else None)
-
-
-def _status_from_row(queue: str, row: StoredJob, state: JobState) -> JobStatus:
-    claimed_at = row.extra.get(b"claimed_at", b"")  # Only the native module writes this field.
-    _token, *awaited = row.extra.get(b"awaited", b"").decode(errors="replace").split(" ")
-    return JobStatus(
-        job_id=row.job_id,
-        state=state,
-        queue=queue,
-        task=peek_task_name(row.payload),
-        attempts=row.started_attempts,
-        lane=row.lane,
-        priority=row.priority,
-        started_at_ms=int(claimed_at) if state is JobState.ACTIVE and claimed_at.isdigit() else None,
-        progress=row.progress,
-        error=row.last_error,
-        unknown_task_count=_unknown_task_count(row),
-        unique_rule=row.unique_rule,
-        duplicates=row.duplicates,
-        awaited_workflow=awaited[-1] if awaited and state is JobState.AWAITING_CHILDREN else None,
-    )
-
-
-def _unknown_task_count(row: StoredJob) -> int:
-    """Return the number of consecutive unknown-task deferrals, if the last attempt was one of them."""
-    count, _, attempts = row.extra.get(b"unknown", b"").partition(b" ")
-    return int(count) if count.isdigit() and attempts == b"%d" % row.attempts else 0

@@ -21,7 +21,6 @@ from echomq.protocol.keys import MAX_SHARDS, is_lane_name
 from echomq.protocol.lanes.calls import gpause, gweight
 from echomq.protocol.queues.calls import declared_limits, shard_counts
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.limits import check_queue_limits
 
 __all__ = ["SyncResharder"]
@@ -96,8 +95,7 @@ class SyncResharder:
                     moved += [info.lane] if layout.for_lane(info.lane) != [keys] else []
             limits = {lane: info.own for lane, info in (lanes.get_limits_many(moved)).items()}
             store.write({}, limits, shards=[other for other in layout.shards if other is not keys])
-        for start in range(0, len(calls), MAX_BATCH_SIZE):
-            run_or_raise(self._runner, calls[start : start + MAX_BATCH_SIZE])
+        run_or_raise(self._runner, calls)
 
     def _move_schedules(self, layout: ShardLayout) -> None:
         """Register misplaced schedules again, which moves them. Unreadable ones stay where they are."""

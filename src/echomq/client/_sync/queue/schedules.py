@@ -18,6 +18,7 @@ from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.client.node_lease import NodeIdLease
+from echomq.client.records.schedules import first_batch, skip_cursor
 from echomq.errors import EchoMQError, ServerError, UnexpectedReplyError
 from echomq.protocol import (
     DueSchedule,
@@ -263,7 +264,7 @@ class Schedules(SyncQueueBase):
         """
         due = self.due(limit=limit, after=after)
         selected = due.schedules if predicate is None else self._select(due.schedules, predicate)
-        plans = _first_batch([(schedule, _plan(schedule, due.now_ms)) for schedule in selected])
+        plans = first_batch([(schedule, _plan(schedule, due.now_ms)) for schedule in selected])
         calls = [self._fire_call(schedule, plan) for schedule, plan in plans]
         verdicts = self._runner.run_all(calls) if calls else []
         fired: list[ScheduleFired] = []
@@ -286,7 +287,7 @@ class Schedules(SyncQueueBase):
             corrupt=due.corrupt,
             unreadable=due.unreadable,
             repeats=due.repeats,
-            cursor=_skip_cursor(due.schedules, selected, fired=len(plans)),
+            cursor=skip_cursor(due.schedules, selected, fired=len(plans)),
         )
 
     def fire_repeats(self, *, limit: int = 10) -> RepeatsFired:
@@ -392,23 +393,3 @@ class Schedules(SyncQueueBase):
 
 def _plan(due: DueSchedule, now_ms: int) -> FiringPlan:
     return plan_firing(due.trigger, due.misfire, due_ms=due.due_at_ms, now_ms=now_ms)
-
-
-def _skip_cursor(due: Sequence[DueSchedule], selected: Sequence[DueSchedule], *, fired: int) -> ScheduleCursor | None:
-    """Return a cursor that skips rejected schedules, but not selected ones that have yet to fire."""
-    names = {schedule.name for schedule in selected}
-    until = due.index(selected[fired]) if fired < len(selected) else len(due)
-    rejected = [schedule for schedule in due[:until] if schedule.name not in names]
-    return ScheduleCursor(b"%d" % rejected[-1].due_at_ms, rejected[-1].name.encode()) if rejected else None
-
-
-def _first_batch(plans: Sequence[tuple[DueSchedule, FiringPlan]]) -> list[tuple[DueSchedule, FiringPlan]]:
-    """Return the leading plans whose ticks fit in one batch, and always at least one."""
-    batch: list[tuple[DueSchedule, FiringPlan]] = []
-    ticks = 0
-    for due, plan in plans:
-        ticks += len(plan.ticks)
-        if batch and ticks > MAX_BATCH_SIZE:
-            break
-        batch.append((due, plan))
-    return batch

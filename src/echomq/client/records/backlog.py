@@ -1,0 +1,54 @@
+"""Combine what the shards of a queue report about its lanes."""
+
+from collections.abc import Iterable
+from contextlib import suppress
+
+from echomq.client.records.inspection import LaneStats
+from echomq.errors import InvalidIdError
+from echomq.protocol import LaneInfo, WaitingLane
+from echomq.protocol.ids import JobId
+from echomq.protocol.limits.calls import UNLIMITED_CONCURRENCY
+from echomq.protocol.shards import merge_lane_info
+
+__all__ = ["earliest", "enqueued_at_ms", "lane_stats", "merge_by_name", "seconds_since"]
+
+
+def merge_by_name(parts: Iterable[WaitingLane]) -> list[WaitingLane]:
+    """Sort lanes by name, combining those that are on several shards because shards were added."""
+    merged: dict[str, WaitingLane] = {}
+    for part in parts:
+        if (other := merged.setdefault(part.info.lane, part)) is not part:
+            since_ms = earliest([part.since_ms, other.since_ms])
+            merged[part.info.lane] = WaitingLane(merge_lane_info([part.info, other.info]), since_ms)
+    return [merged[name] for name in sorted(merged)]
+
+
+def lane_stats(lane: WaitingLane, now_ms: int) -> LaneStats:
+    """Describe a lane, given the server time."""
+    info = lane.info
+    return LaneStats(
+        lane=info.lane,
+        pending=info.depth,
+        active=info.in_flight,
+        oldest_wait=seconds_since(lane.since_ms, now_ms),
+        weight=info.weight,
+        limit=None if info.limit == UNLIMITED_CONCURRENCY else info.limit,
+        paused=info.paused,
+    )
+
+
+def enqueued_at_ms(info: LaneInfo) -> int | None:
+    """Return when a lane's first job was enqueued, for lanes that other client implementations have not registered."""
+    with suppress(InvalidIdError):
+        return None if info.oldest is None else JobId.parse(str(info.oldest)).minted_at_ms
+    return None
+
+
+def earliest(times_ms: Iterable[int | None]) -> int | None:
+    """Return the earliest of the times that are known."""
+    return min(filter(None, times_ms), default=None)
+
+
+def seconds_since(since_ms: int | None, now_ms: int) -> float | None:
+    """Return the age of a time, if it is known."""
+    return None if since_ms is None else max(now_ms - since_ms, 0) / 1000

@@ -1,0 +1,71 @@
+"""Build the status of a job from what the server reports."""
+
+from dataclasses import replace
+from typing import Final
+
+from echomq.protocol import Position, StoredJob
+from echomq.protocol.limits.records import QueueLimits
+from echomq.protocol.states import JobState
+from echomq.tasks import JobStatus
+from echomq.tasks.serialization.envelope import peek_task_name
+
+__all__ = ["add_limits", "add_position", "status_from_row"]
+
+# A running worker would have promoted a job that has been due for this long.
+_OVERDUE_MS: Final = 3_000
+
+
+def add_limits(status: JobStatus, limits: QueueLimits, active_in_lane: int) -> JobStatus:
+    """Add the limits that hold back the job's queue and lane."""
+    status = replace(
+        status, queue_paused_until_ms=limits.paused_until_ms, queue_limited_until_ms=limits.limited_until_ms
+    )
+    for lane in limits.lanes:
+        concurrency = limits.concurrency_of(lane)
+        status = replace(
+            status,
+            lane_limit=concurrency if concurrency is not None and active_in_lane >= concurrency else None,
+            lane_paused_until_ms=lane.paused_until_ms,
+            lane_limited_until_ms=lane.limited_until_ms,
+        )
+    return status
+
+
+def add_position(status: JobStatus, position: Position, now_ms: int) -> JobStatus:
+    """Add the job's place in the queue, its due time or its lease deadline."""
+    if status.state is JobState.PENDING:
+        return replace(status, ahead=position.ahead, higher_priority=position.higher_priority)
+    if position.at_ms is None:
+        return status
+    late_ms = now_ms - position.at_ms
+    if status.state is JobState.ACTIVE:
+        return replace(status, lease_expires_at_ms=position.at_ms, overdue_ms=late_ms if late_ms >= 0 else None)
+    return replace(status, due_at_ms=position.at_ms, overdue_ms=late_ms if late_ms >= _OVERDUE_MS else None)
+
+
+def status_from_row(queue: str, row: StoredJob, state: JobState) -> JobStatus:
+    """Return the part of the status that the job's row shows."""
+    claimed_at = row.extra.get(b"claimed_at", b"")  # Only the native module writes this field.
+    _token, *awaited = row.extra.get(b"awaited", b"").decode(errors="replace").split(" ")
+    return JobStatus(
+        job_id=row.job_id,
+        state=state,
+        queue=queue,
+        task=peek_task_name(row.payload),
+        attempts=row.started_attempts,
+        lane=row.lane,
+        priority=row.priority,
+        started_at_ms=int(claimed_at) if state is JobState.ACTIVE and claimed_at.isdigit() else None,
+        progress=row.progress,
+        error=row.last_error,
+        unknown_task_count=_unknown_task_count(row),
+        unique_rule=row.unique_rule,
+        duplicates=row.duplicates,
+        awaited_workflow=awaited[-1] if awaited and state is JobState.AWAITING_CHILDREN else None,
+    )
+
+
+def _unknown_task_count(row: StoredJob) -> int:
+    """Return the number of consecutive unknown-task deferrals, if the last attempt was one of them."""
+    count, _, attempts = row.extra.get(b"unknown", b"").partition(b" ")
+    return int(count) if count.isdigit() and attempts == b"%d" % row.attempts else 0
