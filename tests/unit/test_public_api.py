@@ -11,7 +11,7 @@ from typing import Any, get_origin
 
 import pytest
 
-from echomq import ConnectionOptions, EchoMQ, Worker, client
+from echomq import ConnectionOptions, EchoMQ, Middleware, Worker, client
 from echomq._utils.blocking import blocking
 from echomq.dashboard import Dashboard
 from echomq.errors import RunningLoopError
@@ -58,7 +58,7 @@ def pairs() -> list[tuple[object, str, object]]:
         and not getattr(owner, "__name__", "").startswith("Async")
         and not getattr(owner, "_is_protocol", False)
         and owner is not Dashboard  # An ASGI application, which only exists on an event loop.
-        and name != "around_async"  # A hook that wraps async tasks, which users implement instead of calling.
+        and not (inspect.isclass(owner) and issubclass(owner, Middleware))  # Only echomq calls hooks.
     ]
 
 
