@@ -165,6 +165,15 @@ def test_deferred_job_is_traced_when_it_is_sent_under_the_span_that_enqueued_it(
     assert process.parent.span_id == send.context.span_id
 
 
+def test_each_tick_of_a_schedule_starts_a_trace(traced: Traced) -> None:
+    traced.app.schedule("beat", traced.send.message(), every=60)
+    with traced.span("worker"):
+        traced.memory.run_for(120)
+    sends, attempts = traced.spans("send"), traced.spans("process")
+    assert [send.parent for send in sends] == [None, None]
+    assert [attempt.parent.span_id for attempt in attempts] == [send.context.span_id for send in sends]
+
+
 async def test_failed_enqueue_is_an_error_of_the_producer_span() -> None:
     traced = Traced("unix:///nonexistent/server.sock?socket_timeout=0.05")
     async with traced.app:

@@ -90,11 +90,13 @@ class AckerHarness:
         self.is_last = False
         self.acked: list[tuple[JobId, AckVerdict | None]] = []
         self.scheduled: list[int] = []
+        self.completed: list[ActiveJob] = []
         recorder = AckRecorder(
             "q",
             self.active,
             self.stats,
             on_scheduled=lambda _, delay_ms: self.scheduled.append(delay_ms),
+            on_completed=self.completed.append,
         )
         recorder.on_acked = lambda ack, verdict: self.acked.append((ack.job.job_id, verdict))
         self.acker = Acker(
@@ -257,6 +259,20 @@ async def test_rejected_retry_after_lost_reply_is_unconfirmed(caplog: pytest.Log
         await harness.stop()
     assert (harness.stats.unconfirmed, harness.stats.stale) == (1, 0)
     assert "unconfirmed" in caplog.text
+
+
+@pytest.mark.parametrize(("verdict", "is_reply_lost", "count"), [(Gone, True, 1), (Stale, True, 0), (Gone, False, 0)])
+async def test_rejected_completion_is_reported_only_if_an_earlier_try_explains_it(
+    verdict: type[Gone | Stale], is_reply_lost: bool, count: int
+) -> None:
+    harness = AckerHarness()
+    harness.queue.verdict = verdict
+    if is_reply_lost:
+        harness.queue.errors = [OutcomeUnknownError("complete_many of q", idempotent=True, reason="connection lost")]
+    harness.acker.start()
+    harness.add(1)
+    await harness.stop()
+    assert len(harness.completed) == count
 
 
 async def test_only_failed_calls_of_batch_are_retried() -> None:
