@@ -217,7 +217,7 @@ struct turn {
     long long size;
     struct emq_key *ring, *weights;
     struct emq_queue_throttle throttle;
-    RedisModuleString *released[EMQ_MAX_RELEASED];
+    RedisModuleString *reopened[EMQ_MAX_REOPENED];
 };
 
 static long long lane_quota(struct emq_cmd *cmd, struct turn *turn, struct emq_lane_ref *lane) {
@@ -276,7 +276,7 @@ static void plan_turn(struct emq_cmd *cmd, struct turn *turn) {
 }
 
 static void rotate_ring(struct emq_cmd *cmd, struct turn *turn) {
-    emq_release_lanes(cmd, turn->ring);
+    emq_reopen_lanes(cmd, turn->ring);
     if (turn->popped == 0 || (turn->length == 1 && turn->tail_count == 1)) return;
     emq_lpop(cmd, turn->ring, turn->popped);
     for (uint32_t i = 0; i < turn->tail_count; i++) emq_rpush(cmd, turn->ring, turn->tail[i]->group);
@@ -293,7 +293,7 @@ static int take_turn(struct emq_cmd *cmd, struct turn *turn, long long lease_ms)
     turn->ring = emq_open_arg(cmd, RING, EMQ_LIST, true);
     if (turn->ring->wrong_type) return emq_reply_error(cmd, emq_type_error(turn->ring));
     if (active->wrong_type) return emq_reply_error(cmd, emq_type_error(active));
-    turn->length = emq_length(turn->ring) + emq_plan_release(cmd, turn->released);
+    turn->length = emq_length(turn->ring) + emq_plan_reopen(cmd, turn->reopened);
     if (turn->quota == QUOTA_WEIGHT) {
         turn->weights = emq_open_in_queue(cmd, "gweight", EMQ_HASH, false);
     }

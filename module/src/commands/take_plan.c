@@ -206,7 +206,7 @@ static struct emq_error plan_jobs(struct take *take) {
     if (take->ring->wrong_type) return emq_type_error(take->ring);
     if (take->pending->wrong_type) return emq_type_error(take->pending);
     struct emq_rotation *rotation = &take->rotation;
-    long long length = emq_length(take->ring) + emq_plan_release(cmd, take->released);
+    long long length = emq_length(take->ring) + emq_plan_reopen(cmd, take->reopened);
     emq_rotation_init(rotation, open_lane, take, &take->flat.base, length, capacity);
     struct emq_error error = load_rotation(take, rotation);
     if (error.code != EMQ_OK) return error;
@@ -259,7 +259,7 @@ static void plan_parking(struct take *take, double due_ms) {
 }
 
 /* Lanes are no reason to wake while the whole queue has no capacity. */
-static double next_release(struct take *take) {
+static double next_opening(struct take *take) {
     struct emq_cmd *cmd = take->cmd;
     if (emq_throttle_allows(&take->throttle.state, 1) == 0) {
         bool has_jobs = RedisModule_KeyExists(cmd->ctx, cmd->argv[TAKE_PENDING]) ||
@@ -272,10 +272,10 @@ static double next_release(struct take *take) {
     return REDISMODULE_POSITIVE_INFINITE;
 }
 
-bool take_plan_release_wait(struct take *take) {
-    double release_ms = next_release(take);
-    if (take->may_park && release_ms < take->next_due_ms) plan_parking(take, release_ms);
-    return take->served == take->size && release_ms <= (double)(emq_now(take->cmd) + take->max_wait_ms);
+bool take_plan_opening_wait(struct take *take) {
+    double opening_ms = next_opening(take);
+    if (take->may_park && opening_ms < take->next_due_ms) plan_parking(take, opening_ms);
+    return take->served == take->size && opening_ms <= (double)(emq_now(take->cmd) + take->max_wait_ms);
 }
 
 static struct emq_error load_parking(struct take *take) {

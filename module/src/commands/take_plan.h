@@ -79,7 +79,7 @@ struct take {
     bool may_park;          /* `parking` was planned */
     double next_due_ms;     /* what `parking` is based on */
     struct emq_queue_throttle throttle;
-    RedisModuleString *released[EMQ_MAX_RELEASED];
+    RedisModuleString *reopened[EMQ_MAX_REOPENED];
     struct take_cursor *cursors[MAX_CURSOR_CHUNKS]; /* in visiting order; see take_cursor_at */
     uint32_t visited, served, removal_count;
     struct emq_lane flat_lane;
@@ -104,9 +104,9 @@ enum take_status take_plan(struct take *take);
 /* Decide how long the caller may park, then call take_begin_writes. */
 bool take_plan_parking(struct take *take);
 
-/* After the jobs are written, shorten the parking to when a limit next releases jobs. Returns true if the caller will
+/* After the jobs are written, shorten the parking to when a limit next admits a job. Returns true if the caller will
  * not park, so that another worker must be woken to watch for that time. */
-bool take_plan_release_wait(struct take *take);
+bool take_plan_opening_wait(struct take *take);
 
 bool take_begin_writes(struct take *take);
 RedisModuleString *take_field_name(struct take *take, int field);

@@ -36,7 +36,7 @@ static struct take_cursor *take_cursor_of(struct emq_lane_cursor *cursor) { retu
 static void rotate_ring(struct take *take) {
     struct emq_rotation *rotation = &take->rotation;
     RedisModuleString *groups[EMQ_MAX_WINDOW + 1];
-    emq_release_lanes(take->cmd, take->ring);
+    emq_reopen_lanes(take->cmd, take->ring);
     if (rotation->popped == 0 || (rotation->length == 1 && rotation->tail_count == 1)) return;
     emq_lpop(take->cmd, take->ring, rotation->popped);
     for (uint32_t i = 0; i < rotation->tail_count; i++) groups[i] = take_cursor_of(rotation->tail[i])->group;
@@ -171,7 +171,7 @@ void take_write(struct take *take) {
         forward_wakeups(take);
     } else {
         emq_delete(take->cmd, take->wake);
-        if (take_plan_release_wait(take)) emq_lpush(take->cmd, take->wake, emq_interned[EMQ_ONE]);
+        if (take_plan_opening_wait(take)) emq_lpush(take->cmd, take->wake, emq_interned[EMQ_ONE]);
         if (take->parking.watches) write_watch(take);
     }
 }

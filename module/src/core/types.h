@@ -126,8 +126,8 @@ struct emq_cmd {
     bool out_of_memory;   /* an allocation failed: write nothing and reply with OOM */
     bool writing;         /* emq_begin_writes has succeeded */
     enum { EMQ_LIMITS_UNKNOWN, EMQ_LIMITS_NONE, EMQ_LIMITS_FOUND } lane_limits;
-    RedisModuleString **released; /* see emq_plan_release */
-    uint32_t released_count;
+    RedisModuleString **reopened; /* see emq_plan_reopen */
+    uint32_t reopened_count;
     struct emq_table keys, lanes;
     RedisModuleString **owned;
     uint32_t owned_count, owned_capacity;

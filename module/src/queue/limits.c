@@ -60,9 +60,9 @@ static bool has_lane_limits(struct emq_cmd *cmd) {
     return cmd->lane_limits == EMQ_LIMITS_FOUND;
 }
 
-static bool is_released(const struct emq_cmd *cmd, RedisModuleString *group) {
-    for (uint32_t i = 0; i < cmd->released_count; i++) {
-        if (emq_equal(cmd->released[i], group)) return true;
+static bool is_reopened(const struct emq_cmd *cmd, RedisModuleString *group) {
+    for (uint32_t i = 0; i < cmd->reopened_count; i++) {
+        if (emq_equal(cmd->reopened[i], group)) return true;
     }
     return false;
 }
@@ -81,7 +81,7 @@ void emq_load_lane_limits(struct emq_cmd *cmd, struct emq_lane_ref *lane) {
         emq_zscore(emq_queue_key(cmd, EMQ_KEY_GPAUSES), lane->group, &until) && until > 0 && until < MAX_TIME_MS;
     state->throttle = load_throttle(cmd, rate, lane->bucket, has_pause ? (long long)until : 0);
     state->throttled = emq_zscore(emq_queue_key(cmd, EMQ_KEY_THROTTLED), lane->group, &state->throttled_until) &&
-                       !is_released(cmd, lane->group);
+                       !is_reopened(cmd, lane->group);
 }
 
 bool emq_flush_lane_limits(struct emq_cmd *cmd, struct emq_lane_ref *lane) {
@@ -101,24 +101,24 @@ bool emq_flush_lane_limits(struct emq_cmd *cmd, struct emq_lane_ref *lane) {
 
 /* ---- Returning lanes to the ring --------------------------------------------------------------------------------- */
 
-long long emq_plan_release(struct emq_cmd *cmd, RedisModuleString *groups[EMQ_MAX_RELEASED]) {
-    cmd->released = groups;
-    cmd->released_count = 0;
+long long emq_plan_reopen(struct emq_cmd *cmd, RedisModuleString *groups[EMQ_MAX_REOPENED]) {
+    cmd->reopened = groups;
+    cmd->reopened_count = 0;
     if (has_lane_limits(cmd)) {
         struct emq_key *throttled = emq_queue_key(cmd, EMQ_KEY_THROTTLED);
-        cmd->released_count = emq_due_ids(cmd, throttled, emq_now(cmd), EMQ_MAX_RELEASED, groups);
+        cmd->reopened_count = emq_due_ids(cmd, throttled, emq_now(cmd), EMQ_MAX_REOPENED, groups);
     }
-    return cmd->released_count;
+    return cmd->reopened_count;
 }
 
 RedisModuleString *emq_ring_entry(struct emq_cmd *cmd, struct emq_key *ring, long long pos) {
     long long stored = emq_length(ring);
     if (pos < stored) return emq_own(cmd, RedisModule_ListGet(ring->handle, (long)pos));
-    return pos - stored < cmd->released_count ? cmd->released[pos - stored] : NULL;
+    return pos - stored < cmd->reopened_count ? cmd->reopened[pos - stored] : NULL;
 }
 
-void emq_release_lanes(struct emq_cmd *cmd, struct emq_key *ring) {
-    if (cmd->released_count == 0) return;
-    emq_zrem_all(cmd, emq_queue_key(cmd, EMQ_KEY_THROTTLED), cmd->released, cmd->released_count);
-    emq_rpush_all(cmd, ring, cmd->released, cmd->released_count);
+void emq_reopen_lanes(struct emq_cmd *cmd, struct emq_key *ring) {
+    if (cmd->reopened_count == 0) return;
+    emq_zrem_all(cmd, emq_queue_key(cmd, EMQ_KEY_THROTTLED), cmd->reopened, cmd->reopened_count);
+    emq_rpush_all(cmd, ring, cmd->reopened, cmd->reopened_count);
 }

@@ -109,11 +109,11 @@ if not jobs then
   --@use save_rotation
   --@use flush_lanes
   --@use claimable_count
-  local stored, released, stored_length = {}, {}, length
+  local stored, reopened, stored_length = {}, {}, length
   if call('EXISTS', rota_key, fresh_next_key, throttled_key) > 0 then
-    --@use plan_release
-    released = plan_release(base, now)
-    length = length + #released
+    --@use plan_reopen
+    reopened = plan_reopen(base, now)
+    length = length + #reopened
     stored = or_raise(try_read('HMGET', rota_key, 'flat', 'turn', 'left'))
     flat.was_fresh_next = or_raise(try_read('SISMEMBER', fresh_next_key, '')) == 1
     flat.fresh_next = flat.was_fresh_next
@@ -122,7 +122,7 @@ if not jobs then
   local resumes_turn = stored[2] and left_of_turn and left_of_turn >= 1
   local rotation = {
     base = base,
-    walk = walk_ring(base, ring_key, math.min(length, capacity + 100), math.min(capacity, 16), stored_length, released),
+    walk = walk_ring(base, ring_key, math.min(length, capacity + 100), math.min(capacity, 16), stored_length, reopened),
     length = length,
     flat = flat,
     flat_at = flat_at and flat_at >= 0 and math.min(flat_at, length) or length,
@@ -199,17 +199,17 @@ if throttle then
 end
 local hands_over = false
 if not more and (throttle or has_lane_limits) then
-  -- Find when a limit next releases jobs. Lanes are no reason to wake while the whole queue has no capacity.
-  local release_ms = math.huge
+  -- Find when a limit next admits a job. Lanes are no reason to wake while the whole queue has no capacity.
+  local opening_ms = math.huge
   if throttle and #jobs == throttle.left then
-    release_ms = call('EXISTS', pending_key, ring_key, throttled_key) > 0 and throttle.opens_at() or math.huge
+    opening_ms = call('EXISTS', pending_key, ring_key, throttled_key) > 0 and throttle.opens_at() or math.huge
   elseif has_lane_limits and has_room then
-    release_ms = tonumber(call('ZRANGE', throttled_key, 0, 0, 'WITHSCORES')[2] or 'inf')
+    opening_ms = tonumber(call('ZRANGE', throttled_key, 0, 0, 'WITHSCORES')[2] or 'inf')
   end
   if #jobs == max_count then
-    hands_over = release_ms <= now + max_park_ms -- The caller will not park, so another worker must watch.
-  elseif release_ms < math.huge then
-    due, wait_ms, watch_until, watch = plan_parking(base, active_key, release_ms, watcher_name, now, max_park_ms)
+    hands_over = opening_ms <= now + max_park_ms -- The caller will not park, so another worker must watch.
+  elseif opening_ms < math.huge then
+    due, wait_ms, watch_until, watch = plan_parking(base, active_key, opening_ms, watcher_name, now, max_park_ms)
   end
 end
 if not more and (wake_length > 0 or watch) then

@@ -99,7 +99,7 @@ class QueueLimits(Struct, frozen=True, kw_only=True):
         paused_until_ms: When the queue's timed pause ends, if it has one.
         limited_until_ms: When `rate` allows the next job, if it allows none now.
         throttled_lanes: The number of lanes whose jobs wait for a rate limit, a timed pause or `lane_concurrency`.
-        next_lane_ms: The earliest time at which a rate limit or timed pause releases one of them. It may have passed.
+        next_lane_ms: The earliest time at which a rate limit or timed pause reopens one of them. It may have passed.
         lanes: The requested lanes, in order.
     """
 

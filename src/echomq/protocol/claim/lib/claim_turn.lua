@@ -15,7 +15,7 @@
 --@use claimable_count
 --@use try_read
 --@use load_queue_throttle
---@use plan_release
+--@use plan_reopen
 local function plan_turn(base, walk, plan, share_of)
   local tail, visited = {}, {}
   while #plan.jobs == 0 and plan.reads > 0 do
@@ -57,8 +57,8 @@ local function claim_turn(base, ring_key, active_key, lease, share_of)
   local length = redis.call('LLEN', ring_key)
   redis.call('ZCARD', active_key) -- type check
   local plan = { jobs = {}, invalid = {}, reads = 1000, interleave = false, capacity = capacity }
-  local released = plan_release(base)
-  local walk = walk_ring(base, ring_key, math.min(length + #released, 100), 1, length, released)
+  local reopened = plan_reopen(base)
+  local walk = walk_ring(base, ring_key, math.min(length + #reopened, 100), 1, length, reopened)
   local tail, visited = plan_turn(base, walk, plan, share_of)
   local apply_cleanup
   if #plan.invalid > 0 then

@@ -1,12 +1,12 @@
 -- A read-only iterator over the first `window` entries of the ring: walk_ring creates it and next_lane advances it.
 --
 -- Lanes are loaded in batches that start at `width` and double. `walk.passed` counts the consumed entries; decrement it
--- to leave an entry on the ring. The `released` lanes (see plan_release) follow the `stored` entries of the ring.
+-- to leave an entry on the ring. The `reopened` lanes (see plan_reopen) follow the `stored` entries of the ring.
 --@use load_lanes
-local function walk_ring(base, ring_key, window, width, stored, released)
+local function walk_ring(base, ring_key, window, width, stored, reopened)
   return {
     base = base, key = ring_key, window = window, width = width, passed = 0, from = 1, stop = 0, stored = stored,
-    released = released,
+    reopened = reopened,
   }
 end
 
@@ -18,7 +18,7 @@ local function next_lane(walk)
     walk.from, walk.stop = passed + 1, math.min(passed + walk.width, walk.window)
     local groups = redis.call('LRANGE', walk.key, passed, walk.stop - 1)
     for i = #groups + 1, walk.stop - passed do
-      groups[i] = walk.released[passed + i - walk.stored]
+      groups[i] = walk.reopened[passed + i - walk.stored]
     end
     walk.view = load_lanes(walk.base, groups)
     walk.width = walk.width * 2

@@ -3,7 +3,7 @@
 --
 --   now          the server time
 --   rate, concurrency   the defaults for lanes
---   released     the set of lanes that this script moves from `throttled` to the ring (see plan_release)
+--   reopened     the set of lanes that this script moves from `throttled` to the ring (see plan_reopen)
 --   apply(lane)  sets `default_limit`, `throttle` (see load_throttle) and `throttled`, the lane's score in that key
 --   flush(lane, claimable)   writes the lane's bucket and score, and returns whether it now waits for an earlier time
 --
@@ -31,7 +31,7 @@ local function load_lane_limits(base, now)
     now = now or now_ms(),
     rate = defaults[1],
     concurrency = concurrency and concurrency >= 1 and concurrency or nil,
-    released = {},
+    reopened = {},
   }
 
   local function score_in(key, group)
@@ -46,7 +46,7 @@ local function load_lane_limits(base, now)
     paused_until = paused_until and paused_until < 1e15 and math.floor(paused_until) or nil
     lane.default_limit = limits.concurrency
     lane.throttle = load_throttle(base .. 'bucket:' .. group, rate, paused_until, limits.now)
-    lane.throttled = not limits.released[group] and score_in(throttled_key, group) or nil
+    lane.throttled = not limits.reopened[group] and score_in(throttled_key, group) or nil
   end
 
   function limits.flush(lane, claimable)

@@ -2,14 +2,14 @@
 --
 -- A claim treats them as the end of the ring, and rotate_ring moves them there.
 --@use load_lane_limits
-local function plan_release(base, now)
+local function plan_reopen(base, now)
   local limits = load_lane_limits(base, now)
   if not limits then
     return {}
   end
   local groups = redis.call('ZRANGE', base .. 'throttled', '-inf', limits.now, 'BYSCORE', 'LIMIT', 0, 100)
   for i = 1, #groups do
-    limits.released[groups[i]] = true
+    limits.reopened[groups[i]] = true
   end
   return groups
 end
