@@ -69,7 +69,7 @@ def test_stricter_default_applies_without_a_recheck(case: Case) -> None:
 
 
 @pytest.mark.parametrize("limit", ["lane_rate", "lane_concurrency"])
-def test_looser_default_releases_lanes_in_resumable_batches(case: Case, limit: str) -> None:
+def test_looser_default_reopens_lanes_in_resumable_batches(case: Case, limit: str) -> None:
     strict, removal = (
         (set_limits(case.keys, lane_rate=HOURLY), set_limits(case.keys, lane_rate=None))
         if limit == "lane_rate"

@@ -61,7 +61,7 @@ def test_first_step_is_enqueued_when_the_commit_script_is_reloaded(
         add = define_add(app, queue)
         chain(add.step(1, 1), add.step(1)).enqueue()
         server.execute("SCRIPT", "FLUSH")
-        app.workflows(queue).stage(WORKFLOW, [step(1, queue=queue)], name="loads all but the commit", retention_ms=0)
+        app.workflows(queue).draft(WORKFLOW, [step(1, queue=queue)], name="loads all but the commit", retention_ms=0)
         chain(add.step(1, 1), add.step(1)).enqueue()
         assert app.jobs(queue).counts()["pending"] == 2
 

@@ -69,3 +69,8 @@ def misuse_batches(batch_task: BatchTaskDecorator) -> None:
 
     score.enqueue(["text"])  # error: arg-type
     score("text")  # error: arg-type
+
+
+def misuse_wait_for(ctx: Context, count: Task[[], int]) -> None:
+    ctx.wait_for(count)  # error: arg-type
+    ctx.wait_for(count.step()).upper()  # error: attr-defined
