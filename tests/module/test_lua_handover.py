@@ -88,4 +88,4 @@ def _run_lua_calls(connection: RawConnection, rng: Random) -> None:
             b"EVAL", load_script(call.transition).text, min(keys, len(call.parts)), *call.parts
         )
         if call.is_well_formed and isinstance(reply, ErrorReply):
-            assert reply.code in ("ERR", "EMQSTALE", "EMQKIND", "WRONGTYPE"), reply
+            assert reply.code in ("ERR", "EMQDECLINE", "EMQSTALE", "EMQKIND", "WRONGTYPE"), reply

@@ -86,7 +86,7 @@ def test_replica_stays_consistent_under_eviction(module: str, policy: str) -> No
             reply = connection.execute(*call.command)
             error_codes.add(reply.code if isinstance(reply, ErrorReply) else "")
             connection.execute("SET", b"ballast:%d" % number, b"x" * 500)
-        assert error_codes <= {"", "OOM", "ERR", "EMQSTALE", "EMQKIND", "WRONGTYPE"}
+        assert error_codes <= {"", "OOM", "ERR", "EMQDECLINE", "EMQSTALE", "EMQKIND", "WRONGTYPE"}
         assert b"evicted_keys:0\r" not in cast("bytes", connection.execute("INFO", "stats")), "nothing was evicted"
         assert connection.execute("CONFIG", "SET", "maxmemory", 0) == b"OK"
         assert connection.execute("WAIT", 1, 10_000) == 1

@@ -51,7 +51,7 @@ _NOTICE_INTERVAL_MS: Final = 1_000
 _RECOUNT_INTERVAL_MS: Final = 15_000
 _INDEX_INTERVAL_MS: Final = 60_000
 
-# A recount blocks the server for about 1.5 ms per 1,000 active jobs, so a queue with more is recounted less often.
+# A recount blocks the server for a few ms per 1,000 active jobs, so a queue with more is recounted less often.
 _ACTIVE_JOBS_PER_INTERVAL: Final = 1_000
 _MAX_RECOUNT_INTERVALS: Final = 20
 

@@ -11,7 +11,7 @@ from echomq.protocol.maintenance.calls import index_lanes, recount_lanes
 
 __all__ = ["SyncLaneIndexer", "correct_counts", "find_miscounts"]
 
-_MAX_ACTIVE_TO_CHECK: Final = 10_000  # Blocks the server for about 15 ms.
+_MAX_ACTIVE_TO_CHECK: Final = 10_000  # Blocks the server for up to 50 ms.
 
 
 class SyncLaneIndexer:
