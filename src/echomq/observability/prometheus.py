@@ -244,7 +244,7 @@ def worker_families(report: MetricsReport) -> Iterator[Metric]:
         exits.add_metric([cause.value], count)
     yield from (attempts, dead, wait, run, events, exits)
     yield GaugeMetricFamily("echomq_worker_running_jobs", "Jobs that are running.", report.running)
-    yield GaugeMetricFamily("echomq.worker.fetch.slots", "Jobs that can run at a time.", report.slots)
+    yield GaugeMetricFamily("echomq_worker_slots", "Jobs that can run at a time.", report.slots)
     yield GaugeMetricFamily("echomq_worker_processes", "Running worker processes.", report.processes)
     yield GaugeMetricFamily("echomq_worker_memory_bytes", "Resident memory of the worker processes.", report.rss_bytes)
 
