@@ -14,7 +14,7 @@ from tests.support.workers import eventually
 __all__ = ["ServerProbe", "open_probe", "record_commands"]
 
 _PERIODIC = {"purge", "shard_counts", "register_queues", "report_worker", "remove_worker", "record_series", "TIME"}
-_PERIODIC |= {"declared_limits"}
+_PERIODIC |= {"declared_limits", "index_lanes", "recount_lanes"}
 
 
 class ServerProbe:

@@ -39,6 +39,12 @@ def test_dispatch_with_module() -> None:
     }
 
 
+def test_dispatch_with_another_version_of_the_module() -> None:
+    snapshot = replace(HEALTHY, loaded_module=LoadedModule(version=2, path="/srv/emq.so"))
+    facts = assert_finding(check_dispatch(snapshot), Level.NOTE, "version 2", "echomq module path").facts
+    assert (facts["dispatch"], facts["module_version"]) == ("scripts", 2)
+
+
 def test_dispatch_without_module() -> None:
     facts = assert_finding(check_dispatch(NO_MODULE), Level.NOTE, "not loaded").facts
     assert (facts["dispatch"], facts["commands"], facts["module_version"]) == ("scripts", 0, None)
