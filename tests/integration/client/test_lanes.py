@@ -28,6 +28,7 @@ from echomq.protocol import (
     Scheduled,
     StoredJob,
     Taken,
+    UniqueKey,
 )
 from tests.support.servers import RealServer
 
@@ -119,6 +120,22 @@ def test_id_collision_is_retried_in_the_same_lane(app: EchoMQ, lane: str | None)
     assert existing_id not in [verdict.job_id for verdict in (single, *others)]
     assert [lane_of(app, verdict.job_id) for verdict in (single, *others)] == [lane] * 3
     assert lane_of(app, existing_id) == "zoo"
+
+
+def test_bulk_enqueue_mixes_ready_scheduled_and_unique_jobs(app: EchoMQ) -> None:
+    mail = app.jobs("mail")
+    later, first, second = mail.mint_many(3)
+    verdicts = mail.enqueue_many(
+        [
+            NewJob(later, b"", lane="zoo", delay_ms=3_600_000),
+            b"ready",
+            NewJob(first, b"", lane="zoo", unique=UniqueKey("k")),
+            NewJob(second, b"", lane="zoo", unique=UniqueKey("k")),
+        ],
+        lane="acme",
+    )
+    assert verdicts == [Scheduled(later), Enqueued(verdicts[1].job_id), Enqueued(first), Duplicate(first)]
+    assert [lane_of(app, verdict.job_id) for verdict in verdicts] == ["zoo", "acme", "zoo", "zoo"]
 
 
 def test_weight_limit_and_pause_change_the_rotation(app: EchoMQ) -> None:

@@ -22,7 +22,7 @@ NOT_CALLED = {
     *("decode", "handle", "message", "options", "upgrade", "shard", "shard_count", "with_layout"),
     *("with_stored_shards", "workflows", "workflow_handle", "step"),
     "limits",
-    *("send", "send_many", "send_uniform"),  # Every enqueue method calls one of these.
+    *("send", "send_many", "send_uniform", "try_mint"),  # Every enqueue method calls one of these.
 }
 
 

@@ -310,7 +310,7 @@ class Tour:
         await self._obliterate()
 
     async def _shards(self) -> None:
-        for client in (self.jobs, self.lanes, self.schedules, self.workflows):
+        for client in (self.jobs, self.jobs.consumer, self.lanes, self.schedules, self.workflows):
             await client.check_shards()
             await client.shards()
         job_id = (await self.jobs.enqueue(b"x")).job_id

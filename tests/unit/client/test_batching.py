@@ -128,3 +128,9 @@ def test_clients_expose_their_queue() -> None:
     for client in (jobs, Lanes("mail", executor), schedules):
         assert (client.queue, client.keys.queue) == ("mail", "mail")
         assert repr(client) == f"{type(client).__name__}('mail')"
+
+
+def test_consumer_addresses_the_shard_of_its_jobs_client() -> None:
+    jobs = make_jobs(FakeExecutor())
+    assert jobs.consumer.keys.shard == 0
+    assert (jobs.shard(2).consumer.keys.shard, jobs.consumer.keys.shard) == (2, 0)

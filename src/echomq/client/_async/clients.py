@@ -7,6 +7,7 @@ from typing import Any, Protocol
 from echomq.client._async.inspection.history import AsyncHistory, find_completed
 from echomq.client._async.inspection.inspector import AsyncInspector
 from echomq.client._async.inspection.status import AsyncStatusReader
+from echomq.client._async.queue.enqueue import AsyncEnqueuer
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.lanes import AsyncLanes
 from echomq.client._async.queue.limits import AsyncLimitDeclarer
@@ -74,7 +75,11 @@ class AsyncClients:
         self.limits = AsyncLimitDeclarer(
             runner, directory, settings.declared_limits, lambda: sessions.current.limits_due_at
         )
-        self.producer = AsyncProducer(jobs, runner, backend, max_payload_bytes=max_payload_bytes, limits=self.limits)
+        # Unlike the public client, its base class does not check on every call whether it is being awaited.
+        enqueuers = cache(partial(AsyncEnqueuer, **self.jobs.keywords))
+        self.producer = AsyncProducer(
+            enqueuers, runner, backend, max_payload_bytes=max_payload_bytes, limits=self.limits
+        )
         self.hooked_producer = AsyncHookedProducer(
             self.producer,
             settings.middleware,
@@ -161,4 +166,5 @@ class AsyncClients:
 
     async def _wait_for_workflow(self, queue: str, workflow_id: JobId, timeout_ms: int | None) -> object:
         """A running workflow has the row of a job, so the result waiters can wait for it."""
-        return await self._backend.await_finished(JobHandle(workflow_id, self._workflow_row(queue)), timeout_ms)
+        row = JobHandle[Any](workflow_id, self._workflow_row(queue), backend=self._backend)
+        return await self._backend.await_finished(row, timeout_ms)

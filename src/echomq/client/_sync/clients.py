@@ -8,6 +8,7 @@ from typing import Any, Protocol
 from echomq.client._sync.inspection.history import History, find_completed
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.inspection.status import SyncStatusReader
+from echomq.client._sync.queue.enqueue import SyncEnqueuer
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.limits import SyncLimitDeclarer
@@ -75,7 +76,11 @@ class SyncClients:
         self.limits = SyncLimitDeclarer(
             runner, directory, settings.declared_limits, lambda: sessions.current.limits_due_at
         )
-        self.producer = SyncProducer(jobs, runner, backend, max_payload_bytes=max_payload_bytes, limits=self.limits)
+        # Unlike the public client, its base class does not check on every call whether it is being awaited.
+        enqueuers = cache(partial(SyncEnqueuer, **self.jobs.keywords))
+        self.producer = SyncProducer(
+            enqueuers, runner, backend, max_payload_bytes=max_payload_bytes, limits=self.limits
+        )
         self.hooked_producer = SyncHookedProducer(
             self.producer,
             settings.middleware,
@@ -162,4 +167,5 @@ class SyncClients:
 
     def _wait_for_workflow(self, queue: str, workflow_id: JobId, timeout_ms: int | None) -> object:
         """A running workflow has the row of a job, so the result waiters can wait for it."""
-        return self._backend.wait_finished(JobHandle(workflow_id, self._workflow_row(queue)), timeout_ms)
+        row = JobHandle[Any](workflow_id, self._workflow_row(queue), backend=self._backend)
+        return self._backend.wait_finished(row, timeout_ms)

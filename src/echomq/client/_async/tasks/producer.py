@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar, cast
 
-from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.queue.enqueue import AsyncEnqueuer
 from echomq.client._async.queue.limits import AsyncLimitDeclarer
 from echomq.client._async.runner import AsyncSessionRunner
 from echomq.client._async.tasks.backpressure import enqueue_many_with_wait, enqueue_with_wait
@@ -22,11 +22,11 @@ _Verdict = Enqueued | Scheduled | Duplicate
 
 
 class AsyncProducer:
-    """Enqueues task messages. `get_jobs` returns the cached jobs client for a queue."""
+    """Enqueues task messages. `get_jobs` returns the cached enqueuer for a queue."""
 
     def __init__(
         self,
-        get_jobs: Callable[[str], AsyncJobs],
+        get_jobs: Callable[[str], AsyncEnqueuer],
         runner: AsyncSessionRunner,
         backend: HandleBackend,
         *,
@@ -52,7 +52,7 @@ class AsyncProducer:
         payload = message.payload(expires_at=expires_at)
         check_size("payload", payload, self._max_payload_bytes)
         jobs = self._get_jobs(message.definition.queue)
-        job = message.to_job(options.job_id or await jobs.mint(), payload)
+        job = message.to_job(options.job_id or jobs.try_mint() or await jobs.mint(), payload)
         verdict = await jobs.send(job, is_minted=options.job_id is None)
         return self._handle(jobs, message.definition, job, verdict)
 
@@ -134,19 +134,21 @@ class AsyncProducer:
             for message, payload in zip(messages, payloads, strict=True)
         ]
 
-    def _handle(self, jobs: AsyncJobs, definition: TaskDefinition, job: NewJob, verdict: _Verdict) -> JobHandle[Any]:
+    def _handle(
+        self, jobs: AsyncEnqueuer, definition: TaskDefinition, job: NewJob, verdict: _Verdict
+    ) -> JobHandle[Any]:
         shard = None if jobs.declared_shards == 1 else shard_of(jobs, job, verdict.job_id)
         return JobHandle(verdict.job_id, definition, type(verdict) is not Duplicate, self._backend, shard)
 
 
-def shard_of(jobs: AsyncJobs, job: NewJob, job_id: JobId) -> int | None:
+def shard_of(jobs: AsyncEnqueuer, job: NewJob, job_id: JobId) -> int | None:
     """Return the shard for the handle of `job` under this id, or None unless the application shards the queue."""
     count = jobs.declared_shards or 1
     return None if count == 1 else job_shard(job_id, job.lane, count, job.unique)
 
 
 async def _try_send(
-    jobs: AsyncJobs, new_jobs: list[NewJob], minted: set[int]
+    jobs: AsyncEnqueuer, new_jobs: list[NewJob], minted: set[int]
 ) -> tuple[Sequence[_Verdict | None], list[NewJob], EchoMQError | None]:
     """Return a verdict or None per job, the jobs with the ids that they were last sent under, and any error."""
     try:

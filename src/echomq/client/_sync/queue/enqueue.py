@@ -87,6 +87,10 @@ class SyncEnqueuer(SyncQueueBase):
         """
         return self._node_lease().try_mint() or self._mint_with_lease(lambda lease: lease.mint())
 
+    def try_mint(self) -> JobId | None:
+        """Like `mint`, but return None if that would need the server. Internal."""
+        return self._node_lease().try_mint()
+
     def mint_many(self, count: int) -> list[JobId]:
         """Return `count` ascending job ids. Faster than calling `mint` repeatedly."""
         check_number("count", count)
@@ -231,7 +235,7 @@ class SyncEnqueuer(SyncQueueBase):
     def _check_job(self, payload: bytes, job_id: JobId | str | None) -> JobId | None:
         """Validate the input before any I/O, and return the job's id unless minting it needs the server."""
         check_size("payload", payload, self._max_payload_bytes)
-        return self._node_lease().try_mint() if job_id is None else JobId.parse(job_id)
+        return self.try_mint() if job_id is None else JobId.parse(job_id)
 
     def _layout_for(self, job_id: JobId, lane: LaneName | None) -> ShardLayout:
         if (known := self._known_layout()) is not None:
@@ -270,7 +274,7 @@ class SyncEnqueuer(SyncQueueBase):
         """Run the calls and retry collisions. The jobs themselves are only needed for duplicates, events and errors."""
         verdicts: list[_Verdict | None] = [None] * count
         failure = self._run_round_trips(round_trips, verdicts)
-        for _ in range(MAX_COLLISION_RETRIES):
+        for _ in range(MAX_COLLISION_RETRIES if Duplicate in {*map(type, verdicts)} else 0):
             collided = [
                 index
                 for index, verdict in enumerate(verdicts)

@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar, cast
 
-from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.enqueue import SyncEnqueuer
 from echomq.client._sync.queue.limits import SyncLimitDeclarer
 from echomq.client._sync.runner import SyncSessionRunner
 from echomq.client._sync.tasks.backpressure import enqueue_many_with_wait, enqueue_with_wait
@@ -23,11 +23,11 @@ _Verdict = Enqueued | Scheduled | Duplicate
 
 
 class SyncProducer:
-    """Enqueues task messages. `get_jobs` returns the cached jobs client for a queue."""
+    """Enqueues task messages. `get_jobs` returns the cached enqueuer for a queue."""
 
     def __init__(
         self,
-        get_jobs: Callable[[str], Jobs],
+        get_jobs: Callable[[str], SyncEnqueuer],
         runner: SyncSessionRunner,
         backend: HandleBackend,
         *,
@@ -53,7 +53,7 @@ class SyncProducer:
         payload = message.payload(expires_at=expires_at)
         check_size("payload", payload, self._max_payload_bytes)
         jobs = self._get_jobs(message.definition.queue)
-        job = message.to_job(options.job_id or jobs.mint(), payload)
+        job = message.to_job(options.job_id or jobs.try_mint() or jobs.mint(), payload)
         verdict = jobs.send(job, is_minted=options.job_id is None)
         return self._handle(jobs, message.definition, job, verdict)
 
@@ -135,19 +135,19 @@ class SyncProducer:
             for message, payload in zip(messages, payloads, strict=True)
         ]
 
-    def _handle(self, jobs: Jobs, definition: TaskDefinition, job: NewJob, verdict: _Verdict) -> JobHandle[Any]:
+    def _handle(self, jobs: SyncEnqueuer, definition: TaskDefinition, job: NewJob, verdict: _Verdict) -> JobHandle[Any]:
         shard = None if jobs.declared_shards == 1 else shard_of(jobs, job, verdict.job_id)
         return JobHandle(verdict.job_id, definition, type(verdict) is not Duplicate, self._backend, shard)
 
 
-def shard_of(jobs: Jobs, job: NewJob, job_id: JobId) -> int | None:
+def shard_of(jobs: SyncEnqueuer, job: NewJob, job_id: JobId) -> int | None:
     """Return the shard for the handle of `job` under this id, or None unless the application shards the queue."""
     count = jobs.declared_shards or 1
     return None if count == 1 else job_shard(job_id, job.lane, count, job.unique)
 
 
 def _try_send(
-    jobs: Jobs, new_jobs: list[NewJob], minted: set[int]
+    jobs: SyncEnqueuer, new_jobs: list[NewJob], minted: set[int]
 ) -> tuple[Sequence[_Verdict | None], list[NewJob], EchoMQError | None]:
     """Return a verdict or None per job, the jobs with the ids that they were last sent under, and any error."""
     try:
