@@ -7,6 +7,7 @@ from typing import Any, Never
 
 import pytest
 
+from echomq.client import ConsumerClient
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import InvalidIdError, InvalidNameError, ValidationError
@@ -62,7 +63,8 @@ def make_client(queue: str) -> Jobs:
 def methods_with_a_job() -> list[str]:
     return [
         name
-        for name, method in inspect.getmembers(Jobs, inspect.isfunction)
+        for client in (Jobs, ConsumerClient)
+        for name, method in inspect.getmembers(client, inspect.isfunction)
         if not name.startswith("_") and "job_id" in inspect.signature(method).parameters
     ]
 
@@ -89,11 +91,14 @@ def test_method_discovery_finds_methods() -> None:
 @pytest.mark.parametrize("name", methods_with_a_job())
 @pytest.mark.sample(40)
 def test_every_method_rejects_invalid_job_id(name: str, job: str) -> None:
-    method: Callable[..., Any] = getattr(make_client("q"), name)
+    jobs = make_client("q")
+    method: Callable[..., Any] = getattr(jobs, name, None) or getattr(jobs.consumer, name)
     required = {
         parameter.name: VALID_ARGUMENTS[parameter.name]
         for parameter in inspect.signature(method).parameters.values()
-        if parameter.name != "job_id" and parameter.default is inspect.Parameter.empty
+        if parameter.name != "job_id"
+        and parameter.default is parameter.empty
+        and parameter.kind is not parameter.VAR_KEYWORD
     }
     with pytest.raises(InvalidIdError):
         method(job_id=job, **required)

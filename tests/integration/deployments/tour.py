@@ -12,6 +12,7 @@ import pytest
 from echomq import Context, EchoMQ, Worker
 from echomq.errors import QueueFullError
 from echomq.protocol import Completion, Counts, FlowJob, NewSchedule, Retention, UniqueKey
+from echomq.protocol.notices.records import Subscription
 from echomq.protocol.timing import Every
 from echomq.protocol.workflows.records import NewStep, StepJob
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
@@ -316,6 +317,9 @@ class Tour:
         job_id = (await self.jobs.enqueue(b"x")).job_id
         await self.jobs.keys_for(job_id)
         await self.jobs.locate(job_id)
+        await self.jobs.subscribe_to_notices(Subscription(discards=True))
+        await self.jobs.take_notices(Subscription(discards=True), limit=1)
+        await self.jobs.mint_after_collision(job_id)
 
         @self._app.task(name="negate", queue=SHARDED_QUEUE)
         async def negate(number: int) -> int:
