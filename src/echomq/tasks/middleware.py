@@ -66,8 +66,8 @@ class DiscardedJob(msgspec.Struct, frozen=True):
     Attributes:
         job_id: The id that `on_enqueue` saw.
         reason: Why the job was discarded.
-        detail: The reason given for a cancellation, the id of the job that a duplicate yielded to, or the error of a
-            failed send. May be empty.
+        detail: The reason given for a cancellation, the id of the job that a duplicate or superseded job yielded to, or
+            the error of a failed send. May be empty.
         ctx: The context of the attempt, if a worker had claimed the job.
     """
 

@@ -21,8 +21,8 @@ class Unique:
     """Drop a job if an equivalent one exists, and return the handle of that one. `unique=True` means `Unique()`.
 
     Jobs are equivalent if they have the same task, queue, lane and arguments. The enqueue option `unique_key` replaces
-    the arguments in that comparison. A job that is dead or was deleted never blocks another one. Durations are seconds
-    or a timedelta.
+    the arguments in that comparison. A job that is dead or was deleted never blocks another one. A duplicate can bring
+    the existing job forward and raise its priority. Durations are seconds or a timedelta.
 
     Attributes:
         by: The names of the arguments to compare. Defaults to all of them. An empty list compares none.
@@ -30,6 +30,7 @@ class Unique:
             first `"started"`. Defaults to `"finished"`, or to `"started"` with `debounce`.
         period: Also block duplicates for this long after the job was enqueued, even if it has completed.
         debounce: Delay the job by this long. Until it starts, a duplicate replaces its arguments and resets the delay.
+            After that, a duplicate is a new job, which waits for the running attempt and replaces any retries.
         max_delay: With `debounce`, the longest total delay. Defaults to no limit.
 
     Raises:

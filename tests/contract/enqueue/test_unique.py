@@ -15,16 +15,18 @@ from echomq.protocol import (
     UniqueKey,
     UniqueRule,
 )
-from echomq.protocol.ack.calls import complete
+from echomq.protocol.ack.calls import complete, release
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import enqueue_unique, sweep_unique
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, remove
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import gdrain
-from echomq.protocol.maintenance.calls import purge
+from echomq.protocol.maintenance.calls import promote, purge
+from echomq.protocol.queries.calls import get_state
 from echomq.protocol.queues.calls import drain
 from echomq.protocol.schedules.calls import fire_schedule, run_schedule
+from echomq.protocol.states import JobState
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, RED
 from tests.support.state import HOUR, Seed
@@ -74,7 +76,7 @@ def test_state_of_the_named_job_decides_whether_the_key_is_held(case: Case, stat
     for key, is_held in zip((FINISHED, STARTED), holds, strict=True):
         seed = with_key(build(case.seed()), J1)
         case.given(seed)
-        call = enqueue_unique(case.keys, J2, b"x", key)
+        call = enqueue_unique(case.keys, J2, b"x", key, delay_ms=9 * HOUR if state == "delayed" else None)
         if is_held:
             case.assert_step(call, Duplicate(J1), seed.row(J1, duplicates=1))
         else:
@@ -158,7 +160,47 @@ def test_debounce_after_the_start_creates_another_job(case: Case) -> None:
     seed = with_key(case.seed().active(J1, 1, expires=1), J1)
     case.given(seed)
     with_key(seed.scheduled(J2, due=1, payload=b"x", unique=b"k", unique_rule=b"debounce"), J2, check_at=1)
+    seed.row(J2, follows=J1.encode()).fields(case.keys.lua_only, **{"follows:k": 1})
     case.assert_step(enqueue_unique(case.keys, J2, b"x", DEBOUNCED, delay_ms=HOUR), Scheduled(J2), seed.wake_tokens(1))
+
+
+def test_earlier_duplicate_brings_a_delayed_job_forward(case: Case) -> None:
+    seed = with_key(case.seed().scheduled(J1, due=5), J1)
+    case.given(seed)
+    seed.scheduled(J1, due=1, duplicates=1, priority=3).wake_tokens(1)
+    case.assert_step(enqueue_unique(case.keys, J2, b"x", FINISHED, delay_ms=HOUR, priority=3), Duplicate(J1), seed)
+
+
+def test_duplicate_does_not_release_a_held_tick(case: Case) -> None:
+    seed = with_key(case.seed().scheduled(J1, due=5, tick=1), J1)
+    case.given(seed)
+    case.assert_step(enqueue_unique(case.keys, J2, b"x", FINISHED), Duplicate(J1), seed.row(J1, duplicates=1))
+
+
+@pytest.mark.parametrize("lane", [None, RED])
+@pytest.mark.parametrize("end", [complete, release])
+def test_debounced_job_waits_for_the_running_one_and_replaces_its_next_attempt(
+    case: Case, end: Callable[[QueueKeys, JobId, Token], Call[object]], lane: str | None
+) -> None:
+    run, keys = case.body.run, case.keys
+    seed = case.seed().active(J1, 1, expires=9, group=LANE) if lane else case.seed().active(J1, 1, expires=9)
+    case.given(with_key(seed, J1))
+    run(enqueue_unique(keys, J2, b"x", DEBOUNCED, lane=lane))
+    run(promote(keys))
+    assert run(get_state(keys, J2)) is JobState.SCHEDULED
+    run(end(keys, J1, Token(1)))
+    case.body.advance(1)
+    run(promote(keys))
+    after = case.body.dump()
+    assert run(get_state(keys, J2)) is JobState.PENDING
+    assert not {keys.job(J1), keys.lua_only} & after.keys()
+
+
+def test_cancelling_a_following_job_lets_the_module_serve_the_queue_again(case: Case) -> None:
+    case.given(with_key(case.seed().active(J1, 1, expires=9), J1))
+    case.body.run(enqueue_unique(case.keys, J2, b"x", DEBOUNCED))
+    case.body.run(cancel(case.keys, J2))
+    assert case.keys.lua_only not in case.body.dump()
 
 
 def test_sweep_deletes_free_keys_and_postpones_held_ones(case: Case) -> None:

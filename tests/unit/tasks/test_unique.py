@@ -7,7 +7,7 @@ from typing import Any
 import pydantic
 import pytest
 
-from echomq import Context, EchoMQ, EnqueueRequest, Fail, Middleware, Unique
+from echomq import Context, DiscardedJob, EchoMQ, EnqueueRequest, Fail, Middleware, Unique
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Duplicate
 from echomq.testing import MemoryApp, memory_app
@@ -124,6 +124,72 @@ def test_debounce_runs_the_latest_arguments_by_max_delay(app: EchoMQ, test: Memo
     assert saved == [3, 5]
 
 
+@pytest.mark.parametrize(("first", "second", "due"), [(86400, None, 0), (86400, 60, 60), (60, 86400, 60)])
+def test_job_runs_at_the_earliest_time_requested(
+    app: EchoMQ, test: MemoryApp, first: int, second: int | None, due: int
+) -> None:
+    @app.task(unique=True)
+    def work() -> None: ...
+
+    assert work.options(delay=first).enqueue() == work.options(delay=second).enqueue()
+    if due:
+        assert not test.run_for(due - 1)
+    assert len(test.run_for(1)) == 1
+
+
+@pytest.mark.parametrize("by_hand", [False, True])
+def test_tick_runs_a_delayed_equivalent_job_now(app: EchoMQ, test: MemoryApp, by_hand: bool) -> None:
+    @app.every(60)
+    @app.task(name="refresh", unique=True)
+    def refresh() -> None: ...
+
+    job = refresh.options(delay=86400).enqueue()
+    test.drain()
+    if by_hand:
+        app.schedules("default").run_now("refresh")
+    assert [attempt.job_id for attempt in test.run_for(1 if by_hand else 61)] == [job.job_id]
+
+
+@pytest.mark.parametrize("lane", [None, "acme"])
+def test_duplicate_raises_the_priority_but_never_lowers_it(app: EchoMQ, test: MemoryApp, lane: str | None) -> None:
+    @app.task(unique=True, lane=lane)
+    def work(name: str) -> None: ...
+
+    other, urgent = work.options(priority=1).enqueue("other"), work.enqueue("urgent")
+    for priority in (5, -5):
+        work.options(priority=priority).enqueue("urgent")
+    assert [attempt.job_id for attempt in test.drain()] == [urgent.job_id, other.job_id]
+
+
+@pytest.mark.parametrize("lane", [None, "acme"])
+@pytest.mark.parametrize("backoff", [5, 60])  # The retry is due together with the new job, or after it.
+@pytest.mark.parametrize("arrives", ["during the attempt", "during the backoff"])
+def test_debounced_retry_does_not_overwrite_newer_arguments(
+    app: EchoMQ, test: MemoryApp, arrives: str, backoff: int, lane: str | None
+) -> None:
+    saved, discarded = [], []
+
+    class Discards(Middleware):
+        def on_discard(self, job: DiscardedJob) -> None:
+            discarded.append((job.job_id, job.reason))
+
+    @app.task(unique=Unique(by=[], debounce=5), backoff=backoff, lane=lane)
+    def save(ctx: Context, text: str) -> None:
+        if text == "old" and ctx.attempt == 1:
+            if arrives == "during the attempt":
+                save.enqueue("new")
+            raise OSError
+        saved.append(text)
+
+    app.add_middleware(Discards())
+    old = save.enqueue("old")
+    test.run_for(5, raise_errors=False)
+    if arrives == "during the backoff":
+        save.enqueue("new")
+    test.run_for(120)
+    assert (saved, discarded) == (["new"], [(old.job_id, "superseded")])
+
+
 async def test_enqueue_many_drops_duplicates_among_its_items(app: EchoMQ, test: MemoryApp) -> None:
     @app.task(unique=True)
     def work(number: int) -> None: ...
@@ -165,11 +231,14 @@ def test_schedule_skips_ticks_while_the_key_is_held_and_continues(app: EchoMQ) -
 
     @app.every(1)
     @app.task(name="refresh", unique=True)
-    def refresh() -> None:
+    def refresh(ctx: Context) -> None:
+        if ctx.attempt == 1 and ctx.job_id == manual.job_id:
+            ctx.snooze(5.5)
         runs.append(1)
 
     with memory_app(app) as test:
-        manual = refresh.options(delay=5.5).enqueue()
+        manual = refresh.enqueue()
+        test.drain()
         assert app.schedules("default").run_now("refresh") == Duplicate(manual.job_id)
         test.run_for(5)
         assert runs == []

@@ -26,7 +26,8 @@
 --   `EMQKIND`: an id does not start with JOB
 --   `WRONGTYPE`: a key has the wrong type
 --
--- With `debounce`, the holder gets the new payload and attempt limit, and the new due time if it is still scheduled.
+-- The holder gets the higher of the two priorities and, until it has been claimed, the earlier due time. With
+-- `debounce`, it gets the new payload, attempt limit and due time instead, and a new job `follows` an unfinished one.
 --@use now_ms
 --@use due_time
 --@use format_int
@@ -36,6 +37,8 @@
 --@use wake_if_earliest
 --@use create_job
 --@use find_holder
+--@use hasten_holder
+--@use parse_priority
 
 local call, base, now = redis.call, base_key, now_ms()
 if rule ~= 'finished' and rule ~= 'started' and rule ~= 'debounce' then
@@ -57,9 +60,15 @@ local wake_length = or_raise(load_wake_length(base))
 local holder, is_fresh = find_holder(base, did, rule)
 if holder then
   local holder_key = base .. 'job:' .. holder
-  local row = call('HMGET', holder_key, 'attempts', 'duplicates', 'debounce_until')
+  local row = call('HMGET', holder_key, 'attempts', 'duplicates', 'debounce_until', 'priority', 'group')
   if row[1] then
     call('HSET', holder_key, 'duplicates', format_int((parse_counter(row[2] or '') or 0) + 1))
+    local new_priority = parse_priority(priority)
+    if new_priority > parse_priority(row[4]) then
+      call('HSET', holder_key, 'priority', new_priority)
+      local ready_key = base .. (row[5] and 'g:' .. row[5] .. ':pending' or 'pending')
+      redis.pcall('ZADD', ready_key, 'XX', 0 - new_priority, holder)
+    end
   end
   if rule == 'debounce' and is_fresh then
     call('HSET', holder_key, 'payload', payload)
@@ -76,6 +85,8 @@ if holder then
         wake_if_earliest(schedule_key, base .. 'wake', wake_length, holder)
       end
     end
+  else
+    hasten_holder(base, holder, due or now)
   end
   return holder
 end
@@ -85,6 +96,11 @@ end
 --@use make_ready
 --@use flush_lanes
 
+local predecessor = rule == 'debounce' and find_holder(base, did, 'finished')
+if predecessor then
+  call('HLEN', base .. 'lua_only') -- type check
+  due = due or now -- Only `promote` keeps the two apart.
+end
 local lane_name = group ~= '' and group or nil
 local lane = not due and load_destination(base, lane_name)
 if may_be_limited then
@@ -107,6 +123,10 @@ else
 end
 if deadline then
   call('HSET', job_key, 'debounce_until', format_int(deadline))
+end
+if predecessor then
+  call('HSET', job_key, 'follows', predecessor)
+  call('HSET', base .. 'lua_only', 'follows:' .. did, 1)
 end
 acquire_key(base, did, rule, period, id, now, due or now)
 return 1

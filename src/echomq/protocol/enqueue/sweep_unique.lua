@@ -34,6 +34,7 @@ end
 call_in_chunks('ZREM', unique_key, due)
 for _, did in ipairs(free) do
   call('DEL', base_key .. 'de:' .. did, base_key .. 'de:' .. did .. ':period')
+  redis.pcall('HDEL', base_key .. 'lua_only', 'follows:' .. did)
 end
 call_in_chunks('ZADD', unique_key, held)
 return #due

@@ -7,9 +7,10 @@
 --   base      the queue's key prefix
 --   [limit]   maximum jobs, 1 to 1000 (default 100)
 -- Reply:
---   `count`: ids removed from `schedule`; call again if it equals the limit
+--   `count`: due ids; call again if it equals the limit
 --
--- Ghosts are dropped. Jobs with a corrupt row or lane are dead-lettered.
+-- Ghosts are dropped. Jobs with a corrupt row or lane are dead-lettered. A debounced job that `follows` a running
+-- one stays scheduled for another 500 ms. If that one is waiting instead, for example for a retry, it is deleted.
 --@use is_wrong_type
 --@use parse_limit
 --@use parse_priority
@@ -32,7 +33,7 @@ end
 
 local rows, groups, seen_groups, priorities = {}, {}, {}, {}
 for i = 1, #due do
-  local row = pcall('HMGET', row_prefix .. due[i], 'attempts', 'group', 'priority')
+  local row = pcall('HMGET', row_prefix .. due[i], 'attempts', 'group', 'priority', 'follows', 'unique')
   local group = row[1] and row[2]
   rows[i] = row
   if row[3] then
@@ -44,10 +45,23 @@ for i = 1, #due do
 end
 preload_lanes(base, groups)
 
+local followers, postponed, is_skipped = {}, {}, {}
+for i = 1, #due do
+  local predecessor = rows[i][1] and rows[i][4]
+  if predecessor then
+    local state = pcall('HMGET', row_prefix .. predecessor, 'state')[1]
+    if state == 'awaiting_children' or type(pcall('ZSCORE', base .. 'active', predecessor)) == 'string' then
+      postponed[#postponed + 1], is_skipped[due[i]] = due[i], true
+    else
+      followers[#followers + 1], is_skipped[predecessor] = i, state == 'scheduled'
+    end
+  end
+end
+
 local ready, flat, corrupt, to_mark = {}, {}, {}, {}
 for i = 1, #due do
-  local id, row = due[i], rows[i]
-  local job_key = row_prefix .. id
+  local id = due[i]
+  local job_key, row = row_prefix .. id, is_skipped[id] and {} or rows[i]
   if row.err and is_wrong_type(row) then
     corrupt[#corrupt + 1] = id
   elseif row[1] and row[2] then
@@ -74,6 +88,17 @@ end
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 call_in_chunks('ZREM', schedule_key, due)
+for _, id in ipairs(postponed) do
+  call('ZADD', schedule_key, now + 500, id)
+end
+if #followers > 0 then
+  --@use supersede
+  for _, i in ipairs(followers) do
+    supersede(base, rows[i][4], due[i])
+    call('HDEL', row_prefix .. due[i], 'follows')
+    pcall('HDEL', base .. 'lua_only', 'follows:' .. (rows[i][5] or ''))
+  end
+end
 call_in_chunks('ZADD', pending_key, flat)
 changes.flat = #flat / 2
 for _, lane in ipairs(loaded_lanes) do

@@ -30,6 +30,7 @@
 --@use load_destination
 --@use create_job
 --@use find_holder
+--@use hasten_holder
 --@use enqueue_occurrences
 --@use flush_lanes
 
@@ -103,9 +104,11 @@ if group then
 end
 local entries, jobs, taken = {}, {}, {}
 local overlaps = record.overlap == 'skip' and record.last_id and is_unfinished(record.last_id)
+local holder
 if record.did then
   call('ZCARD', base_key .. 'unique') -- type check
-  overlaps = overlaps or find_holder(base_key, record.did, record.rule)
+  holder = find_holder(base_key, record.did, record.rule)
+  overlaps = overlaps or holder
 end
 for i = 1, #ticks do
   local id = ARGV[more_args_at + (i - 1) * 2]
@@ -133,6 +136,9 @@ end
 -- Write.
 enqueue_occurrences(base_key, name, record, lane, corruption, jobs, now)
 call('ZADD', schedules_key, format_int(next_run), name)
+if holder and #ticks > 0 then
+  hasten_holder(base_key, holder, now)
+end
 local unfired = misses + #entries - #jobs
 if unfired > 0 then
   call('HSET', record_key, 'dropped', format_int(record.dropped + unfired))

@@ -26,6 +26,7 @@
 --@use load_destination
 --@use create_job
 --@use find_holder
+--@use hasten_holder
 --@use enqueue_occurrences
 --@use flush_lanes
 
@@ -44,6 +45,7 @@ if record.did then
   redis.call('ZCARD', base_key .. 'unique') -- type check
   local holder = find_holder(base_key, record.did, record.rule)
   if holder then
+    hasten_holder(base_key, holder, now)
     return { 'duplicate', holder }
   end
 end

@@ -6,5 +6,6 @@ local function release_key(base, id)
   if type(did) == 'string' and redis.pcall('GET', base .. 'de:' .. did) == id then
     redis.call('DEL', base .. 'de:' .. did, base .. 'de:' .. did .. ':period')
     redis.pcall('ZREM', base .. 'unique', did)
+    redis.pcall('HDEL', base .. 'lua_only', 'follows:' .. did)
   end
 end

@@ -1,0 +1,16 @@
+-- Make the holder of a unique key due no later than a duplicate that it absorbs. `due` is a Unix time in ms.
+--
+-- Only the delay of an enqueue is cut short: not a backoff or a snooze, and not the hold of a schedule's tick. It
+-- cannot fail, and skips keys of the wrong type.
+--@use try_read
+--@use format_int
+--@use load_wake_length
+--@use wake_if_earliest
+local function hasten_holder(base, id, due)
+  local row = redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'tick')
+  local old_due = row[1] == '0' and not row[2] and try_read('ZSCORE', base .. 'schedule', id)
+  if old_due and due < tonumber(old_due) then
+    redis.call('ZADD', base .. 'schedule', format_int(due), id)
+    wake_if_earliest(base .. 'schedule', base .. 'wake', (load_wake_length(base)), id)
+  end
+end
