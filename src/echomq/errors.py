@@ -746,7 +746,10 @@ class WorkflowFailedError(EchoMQError):
         job_id: The job of a step that failed, or None if the workflow was cancelled.
         task: The task of that step, or None.
         error: The last error of that step, including the traceback, or None.
+        is_awaited: Whether `Context.wait_for` raised it. Another attempt of the job would get the same error.
     """
+
+    is_awaited = False
 
     def __init__(
         self, workflow_id: str, job_id: str | None = None, task: str | None = None, error: str | None = None

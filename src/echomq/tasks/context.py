@@ -346,8 +346,8 @@ class Context:
         **the task runs again from the top**, and the same call returns. Calls are matched by their order, so a task
         must make the same calls on every run, one at a time. The `workflow` of a repeated call is ignored.
 
-        Cancelling the job cancels the workflow. If the job is retried after its last workflow failed, that workflow
-        continues from its failed steps.
+        Cancelling the job cancels the workflow. Unless the task catches `WorkflowFailedError`, the job is dead at once.
+        Retrying the dead job continues its last workflow from the failed steps. Automatic retries never do.
 
         Raises:
             WorkflowFailedError: The workflow failed or was cancelled.

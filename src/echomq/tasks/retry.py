@@ -12,7 +12,7 @@ from msgspec import Struct
 from echomq._utils.clock import RandomSource
 from echomq._utils.lazy import LazyModule
 from echomq._utils.validation import Duration, to_ms
-from echomq.errors import DecodeError, InvalidOptionError, InvalidResultError
+from echomq.errors import DecodeError, InvalidOptionError, InvalidResultError, WorkflowFailedError
 from echomq.protocol.limits.calls import MAX_PAUSE_MS
 from echomq.protocol.validation import check_max_attempts
 
@@ -222,12 +222,13 @@ def decide_retry(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
 
     The first rule that applies wins:
 
-    1. The task raised `Retry`, `Snooze` or `Fail`.
+    1. The task raised `Retry`, `Snooze` or `Fail`. `Fail` also counts as one of several members of an exception group.
     2. The payload or the result is invalid: fail.
     3. `never_retry` matches the error, or any member of an exception group: fail.
     4. `retry_strategy` returns or raises a decision.
     5. `retry_on` matches neither the error nor all members of an exception group: fail.
-    6. Retry.
+    6. The error is the failure of a workflow that the job has waited for: fail.
+    7. Retry.
 
     `max_attempts` is not checked here; the server enforces it.
 
@@ -258,6 +259,8 @@ def _apply_rules(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
         return Retry(None if raised.delay_ms is None else raised.delay_ms / 1000)
     if isinstance(raised, Snooze | Fail):
         return raised
+    if failures := [member for member in _walk_group(error) if isinstance(member, Fail)]:
+        return failures[0]
     if isinstance(error, DecodeError | InvalidResultError):
         return Fail(str(error))
     excluded = _first_match(error, policy.never_retry)
@@ -268,6 +271,8 @@ def _apply_rules(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
         return decision
     if policy.retry_on is not None and not _all_match(error, policy.retry_on):
         return Fail(f"not retried: retry_on {_describe_types(policy.retry_on)}")
+    if isinstance(error, WorkflowFailedError) and error.is_awaited:
+        return Fail("retry this job to continue the workflow")
     return Retry(reason=warning)
 
 

@@ -11,7 +11,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, gclaim
 from echomq.protocol.enqueue.calls import genqueue
 from echomq.protocol.ids import JobId
-from echomq.protocol.jobs.calls import cancel, remove
+from echomq.protocol.jobs.calls import cancel, remove, reprocess
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queries.calls import get_state
 from echomq.protocol.states import JobState
@@ -62,8 +62,28 @@ def test_job_returns_to_its_lane_when_the_workflow_ends(case: Case, state: Workf
     assert settle(case) == (JobState.PENDING, state)
     case.assert_no_change(await_workflow(case.keys, PARENT, ONE, WORKFLOW, b"t"), Stale(PARENT))
     assert case.body.run(gclaim(case.keys, lease_ms=HOUR)) == Claimed(PARENT, b"x", TWO, RED)
-    info = AttemptInfo(PARENT, uncounted=1, workflows=(WORKFLOW,), awaiting_attempt=1)
+    info = AttemptInfo(PARENT, uncounted=1, workflows=(WORKFLOW,))
     assert case.body.run(get_attempt_info(case.keys, [PARENT])) == (info,)
+
+
+def test_job_counts_as_revived_from_a_reprocess_until_it_waits_again(case: Case) -> None:
+    def is_revived() -> bool:
+        (info,) = case.body.run(get_attempt_info(case.keys, [PARENT]))
+        assert isinstance(info, AttemptInfo)
+        assert info.workflows == (WORKFLOW,)
+        return info.is_revived
+
+    start(case)
+    run_step(case, fails=True)
+    settle(case)
+    case.body.run(gclaim(case.keys, lease_ms=HOUR))
+    case.body.run(bury(case.keys, PARENT, TWO, error="e"))
+    assert not is_revived()
+    case.body.run(reprocess(case.keys, PARENT))
+    case.body.run(gclaim(case.keys, lease_ms=HOUR))
+    assert is_revived()
+    case.body.run(await_workflow(case.keys, PARENT, Token(3), WORKFLOW))
+    assert not is_revived()
 
 
 def test_stale_worker_starts_nothing(case: Case) -> None:

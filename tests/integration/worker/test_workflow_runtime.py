@@ -13,7 +13,7 @@ from echomq.protocol.workflows.records import WorkflowState
 from echomq.workflows import StepFailure, chain, group
 from tests.integration.worker.helpers import wait_for_result
 from tests.support.servers import valkey_server
-from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 from tests.support.workflows import WORKFLOW, step
 
 
@@ -119,7 +119,7 @@ async def test_waiting_jobs_need_no_slot_and_no_attempts(app: EchoMQ, queue: str
         assert await job.aresult(WAIT_TIMEOUT_S) == 8
 
 
-async def test_retry_of_the_job_continues_its_failed_workflow(app: EchoMQ, queue: str) -> None:
+async def test_retry_of_the_dead_job_continues_its_failed_workflow(app: EchoMQ, queue: str) -> None:
     calls: list[str] = []
 
     @app.task(name="child", queue=queue)
@@ -139,6 +139,8 @@ async def test_retry_of_the_job_continues_its_failed_workflow(app: EchoMQ, queue
 
     job = await parent.aenqueue()
     async with running_worker(Worker(app, queue, options=fast_options())):
+        await wait_for_counts(app.ajobs(queue), dead=2)
+        await app.ajobs(queue).reprocess(job.job_id)
         assert await job.aresult(WAIT_TIMEOUT_S) == ["solid", "flaky"]
     assert sorted(calls) == ["flaky", "flaky", "raised", "solid"]
 

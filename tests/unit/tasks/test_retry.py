@@ -106,6 +106,7 @@ def faulty_strategy(error: BaseException, attempt: int) -> Retry:
         (RetryPolicy(), Fail("no such user"), Fail("no such user")),
         (RetryPolicy(retry_strategy=lambda *_: Retry(0.005)), Fail("no such user"), Fail("no such user")),
         (RetryPolicy(), BaseExceptionGroup("", [Fail("in a group")]), Fail("in a group")),
+        (RetryPolicy(), BaseExceptionGroup("", [ValueError(), Fail("one"), Fail("one")]), Fail("one")),
         # Permanent errors
         (
             RetryPolicy(),

@@ -6,6 +6,7 @@ import pytest
 
 from echomq import Context, EchoMQ, Fail
 from echomq.errors import InvalidOptionError, WorkflowFailedError, WorkflowNotFoundError
+from echomq.protocol.states import JobState
 from echomq.testing import FakeJob, memory_app
 from echomq.workflows import WorkflowState, chain, group
 
@@ -97,3 +98,57 @@ def test_celery_names_point_to_their_replacements() -> None:
         add.options(**options)
     with memory_app(app), pytest.raises(AttributeError, match="result"):
         getattr(add.step(1, 1).enqueue(), "get")  # noqa: B009 - type checkers reject it
+
+
+@pytest.mark.parametrize("child_error", [OSError(), Fail("declined")], ids=["max_attempts", "Fail"])
+@pytest.mark.parametrize("reaction", ["propagate", "wrap", "snooze"])
+def test_only_an_explicit_retry_revives_an_awaited_step(child_error: BaseException, reaction: str) -> None:
+    shop, charges = EchoMQ(), []
+
+    @shop.task(max_attempts=5 if isinstance(child_error, Fail) else 1)
+    def charge() -> None:
+        charges.append(1)
+        raise child_error
+
+    @shop.task(max_attempts=3, backoff=1)
+    def order(ctx: Context) -> None:
+        try:
+            ctx.wait_for(charge.step())
+        except WorkflowFailedError as error:
+            if reaction == "snooze" and ctx.attempt == 2:
+                ctx.snooze(1)
+            if reaction == "wrap":
+                raise RuntimeError from error
+            raise
+
+    with memory_app(shop) as jobs:
+        job = order.enqueue()
+        attempts = jobs.run_for(60, raise_errors=False).for_task(order)
+        assert (len(charges), job.status().state) == (1, JobState.DEAD)
+        assert len(attempts) == {"propagate": 2, "snooze": 3, "wrap": 4}[reaction]
+        shop.jobs("default").reprocess(job.job_id, reset_attempts=True)
+        jobs.run_for(60, raise_errors=False)
+        assert (len(charges), job.status().state) == (2, JobState.DEAD)
+
+
+def test_retry_of_a_workflow_reaches_the_steps_that_its_steps_wait_for() -> None:
+    nested = EchoMQ()
+
+    @nested.task
+    def child() -> int:
+        if not is_fixed:
+            raise Fail("broken")
+        return 7
+
+    @nested.task
+    def parent(ctx: Context) -> int:
+        return ctx.wait_for(child.step())
+
+    is_fixed = False
+    with memory_app(nested) as jobs:
+        handle = parent.step().enqueue()
+        jobs.drain(raise_errors=False)
+        is_fixed = True
+        assert handle.retry()
+        jobs.drain()
+        assert handle.result(0) == 7

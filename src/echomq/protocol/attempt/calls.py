@@ -179,7 +179,7 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
                 None if failures is None else decode_bytes(failures),
                 None if limit is None else decode_int(limit),
                 tuple(map(JobId.from_server, workflows)),
-                decode_int(awaited_token),
+                bool(workflows) and decode_int(awaited_token) == 0,
             )
         case _:
             raise MalformedReplyError

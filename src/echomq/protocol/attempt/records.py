@@ -34,7 +34,7 @@ class AttemptInfo(Struct, frozen=True):
         crashes: Attempts that ended with an expired lease or a crashed process.
         max_attempts: The job's own attempt limit, if it has one.
         workflows: The workflows that the job has started with `await_workflow`, in order.
-        awaiting_attempt: The last attempt that ended with `await_workflow`, not counting `unstarted_claims`, or 0.
+        is_revived: Whether the job has been dead and was retried since it last waited for one of those workflows.
     """
 
     job_id: JobId
@@ -48,7 +48,7 @@ class AttemptInfo(Struct, frozen=True):
     failures: bytes | None = None
     max_attempts: int | None = None
     workflows: tuple[JobId, ...] = ()
-    awaiting_attempt: int = 0
+    is_revived: bool = False
 
 
 class Logged(Struct, frozen=True):

@@ -17,7 +17,7 @@
 --
 -- A draft workflow is committed, unless the job has been asked to cancel or has already started 1000. The row's
 -- `awaited` field holds this attempt's token minus `unstarted_claims`, followed by the ids of all workflows that the
--- job has started. The next attempt that begins can thus tell that it directly follows this one.
+-- job has started. Retrying the dead job resets that number to 0.
 --@use stale_error
 --@use read_row
 --@use or_raise

@@ -43,13 +43,13 @@ class ChildWorkflows(msgspec.Struct):
 
     Attributes:
         started: The ids of those workflows, in order.
-        is_resumed: Whether the previous attempt ended by waiting, rather than by failing.
+        is_revived: Whether someone has retried the dead job since it last waited.
         position: The number of calls that have returned or raised the outcome of a workflow.
         is_waiting: Whether a call is in progress or has ended the attempt.
     """
 
     started: list[str]
-    is_resumed: bool = True
+    is_revived: bool = False
     position: int = 0
     is_waiting: bool = False
 
@@ -71,6 +71,8 @@ class ChildWorkflows(msgspec.Struct):
             yield JobId.parse(self.started[self.position]) if self.position < len(self.started) else None
         except BaseException as error:
             self.is_waiting = isinstance(error, AwaitWorkflow)
+            if isinstance(error, WorkflowFailedError):
+                error.is_awaited = True
             self.position += isinstance(error, _OUTCOMES)  # After any other error, the task may repeat the call.
             raise
         self.is_waiting = False
@@ -80,6 +82,7 @@ class ChildWorkflows(msgspec.Struct):
     def retries_failure(self) -> bool:
         """Whether the current call continues its workflow if that has failed.
 
+        Only an explicit retry does, because the `max_attempts` and `Fail` of the steps are final otherwise.
         The task has handled the failure of any workflow but the last, and later calls may depend on that.
         """
-        return not self.is_resumed and self.position == len(self.started) - 1
+        return self.is_revived and self.position == len(self.started) - 1

@@ -187,8 +187,7 @@ class JobPreparer:
             job.checkpoint_data = info.checkpoint
             job.failures = info.failures or b""
             if info.workflows:
-                is_resumed = job.attempt == info.awaiting_attempt + 1
-                job.children = ChildWorkflows([*map(str, info.workflows)], is_resumed=is_resumed)
+                job.children = ChildWorkflows([*map(str, info.workflows)], is_revived=info.is_revived)
         return info
 
     async def _load_expiry(self, job: ActiveJob) -> int | None:

@@ -1,6 +1,7 @@
 -- Make a job ready after removing it from `dead`, and clear its error, its crash count and any cancellation request.
 --
 -- With `fresh`, all earlier attempts become uncounted. `attempts` is the fencing token and must never decrease.
+-- Setting the attempt in `awaited` to 0 lets the next attempt continue a workflow that has failed.
 --@use make_ready
 --@use now_ms
 local function revive(base, id, job_key, attempts, group, lane, fresh)
@@ -9,6 +10,10 @@ local function revive(base, id, job_key, attempts, group, lane, fresh)
     redis.call('HSET', job_key, 'unspent', attempts)
   else
     redis.call('HDEL', job_key, 'last_error', 'died_at', 'cancel', 'crashes')
+  end
+  local workflows = string.match(redis.call('HGET', job_key, 'awaited') or '', ' .*$')
+  if workflows then
+    redis.call('HSET', job_key, 'awaited', '0' .. workflows)
   end
   redis.call('HSET', job_key, 'ready_at', now_ms())
   make_ready(base, id, job_key, group, lane)
