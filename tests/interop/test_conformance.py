@@ -188,7 +188,7 @@ def test_metrics(case: Case) -> None:
 def test_dedup(echo: Case, foreign: ForeignClient) -> None:
     enqueue_all(echo, J1)
     foreign.connection.execute("SET", echo.keys.dedup("d"), J1, "NX", "PX", HOUR)
-    assert foreign.connection.execute("GET", foreign.key("de:d")) == J1
+    assert foreign.connection.execute("GET", foreign.key("de:d")) == J1.encode()
     assert foreign.connection.execute("GET", foreign.key("de:absent")) is None
 
 

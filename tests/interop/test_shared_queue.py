@@ -48,7 +48,7 @@ def lease_by(claimer: str, echo: Case, foreign: ForeignClient, job: JobId, *, le
     """Enqueue and claim a job (token 1) through the named client."""
     if claimer == "other":
         assert foreign.enqueue(job, b"p") == 1
-        assert foreign.claim(lease_ms) == [job, b"p", 1]
+        assert foreign.claim(lease_ms) == [job.encode(), b"p", 1]
     else:
         assert echo.body.run(enqueue(echo.keys, job, b"p")) == Enqueued(job)
         assert echo.body.run(claim(echo.keys, lease_ms=lease_ms)) == Claimed(job, b"p", ONE)
@@ -64,7 +64,7 @@ def test_each_client_claims_the_others_jobs(echo: Case, foreign: ForeignClient) 
     assert foreign.enqueue(J1, b"\x00one") == 1
     assert echo.body.run(enqueue(echo.keys, J2, b"\xfftwo", max_attempts=4)) == Enqueued(J2)
     assert echo.body.run(claim(echo.keys, lease_ms=HOUR)) == Claimed(J1, b"\x00one", ONE)
-    assert foreign.claim(2 * HOUR) == [J2, b"\xfftwo", 1]
+    assert foreign.claim(2 * HOUR) == [J2.encode(), b"\xfftwo", 1]
     echo.assert_state_except_wakeups(
         echo.seed()
         .active(J1, 1, expires=1, payload=b"\x00one")
@@ -75,8 +75,8 @@ def test_each_client_claims_the_others_jobs(echo: Case, foreign: ForeignClient) 
 def test_all_foreign_claim_variants_serve_echomq_jobs(echo: Case, foreign: ForeignClient) -> None:
     for job in (J1, J2, J3):
         echo.body.run(enqueue(echo.keys, job, b"p"))
-    assert foreign.claim_two_keys(HOUR) == [J1, b"p", 1]
-    assert foreign.claim_batch(HOUR, 5) == [[J2, b"p", 1], [J3, b"p", 1]]
+    assert foreign.claim_two_keys(HOUR) == [J1.encode(), b"p", 1]
+    assert foreign.claim_batch(HOUR, 5) == [[J2.encode(), b"p", 1], [J3.encode(), b"p", 1]]
     echo.assert_state_except_wakeups(
         echo.seed().active(J1, 1, expires=1).active(J2, 1, expires=1).active(J3, 1, expires=1)
     )
@@ -128,7 +128,7 @@ def test_retry_and_promote_across_clients(echo: Case, foreign: ForeignClient, cl
         assert echo.body.run(claim(echo.keys, lease_ms=HOUR)) == Claimed(J1, b"p", TWO)
     else:
         assert echo.body.run(promote(echo.keys)) == PromotedMany(1, more=False)
-        assert foreign.claim(HOUR) == [J1, b"p", 2]
+        assert foreign.claim(HOUR) == [J1.encode(), b"p", 2]
 
 
 @either_claimer
@@ -175,7 +175,7 @@ def test_reap_and_fencing_across_clients(echo: Case, foreign: ForeignClient, cla
         assert foreign.error_code(foreign.complete(J1, 1)) == "EMQSTALE"
     else:
         assert foreign.reap() == 1
-        assert foreign.claim(HOUR) == [J1, b"p", 2]
+        assert foreign.claim(HOUR) == [J1.encode(), b"p", 2]
         echo.assert_no_change(complete(echo.keys, J1, ONE), Stale(J1))
     echo.assert_state_except_wakeups(echo.seed().active(J1, 2, expires=2))
 
@@ -183,7 +183,7 @@ def test_reap_and_fencing_across_clients(echo: Case, foreign: ForeignClient, cla
 def test_foreign_client_claims_released_job(echo: Case, foreign: ForeignClient) -> None:
     lease_by("other", echo, foreign, J1)
     assert echo.body.run(release(echo.keys, J1, ONE)) == Released(J1)
-    assert foreign.claim(HOUR) == [J1, b"p", 2]
+    assert foreign.claim(HOUR) == [J1.encode(), b"p", 2]
     assert foreign.fields(J1)[b"unspent"] == b"1"
 
 
@@ -191,7 +191,7 @@ def test_jobs_remain_usable_after_foreign_stalled_sweep(echo: Case, foreign: For
     lease_by("echomq", echo, foreign, J1)
     lease_by("echomq", echo, foreign, J2)
     echo.body.advance(1)
-    assert foreign.sweep_stalled(2, 1) == [[J1], []]
+    assert foreign.sweep_stalled(2, 1) == [[J1.encode()], []]
     assert echo.body.run(claim(echo.keys, lease_ms=HOUR)) == Claimed(J1, b"p", TWO)
     assert foreign.sweep_stalled(1) == [[], [J2]]
     assert echo.body.run(get_state(echo.keys, J2)) is JobState.DEAD
@@ -287,13 +287,13 @@ def test_completing_foreign_lane_job_frees_its_slot(echo: Case, foreign: Foreign
     for job in (J1, J2):
         assert foreign.genqueue(job, b"p", RED) == 1
     assert foreign.genqueue(J3, b"p", BLUE) == 1
-    assert foreign.gclaim(HOUR) == [J1, b"p", 1, RED.encode()]
+    assert foreign.gclaim(HOUR) == [J1.encode(), b"p", 1, RED.encode()]
     assert foreign.ring() == [BLUE.encode()]
     assert echo.body.run(complete(echo.keys, J1, ONE)) == Completed(J1)
     assert foreign.in_flight(RED) == 0
     assert foreign.ring() == [BLUE.encode(), RED.encode()]
-    assert foreign.gclaim(HOUR) == [J3, b"p", 1, BLUE.encode()]
-    assert foreign.gclaim(HOUR) == [J2, b"p", 1, RED.encode()]
+    assert foreign.gclaim(HOUR) == [J3.encode(), b"p", 1, BLUE.encode()]
+    assert foreign.gclaim(HOUR) == [J2.encode(), b"p", 1, RED.encode()]
 
 
 @pytest.mark.parametrize("operation", ["retry", "delay", "release", "reap"])
@@ -317,7 +317,7 @@ def test_ending_lease_unblocks_limited_lane_for_foreign_client(
     assert foreign.in_flight(RED) == 0
     served = foreign.gclaim(HOUR)
     first = operation in ("release", "reap")
-    assert served == [J1 if first else J2, b"p", 2 if first else 1, RED.encode()]
+    assert served == [(J1 if first else J2).encode(), b"p", 2 if first else 1, RED.encode()]
     assert foreign.gclaim(HOUR) == [], "the limit holds"
 
 
@@ -326,14 +326,14 @@ def test_promoted_lane_job_is_visible_to_foreign_client(echo: Case, foreign: For
     foreign.gclaim(HOUR)
     assert foreign.retry(J1, 1, 0, 3, b"e") == b"scheduled"
     assert echo.body.run(promote(echo.keys)) == PromotedMany(1, more=False)
-    assert foreign.gclaim(HOUR) == [J1, b"p", 2, RED.encode()]
+    assert foreign.gclaim(HOUR) == [J1.encode(), b"p", 2, RED.encode()]
 
 
 def test_removing_lane_job_leaves_no_ghost(echo: Case, foreign: ForeignClient) -> None:
     foreign.genqueue(J1, b"p", RED)
     foreign.genqueue(J2, b"p", RED)
     assert echo.body.run(remove(echo.keys, J1)) == Removed(J1)
-    assert foreign.gclaim(HOUR) == [J2, b"p", 1, RED.encode()]
+    assert foreign.gclaim(HOUR) == [J2.encode(), b"p", 1, RED.encode()]
     assert echo.body.run(remove(echo.keys, J2)) == Removed(J2)
     assert foreign.in_flight(RED) == 0
     assert foreign.gclaim(HOUR) == []
@@ -350,7 +350,7 @@ def test_take_serves_and_indexes_foreign_lanes(echo: Case, foreign: ForeignClien
     assert echo.body.dump()[echo.keys.lanes].value == {RED.encode(): 0}
     assert foreign.complete(J1, 1) == 1
     assert foreign.complete(J3, 1) == 1
-    assert foreign.gclaim(HOUR) == [J2, b"p", 1, RED.encode()]
+    assert foreign.gclaim(HOUR) == [J2.encode(), b"p", 1, RED.encode()]
     assert foreign.complete(J2, 1) == 1
     assert foreign.ring() == []
     assert foreign.in_flight(RED) == 0
@@ -362,7 +362,7 @@ def test_lane_job_misplaced_in_flat_set_respects_limit(echo: Case, foreign: Fore
         foreign.genqueue(job, b"p", RED)
     foreign.gclaim(HOUR)
     assert foreign.retry(J1, 1, 0, 1, b"e") == b"dead"
-    assert foreign.gclaim(HOUR) == [J2, b"p", 1, RED.encode()]
+    assert foreign.gclaim(HOUR) == [J2.encode(), b"p", 1, RED.encode()]
     assert foreign.reprocess(J1) == 1
     assert foreign.connection.execute("ZCARD", foreign.key("pending")) == 1
     verdict = echo.body.run(take(echo.keys, lease_ms=HOUR, size=5))
@@ -370,12 +370,12 @@ def test_lane_job_misplaced_in_flat_set_respects_limit(echo: Case, foreign: Fore
     assert verdict.jobs == ()
     assert foreign.depth(RED) == 1, "the job was moved to its lane"
     assert echo.body.run(complete(echo.keys, J2, ONE)) == Completed(J2)
-    assert foreign.gclaim(HOUR) == [J1, b"p", 2, RED.encode()]
+    assert foreign.gclaim(HOUR) == [J1.encode(), b"p", 2, RED.encode()]
 
 
 def test_foreign_client_serves_arbitrary_lane_names(echo: Case, foreign: ForeignClient) -> None:
     echo.body.run(genqueue(echo.keys, J1, b"p", lane="acme@eu"))
-    assert foreign.gclaim(HOUR) == [J1, b"p", 1, b"acme@eu"]
+    assert foreign.gclaim(HOUR) == [J1.encode(), b"p", 1, b"acme@eu"]
     assert foreign.complete(J1, 1) == 1
     assert foreign.in_flight("acme@eu") == 0
 
@@ -398,7 +398,7 @@ def test_lane_settings_apply_to_both_clients(echo: Case, foreign: ForeignClient)
         foreign.genqueue(job, b"p", RED)
     echo.body.run(gweight(echo.keys, RED, 2))
     echo.body.run(glimit(echo.keys, RED, 1))
-    assert foreign.gwclaim(HOUR) == [[J1, b"p", 1, RED.encode()]]
+    assert foreign.gwclaim(HOUR) == [[J1.encode(), b"p", 1, RED.encode()]]
     assert foreign.gclaim(HOUR) == []
     assert foreign.glimit(RED, 3) == 1
     assert foreign.gpause(RED) == 1
@@ -406,7 +406,7 @@ def test_lane_settings_apply_to_both_clients(echo: Case, foreign: ForeignClient)
     assert isinstance(verdict, Taken)
     assert verdict.jobs == ()
     echo.body.run(gresume(echo.keys, RED))
-    assert foreign.gwclaim(HOUR) == [[J2, b"p", 1, RED.encode()], [J3, b"p", 1, RED.encode()]]
+    assert foreign.gwclaim(HOUR) == [[J2.encode(), b"p", 1, RED.encode()], [J3.encode(), b"p", 1, RED.encode()]]
 
 
 def test_partial_row_created_from_ghost_is_never_served(echo: Case, foreign: ForeignClient) -> None:

@@ -127,7 +127,7 @@ def test_wakeup_during_migration_drops_no_job(cluster: Cluster) -> None:
         target = cast("bytes", cluster.target.execute("CLUSTER", "MYID"))
         cluster.source.execute(*SETSLOT, "STABLE")
         cluster.source.pipeline([["MULTI"], ["ZADD", KEYS.pending, 0, J1], [*SETSLOT, "MIGRATING", target], ["EXEC"]])
-        assert cluster.source.execute("ZRANGE", KEYS.pending, 0, -1) == [J1]
+        assert cluster.source.execute("ZRANGE", KEYS.pending, 0, -1) == [J1.encode()]
         assert waiter.receive_error().code == "TRYAGAIN"
 
 

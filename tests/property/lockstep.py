@@ -330,7 +330,7 @@ class LockStep(CombinationRules, ScheduleRules):
         nested=st.booleans(),
     )
     def add_flow(self, children: list[JobId], policy: bytes, nested: bool) -> None:
-        if not {PARENTS[0], *children} & QueueView(self.keys, self.state).locations().keys():
+        if not {job.encode() for job in (PARENTS[0], *children)} & QueueView(self.keys, self.state).locations().keys():
             grandparent = PARENTS[1] if nested else None
             self.apply_external_change(
                 foreign.add_flow(self.keys, self.state, PARENTS[0], children, policy, grandparent)
