@@ -193,7 +193,7 @@ def test_jobs_remain_usable_after_foreign_stalled_sweep(echo: Case, foreign: For
     echo.body.advance(1)
     assert foreign.sweep_stalled(2, 1) == [[J1.encode()], []]
     assert echo.body.run(claim(echo.keys, lease_ms=HOUR)) == Claimed(J1, b"p", TWO)
-    assert foreign.sweep_stalled(1) == [[], [J2]]
+    assert foreign.sweep_stalled(1) == [[], [J2.encode()]]
     assert echo.body.run(get_state(echo.keys, J2)) is JobState.DEAD
     assert echo.body.run(reprocess(echo.keys, J2, reset_attempts=True)) == Reprocessed(J2)
     assert b"stalled" not in foreign.fields(J2)

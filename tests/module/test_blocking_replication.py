@@ -95,9 +95,9 @@ def test_each_unblocked_take_is_one_transaction(module: str, keys: QueueKeys, to
         takes = [item for item in _transactions(server.directory) if any(args[0] == b"ZREM" for args in item)]
     assert len(takes) == 2
     for take, job in zip(takes, (J1, J2), strict=True):
-        assert [b"ZREM", keys.pending, job] in take
+        assert [b"ZREM", keys.pending, job.encode()] in take
         assert [args[:2] for args in take if args[0] == b"HSET"] == [[b"HSET", keys.job(job)]]
-        assert [args[::3] for args in take if args[0] == b"ZADD"] == [[b"ZADD", job]]
+        assert [args[::3] for args in take if args[0] == b"ZADD"] == [[b"ZADD", job.encode()]]
         assert any(args[0] in (b"LPOP", b"RPOP") for args in take) == (token == "a token")
 
 
