@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 import yaml
 
+from echomq.worker import ShutdownPhase
 from echomq.worker.options import WorkerOptions
 from echomq.worker.runtime.config import RuntimeConfig, parse_size
 from echomq.worker.runtime.supervisor import _HEALTH_TIMEOUT_S
@@ -63,7 +64,7 @@ def parse(command: list[str]) -> dict[str, Any]:
 def test_service_allows_enough_time_for_shutdown(name: str) -> None:
     command, stop_timeout = SERVICES[name]
     options = WorkerOptions(shutdown_timeout=parse(command)["shutdown_timeout"])
-    assert int(stop_timeout) > RuntimeConfig(app="shop.tasks:app", options=options).kill_timeout
+    assert int(stop_timeout) > RuntimeConfig(app="shop.tasks:app", options=options).kill_timeout(ShutdownPhase.GRACEFUL)
 
 
 def test_variables_flags_and_extras_exist() -> None:

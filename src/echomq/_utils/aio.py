@@ -1,10 +1,11 @@
 """Helpers for asyncio."""
 
 import asyncio
+import contextlib
 import logging
 import threading
 from asyncio import _get_running_loop  # Returns None instead of raising, which is much faster.
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextvars import copy_context
 from typing import Any, Final, TypeVar
@@ -15,6 +16,7 @@ __all__ = [
     "BlockingCallGuard",
     "allow_abandoning",
     "create_lazy_task",
+    "in_background",
     "run_coroutine",
     "run_in_thread",
     "wait_event",
@@ -129,6 +131,19 @@ async def wait_event(event: asyncio.Event, timeout_s: float | None) -> bool:
             return await event.wait()
     except TimeoutError:
         return False
+
+
+@contextlib.asynccontextmanager
+async def in_background(coroutine: Coroutine[Any, Any, None]) -> AsyncIterator[asyncio.Task[None]]:
+    """Run a coroutine for the duration of the block. If it crashes, the exception is raised when the block ends."""
+    task = asyncio.create_task(coroutine)
+    try:
+        yield task
+    finally:
+        task.cancel()
+        await asyncio.wait({task})
+        if not task.cancelled():
+            task.result()
 
 
 async def wait_for_any(*awaitables: Awaitable[object], timeout_s: float | None = None) -> None:

@@ -1,5 +1,6 @@
 """The entry point of the `echomq` command. It must be importable without the `cli` extra."""
 
+import contextlib
 import os
 import re
 import sys
@@ -8,6 +9,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
+from echomq._utils.signals import block_signals
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.output import notice, output_failure
 
@@ -33,9 +35,11 @@ def run() -> None:
     if os.environ.get("ECHOMQ_CREDENTIALS"):
         sys.path.append(str(Path.cwd()))  # The callback is usually part of the application.
     try:
-        from echomq.cli.app import app  # noqa: PLC0415 - requires the extra
+        # A worker acts on an early signal once it has its handlers. As PID 1, it would otherwise never see it.
+        with block_signals() if sys.argv[1:2] == ["worker"] else contextlib.nullcontext():
+            from echomq.cli.app import app  # noqa: PLC0415 - requires the extra
 
-        app()
+            app()
     except KeyboardInterrupt:  # Ctrl-C during startup, before a command can handle it.
         sys.exit(ExitCode.INTERRUPTED)
     except OSError as error:  # Printing the help failed. Commands handle their own errors.

@@ -39,7 +39,7 @@ class TableField(IntEnum):
     BLOCKING_POSITION = 2
     """The record of the job that is blocking the event loop, or `NO_POSITION`."""
     IS_RETIRING = 3
-    """Set when the process shuts down because of a stuck job."""
+    """Set when the process has stopped fetching by its own decision, and is to be replaced."""
     IS_SUSPENDED = 4
     """Set when the process suspends itself along with the supervisor, which clears it and resumes the process."""
 

@@ -36,6 +36,7 @@ __all__ = [
     "log_ack",
     "log_completed_jobs",
     "log_job_event",
+    "log_stack",
 ]
 
 LOG: Final = logging.getLogger("echomq.worker")
@@ -167,6 +168,11 @@ def finish_logging_setup() -> None:
     if COMPLETED_LOG.level == logging.NOTSET:
         is_enabled = default.log_completed and LOG.isEnabledFor(logging.INFO)
         COMPLETED_LOG.setLevel(logging.DEBUG if is_enabled else logging.WARNING)
+
+
+def log_stack(job: ActiveJob, stack: str) -> None:
+    """Log where a job is, at an operator's request."""
+    log_job_event(logging.WARNING, "stack", job, "Job is running", details=stack)
 
 
 def log_job_event(

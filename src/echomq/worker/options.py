@@ -92,7 +92,7 @@ class WorkerOptions:
     max_crashes: int = 3
     backoff: Backoff = Backoff()  # noqa: RUF009 - immutable
     result_ttl: Duration | None = None
-    shutdown_timeout: Duration = 30
+    shutdown_timeout: Duration = 20
     cancel_timeout: Duration = 2
     reap_interval: Duration = 1
     promote_interval: Duration = 0.5

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
-from enum import Enum, auto
+from enum import IntEnum, auto
 from typing import Literal, get_args
 
 from echomq.protocol import Completed, Corrupt, Dead, Delayed, Gone, Released, Scheduled, Stale
@@ -15,9 +15,11 @@ __all__ = ["ShutdownPhase", "ShutdownReport", "ShutdownReportBuilder", "log_repo
 _Category = Literal["completed", "failed", "released", "abandoned", "lost"]
 
 
-class ShutdownPhase(Enum):
-    """The argument of a callback registered with `Worker.add_shutdown_callback`."""
+class ShutdownPhase(IntEnum):
+    """The argument of a callback registered with `Worker.add_shutdown_callback`. Phases only advance."""
 
+    DRAINING = auto()
+    """The worker is being recycled. It has stopped fetching, and running jobs may take as long as they need."""
     GRACEFUL = auto()
     """`stop()` was called. Running jobs have `shutdown_timeout` to finish."""
     IMMEDIATE = auto()

@@ -12,8 +12,9 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NoReturn
 
+from echomq._utils.signals import CONTROL_SIGNALS, block_signals
+
 __all__ = [
-    "STOP_SIGNALS",
     "ChildInterpreter",
     "default_signals_in_forks",
     "describe_exit",
@@ -22,11 +23,10 @@ __all__ = [
     "kill_own_group",
 ]
 
-STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
-
 _BOOTSTRAP_VARIABLE: Final = "ECHOMQ_BOOTSTRAP"
 _BOOTSTRAP: Final = (
     f"import json, os, sys; sys.path[:], sys.argv[:], kwargs = json.loads(os.environ.pop('{_BOOTSTRAP_VARIABLE}'));"
+    " sys.stdout and sys.stdout.reconfigure(line_buffering=True);"  # As in a terminal, also for a file or a pipe.
     " from {module} import {function}; sys.exit({function}(**kwargs))"
 )
 
@@ -38,7 +38,7 @@ class ChildInterpreter:
 
     Args:
         entry_point: A module-level function for the process to call with `socket_fd`, `liveness_fd` and `kwargs`. It
-            should pass `liveness_fd` to `exit_with_parent`.
+            should pass `liveness_fd` to `exit_with_parent`, install its signal handlers and call `unblock_signals`.
         title: A command-line argument that identifies the process, for example in `ps`.
         kwargs: JSON-serializable arguments.
         pass_fds: Further file descriptors to inherit.
@@ -71,6 +71,7 @@ class ChildInterpreter:
             self.liveness_pipe = on_failure.enter_context(os.fdopen(write_fd, "wb", buffering=0))
             fds = {"socket_fd": child_socket.fileno(), "liveness_fd": read_fd}
             command, variables = _bootstrap(entry_point, {**kwargs, **fds})
+            child_ends.enter_context(block_signals())
             self.popen = subprocess.Popen(  # noqa: S603 - the command contains no untrusted input
                 [*command, title],
                 env={**(os.environ if environ is None else environ), **variables},
@@ -91,6 +92,8 @@ def _bootstrap(entry_point: Callable[..., object], kwargs: Mapping[str, object])
     """Return the command and environment variables that make a new interpreter call a function."""
     code = _BOOTSTRAP.format(module=entry_point.__module__, function=entry_point.__name__)
     flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # noqa: SLF001 - as in multiprocessing
+    if getattr(sys.__stdout__, "write_through", False):
+        flags.append("-u")
     state = json.dumps([list(map(str, sys.path)), sys.argv, kwargs])
     return [sys.executable, *flags, "-P", "-c", code], {_BOOTSTRAP_VARIABLE: state}
 
@@ -133,7 +136,7 @@ _forking_thread = threading.local()
 
 @contextlib.contextmanager
 def default_signals_in_forks() -> Iterator[None]:
-    """Give processes that are forked during the block the default SIGTERM and SIGINT handling.
+    """Give processes that are forked during the block the default handling of the control signals.
 
     They would otherwise inherit the worker's handlers and ignore `terminate()`, which makes `multiprocessing` hang.
     """
@@ -147,7 +150,7 @@ def default_signals_in_forks() -> Iterator[None]:
 
 def _before_fork() -> None:
     # Python discards signals that arrive before a new process has run its fork hooks, so hold them back until then.
-    _forking_thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS) if _fork_scopes else None
+    _forking_thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, CONTROL_SIGNALS) if _fork_scopes else None
 
 
 def _restore_signal_mask() -> None:
@@ -160,7 +163,9 @@ def _after_fork_in_child() -> None:
     if _fork_scopes:
         _fork_scopes.clear()
         signal.set_wakeup_fd(-1)  # Shared with the parent, whose event loop would handle this process's signals.
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        for signum in CONTROL_SIGNALS:
+            if callable(signal.getsignal(signum)):
+                signal.signal(signum, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)
     _restore_signal_mask()
 

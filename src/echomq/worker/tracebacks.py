@@ -4,18 +4,19 @@ A task can raise anything, including exceptions with a broken `__str__`, huge me
 Formatting never raises and always produces valid UTF-8 of bounded size.
 """
 
+import asyncio
 import contextlib
 import os
 import sys
 import traceback
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from textwrap import indent
-from types import TracebackType
-from typing import Final
+from types import FrameType, TracebackType
+from typing import Any, Final
 
 from echomq.tasks.retry import ControlFlow, Retry
 
-__all__ = ["format_error", "format_thread_stack", "truncate", "user_traceback"]
+__all__ = ["format_error", "format_task_stack", "format_thread_stack", "truncate", "user_traceback"]
 
 _MAX_MESSAGE_LENGTH: Final = 2_000
 _MAX_TYPE_NAME_LENGTH: Final = 300
@@ -48,10 +49,21 @@ def format_error(error: BaseException) -> str:
 def format_thread_stack(thread_id: int) -> str:
     """Format the application's frames in a running thread, innermost last. Empty if the thread has exited."""
     frame = sys._current_frames().get(thread_id)  # noqa: SLF001 - documented despite the underscore
-    if frame is None:
-        return ""
-    stack = traceback.StackSummary.extract(traceback.walk_stack(frame), lookup_lines=False)
-    return "".join(traceback.format_list(_user_frames(stack[::-1])[-_MAX_FRAMES:]))[-_MAX_STACK_LENGTH:].rstrip()
+    return "" if frame is None else _format_stack(reversed(list(traceback.walk_stack(frame))))
+
+
+def format_task_stack(task: "asyncio.Task[Any]") -> str:
+    """Like `format_thread_stack`, for a suspended task. `Task.get_stack` would return only the outermost frame."""
+    frames, awaited = [], task.get_coro()
+    while (frame := getattr(awaited, "cr_frame", None)) is not None:
+        frames.append((frame, frame.f_lineno))
+        awaited = getattr(awaited, "cr_await", None)
+    return _format_stack(frames)
+
+
+def _format_stack(frames: Iterable[tuple[FrameType, int]]) -> str:
+    stack = traceback.StackSummary.extract(frames, lookup_lines=False)
+    return "".join(traceback.format_list(_user_frames(stack)[-_MAX_FRAMES:]))[-_MAX_STACK_LENGTH:].rstrip()
 
 
 def truncate(text: str, max_length: int) -> str:

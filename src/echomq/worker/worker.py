@@ -2,15 +2,18 @@
 
 import asyncio
 import contextlib
+import os
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self
 
 from echomq._utils.aio import run_coroutine
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
+from echomq._utils.signals import STOP_SIGNALS, InterruptCounter, respect_nohup
 from echomq._utils.text import pluralize
 from echomq._utils.validation import check_number
 from echomq.app import EchoMQ, Lifespan
@@ -37,8 +40,8 @@ from echomq.worker.fetch.prefetch import PrefetchLimit
 from echomq.worker.fetch.slots import JobLimit, SlotAllocation, check_weights
 from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob, ActiveJobSet, QueueResources
-from echomq.worker.job_table import JobTable, TableField
-from echomq.worker.log import LOG, enable_loggers, finish_logging_setup
+from echomq.worker.job_table import JobTable
+from echomq.worker.log import LOG, enable_loggers, finish_logging_setup, log_stack
 from echomq.worker.maintenance import warn_about_eviction, warn_about_undeclared_limits
 from echomq.worker.monitoring.metrics import MetricsRecorder, TaskMetrics
 from echomq.worker.monitoring.reporter import Reporter, SeriesWriter, StatusReporter, run_reporters
@@ -49,7 +52,8 @@ from echomq.worker.service import OutageLogger
 from echomq.worker.shards import ShardCountMonitor, list_shards, poll_scale
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.worker.stats import ConsumerHealth, WorkerStats
-from echomq.worker.subprocesses import STOP_SIGNALS, default_signals_in_forks
+from echomq.worker.subprocesses import default_signals_in_forks
+from echomq.worker.tracebacks import format_task_stack, format_thread_stack
 
 __all__ = ["Supervision", "Worker", "arun_until_signal", "run_until_signal"]
 
@@ -95,7 +99,7 @@ class Worker:
             a task when the worker starts. The queues share `options.concurrency` slots. When several have a backlog,
             they start jobs in proportion to their weights. A sharded queue counts as one.
         strict_priority: Ignore weights, and serve a queue only while all earlier queues are empty.
-        max_jobs: Shut down gracefully after starting this many jobs. None means no limit.
+        max_jobs: Start this many jobs, and stop once they have finished. None means no limit.
         options: Concurrency, lease, retry and shutdown settings.
         lifespans: The lifespans to enter while the worker runs. Defaults to those registered on `app`.
         clock: The time source, replaceable in tests.
@@ -128,7 +132,9 @@ class Worker:
         self._weights = None if queues is None else _queue_weights(queues)
         self._name = "all queues" if self._weights is None else ", ".join(self._weights)
         self._strict_priority = strict_priority
-        self._job_limit = None if max_jobs is None else JobLimit(max_jobs, self._stop_gracefully)
+        self._job_limit = (
+            None if max_jobs is None else JobLimit(max_jobs, partial(self.shut_down, ShutdownPhase.DRAINING))
+        )
         self._options = options
         self._lifespans = lifespans
         self._clock = clock
@@ -139,10 +145,12 @@ class Worker:
         self._stats = WorkerStats()
         self._metrics = MetricsRecorder()
         self._report = ShutdownReport()
-        self._stop_requests = 0
+        self._phase: ShutdownPhase | None = None
+        self._phase_lock = threading.RLock()  # Reentrant for signal handlers.
         # Set only while the worker is running.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._consumers: ConsumerSet | None = None
+        self._processes: ProcessPool | None = None
         self._background: _BackgroundRun | None = None
         self._thread: _BackgroundThread | None = None
         self._error: KeyboardInterrupt | ShardCountError | None = None
@@ -207,8 +215,8 @@ class Worker:
 
     @property
     def is_stopping(self) -> bool:
-        """Whether `stop` has been called and the shutdown is not yet complete."""
-        return self._stop_requests > 0
+        """Whether a shutdown has been requested and is not yet complete."""
+        return self._phase is not None
 
     @property
     def reached_max_jobs(self) -> bool:
@@ -303,8 +311,7 @@ class Worker:
                     raise self._error
             return self._report
         finally:
-            self._loop = self._consumers = self._error = None
-            self._stop_requests = 0
+            self._loop = self._consumers = self._processes = self._error = self._phase = None
 
     def stop(self) -> None:
         """Request a shutdown without waiting for it. Safe to call from any thread or from a signal handler.
@@ -312,12 +319,39 @@ class Worker:
         The first call stops fetching and gives running jobs `shutdown_timeout` to finish. A second call cancels and
         releases them immediately. If the worker is not running, the request applies to the next `run`.
         """
-        self._stop_requests += 1
-        phase = ShutdownPhase.GRACEFUL if self._stop_requests == 1 else ShutdownPhase.IMMEDIATE
+        is_repeated = self._phase is not None and self._phase >= ShutdownPhase.GRACEFUL
+        self.shut_down(ShutdownPhase.IMMEDIATE if is_repeated else ShutdownPhase.GRACEFUL)
+
+    def shut_down(self, phase: ShutdownPhase) -> None:
+        """Like `stop`, but idempotent: request a phase, unless the shutdown has already reached it.
+
+        Args:
+            phase: `DRAINING`, `GRACEFUL` or `IMMEDIATE`.
+        """
+        with self._phase_lock:
+            if self._phase is not None and self._phase >= phase:
+                return
+            self._phase = phase
         if (loop := self._loop) is not None:
             with contextlib.suppress(RuntimeError):  # The loop is closed, so there is nothing left to stop.
                 loop.call_soon_threadsafe(self._forward_stop)
         self._notify_shutdown(phase)
+
+    def log_stacks(self) -> None:
+        """Log the stack of each running job. Call it on the worker's event loop, or in a signal handler there."""
+        jobs = [] if self._consumers is None else self._consumers.running_jobs()
+        LOG.warning("Running %s", pluralize(len(jobs), "job"))
+        for job in jobs:
+            task = job.asyncio_task
+            if task is None:
+                log_stack(job, format_thread_stack(job.thread_id))
+            elif task is asyncio.current_task(self._loop):
+                log_stack(job, format_thread_stack(threading.get_ident()))
+            elif job.interrupt_process is None:
+                log_stack(job, format_task_stack(task))
+        for pid in [] if self._processes is None else self._processes.pids:  # Each logs its own job.
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGUSR1)
 
     def __enter__(self) -> Self:
         """Run the worker in a background thread until the block ends, then shut it down gracefully.
@@ -370,7 +404,7 @@ class Worker:
         stack.callback(threads.close)
         hook_threads = ThreadPool(options.concurrency, "echomq-hook")
         stack.callback(hook_threads.close)
-        processes = ProcessPool(
+        processes = self._processes = ProcessPool(
             options.process_pool_size or available_cpus(),
             app_target=locate_app(app) if self._supervision is None else self._supervision.app_target,
             max_jobs=options.max_jobs_per_child,
@@ -487,33 +521,28 @@ class Worker:
             *(SeriesWriter(app.session, options, keys, self._metrics.queues[keys.queue]) for keys in recorded),
         ]
 
-    def _stop_gracefully(self) -> None:
-        if not self.is_stopping:  # A second request would make the shutdown immediate.
-            self.stop()
-
     def _handle_shard_mismatch(self, error: ShardCountError) -> None:
         LOG.error("Shutting down: %s", error)
         self._error = self._error or error
-        self._stop_gracefully()
+        self.shut_down(ShutdownPhase.GRACEFUL)
 
     def _handle_interrupt(self, error: KeyboardInterrupt) -> None:
         """Shut down immediately, as if `stop` had been called twice. `run` re-raises the exception."""
         LOG.warning("Shutting down: a job raised KeyboardInterrupt")
         self._error = error
-        self._stop_requests += 2
+        self.shut_down(ShutdownPhase.IMMEDIATE)
         self._forward_stop()
 
     def _forward_stop(self) -> None:
-        if self._consumers is None or not self._stop_requests:
+        if self._consumers is None or self._phase is None:
             return
-        is_retiring = self._supervision is not None and self._supervision.table[TableField.IS_RETIRING]
-        if self._stop_requests == 1 and self._options.shutdown_timeout_ms and self.running and not is_retiring:
+        if self._phase is ShutdownPhase.GRACEFUL and self._options.shutdown_timeout_ms and self.running:
             LOG.info(
-                "Shutting down: waiting up to %gs for %s to finish. A second Ctrl-C or SIGTERM skips the wait.",
+                "Shutting down: waiting up to %gs for %s to finish. A second Ctrl-C skips the wait.",
                 self._options.shutdown_timeout_ms / 1000,
                 pluralize(self.running, "job"),
             )
-        self._consumers.stop(immediate=self._stop_requests > 1)
+        self._consumers.stop(immediate=self._phase is ShutdownPhase.IMMEDIATE)
 
     def _notify_shutdown(self, phase: ShutdownPhase) -> None:
         for callback in self._shutdown_callbacks:
@@ -523,12 +552,13 @@ class Worker:
 def run_until_signal(worker: Worker, *, signals: Sequence[signal.Signals] = STOP_SIGNALS) -> ShutdownReport:
     """Run a worker until the process receives a signal. Must be called from the main thread.
 
-    The first signal shuts the worker down gracefully and the second immediately. The previous signal handlers are
-    restored afterwards. Exceptions from `Worker.run` propagate.
+    A signal shuts the worker down gracefully, however often it arrives. Only a second Ctrl-C skips the wait. SIGUSR1
+    logs the stack of each running job, unless it already has a handler. The previous signal handlers are restored
+    afterwards. Exceptions from `Worker.run` propagate.
 
     Args:
         worker: The worker to run.
-        signals: The signals that stop it. Defaults to SIGTERM and SIGINT.
+        signals: The signals that stop it. Defaults to SIGTERM, SIGINT, SIGHUP and SIGQUIT.
 
     Returns:
         The worker's shutdown report.
@@ -538,18 +568,25 @@ def run_until_signal(worker: Worker, *, signals: Sequence[signal.Signals] = STOP
 
 async def arun_until_signal(worker: Worker, *, signals: Sequence[signal.Signals] = STOP_SIGNALS) -> ShutdownReport:
     """Asynchronous version of `run_until_signal`."""
-    loop = asyncio.get_running_loop()
-    previous_handlers = {signum: signal.getsignal(signum) for signum in signals}
-    for signum in signals:
-        loop.add_signal_handler(signum, worker.stop)
+    loop, interrupts = asyncio.get_running_loop(), InterruptCounter()
+
+    def stop(signum: int) -> None:
+        worker.shut_down(ShutdownPhase.IMMEDIATE if interrupts.is_second_interrupt(signum) else ShutdownPhase.GRACEFUL)
+
+    handlers: dict[int, Callable[[], None]] = {signum: partial(stop, signum) for signum in respect_nohup(signals)}
+    if signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
+        handlers.setdefault(signal.SIGUSR1, worker.log_stacks)
+    previous_handlers = {signum: signal.getsignal(signum) for signum in handlers}
+    for signum, handler in handlers.items():
+        loop.add_signal_handler(signum, handler)
     try:
         return await worker.arun(ctrl_c_raises=signal.SIGINT not in signals)
     finally:
         # remove_signal_handler installs the default action. Block the signals so that a late one cannot trigger it.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
-        for signum in signals:
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, handlers)
+        for signum, previous in previous_handlers.items():
             loop.remove_signal_handler(signum)
-            signal.signal(signum, previous_handlers[signum] or signal.SIG_DFL)
+            signal.signal(signum, previous or signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 

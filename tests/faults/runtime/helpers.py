@@ -10,6 +10,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from echomq.protocol.ids import JobId
 from tests.support.subprocesses import WAIT_TIMEOUT_S, Subprocess
 
@@ -33,6 +35,20 @@ class WorkerCommand(Subprocess):
     async def wait_for_job_log(self, text: str, job_id: JobId) -> str:
         """Wait for a log line that contains both the text and the job id."""
         return await self.wait_for_match(self.log, lambda line: text in line and str(job_id) in line, text)
+
+    async def skip_graceful_wait(self) -> None:
+        """Press Ctrl-C until the supervisor takes it for a second one."""
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            while self.process.returncode is None and not any("cancelling running jobs" in line for line in self.log):
+                self.signal(signal.SIGINT)
+                await asyncio.sleep(0.1)
+
+    def signal_tree(self, signum: signal.Signals) -> None:
+        """Signal the command and all its descendants, as Heroku and systemd do."""
+        root = psutil.Process(self.pid)
+        for process in (root, *root.children(recursive=True)):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.send_signal(signum)
 
 
 @contextlib.asynccontextmanager

@@ -29,8 +29,7 @@ async def enqueue(app: EchoMQ, task: str) -> JobId:
 
 async def signal_twice(worker: WorkerCommand) -> None:
     await worker.wait_for_output("runs")
-    worker.signal(signal.SIGINT)
-    worker.signal(signal.SIGTERM)
+    await worker.skip_graceful_wait()
 
 
 @pytest.mark.parametrize("processes", ["1", "2"])
@@ -56,7 +55,8 @@ async def test_task_that_blocks_event_loop(server: RealServer, app: EchoMQ, proc
         assert "in block" in await worker.wait_for_log("shutdown timed out")
         report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 1
-    assert report["jobs"]["still_running"] == report["jobs"]["abandoned"] == [str(job_id)]
+    assert report["jobs"]["still_running"] == report["jobs"]["released"] == [str(job_id)]
+    assert await app.ajobs("stuck").get_state(job_id) is JobState.PENDING
 
 
 @pytest.mark.extended
@@ -106,8 +106,9 @@ async def test_idle_threads_and_atexit_hooks_do_not_force_exit(server: RealServe
     await enqueue(app, "leak")
     async with start_worker(server.url, *LONG_TIMEOUTS, app=APP) as worker:
         await worker.wait_for_output("runs")
-        for signum in (signal.SIGINT, signal.SIGTERM)[:times]:
-            worker.signal(signum)
+        worker.signal(signal.SIGINT)
+        if times == 2:
+            await worker.skip_graceful_wait()
         assert await worker.exit_code() == 0
     assert "atexit hook ran" in worker.out
     assert not any("Forcing exit" in line for line in worker.log)

@@ -44,13 +44,13 @@ async def test_job_can_be_cancelled_during_graceful_shutdown(server: RealServer,
         await waiting.aresult(timeout=WAIT_TIMEOUT_S)
 
 
-async def test_second_signal_stops_immediately(server: RealServer, shop: ModuleType) -> None:
+async def test_second_ctrl_c_stops_immediately(server: RealServer, shop: ModuleType) -> None:
     waiting = await shop.wait.aenqueue()
     async with start_worker(server.url, *LONG_TIMEOUTS) as worker:
         await worker.wait_for_output("waiting")
         worker.signal(signal.SIGINT)
         assert "3600s for 1 job" in await worker.wait_for_log("Shutting down")
-        worker.signal(signal.SIGTERM)
+        await worker.skip_graceful_wait()
         assert str(waiting.job_id) in await worker.wait_for_output("released at shutdown: ")
         assert await worker.exit_code() == 0
     assert await shop.app.ajobs("mail").get_state(waiting.job_id) is JobState.PENDING

@@ -43,14 +43,13 @@ async def test_forwards_signal_and_combines_reports(server: RealServer, shop: Mo
     assert report["counts"]["claimed"] == 2
 
 
-async def test_forwards_second_signal_as_immediate_stop(server: RealServer, shop: ModuleType) -> None:
+async def test_forwards_second_ctrl_c_as_immediate_stop(server: RealServer, shop: ModuleType) -> None:
     jobs = [(await shop.wait.aenqueue()).job_id for _ in range(2)]
     async with start_worker(
         server.url, *JSON_LOGS, *TWO_PROCESSES, "--shutdown-timeout", "3600", "--lease", "300"
     ) as worker:
         await wait_for_two_jobs(worker)
-        worker.signal(signal.SIGINT)
-        worker.signal(signal.SIGTERM)
+        await worker.skip_graceful_wait()
         report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0
     assert sorted(report["jobs"]["released"]) == sorted(map(str, jobs))
@@ -90,9 +89,10 @@ async def test_replaces_process_at_job_limit_without_delay(server: RealServer, s
         await shop.greet.aenqueue(str(number))
     async with start_worker(server.url, *TWO_PROCESSES, "--max-jobs", "2") as worker:
         await worker.wait_for_output("hello", times=6)
-        await worker.wait_for_log("exited with code 6; restarting now")
+        await worker.wait_for_output("job limit reached")
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
+    assert not any("restarting in" in line for line in worker.log)
     by_pid = [line.split()[-1] for line in worker.out if line.startswith("hello")]
     assert max(by_pid.count(pid) for pid in by_pid) == 2
 

@@ -10,6 +10,7 @@ from typing import Annotated, Final
 import typer
 
 from echomq._utils.aio import run_in_thread
+from echomq._utils.signals import STOP_SIGNALS, respect_nohup
 from echomq.app import EchoMQ
 from echomq.cli.base import require_extra
 from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
@@ -17,7 +18,6 @@ from echomq.cli.output import print_json
 from echomq.errors import ValidationError
 from echomq.worker.runtime.config import parse_queues
 from echomq.worker.runtime.metrics import serve_metrics
-from echomq.worker.subprocesses import STOP_SIGNALS
 
 __all__ = ["EXAMPLES", "exporter"]
 
@@ -68,7 +68,7 @@ def exporter(
 
 async def _serve(render: Callable[[], bytes], host: str, port: int, *, json: bool) -> None:
     stopping = asyncio.Event()
-    for signum in STOP_SIGNALS:
+    for signum in respect_nohup(STOP_SIGNALS):
         asyncio.get_running_loop().add_signal_handler(signum, stopping.set)
     async with serve_metrics(partial(run_in_thread, render, defer_cancel=True), host, port, flag="--port") as urls:
         if json:

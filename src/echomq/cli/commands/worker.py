@@ -10,7 +10,7 @@ from echomq.cli.output import notice
 from echomq.worker.options import DEFAULT_PURGE_DEAD_AFTER, WorkerOptions
 from echomq.worker.runtime.config import RuntimeConfig, parse_queues, parse_size
 from echomq.worker.runtime.log_config import LEVELS, LogFormat
-from echomq.worker.runtime.main import run_supervisor
+from echomq.worker.runtime.main import run_single_process, run_supervisor
 
 __all__ = ["EXAMPLES", "worker"]
 
@@ -69,6 +69,12 @@ def worker(
         int,
         typer.Option(envvar="ECHOMQ_PROCESSES", help="Number of worker processes."),
     ] = 1,
+    single_process: Annotated[
+        bool,
+        typer.Option(
+            "--single-process", help="Run the jobs in this process, without a supervisor, for debuggers and coverage."
+        ),
+    ] = False,
     burst: Annotated[
         bool, typer.Option("--burst", envvar="ECHOMQ_BURST", help="Exit when no jobs are ready to run.")
     ] = False,
@@ -84,6 +90,13 @@ def worker(
             help="Replace a worker or task process when its resident memory exceeds this size, such as 512M.",
         ),
     ] = None,
+    max_draining: Annotated[
+        int,
+        typer.Option(
+            envvar="ECHOMQ_MAX_DRAINING",
+            help="Maximum replaced processes that may still be finishing their jobs beside each worker process.",
+        ),
+    ] = 2,
     reload: Annotated[
         bool,
         typer.Option(
@@ -185,8 +198,8 @@ def worker(
 ) -> int:
     """Run a worker for an application's tasks.
 
-    The first SIGTERM or Ctrl-C starts a graceful shutdown: the worker stops fetching, waits for active jobs, and
-    releases unfinished ones to other workers. A second signal releases them immediately.
+    SIGTERM, SIGHUP or Ctrl-C starts a graceful shutdown: the worker stops fetching, waits for active jobs, and
+    releases unfinished ones to other workers. A second Ctrl-C skips the wait. SIGUSR1 logs the stacks of running jobs.
 
     The server URL and namespace come from the application, which reads ECHOMQ_URL and ECHOMQ_NAMESPACE by default.
     """
@@ -207,10 +220,12 @@ def worker(
             purge_dead_after=purge_dead_after or None,
         ),
         processes=processes,
+        single_process=single_process,
         burst=burst,
         reload=reload,
         max_jobs=max_jobs,
         max_memory_bytes=None if max_memory is None else parse_size("--max-memory", max_memory),
+        max_draining=max_draining,
         health_port=health_port,
         health_host=health_host,
         health_stall=health_stall,
@@ -220,6 +235,8 @@ def worker(
         log_level=log_level,
         log_completed=log_completed,
     )
+    if single_process:
+        return run_command(lambda: run_single_process(config))
     if metrics_port is None:
         return run_command(lambda: run_supervisor(config))
     require_extra("prometheus", needed_by="--metrics-port")

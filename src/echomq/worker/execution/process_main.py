@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from echomq._utils.clock import SYSTEM_RANDOM
+from echomq._utils.signals import CONTROL_SIGNALS, STACK_SIGNALS, handle_signals, ignore_signal, unblock_signals
 from echomq.client.results.diagnostics import DEADLOCK_CHECK
 from echomq.client.session import keep_sessions_open
 from echomq.errors import DeadlockError, InvalidResultError, InvalidTaskError, JobTimeoutError, UnknownTaskError
@@ -49,10 +50,11 @@ from echomq.worker.execution.ipc import (
 )
 from echomq.worker.execution.remote_errors import capture_exception
 from echomq.worker.job import CURRENT_JOB, ActiveJob
-from echomq.worker.log import finish_logging_setup
+from echomq.worker.log import finish_logging_setup, log_stack
 from echomq.worker.outcome import BuryAction, action_for_error, describe_timeout
 from echomq.worker.stats import rss_bytes
-from echomq.worker.subprocesses import STOP_SIGNALS, default_signals_in_forks, exit_with_parent, kill_own_group
+from echomq.worker.subprocesses import default_signals_in_forks, exit_with_parent, kill_own_group
+from echomq.worker.tracebacks import format_thread_stack
 
 __all__ = [
     "MAIN_MODULE_NAME",
@@ -74,11 +76,11 @@ SETUP_HOOK_VARIABLE: Final = "ECHOMQ_TASK_PROCESS_SETUP"
 MAIN_MODULE_NAME: Final = "__mp_main__"
 """The name under which the worker's main script is imported, so that its `__main__` block does not run."""
 
-TIMEOUT_SIGNAL: Final = signal.SIGUSR1
-"""Sent by the worker to raise `JobTimeoutError` in the running task."""
+TIMEOUT_SIGNAL: Final = signal.SIGURG
+"""Sent by the worker to raise `JobTimeoutError` in the running task. Operators have no reason to send it."""
 
 _CPU_TIMERS: Final = {signal.SIGVTALRM: signal.ITIMER_VIRTUAL, signal.SIGPROF: signal.ITIMER_PROF}
-_RESTORED_SIGNALS: Final = (TIMEOUT_SIGNAL, *_CPU_TIMERS, *STOP_SIGNALS, signal.SIGALRM, signal.SIGCHLD)
+_RESTORED_SIGNALS: Final = (TIMEOUT_SIGNAL, *_CPU_TIMERS, *CONTROL_SIGNALS, signal.SIGALRM, signal.SIGCHLD)
 _DEFAULT_POLICY: Final = RetryPolicy()
 
 _decode_request: Final = msgspec.msgpack.Decoder(RunRequest).decode
@@ -108,9 +110,9 @@ def main(
     os.set_inheritable(socket_fd, False)  # noqa: FBT003 - positional-only
     exit_with_parent(liveness_fd)
     # Shutdown signals may reach this process too, but the worker decides how long a job gets to finish.
-    # Unlike SIG_IGN, a no-op handler is not inherited by programs that a task starts.
-    for signum in (*STOP_SIGNALS, TIMEOUT_SIGNAL):
-        signal.signal(signum, lambda _signum, _frame: None)
+    handle_signals([*CONTROL_SIGNALS, TIMEOUT_SIGNAL], ignore_signal)
+    handle_signals(STACK_SIGNALS, _log_stack)
+    unblock_signals()
     _run_setup_hook()
     keep_sessions_open()  # A task that uses `with app:` must not close the app for the next task.
     with socket.socket(fileno=socket_fd) as sock, default_signals_in_forks():
@@ -119,6 +121,7 @@ def main(
         tasks = _TaskCache(ModuleLoader(main_file, main_package, app_target))
         while (request := channel.receive_request()) is not None:
             result = _run(request, channel, tasks)
+            CURRENT_JOB.set(None)
             if channel.is_fork:  # The task forked and both sides returned. Only the parent reports.
                 os._exit(0)
             try:
@@ -127,7 +130,6 @@ def main(
                 too_large = InvalidResultError(request.task_name, f"returned a result that is too large: {error}")
                 failure = BuryAction(str(too_large))
                 channel.send_result(RunResult(request.run_id, failure=failure, error=capture_exception(too_large)))
-        CURRENT_JOB.set(None)
         for started in tasks.hooks.values():
             started.stop()
 
@@ -186,6 +188,11 @@ class _TaskCache:
         registry = TaskRegistry()
         registry.add(task)
         return _LoadedTask(task, TaskResolver(registry, {}), MiddlewareChain(task.middleware))
+
+
+def _log_stack(_signum: int) -> None:
+    if (job := CURRENT_JOB.get(None)) is not None:
+        log_stack(job, format_thread_stack(threading.get_ident()))
 
 
 def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> RunResult:

@@ -6,18 +6,20 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from echomq._utils.validation import check_number, to_ms
-from echomq.errors import InvalidOptionError
+from echomq.errors import InvalidOptionError, ValidationError
 from echomq.protocol.keys import check_queue
 from echomq.worker.fetch.slots import check_weights
 from echomq.worker.options import WorkerOptions
 from echomq.worker.runtime.log_config import LogFormat
+from echomq.worker.shutdown import ShutdownPhase
 
 __all__ = ["RuntimeConfig", "parse_queues", "parse_size"]
 
 
 _MAX_PROCESSES: Final = 256
 _MIN_STALL_MS_PER_QUEUE: Final = 5_000  # An idle worker polls one queue every two seconds.
-_KILL_MARGIN_S: Final = 15.0  # Longer than the child's own force-exit margin, so that it gets to report first.
+_CLEANUP_MARGIN_S: Final = 5.0  # For the final acknowledgements, lifespans and exit hooks.
+_KILL_MARGIN_S: Final = 1.0  # Lets a process that forces its own exit report first.
 _SIZE: Final = re.compile(r"(\d{1,12})\s*([KMGT]?)(?:i?B)?", re.IGNORECASE)
 
 
@@ -34,10 +36,12 @@ class RuntimeConfig:
     strict_priority: bool = False
     options: WorkerOptions = field(default_factory=WorkerOptions)
     processes: int = 1
+    single_process: bool = False
     burst: bool = False
     reload: bool = False
     max_jobs: int | None = None
     max_memory_bytes: int | None = None
+    max_draining: int = 2
     health_port: int | None = None
     health_host: str = "127.0.0.1"
     health_stall: float = 30.0
@@ -49,6 +53,7 @@ class RuntimeConfig:
 
     def __post_init__(self) -> None:
         check_number("--processes", self.processes, minimum=1, maximum=_MAX_PROCESSES)
+        check_number("--max-draining", self.max_draining, maximum=_MAX_PROCESSES)
         to_ms("--health-stall", self.health_stall, minimum=_MIN_STALL_MS_PER_QUEUE)
         for flag, port in (("--health-port", self.health_port), ("--metrics-port", self.metrics_port)):
             if port is not None:
@@ -58,16 +63,24 @@ class RuntimeConfig:
         for flag, limit in (("--max-jobs", self.max_jobs), ("--max-memory", self.max_memory_bytes)):
             if limit is not None:
                 check_number(flag, limit, minimum=1)
+        supervised = {
+            "--processes": self.processes > 1,
+            "--reload": self.reload,
+            "--max-memory": self.max_memory_bytes is not None,
+            "--health-port": self.health_port is not None,
+            "--metrics-port": self.metrics_port is not None,
+        }
+        if self.single_process and (flags := [flag for flag, is_set in supervised.items() if is_set]):
+            raise ValidationError(f"--single-process has no supervisor, so remove {' and '.join(flags)}")
 
-    @property
-    def kill_timeout(self) -> float:
-        """Seconds between a graceful stop request and the supervisor killing the process."""
-        return self.options.shutdown_timeout_ms / 1000 + self.immediate_kill_timeout
+    def exit_timeout(self, phase: ShutdownPhase) -> float:
+        """Return the seconds from the start of a shutdown phase until a worker process forces its own exit."""
+        wait_ms = self.options.shutdown_timeout_ms if phase is ShutdownPhase.GRACEFUL else 0
+        return (wait_ms + self.options.cancel_timeout_ms) / 1000 + _CLEANUP_MARGIN_S
 
-    @property
-    def immediate_kill_timeout(self) -> float:
-        """Seconds between an immediate stop request and the supervisor killing the process."""
-        return self.options.cancel_timeout_ms / 1000 + _KILL_MARGIN_S
+    def kill_timeout(self, phase: ShutdownPhase) -> float:
+        """Return the seconds from the start of a shutdown phase until the supervisor kills the process."""
+        return self.exit_timeout(phase) + _KILL_MARGIN_S
 
     def stall_ms(self, poll_scale: int) -> int:
         """Return the liveness threshold for a worker whose poll interval is multiplied by `poll_scale`."""

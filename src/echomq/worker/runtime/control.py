@@ -4,6 +4,7 @@
                 <-------------  WorkerReady
     Handover ---------------->                  once before the first fetch, and whenever a process was replaced
                 <-------------  CredentialsUpdate   regularly, if the application has a credentials callback
+    ShutdownRequest --------->                  for each phase, so that a signal always comes from someone else
     HealthRequest ----------->
                 <-------------  HealthReport
                 <-------------  MetricsReport   every second and before exiting, with --metrics-port
@@ -28,12 +29,14 @@ from echomq.worker.execution.ipc import encode_frame, recv_frame
 from echomq.worker.runtime.exit import ExitReport
 from echomq.worker.runtime.health import HealthReport
 from echomq.worker.runtime.metrics_report import MetricsReport
+from echomq.worker.shutdown import ShutdownPhase
 
 __all__ = [
     "ControlChannel",
     "CredentialsUpdate",
     "Handover",
     "HealthRequest",
+    "ShutdownRequest",
     "SupervisorMessage",
     "TimedOutJob",
     "WorkerMessage",
@@ -46,6 +49,12 @@ _SEND_TIMEOUT_S: Final = 10
 
 class HealthRequest(msgspec.Struct, frozen=True, tag=True):
     """Requests a `HealthReport`."""
+
+
+class ShutdownRequest(msgspec.Struct, frozen=True, tag=True):
+    """Asks the process to enter a shutdown phase."""
+
+    phase: ShutdownPhase
 
 
 class TimedOutJob(msgspec.Struct, frozen=True):
@@ -80,7 +89,7 @@ class CredentialsUpdate(msgspec.Struct, frozen=True, tag=True):
     credentials: Credentials
 
 
-SupervisorMessage: TypeAlias = HealthRequest | Handover
+SupervisorMessage: TypeAlias = HealthRequest | Handover | ShutdownRequest
 WorkerMessage: TypeAlias = WorkerReady | CredentialsUpdate | HealthReport | MetricsReport | ExitReport
 
 

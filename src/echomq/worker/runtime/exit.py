@@ -16,6 +16,7 @@ from typing import Final, NoReturn, Self
 import msgspec
 
 from echomq.errors import ValidationError
+from echomq.worker.runtime.config import RuntimeConfig
 from echomq.worker.runtime.log_config import LOG
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.worker.stats import WorkerStats
@@ -24,6 +25,7 @@ from echomq.worker.worker import Worker
 __all__ = [
     "REASON_IDLE",
     "REASON_SIGNAL",
+    "REASON_STUCK",
     "ExitReason",
     "ExitReport",
     "ForceExitTimer",
@@ -35,11 +37,12 @@ __all__ = [
 
 REASON_SIGNAL: Final = "signal received"
 REASON_IDLE: Final = "no jobs left"
+REASON_STUCK: Final = "a job is stuck"
 
 # How long non-daemon threads and atexit hooks may take after a graceful and after an immediate shutdown.
 _INTERPRETER_TIMEOUT_S: Final = 10.0
 _IMMEDIATE_INTERPRETER_TIMEOUT_S: Final = 2.0
-_CLEANUP_TIMEOUT_S: Final = 10.0  # For the final acknowledgements, and again for closing lifespans and pools.
+_CLEANUP_TIMEOUT_S: Final = 12.0  # For closing lifespans and pools, unless an earlier deadline applies.
 _FLUSH_TIMEOUT_S: Final = 2.0  # Writing blocks if nothing reads the other end of the pipe.
 _MAX_LISTED_NAMES: Final = 10
 _MAX_STACK_FRAMES: Final = 12
@@ -61,12 +64,22 @@ class ExitReason:
         self._worker = worker
         self.message = REASON_SIGNAL
         self.code = WorkerExitCode.OK
+        worker.add_shutdown_callback(self._on_shutdown)
 
     def request_stop(self, message: str, code: WorkerExitCode = WorkerExitCode.OK) -> None:
-        """Start a graceful shutdown, unless one is already in progress."""
-        if not self._worker.is_stopping:  # A second `stop` would make the shutdown immediate.
+        """Start a shutdown, unless one is already in progress. At a limit, the running jobs get no deadline."""
+        if not self._worker.is_stopping:
             self.message, self.code = message, code
-            self._worker.stop()
+            is_recycled = code is WorkerExitCode.LIMIT_REACHED
+            self._worker.shut_down(ShutdownPhase.DRAINING if is_recycled else ShutdownPhase.GRACEFUL)
+
+    def build_report(self) -> "ExitReport":
+        """Return the worker's report as it would be if the process exited now."""
+        return ExitReport.from_shutdown(self.message, self._worker.current_report(), self._worker.stats)
+
+    def _on_shutdown(self, phase: ShutdownPhase) -> None:
+        if phase is ShutdownPhase.DRAINING and self._worker.reached_max_jobs and self.code is WorkerExitCode.OK:
+            self.message, self.code = "job limit reached", WorkerExitCode.LIMIT_REACHED
 
 
 class ExitReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -98,6 +111,13 @@ class ExitReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
             killed=self.killed + other.killed,
         )
 
+    def with_released(self, job_ids: Sequence[str]) -> Self:
+        """Return a copy that includes the jobs that the supervisor released after the process had exited."""
+        released = self.jobs.get("released", [])
+        abandoned = [job_id for job_id in self.jobs.get("abandoned", []) if job_id not in job_ids]
+        jobs = {"abandoned": abandoned, "released": list(dict.fromkeys([*released, *job_ids]))}
+        return msgspec.structs.replace(self, jobs=self.jobs | jobs)
+
     @property
     def is_clean(self) -> bool:
         """Whether every job was acknowledged and every handler has stopped."""
@@ -113,7 +133,7 @@ def format_exit_report(report: ExitReport, *, json: bool) -> list[str]:
     lines += [f"  {name.replace('_', ' ')} at shutdown: {' '.join(ids)}" for name, ids in report.jobs.items() if ids]
     if report.killed:
         pids = " ".join(map(str, report.killed))
-        lines.append(f"  processes that exited without a report (their jobs are retried after lease expiry): {pids}")
+        lines.append(f"  processes that exited without a report: {pids}")
     return lines
 
 
@@ -150,14 +170,16 @@ class ForceExitTimer:
         """Set a deadline. The earliest one wins. Safe to call from any thread or from a signal handler."""
         self._deadlines.put(time.monotonic() + seconds)
 
-    def limit_worker_shutdown(self, worker: Worker) -> None:
-        """Set a deadline whenever the worker enters a shutdown phase."""
+    def limit_worker_shutdown(self, worker: Worker, config: RuntimeConfig) -> None:
+        """Set a deadline whenever the worker enters a shutdown phase that has one."""
 
         def on_phase(phase: ShutdownPhase) -> None:
             if phase is ShutdownPhase.IMMEDIATE:
                 self._is_immediate = True
-            wait_ms = worker.options.shutdown_timeout_ms if phase is ShutdownPhase.GRACEFUL else 0
-            self.exit_within((wait_ms + worker.options.cancel_timeout_ms) / 1000 + _CLEANUP_TIMEOUT_S)
+            if phase is ShutdownPhase.CLEANUP:
+                self.exit_within(_CLEANUP_TIMEOUT_S)
+            elif phase is not ShutdownPhase.DRAINING:
+                self.exit_within(config.exit_timeout(phase))
 
         worker.add_shutdown_callback(on_phase)
 

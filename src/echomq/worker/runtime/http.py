@@ -10,7 +10,7 @@ __all__ = ["encode_response", "parse_request", "serve_http"]
 
 
 _MAX_REQUEST_BYTES: Final = 8_192
-_MAX_CONNECTIONS: Final = 16
+_MAX_CONNECTIONS: Final = 64
 _CLIENT_TIMEOUT_S: Final = 5.0
 
 
@@ -29,23 +29,29 @@ async def serve_http(
     Raises:
         OSError: The port cannot be bound.
     """
-    connections = 0
+    connections: dict[asyncio.StreamWriter, None] = {}  # Oldest first.
+    answering: set[asyncio.StreamWriter] = set()
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        nonlocal connections
-        connections += 1
+        if len(connections) >= _MAX_CONNECTIONS:
+            # Rejecting the new client instead would let a few idle ones fail the liveness probe.
+            evicted = next((other for other in connections if other not in answering), next(iter(connections)))
+            del connections[evicted]
+            evicted.transport.abort()
+        connections[writer] = None
         writer.transport.set_write_buffer_limits(0)  # Makes `drain` wait for the whole response.
         try:
-            if connections <= _MAX_CONNECTIONS:
-                request = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), _CLIENT_TIMEOUT_S)
-                writer.write(await respond(request))
-                await asyncio.wait_for(writer.drain(), _CLIENT_TIMEOUT_S)
+            request = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), _CLIENT_TIMEOUT_S)
+            answering.add(writer)
+            writer.write(await respond(request))
+            await asyncio.wait_for(writer.drain(), _CLIENT_TIMEOUT_S)
         except (OSError, EOFError, TimeoutError, asyncio.LimitOverrunError):
             pass  # The client disconnected, was too slow or sent too much.
         except asyncio.CancelledError:
             pass  # The process is exiting. Python 3.11 would log a cancelled handler as an error.
         finally:
-            connections -= 1
+            connections.pop(writer, None)
+            answering.discard(writer)
             writer.transport.abort()  # `close` would keep the socket open for a client that does not read.
 
     try:

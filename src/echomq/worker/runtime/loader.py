@@ -6,7 +6,7 @@ import operator
 import pkgutil
 import sys
 import traceback
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from pathlib import Path
 from types import ModuleType, TracebackType
@@ -16,7 +16,7 @@ from echomq.app import EchoMQ, Lifespan
 from echomq.errors import InvalidAppError, LifespanError, ValidationError
 from echomq.worker.runtime.log_config import LOG
 
-__all__ = ["check_queues", "load_app", "wrap_lifespan"]
+__all__ = ["check_queues", "load_app", "select_queues", "wrap_lifespan"]
 
 
 _INTERNAL_FRAMES: Final = (str(Path(importlib.__file__).parent), "<frozen importlib", contextlib.__file__, __file__)
@@ -59,6 +59,12 @@ def load_app(target: str) -> EchoMQ:
             target, f"it has no tasks; make sure that {module_name} imports your task modules or calls `discover`"
         )
     return app
+
+
+def select_queues(app: EchoMQ, requested: Mapping[str, int] | None) -> Mapping[str, int]:
+    """Return the weight of each queue to consume. By default, those are the queues that tasks declare."""
+    check_queues(app, requested or ())
+    return requested or dict.fromkeys(sorted(app.registry.queues), 1)
 
 
 def check_queues(app: EchoMQ, queues: Collection[str]) -> None:

@@ -1,22 +1,33 @@
 """The entry point of `echomq worker`."""
 
 import asyncio
+import faulthandler
+import io
 import os
+import signal
 import sys
 from collections.abc import Callable
-from typing import NoReturn
+from typing import Final, NoReturn
 
 import msgspec
 
+from echomq._utils.signals import handle_signals, unblock_signals
 from echomq.errors import EchoMQError
 from echomq.worker.runtime.config import RuntimeConfig
-from echomq.worker.runtime.exit import ExitReport, format_exit_report, report_fatal_error
+from echomq.worker.runtime.exit import ExitReason, ExitReport, WorkerExitCode, format_exit_report, report_fatal_error
+from echomq.worker.runtime.loader import load_app, select_queues
 from echomq.worker.runtime.log_config import LOG, LogFormat, configure_logging
 from echomq.worker.runtime.metrics import MetricsRenderer
+from echomq.worker.runtime.monitors import run_monitors, stop_when_idle
+from echomq.worker.runtime.process import create_worker, run_event_loop
 from echomq.worker.runtime.supervisor import Supervisor
 from echomq.worker.subprocesses import exec_interpreter
+from echomq.worker.worker import arun_until_signal
 
-__all__ = ["main", "run_supervisor"]
+__all__ = ["main", "run_single_process", "run_supervisor"]
+
+# These end a process by default. Not every system has all of them.
+_STRAY_SIGNALS: Final = ("USR2", "ALRM", "VTALRM", "PROF", "IO", "PWR", "STKFLT", "XCPU")
 
 
 def run_supervisor(config: RuntimeConfig, entry_point: Callable[[str], int] | None = None) -> NoReturn:
@@ -37,9 +48,42 @@ def main(config_json: str, render_metrics: MetricsRenderer | None = None) -> int
     config = msgspec.json.decode(config_json, type=RuntimeConfig)
     try:
         configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
+        _survive_stray_signals()
         return asyncio.run(Supervisor(config, lambda report: _print_report(report, config), render_metrics).run())
     except (EchoMQError, OSError) as error:
         return report_fatal_error(error)
+
+
+def run_single_process(config: RuntimeConfig) -> int:
+    """Run the worker in this process, where a debugger or coverage tool can see it, and return the exit code."""
+    configure_logging(config.log_format, config.log_level, log_completed=config.log_completed)
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)
+    unblock_signals()
+    app = load_app(config.app)
+    _survive_stray_signals()
+    worker = create_worker(app, select_queues(app, config.queues), config, None)
+    reason = ExitReason(worker)
+
+    async def serve() -> None:
+        async with app, run_monitors(reason, [stop_when_idle(app, worker, reason)] if config.burst else []):
+            await arun_until_signal(worker)
+
+    run_event_loop(serve())
+    report = reason.build_report()
+    _print_report(report, config)
+    return WorkerExitCode.OK if report.is_clean and reason.code != WorkerExitCode.FAILED else WorkerExitCode.FAILED
+
+
+def _survive_stray_signals() -> None:
+    """Log the signals that mean nothing to a worker, instead of dying with all jobs. Report the fatal ones."""
+    named = [getattr(signal, f"SIG{name}") for name in _STRAY_SIGNALS if hasattr(signal, f"SIG{name}")]
+    realtime = [signum for signum in signal.valid_signals() if signum >= getattr(signal, "SIGRTMIN", signal.NSIG)]
+    unhandled = [signum for signum in (*named, *realtime) if signal.getsignal(signum) == signal.SIG_DFL]
+    handle_signals(unhandled, lambda signum: LOG.warning("Ignoring signal %d (%s)", signum, signal.strsignal(signum)))
+    faulthandler.enable(file=2)
+    for signum in (signal.SIGSYS, signal.SIGTRAP):
+        faulthandler.register(signum, file=2, chain=True)
 
 
 def _print_report(report: ExitReport, config: RuntimeConfig) -> None:

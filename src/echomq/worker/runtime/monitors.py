@@ -45,10 +45,10 @@ async def run_monitors(reason: ExitReason, monitors: Sequence[Monitor]) -> Async
 
 
 async def enforce_memory_limit(max_bytes: int, reason: ExitReason) -> None:
-    """Stop the worker once the process's resident memory exceeds the limit."""
+    """Drain the worker once the process's resident memory exceeds the limit."""
     while (used := rss_bytes()) <= max_bytes:  # noqa: ASYNC110 - there is no event to wait for
         await asyncio.sleep(_MEMORY_CHECK_INTERVAL_S)
-    LOG.warning("Shutting down: using %.0f MiB of memory, limit is %.0f MiB", used / 2**20, max_bytes / 2**20)
+    LOG.warning("Replacing this process: using %.0f MiB of memory, limit is %.0f MiB", used / 2**20, max_bytes / 2**20)
     reason.request_stop("memory limit reached", WorkerExitCode.LIMIT_REACHED)
 
 

@@ -13,12 +13,19 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
-from types import FrameType
 from typing import Any, Final
 
 import msgspec
 
 from echomq._utils.aio import run_in_thread
+from echomq._utils.signals import (
+    CONTROL_SIGNALS,
+    STACK_SIGNALS,
+    STOP_SIGNALS,
+    handle_signals,
+    ignore_signal,
+    unblock_signals,
+)
 from echomq.app import EchoMQ
 from echomq.connector.credentials import fetch_credentials
 from echomq.connector.options import ConnectionOptions
@@ -30,23 +37,26 @@ from echomq.worker.runtime.config import RuntimeConfig
 from echomq.worker.runtime.control import (
     ControlChannel,
     CredentialsUpdate,
+    Handover,
     HealthRequest,
+    ShutdownRequest,
     SupervisorMessage,
     WorkerReady,
 )
-from echomq.worker.runtime.exit import ExitReason, ExitReport, ForceExitTimer, WorkerExitCode, report_fatal_error
+from echomq.worker.runtime.exit import REASON_STUCK, ExitReason, ForceExitTimer, WorkerExitCode, report_fatal_error
 from echomq.worker.runtime.health import HealthMonitor
-from echomq.worker.runtime.loader import check_queues, load_app, wrap_lifespan
+from echomq.worker.runtime.loader import load_app, select_queues, wrap_lifespan
 from echomq.worker.runtime.log_config import configure_logging
 from echomq.worker.runtime.metrics_report import MetricsReport
 from echomq.worker.runtime.monitors import Monitor, enforce_memory_limit, run_monitors, stop_when_idle
 from echomq.worker.runtime.watchdog import is_suspended
 from echomq.worker.shards import list_shards, poll_scale
+from echomq.worker.shutdown import ShutdownPhase
 from echomq.worker.stats import rss_bytes
-from echomq.worker.subprocesses import STOP_SIGNALS, exit_with_parent
+from echomq.worker.subprocesses import exit_with_parent
 from echomq.worker.worker import Supervision, Worker
 
-__all__ = ["main"]
+__all__ = ["create_worker", "main", "run_event_loop"]
 
 
 _BURST_POLL_INTERVAL_S: Final = 0.2  # Short, because a burst only ends after one more empty fetch.
@@ -67,7 +77,9 @@ def main(socket_fd: int, liveness_fd: int, table_fd: int, config_json: str) -> i
     """
     exit_with_parent(liveness_fd)
     os.set_inheritable(table_fd, False)  # noqa: FBT003 - positional-only
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Exit without a traceback while the application is loading.
+    handle_signals(CONTROL_SIGNALS, ignore_signal)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # There is nothing to finish while the application is loading.
+    unblock_signals()
     config = msgspec.json.decode(config_json, type=RuntimeConfig)
     configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
     timer = ForceExitTimer()
@@ -79,7 +91,7 @@ def main(socket_fd: int, liveness_fd: int, table_fd: int, config_json: str) -> i
     except (EchoMQError, OSError) as error:
         code = report_fatal_error(error)
     finally:
-        for signum in STOP_SIGNALS:
+        for signum in CONTROL_SIGNALS:
             signal.signal(signum, signal.SIG_IGN)  # A late signal must not change the exit code.
         timer.limit_interpreter_shutdown(code)
     return code
@@ -94,38 +106,40 @@ class _WorkerProcess:
         self._channel = channel
         self._table = table
         self._app = load_app(config.app)
-        self._queues = config.queues or dict.fromkeys(sorted(self._app.registry.queues), 1)
+        self._queues = select_queues(self._app, config.queues)
         supervision = Supervision(table, config.app, on_started=self._report_ready, on_stuck=self._retire)
-        self._worker = _create_worker(self._app, self._queues, config, supervision)
+        self._worker = create_worker(self._app, self._queues, config, supervision)
         self._health = HealthMonitor(
             self._app, self._worker, stall_ms=config.stall_ms(poll_scale(self._app, self._queues))
         )
         self._reason = ExitReason(self._worker)
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._handed_over = asyncio.Event()
         self._has_reported = False
 
     def run(self) -> WorkerExitCode:
-        self._timer.limit_worker_shutdown(self._worker)
+        self._timer.limit_worker_shutdown(self._worker, self._config)
         self._timer.on_timeout = self._send_report
-        _install_signal_handlers(self._worker)
+        self._worker.add_shutdown_callback(self._request_replacement)
+        handle_signals(STOP_SIGNALS, self._handle_stop_signal)
+        handle_signals(STACK_SIGNALS, lambda _: self._worker.log_stacks())
+        handle_signals([signal.SIGUSR2], lambda _: self._worker.shut_down(ShutdownPhase.DRAINING))
+        self._channel.listen(self._receive)
 
         with _tune_garbage_collector(self._config.options.concurrency):
-            blockers = _run_event_loop(self._serve())
+            blockers = run_event_loop(self._serve())
 
         self._send_report()
         blockers += [f"job {job_id}" for job_id in self._worker.current_report().still_running]
         if blockers:
             self._timer.exit_now(blockers)
-        return self._reason.code if self._build_report().is_clean else WorkerExitCode.FAILED
+        return self._reason.code if self._reason.build_report().is_clean else WorkerExitCode.FAILED
 
     async def _serve(self) -> None:
-        reason = self._reason
-        loop = asyncio.get_running_loop()
+        loop = self._loop = asyncio.get_running_loop()
         threading.Thread(target=self._watch, args=(loop,), name="echomq-monitor", daemon=True).start()
-        async with self._app, run_monitors(reason, self._create_monitors()):
+        async with self._app, run_monitors(self._reason, self._create_monitors()):
             await self._worker.arun(ctrl_c_raises=False)
-        if self._worker.reached_max_jobs and reason.code is WorkerExitCode.OK:
-            reason.message, reason.code = "job limit reached", WorkerExitCode.LIMIT_REACHED
 
     def _create_monitors(self) -> list[Monitor]:
         monitors = [self._health.run(self._retire), self._tick()]
@@ -140,13 +154,6 @@ class _WorkerProcess:
         return monitors
 
     async def _report_ready(self) -> None:
-        loop = asyncio.get_running_loop()
-
-        def on_message(message: SupervisorMessage) -> None:
-            with contextlib.suppress(RuntimeError):  # The loop is closed, so the process is already exiting.
-                loop.call_soon_threadsafe(self._handle_message, message)
-
-        self._channel.listen(on_message)
         options = self._app.session.sync.resolve_options()
         await self._send_credentials(options)  # Before the first job, which may never release the GIL.
         connection, has_callback = replace(options, credentials=None), options.credentials is not None
@@ -181,7 +188,15 @@ class _WorkerProcess:
         declared = [(queue, name) for queue, name in tasks if queue in self._queues]
         self._channel.send(MetricsReport.from_workers(self._worker, declared=declared))
 
-    def _handle_message(self, message: SupervisorMessage) -> None:
+    def _receive(self, message: SupervisorMessage) -> None:
+        """Handle a message in the channel's thread, so that a shutdown starts even if the event loop is blocked."""
+        if isinstance(message, ShutdownRequest):
+            self._worker.shut_down(message.phase)
+        elif self._loop is not None:
+            with contextlib.suppress(RuntimeError):  # The loop is closed, so the process is already exiting.
+                self._loop.call_soon_threadsafe(self._handle_message, message)
+
+    def _handle_message(self, message: HealthRequest | Handover) -> None:
         if isinstance(message, HealthRequest):
             self._channel.send(self._health.report())  # From the event loop, so that a blocked one fails the check.
         else:
@@ -191,10 +206,18 @@ class _WorkerProcess:
                 )
             self._handed_over.set()
 
-    def _retire(self) -> None:
-        """Drain and exit, because nothing else gets rid of a stuck task. The supervisor starts a replacement."""
+    def _handle_stop_signal(self, _signum: int) -> None:
+        """Stop gracefully, however often it arrives. Only the supervisor makes a shutdown immediate."""
         self._table[TableField.IS_RETIRING] = True
-        self._reason.request_stop("a job is stuck", WorkerExitCode.LIMIT_REACHED)
+        self._worker.shut_down(ShutdownPhase.GRACEFUL)
+
+    def _request_replacement(self, phase: ShutdownPhase) -> None:
+        if phase is ShutdownPhase.DRAINING:
+            self._table[TableField.IS_RETIRING] = True
+
+    def _retire(self) -> None:
+        """Drain and exit, because nothing else gets rid of a stuck task."""
+        self._reason.request_stop(REASON_STUCK, WorkerExitCode.LIMIT_REACHED)
 
     async def _tick(self) -> None:
         """Show the supervisor that the event loop is responsive."""
@@ -216,20 +239,19 @@ class _WorkerProcess:
                 table[TableField.IS_SUSPENDED] = True
                 os.killpg(0, signal.SIGSTOP)
 
-    def _build_report(self) -> ExitReport:
-        return ExitReport.from_shutdown(self._reason.message, self._worker.current_report(), self._worker.stats)
-
     def _send_report(self) -> None:
         """Deliver the exit report once, from either the main thread or the force-exit timer."""
         if not self._has_reported:
             self._has_reported = True
             if self._config.metrics_port is not None:
                 self._send_metrics()
-            self._channel.send(self._build_report())
+            self._channel.send(self._reason.build_report())
 
 
-def _create_worker(app: EchoMQ, queues: Mapping[str, int], config: RuntimeConfig, supervision: Supervision) -> Worker:
-    check_queues(app, queues)
+def create_worker(
+    app: EchoMQ, queues: Mapping[str, int], config: RuntimeConfig, supervision: Supervision | None
+) -> Worker:
+    """Create the worker that the command line describes."""
     if config.max_memory_bytes is not None and (used := rss_bytes()) > config.max_memory_bytes:
         raise InvalidOptionError("--max-memory", config.max_memory_bytes, f"more than the {used} bytes used at startup")
     options = replace(config.options, max_process_memory_bytes=config.max_memory_bytes)
@@ -262,24 +284,7 @@ def _tune_garbage_collector(concurrency: int) -> Iterator[None]:
         gc.unfreeze()  # Frozen objects would not be finalized at exit.
 
 
-def _install_signal_handlers(worker: Worker) -> None:
-    """Stop gracefully on SIGTERM and immediately on SIGINT.
-
-    SIGTERM may arrive twice, since some process managers send it to every process and the supervisor forwards it.
-    """
-
-    def handler(signum: int, _frame: FrameType | None) -> None:
-        if not worker.is_stopping:
-            worker.stop()
-        if signum == signal.SIGINT:
-            worker.stop()
-
-    # Unlike `loop.add_signal_handler`, these handlers also run while a task blocks the event loop.
-    for signum in STOP_SIGNALS:
-        signal.signal(signum, handler)
-
-
-def _run_event_loop(main: Coroutine[Any, Any, None]) -> list[str]:
+def run_event_loop(main: Coroutine[Any, Any, None]) -> list[str]:
     """Like `asyncio.run`, but return the names of coroutines that ignore cancellation instead of waiting for them."""
     loop_module = importlib.import_module("uvloop" if find_spec("uvloop") else "asyncio")
     loop: asyncio.AbstractEventLoop = loop_module.new_event_loop()

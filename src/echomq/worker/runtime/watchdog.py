@@ -41,9 +41,13 @@ class Watchdog:
         table: The process's jobs.
         ready: The server and queues of the process.
         lease_ms: The lease duration.
+
+    Attributes:
+        released: The ids of the jobs that were released after the process had exited.
     """
 
     def __init__(self, table: JobTable, ready: WorkerReady, *, lease_ms: int) -> None:
+        self.released: list[str] = []
         self._table = table
         self._keys = [QueueKeys(queue, ready.namespace, shard) for queue, shard in ready.shards]
         self._connector = AsyncConnector(ready.connection)  # Connects on first use, which is normally never.
@@ -141,8 +145,9 @@ class Watchdog:
                 "Failed to release %s; they run after their leases expire: %s", pluralize(len(calls), "job"), error
             )
         else:
-            count = sum(isinstance(verdict, Released) for verdict in verdicts)
-            LOG.info("Released %s of the replaced process without using an attempt", pluralize(count, "job"))
+            outcomes = zip(records, verdicts, strict=True)
+            self.released += [str(record.job_id) for record, verdict in outcomes if isinstance(verdict, Released)]
+            LOG.info("Released %s of the exited process without using an attempt", pluralize(len(self.released), "job"))
 
 
 def find_timed_out(records: Sequence[TableRecord], blocking_position: int, *, now_ms: int) -> list[TableRecord]:

@@ -9,6 +9,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.testing import memory_app
 from echomq.worker.runtime.exit import REASON_IDLE, REASON_SIGNAL, ExitReason, WorkerExitCode
 from echomq.worker.runtime.monitors import enforce_memory_limit, run_monitors, stop_when_idle
+from echomq.worker.shutdown import ShutdownPhase
 from echomq.worker.stats import ConsumerHealth
 
 
@@ -34,7 +35,7 @@ async def test_burst_ends_only_after_empty_fetch_on_every_idle_queue() -> None:
         await stop_when_idle(test.app, worker, reason)
 
     assert worker.health.call_count == len(samples)
-    worker.stop.assert_called_once()
+    worker.shut_down.assert_called_once_with(ShutdownPhase.GRACEFUL)
     assert (reason.message, reason.code) == (REASON_IDLE, WorkerExitCode.OK)
 
 
@@ -44,13 +45,13 @@ async def test_memory_limit_does_not_escalate_ongoing_shutdown() -> None:
 
     await enforce_memory_limit(1, reason)
 
-    worker.stop.assert_not_called()
+    worker.shut_down.assert_not_called()
     assert (reason.message, reason.code) == (REASON_SIGNAL, WorkerExitCode.OK)
 
 
 async def test_crashed_monitor_stops_worker(caplog: pytest.LogCaptureFixture) -> None:
     stopped = asyncio.Event()
-    reason = ExitReason(mock.Mock(is_stopping=False, stop=stopped.set))
+    reason = ExitReason(mock.Mock(is_stopping=False, shut_down=lambda _: stopped.set()))
 
     async def crash() -> None:
         raise ZeroDivisionError

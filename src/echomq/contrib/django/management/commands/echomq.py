@@ -1,16 +1,19 @@
 """`manage.py echomq`: the `echomq` command, configured from the project's settings."""
 
 import argparse
+import contextlib
 import os
+import runpy
 import site
 import sys
 import sysconfig
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from echomq._utils.signals import block_signals
 from echomq.connector.credentials import CREDENTIALS_VARIABLE, ImportedCallback
 from echomq.connector.options import VERSION_VARIABLE
 from echomq.contrib.django.conf import get_app
@@ -32,7 +35,7 @@ class Command(BaseCommand):
         parser.add_argument("command", help="worker, job, queue, lane, schedule, doctor, ...")
         parser.add_argument("arguments", nargs=argparse.REMAINDER, help="The command's arguments.")
 
-    def handle(self, *_: Any, command: str, arguments: list[str], **options: Any) -> NoReturn:
+    def handle(self, *_: Any, command: str, arguments: list[str], **options: Any) -> None:
         """Run the command."""
         if not getattr(self, "_called_from_command_line", True):
             raise CommandError("echomq replaces the current process, so it cannot be run with call_command().")
@@ -48,9 +51,15 @@ class Command(BaseCommand):
             environ, arguments = _worker_environ(), [_TARGET, *arguments]
         else:
             environ = _server_environ()
+        os.environ.update(environ)
+        if command == "worker" and "--single-process" in arguments:  # A debugger or coverage tool is attached to us.
+            sys.argv[1:] = [command, *arguments]
+            runpy.run_module("echomq", run_name="__main__")
+            return
         sys.stdout.flush()
         sys.stderr.flush()
-        os.execve(sys.executable, [sys.executable, "-m", "echomq", command, *arguments], os.environ | environ)  # noqa: S606
+        with block_signals() if command == "worker" else contextlib.nullcontext():
+            os.execv(sys.executable, [sys.executable, "-m", "echomq", command, *arguments])  # noqa: S606
 
 
 def _server_environ() -> dict[str, str]:

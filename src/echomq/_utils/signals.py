@@ -1,0 +1,71 @@
+"""The signals that control a worker, and how its processes start without being killed by an early one."""
+
+import contextlib
+import signal
+import time
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+__all__ = [
+    "CONTROL_SIGNALS",
+    "STACK_SIGNALS",
+    "STOP_SIGNALS",
+    "InterruptCounter",
+    "block_signals",
+    "handle_signals",
+    "ignore_signal",
+    "respect_nohup",
+    "unblock_signals",
+]
+
+STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+STACK_SIGNALS: Final = (signal.SIGUSR1, signal.SIGTTIN)
+CONTROL_SIGNALS: Final = (*STOP_SIGNALS, *STACK_SIGNALS, signal.SIGUSR2, signal.SIGTSTP)
+
+_FORWARDING_DELAY_S: Final = 0.25
+
+
+class InterruptCounter:
+    """Tells a second Ctrl-C from the copy of the first that a launcher forwards."""
+
+    def __init__(self) -> None:
+        self._first_at: float | None = None
+
+    def is_second_interrupt(self, signum: int) -> bool:
+        """Record a stop signal, and return whether it asks to skip the graceful wait."""
+        if signum != signal.SIGINT:
+            return False
+        if self._first_at is None:
+            self._first_at = time.monotonic()
+            return False
+        return time.monotonic() - self._first_at > _FORWARDING_DELAY_S
+
+
+@contextlib.contextmanager
+def block_signals() -> Iterator[None]:
+    """Hold back the control signals. A program started in the block gets them once it calls `unblock_signals`."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, CONTROL_SIGNALS)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def unblock_signals() -> None:
+    """Receive the control signals, including any that arrived while this process was starting."""
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, CONTROL_SIGNALS)
+
+
+def handle_signals(signums: Iterable[int], handler: Callable[[int], object]) -> None:
+    """Install a handler that, unlike one of the event loop's, also runs while a task blocks the loop."""
+    for signum in respect_nohup(signums):
+        signal.signal(signum, lambda received, _frame: handler(received))
+
+
+def ignore_signal(_signum: int) -> None:
+    """Do nothing. Unlike `SIG_IGN`, this handler is not inherited by the programs that a task starts."""
+
+
+def respect_nohup(signums: Iterable[int]) -> list[int]:
+    """Leave out SIGHUP if this process was started with it ignored."""
+    return [signum for signum in signums if signum != signal.SIGHUP or signal.getsignal(signum) != signal.SIG_IGN]

@@ -1,0 +1,314 @@
+"""The supervisor's view of one worker process, and the only place where its state changes.
+
+    STARTING -> SERVING -> DRAINING -> STOPPING -> ABORTING -> KILLED -> EXITED
+
+A process may skip states, but never goes back.
+"""
+
+import asyncio
+import contextlib
+import os
+import signal
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from enum import IntEnum, auto
+from typing import Final
+
+import msgspec
+
+from echomq._utils.aio import in_background
+from echomq.connector.credentials import Credentials
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.worker.consumer import MAX_PENDING_ACKS
+from echomq.worker.execution.ipc import encode_frame, read_frame
+from echomq.worker.fetch.slots import MAX_WORKER_SHARDS
+from echomq.worker.job_table import JobTable, TableField
+from echomq.worker.runtime import process
+from echomq.worker.runtime.config import RuntimeConfig
+from echomq.worker.runtime.control import (
+    CredentialsUpdate,
+    HealthRequest,
+    ShutdownRequest,
+    SupervisorMessage,
+    WorkerMessage,
+    WorkerReady,
+)
+from echomq.worker.runtime.exit import REASON_STUCK, ExitReport, WorkerExitCode
+from echomq.worker.runtime.health import HealthReport
+from echomq.worker.runtime.log_config import LOG
+from echomq.worker.runtime.metrics_report import ExitCause, MetricsReport
+from echomq.worker.runtime.watchdog import Watchdog, is_suspended
+from echomq.worker.shutdown import ShutdownPhase
+from echomq.worker.subprocesses import ChildInterpreter
+
+__all__ = ["ChildProcess", "ProcessState"]
+
+
+_HEALTHY_UPTIME_S: Final = 60.0  # A crash after this much uptime resets the backoff.
+_HEALTH_TIMEOUT_S: Final = 2.0
+_POLL_INTERVAL_S: Final = 0.1
+_DECODER: Final = msgspec.msgpack.Decoder(WorkerMessage)
+
+
+class ProcessState(IntEnum):
+    """The life cycle of a worker process."""
+
+    STARTING = auto()
+    """It is loading the application."""
+    SERVING = auto()
+    """It fetches jobs."""
+    DRAINING = auto()
+    """It finishes its running jobs. The supervisor sets no deadline."""
+    STOPPING = auto()
+    """Its running jobs have `shutdown_timeout` to finish."""
+    ABORTING = auto()
+    """It cancels its running jobs."""
+    KILLED = auto()
+    """The supervisor has sent it SIGKILL."""
+    EXITED = auto()
+
+
+_STATE_BY_PHASE: Final = {
+    ShutdownPhase.DRAINING: ProcessState.DRAINING,
+    ShutdownPhase.GRACEFUL: ProcessState.STOPPING,
+    ShutdownPhase.IMMEDIATE: ProcessState.ABORTING,
+}
+
+
+class ChildProcess:
+    """A worker process, with its control channel and job table.
+
+    Attributes:
+        report: What the process reported when it exited.
+        watchdog: Present once the process has started.
+    """
+
+    def __init__(
+        self,
+        number: int,
+        config: RuntimeConfig,
+        environ: Mapping[str, str],
+        *,
+        on_ready: Callable[["ChildProcess"], None],
+        on_metrics: Callable[["ChildProcess", MetricsReport], None],
+    ) -> None:
+        self.number = number
+        self.report: ExitReport | None = None
+        self.watchdog: Watchdog | None = None
+        self._config = config
+        self._on_ready = on_ready
+        self._on_metrics = on_metrics
+        self._state = self._last_live_state = ProcessState.STARTING
+        self._reached = {state: asyncio.Event() for state in ProcessState}
+        self._ready_at = 0.0
+        self._credentials: Credentials | None = None
+        self._health_reply: asyncio.Future[HealthReport] | None = None
+        self._writer: asyncio.StreamWriter | None = None
+        # Each queue can hold running jobs, jobs that await acknowledgement, and as many inherited ones.
+        concurrency = config.options.concurrency
+        capacity = 2 * MAX_WORKER_SHARDS * (MAX_PENDING_ACKS + 2 * concurrency)
+        self._table = JobTable.create(capacity + concurrency * MAX_BATCH_SIZE)  # A slot can hold a batch.
+        kwargs = {"table_fd": self._table.fd, "config_json": msgspec.json.encode(config).decode()}
+        try:
+            self._interpreter = ChildInterpreter(
+                process.main, "echomq-worker", kwargs, pass_fds=[self._table.fd], environ=environ
+            )
+        except BaseException:
+            self._table.close()
+            raise
+        self._popen = self._interpreter.popen
+        self.pid = self._popen.pid
+
+    def __str__(self) -> str:
+        return f"Worker process {self.number} (pid {self.pid})"
+
+    @property
+    def state(self) -> ProcessState:
+        """The current state."""
+        return self._state
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the process completed its startup. Stays true after it exits."""
+        return self.watchdog is not None
+
+    @property
+    def is_retired(self) -> bool:
+        """Whether the process was taken out of service, as opposed to exiting while it started or served."""
+        return self._last_live_state >= ProcessState.DRAINING
+
+    @property
+    def exit_code(self) -> int:
+        """The return code of the exited process."""
+        return self._popen.returncode
+
+    @property
+    def has_crashed(self) -> bool:
+        """Whether the exited process ended without a shutdown, and not because the supervisor killed it."""
+        return self.has_started and self.report is None and self._last_live_state is not ProcessState.KILLED
+
+    @property
+    def exit_cause(self) -> ExitCause:
+        """Why the process exited, for the metrics."""
+        if self._last_live_state is ProcessState.KILLED or (self.report and self.report.reason == REASON_STUCK):
+            return ExitCause.STUCK
+        is_orderly = self._has_exited_cleanly or (self.is_retired and not self.has_crashed)
+        return ExitCause.RECYCLED if is_orderly else ExitCause.CRASHED
+
+    @property
+    def has_finished_burst(self) -> bool:
+        """Whether the exited process must not be replaced. A burst ends at an error, which could repeat forever."""
+        has_finished = self.exit_code in (WorkerExitCode.OK, WorkerExitCode.FAILED)
+        return self._config.burst and has_finished and self._last_live_state is ProcessState.SERVING
+
+    @property
+    def _has_exited_cleanly(self) -> bool:
+        return self.exit_code in (WorkerExitCode.OK, WorkerExitCode.LIMIT_REACHED)
+
+    def was_healthy(self) -> bool:
+        """Whether the exited process can be replaced without a delay."""
+        uptime_s = time.monotonic() - self._ready_at
+        return self.has_started and (self._has_exited_cleanly or uptime_s >= _HEALTHY_UPTIME_S)
+
+    async def wait_until(self, state: ProcessState) -> None:
+        """Wait until the process has reached or passed a state."""
+        await self._reached[state].wait()
+
+    def shut_down(self, phase: ShutdownPhase) -> None:
+        """Ask the process to enter a shutdown phase, and kill it if it overruns that phase's deadline."""
+        if not self._advance(_STATE_BY_PHASE[phase]):
+            return
+        self.send(ShutdownRequest(phase))
+        if not self.has_started:  # It reads no messages while it imports the application.
+            self._popen.send_signal(signal.SIGTERM)
+        if phase is not ShutdownPhase.DRAINING:
+            asyncio.get_running_loop().call_later(self._config.kill_timeout(phase), self._kill, "did not exit in time")
+
+    def log_stacks(self) -> None:
+        """Have the process log the stack of each running job."""
+        self._popen.send_signal(signal.SIGUSR1)
+
+    def poll(self) -> None:
+        """Notice if the process has retired itself or exited."""
+        if self._state is not ProcessState.EXITED:
+            has_exited = self._popen.poll() is not None
+            if self._table[TableField.IS_RETIRING]:
+                self._advance(ProcessState.DRAINING)
+            if has_exited:
+                self._advance(ProcessState.EXITED)
+
+    def send(self, message: SupervisorMessage) -> None:
+        """Send a message, unless the channel is not open."""
+        if self._writer is not None and not self._writer.is_closing():
+            self._writer.write(encode_frame(message))
+
+    def close(self) -> None:
+        """Free the resources of the exited process."""
+        self._interpreter.liveness_pipe.close()
+        self._table.close()
+
+    async def watch(self) -> None:
+        """Follow the process until it has exited. Kill it if a job blocks it beyond a timeout."""
+        reader, self._writer = await asyncio.open_connection(sock=self._interpreter.socket)
+        reading = asyncio.create_task(self._read_messages(reader))
+        async with in_background(self._follow_table()), in_background(self._watch_jobs()):
+            await self.wait_until(ProcessState.EXITED)
+        if not self._has_exited_cleanly:
+            self._signal_group(signal.SIGKILL)  # Programs that an unfinished job started must not run beside its retry.
+
+        # Do not wait indefinitely for EOF: a process forked by a task may still hold the socket open.
+        await asyncio.wait({reading}, timeout=1)
+        reading.cancel()
+        self._writer.close()
+        if self.report is not None and self.report.jobs.get("released"):  # A cancelled task may leave its program.
+            self._signal_group(signal.SIGKILL)
+
+    async def get_health(self) -> HealthReport:
+        """Request a health report. A serving process that does not reply in time fails the liveness check."""
+        if self.has_started and self._state < ProcessState.KILLED:
+            if self._health_reply is None or self._health_reply.done():  # Concurrent probes share a request.
+                self._health_reply = asyncio.get_running_loop().create_future()
+                self.send(HealthRequest())
+            reply = self._health_reply
+            await asyncio.wait({reply}, timeout=_HEALTH_TIMEOUT_S)
+            if reply.done() and not reply.cancelled():
+                return reply.result()
+        if self._state is not ProcessState.SERVING:
+            return HealthReport(pid=self.pid, readiness_error=f"{self} is starting or stopping")
+        return HealthReport(pid=self.pid, liveness_error=f"{self} is not responding; its event loop may be blocked")
+
+    def _advance(self, state: ProcessState) -> bool:
+        """Move on to a state. Return False if the process has already reached it."""
+        if state <= self._state:
+            return False
+        self._state = state
+        if state is not ProcessState.EXITED:
+            self._last_live_state = state
+        for passed, event in self._reached.items():
+            if passed <= state:
+                event.set()
+        return True
+
+    def _kill(self, problem: str) -> None:
+        if self._advance(ProcessState.KILLED):
+            LOG.error("%s %s; killing it", self, problem)
+            self._signal_group(signal.SIGKILL)
+
+    async def _watch_jobs(self) -> None:
+        await self.wait_until(ProcessState.SERVING)
+        if self.watchdog is not None:
+            async with in_background(self.watchdog.keep_leases(self._is_running)):
+                timed_out = await self.watchdog.wait_until_hung(self._is_running)
+            self._kill(f"is blocked by {', '.join(str(record.job_id) for record in timed_out)} beyond a timeout")
+
+    async def _follow_table(self) -> None:
+        while True:
+            self.poll()
+            if self._table[TableField.IS_SUSPENDED] and is_suspended(self.pid):
+                self._table[TableField.IS_SUSPENDED] = False
+                self._signal_group(signal.SIGCONT)
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+    def _is_running(self) -> bool:
+        return self._state is not ProcessState.EXITED and not is_suspended(self.pid)
+
+    def _signal_group(self, signum: signal.Signals) -> None:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(self.pid, signum)
+
+    def _get_credentials(self) -> str | tuple[str, str]:
+        if self._credentials is None:
+            raise LookupError("The worker process has not sent any credentials")
+        return self._credentials.as_result()
+
+    async def _read_messages(self, reader: asyncio.StreamReader) -> None:
+        try:
+            while True:
+                self._handle_message(_DECODER.decode(await read_frame(reader)))
+        except (OSError, EOFError):
+            pass
+        except (ValueError, msgspec.DecodeError) as error:
+            LOG.warning("%s sent an invalid control message: %s", self, error)
+        if self._health_reply is not None:
+            self._health_reply.cancel()
+
+    def _handle_message(self, message: WorkerMessage) -> None:
+        match message:
+            case WorkerReady() as ready:
+                if ready.has_credentials_callback:
+                    connection = replace(ready.connection, credentials=self._get_credentials)
+                    ready = msgspec.structs.replace(ready, connection=connection)
+                self.watchdog = Watchdog(self._table, ready, lease_ms=self._config.options.lease_ms)
+                self._ready_at = time.monotonic()
+                self._advance(ProcessState.SERVING)
+                self._on_ready(self)
+                LOG.info("%s started", self)
+            case CredentialsUpdate(credentials):
+                self._credentials = credentials
+            case MetricsReport() as metrics:
+                self._on_metrics(self, metrics)
+            case ExitReport() as report:
+                self.report = report
+            case HealthReport() as health if self._health_reply is not None and not self._health_reply.done():
+                self._health_reply.set_result(health)
