@@ -13,7 +13,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import psutil
 
 from echomq.cli.main import run
@@ -22,7 +21,7 @@ from echomq.errors import EchoMQError
 from echomq.protocol import sizes
 from echomq.worker.runtime import main as runtime
 from echomq.workflows import Workflow
-from tests.chaos.application import SETTINGS_VARIABLE, Application, Settings
+from tests.chaos.application import Application, Settings
 from tests.chaos.history import Accepted, Rejected, Submitted, Submitting
 
 _FORK_SERVER = multiprocessing.get_context("forkserver")
@@ -43,33 +42,58 @@ class Worker:
     has. The worker process starts as it always does.
     """
 
-    def __init__(self, settings: Settings, arguments: Sequence[str]) -> None:
-        self.name = settings.name
-        self._process = _FORK_SERVER.Process(target=_run_worker_command, args=(settings, arguments))
+    def __init__(
+        self,
+        name: str,
+        directory: Path,
+        arguments: Sequence[str],
+        environment: dict[str, str],
+        *,
+        source: Path | None = None,
+    ) -> None:
+        """Start the command. `source` is a directory with another `echomq` package to run it from."""
+        self.name = name
+        self.log = directory / f"{name}.log"
+        self._process = _FORK_SERVER.Process(
+            target=_run_worker_command, args=(self.log, arguments, environment, source)
+        )
         self._process.start()
 
-    def send_signal(self, number: signal.Signals) -> None:
-        """Signal both processes, as if it had happened to their machine."""
+    @property
+    def is_alive(self) -> bool:
+        return self._process.is_alive()
+
+    def processes(self, *, recursive: bool = False) -> list[psutil.Process]:
+        """Return the supervisor, followed by its children or all of its descendants."""
         with contextlib.suppress(psutil.NoSuchProcess):
-            supervisor = psutil.Process(self._process.pid)
-            for process in (supervisor, *supervisor.children()):
+            if self.is_alive:
+                supervisor = psutil.Process(self._process.pid)
+                return [supervisor, *supervisor.children(recursive)]
+        return []
+
+    def send_signal(self, number: signal.Signals, *, tree: bool = True) -> None:
+        """Signal every process, as if it had happened to their machine, or only the supervisor."""
+        for process in self.processes(recursive=True)[: None if tree else 1]:
+            with contextlib.suppress(psutil.NoSuchProcess):
                 process.send_signal(number)
 
     def kill(self) -> None:
-        if self._process.is_alive():
-            self.send_signal(signal.SIGKILL)
+        self.send_signal(signal.SIGKILL)
         self._process.join()
 
 
-def _run_worker_command(settings: Settings, arguments: Sequence[str]) -> None:
-    log = os.open(Path(settings.directory, f"{settings.name}.log"), os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+def _run_worker_command(log: Path, arguments: Sequence[str], environment: dict[str, str], source: Path | None) -> None:
+    log_fd = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
     for fd in (1, 2):
-        os.dup2(log, fd)
+        os.dup2(log_fd, fd)
     for name in [name for name in os.environ if name.startswith("ECHOMQ_")]:
         del os.environ[name]
-    os.environ[SETTINGS_VARIABLE] = msgspec.json.encode(settings).decode()
+    os.environ.update(environment)
+    sys.argv = ["echomq", "worker", *arguments]
+    if source:
+        os.environ["PYTHONPATH"] = str(source.absolute())
+        os.execv(sys.executable, [sys.executable, "-m", *sys.argv])
     vars(runtime)["exec_interpreter"] = lambda entry_point, kwargs: os._exit(entry_point(**kwargs))
-    sys.argv = ["echomq", "worker", "tests.chaos.worker_app:app", *arguments]
     run()
 
 

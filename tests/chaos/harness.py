@@ -12,7 +12,7 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
-from tests.chaos.application import Application, Settings, hold_marker
+from tests.chaos.application import SETTINGS_VARIABLE, Application, Settings, hold_marker
 from tests.chaos.checker import RECOVERY_MARGIN_S, resumed_at
 from tests.chaos.clients import KilledProducer, Producer, Worker
 from tests.chaos.graphs import DOOMED, workflow_of
@@ -95,10 +95,11 @@ class Run:
             return Settings(name=name, url=url, directory=str(self.directory), **options)
 
         self._cleanup_settings = msgspec.structs.replace(settings("cleanup", url), durability="memory")
-        arguments = ["--queues", ",".join(step_queues), "--lease", str(LEASE_S), "--concurrency", "40"]
-        arguments.append("--no-log-completed")
+        arguments = ["tests.chaos.worker_app:app", "--queues", ",".join(step_queues), "--lease", str(LEASE_S)]
+        arguments += ["--concurrency", "40", "--no-log-completed"]
         for name, worker_url in (("worker-1", url), ("worker-2", second_worker_url or url)):
-            self.workers.append(Worker(settings(name, worker_url), arguments))
+            environment = {SETTINGS_VARIABLE: msgspec.json.encode(settings(name, worker_url)).decode()}
+            self.workers.append(Worker(name, self.directory, arguments, environment))
             self.stack.callback(self.workers[-1].kill)
         for worker in self.workers:
             self._wait_for_log(worker, "Worker started")
@@ -217,8 +218,7 @@ class Run:
         return [worker.name for worker in self.workers] + [producer.name for producer in self.producers]
 
     def _wait_for_log(self, worker: Worker, text: str) -> None:
-        log = self.directory / f"{worker.name}.log"
-        wait_until(lambda: log.exists() and text in log.read_text(), f"{worker.name} to start")
+        wait_until(lambda: worker.log.exists() and text in worker.log.read_text(), f"{worker.name} to start")
 
     def _adopt(self, servers: Sequence[RealServer], sentinels: Sequence[RealServer] = ()) -> None:
         self.servers = servers

@@ -6,6 +6,7 @@ counts as one. Times are Unix times in seconds.
 
 import os
 from pathlib import Path
+from typing import Generic, TypeVar
 
 import msgspec
 
@@ -122,30 +123,38 @@ class Fault(_Event, frozen=True):
 
 _JobEvent = Accepted | Rejected | Started | Confirmed | Stored | Unfinished
 Event = _JobEvent | Submitting | Submitted | Received | StoredWorkflow | Leftover | Fault
-_DECODER = msgspec.json.Decoder(Event)
+_E = TypeVar("_E")
 
 
-class History:
-    """An event file that any number of threads and processes can append to."""
+class EventFile(Generic[_E]):
+    """An event file that any number of threads and processes can append to. `events` holds those read so far."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, decoder: "msgspec.json.Decoder[_E]") -> None:
+        self.events: list[_E] = []
         self._path = directory / "history.jsonl"
-        self._events: list[Event] = []
+        self._decoder = decoder
         self._offset = 0
 
-    def append(self, *events: Event) -> None:
+    def append(self, *events: _E) -> None:
         fd = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
         try:
             os.write(fd, b"".join(msgspec.json.encode(event) + b"\n" for event in events))  # One write is atomic.
         finally:
             os.close(fd)
 
-    def read(self) -> list[Event]:
+    def read(self) -> list[_E]:
         """Return all events so far."""
         if self._path.exists():
             with self._path.open("rb") as file:
                 file.seek(self._offset)
                 lines, newline, _ = file.read().rpartition(b"\n")
             self._offset += len(lines + newline)
-            self._events += _DECODER.decode_lines(lines)
-        return self._events
+            self.events += self._decoder.decode_lines(lines)
+        return self.events
+
+
+class History(EventFile[Event]):
+    """The events of a scenario with one fault."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, msgspec.json.Decoder(Event))

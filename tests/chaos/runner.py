@@ -3,6 +3,7 @@
     make chaos
     make chaos ARGS="--times 20 --json"
     make chaos ARGS="black-hole --remove-fencing"
+    make chaos ARGS="deploy --times 100 --seed 1"
 
 The exit status is 1 if any run broke a guarantee. The logs and histories of those runs are kept.
 """
@@ -11,21 +12,25 @@ import argparse
 import json
 import multiprocessing
 import os
+import random
 import shutil
 import sys
 import tempfile
 import traceback
 from collections import defaultdict
-from concurrent.futures import ProcessPoolExecutor, as_completed
+from concurrent.futures import Future, ProcessPoolExecutor, as_completed
 from itertools import product
 from pathlib import Path
 
 from tests.chaos.checker import Report
+from tests.chaos.deploy.steps import STEPS, run_deploy
 from tests.chaos.sabotage import build_unfenced_module
 from tests.chaos.scenarios import SCENARIOS, run_scenario
 from tests.support.servers import built_module
 
 _MODES = ("lua", "module")
+_DEPLOY = "deploy"
+_NAMES = [*SCENARIOS, _DEPLOY]
 _COUNTS = {
     "accepted": "accepted",
     "rejected": "errors",
@@ -51,6 +56,7 @@ def main() -> int:
     args = _parse_arguments()
     modes = [args.mode] if args.mode else _MODES
     reports: dict[tuple[str, str], list[Report]] = defaultdict(list)
+    failed_seeds: list[int] = []
     args.output.mkdir(parents=True, exist_ok=True)
     with (
         tempfile.TemporaryDirectory() as scratch,
@@ -61,24 +67,32 @@ def main() -> int:
             modules["module"] = build_unfenced_module(Path(scratch)) if args.remove_fencing else built_module()
             if modules["module"] is None:
                 sys.exit("The native module needs a C compiler. Install one or pass --mode lua.")
-        futures = {
-            pool.submit(_run, name, mode, modules[mode], args.output, args.remove_fencing): (name, mode)
-            for _, name, mode in product(range(args.times), args.scenarios, modes)
-        }
+        futures: dict[Future[tuple[Report, Path]], tuple[str, str, int]] = {}
+        for seed, name in product(range(args.seed, args.seed + args.times), args.scenarios):
+            for mode in [modes[seed % len(modes)]] if name == _DEPLOY else modes:
+                futures[pool.submit(_run, name, mode, seed, modules[mode], args)] = (name, mode, seed)
         try:
             for done, future in enumerate(as_completed(futures), start=1):
-                report, directory = future.result()
-                reports[futures[future]].append(report)
-                result = f"FAILED {report.violations}, see {directory}" if report.violations else "ok"
-                print(f"[{done}/{len(futures)}] {' '.join(futures[future])}: {result}", file=sys.stderr)
+                (report, directory), (name, mode, seed) = future.result(), futures[future]
+                reports[name, mode].append(report)
+                label = f"{name} {mode}"
+                if name == _DEPLOY:
+                    label += f" --seed {seed}"
+                    failed_seeds += [seed] if report.violations else []
+                details = "".join(f"\n  {violation}: {example}" for violation, example in report.violations.items())
+                result = f"FAILED, see {directory}{details}" if report.violations else "ok"
+                print(f"[{done}/{len(futures)}] {label}: {result}", file=sys.stderr)
         finally:
             pool.shutdown(cancel_futures=True)
 
-    rows = [summarize(name, mode, reports[name, mode]) for name, mode in product(args.scenarios, modes)]
-    print(_format_table(rows))
+    rows = [summarize(name, mode, reports[name, mode]) for name in args.scenarios if name != _DEPLOY for mode in modes]
+    if rows:
+        print(_format_table(rows))
+    if _DEPLOY in args.scenarios:
+        print(f"deploy: {args.times} runs from seed {args.seed}, failed seeds: {sorted(failed_seeds) or 'none'}")
     failed = sum(bool(report.violations) for group in reports.values() for report in group)
     if args.json:
-        print(json.dumps({"runs": len(futures), "failed": failed, "scenarios": rows}))
+        print(json.dumps({"runs": len(futures), "failed": failed, "failed_seeds": failed_seeds, "scenarios": rows}))
     return 1 if failed else 0
 
 
@@ -99,10 +113,14 @@ def summarize(name: str, mode: str, reports: list[Report]) -> dict[str, object]:
     }
 
 
-def _run(name: str, mode: str, module: str | None, output: Path, remove_fencing: bool) -> tuple[Report, Path]:
-    directory = Path(tempfile.mkdtemp(prefix=f"{name}-{mode}-", dir=output.absolute()))
+def _run(name: str, mode: str, seed: int, module: str | None, args: argparse.Namespace) -> tuple[Report, Path]:
+    prefix = f"{name}-{seed}-{mode}-" if name == _DEPLOY else f"{name}-{mode}-"
+    directory = Path(tempfile.mkdtemp(prefix=prefix, dir=args.output.absolute()))
     try:
-        report = run_scenario(name, directory, module=module, sabotage="fencing" if remove_fencing else None)
+        if name == _DEPLOY:
+            report = Report(violations=run_deploy(seed, directory, module=module, steps=args.step, source=args.source))
+        else:
+            report = run_scenario(name, directory, module=module, sabotage="fencing" if args.remove_fencing else None)
     except Exception as error:
         (directory / "error.txt").write_text(traceback.format_exc())
         report = Report(violations={"error": repr(error)})
@@ -112,7 +130,7 @@ def _run(name: str, mode: str, module: str | None, output: Path, remove_fencing:
 
 
 def _parse_arguments() -> argparse.Namespace:
-    epilog = f"scenarios: {', '.join(SCENARIOS)}"
+    epilog = f"scenarios: {', '.join(_NAMES)}"
     formatter = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser("make chaos", description=__doc__, epilog=epilog, formatter_class=formatter)
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help="the scenarios to run (default: all)")
@@ -122,10 +140,16 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--json", action="store_true", help="end the output with the results as one line of JSON")
     parser.add_argument("--output", type=Path, default=Path("build/chaos"), help="where failed runs keep their logs")
     parser.add_argument("--remove-fencing", action="store_true", help="accept stale tokens; black-hole must then fail")
+    deploy = parser.add_argument_group(_DEPLOY, "Each run has the next seed, and the modes alternate.")
+    deploy.add_argument("--seed", type=int, default=random.randrange(1_000_000), help="the first one (default: random)")
+    deploy.add_argument("--step", action="append", choices=STEPS, default=[], help="run these instead of random steps")
+    deploy.add_argument("--source", type=Path, help="run the workers from this src directory of another checkout")
     args = parser.parse_args()
-    if unknown := [name for name in args.scenarios if name not in SCENARIOS]:
-        parser.error(f"unknown scenario {unknown[0]!r}; choose from {', '.join(SCENARIOS)}")
-    args.scenarios = args.scenarios or list(SCENARIOS)
+    if args.source and not (args.source / "echomq").is_dir():
+        parser.error(f"{args.source} has no echomq package; pass the src directory of a checkout")
+    if unknown := [name for name in args.scenarios if name not in _NAMES]:
+        parser.error(f"unknown scenario {unknown[0]!r}; choose from {', '.join(_NAMES)}")
+    args.scenarios = args.scenarios or _NAMES
     return args
 
 
