@@ -44,7 +44,10 @@ def _reject_await(method: F, advice: str, *, runs: bool) -> F:
     @functools.wraps(method)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         __tracebackhide__ = True
-        caller = sys._getframe().f_back  # noqa: SLF001 - documented. There is no caller in an `atexit` callback.
+        try:
+            caller = sys._getframe(1)  # noqa: SLF001 - documented
+        except ValueError:  # An `atexit` callback has no caller.
+            caller = None
         if caller is None or not caller.f_code.co_flags & _ASYNC_FLAGS or not _is_about_to_await(caller):
             return method(*args, **kwargs)
         if runs:

@@ -85,7 +85,9 @@ class ClientBackend:
     def send(self, message: Message[R]) -> JobHandle[R]:
         """Enqueue one job."""
         self._guard.check("enqueue", "aenqueue")
-        return self.sync.select_producer().enqueue(message)
+        return (self.sync.hooked_producer if self.middleware.has_producer_hooks else self.sync.producer).enqueue(
+            message
+        )
 
     def send_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         """Enqueue several jobs."""

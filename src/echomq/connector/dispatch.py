@@ -11,7 +11,7 @@ import math
 import re
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol, TypeAlias, cast
 
 from echomq.connector.handshake import ServerInfo
 from echomq.connector.resp import pack
@@ -94,7 +94,13 @@ _BULK_HEADERS: Final = _BulkHeaders()
 
 def pack_large(name: Sequence[bytes], keys: Sequence[bytes], args: Sequence[Arg]) -> bytes:
     """Encode a command with many arguments, about a third faster than hiredis or a template."""
-    values = [*name, *keys, *encode_args(args)]
+    try:
+        return _join_bulks([*name, *keys, *cast("Sequence[bytes]", args)])
+    except TypeError:  # The largest calls hold only bytes, so the others pay for the conversion.
+        return _join_bulks([*name, *keys, *encode_args(args)])
+
+
+def _join_bulks(values: list[bytes]) -> bytes:
     pieces = [b""] * (2 * len(values))
     pieces[::2] = map(_BULK_HEADERS.__getitem__, map(len, values))
     pieces[1::2] = values

@@ -135,10 +135,12 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
     def to_job(self, job_id: JobId, payload: bytes) -> NewJob:
         """Return the job to send to the server, given its id and the result of `payload()`."""
         options = self.options
-        job = job_id, payload, options.max_attempts, options.lane, options.priority
-        if options.unique is None:
-            return NewJob(*job, options.delay_ms, options.at_ms)
-        return NewJob(*job, options.effective_delay_ms, options.at_ms, self.unique_key())
+        delay_ms, key = options.delay_ms, None
+        if options.unique is not None:
+            delay_ms, key = options.effective_delay_ms, self.unique_key()
+        return NewJob(
+            job_id, payload, options.max_attempts, options.lane, options.priority, delay_ms, options.at_ms, key
+        )
 
     def with_options(self, **changes: object) -> "Message[R]":
         """Return a copy with some fields of its `options` replaced. Internal."""

@@ -8,11 +8,11 @@ from echomq.client._async.queue.enqueue import AsyncEnqueuer
 from echomq.client._async.queue.limits import AsyncLimitDeclarer
 from echomq.client._async.runner import AsyncSessionRunner
 from echomq.client._async.tasks.backpressure import enqueue_many_with_wait, enqueue_with_wait
-from echomq.errors import EchoMQError, PartialEnqueueError, QueueFullError
+from echomq.errors import EchoMQError, PartialEnqueueError, PayloadTooLargeError, QueueFullError
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled
 from echomq.protocol.ids import JobId
 from echomq.protocol.shards import job_shard
-from echomq.protocol.sizes import check_size, check_sizes
+from echomq.protocol.sizes import check_sizes
 from echomq.tasks import HandleBackend, JobHandle, Message, ResolvedOptions, TaskDefinition
 
 __all__ = ["AsyncProducer", "shard_of"]
@@ -50,11 +50,13 @@ class AsyncProducer:
         if options.expires_in_ms is not None:
             expires_at = message.expires_at(await self._runner.enqueue_time_ms())
         payload = message.payload(expires_at=expires_at)
-        check_size("payload", payload, self._max_payload_bytes)
+        if len(payload) > self._max_payload_bytes:
+            raise PayloadTooLargeError("payload", len(payload), self._max_payload_bytes)
         jobs = self._get_jobs(message.definition.queue)
         job = message.to_job(options.job_id or jobs.try_mint() or await jobs.mint(), payload)
         verdict = await jobs.send(job, is_minted=options.job_id is None)
-        return self._handle(jobs, message.definition, job, verdict)
+        shard = None if jobs.declared_shards == 1 else shard_of(jobs, job, verdict.job_id)
+        return JobHandle(verdict.job_id, message.definition, type(verdict) is not Duplicate, self._backend, shard)
 
     async def enqueue_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         """Enqueue jobs after validating all of them, one queue after another.
@@ -137,7 +139,7 @@ class AsyncProducer:
     def _handle(
         self, jobs: AsyncEnqueuer, definition: TaskDefinition, job: NewJob, verdict: _Verdict
     ) -> JobHandle[Any]:
-        shard = None if jobs.declared_shards == 1 else shard_of(jobs, job, verdict.job_id)
+        shard = shard_of(jobs, job, verdict.job_id)
         return JobHandle(verdict.job_id, definition, type(verdict) is not Duplicate, self._backend, shard)
 
 
