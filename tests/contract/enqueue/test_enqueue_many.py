@@ -36,7 +36,7 @@ def test_repeated_id_is_duplicate(case: Case) -> None:
 def test_non_job_id_rejects_batch(case: Case) -> None:
     call = enqueue_many(case.keys, [NewJob(J1, b"1"), NewJob(J2, b"2")])
     non_job_id = b"ORD" + J2.encode()[3:]
-    mixed = replace(call, args=[non_job_id if arg == J2 else arg for arg in call.args])
+    mixed = replace(call, args=[non_job_id if arg == J2.encode() else arg for arg in call.args])
     case.assert_raises(mixed, IdNamespaceError, match=f"EMQKIND {non_job_id.decode()} is not a job id")
 
 

@@ -12,7 +12,7 @@ from echomq.errors import (
     UnexpectedReplyError,
     WrongTypeError,
 )
-from echomq.protocol.call import Call, ErrorReply, Reply, encode_args
+from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.catalog import TRANSITIONS
 from tests.support.state import to_reply
 from tests.unit.protocol.cases.catalog import CASES, JOB, CallCase
@@ -191,7 +191,7 @@ MALFORMED: tuple[tuple[str, Reply], ...] = (
 @pytest.mark.parametrize("case", CASES, ids=str)
 def test_sends_expected_keys_and_arguments(case: CallCase) -> None:
     assert tuple(case.call.keys) == case.keys
-    assert encode_args(case.call.args) == encode_args(case.args)
+    assert tuple(case.call.args) == case.args
     assert [type(arg) for arg in case.call.args] == [type(arg) for arg in case.args]
 
 

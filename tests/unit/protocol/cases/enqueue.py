@@ -20,7 +20,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         enqueue_many(KEYS, [NewJob(JOB, b"p"), NewJob(OTHER_JOB, b"q", 4, "red", -5)]),
         "pending .",
-        (JOB, b"p", b"", b"", b"", OTHER_JOB, b"q", 4, b"red", -5),
+        (JOB.encode(), b"p", b"", b"", b"", OTHER_JOB.encode(), b"q", 4, b"red", -5),
         ([1, 0], (Enqueued(JOB), Duplicate(OTHER_JOB))),
     ),
     call_case(
