@@ -129,6 +129,7 @@ nav:
       - protocol/limits.md
       - protocol/backlog.md
       - protocol/schedules.md
+      - protocol/declarations.md
       - protocol/unique.md
       - protocol/workflows.md
       - protocol/events.md

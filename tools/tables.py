@@ -73,6 +73,7 @@ EXTENSION_KEYS = [
     ("workflows:sent", "hash", "Sequence number of the first undelivered instruction per target queue"),
     ("workflows:received", "hash", "Next expected sequence number per source queue"),
     ("flow:rejected", "list", "The last 100 outbox entries that could not be delivered"),
+    ("handover:<name>", "string", "Left by a [schedule that has moved](declarations.md#moving-a-schedule); has a TTL"),
     ("notices:ticks", "list", "Ids of the [held jobs](notices.md#ticks) of schedules"),
     ("notices:discards", "list", "The last 100,000 [discarded jobs](notices.md#discards) that no worker has taken"),
     ("subscribed:<kind>", "string", "Exists while [notices](notices.md) of that kind are wanted; has a TTL"),
@@ -108,6 +109,9 @@ GLOBAL_KEYS = [
     (keys.QUEUES_KEY.decode(), "zset", "[Registered queues](monitoring.md#queues); score is the last use (extension)"),
     ("{emq}:workers[:<namespace>]", "zset", "[Worker ids](monitoring.md#workers); score is the expiry (extension)"),
     ("{emq}:worker:<id>", "string", "A worker's report; has a TTL (extension)"),
+    ("{emq}:declarations[:<namespace>]", "hash", "The [declaration](declarations.md) of each subject (extension)"),
+    ("{emq}:releases[:<namespace>]", "zset", "Releases that declare something; score is the expiry (extension)"),
+    ("{emq}:declarers[:<namespace>]", "zset", "The workers of those releases; score is the expiry (extension)"),
     ("{emq}:tasks:<digest>", "string", "The task names that reports refer to; has a TTL (extension)"),
 ]
 
@@ -125,6 +129,7 @@ FAMILY_TITLES = {
     "limits": "Managing limits",
     "schedules": "Managing schedules",
     "workflows": "Workflows",
+    "declarations": "Declarations",
     "notices": "Notices",
     "monitoring": "Monitoring",
     "nodes": "Node ids",

@@ -375,7 +375,7 @@ class EchoMQ:
         dst_fold: DstFoldPolicy = DstFoldPolicy.CRON,
         **options: Unpack[ScheduleOptions],
     ) -> ScheduleDecorator:
-        """Run a task on a cron schedule. Workers register the schedule when they start.
+        """Run a task on a cron schedule, for as long as a worker that declares it is running.
 
         Example:
             ```py
@@ -403,7 +403,7 @@ class EchoMQ:
     def every(
         self, period: Duration, *, offset: Duration | None = None, **options: Unpack[ScheduleOptions]
     ) -> ScheduleDecorator:
-        """Run a task at a fixed interval. Workers register the schedule when they start.
+        """Run a task at a fixed interval, for as long as a worker that declares it is running.
 
         Args:
             period: The interval, in seconds or as a timedelta.

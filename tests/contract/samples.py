@@ -20,6 +20,7 @@ from echomq.protocol.attempt.calls import (
 )
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
+from echomq.protocol.declarations.calls import declare
 from echomq.protocol.enqueue.calls import (
     enqueue,
     enqueue_at,
@@ -106,10 +107,12 @@ from echomq.protocol.queues.calls import (
 )
 from echomq.protocol.results.calls import get_result, read_history, save_failures, watch_many
 from echomq.protocol.schedules.calls import (
+    confirm_schedules,
     due_schedules,
     fire_repeats,
     fire_schedule,
     get_schedule,
+    hand_over_schedule,
     list_schedules,
     pause_schedule,
     register_schedule,
@@ -562,6 +565,18 @@ SAMPLES: Final = (
         ),
     ),
     Sample("remove_schedule", lambda c: (c.seed().schedule("s", due=5), remove_schedule(c.keys, "s"))),
+    Sample("confirm_schedules", lambda c: (c.seed().schedule("s", due=5), confirm_schedules(c.keys, {"s": "v1"}))),
+    Sample(
+        "hand_over_schedule",
+        lambda c: (c.seed().schedule("s", due=5), hand_over_schedule(c.keys, "s", epoch=7)),
+    ),
+    Sample(
+        "declare",
+        lambda c: (
+            c.seed().member(b"{emq}:declarers", b"r w", -1),
+            declare(None, [], worker_id="w", ttl_ms=HOUR),
+        ),
+    ),
     Sample("pause_schedule", lambda c: (c.seed().schedule("s", due=5), pause_schedule(c.keys, "s"))),
     Sample("resume_schedule", lambda c: (c.seed().schedule("s", due=NEVER, paused=b"1"), resume_schedule(c.keys, "s"))),
     Sample(

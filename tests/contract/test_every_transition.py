@@ -69,7 +69,9 @@ def test_declared_key_of_wrong_type_is_never_overwritten(case: Case, sample: Sam
             continue
         foreign = (
             Entry("hash", {b"x": b"1"})
-            if key.startswith((b"{emq}:worker:", b"{emq}:tasks:", case.keys.dedup("k")))
+            if key.startswith(
+                (b"{emq}:worker:", b"{emq}:tasks:", case.keys.dedup("k"), case.keys.schedule_handover("s"))
+            )
             else STRING
         )
         corrupted = {**{k: entry for k, entry in before.items() if k != key}, key: foreign}
@@ -157,6 +159,7 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
         "register_queues",
         "report_worker",
         "record_series",
+        *("declare", "hand_over_schedule"),
     ):
         case.assert_state({})
 

@@ -15,6 +15,7 @@ __all__ = ["ServerProbe", "open_probe", "record_commands"]
 
 _PERIODIC = {"purge", "shard_counts", "register_queues", "report_worker", "remove_worker", "record_series", "TIME"}
 _PERIODIC |= {"declared_limits", "index_lanes", "recount_lanes"}
+_PERIODIC |= {"declare", "confirm_schedules"}
 
 
 class ServerProbe:

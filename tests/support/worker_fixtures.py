@@ -7,7 +7,7 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.connector.aio import long_poll
-from echomq.worker import consumer, consumer_set
+from echomq.worker import consumer, consumer_set, declarations
 from echomq.worker.fetch import fetcher
 from tests.support.server_probe import ServerProbe, open_probe
 from tests.support.servers import RealServer, built_module, valkey_server
@@ -43,6 +43,7 @@ def long_shutdown_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a stopping worker from mistaking a busy machine for an unresponsive server."""
     monkeypatch.setattr(consumer, "SERVICE_STOP_TIMEOUT_MS", int(WAIT_TIMEOUT_S * 1000))
     monkeypatch.setattr(consumer_set, "_HEARTBEAT_STOP_TIMEOUT_MS", int(WAIT_TIMEOUT_S * 1000))
+    monkeypatch.setattr(declarations, "_STOP_TIMEOUT_MS", int(WAIT_TIMEOUT_S * 1000))
     monkeypatch.setattr(long_poll, "_CLOSE_TIMEOUT_S", WAIT_TIMEOUT_S)
     monkeypatch.setattr(fetcher, "_FORWARD_TIMEOUT_S", WAIT_TIMEOUT_S)
 
@@ -55,6 +56,7 @@ def queue() -> str:
 
 @pytest.fixture
 async def app(server: RealServer) -> AsyncIterator[EchoMQ]:
+    server.execute("DEL", "{emq}:declarations")  # Or a schedule would be taken over from an earlier test's queue.
     async with EchoMQ(server.url) as opened:
         yield opened
 

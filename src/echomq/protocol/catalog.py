@@ -14,6 +14,7 @@ from echomq.protocol.attempt.calls import (
 )
 from echomq.protocol.call import Transition
 from echomq.protocol.claim.calls import CLAIM, CLAIM_MANY, GBCLAIM, GCLAIM, GWCLAIM, TAKE, WAKE
+from echomq.protocol.declarations.calls import DECLARE
 from echomq.protocol.enqueue.calls import (
     ENQUEUE,
     ENQUEUE_FLOW,
@@ -75,9 +76,11 @@ from echomq.protocol.queues.calls import (
 )
 from echomq.protocol.results.calls import GET_RESULT, READ_HISTORY, SAVE_FAILURES, WATCH_MANY
 from echomq.protocol.schedules.calls import (
+    CONFIRM_SCHEDULES,
     DUE_SCHEDULES,
     FIRE_REPEATS,
     FIRE_SCHEDULE,
+    HAND_OVER_SCHEDULE,
     LIST_SCHEDULES,
     PAUSE_SCHEDULE,
     REGISTER_SCHEDULE,
@@ -106,6 +109,9 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     ADD_LOG,
     APPEND_AUDIT,
     AWAIT_WORKFLOW,
+    CONFIRM_SCHEDULES,
+    DECLARE,
+    HAND_OVER_SCHEDULE,
     MARK_STARTED,
     BROWSE,
     CANCEL,

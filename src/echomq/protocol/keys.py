@@ -40,6 +40,7 @@ __all__ = [
     "check_namespace",
     "check_queue",
     "check_schedule",
+    "declaration_keys",
     "is_lane_name",
     "key_slot",
     "lane_name",
@@ -126,6 +127,12 @@ def audit_key(namespace: str | None) -> bytes:
 def workers_key(namespace: str | None) -> bytes:
     """Return the key of a namespace's worker ids, a sorted set. Raises `InvalidNameError`."""
     return b"{emq}:workers" if check_namespace(namespace) is None else f"{{emq}}:workers:{namespace}".encode()
+
+
+def declaration_keys(namespace: str | None) -> tuple[bytes, ...]:
+    """Return the keys of a namespace's declarations, releases and declarers. Raises `InvalidNameError`."""
+    suffix = "" if check_namespace(namespace) is None else f":{namespace}"
+    return tuple(f"{{emq}}:{name}{suffix}".encode() for name in ("declarations", "releases", "declarers"))
 
 
 def worker_key(worker_id: str) -> bytes:
@@ -347,6 +354,10 @@ class QueueKeys:
     def schedule_record(self, name: str) -> bytes:
         """Return the key of a schedule's record."""
         return b"%b:%b" % (self.schedules, check_schedule(name))
+
+    def schedule_handover(self, name: str) -> bytes:
+        """Return the key that a schedule leaves behind when it moves to another queue, shard or name."""
+        return b"%bhandover:%b" % (self.base, check_schedule(name))
 
     def workflow(self, workflow_id: JobId) -> bytes:
         """Return the key that stores a workflow and its steps."""

@@ -10,6 +10,8 @@ from msgspec import Struct
 
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import InvalidOptionError, ValidationError
+from echomq.protocol.declarations.calls import digest
+from echomq.protocol.declarations.records import Declared
 from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.limits.records import UNLIMITED, Unlimited
 from echomq.protocol.validation import MAX_CONCURRENCY_LIMIT
@@ -230,6 +232,10 @@ class DeclaredLimits(Struct, frozen=True):
         """Return the stored form, which is equal for equal declarations."""
         fields = {"queue": self.queue, "lanes": self.lanes}
         return json.dumps(fields, default=str, sort_keys=True, separators=(",", ":")).encode()
+
+    def to_declared(self, queue: str) -> Declared:
+        """Return what a worker with these limits declares to the server."""
+        return Declared(f"limits {queue}", digest([self.encode()]))
 
     @classmethod
     def decode(cls, stored: bytes) -> Self | None:

@@ -1,6 +1,6 @@
 """Periodic tasks declared with `@app.cron` and `@app.every`.
 
-This module only records the declarations. Workers register them on the server at startup.
+This module only records the declarations. Workers keep them registered on the server.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -31,7 +31,6 @@ __all__ = [
     "TriggerOptions",
     "build_schedule",
     "build_trigger",
-    "source_module",
 ]
 
 T = TypeVar("T", bound=Task[..., Any] | Callable[..., Any])
@@ -100,9 +99,14 @@ class PeriodicTask(Struct, frozen=True):
         return self.options.get("name", self.task.name)
 
     @property
-    def former_names(self) -> tuple[str, ...]:
-        """The names that the schedule had before its task was renamed."""
-        return () if "name" in self.options else self.task.definition.aliases
+    def identity(self) -> tuple[str, str]:
+        """The names of the task and of the schedule, by which it is recognized in another queue."""
+        return self.task.name, self.name
+
+    @property
+    def former_identities(self) -> list[tuple[str, str]]:
+        """The identities that the schedule had before its task was renamed."""
+        return [(alias, self.options.get("name", alias)) for alias in self.task.definition.aliases]
 
     @property
     def queue(self) -> str:
@@ -112,7 +116,7 @@ class PeriodicTask(Struct, frozen=True):
     @property
     def source(self) -> str:
         """The module that declares the schedule."""
-        return source_module(self.task)
+        return _source_module(self.task)
 
     def to_schedule(self) -> NewSchedule:
         """Return the record to register on the server.
@@ -158,6 +162,14 @@ class PeriodicRegistry:
                 f"queue {periodic.queue} already has a schedule named {periodic.name}, for task {existing.task.name}."
                 " Rename one of them with `name=`.",
             )
+        for other in self:
+            is_copy = other.identity == periodic.identity and other.queue != periodic.queue
+            if is_copy and not periodic.declaration.replaces(other.declaration):
+                raise InvalidTaskError(
+                    periodic.task.name,
+                    f"it already has a schedule named {periodic.name}, in queue {other.queue}."
+                    " Rename one of them with `name=`.",
+                )
         periodic.task.definition.schema.check()
         try:
             periodic.to_schedule()
@@ -186,15 +198,6 @@ class PeriodicRegistry:
     def for_queue(self, queue: str) -> list[PeriodicTask]:
         """Return the periodic tasks of one queue."""
         return [periodic for periodic in self if periodic.queue == queue]
-
-    def renames(self, queue: str) -> dict[str, str]:
-        """Map the former names of a queue's schedules to their current names."""
-        return {
-            former: periodic.name
-            for periodic in self.for_queue(queue)
-            for former in periodic.former_names
-            if (queue, former) not in self._entries
-        }
 
 
 class ScheduleDecorator:
@@ -273,7 +276,7 @@ def build_schedule(
     )
 
 
-def source_module(task: Task[..., Any]) -> str:
+def _source_module(task: Task[..., Any]) -> str:
     """Return the name of the task's module, reduced to the printable ASCII that a schedule can store."""
     module = module_name(task.definition.function) or "__main__"
     return "".join(char if "!" <= char <= "~" else "?" for char in module)[:_MAX_SOURCE_LENGTH]

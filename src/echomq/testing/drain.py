@@ -39,7 +39,7 @@ from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.notices import NoticeReader
 from echomq.worker.options import WorkerOptions
 from echomq.worker.outcome import AckAction, BuryAction, DeferAction, DropAction, RetryAction, resolve_action
-from echomq.worker.scheduler import KnownTaskFilter, Scheduler
+from echomq.worker.scheduler import ScheduleFilter, Scheduler
 from echomq.worker.stats import WorkerStats
 
 __all__ = ["AttemptOutcome", "Drain", "DrainReport", "DrainedAttempt", "InlinePool"]
@@ -401,11 +401,12 @@ class _DrainedQueue:
         self.executor.batcher.uses_timers = False
         self._options = resources.options
         self._notices = NoticeReader(queue, self.executor.hooks)
+        declared = {periodic.name for periodic in app.periodic_registry.for_queue(name)}
         self._scheduler = Scheduler(
             app.aschedules(name).shard(jobs.keys.shard),
             resources.stats,
             batch_size=self._options.maintenance_batch_size,
-            task_filter=KnownTaskFilter(name, app.registry.names),
+            schedule_filter=ScheduleFilter(name, declared, app.registry.names),
         )
 
     async def claim(self) -> Claimed | None:

@@ -42,7 +42,7 @@ from echomq.worker.monitoring.metrics import QueueMetrics
 from echomq.worker.notices import NoticeReader
 from echomq.worker.options import WorkerOptions
 from echomq.worker.outcome import AckAction, BuryAction, DeferAction, DropAction, ReleaseAction, resolve_action
-from echomq.worker.scheduler import Scheduler, ScheduleRegistrar
+from echomq.worker.scheduler import ScheduleFilter, Scheduler
 from echomq.worker.service import OutageLogger, Service, wait_for_first_crash
 from echomq.worker.shutdown import ShutdownReport, ShutdownReportBuilder
 from echomq.worker.stats import ConsumerHealth, WorkerStats
@@ -87,7 +87,7 @@ class QueueConsumer:
         only_batches: Whether all of those tasks are batch tasks.
         heartbeat: The worker's heartbeat, which `ConsumerSet` starts and stops.
         outage: Logs connection failures.
-        registrar: Registers the queue's schedules, which is up to shard 0. None for a raw worker.
+        schedule_filter: Selects the schedules to fire.
         job_limit: The worker's `max_jobs` limit, if any.
         metrics: Receives the finished attempts, unless metrics are off.
         task_summary: Appended to the startup log message.
@@ -155,7 +155,7 @@ class QueueConsumer:
         task_kinds: frozenset[TaskKind],
         heartbeat: Heartbeat,
         outage: OutageLogger,
-        registrar: ScheduleRegistrar | None,
+        schedule_filter: ScheduleFilter | None,
         job_limit: JobLimit | None,
         metrics: QueueMetrics | None,
         task_summary: str,
@@ -230,7 +230,7 @@ class QueueConsumer:
             app.aschedules(queue).shard(shard),
             stats,
             batch_size=options.maintenance_batch_size,
-            task_filter=None if registrar is None else registrar.new_task_filter(),
+            schedule_filter=schedule_filter,
         )
         store_limits = partial(app.astore_limits, queue, shard) if queue in app.declared_limits else None
         self._maintenance = Maintenance(
@@ -248,10 +248,9 @@ class QueueConsumer:
             fire=scheduler.step,
             notices=self._notices,
             outage=outage,
-            registrar=None if shard else registrar,
+            schedule_filter=schedule_filter,
             on_recovered=None if events is None else events.record_recovered,
             on_dead=self._report_reaped,
-            store_limits=store_limits,
             lanes=LaneReconciler(app.session, jobs.keys),
         )
         self._fetcher = Fetcher(

@@ -11,7 +11,6 @@ import asyncio
 import logging
 import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -19,7 +18,6 @@ from typing import Final
 
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.text import pluralize
-from echomq.app import EchoMQ
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client.session import Session
 from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError, OutcomeUnknownError
@@ -27,25 +25,20 @@ from echomq.protocol.enqueue.calls import MAX_HOLD_MS
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import index_lanes, recount_lanes
-from echomq.protocol.queues.calls import declared_limits
-from echomq.tasks.limits import DeclaredLimits
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.notices import NoticeReader
 from echomq.worker.options import WorkerOptions
-from echomq.worker.scheduler import ScheduleRegistrar
+from echomq.worker.scheduler import ScheduleFilter
 from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
 from echomq.worker.stats import WorkerStats
 
-__all__ = ["LaneReconciler", "Maintenance", "RecoveryWindow", "warn_about_eviction", "warn_about_undeclared_limits"]
+__all__ = ["LaneReconciler", "Maintenance", "RecoveryWindow", "warn_about_eviction"]
 
 # Fetch replies do not report schedules that are long overdue, so an idle worker checks for them at this interval.
 _SCHEDULE_SWEEP_MS: Final = 15_000
 
 # Unique keys that are still held are checked less often, which keeps the cost of a large backlog low.
 _KEY_RECHECK_INTERVALS: Final = 10
-
-# Declared limits are checked again in case the server has lost them, or a process with older code has replaced them.
-_LIMITS_INTERVAL_MS: Final = 10_000
 
 _NOTICE_INTERVAL_MS: Final = 1_000
 _RECOUNT_INTERVAL_MS: Final = 15_000
@@ -152,10 +145,9 @@ class Maintenance:
         fire: Fires one batch of due schedules.
         notices: Runs the hooks of the jobs that `fire` creates, and of discarded jobs.
         outage: Logs connection failures.
-        registrar: Registers the application's schedules at startup.
+        schedule_filter: Selects the schedules that `fire` fires.
         on_recovered: Called with the jobs that were requeued because their leases expired.
         on_dead: Reports each job that was dead-lettered because its lease expired.
-        store_limits: Stores the limits that the application declares for the queue.
         lanes: Corrects the queue's lane data.
     """
 
@@ -171,10 +163,9 @@ class Maintenance:
         fire: Callable[[], Awaitable[BatchResult]],
         outage: OutageLogger,
         notices: NoticeReader | None = None,
-        registrar: ScheduleRegistrar | None = None,
+        schedule_filter: ScheduleFilter | None = None,
         on_recovered: Callable[[Sequence[JobId]], None] | None = None,
         on_dead: Callable[[JobId], Awaitable[None]] | None = None,
-        store_limits: Callable[[], Awaitable[None]] | None = None,
         lanes: LaneReconciler | None = None,
     ) -> None:
         self._jobs = jobs
@@ -209,19 +200,14 @@ class Maintenance:
             self._reaper,
             periodic("promote", self._promote, interval_ms=options.promote_interval_ms, is_suspended=is_idle),
             periodic(
-                "scheduler", fire, interval_ms=options.schedule_interval_ms, is_suspended=is_idle, sweep_ms=sweep_ms
+                "scheduler",
+                fire,
+                interval_ms=options.schedule_interval_ms,
+                is_suspended=lambda: is_idle() and not (schedule_filter and schedule_filter.is_tick_late()),
+                sweep_ms=sweep_ms,
             ),
         ]
         self.services += self._due_services
-        if registrar is not None:
-            registration = periodic(
-                "schedule registration",
-                registrar.step,
-                interval_ms=options.schedule_interval_ms,
-                is_suspended=lambda: registrar.is_done,
-            )
-            registration.trigger()
-            self.services.append(registration)
         key_sweeper = periodic("unique key sweep", self._sweep_unique, interval_ms=options.purge_interval_ms)
         key_sweeper.trigger()  # A burst worker may exit before the first periodic run.
         self.services.append(key_sweeper)
@@ -229,8 +215,6 @@ class Maintenance:
             recount = periodic("lane recount", lanes.recount, interval_ms=_RECOUNT_INTERVAL_MS)
             recount.trigger()
             self.services += (recount, periodic("lane index", lanes.index, interval_ms=_INDEX_INTERVAL_MS))
-        if store_limits is not None:
-            self.services.append(periodic("limits", partial(_run_once, store_limits), interval_ms=_LIMITS_INTERVAL_MS))
         if options.purge_dead_after_ms is not None:
             purge = partial(self._purge, options.purge_dead_after_ms)
             self.services.append(periodic("purge", purge, interval_ms=options.purge_interval_ms))
@@ -310,21 +294,6 @@ class Maintenance:
             self._stats.purged += purged.count
             LOG.info("Queue %s: purged %s", self._jobs.queue, pluralize(purged.count, "dead job"))
         return BatchResult(moved=purged.count > 0, more=purged.after is not None)
-
-
-async def _run_once(step: Callable[[], Awaitable[None]]) -> BatchResult:
-    await step()
-    return BatchResult(moved=False, more=False)
-
-
-async def warn_about_undeclared_limits(app: EchoMQ, queues: Iterable[str]) -> None:
-    """Warn about queues whose limits come from a declaration that the application no longer has."""
-    for queue in sorted({*queues} - app.declared_limits.keys()):
-        with suppress(EchoMQError):  # The fetcher reports connection problems.
-            stored = DeclaredLimits.decode(await app.session.aio.run(declared_limits(app.ajobs(queue).keys)))
-            if stored is not None and (stored.queue or stored.lanes):
-                message = "Queue %s: limits that are no longer declared still apply; app.limits(%r) removes them"
-                LOG.warning(message, queue, queue)
 
 
 async def warn_about_eviction(session: Session) -> None:

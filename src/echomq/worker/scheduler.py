@@ -1,101 +1,115 @@
-"""Registers the application's schedules and enqueues their jobs when they are due.
+"""Enqueues the jobs of schedules when they are due.
 
 Every worker runs a scheduler; there is no leader. A tick is still fired only once, because the server rejects the call
 if the schedule's due time has changed since the worker read it.
 """
 
+import time
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
 from math import inf
 from typing import Final
-
-from msgspec.structs import replace
 
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.client._async.queue.schedules import AsyncSchedules
-from echomq.errors import DisconnectedError, OutcomeUnknownError, ServerError
 from echomq.protocol import (
     FireDueResult,
-    NewSchedule,
     Occurrence,
     OccurrenceOutcome,
-    ScheduleChange,
     ScheduleCursor,
     ScheduleFired,
-    ScheduleRegistered,
     StoredSchedule,
 )
-from echomq.protocol.timing import Every
 from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.worker.log import LOG
 from echomq.worker.service import BatchResult
 from echomq.worker.stats import WorkerStats
 
-__all__ = ["KnownTaskFilter", "ScheduleRegistrar", "Scheduler"]
-
-MAX_SCHEDULES_SCANNED: Final = 2_000
-"""Maximum number of schedules read per queue when checking for ones that the code no longer declares."""
+__all__ = ["ScheduleFilter", "Scheduler"]
 
 _JOB_CREATED: Final = (OccurrenceOutcome.ENQUEUED, OccurrenceOutcome.DEAD)
 _MISSED_TICKS_LOG_INTERVAL_MS: Final = 60_000
 _MIN_RESCAN_INTERVAL_MS: Final = 15_000
 _RESCAN_MS_PER_SCHEDULE: Final = 10
+_LATE_AFTER_MS: Final = 100
 
 
-class KnownTaskFilter:
-    """Skips schedules whose task is not registered in this worker.
+class ScheduleFilter:
+    """Selects the schedules that this worker fires in one shard.
 
-    Without this filter, the schedule of a renamed or deleted task would keep creating jobs that no worker can run. It
-    also skips the `superseded` schedules, which are now declared under another name and would otherwise fire twice.
+    A schedule from code is fired only by workers that declare it, and any other only by workers that can run its task.
 
     Skipped schedules stay due and accumulate at the head of the due list, so the scheduler starts reading at `cursor`,
-    just past them. The cursor is reset periodically in case one of them has been changed to a known task.
+    just past them. The cursor is reset periodically in case one of them has changed.
+
+    Args:
+        queue: The queue name, for logging.
+        declared: The names of the schedules that the worker declares. The caller may change it.
+        tasks: The names and aliases of its tasks, or None if it accepts any payload.
     """
 
-    def __init__(
-        self, queue: str, tasks: frozenset[str], superseded: Collection[str] = (), skipped: set[str] | None = None
-    ) -> None:
+    def __init__(self, queue: str, declared: set[str], tasks: frozenset[str] | None) -> None:
         self._queue = queue
-        self._superseded = superseded
+        self.declared = declared
         self._tasks = tasks
-        self._skipped = set() if skipped is None else skipped  # Shared within a queue, so that each is logged once.
+        self._skipped: dict[str, StoredSchedule] = {}
+        self._logged: set[str] = set()
+        self._skipped_count = 0
         self._scan_started_ms = 0
+        self._late_at = inf
         self.cursor: ScheduleCursor | None = None
 
-    def is_superseded(self, schedule: StoredSchedule) -> bool:
-        """Return whether the schedule was declared in code under a former name of its task."""
-        return schedule.source is not None and schedule.name in self._superseded
+    def accepts(self, schedule: StoredSchedule) -> bool:
+        """Return whether to fire a due schedule."""
+        if schedule.source is not None:
+            is_accepted = schedule.name in self.declared
+        else:
+            task = peek_task_name(schedule.payload)
+            is_accepted = task is None or self._tasks is None or task in self._tasks
+        if not is_accepted:
+            self._skipped[schedule.name] = schedule
+        return is_accepted
 
-    def is_known(self, schedule: StoredSchedule) -> bool:
-        """Return whether the schedule has a registered task or a raw payload. Otherwise, log a warning once."""
-        if self.is_superseded(schedule):
-            return False
-        task = peek_task_name(schedule.payload)
-        if task is None or task in self._tasks:
-            return True
-        if schedule.name not in self._skipped:
-            self._skipped.add(schedule.name)
-            LOG.warning(
-                "Queue %s: skipping schedule %s because task %s is not registered in this worker; "
-                "if the task no longer exists, run `echomq schedule remove %s %s`",
-                self._queue,
-                schedule.name,
-                task,
-                self._queue,
-                schedule.name,
-            )
-        return False
+    def is_tick_late(self) -> bool:
+        """Return whether an idle worker should look at its schedules.
 
-    def advance(self, cursor: ScheduleCursor | None, now_ms: int) -> None:
-        """Move past the schedules that the last batch skipped. `now_ms` is the server time."""
+        The server reports a due time to only one idle worker, which may not declare the schedule.
+        """
+        return bool(self.declared) and time.monotonic() >= self._late_at
+
+    def reset(self) -> None:
+        """Forget what is known about the due list, because a schedule has been registered."""
+        self.cursor, self._late_at = None, 0
+
+    def advance(self, result: FireDueResult) -> None:
+        """Move past the schedules that the last batch skipped."""
+        cursor, now_ms = result.cursor, result.now_ms
+        self._late_at = time.monotonic() + ((result.next_at_ms or inf) - now_ms + _LATE_AFTER_MS) / 1000
+        self._skipped_count = len(self._skipped) + (0 if self.cursor is None else self._skipped_count)
+        while self._skipped:
+            self._log_skipped(self._skipped.popitem()[1], now_ms)
         if self.cursor is None:
             self._scan_started_ms = now_ms
         self.cursor = cursor or self.cursor
         # Scaling the interval keeps the average cost of rescans constant.
-        rescan_ms = max(_MIN_RESCAN_INTERVAL_MS, _RESCAN_MS_PER_SCHEDULE * len(self._skipped))
+        rescan_ms = max(_MIN_RESCAN_INTERVAL_MS, _RESCAN_MS_PER_SCHEDULE * self._skipped_count)
         if not 0 <= now_ms - self._scan_started_ms < rescan_ms:
             self.cursor = None
+
+    def _log_skipped(self, schedule: StoredSchedule, now_ms: int) -> None:
+        queue, name = self._queue, schedule.name
+        if name in self._logged or not (schedule.source is None or schedule.is_undeclared(now_ms)):
+            return
+        self._logged.add(name)
+        reason = f"task {peek_task_name(schedule.payload)} is not registered in this worker"
+        LOG.warning(
+            "Queue %s: skipping schedule %s because %s; if it is obsolete, run `echomq schedule remove %s %s`",
+            queue,
+            name,
+            reason if schedule.source is None else "no live worker declares it",
+            queue,
+            name,
+        )
 
 
 class Scheduler:
@@ -107,7 +121,7 @@ class Scheduler:
         schedules: The schedule client for the queue.
         stats: The worker's counters.
         batch_size: Maximum number of schedules, and of repeatable jobs, per step.
-        task_filter: Selects the schedules to fire. None fires all of them.
+        schedule_filter: Selects the schedules to fire. None fires all of them.
     """
 
     def __init__(
@@ -116,13 +130,13 @@ class Scheduler:
         stats: WorkerStats,
         *,
         batch_size: int,
-        task_filter: KnownTaskFilter | None = None,
+        schedule_filter: ScheduleFilter | None = None,
     ) -> None:
         self._schedules = schedules
         self._queue = schedules.queue
         self._stats = stats
         self._batch_size = batch_size
-        self._task_filter = task_filter
+        self._schedule_filter = schedule_filter
         self._log_throttle = LogThrottle()
         self._unlogged_misses: Counter[str] = Counter()
         self._miss_throttles: defaultdict[str, LogThrottle] = defaultdict(
@@ -143,13 +157,13 @@ class Scheduler:
         return BatchResult(moved=moved, more=more, next_ms=next_ms)
 
     async def _fire_schedules(self) -> FireDueResult:
-        task_filter = self._task_filter
-        if task_filter is None:
+        schedule_filter = self._schedule_filter
+        if schedule_filter is None:
             return await self._schedules.fire_due(limit=self._batch_size)
         result = await self._schedules.fire_due(
-            limit=self._batch_size, after=task_filter.cursor, predicate=task_filter.is_known
+            limit=self._batch_size, after=schedule_filter.cursor, predicate=schedule_filter.accepts
         )
-        task_filter.advance(result.cursor, result.now_ms)
+        schedule_filter.advance(result)
         return result
 
     async def _fire_repeatables(self, limit: int) -> BatchResult:
@@ -200,134 +214,6 @@ class Scheduler:
 
     def _warn(self, message: str) -> None:
         LOG.log(self._log_throttle.level(message), "Queue %s: %s", self._queue, message)
-
-
-class ScheduleRegistrar:
-    """Registers the schedules that the application declares for one queue. Runs once at worker startup.
-
-    Schedules that are no longer declared are logged but never removed: during a rolling deployment, a worker with older
-    code must not delete the schedules of newer code. The exception is a schedule named after an alias of its task,
-    which the renamed schedule replaces.
-
-    Args:
-        schedules: The schedule client for the queue.
-        declared: The schedules declared in code.
-        tasks: The names and aliases of all registered tasks.
-        sources: The modules that define those tasks.
-        renames: The current name of each declared schedule, by former name.
-    """
-
-    def __init__(
-        self,
-        schedules: AsyncSchedules,
-        declared: Sequence[NewSchedule],
-        *,
-        tasks: frozenset[str],
-        sources: frozenset[str],
-        renames: Mapping[str, str],
-    ) -> None:
-        self._schedules = schedules
-        self._queue = schedules.queue
-        self._declared = {schedule.name: schedule for schedule in declared}
-        self._tasks = tasks
-        self._sources = sources
-        self._renames = renames
-        self.is_done = False
-        self._task_filters: list[KnownTaskFilter] = []
-        self._skipped: set[str] = set()
-        self._task_filter = self.new_task_filter()
-
-    def new_task_filter(self) -> KnownTaskFilter:
-        """Return a filter for the scheduler of one shard."""
-        self._task_filters.append(KnownTaskFilter(self._queue, self._tasks, self._renames, self._skipped))
-        return self._task_filters[-1]
-
-    async def step(self) -> BatchResult:
-        """Register all declared schedules. Idempotent."""
-        for former, name in self._renames.items():
-            await self._rename(former, self._declared[name])
-        try:
-            existing = await self._load_existing()
-        except (DisconnectedError, OutcomeUnknownError):
-            await self._register()  # Listing needs every shard, but those that are available need not wait.
-            raise
-        changes = [verdict for verdict in await self._register() if verdict.change is not ScheduleChange.KEPT]
-        for task_filter in self._task_filters:
-            task_filter.cursor = None  # a skipped schedule may now refer to a known task
-        for verdict in changes:
-            self._log_change(verdict, existing.get(verdict.name))
-        for schedule in existing.values():
-            if self._is_orphaned(schedule) and self._task_filter.is_known(schedule):
-                self._log_orphan(schedule)
-        self.is_done = True
-        return BatchResult(moved=bool(changes), more=False)
-
-    async def _rename(self, former: str, schedule: NewSchedule) -> None:
-        """Replace the schedule named `former`, keeping its pause state and the phase of its interval."""
-        old = await self._schedules.get(former)
-        if not isinstance(old, StoredSchedule) or not self._task_filter.is_superseded(old):
-            return
-        if not isinstance(await self._schedules.get(schedule.name), StoredSchedule):
-            if isinstance(old.trigger, Every) and isinstance(schedule.trigger, Every):
-                schedule = replace(schedule, trigger=old.trigger)  # Corrected by the registration that follows.
-            await self._schedules.register_many([schedule])
-            if old.paused:
-                await self._schedules.pause(schedule.name)
-        await self._schedules.remove(former)
-        LOG.info("Queue %s: schedule %s was renamed to %s", self._queue, former, schedule.name)
-
-    async def _load_existing(self) -> dict[str, StoredSchedule]:
-        existing = {}
-        async for schedule in self._schedules.list_all():
-            existing[schedule.name] = schedule
-            if len(existing) >= MAX_SCHEDULES_SCANNED:
-                break
-        return existing
-
-    async def _register(self) -> list[ScheduleRegistered]:
-        try:
-            return await self._schedules.register_many(list(self._declared.values()))
-        except ServerError:
-            return await self._register_individually()
-
-    async def _register_individually(self) -> list[ScheduleRegistered]:
-        """Try every schedule before raising, so that one corrupt record does not block the others."""
-        verdicts: list[ScheduleRegistered] = []
-        errors = []
-        for schedule in self._declared.values():
-            try:
-                verdicts += await self._schedules.register_many([schedule])
-            except ServerError as error:
-                errors.append(error)
-        if errors:
-            raise errors[0]
-        return verdicts
-
-    def _is_orphaned(self, schedule: StoredSchedule) -> bool:
-        """Return whether this application used to declare the schedule and no longer does."""
-        if schedule.source is None or schedule.name in self._declared:
-            return False
-        return schedule.source in self._sources or peek_task_name(schedule.payload) in self._tasks
-
-    def _log_change(self, verdict: ScheduleRegistered, previous: StoredSchedule | None) -> None:
-        source = self._declared[verdict.name].source
-        details = f"declared in {source}"
-        if previous is not None and previous.source not in (None, source):
-            details += f", previously in {previous.source}"
-        if verdict.next_at_ms is None:
-            details += ", paused"
-        LOG.info("Queue %s: schedule %s %s (%s)", self._queue, verdict.name, verdict.change, details)
-
-    def _log_orphan(self, schedule: StoredSchedule) -> None:
-        LOG.warning(
-            "Queue %s: schedule %s is no longer declared in %s but is still active; "
-            "to remove it, run `echomq schedule remove %s %s`",
-            self._queue,
-            schedule.name,
-            schedule.source,
-            self._queue,
-            schedule.name,
-        )
 
 
 def _decode_name(name: bytes) -> str:

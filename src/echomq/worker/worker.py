@@ -24,10 +24,10 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
 from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.middleware import MiddlewareStack
-from echomq.tasks.periodic import source_module
 from echomq.worker.cancellation import CancellationListener, CancellationTracker
 from echomq.worker.consumer import QueueConsumer
 from echomq.worker.consumer_set import ConsumerSet
+from echomq.worker.declarations import Declarations
 from echomq.worker.execution.deadlock import DeadlockDetector
 from echomq.worker.execution.dependencies import enter_lifespans
 from echomq.worker.execution.executor import Executor, WorkerResources
@@ -42,14 +42,13 @@ from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.worker.job_table import JobTable
 from echomq.worker.log import LOG, enable_loggers, finish_logging_setup, log_stack
-from echomq.worker.maintenance import warn_about_eviction, warn_about_undeclared_limits
+from echomq.worker.maintenance import warn_about_eviction
 from echomq.worker.monitoring.metrics import MetricsRecorder, TaskMetrics
 from echomq.worker.monitoring.reporter import Reporter, SeriesWriter, StatusReporter, run_reporters
 from echomq.worker.options import WorkerOptions
 from echomq.worker.outcome import AckAction
-from echomq.worker.scheduler import ScheduleRegistrar
 from echomq.worker.service import OutageLogger
-from echomq.worker.shards import ShardCountMonitor, list_shards, poll_scale
+from echomq.worker.shards import list_shards, poll_scale
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.worker.stats import ConsumerHealth, WorkerStats
 from echomq.worker.subprocesses import default_signals_in_forks
@@ -150,6 +149,7 @@ class Worker:
         # Set only while the worker is running.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._consumers: ConsumerSet | None = None
+        self._declarations: Declarations | None = None
         self._processes: ProcessPool | None = None
         self._background: _BackgroundRun | None = None
         self._thread: _BackgroundThread | None = None
@@ -293,12 +293,13 @@ class Worker:
             weights = self._weights or _queue_weights(sorted(self._app.registry.queues))
             async with contextlib.AsyncExitStack() as stack:
                 resources = await self._open_resources(stack)
-                check_shards = self._app.async_clients.directory.load
-                await stack.enter_async_context(ShardCountMonitor(weights, check_shards, self._handle_shard_mismatch))
+                outage = OutageLogger(self._clock)
+                self._declarations = self._create_declarations(weights, outage)
+                await stack.enter_async_context(self._declarations)
                 stack.callback(asyncio.create_task(warn_about_eviction(self._app.session)).cancel)
-                if self._raw_invoker is None:
-                    stack.callback(asyncio.create_task(warn_about_undeclared_limits(self._app, weights)).cancel)
-                self._consumers = await self._create_consumers(stack, resources, weights, ctrl_c_raises=ctrl_c_raises)
+                self._consumers = await self._create_consumers(
+                    stack, resources, weights, outage, ctrl_c_raises=ctrl_c_raises
+                )
                 await stack.enter_async_context(run_reporters(self._create_reporters(self._consumers, weights)))
                 stack.callback(self._notify_shutdown, ShutdownPhase.CLEANUP)
                 self._forward_stop()
@@ -311,7 +312,7 @@ class Worker:
                     raise self._error
             return self._report
         finally:
-            self._loop = self._consumers = self._processes = self._error = self._phase = None
+            self._loop = self._consumers = self._declarations = self._processes = self._error = self._phase = None
 
     def stop(self) -> None:
         """Request a shutdown without waiting for it. Safe to call from any thread or from a signal handler.
@@ -425,20 +426,33 @@ class Worker:
             hook_threads=hook_threads,
         )
 
+    def _create_declarations(self, weights: Mapping[str, int], outage: OutageLogger) -> Declarations:
+        list_shards(self._app, weights)  # Rejects too many shards before anything is stored.
+        return Declarations(
+            self._app,
+            weights,
+            is_raw=self._raw_invoker is not None,
+            stats=self._stats,
+            rng=self._rng,
+            outage=outage,
+            on_mismatch=self._handle_shard_mismatch,
+        )
+
     async def _create_consumers(
         self,
         stack: contextlib.AsyncExitStack,
         resources: WorkerResources,
         weights: Mapping[str, int],
+        outage: OutageLogger,
         *,
         ctrl_c_raises: bool,
     ) -> ConsumerSet:
         app, supervision, is_raw = self._app, self._supervision, self._raw_invoker is not None
         shards = list_shards(app, weights)
         options = _scale_poll_interval(self._options, queue_count=len(weights), scale=poll_scale(app, weights))
-        registrars = {} if is_raw else {queue: _create_registrar(app, queue) for queue in weights}
+        assert self._declarations is not None
+        schedule_filters = self._declarations.filters
         heartbeat = Heartbeat(options, self._stats, clock=self._clock, new_connector=app.session.create_async_connector)
-        outage = OutageLogger(self._clock)
         trackers: list[CancellationTracker] = []
         # Python delivers Ctrl-C only to the main thread.
         is_main_thread = threading.current_thread() is threading.main_thread()
@@ -472,7 +486,7 @@ class Worker:
                 only_batches=not is_raw and {task.batch is not None for task in _expected_tasks(app, queue)} == {True},
                 heartbeat=heartbeat,
                 outage=outage,
-                registrar=registrars.get(queue),
+                schedule_filter=schedule_filters[queue, shard],
                 job_limit=self._job_limit,
                 metrics=self._metrics.for_queue(queue) if options.record_metrics else None,
                 task_summary="" if is_raw else _describe_tasks(app, queue),
@@ -534,8 +548,9 @@ class Worker:
         self._forward_stop()
 
     def _forward_stop(self) -> None:
-        if self._consumers is None or self._phase is None:
+        if self._consumers is None or self._declarations is None or self._phase is None:
             return
+        self._declarations.stop()
         if self._phase is ShutdownPhase.GRACEFUL and self._options.shutdown_timeout_ms and self.running:
             LOG.info(
                 "Shutting down: waiting up to %gs for %s to finish. A second Ctrl-C skips the wait.",
@@ -660,16 +675,6 @@ def _scale_poll_interval(options: WorkerOptions, *, queue_count: int, scale: int
     # An idle worker finds expired leases by polling, so sharding must not stretch the interval beyond the lease.
     interval_ms = min(options.poll_interval_ms * scale, options.lease_ms // 2)
     return replace(options, poll_interval=max(interval_ms, options.poll_interval_ms * queue_count) / 1000)
-
-
-def _create_registrar(app: EchoMQ, queue: str) -> ScheduleRegistrar:
-    return ScheduleRegistrar(
-        app.aschedules(queue),
-        [periodic.to_schedule() for periodic in app.periodic_registry.for_queue(queue)],
-        tasks=app.registry.names,
-        sources=frozenset(source_module(task) for task in app.registry),
-        renames=app.periodic_registry.renames(queue),
-    )
 
 
 def _expected_tasks(app: EchoMQ, queue: str) -> list[TaskDefinition]:

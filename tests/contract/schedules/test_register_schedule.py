@@ -21,7 +21,7 @@ from tests.support.case import Case, with_args
 from tests.support.jobs import J1, RED
 from tests.support.state import HOUR, NEVER
 
-CREATED, KEPT, UPDATED, RETIMED = ScheduleChange
+CREATED, KEPT, UPDATED, RETIMED, *_ = ScheduleChange
 hourly = NewSchedule(name="s", trigger=Every.from_ms(HOUR), payload=b"p")
 hourly_cron = NewSchedule(name="s", trigger=Cron("0 * * * *"), payload=b"p")
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 import pytest
 
 from echomq import EchoMQ, Rate, RateLimited, Task, Worker, WorkerOptions
-from echomq.worker import maintenance
+from echomq.worker import declarations
 from tests.faults.worker import task_samples
 from tests.integration.worker.helpers import enqueue, poll_until
 from tests.support.servers import RealServer
@@ -143,7 +143,7 @@ async def test_process_task_can_raise_rate_limited(app: EchoMQ, queue: str) -> N
 async def test_worker_restores_limits_that_the_server_has_lost(
     server: RealServer, app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(maintenance, "_LIMITS_INTERVAL_MS", 20)
+    monkeypatch.setattr(declarations, "_INTERVAL_MS", 20)
     record = define(app, queue, str)
     app.limits(queue, concurrency=3)
 

@@ -89,17 +89,21 @@ async def test_undeclared_schedule_is_logged_but_kept(
     app.every(3600, name="obsolete")(app.registry.get("tidy"))
     await run_until_registered(app, queue, "tidy", "obsolete")
     await app.aschedules(queue).register("manual", Every.from_ms(3_600_000), b'{"task": "tidy"}')
+    keys = QueueKeys(queue)
+    server.execute("HSET", keys.schedule_record("obsolete").decode(), "declared_at", "1")
+    server.execute("ZADD", keys.schedules.decode(), "1", "obsolete")
     async with EchoMQ(server.url) as newer:
         register_tidy_task(newer, queue)
         newer.every(3600)(newer.registry.get("tidy"))
         with caplog.at_level(logging.WARNING, "echomq.worker"):
             async with running_worker(Worker(newer, queue, options=fast_options())), asyncio.timeout(WAIT_TIMEOUT_S):
-                while "no longer declared" not in caplog.text:  # noqa: ASYNC110 - polls the log
+                while "no live worker" not in caplog.text:  # noqa: ASYNC110 - polls the log
                     await asyncio.sleep(0.01)
-    (warning,) = [message for message in caplog.messages if "no longer declared" in message]
-    assert warning.startswith(f"Queue {queue}: schedule obsolete is no longer declared in {__name__}")
+    (warning,) = [message for message in caplog.messages if "no live worker" in message]
     assert f"`echomq schedule remove {queue} obsolete`" in warning
-    assert set(await load_schedules(app, queue)) == {"tidy", "obsolete", "manual"}
+    found = await load_schedules(app, queue)
+    assert set(found) == {"tidy", "obsolete", "manual"}
+    assert found["obsolete"].fires == 0
 
 
 @pytest.mark.parametrize("paused", [False, True])
@@ -150,14 +154,14 @@ async def test_alias_fires_run_time_schedules_but_not_the_superseded_one(app: Ec
     assert set(runs) == {"manual"}
 
 
-async def test_takeover_logs_previous_source(app: EchoMQ, queue: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_takeover_is_logged(app: EchoMQ, queue: str, caplog: pytest.LogCaptureFixture) -> None:
     register_tidy_task(app, queue)
     app.every(3600)(app.registry.get("tidy"))
     other = NewSchedule(name="tidy", trigger=Every.from_ms(60_000), payload=b"", source="another.program")
     await app.aschedules(queue).register_many([other])
     with caplog.at_level(logging.INFO, "echomq.worker"):
         await run_until_registered(app, queue, "tidy")
-    expected = f"schedule tidy retimed (declared in {__name__}, previously in another.program)"
+    expected = f"schedule tidy retimed (declared in {__name__})"
     assert f"Queue {queue}: {expected}" in caplog.messages
 
 

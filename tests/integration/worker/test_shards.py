@@ -11,7 +11,7 @@ import pytest
 from echomq import Context, EchoMQ, JobId, Worker, WorkerOptions
 from echomq.errors import InvalidOptionError, ShardCountError
 from echomq.protocol.keys import QueueKeys
-from echomq.worker import maintenance, shards
+from echomq.worker import declarations, maintenance
 from echomq.worker.fetch import slots
 from tests.integration.worker.helpers import poll_until
 from tests.support.server_probe import ServerProbe, record_commands
@@ -249,7 +249,7 @@ async def test_results_checkpoints_and_cancellation_reach_the_right_shard(app: E
 async def test_worker_with_another_count_does_not_start(
     app: EchoMQ, server: RealServer, queue: str, declared: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shards, "_STARTUP_TIMEOUT_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr(declarations, "_STARTUP_TIMEOUT_S", WAIT_TIMEOUT_S)
     await Workload(app, queue).add(0)
     async with EchoMQ(server.url, shards={queue: declared}) as other:
         worker = Worker.raw(other, queue, lambda _: None)
@@ -262,7 +262,7 @@ async def test_worker_with_another_count_does_not_start(
 async def test_worker_finishes_its_jobs_and_stops_when_the_count_changes(
     app: EchoMQ, server: RealServer, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shards, "_CHECK_INTERVAL_MS", 10)
+    monkeypatch.setattr(declarations, "_INTERVAL_MS", 10)
     workload = Workload(app, queue)
     workload.gate.clear()
     job_ids = await workload.add(3)
@@ -280,7 +280,7 @@ async def test_worker_finishes_its_jobs_and_stops_when_the_count_changes(
 async def test_worker_restores_the_count_after_the_server_loses_its_data(
     app: EchoMQ, server: RealServer, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shards, "_CHECK_INTERVAL_MS", 10)
+    monkeypatch.setattr(declarations, "_INTERVAL_MS", 10)
     workload = Workload(app, queue)
     metas = [QueueKeys(queue, None, shard).meta.decode() for shard in range(SHARDS)]
     async with running_worker(Worker(app, options=fast_options())) as run:

@@ -56,16 +56,16 @@ def test_list_flags_schedules_removed_from_code(app: FakeApp, schedules: Schedul
     declare("kept", source="myapp.tasks")
 
     rows = cli("schedule list mail --json").data["schedules"]
-    assert {row["schedule"]: (row["declared_by"], row["is_orphaned"]) for row in rows} == {
+    assert {row["schedule"]: (row["declared_by"], row["is_undeclared"]) for row in rows} == {
         "hourly": (None, False),
         "nightly": (None, False),
         "kept": ("myapp.tasks", False),
         "removed": ("myapp.tasks", True),
-        "other": ("another.app", False),
+        "other": ("another.app", True),
     }
     result = cli("schedule list mail")
-    assert [line[0] for line in result.words if "(orphaned)" in line] == ["removed"]
-    assert "no longer declared in code: removed;" in result.stderr
+    assert [line[0] for line in result.words if "undeclared" in line] == ["other", "removed"]
+    assert "no live worker declares them: other, removed;" in result.stderr
 
 
 def test_list_stops_at_limit() -> None:

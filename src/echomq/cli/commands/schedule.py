@@ -1,6 +1,5 @@
 """The `echomq schedule` commands."""
 
-from collections.abc import Sequence
 from itertools import islice
 from typing import Annotated, Final, NoReturn
 
@@ -52,7 +51,6 @@ group = command_group("schedule", "Manage cron and interval schedules.")
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Schedule name.")]
 
 _PREVIEW_RUNS: Final = 5
-_REGISTRATION_WINDOW_MS: Final = 60_000  # A starting worker registers all its schedules within this time.
 
 
 @command(group, "list", examples=["echomq schedule list mail", "echomq schedule list mail --json"])
@@ -70,20 +68,17 @@ def list_schedules(
         now_ms = _server_time_ms(client)
         schedules = list(islice(client.list_all(limit=min(limit + 1, MAX_BATCH_SIZE)), limit + 1))
         schedules, is_complete = schedules[:limit], len(schedules) <= limit
-        orphans = _find_orphans(schedules)
-        rows = [
-            _schedule_row(schedule, now_ms, is_orphaned=schedule.name in orphans, json=json) for schedule in schedules
-        ]
+        rows = [_schedule_row(schedule, now_ms, json=json) for schedule in schedules]
         print_table("schedules", rows, {"queue": queue, "is_complete": is_complete}, json=json)
         if not schedules:
             notice(f"no schedules in queue {queue} on {app.server}")
             warn_if_queue_unknown(app, queue)
-    if orphans:
+    if undeclared := [schedule.name for schedule in schedules if schedule.is_undeclared(now_ms)]:
         notice(
-            f"still running but no longer declared in code: {', '.join(orphans)};"
-            f" remove with `echomq schedule remove {queue} NAME`"
+            f"not firing, because no live worker declares them: {', '.join(undeclared)};"
+            f" start a worker, or remove obsolete ones with `echomq schedule remove {queue} NAME`"
         )
-    if overdue := [schedule.name for schedule in schedules if schedule.is_overdue(now_ms)]:
+    if overdue := [item.name for item in schedules if item.is_overdue(now_ms) and item.name not in undeclared]:
         notice(f"more than a minute overdue: {', '.join(overdue)}; is a worker running for queue {queue}?")
     if not is_complete:
         notice_truncated(limit)
@@ -104,7 +99,7 @@ def show(
         now_ms = _server_time_ms(app.schedules(queue))
     record: Record = {
         "queue": queue,
-        **_schedule_row(schedule, now_ms, is_orphaned=False, json=json),
+        **_schedule_row(schedule, now_ms, json=json),
         **describe_policies(schedule),
         "max_attempts": schedule.max_attempts,
         "priority": schedule.priority if json else schedule.priority or None,
@@ -313,7 +308,7 @@ def remove(
 ) -> None:
     """Delete a schedule. Jobs that it has already enqueued are kept.
 
-    Workers recreate schedules that are declared in code, so pause those instead.
+    Workers restore the schedules that they declare within seconds, so pause those instead.
     """
     with open_app(url, namespace) as app:
         _get_schedule(app, queue, name)
@@ -346,7 +341,7 @@ def _trigger(schedule: StoredSchedule) -> str | None:
     return None if schedule.trigger is None else str(schedule.trigger)
 
 
-def _schedule_row(schedule: StoredSchedule, now_ms: int, *, is_orphaned: bool, json: bool) -> Record:
+def _schedule_row(schedule: StoredSchedule, now_ms: int, *, json: bool) -> Record:
     row: Record = {
         "schedule": schedule.name,
         "trigger": _trigger(schedule),
@@ -365,21 +360,6 @@ def _schedule_row(schedule: StoredSchedule, now_ms: int, *, is_orphaned: bool, j
             "next_runs": [format_timestamp(run_ms) for run_ms in schedule.next_runs(_PREVIEW_RUNS)],
             "last_tick": format_timestamp(schedule.last_tick_ms),
             "declared_at": format_timestamp(schedule.declared_at_ms),
-            "is_orphaned": is_orphaned,
+            "is_undeclared": schedule.is_undeclared(now_ms),
         }
-    elif is_orphaned:
-        row["declared_by"] = f"{schedule.source} (orphaned)"
     return row
-
-
-def _find_orphans(schedules: Sequence[StoredSchedule]) -> list[str]:
-    """Name the schedules that were left out when their source module last registered its schedules."""
-    declarations = [
-        (schedule.name, schedule.source, schedule.declared_at_ms)
-        for schedule in schedules
-        if schedule.source is not None and schedule.declared_at_ms is not None
-    ]
-    latest_ms: dict[str, int] = {}
-    for _, source, at_ms in declarations:
-        latest_ms[source] = max(latest_ms.get(source, 0), at_ms)
-    return [name for name, source, at_ms in declarations if latest_ms[source] - at_ms > _REGISTRATION_WINDOW_MS]

@@ -1,5 +1,6 @@
 """The shard counts of an application's queues, checked against those on the server."""
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Literal
 
@@ -21,6 +22,8 @@ __all__ = ["AsyncShardDirectory"]
 
 # The first three shards are in different thirds of the slot range, so one failed node rarely holds them all.
 _FALLBACK_SHARDS: Final = 3
+
+_log: Final = logging.getLogger("echomq.worker")
 
 
 class AsyncShardDirectory:
@@ -102,20 +105,30 @@ class AsyncShardDirectory:
             except (DisconnectedError, ConnectTimeoutError, OutcomeUnknownError) as error:
                 failure = failure or error
                 continue
-            if found.counts:
+            known = self.checked().get(keys.queue)
+            if known and known.only is None and found.counts == known.counts[: len(found.counts)] != known.counts:
+                if keys.shard == 0:  # Counts are only ever added, so the server has lost data.
+                    return await self._restore(known, found.counts)
+            elif found.counts:
                 return found.counts
             if keys.shard == 0:
                 return (1,) if declared in (None, 1) else await self._create(expected, is_in_use=found.is_in_use)
         assert failure is not None
         raise failure
 
+    async def _restore(self, known: ShardLayout, found: Sequence[int]) -> Sequence[int]:
+        """Store counts again that the server had before."""
+        first, *others = known.shards
+        stored = (await self._runner.run(shard_counts(first, counts=known.counts, expected=found))).counts
+        await self._runner.run_all([shard_counts(keys, counts=stored, expected=found) for keys in others])
+        _log.warning("Queue %s: the shard count was missing on the server and has been restored", first.queue)
+        return stored
+
     async def _create(self, layout: ShardLayout, *, is_in_use: bool) -> Sequence[int]:
         """Store the count of a queue that has none, unless it is in use as an unsharded queue."""
         first, *others = layout.shards
         counts = layout.counts
-        if (known := self.checked().get(first.queue)) is not None:  # The server had this count, and lost its data.
-            layout, counts = known, known.counts
-        elif is_in_use:
+        if is_in_use:
             # If other shards are in use too, the count was lost, for example to a restart while clients were running.
             results = await self._runner.run_all([shard_counts(keys) for keys in others])
             used = [found for found in results if isinstance(found, ShardCounts) and found.is_in_use]

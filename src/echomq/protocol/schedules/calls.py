@@ -5,7 +5,7 @@ tick, the verdict is `StaleReferenceTime`; call again with its `now_ms`.
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, assert_never
@@ -52,9 +52,11 @@ from echomq.protocol.validation import (
 )
 
 __all__ = [
+    "CONFIRM_SCHEDULES",
     "DUE_SCHEDULES",
     "FIRE_REPEATS",
     "FIRE_SCHEDULE",
+    "HAND_OVER_SCHEDULE",
     "LIST_SCHEDULES",
     "PAUSE_SCHEDULE",
     "REGISTER_SCHEDULE",
@@ -62,10 +64,12 @@ __all__ = [
     "RESUME_SCHEDULE",
     "RUN_SCHEDULE",
     "SOURCE_PATTERN",
+    "confirm_schedules",
     "due_schedules",
     "fire_repeats",
     "fire_schedule",
     "get_schedule",
+    "hand_over_schedule",
     "list_schedules",
     "pause_schedule",
     "register_schedule",
@@ -80,7 +84,7 @@ SOURCE_PATTERN: Final = re.compile(r"[!-~]{1,128}")
 
 REGISTER_SCHEDULE = Transition(
     name="register_schedule",
-    keys=("record", "schedules", "wake"),
+    keys=("record", "schedules", "wake", "handover"),
     args=(
         "name",
         "every_ms",
@@ -101,7 +105,12 @@ REGISTER_SCHEDULE = Transition(
         "unique",
         "after_ms",
         "next_ms",
+        "version",
+        "epoch",
+        "state",
     ),
+    optional_keys=1,
+    optional_args=3,
     idempotent=True,
     registry="adds",
 )
@@ -116,9 +125,11 @@ def register_schedule(
     `after_ms` is only used for cron triggers. Safe to retry.
     """
     subject = f"{schedule.name} of {keys.queue}"
+    declared = schedule.version
+    handover = () if declared is None else (keys.schedule_handover(schedule.name),)
     return Call(
         REGISTER_SCHEDULE,
-        (keys.schedule_record(schedule.name), keys.schedules, keys.wake),
+        (keys.schedule_record(schedule.name), keys.schedules, keys.wake, *handover),
         (
             check_schedule(schedule.name),
             *_encode_trigger(schedule.trigger),
@@ -133,6 +144,7 @@ def register_schedule(
             _encode_source(schedule.source),
             _encode_unique(schedule.unique),
             *_encode_next_tick(schedule.trigger, after_ms),
+            *(() if declared is None else (declared.version.encode(), declared.epoch, declared.state)),
         ),
         partial(_decode_register_schedule, schedule.name, subject),
         subject,
@@ -183,13 +195,55 @@ def _decode_register_schedule(name: str, subject: str, reply: Reply) -> Schedule
     raise reply_error(REGISTER_SCHEDULE, subject, reply)
 
 
+CONFIRM_SCHEDULES = Transition(
+    name="confirm_schedules", keys=("schedules",), args=(), more_args=("name", "version"), idempotent=True
+)
+
+
+def confirm_schedules(keys: QueueKeys, versions: Mapping[str, str]) -> Call[list[str]]:
+    """Record that a live worker declares these versions, by name, and return the names to register. Safe to retry."""
+    check_batch("schedules", list(versions))
+    args = [arg for name, version in versions.items() for arg in (check_schedule(name), version.encode())]
+    return Call(CONFIRM_SCHEDULES, (keys.schedules,), args, partial(_decode_confirm_schedules, keys.queue), keys.queue)
+
+
+def _decode_confirm_schedules(queue: str, reply: Reply) -> list[str]:
+    with suppress(MalformedReplyError):
+        if isinstance(reply, list):
+            return [_decode_name(name) for name in reply]
+    raise reply_error(CONFIRM_SCHEDULES, queue, reply)
+
+
+HAND_OVER_SCHEDULE = Transition(
+    name="hand_over_schedule", keys=("record", "schedules", "handover"), args=("name", "epoch"), idempotent=True
+)
+
+
+def hand_over_schedule(keys: QueueKeys, name: str, *, epoch: int) -> Call[bytes]:
+    """Delete a schedule that is now declared elsewhere, and return `ScheduleVersion.state`. Safe to retry."""
+    subject = f"{name} of {keys.queue}"
+    return Call(
+        HAND_OVER_SCHEDULE,
+        (keys.schedule_record(name), keys.schedules, keys.schedule_handover(name)),
+        (check_schedule(name), check_number("epoch", epoch)),
+        partial(_decode_hand_over_schedule, subject),
+        subject,
+    )
+
+
+def _decode_hand_over_schedule(subject: str, reply: Reply) -> bytes:
+    if isinstance(reply, bytes):
+        return reply
+    raise reply_error(HAND_OVER_SCHEDULE, subject, reply)
+
+
 REMOVE_SCHEDULE = Transition(name="remove_schedule", keys=("record", "schedules"), args=("name",), idempotent=True)
 
 
 def remove_schedule(keys: QueueKeys, name: str) -> Call[ScheduleRemoved | ScheduleGone]:
     """Delete a schedule, but not the jobs it has enqueued.
 
-    A schedule declared in code returns when a worker starts, so pause it instead. Safe to retry.
+    A schedule declared in code returns while a worker declares it, so pause it instead. Safe to retry.
     """
     subject = f"{name} of {keys.queue}"
     return Call(

@@ -33,11 +33,27 @@ __all__ = [
     "ScheduleRegistered",
     "ScheduleRemoved",
     "ScheduleResumed",
+    "ScheduleVersion",
     "StaleReferenceTime",
     "StoredSchedule",
 ]
 
 _OVERDUE_AFTER_MS: Final = 60_000
+_UNDECLARED_AFTER_MS: Final = 30_000
+
+
+class ScheduleVersion(Struct, frozen=True):
+    """The declaration on whose behalf a worker registers a schedule.
+
+    Attributes:
+        version: Identifies the declared settings.
+        epoch: Rises whenever another version takes effect.
+        state: The verdict of `hand_over_schedule`, if the schedule was stored elsewhere before.
+    """
+
+    version: str
+    epoch: int
+    state: bytes = b""
 
 
 class NewSchedule(Struct, frozen=True, kw_only=True):
@@ -48,6 +64,7 @@ class NewSchedule(Struct, frozen=True, kw_only=True):
         source: The application that declares the schedule in code, if any: 1 to 128 printable ASCII characters without
             spaces.
         unique: The key of each occurrence. Ticks are dropped while a job holds it.
+        version: Set by workers for the schedules that they declare.
     """
 
     name: str
@@ -60,6 +77,7 @@ class NewSchedule(Struct, frozen=True, kw_only=True):
     overlaps: bool = True
     source: str | None = None
     unique: UniqueKey | None = None
+    version: ScheduleVersion | None = None
 
 
 class ScheduleChange(StrEnum):
@@ -72,6 +90,10 @@ class ScheduleChange(StrEnum):
     """Settings other than the trigger changed, and the next run was kept."""
     RETIMED = "retimed"
     """The next run was recomputed."""
+    MOVED = "moved"
+    """The schedule continues one that was declared in another queue or shard, or under another name."""
+    SUPERSEDED = "superseded"
+    """Nothing was registered, because a later declaration has moved the schedule elsewhere."""
 
 
 class ScheduleRegistered(Struct, frozen=True):
@@ -236,7 +258,7 @@ class StoredSchedule(Struct, frozen=True, kw_only=True):
         last_job_id: The most recent occurrence.
         last_tick_ms: The tick of that occurrence.
         last_at_ms: When that occurrence was enqueued.
-        declared_at_ms: When `source` last registered the schedule.
+        declared_at_ms: When a worker was last seen to declare the schedule, to within 15 seconds.
         error: Why the record could not be read completely. If set, `trigger` and `payload` may be None.
     """
 
@@ -260,15 +282,21 @@ class StoredSchedule(Struct, frozen=True, kw_only=True):
     unique: UniqueKey | None = None
     error: str | None = None
 
-    def state(self, now_ms: int) -> Literal["corrupt", "paused", "disabled", "due", "waiting"]:
+    def state(self, now_ms: int) -> Literal["corrupt", "paused", "disabled", "undeclared", "due", "waiting"]:
         """Return the schedule's state at the server time `now_ms`."""
         if self.error is not None:
             return "corrupt"
         if self.paused:
             return "paused"
+        if self.is_undeclared(now_ms):
+            return "undeclared"
         if self.next_at_ms is None:
             return "disabled"
         return "due" if self.next_at_ms <= now_ms else "waiting"
+
+    def is_undeclared(self, now_ms: int) -> bool:
+        """Return whether the schedule comes from code that no live worker has, which means that it does not fire."""
+        return self.source is not None and now_ms - (self.declared_at_ms or 0) > _UNDECLARED_AFTER_MS
 
     def is_overdue(self, now_ms: int) -> bool:
         """Return whether the schedule has been due for over a minute, which means that no worker is firing it."""

@@ -4,6 +4,7 @@
 --   record        schedule record (hash)
 --   schedules     schedule names by next run (zset)
 --   wake          wake-up tokens (list)
+--   [handover]    see `hand_over_schedule` (string)
 -- Args:
 --   name          schedule name
 --   every_ms      interval, or empty for cron
@@ -24,11 +25,16 @@
 --   unique        `<did> <rule> <period_ms>` for unique jobs, or empty
 --   after_ms      the caller's estimate of the server time (cron only, otherwise empty)
 --   next_ms       first tick after after_ms (cron only, otherwise empty)
+--   [version]     the version of the declaration; comes with `handover` and the other two
+--   [epoch]       the epoch of the declaration
+--   [state]       the reply of `hand_over_schedule`, or empty
 -- Reply:
---   `[change, next]`: change is "created", "kept", "updated" or "retimed"; `next` is empty while paused
+--   `[change, next]`: change is "created", "kept", "updated", "retimed" or "moved"; `next` is empty while paused
 --   `["now", now]`: recompute after_ms and next_ms from this server time
+--   `["superseded", ""]`: a later declaration has moved the schedule elsewhere
 --
--- An unchanged trigger keeps its next run, so restarting workers does not shift schedules.
+-- An unchanged trigger keeps its next run, so restarting workers does not shift schedules. Settings that were registered
+-- without a source over those of a version stay until another version is registered.
 --@use parse_counter
 --@use now_ms
 --@use schedule_time
@@ -38,6 +44,7 @@
 --@use format_int
 --@use wake_if_earliest
 --@use parse_unique
+--@use handover_fields
 
 local DECLARED = { 'every_ms', 'phase_ms', 'cron', 'zone', 'skipped', 'repeated', 'template', 'group', 'max_attempts',
   'priority', 'missed', 'grace_ms', 'most', 'overlap', 'source', 'unique' }
@@ -71,20 +78,38 @@ local given = {
   source = source,
   unique = unique,
 }
+local own_epoch = version and parse_int('epoch', epoch or '', 0)
 local clock = now_ms()
 local now = schedule_time(record_key, clock)
 local tick = verify_next_tick(after_ms, next_ms, now)
-local row = redis.call('HMGET', record_key, 'paused', unpack(DECLARED))
+local row = redis.call('HMGET', record_key, 'paused', 'version', 'epoch', unpack(DECLARED))
 local score = redis.call('ZSCORE', schedules_key, name)
 local wake_length = redis.call('LLEN', wake_key)
+if version and tonumber(string.match(redis.call('GET', handover_key) or '', '^%d+') or 0) > own_epoch then
+  return { 'superseded', '' }
+end
 
-local is_paused, exists, is_updated = row[1], row[1] or false, false
+local is_paused, exists, is_updated = row[1], row[1] or false, source ~= '' and row[2] ~= (version or false)
 local stored = {}
 for i, field in ipairs(DECLARED) do
-  local text = row[i + 1]
+  local text = row[i + 3]
   stored[field] = text or ''
   exists = exists or text
   is_updated = is_updated or (field == 'template' and not text)
+end
+if version and version == row[2] and stored.source == '' and score then
+  return { 'kept', score ~= 'inf' and score or '' }
+end
+
+-- A schedule that was handed over continues as if its record had been here all along.
+local is_moved = version and (state or '') ~= '' and not row[3]
+if is_moved then
+  local next_value = string.gmatch(state, '([^|]*)|')
+  score = next_value()
+  for _, field in ipairs(handover_fields) do
+    stored[field] = next_value() or ''
+  end
+  score, is_paused, exists = score ~= '' and score, stored.paused ~= '', true
 end
 local keeps_phase = every and given.every_ms == stored.every_ms and parse_counter(stored.phase_ms)
 if keeps_phase and not phase then
@@ -95,7 +120,7 @@ for _, field in ipairs(DECLARED) do
 end
 
 -- Decide whether to recompute the next run.
-local current = score and tonumber(score)
+local current = score == 'inf' and math.huge or score and tonumber(score)
 local recompute = not (exists and current)
 for i = 1, 6 do
   recompute = recompute or given[DECLARED[i]] ~= stored[DECLARED[i]]
@@ -118,35 +143,45 @@ if every and given.phase_ms == '' then
   given.phase_ms = format_int(is_paused and now + every or tick)
 end
 local next_run = not is_paused and format_int(recompute and tick or current) or ''
-if not recompute and not is_updated then
+local fields, absent = {}, {}
+if source ~= '' then
+  fields = { 'declared_at', format_int(clock) }
+  if version then
+    fields[3], fields[4], fields[5], fields[6] = 'version', version, 'epoch', format_int(own_epoch)
+  else
+    absent = { 'version', 'epoch' }
+  end
+else
+  absent = { 'declared_at' }
+end
+if not recompute and not is_updated and not is_moved then
   if source ~= '' then
-    redis.call('HSET', record_key, 'declared_at', format_int(clock))
+    redis.call('HSET', record_key, unpack(fields))
   end
   return { 'kept', next_run }
 end
 
-local fields, absent = {}, {}
+for _, field in ipairs(is_moved and handover_fields or {}) do
+  if not given[field] and stored[field] ~= '' then
+    fields[#fields + 1], fields[#fields + 2] = field, stored[field]
+  end
+end
 for _, field in ipairs(DECLARED) do
   -- An empty template is a valid payload.
   if given[field] ~= '' or field == 'template' then
     fields[#fields + 1], fields[#fields + 2] = field, given[field]
-  elseif stored[field] ~= '' then
+  elseif stored[field] ~= '' or is_moved then
     absent[#absent + 1] = field
   end
-end
-if source ~= '' then
-  fields[#fields + 1], fields[#fields + 2] = 'declared_at', format_int(clock)
-else
-  absent[#absent + 1] = 'declared_at'
 end
 redis.call('HSET', record_key, unpack(fields))
 if #absent > 0 then
   redis.call('HDEL', record_key, unpack(absent))
 end
-if recompute then
+if recompute or is_moved then
   redis.call('ZADD', schedules_key, is_paused and 'inf' or next_run, name)
   if not is_paused then
     wake_if_earliest(schedules_key, wake_key, wake_length, name)
   end
 end
-return { not exists and 'created' or recompute and 'retimed' or 'updated', next_run }
+return { is_moved and 'moved' or not exists and 'created' or recompute and 'retimed' or 'updated', next_run }

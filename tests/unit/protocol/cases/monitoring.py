@@ -1,5 +1,7 @@
 """Cases for the registries and the series."""
 
+from echomq.protocol.declarations.calls import declare, digest
+from echomq.protocol.declarations.records import Declared, InEffect
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import (
     list_queues,
@@ -21,6 +23,12 @@ CASES: tuple[CallCase, ...] = (
         register_queues([KEYS, QueueKeys("sms", "shop", 2)]), (b"{emq}:queues",), (b"mail", b"shop..sms"), ((2, 2),)
     ),
     CallCase(unregister_queue(KEYS), (b"{emq}:queues",), (b"mail",), ((1, 1),)),
+    CallCase(
+        declare("shop", [Declared("s", "v1", "here"), Declared("t", "v1")], worker_id="w", ttl_ms=5),
+        (b"{emq}:declarations:shop", b"{emq}:releases:shop", b"{emq}:declarers:shop"),
+        (digest([b"s", b"v1", b"here", b"t", b"v1", b""]).encode(), b"w", 5, b"s", b"v1", b"here", b"t", b"v1", b""),
+        (([[b"v2", b"7", b"there", b"here"], []], [InEffect("v2", 7, "there", "here"), None]),),
+    ),
     CallCase(list_queues(), (b"{emq}:queues",), (), (([b"queues", [b"mail"]], [b"mail"]),)),
     CallCase(
         report_worker("shop", "w", b"{}", ttl_ms=5, digest="d"),

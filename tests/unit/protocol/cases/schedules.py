@@ -26,10 +26,12 @@ from echomq.protocol import (
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.schedules.calls import (
+    confirm_schedules,
     due_schedules,
     fire_repeats,
     fire_schedule,
     get_schedule,
+    hand_over_schedule,
     list_schedules,
     pause_schedule,
     register_schedule,
@@ -84,6 +86,8 @@ CASES: tuple[CallCase, ...] = (
         "schedules:n schedules wake",
         (b"n", 9, 2, b"", b"", b"", b"", b"p", b"", b"", b"", b"skip", 5, 100, b"allow", b"", b"", b"", b""),
     ),
+    call_case(confirm_schedules(KEYS, {"n": "v1"}), "schedules", (b"n", b"v1"), ([b"n"], ["n"]), ([], [])),
+    call_case(hand_over_schedule(KEYS, "n", epoch=7), "schedules:n schedules handover:n", (b"n", 7), (b"5|", b"5|")),
     call_case(
         remove_schedule(KEYS, "n"),
         "schedules:n schedules",

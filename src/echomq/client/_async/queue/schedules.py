@@ -166,7 +166,7 @@ class AsyncSchedules(AsyncQueueBase):
     async def remove(self, name: str) -> ScheduleRemoved | ScheduleGone:
         """Delete a schedule, but not the jobs it has enqueued.
 
-        Workers register schedules declared in code again when they start. Use `pause` for those.
+        Workers restore the schedules that they declare within seconds. Use `pause` for those.
         """
         return await self._runner.run(remove_schedule(await self._locate_schedule(name), name))
 

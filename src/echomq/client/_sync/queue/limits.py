@@ -24,6 +24,7 @@ from echomq.client.records.limits import (
 )
 from echomq.errors import EchoMQError, ServerError
 from echomq.protocol.call import Call
+from echomq.protocol.declarations.calls import declare
 from echomq.protocol.keys import LaneName, QueueKeys, lane_name
 from echomq.protocol.limits.calls import (
     get_limits,
@@ -99,6 +100,7 @@ class SyncLimitDeclarer:
 
     Each shard remembers the declaration that it last received. Only limits that differ from it are written, so a
     restart keeps what an operator has changed, and a limit that is removed from the code is removed from the server.
+    While live workers have another declaration in effect, only a shard that has lost its limits is written.
 
     Attributes:
         declared: The declarations by queue.
@@ -143,11 +145,21 @@ class SyncLimitDeclarer:
         encoded = declared.encode()
         stored = run_or_raise(self._runner, [declared_limits(keys) for keys in shards])
         for keys, previous in zip(shards, stored, strict=True):
-            if previous == encoded:
+            if previous == encoded or (previous and self._is_superseded(keys, declared)):
                 continue
             changes, lanes = declared.changes_since(DeclaredLimits.decode(previous))
             SyncLimitStore(self._runner, layout).write(changes, lanes, shards=[keys])
             # Written last, so that nobody relies on limits that are not stored yet.
             self._runner.run(declared_limits(keys, encoded))
-            if keys.shard == 0 and (changes or lanes):
-                _log.info("Queue %s: stored the declared limits (%s)", queue, describe_changes(changes, lanes))
+            if changes or lanes:
+                where = f" on shard {keys.shard}" if layout.only is None else ""
+                _log.info("Queue %s: stored the declared limits%s (%s)", queue, where, describe_changes(changes, lanes))
+
+    def _is_superseded(self, keys: QueueKeys, limits: DeclaredLimits) -> bool:
+        """Return whether the declaration in effect is that of live workers with other code."""
+        own = limits.to_declared(keys.queue)
+        try:
+            (in_effect,) = self._runner.run(declare(keys.namespace, [own]))
+        except EchoMQError:  # Another node has the answer. The stored limits apply until it is back.
+            return True
+        return in_effect is not None and in_effect.version != own.version

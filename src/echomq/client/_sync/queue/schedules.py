@@ -167,7 +167,7 @@ class Schedules(SyncQueueBase):
     def remove(self, name: str) -> ScheduleRemoved | ScheduleGone:
         """Delete a schedule, but not the jobs it has enqueued.
 
-        Workers register schedules declared in code again when they start. Use `pause` for those.
+        Workers restore the schedules that they declare within seconds. Use `pause` for those.
         """
         return self._runner.run(remove_schedule(self._locate_schedule(name), name))
 

@@ -1,0 +1,73 @@
+-- declare: Keep a worker's declarations alive, and report which declaration of each subject is in effect.
+--
+-- Keys:
+--   declarations  `<release> <version> <epoch> <location> <previous location>` by subject (hash)
+--   releases      releases by expiry (zset)
+--   declarers     `<release> <worker>` by expiry (zset)
+-- Args:
+--   release       identifies everything that the worker declares
+--   worker        worker id
+--   ttl_ms        how long the worker counts as live, at most an hour; 0 to withdraw it, or empty to only read
+--   {subject}     what is declared, up to 10000
+--   {version}     identifies the declared value
+--   {location}    where that value is stored
+-- Reply:
+--   `[[version, epoch, location, previous location], ...]`: one per subject; empty if no live release holds it
+--
+-- A new release takes over all its subjects. After that, it only takes those whose release is no longer live, so
+-- overlapping releases do not alternate. A release is new if it has not been live for a minute, which a restart of its
+-- workers does not take. The epoch rises whenever the version changes. No argument but a subject may contain a space.
+--@use parse_int
+--@use now_ms
+--@use format_int
+
+local call, now = redis.call, now_ms()
+local ttl = ttl_ms ~= '' and parse_int('ttl_ms', ttl_ms, 0, 3600000) or nil
+if #ARGV - more_args_at + 1 > 10000 * more_args_width then
+  return redis.error_reply('ERR declare takes at most 10000 subjects')
+end
+call('HLEN', declarations_key) -- type check
+local member, forgotten = release .. ' ' .. worker, now - 60000
+local is_new = tonumber(call('ZSCORE', releases_key, release) or 0) <= forgotten
+local expired = call('ZRANGE', declarers_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
+
+-- ZREM first: it is allowed at maxmemory, and so is every write after the first.
+if ttl then
+  call('ZREM', declarers_key, member, unpack(expired))
+  call('ZREM', releases_key, release, unpack(call('ZRANGE', releases_key, 0, forgotten, 'BYSCORE', 'LIMIT', 0, 100)))
+  local expiry = now + ttl
+  if ttl > 0 then
+    call('ZADD', declarers_key, format_int(expiry), member)
+  else
+    local live = call('ZRANGE', declarers_key, now, '+inf', 'BYSCORE', 'LIMIT', 0, 10000, 'WITHSCORES')
+    for i = 1, #live, 2 do
+      expiry = string.sub(live[i], 1, #release + 1) == release .. ' ' and tonumber(live[i + 1]) or expiry
+    end
+  end
+  call('ZADD', releases_key, format_int(expiry), release)
+end
+
+local liveness = {}
+local function is_live(name)
+  if liveness[name] == nil then
+    liveness[name] = tonumber(call('ZSCORE', releases_key, name) or 0) > now
+  end
+  return liveness[name]
+end
+
+local reply = {}
+for i = more_args_at, #ARGV, more_args_width do
+  local stored = call('HGET', declarations_key, ARGV[i]) or ''
+  local holder, version, epoch, location, previous = string.match(stored, '^(%S+) (%S+) (%d+) (%S*) (%S*)$')
+  local is_held = holder and is_live(holder)
+  if ttl and ttl > 0 and (is_new or not is_held) then
+    if version ~= ARGV[i + 1] then
+      epoch = format_int(math.max(now, tonumber(epoch or 0) + 1))
+      previous = location ~= ARGV[i + 2] and location or previous or ''
+    end
+    is_held, version, location = true, ARGV[i + 1], ARGV[i + 2]
+    call('HSET', declarations_key, ARGV[i], table.concat({ release, version, epoch, location, previous }, ' '))
+  end
+  reply[#reply + 1] = is_held and { version, epoch, location, previous } or {}
+end
+return reply

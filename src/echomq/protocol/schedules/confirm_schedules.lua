@@ -1,0 +1,30 @@
+-- confirm_schedules: Record that a live worker declares these schedules, and report those that it has to register.
+--
+-- Keys:
+--   schedules  schedule names by next run (zset)
+-- Args:
+--   {name}     schedule name, up to 1000
+--   {version}  the declared version
+-- Reply:
+--   `[name, ...]`: the schedules that are missing or were registered with another version
+--
+-- `declared_at` is written at most every ten seconds, however many workers there are, and not at all at maxmemory.
+--@use now_ms
+--@use format_int
+--@use parse_counter
+--@use try_read
+
+if #ARGV > 1000 * more_args_width then
+  return redis.error_reply('ERR confirm_schedules takes at most 1000 schedules')
+end
+local now, outdated = now_ms(), {}
+for i = more_args_at, #ARGV, more_args_width do
+  local key = schedules_key .. ':' .. ARGV[i]
+  local row = redis.call('ZSCORE', schedules_key, ARGV[i]) and try_read('HMGET', key, 'version', 'declared_at')
+  if not row or row[1] ~= ARGV[i + 1] then
+    outdated[#outdated + 1] = ARGV[i]
+  elseif row[2] and math.abs(now - (parse_counter(row[2]) or 0)) >= 10000 then
+    redis.pcall('HSET', key, 'declared_at', format_int(now))
+  end
+end
+return outdated

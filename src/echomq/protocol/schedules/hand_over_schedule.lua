@@ -1,0 +1,41 @@
+-- hand_over_schedule: Delete a schedule that the code now declares elsewhere, and return its state.
+--
+-- Keys:
+--   record     schedule record (hash)
+--   schedules  schedule names by next run (zset)
+--   handover   `<epoch> <state>` of the last handover (string)
+-- Args:
+--   name       schedule name
+--   epoch      the epoch of the declaration that moves it
+-- Reply:
+--   `state`: for `register_schedule`, or empty if there is nothing to hand over
+--
+-- The state includes the next run, so each tick fires either here or at the new location. `handover` is kept for ten
+-- minutes. It answers retries, and stops workers with an older declaration from registering the schedule here again.
+-- A schedule that was registered at run time or in a later epoch stays.
+--@use parse_int
+--@use parse_counter
+--@use format_int
+--@use handover_fields
+
+local call, own = redis.call, parse_int('epoch', epoch, 0)
+local last, state = string.match(call('GET', handover_key) or '', '^(%d+) (.*)$')
+local row = call('HMGET', record_key, 'source', 'epoch', unpack(handover_fields))
+local score = call('ZSCORE', schedules_key, name)
+if tonumber(last or 0) > own or (parse_counter(row[2] or '') or 0) >= own then
+  return ''
+end
+
+-- DEL first: it is allowed at maxmemory, and so is every write after the first.
+call('DEL', handover_key)
+state = tonumber(last or 0) == own and state or ''
+if row[1] then
+  state = (score or '') .. '|'
+  for i = 1, #handover_fields do
+    state = state .. (row[i + 2] or '') .. '|'
+  end
+  call('ZREM', schedules_key, name)
+  call('DEL', record_key)
+end
+call('SET', handover_key, format_int(own) .. ' ' .. state, 'PX', '600000')
+return state

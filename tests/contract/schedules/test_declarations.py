@@ -1,0 +1,92 @@
+"""`declare`, `confirm_schedules` and `hand_over_schedule`: which code defines a schedule, and where."""
+
+from msgspec.structs import replace
+
+from echomq.protocol import NewSchedule, ScheduleChange, ScheduleGone, StoredSchedule
+from echomq.protocol.declarations.calls import declare
+from echomq.protocol.declarations.records import Declared, InEffect
+from echomq.protocol.schedules.calls import (
+    confirm_schedules,
+    get_schedule,
+    hand_over_schedule,
+    register_schedule,
+)
+from echomq.protocol.schedules.records import ScheduleRegistered, ScheduleVersion
+from echomq.protocol.timing import Every
+from tests.support.case import Case
+from tests.support.state import HOUR
+
+HOURLY = NewSchedule(name="s", trigger=Every.from_ms(HOUR), payload=b"", source="app")
+
+
+def renew(case: Case, version: str, worker: str = "w", ttl_ms: int | None = HOUR) -> InEffect | None:
+    declared = [Declared("subject", version, f"at-{version}")]
+    return case.body.run(declare(None, declared, worker_id=worker, ttl_ms=ttl_ms))[0]
+
+
+def register(case: Case, name: str, epoch: int, state: bytes = b"") -> ScheduleChange:
+    schedule = replace(HOURLY, name=name, version=ScheduleVersion("v1", epoch, state))
+    verdict = case.body.run(register_schedule(case.keys, schedule))
+    assert isinstance(verdict, ScheduleRegistered)
+    return verdict.change
+
+
+def read(case: Case, name: str) -> StoredSchedule:
+    stored = case.body.run(get_schedule(case.keys, name))
+    assert isinstance(stored, StoredSchedule)
+    return stored
+
+
+def test_new_release_holds_a_subject_until_its_last_worker_withdraws(case: Case) -> None:
+    old, new = renew(case, "v1"), renew(case, "v2", "first")
+    assert old is not None
+    assert new is not None
+    assert (new.version, new.previous_location, new.epoch > old.epoch) == ("v2", "at-v1", True)
+    assert renew(case, "v2", "second") == renew(case, "v1") == new
+    renew(case, "v2", "first", ttl_ms=0)
+    assert renew(case, "v1") == new
+    renew(case, "v2", "second", ttl_ms=0)
+    back = renew(case, "v1")
+    assert back is not None
+    assert (back.version, back.previous_location, back.epoch > new.epoch) == ("v1", "at-v2", True)
+
+
+def test_release_does_not_become_new_by_restarting(case: Case) -> None:
+    renew(case, "v1")
+    new = renew(case, "v2")
+    renew(case, "v1", ttl_ms=0)
+    assert renew(case, "v1", "replacement") == new
+
+
+def test_reading_takes_nothing_over(case: Case) -> None:
+    assert renew(case, "v1", ttl_ms=None) is None
+    case.assert_state({})
+    held = renew(case, "v1")
+    assert renew(case, "v2", ttl_ms=None) == held
+
+
+def test_confirm_reports_outdated_schedules_and_marks_the_others_as_declared(case: Case) -> None:
+    seed = case.seed()
+    for name, version in (("current", b"v2"), ("old", b"v1")):
+        seed.schedule(name, due=1, source=b"app", version=version, declared_at=-5)
+    case.given(seed)
+    versions = dict.fromkeys(("current", "old", "missing"), "v2")
+    after = seed.schedule("current", due=1, declared_at=0)
+    case.assert_step(confirm_schedules(case.keys, versions), ["old", "missing"], after)
+
+
+def test_handover_keeps_an_overdue_run_and_fences_older_declarations(case: Case) -> None:
+    case.given(case.seed().schedule("s", due=-2, source=b"app", epoch=b"1", fires=b"4"))
+    before = read(case, "s")
+    state = case.body.run(hand_over_schedule(case.keys, "s", epoch=2))
+    assert case.body.run(hand_over_schedule(case.keys, "s", epoch=2)) == state
+    assert register(case, "s", 1) is ScheduleChange.SUPERSEDED
+    assert case.body.run(get_schedule(case.keys, "s")) == ScheduleGone("s")
+    assert [register(case, "t", 2, state) for _ in range(2)] == [ScheduleChange.MOVED, ScheduleChange.KEPT]
+    after = read(case, "t")
+    assert (after.next_at_ms, after.trigger, after.fires) == (before.next_at_ms, before.trigger, 4)
+
+
+def test_late_handover_leaves_a_schedule_that_has_returned(case: Case) -> None:
+    register(case, "s", 3)
+    case.assert_no_change(hand_over_schedule(case.keys, "s", epoch=2), b"")
