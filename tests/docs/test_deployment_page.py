@@ -17,8 +17,8 @@ import yaml
 
 from echomq.worker import ShutdownPhase
 from echomq.worker.options import WorkerOptions
+from echomq.worker.runtime.child import _HEALTH_TIMEOUT_S
 from echomq.worker.runtime.config import RuntimeConfig, parse_size
-from echomq.worker.runtime.supervisor import _HEALTH_TIMEOUT_S
 from tests.docs.pages import ROOT, page
 from tests.faults.runtime.helpers import start_worker
 from tests.support.cli import ROOT_COMMAND
@@ -50,6 +50,7 @@ SERVICES = {
     "systemd": (shlex.split(find("^ExecStart=(.*)", UNIT)), find(r"^TimeoutStopSec=(\d+)", UNIT)),
     "docker": (IMAGE_COMMAND, find(r"--stop-timeout (\d+)")),
     "compose": (IMAGE_COMMAND, yaml.safe_load(COMPOSE)["services"]["worker"]["stop_grace_period"].removesuffix("s")),
+    "heroku": (shlex.split(find("^worker: (.*)")), "30"),
     "kubernetes": (CONTAINER["command"] + CONTAINER["args"], POD["terminationGracePeriodSeconds"]),
 }
 
@@ -64,7 +65,8 @@ def parse(command: list[str]) -> dict[str, Any]:
 def test_service_allows_enough_time_for_shutdown(name: str) -> None:
     command, stop_timeout = SERVICES[name]
     options = WorkerOptions(shutdown_timeout=parse(command)["shutdown_timeout"])
-    assert int(stop_timeout) > RuntimeConfig(app="shop.tasks:app", options=options).kill_timeout(ShutdownPhase.GRACEFUL)
+    config = RuntimeConfig(app="shop.tasks:app", options=options)
+    assert int(stop_timeout) > config.total_timeout(ShutdownPhase.GRACEFUL)
 
 
 def test_variables_flags_and_extras_exist() -> None:

@@ -54,7 +54,8 @@ def format_thread_stack(thread_id: int) -> str:
 
 def format_task_stack(task: "asyncio.Task[Any]") -> str:
     """Like `format_thread_stack`, for a suspended task. `Task.get_stack` would return only the outermost frame."""
-    frames, awaited = [], task.get_coro()
+    frames = []
+    awaited: object = task.get_coro()
     while (frame := getattr(awaited, "cr_frame", None)) is not None:
         frames.append((frame, frame.f_lineno))
         awaited = getattr(awaited, "cr_await", None)

@@ -2,6 +2,8 @@
 
 import importlib
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
 from types import ModuleType
 
 import pytest
@@ -10,13 +12,31 @@ from echomq import EchoMQ
 from tests.support.servers import RealServer
 
 
-@pytest.fixture
-async def shop(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ModuleType]:
-    """The `shop` module, connected to an empty server, for enqueueing jobs from the test process."""
+@asynccontextmanager
+async def _open_module(name: str, server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ModuleType]:
     server.execute("FLUSHALL")
     monkeypatch.setenv("ECHOMQ_URL", server.url)
-    module = importlib.import_module("tests.faults.runtime.shop")
-    module = importlib.reload(module)
+    module = importlib.reload(importlib.import_module(f"tests.faults.runtime.{name}"))
     app: EchoMQ = module.app
     async with app:
         yield module
+
+
+@pytest.fixture
+async def shop(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ModuleType]:
+    """The `shop` module, connected to an empty server, for enqueueing jobs from the test process."""
+    async with _open_module("shop", server, monkeypatch) as module:
+        yield module
+
+
+@pytest.fixture
+async def signalled(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ModuleType]:
+    """The same for the `signalled` module."""
+    async with _open_module("signalled", server, monkeypatch) as module:
+        yield module
+
+
+@pytest.fixture
+def gate(tmp_path: Path) -> Path:
+    """A file that lets waiting tasks finish once it is created."""
+    return tmp_path / "gate"

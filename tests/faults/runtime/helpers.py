@@ -13,11 +13,23 @@ from typing import Any
 import psutil
 
 from echomq.protocol.ids import JobId
+from tests.support.servers import RealServer
 from tests.support.subprocesses import WAIT_TIMEOUT_S, Subprocess
 
-__all__ = ["WAIT_TIMEOUT_S", "WorkerCommand", "children_of", "parse_report", "start_worker"]
+__all__ = [
+    "ROOT",
+    "SIGNALLED",
+    "WAIT_TIMEOUT_S",
+    "WorkerCommand",
+    "children_of",
+    "parse_report",
+    "pid_in",
+    "start_signalled_worker",
+    "start_worker",
+]
 
-_ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[3]
+SIGNALLED = "tests.faults.runtime.signalled:app"
 _SHOP = "tests.faults.runtime.shop:app"
 
 
@@ -53,7 +65,7 @@ class WorkerCommand(Subprocess):
 
 @contextlib.asynccontextmanager
 async def start_worker(
-    url: str, *arguments: str, app: str = _SHOP, cwd: Path = _ROOT, wrapper: tuple[str, ...] = (), **environ: str
+    url: str, *arguments: str, app: str = _SHOP, cwd: Path = ROOT, wrapper: tuple[str, ...] = (), **environ: str
 ) -> AsyncIterator[WorkerCommand]:
     """Start `echomq worker`, optionally under a `wrapper` command. Kills it and its children on exit."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("ECHOMQ_")}
@@ -81,6 +93,18 @@ async def start_worker(
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(pid, signal.SIGKILL)
         await worker.exit_code()
+
+
+def start_signalled_worker(
+    server: RealServer, *arguments: str, wrapper: tuple[str, ...] = ()
+) -> contextlib.AbstractAsyncContextManager[WorkerCommand]:
+    """Start a worker for the `signalled` module, with Python's default buffering."""
+    return start_worker(server.url, *arguments, app=SIGNALLED, wrapper=wrapper, PYTHONUNBUFFERED="")
+
+
+def pid_in(line: str) -> int:
+    """Return the pid at the end of a line of output."""
+    return int(line.rsplit(maxsplit=1)[-1])
 
 
 def children_of(pid: int) -> list[int]:

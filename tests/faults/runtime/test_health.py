@@ -90,6 +90,7 @@ async def test_busy_worker_is_healthy_and_reports_statistics(server: RealServer,
         assert (status, body["ok"], body["running"], body["counts"]["claimed"]) == (200, True, 1, 1)
         assert [process["pid"] for process in body["processes"]] == children_of(worker.pid)
         assert body["processes"][0]["rss_bytes"] > 1024**2
+        assert {status for status, _ in await asyncio.gather(*(get(port, "/live") for _ in range(40)))} == {200}
 
 
 async def test_blocked_event_loop_fails_liveness(server: RealServer, shop: ModuleType) -> None:

@@ -20,6 +20,7 @@ _MAX_PROCESSES: Final = 256
 _MIN_STALL_MS_PER_QUEUE: Final = 5_000  # An idle worker polls one queue every two seconds.
 _CLEANUP_MARGIN_S: Final = 5.0  # For the final acknowledgements, lifespans and exit hooks.
 _KILL_MARGIN_S: Final = 1.0  # Lets a process that forces its own exit report first.
+_RELEASE_MARGIN_S: Final = 1.5  # For the supervisor to release the jobs of a killed process.
 _SIZE: Final = re.compile(r"(\d{1,12})\s*([KMGT]?)(?:i?B)?", re.IGNORECASE)
 
 
@@ -81,6 +82,10 @@ class RuntimeConfig:
     def kill_timeout(self, phase: ShutdownPhase) -> float:
         """Return the seconds from the start of a shutdown phase until the supervisor kills the process."""
         return self.exit_timeout(phase) + _KILL_MARGIN_S
+
+    def total_timeout(self, phase: ShutdownPhase) -> float:
+        """Return the seconds from the start of a shutdown phase until the supervisor exits too."""
+        return self.kill_timeout(phase) + _RELEASE_MARGIN_S
 
     def stall_ms(self, poll_scale: int) -> int:
         """Return the liveness threshold for a worker whose poll interval is multiplied by `poll_scale`."""

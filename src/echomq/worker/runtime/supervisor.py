@@ -50,7 +50,6 @@ _MAX_RESTART_DELAY_MS: Final = 30_000
 _MAX_REAPED_PER_SIGNAL: Final = 1_000
 _POLL_INTERVAL_S: Final = 0.1
 _HANDOVER_TIMEOUT_S: Final = 60.0  # If no process fails them in this time, timed-out jobs are left to lease expiry.
-_RELEASE_TIMEOUT_S: Final = 1.5  # How long a shutdown goes on after the last process had to be gone.
 
 
 class Supervisor:
@@ -323,8 +322,7 @@ class Supervisor:
             self._reason = reason
         self._stopping.set()
         self._shut_down_processes(phase)
-        timeout_s = self._config.kill_timeout(phase) + _RELEASE_TIMEOUT_S
-        asyncio.get_running_loop().call_later(timeout_s, self._out_of_time.set)
+        asyncio.get_running_loop().call_later(self._config.total_timeout(phase), self._out_of_time.set)
 
     def _shut_down_processes(self, phase: ShutdownPhase) -> None:
         self._wakeup.set()

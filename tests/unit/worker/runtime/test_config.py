@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from echomq.errors import InvalidNameError, InvalidOptionError, ValidationError
+from echomq.worker import ShutdownPhase
 from echomq.worker.runtime.config import RuntimeConfig, parse_queues, parse_size
 from echomq.worker.runtime.supervisor import Supervisor
 
@@ -59,3 +60,17 @@ def test_reload_requires_watchfiles(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "watchfiles", None)
     with pytest.raises(ValidationError, match="pip install watchfiles"):
         Supervisor(RuntimeConfig(app="x:y", reload=True), print)
+
+
+def test_default_shutdown_ends_before_the_usual_sigkill() -> None:
+    config, phase = RuntimeConfig(app="shop:app"), ShutdownPhase.GRACEFUL
+    assert config.exit_timeout(phase) < config.kill_timeout(phase) < config.total_timeout(phase) < 30
+
+
+@pytest.mark.parametrize(
+    "setting", [{"processes": 2}, {"reload": True}, {"max_memory_bytes": 1}, {"health_port": 0}, {"metrics_port": 0}]
+)
+def test_single_process_rejects_settings_that_need_a_supervisor(setting: dict[str, Any]) -> None:
+    RuntimeConfig(app="shop:app", **setting)
+    with pytest.raises(ValidationError, match="--single-process"):
+        RuntimeConfig(app="shop:app", single_process=True, **setting)

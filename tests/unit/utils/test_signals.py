@@ -1,0 +1,24 @@
+"""Which stop signal skips the graceful wait."""
+
+import signal
+from unittest import mock
+
+import pytest
+
+from echomq._utils import signals
+
+
+@pytest.mark.parametrize(
+    ("received", "expected"),
+    [
+        ([(0, signal.SIGINT), (1, signal.SIGINT)], [False, True]),
+        ([(0, signal.SIGINT), (0.2, signal.SIGINT), (0.4, signal.SIGINT)], [False, False, True]),
+        ([(0, signal.SIGTERM), (1, signal.SIGTERM), (2, signal.SIGINT), (3, signal.SIGHUP)], [False] * 4),
+    ],
+)
+def test_only_a_deliberate_second_ctrl_c_counts(received: list[tuple[float, int]], expected: list[bool]) -> None:
+    counter, results = signals.InterruptCounter(), []
+    for now, signum in received:
+        with mock.patch.object(signals, "time", mock.Mock(monotonic=mock.Mock(return_value=now))):
+            results.append(counter.is_second_interrupt(signum))
+    assert results == expected
