@@ -16,6 +16,7 @@ from tests.chaos.deploy.fleet import CONCURRENCY, SHUTDOWN_TIMEOUT_S, AbortedErr
 
 _RANDOM_STEPS = 3
 _CANCEL_TIMEOUT_S = 2  # The worker's default.
+_IN_PROCESS: Sequence[Kind] = ("thread", "coroutine")
 _LONG_JOBS: Sequence[tuple[Kind, Behavior]] = (
     ("thread", "hold"),
     ("thread", "ignore-cancel"),
@@ -121,11 +122,14 @@ def hang(fleet: Fleet, rng: random.Random) -> None:
 
 def crash(fleet: Fleet, rng: random.Random) -> None:
     """Enqueue a job that segfaults, among long and short healthy ones."""
-    jobs = list(_start_long_jobs(fleet, rng))
+    # More than one worker can hold, so the crash is sure to hit a job that has no attempt to spare.
+    jobs = [fleet.enqueue(rng.choice(_IN_PROCESS), "hold", max_attempts=1) for _ in range(CONCURRENCY + 1)]
+    fleet.expect_starts(jobs)
     with fleet.fault("crash", fleet.workers):
         jobs += [fleet.enqueue("coroutine", max_attempts=rng.choice([1, 20])) for _ in range(5)]
-        kinds: list[Kind] = ["thread", "thread", "coroutine", "batch", "process"]
-        culprit = fleet.enqueue(rng.choice(kinds), "crash", max_attempts=rng.choice([1, 20]))
+        culprit = fleet.enqueue(
+            rng.choice([*_IN_PROCESS, "batch", "process"]), "crash", max_attempts=rng.choice([1, 20])
+        )
         jobs += [fleet.enqueue("thread", max_attempts=rng.choice([1, 20])) for _ in range(4)]
         fleet.expect_starts([culprit])
         _finish(fleet, [*jobs, culprit])
@@ -137,13 +141,12 @@ def fill_and_kill(fleet: Fleet, rng: random.Random) -> None:
 
     No job can be just about to start in a full worker, so the checker knows exactly which ones may lose an attempt.
     """
-    kinds: list[Kind] = ["thread", "coroutine"]
     count = 2 * CONCURRENCY - 1
     jobs = fleet.expect_starts(
-        [fleet.enqueue(rng.choice(kinds), "hold", max_attempts=rng.choice([1, 20])) for _ in range(count)]
+        [fleet.enqueue(rng.choice(_IN_PROCESS), "hold", max_attempts=rng.choice([1, 20])) for _ in range(count)]
     )
     full = max(fleet.workers, key=list(jobs.values()).count)
-    waiting = [fleet.enqueue(rng.choice([*kinds, "batch"]), queue="other", max_attempts=1) for _ in range(8)]
+    waiting = [fleet.enqueue(rng.choice([*_IN_PROCESS, "batch"]), queue="other", max_attempts=1) for _ in range(8)]
     if rng.random() < 0.5:
         fleet.let_finish(job for job, worker in jobs.items() if worker is not full)
         fleet.expect_starts(waiting)
