@@ -240,3 +240,16 @@ def test_rejects_single_job_options(app: EchoMQ, option: dict[str, Any]) -> None
 
     with pytest.raises(InvalidOptionError, match="unset for a schedule"):
         build_schedule("w", welcome.options(**option).message(7), Every.from_ms(1000))
+
+
+def test_same_schedule_in_two_queues_is_rejected() -> None:
+    app = EchoMQ()
+
+    @app.every(60)
+    @app.task
+    def tidy() -> None: ...
+
+    with pytest.raises(InvalidTaskError):
+        app.every(60)(tidy.options(queue="other"))
+    app.every(60, name="other")(tidy.options(queue="other"))
+    assert [periodic.queue for periodic in app.periodic_registry] == ["default", "other"]
