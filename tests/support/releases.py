@@ -39,10 +39,11 @@ class Releases:
             app.every(every_ms / 1000, offset=0, args=(label,), misfire=catch_up, **options)(tick)
         return app
 
-    async def start(self, app: EchoMQ) -> AsyncExitStack:
+    async def start(self, app: EchoMQ, **options: Any) -> AsyncExitStack:
         """Start a worker, which runs until the result is closed."""
         stack = await self._stack.enter_async_context(AsyncExitStack())
-        await stack.enter_async_context(running_worker(Worker(app, options=fast_options(schedule_interval=0.02))))
+        worker = Worker(app, options=fast_options(schedule_interval=0.02, **options))
+        await stack.enter_async_context(running_worker(worker))
         return stack
 
     async def run_remaining(self, **shard_counts: int) -> None:

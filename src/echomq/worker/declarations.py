@@ -121,7 +121,6 @@ class Declarations:
         on_mismatch: Callable[[ShardCountError], None],
     ) -> None:
         self._app = app
-        self._is_raw = is_raw
         self._without_limits = set() if is_raw else {*queues} - app.declared_limits.keys()
         self._on_mismatch = on_mismatch
         self._new_service = partial(PeriodicService, stats=stats, rng=rng, outage=outage)
@@ -145,7 +144,7 @@ class Declarations:
 
         self.filters: dict[tuple[str, int], ScheduleFilter] = {}
         for queue in queues:
-            self._add_queue(queue)
+            self._add_queue(queue, None if is_raw else app.registry.names)
 
     async def __aenter__(self) -> None:
         for service in self._services:
@@ -166,6 +165,8 @@ class Declarations:
         with suppress(TimeoutError):
             await asyncio.wait_for(self._withdrawal, _STOP_TIMEOUT_MS / 1000)
         await asyncio.gather(*(service.join(timeout_ms=0) for service in self._services))
+        for service in self._services:
+            await service.wait_for_crash()  # Only retrieves a fatal error, which the fetchers get too and raise.
 
     def stop(self) -> None:
         """Withdraw the declarations, so that other code takes over while the last jobs finish. Idempotent."""
@@ -173,7 +174,7 @@ class Declarations:
             service.stop()
         self._withdrawal = self._withdrawal or asyncio.create_task(self._withdraw())
 
-    def _add_queue(self, queue: str) -> None:
+    def _add_queue(self, queue: str, tasks: frozenset[str] | None) -> None:
         app = self._app
         count = app.shard_count(queue)
         interval_ms = _INTERVAL_MS * (_UNSHARDED_INTERVALS if count == 1 else 1)
@@ -182,7 +183,7 @@ class Declarations:
             keys = app.ajobs(queue).shard(shard).keys
             schedules = [item for item in self._schedules if item.keys.base == keys.base]
             names = {item.new.name for item in schedules}
-            self.filters[queue, shard] = ScheduleFilter(queue, names, None if self._is_raw else app.registry.names)
+            self.filters[queue, shard] = ScheduleFilter(queue, names, tasks)
             if schedules or queue in app.declared_limits:
                 step = partial(self._reconcile, keys, schedules)
                 service = self._add_service("declarations", step, describe_shard(keys), _INTERVAL_MS)
@@ -287,12 +288,13 @@ class Declarations:
         if not schedule.in_effect or (schedule.epoch == schedule.registered_epoch and not is_outdated):
             return
         queue, name, epoch, state = schedule.keys.queue, schedule.new.name, schedule.epoch, b""
+        client = self._app.aschedules(queue).shard(schedule.keys.shard)
+        await client.check_shards()
+        # A new worker that finds its version in place has nothing to take over.
         if epoch != schedule.registered_epoch and (is_outdated or schedule.registered_epoch):
             for found in sorted(schedule.in_effect, key=lambda found: found.epoch):
                 if found.previous_location not in ("", found.location):
                     state = await self._hand_over(found.previous_location, found.epoch) or state
-        client = self._app.aschedules(queue).shard(schedule.keys.shard)
-        await client.check_shards()
         new = replace(schedule.new, version=ScheduleVersion(schedule.version, epoch, state))
         (verdict,) = await client.register_many([new])
         if verdict.change is ScheduleChange.SUPERSEDED:

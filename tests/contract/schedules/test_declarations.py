@@ -90,3 +90,12 @@ def test_handover_keeps_an_overdue_run_and_fences_older_declarations(case: Case)
 def test_late_handover_leaves_a_schedule_that_has_returned(case: Case) -> None:
     register(case, "s", 3)
     case.assert_no_change(hand_over_schedule(case.keys, "s", epoch=2), b"")
+
+
+def test_later_change_forgets_the_previous_location(case: Case) -> None:
+    """Another schedule may be there by then."""
+    renew(case, "v1")
+    renew(case, "v2")
+    (changed,) = case.body.run(declare(None, [Declared("subject", "v3", "at-v2")], worker_id="w", ttl_ms=HOUR))
+    assert changed is not None
+    assert (changed.version, changed.previous_location) == ("v3", "")

@@ -11,11 +11,11 @@ from typing import Any
 import httpx
 import pytest
 
-from echomq import ConnectionOptions, EchoMQ, JobId, JobState, Retry, Worker
+from echomq import ConnectionOptions, EchoMQ, Every, JobId, JobState, Retry, Worker
 from echomq.client import AsyncJobs
 from echomq.dashboard import REDACTED, Dashboard
 from echomq.dashboard.bulk import BulkRun, BulkRuns
-from echomq.protocol import StoredJob, Taken
+from echomq.protocol import NewSchedule, StoredJob, Taken
 from tests.support.connection import execute
 from tests.support.servers import RealServer, free_port
 from tests.support.topologies import cluster_deployment
@@ -237,6 +237,18 @@ async def test_lane_edits_show_although_the_ranking_is_cached(app: EchoMQ, clien
     await (await (await page.click("Resume")).click("Edit")).click("Save", weight="", concurrency="")
     lane = await app.alanes("mail").get(LANE)
     assert (lane.paused, lane.weight, lane.limit) == (False, 1, None)
+
+
+async def test_shows_that_no_worker_declares_a_schedule(
+    app: EchoMQ, client: httpx.AsyncClient, server: RealServer
+) -> None:
+    schedules = app.aschedules("periodic")
+    await schedules.register_many([NewSchedule(name="old", trigger=Every(3600), payload=b"", source="shop")])
+    assert "Enabled" in (await visit(client, "/schedules", queue="periodic")).text
+    server.execute("HSET", schedules.keys.schedule_record("old").decode(), "declared_at", "1")
+    text = (await visit(client, "/schedules", queue="periodic")).text
+    assert "Undeclared" in text
+    assert "Enabled" not in text
 
 
 async def test_shows_and_edits_rate_limits_and_timed_pauses(app: EchoMQ, client: httpx.AsyncClient) -> None:

@@ -128,6 +128,12 @@ async def test_deleted_decorator_stops_with_its_last_worker_and_returns_on_rollb
     await releases.wait_for_runs("old")
 
 
+async def test_tick_fires_although_the_server_wakes_a_worker_without_the_schedule(releases: Releases) -> None:
+    for every_ms in (None, None, PERIOD_MS):
+        await releases.start(await releases.release("only", every_ms=every_ms), poll_interval=3600, lease=7200)
+    await releases.wait_for_runs("only", 10)
+
+
 async def test_release_that_was_killed_is_replaced_when_it_expires(releases: Releases, server: RealServer) -> None:
     async def die(_: object) -> None: ...
 

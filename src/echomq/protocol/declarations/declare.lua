@@ -63,7 +63,7 @@ for i = more_args_at, #ARGV, more_args_width do
   if ttl and ttl > 0 and (is_new or not is_held) then
     if version ~= ARGV[i + 1] then
       epoch = format_int(math.max(now, tonumber(epoch or 0) + 1))
-      previous = location ~= ARGV[i + 2] and location or previous or ''
+      previous = location ~= ARGV[i + 2] and location or ''
     end
     is_held, version, location = true, ARGV[i + 1], ARGV[i + 2]
     call('HSET', declarations_key, ARGV[i], table.concat({ release, version, epoch, location, previous }, ' '))

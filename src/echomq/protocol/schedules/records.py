@@ -316,7 +316,7 @@ class StoredSchedule(Struct, frozen=True, kw_only=True):
             return tuple(islice(self.trigger.runs_after(after_ms), count))
         if self.next_at_ms is None:
             return ()
-        return (self.next_at_ms, *islice(self.trigger.runs_after(self.next_at_ms), count - 1))[:count]
+        return (self.next_at_ms, *islice(self.trigger.runs_after(self.next_at_ms), count))[:count]
 
 
 class SchedulePage(Struct, frozen=True):
