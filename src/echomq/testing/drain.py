@@ -29,6 +29,7 @@ from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.testing.errors import DrainLimitError
 from echomq.worker.ack.acker import AckVerdict, PendingAck, send_ack
 from echomq.worker.ack.history import HistoryWriter
+from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, DropAction, RetryAction, resolve_action
 from echomq.worker.cancellation import CancellationListener, CancellationTracker
 from echomq.worker.execution.dependencies import enter_lifespans
 from echomq.worker.execution.executor import Executor, WorkerResources
@@ -38,7 +39,6 @@ from echomq.worker.job import ActiveJob, QueueResources
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.notices import NoticeReader
 from echomq.worker.options import WorkerOptions
-from echomq.worker.outcome import AckAction, BuryAction, DeferAction, DropAction, RetryAction, resolve_action
 from echomq.worker.scheduler import ScheduleFilter, Scheduler
 from echomq.worker.stats import WorkerStats
 

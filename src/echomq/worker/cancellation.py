@@ -20,10 +20,10 @@ from echomq.errors import EchoMQError, RequiresResp3Error, ServerError
 from echomq.protocol import AttemptInfo
 from echomq.protocol.events import decode_event
 from echomq.protocol.ids import JobId
+from echomq.worker.attempt.outcome import is_cancellation
 from echomq.worker.execution.executor import Executor
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG
-from echomq.worker.outcome import is_cancellation
 from echomq.worker.service import Service
 
 __all__ = ["CancellationListener", "CancellationTracker"]

@@ -29,6 +29,7 @@ from echomq.tasks.definition import TaskKind
 from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.worker.ack.acker import Acker, AckRecorder, PendingAck, involves_workflow
 from echomq.worker.ack.history import HistoryWriter
+from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, DropAction, ReleaseAction, resolve_action
 from echomq.worker.execution.executor import Executor
 from echomq.worker.fetch.fetcher import Fetcher
 from echomq.worker.fetch.prefetch import PrefetchLimit, StallDetector
@@ -41,7 +42,6 @@ from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.monitoring.metrics import QueueMetrics
 from echomq.worker.notices import NoticeReader
 from echomq.worker.options import WorkerOptions
-from echomq.worker.outcome import AckAction, BuryAction, DeferAction, DropAction, ReleaseAction, resolve_action
 from echomq.worker.scheduler import ScheduleFilter, Scheduler
 from echomq.worker.service import OutageLogger, Service, wait_for_first_crash
 from echomq.worker.shutdown import ShutdownReport, ShutdownReportBuilder

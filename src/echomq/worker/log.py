@@ -19,8 +19,8 @@ from echomq.errors import CANCELLED, parse_dead_reason
 from echomq.protocol import Completed, Dead, Delayed, Released, Scheduled
 from echomq.protocol.keys import QueueKeys
 from echomq.tasks.retry import Retry
+from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, RetryAction
 from echomq.worker.job import CURRENT_JOB, ActiveJob
-from echomq.worker.outcome import AckAction, BuryAction, DeferAction, RetryAction
 from echomq.worker.tracebacks import truncate, user_traceback
 
 __all__ = [

@@ -24,6 +24,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
 from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.middleware import MiddlewareStack
+from echomq.worker.attempt.outcome import AckAction
 from echomq.worker.cancellation import CancellationListener, CancellationTracker
 from echomq.worker.consumer import QueueConsumer
 from echomq.worker.consumer_set import ConsumerSet
@@ -46,7 +47,6 @@ from echomq.worker.maintenance import warn_about_eviction
 from echomq.worker.monitoring.metrics import MetricsRecorder, TaskMetrics
 from echomq.worker.monitoring.reporter import Reporter, SeriesWriter, StatusReporter, run_reporters
 from echomq.worker.options import WorkerOptions
-from echomq.worker.outcome import AckAction
 from echomq.worker.service import OutageLogger
 from echomq.worker.shards import list_shards, poll_scale
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport

@@ -12,6 +12,7 @@ import pytest
 
 from echomq import JobId, Retry
 from echomq.protocol import Completed, Completion, Dead, Delayed, Released, Scheduled, Token
+from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import (
     COMPLETED_LOG,
@@ -23,7 +24,6 @@ from echomq.worker.log import (
     log_completed_jobs,
     log_job_event,
 )
-from echomq.worker.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.worker.runtime.log_config import TextLogFormatter
 from tests.unit.worker.helpers import make_active_job, make_job_id
 

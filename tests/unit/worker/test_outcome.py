@@ -4,7 +4,7 @@ import pytest
 
 from echomq.protocol import Completion, Token
 from echomq.tasks.retry import Backoff, RetryPolicy
-from echomq.worker.outcome import (
+from echomq.worker.attempt.outcome import (
     AckAction,
     BuryAction,
     DeferAction,

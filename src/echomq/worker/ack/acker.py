@@ -37,12 +37,12 @@ from echomq.protocol import Completed, Completion, Corrupt, Dead, Delayed, Gone,
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.ack.history import HistoryWriter
+from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.worker.job import ActiveJob, ActiveJobSet
 from echomq.worker.log import LOG, log_ack, log_completed_jobs, log_job_event
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.monitoring.metrics import QueueMetrics
 from echomq.worker.options import WorkerOptions
-from echomq.worker.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.worker.service import MAX_OUTAGE_BACKOFF_MS, Service
 from echomq.worker.stats import WorkerStats
 

@@ -34,19 +34,7 @@ from echomq.tasks.context import Context
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.retry import ControlFlow, Retry, RetryPolicy
-from echomq.worker.execution.batches import Batcher
-from echomq.worker.execution.context import LocalContextBackend
-from echomq.worker.execution.hooks import EncodedResult, OutcomeHooks
-from echomq.worker.execution.invoke import Invoker, MiddlewareChain, Resolver
-from echomq.worker.execution.ipc import TASK_PROCESS_HOOKS, RunRequest
-from echomq.worker.execution.prepare import JobPreparer, PoisonJobGate
-from echomq.worker.execution.process_pool import ProcessPool
-from echomq.worker.execution.thread_pool import ThreadPool
-from echomq.worker.execution.timeouts import TimeoutTracker
-from echomq.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, QueueResources
-from echomq.worker.log import log_job_event
-from echomq.worker.options import WorkerOptions
-from echomq.worker.outcome import (
+from echomq.worker.attempt.outcome import (
     AckAction,
     BuryAction,
     EndAttempt,
@@ -59,6 +47,18 @@ from echomq.worker.outcome import (
     dictates_action,
     is_cancellation,
 )
+from echomq.worker.execution.batches import Batcher
+from echomq.worker.execution.context import LocalContextBackend
+from echomq.worker.execution.hooks import EncodedResult, OutcomeHooks
+from echomq.worker.execution.invoke import Invoker, MiddlewareChain, Resolver
+from echomq.worker.execution.ipc import TASK_PROCESS_HOOKS, RunRequest
+from echomq.worker.execution.prepare import JobPreparer, PoisonJobGate
+from echomq.worker.execution.process_pool import ProcessPool
+from echomq.worker.execution.thread_pool import ThreadPool
+from echomq.worker.execution.timeouts import TimeoutTracker
+from echomq.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, QueueResources
+from echomq.worker.log import log_job_event
+from echomq.worker.options import WorkerOptions
 from echomq.worker.stats import WorkerStats
 from echomq.worker.tracebacks import format_thread_stack
 

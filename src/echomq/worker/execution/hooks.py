@@ -17,10 +17,10 @@ from echomq.errors import DecodeError, JobFailedError, parse_dead_reason
 from echomq.protocol.notices.records import DiscardReason
 from echomq.tasks.context import Context, ContextBackend
 from echomq.tasks.middleware import DiscardedJob, MiddlewareStack
+from echomq.worker.attempt.outcome import AckAction, BuryAction, RetryAction
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.job import CURRENT_JOB, ActiveJob
 from echomq.worker.log import LOG
-from echomq.worker.outcome import AckAction, BuryAction, RetryAction
 from echomq.worker.tracebacks import user_traceback
 
 __all__ = ["EncodedResult", "OutcomeHooks", "ProcessHooks"]

@@ -21,9 +21,9 @@ import msgspec
 
 from echomq.tasks.context import UpdateKind
 from echomq.tasks.workflows.children import ChildWorkflows
+from echomq.worker.attempt.outcome import BuryAction, DeferAction, RetryAction, RetryDefaults
 from echomq.worker.execution.remote_errors import ExceptionInfo
 from echomq.worker.job import ActiveJob
-from echomq.worker.outcome import BuryAction, DeferAction, RetryAction, RetryDefaults
 
 __all__ = [
     "TASK_PROCESS_HOOKS",

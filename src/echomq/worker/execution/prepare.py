@@ -18,10 +18,7 @@ from echomq.tasks.definition import TaskKind
 from echomq.tasks.retry import Backoff
 from echomq.tasks.serialization.envelope import StepLink, peek_step, peek_task_name
 from echomq.tasks.workflows.children import ChildWorkflows
-from echomq.worker.execution.invoke import Invoker, Resolver
-from echomq.worker.job import ActiveJob, QueueResources
-from echomq.worker.log import LOG, log_job_event
-from echomq.worker.outcome import (
+from echomq.worker.attempt.outcome import (
     BuryAction,
     DeferAction,
     EndAttempt,
@@ -29,6 +26,9 @@ from echomq.worker.outcome import (
     action_for_cancellation,
     action_for_unknown_task,
 )
+from echomq.worker.execution.invoke import Invoker, Resolver
+from echomq.worker.job import ActiveJob, QueueResources
+from echomq.worker.log import LOG, log_job_event
 
 __all__ = ["JobPreparer", "PoisonJobGate"]
 

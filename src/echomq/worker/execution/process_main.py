@@ -34,6 +34,7 @@ from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.retry import RetryPolicy
 from echomq.tasks.task import Task
+from echomq.worker.attempt.outcome import BuryAction, action_for_error, describe_timeout
 from echomq.worker.execution.context import IpcContextBackend
 from echomq.worker.execution.hooks import ProcessHooks
 from echomq.worker.execution.invoke import MiddlewareChain, TaskResolver
@@ -51,7 +52,6 @@ from echomq.worker.execution.ipc import (
 from echomq.worker.execution.remote_errors import capture_exception
 from echomq.worker.job import CURRENT_JOB, ActiveJob
 from echomq.worker.log import finish_logging_setup, log_stack
-from echomq.worker.outcome import BuryAction, action_for_error, describe_timeout
 from echomq.worker.stats import rss_bytes
 from echomq.worker.subprocesses import default_signals_in_forks, exit_with_parent, kill_own_group
 from echomq.worker.tracebacks import format_thread_stack

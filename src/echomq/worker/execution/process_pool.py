@@ -26,6 +26,7 @@ from echomq.errors import EXPIRED, DeadlockError, TaskProcessExitedError
 from echomq.protocol.ids import JobId
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.registry import TaskRegistry
+from echomq.worker.attempt.outcome import BuryAction, DeferAction, EndAttempt, ReleaseAction
 from echomq.worker.execution.ipc import (
     ProcessMessage,
     RunRequest,
@@ -40,7 +41,6 @@ from echomq.worker.execution.ipc import (
 from echomq.worker.execution.process_main import PROCESS_MARKER, TIMEOUT_SIGNAL, find_task, main
 from echomq.worker.execution.remote_errors import rebuild_exception
 from echomq.worker.log import LOG
-from echomq.worker.outcome import BuryAction, DeferAction, EndAttempt, ReleaseAction
 from echomq.worker.subprocesses import ChildInterpreter, describe_exit
 
 __all__ = ["ProcessPool", "TaskProcess", "available_cpus", "check_process_tasks", "locate_app"]

@@ -19,9 +19,9 @@ from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, RetryAction
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG
-from echomq.worker.outcome import AckAction, BuryAction, DeferAction, RetryAction
 
 __all__ = ["MAX_PENDING_EVENTS", "EventPublisher"]
 

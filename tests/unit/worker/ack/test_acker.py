@@ -22,9 +22,9 @@ from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Released
 from echomq.protocol.ids import JobId
 from echomq.worker.ack.acker import MAX_ACK_BATCH_BYTES, Acker, AckRecorder, AckVerdict, PendingAck
 from echomq.worker.ack.history import HistoryWriter
+from echomq.worker.attempt.outcome import BuryAction, ReleaseAction, RetryAction
 from echomq.worker.job import ActiveJob, ActiveJobSet
 from echomq.worker.options import WorkerOptions
-from echomq.worker.outcome import BuryAction, ReleaseAction, RetryAction
 from echomq.worker.runtime.log_config import JsonLogFormatter
 from echomq.worker.stats import WorkerStats
 from tests.support.fakes import FakeClock, FixedRandom

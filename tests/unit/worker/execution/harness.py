@@ -13,14 +13,14 @@ from echomq import Backoff, Context, EchoMQ, JobId, Middleware, Task, WorkerOpti
 from echomq.client import AsyncJobs
 from echomq.protocol import AttemptInfo, Completion, Token
 from echomq.worker import RawHandler, WorkerStats
+from echomq.worker.attempt.outcome import (
+    AckAction,
+)
 from echomq.worker.execution.executor import Executor, WorkerResources
 from echomq.worker.execution.invoke import RawInvoker, TaskResolver
 from echomq.worker.execution.process_pool import ProcessPool
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.job import ActiveJob
-from echomq.worker.outcome import (
-    AckAction,
-)
 from tests.support.fakes import FixedRandom
 from tests.unit.worker.helpers import make_job_id, make_resources
 

@@ -11,12 +11,12 @@ import msgspec
 import psutil
 
 from echomq import Backoff, JobId, Task
-from echomq.worker.execution.ipc import RunRequest, UpdateReply, UpdateRequest
-from echomq.worker.execution.process_pool import ProcessPool
-from echomq.worker.outcome import (
+from echomq.worker.attempt.outcome import (
     EndAttempt,
     RetryDefaults,
 )
+from echomq.worker.execution.ipc import RunRequest, UpdateReply, UpdateRequest
+from echomq.worker.execution.process_pool import ProcessPool
 from tests.unit.worker.execution import cpu_tasks
 
 JOB_ID = str(JobId.from_snowflake(42))

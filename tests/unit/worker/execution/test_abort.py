@@ -12,13 +12,13 @@ import pytest
 
 from echomq import Context, Fail, Middleware
 from echomq.protocol import Completion
-from echomq.worker.job import ActiveJob
-from echomq.worker.outcome import (
+from echomq.worker.attempt.outcome import (
     AckAction,
     BuryAction,
     ReleaseAction,
     RetryAction,
 )
+from echomq.worker.job import ActiveJob
 from tests.unit.worker.execution import cpu_tasks
 from tests.unit.worker.execution.harness import (
     ExecutorHarness,

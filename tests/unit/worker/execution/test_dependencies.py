@@ -11,11 +11,11 @@ import pytest
 from echomq import Context, Depends
 from echomq.errors import InvalidOptionError, InvalidTaskError
 from echomq.tasks.context import ContextBackend
-from echomq.worker.execution.dependencies import _takes_context, enter_lifespans
-from echomq.worker.execution.invoke import TaskResolver
-from echomq.worker.outcome import (
+from echomq.worker.attempt.outcome import (
     RetryAction,
 )
+from echomq.worker.execution.dependencies import _takes_context, enter_lifespans
+from echomq.worker.execution.invoke import TaskResolver
 from tests.unit.worker.execution import cpu_tasks
 from tests.unit.worker.execution.harness import (
     ExecutorHarness,

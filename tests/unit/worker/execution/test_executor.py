@@ -11,7 +11,7 @@ from echomq.client import AsyncConsumerClient
 from echomq.errors import DisconnectedError
 from echomq.protocol import Completion
 from echomq.worker import outcome
-from echomq.worker.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction
+from echomq.worker.attempt.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction
 from tests.unit.worker.execution import cpu_tasks
 from tests.unit.worker.execution.harness import ExecutorHarness, NoopMiddleware, completion, logged_events, payload_for
 

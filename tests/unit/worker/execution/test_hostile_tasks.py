@@ -11,11 +11,11 @@ import pytest
 from echomq import Context, Middleware
 from echomq.protocol import Completion, Dead
 from echomq.protocol.ack.calls import MAX_ERROR_BYTES
-from echomq.worker.log import log_ack
-from echomq.worker.outcome import (
+from echomq.worker.attempt.outcome import (
     BuryAction,
     RetryAction,
 )
+from echomq.worker.log import log_ack
 from tests.unit.worker.execution import hostile_tasks
 from tests.unit.worker.execution.harness import (
     ExecutorHarness,

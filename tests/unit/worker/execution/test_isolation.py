@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from echomq.worker.job import CURRENT_JOB
-from echomq.worker.outcome import (
+from echomq.worker.attempt.outcome import (
     BuryAction,
     ReleaseAction,
 )
+from echomq.worker.job import CURRENT_JOB
 from tests.unit.worker.execution.harness import (
     ExecutorHarness,
     completion,

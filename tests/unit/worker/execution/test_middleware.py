@@ -12,7 +12,7 @@ from echomq import Context, EchoMQ, JobId, Middleware, current_job
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Completion
 from echomq.worker import JobLogFilter
-from echomq.worker.outcome import (
+from echomq.worker.attempt.outcome import (
     AckAction,
     BuryAction,
     DeferAction,

@@ -8,14 +8,14 @@ from echomq import JobId
 from echomq.client import AsyncConsumerClient
 from echomq.errors import DisconnectedError
 from echomq.protocol import Completion, Gone, Stale, Token, Updated
-from echomq.worker.execution import prepare
-from echomq.worker.execution.prepare import PoisonJobGate
-from echomq.worker.job import ActiveJob
-from echomq.worker.outcome import (
+from echomq.worker.attempt.outcome import (
     DeferAction,
     ReleaseAction,
     RetryAction,
 )
+from echomq.worker.execution import prepare
+from echomq.worker.execution.prepare import PoisonJobGate
+from echomq.worker.job import ActiveJob
 from tests.unit.worker.execution import cpu_tasks
 from tests.unit.worker.execution.harness import (
     ExecutorHarness,

@@ -11,8 +11,7 @@ from echomq.client import AsyncJobs
 from echomq.client.server_clock import ServerClock
 from echomq.errors import DisconnectedError
 from echomq.protocol import Completion
-from echomq.worker.execution import prepare
-from echomq.worker.outcome import (
+from echomq.worker.attempt.outcome import (
     MAX_UNKNOWN_TASK_ATTEMPTS,
     AckAction,
     BuryAction,
@@ -20,6 +19,7 @@ from echomq.worker.outcome import (
     ReleaseAction,
     RetryAction,
 )
+from echomq.worker.execution import prepare
 from tests.unit.worker.execution.harness import (
     ExecutorHarness,
     payload_for,

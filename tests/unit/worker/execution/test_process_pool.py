@@ -15,16 +15,16 @@ import pytest
 
 from echomq.client import AsyncConsumerClient
 from echomq.errors import DisconnectedError, TaskProcessExitedError
-from echomq.worker.execution import process_pool
-from echomq.worker.execution.ipc import UpdateReply, UpdateRequest
-from echomq.worker.execution.process_pool import ProcessPool, TaskProcess
-from echomq.worker.outcome import (
+from echomq.worker.attempt.outcome import (
     BuryAction,
     DeferAction,
     EndAttempt,
     ReleaseAction,
     RetryAction,
 )
+from echomq.worker.execution import process_pool
+from echomq.worker.execution.ipc import UpdateReply, UpdateRequest
+from echomq.worker.execution.process_pool import ProcessPool, TaskProcess
 from tests.support.executor import saturated_executor
 from tests.unit.worker.execution import cpu_tasks
 from tests.unit.worker.execution.harness import (

@@ -11,7 +11,7 @@ import pytest
 
 from echomq import Context, current_job
 from echomq.worker import RawHandler
-from echomq.worker.outcome import (
+from echomq.worker.attempt.outcome import (
     AckAction,
     BuryAction,
     ReleaseAction,

@@ -15,7 +15,7 @@ from echomq import EchoMQ
 from echomq.protocol import Completion
 from echomq.tasks import BatchItem
 from echomq.testing import memory_app
-from echomq.worker.outcome import RetryAction
+from echomq.worker.attempt.outcome import RetryAction
 from tests.unit.worker.execution import wrapped_tasks
 from tests.unit.worker.execution.harness import ExecutorHarness, payload_for
 from tests.unit.worker.execution.wrapped_tasks import blocking, passing
