@@ -191,7 +191,7 @@ class TaskRegistry:
         definition = self.get(envelope.task).definition
         codec = definition.schema.arguments(encoding)
         arguments = envelope.arguments(encoding)
-        if envelope.v != definition.upgrades.version:
+        if envelope.v != definition.version:
             # The arguments of a newer version may not decode here, but that must not dead-letter the job.
             untyped = {} if envelope.v > definition.version else codec.decode_untyped(arguments)
             arguments = codec.encode_untyped(definition.upgrades.apply(untyped, envelope.v))

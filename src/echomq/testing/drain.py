@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass
 from enum import StrEnum
-from functools import partial
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
@@ -25,17 +24,20 @@ from echomq.protocol import Claimed, Completed, Completion, Dead, Delayed, Pause
 from echomq.protocol.ids import JobId
 from echomq.protocol.validation import MAX_LEASE_MS
 from echomq.tasks import Task
+from echomq.tasks.retry import ControlFlow
 from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.testing.errors import DrainLimitError
 from echomq.worker.ack.acker import AckVerdict, PendingAck, send_ack
 from echomq.worker.ack.history import HistoryWriter
-from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, DropAction, RetryAction, resolve_action
+from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, DropAction, RetryAction
+from echomq.worker.attempt.state import Event
 from echomq.worker.cancellation import CancellationListener, CancellationTracker
+from echomq.worker.execution.batches import Batcher
 from echomq.worker.execution.dependencies import enter_lifespans
 from echomq.worker.execution.executor import Executor, WorkerResources
 from echomq.worker.execution.invoke import TaskResolver
 from echomq.worker.execution.thread_pool import ThreadPool
-from echomq.worker.job import ActiveJob, QueueResources
+from echomq.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.notices import NoticeReader
 from echomq.worker.options import WorkerOptions
@@ -250,7 +252,7 @@ class Drain:
         app, known = self._app, {queue.name for queue in self._queues}
         names = [name for name in self._get_queue_names() if name not in known]
         added = [
-            _DrainedQueue(app, shard, resources, self._on_finished)
+            _DrainedQueue(app, shard, resources, self._unacked, self._job_finished)
             for name in names
             for shard in await app.ajobs(name).shards()
         ]
@@ -259,7 +261,7 @@ class Drain:
             await app.astore_limits(name)
             if schedules := [periodic.to_schedule() for periodic in app.periodic_registry.for_queue(name)]:
                 await app.aschedules(name).register_many(schedules)
-        if trackers := [CancellationTracker(queue.jobs, queue.executor) for queue in added]:
+        if trackers := [CancellationTracker(queue.resources, queue.executor) for queue in added]:
             await stack.enter_async_context(CancellationListener(trackers, app.session))
 
     def _running_count(self) -> int:
@@ -285,7 +287,7 @@ class Drain:
                 empty_queues = 0
                 await self._start(queue, claimed)
         for queue in self._queues:  # No more jobs are ready, so waiting for `max_wait` would not fill a batch.
-            while self._has_free_slot() and queue.executor.batcher.flush_oldest():
+            while self._has_free_slot() and queue.batcher.flush_oldest():
                 pass
 
     async def _start(self, queue: "_DrainedQueue", claimed: Claimed) -> None:
@@ -295,10 +297,11 @@ class Drain:
         self._started += 1
         deadline_ms = self._clock.monotonic_ms() + _LEASE_MS
         job = ActiveJob.from_claim(claimed, deadline_ms=deadline_ms, queue=queue.name)
-        if queue.executor.batcher.offer(job):
-            await queue.executor.batcher.wait_prepared()
-        else:
+        queue.resources.active.add([job])
+        if queue.batcher.collect([job]):
             queue.executor.start(job)
+        else:
+            await queue.batcher.wait_prepared()
 
     async def _release_collected(self) -> None:
         """Return the jobs of batches that have not started."""
@@ -308,14 +311,8 @@ class Drain:
 
     def _cancel_collected(self) -> None:
         for queue in self._queues:
-            for job in list(queue.executor.batcher.jobs()):
-                queue.executor.cancel(job, "the drain has ended")
-
-    def _on_finished(self, queue: "_DrainedQueue", job: ActiveJob, action: AckAction) -> None:
-        if not job.is_resolved:
-            job.is_resolved = True
-            self._unacked.append((queue, job, action))
-        self._job_finished.set()
+            for job in list(queue.batcher.jobs()):
+                queue.executor.stop(job, Event.RELEASE, "the drain has ended")
 
     async def _wait_and_ack(self) -> None:
         """Wait for a job to finish, then acknowledge all finished jobs."""
@@ -326,7 +323,8 @@ class Drain:
             await self._ack(*self._unacked.pop(0))
 
     async def _ack(self, queue: "_DrainedQueue", job: ActiveJob, requested: AckAction) -> None:
-        action = resolve_action(job, requested, now_ms=self._clock.monotonic_ms())
+        queue.resources.active.discard([job])
+        action = job.final_action(requested, now_ms=self._clock.monotonic_ms())
         verdict = None
         if not isinstance(action, DropAction):
             verdict = await send_ack(queue.jobs.consumer, PendingAck(job, action), self._history)
@@ -338,33 +336,22 @@ class Drain:
             elif isinstance(verdict, Scheduled | Dead):
                 queue.executor.hooks.dispatch_failure(job, action, is_dead=isinstance(verdict, Dead))
             await queue.executor.hooks.wait_idle()
-        error = queue.errors.pop(job, None) or self._decode_error(job)
+        error = None if issubclass(type(job.error), ControlFlow) else job.error
         attempt = _describe_attempt(job, action, verdict, error)
-        is_repeated = job.is_batched and id(error) in self._error_ids  # One exception can fail a whole batch.
+        is_batched = job.request is not None and job.request.definition.batch is not None
+        is_repeated = is_batched and id(error) in self._error_ids  # One exception can fail a whole batch.
         if error is not None and not is_repeated:
             self._error_ids.add(id(error))
             error.__traceback__ = _strip_worker_frames(error.__traceback__)
             error.add_note(f"echomq: {attempt}")
         self._attempts.append(attempt)
 
-    def _decode_error(self, job: ActiveJob) -> EchoMQError | None:
-        """Reproduce the error of a job that never started because its payload is invalid."""
-        if job.is_started:
-            return None
-        if job.step is not None:  # Its payload lacks the inputs unless they could be loaded.
-            return job.error if isinstance(job.error, EchoMQError) else None
-        try:
-            self._app.registry.decode(job.payload)
-        except EchoMQError as error:
-            return error
-        return None
-
     async def _abort(self) -> None:
         """Cancel the running jobs, and release those that stop within `cancel_timeout`."""
         self._cancel_collected()
         for queue in self._queues:
             for job in list(queue.executor.running):
-                queue.executor.cancel(job, "the drain was interrupted")
+                queue.executor.stop(job, Event.RELEASE, "the drain was interrupted")
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._options.cancel_timeout_ms / 1000):
                 for queue in self._queues:
@@ -382,23 +369,18 @@ class _DrainedQueue:
         app: EchoMQ,
         jobs: AsyncJobs,
         resources: WorkerResources,
-        on_finished: Callable[["_DrainedQueue", ActiveJob, AckAction], None],
+        unacked: list[tuple["_DrainedQueue", ActiveJob, AckAction]],
+        job_finished: asyncio.Event,
     ) -> None:
         self.name = name = jobs.queue
         self.jobs = jobs
-        self.errors: dict[ActiveJob, BaseException] = {}
+        self._unacked = unacked
+        self._job_finished = job_finished
         self.events = EventPublisher.for_app(app, jobs.keys)
-        queue = QueueResources.for_shard(app, name, jobs.keys.shard)
-        queue.on_started = None if self.events is None else self.events.record_started
+        self.resources = queue = QueueResources.for_shard(app, name, jobs.keys.shard, ActiveJobSet())
         self.workflows = queue.workflows(name, jobs.keys.shard)
-        self.executor = Executor(
-            resources,
-            queue,
-            on_error=self.errors.__setitem__,
-            on_finished=partial(on_finished, self),
-        )
-        self.executor.batcher.on_ready = self.executor.start
-        self.executor.batcher.uses_timers = False
+        self.executor = Executor(resources, queue, self, self.events)
+        self.batcher = Batcher(resources, self.executor, self.executor.start, uses_timers=False)
         self._options = resources.options
         self._notices = NoticeReader(queue, self.executor.hooks)
         declared = {periodic.name for periodic in app.periodic_registry.for_queue(name)}
@@ -408,6 +390,19 @@ class _DrainedQueue:
             batch_size=self._options.maintenance_batch_size,
             schedule_filter=ScheduleFilter(name, declared, app.registry.names),
         )
+
+    def dequeue(self, job: ActiveJob) -> None:
+        """Take a stopped job out of its batch."""
+        self.batcher.remove(job)
+
+    def acknowledge(self, job: ActiveJob, action: AckAction) -> None:
+        """Pass a job's action to the drain."""
+        self._unacked.append((self, job, action))
+        self._job_finished.set()
+
+    def free_slot(self) -> None:
+        """Let the drain start another job."""
+        self._job_finished.set()
 
     async def claim(self) -> Claimed | None:
         """Claim the next job that is due, or return None if the queue is empty or paused."""
@@ -432,7 +427,7 @@ class _DrainedQueue:
             if self.events is not None:
                 self.events.record_recovered(reaped.recovered)
                 for job_id in reaped.dead:
-                    self.events.record_reaped(ActiveJob(job_id, Token(0), None, None, 0, self.name))
+                    self.events.record_reaped(ActiveJob(job_id, Token(0), None, None, self.name))
             promoted = await self.jobs.promote(limit=options.maintenance_batch_size)
             fired = await self._scheduler.step()
             has_more = reaped.more or promoted.more or (fired.more and fired.moved)

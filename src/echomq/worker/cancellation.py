@@ -12,7 +12,6 @@ from typing import Final
 
 from echomq._utils.aio import wait_event
 from echomq._utils.log_throttle import LogThrottle
-from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client.session import Session
 from echomq.connector.address import Address
 from echomq.connector.aio.pubsub import AsyncPubSub
@@ -20,9 +19,10 @@ from echomq.errors import EchoMQError, RequiresResp3Error, ServerError
 from echomq.protocol import AttemptInfo
 from echomq.protocol.events import decode_event
 from echomq.protocol.ids import JobId
-from echomq.worker.attempt.outcome import is_cancellation
+from echomq.worker.attempt.outcome import action_for_cancellation
+from echomq.worker.attempt.state import Event
 from echomq.worker.execution.executor import Executor
-from echomq.worker.job import ActiveJob
+from echomq.worker.job import ActiveJob, QueueResources
 from echomq.worker.log import LOG
 from echomq.worker.service import Service
 
@@ -45,10 +45,11 @@ class CancellationTracker:
     is found in `recently_scheduled` and promoted, so that its next claim dead-letters it without the delay.
     """
 
-    def __init__(self, jobs: AsyncJobs, executor: Executor, recently_scheduled: Iterable[JobId] = ()) -> None:
-        self._jobs = jobs
+    def __init__(self, queue: QueueResources, executor: Executor) -> None:
+        self._jobs = queue.jobs
+        self._active = queue.active
         self._executor = executor
-        self._recently_scheduled = recently_scheduled
+        self._recently_scheduled = queue.recently_scheduled
         self._loop = asyncio.get_running_loop()
         self._new_requests: dict[JobId, str] = {}
         self._missed: set[JobId] = set()
@@ -118,12 +119,12 @@ class CancellationTracker:
             self._loop.call_later(_RECHECK_DELAYS_S[rechecks], self._apply, unmatched, rechecks + 1)
 
     def _unresolved_jobs(self) -> list[ActiveJob]:
-        return [job for job in self._executor.held_jobs() if not job.is_resolved]
+        return [job for job in self._active.snapshot() if not job.is_resolved]
 
     def _cancel(self, job: ActiveJob, reason: str) -> None:
-        if not job.is_resolved and not is_cancellation(job.abort_reason or ""):
+        if not job.is_resolved and job.stopped_by is not Event.CANCEL:
             LOG.debug("Queue %s: cancelling %r: %s", self._jobs.queue, job, reason)
-            self._executor.handle_cancellation(job, reason)
+            self._executor.stop(job, Event.CANCEL, action_for_cancellation(reason).error)
 
 
 class CancellationListener(Service):

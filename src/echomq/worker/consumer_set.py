@@ -6,12 +6,13 @@ from typing import Final
 
 from echomq.protocol import Token
 from echomq.protocol.ids import JobId
+from echomq.worker.attempt.state import Phase
 from echomq.worker.consumer import QueueConsumer
 from echomq.worker.fetch.prefetch import PrefetchLimit
 from echomq.worker.fetch.slots import ExclusiveSlots, ShardRotation, ShardSlots, SharedSlots, SlotAllocation, SlotPool
 from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob
-from echomq.worker.shutdown import ShutdownReport, log_report, merge_reports
+from echomq.worker.shutdown import ShutdownPhase, ShutdownReport, log_report, merge_reports
 from echomq.worker.stats import ConsumerHealth, merge_health
 
 __all__ = ["ConsumerSet"]
@@ -62,29 +63,30 @@ class ConsumerSet:
             queue: [new_consumer(queue, shard, new_slots(queue, shard)) for shard in range(shard_counts[queue])]
             for queue in weights
         }
-        self._consumers = [consumer for shards in self._by_queue.values() for consumer in shards]
+        self.consumers = [consumer for shards in self._by_queue.values() for consumer in shards]
 
     @property
     def running(self) -> int:
         """The number of running handlers across all queues."""
-        return sum(consumer.running for consumer in self._consumers)
+        return sum(len(consumer.executor.running) for consumer in self.consumers)
 
     def running_jobs(self) -> list[ActiveJob]:
         """Return the jobs that occupy a slot. Thread-safe."""
-        return [job for consumer in self._consumers for job in consumer.running_jobs()]
+        return [job for consumer in self.consumers for job in list(consumer.executor.running)]
 
     def collected_jobs(self) -> list[ActiveJob]:
         """Return the jobs whose batch has not started."""
-        return [job for consumer in self._consumers for job in consumer.collected_jobs()]
+        claimed = (job for consumer in self.consumers for job in consumer.queue.active.snapshot())
+        return [job for job in claimed if job.batch is not None and job.batch.phase is Phase.WAITING]
 
     def fail_timed_out(self, queue: str, shard: int, job_id: JobId, token: Token, *, reason: str | None) -> None:
         """Pass an attempt whose process was replaced to the consumer of its shard, if there still is one."""
         if shard < len(self._by_queue.get(queue, ())):
-            self._by_queue[queue][shard].fail_timed_out(job_id, token, reason=reason)
+            self._by_queue[queue][shard].recovery.fail_timed_out(job_id, token, reason=reason)
 
     async def wait_for_inherited(self) -> None:
         """Fail the inherited attempts before any queue fetches, since a new job might block the event loop."""
-        await asyncio.gather(*(consumer.wait_for_inherited() for consumer in self._consumers))
+        await asyncio.gather(*(consumer.recovery.wait_for_inherited() for consumer in self.consumers))
 
     def health(self) -> Sequence[ConsumerHealth]:
         """Return a health snapshot for each queue."""
@@ -92,20 +94,21 @@ class ConsumerSet:
 
     def current_report(self) -> ShutdownReport:
         """Return the combined shutdown report so far. Thread-safe."""
-        return merge_reports([consumer.current_report() for consumer in self._consumers])
+        return merge_reports([consumer.current_report() for consumer in self.consumers])
 
-    def stop(self, *, immediate: bool) -> None:
+    def stop(self, phase: ShutdownPhase) -> None:
         """Begin shutting down all consumers."""
-        for consumer in self._consumers:
-            consumer.stop(immediate=immediate)
+        for consumer in self.consumers:
+            consumer.stop(phase)
 
     async def run(self) -> ShutdownReport:
         """Run until all consumers have stopped. If one crashes, stop the others immediately and raise its error."""
         self._heartbeat.start()
-        tasks = [asyncio.ensure_future(consumer.run()) for consumer in self._consumers]
+        tasks = [asyncio.ensure_future(consumer.run()) for consumer in self.consumers]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            self.stop(immediate=any(task.cancelled() or task.exception() is not None for task in done))
+            has_crashed = any(task.cancelled() or task.exception() is not None for task in done)
+            self.stop(ShutdownPhase.IMMEDIATE if has_crashed else ShutdownPhase.DRAINING)
             await asyncio.wait(tasks)
         except asyncio.CancelledError:
             for task in tasks:
@@ -124,7 +127,7 @@ class ConsumerSet:
         """Give free slots to waiting jobs first, then offer the rest to the fetchers."""
         while (queue := self._pool.next_waiting()) is not None:
             rotation = self._rotations.get(queue)
-            self._by_queue[queue][0 if rotation is None else rotation.waiting.popleft()].start_waiting_job()
+            self._by_queue[queue][0 if rotation is None else rotation.waiting.popleft()].run_queue.start_next()
         if not self._pool.running:
             # The last job also flushes the acks. Without a delay here, the next fetch is sent in the same write.
             self._wake_fetchers()
@@ -138,4 +141,4 @@ class ConsumerSet:
         for queue, share in self._pool.shares().items():
             if share:
                 rotation = self._rotations.get(queue)
-                self._by_queue[queue][0 if rotation is None else rotation.current or 0].wake_fetcher()
+                self._by_queue[queue][0 if rotation is None else rotation.current or 0].run_queue.wake_fetcher()

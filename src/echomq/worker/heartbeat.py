@@ -10,7 +10,7 @@ handler is cancelled and its result is discarded.
 
 import asyncio
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -19,6 +19,7 @@ from typing import Final
 from echomq._utils.aio import wait_event
 from echomq._utils.clock import Clock
 from echomq._utils.log_throttle import LogThrottle
+from echomq.client.session import Session
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.errors import EchoMQError, SlotMigratingError
 from echomq.protocol import NotExtended
@@ -61,20 +62,18 @@ class Heartbeat(Service):
     own queues. The connection coalesces the renewals of one tick into a single write.
     """
 
-    def __init__(
-        self, options: WorkerOptions, stats: WorkerStats, *, clock: Clock, new_connector: Callable[[], AsyncConnector]
-    ) -> None:
+    def __init__(self, options: WorkerOptions, stats: WorkerStats, *, clock: Clock, session: Session) -> None:
         super().__init__("heartbeat")
         self._lease_ms = options.lease_ms
         self._stats = stats
         self._clock = clock
-        self._new_connector = new_connector
+        self._session = session
         self._loop = asyncio.get_running_loop()
         self._queues: list[_QueueLeases] = []
         self._is_thread_stopping = False
         self._wake_thread: Callable[[], object] = lambda: None
         lag_threshold_ms = options.loop_lag_threshold_ms or min(1_000, options.lease_ms // 3)
-        self._lag_monitor = LoopLagMonitor(self._async_jobs, threshold_ms=lag_threshold_ms, clock=clock)
+        self._lag_monitor = LoopLagMonitor(threshold_ms=lag_threshold_ms, clock=clock)
         self._tick_ms = min(options.lease_ms // 6, lag_threshold_ms, _MAX_TICK_MS)
         self._reply_timeout_ms = renewal_timeout_ms(options.lease_ms)
 
@@ -124,7 +123,7 @@ class Heartbeat(Service):
     def _run_thread(self, exited: "asyncio.Future[BaseException | None]") -> None:
         crash: BaseException | None = None
         try:
-            asyncio.run(self._keep_leases(self._new_connector()))
+            asyncio.run(self._keep_leases(self._session.create_async_connector()))
         except BaseException as error:
             crash = error
         with suppress(RuntimeError):  # the event loop is already closed
@@ -137,7 +136,7 @@ class Heartbeat(Service):
         renewals: dict[_QueueLeases, asyncio.Task[None]] = {}
         try:
             while not self._is_thread_stopping and not await wait_event(woken, self._tick_ms / 1000):
-                self._lag_monitor.check()
+                self._lag_monitor.check(job for queue in self._queues for job in queue.active.snapshot())
                 for queue in self._queues:
                     if queue in renewals:
                         if not renewals[queue].done():
@@ -162,7 +161,11 @@ class Heartbeat(Service):
     def _due_jobs(self, queue: _QueueLeases) -> list[ActiveJob]:
         # Include the leases that would pass the one-third mark before the next tick.
         cutoff_ms = self._clock.monotonic_ms() + self._lease_ms * 2 // 3 + self._tick_ms
-        return [job for job in queue.active.snapshot() if job.deadline_ms <= cutoff_ms and job.lost_reason is None]
+        return [
+            job
+            for job in queue.active.snapshot()
+            if job.lease.deadline_ms <= cutoff_ms and job.lease.lost_reason is None
+        ]
 
     async def _renew(self, connector: AsyncConnector, queue: _QueueLeases, due: list[ActiveJob]) -> None:
         """Renew the leases of one queue. After an error, the rest are still due at the next tick."""
@@ -186,7 +189,7 @@ class Heartbeat(Service):
         rejected = set(verdict.job_ids)
         for job in jobs:
             if job.job_id not in rejected:
-                job.record_renewal(sent_ms + self._lease_ms)
+                job.lease.record_renewal(sent_ms + self._lease_ms)
             elif not job.is_resolved:
                 self._mark_lost(queue, job, "the renewal was rejected because the job was removed or claimed again")
 
@@ -195,7 +198,7 @@ class Heartbeat(Service):
             raise error
         if isinstance(error, SlotMigratingError):
             for job in queue.active.snapshot():
-                job.record_migration(sent_ms + self._lease_ms)
+                job.lease.record_migration(sent_ms + self._lease_ms)
         LOG.log(queue.log_throttle.level(error), "Lease renewal failed, retrying: %s", error)
         self._loop.call_soon_threadsafe(self._count_error)
 
@@ -204,17 +207,13 @@ class Heartbeat(Service):
         now_ms = self._clock.monotonic_ms() - slack_ms
         for job in queue.active.snapshot():
             # A rejected progress update sets `lost_reason` but relies on this check to cancel the handler.
-            if not job.is_resolved and (job.lost_reason is not None or not job.has_lease(now_ms)):
-                self._mark_lost(queue, job, job.lost_reason or "the lease expired before it could be renewed")
+            if not job.is_resolved and (job.lease.lost_reason is not None or not job.lease.is_valid(now_ms)):
+                self._mark_lost(queue, job, job.lease.lost_reason or "the lease expired before it could be renewed")
 
     def _mark_lost(self, queue: _QueueLeases, job: ActiveJob, reason: str) -> None:
-        job.lost_reason = reason
+        job.lease.lost_reason = reason
         queue.active.discard([job])
         self._loop.call_soon_threadsafe(queue.on_lost, job)
-
-    def _async_jobs(self) -> list[ActiveJob]:
-        jobs = (job for queue in self._queues for job in queue.active.snapshot())
-        return [job for job in jobs if (job.asyncio_task is not None or job.is_decoding) and not job.is_resolved]
 
 
 class LoopLagMonitor:
@@ -223,13 +222,11 @@ class LoopLagMonitor:
     Create the monitor on the event loop, then call `check` periodically from another thread.
 
     Args:
-        running_jobs: Returns the jobs that are running on the event loop.
         threshold_ms: The lag at which the first warning is logged. Another follows each time the lag doubles.
         clock: Source of monotonic time.
     """
 
-    def __init__(self, running_jobs: Callable[[], list[ActiveJob]], *, threshold_ms: int, clock: Clock) -> None:
-        self._running_jobs = running_jobs
+    def __init__(self, *, threshold_ms: int, clock: Clock) -> None:
         self._threshold_ms = threshold_ms
         self._clock = clock
         self._loop = asyncio.get_running_loop()
@@ -239,14 +236,14 @@ class LoopLagMonitor:
         self._next_warning_ms = threshold_ms
         self._last_stack = ""
 
-    def check(self) -> None:
-        """Warn if the previous ping is overdue, or send a new one if the event loop has responded."""
+    def check(self, jobs: Iterable[ActiveJob]) -> None:
+        """Warn if the previous ping is overdue, naming the culprit among `jobs`, or else send a new one."""
         now_ms = self._clock.monotonic_ms()
         if self._ping_ms is not None:
             if self._pong_ms is None:
                 if (lag_ms := now_ms - self._ping_ms) >= self._next_warning_ms:
                     self._next_warning_ms = 2 * lag_ms
-                    self._warn(lag_ms)
+                    self._warn(lag_ms, jobs)
                 return
             if self._next_warning_ms > self._threshold_ms:
                 LOG.warning("Event loop resumed after %d ms", self._pong_ms - self._ping_ms)
@@ -258,8 +255,8 @@ class LoopLagMonitor:
     def _pong(self) -> None:
         self._pong_ms = self._clock.monotonic_ms()
 
-    def _warn(self, lag_ms: int) -> None:
-        running = self._running_jobs()
+    def _warn(self, lag_ms: int, jobs: Iterable[ActiveJob]) -> None:
+        running = [job for job in jobs if (job.asyncio_task is not None or job.is_decoding) and not job.is_resolved]
         current = asyncio.current_task(self._loop)
         suspects = [job for job in running if job.asyncio_task is current] or running
         names = ", ".join(map(repr, suspects[:_MAX_LOGGED_JOBS]))

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cache, lru_cache
 from time import monotonic
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 
 import msgspec
 
@@ -28,54 +28,69 @@ from echomq.tasks.registry import TaskRequest
 from echomq.tasks.serialization.envelope import StepLink, decode_envelope
 from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.tasks.workflows.handle import WorkflowBackend
-from echomq.worker.job_table import NO_POSITION, JobTable, TableField
+from echomq.worker.attempt.lease import Lease
+from echomq.worker.attempt.outcome import AckAction, DropAction, ReleaseAction, RetryAction
+from echomq.worker.attempt.state import AttemptState, Event, Phase
+from echomq.worker.job_table import JobTable
+from echomq.worker.stats import FetchStatus
 
-__all__ = ["CURRENT_JOB", "ActiveBatch", "ActiveJob", "ActiveJobSet", "QueueResources", "current_job"]
+__all__ = [
+    "CURRENT_JOB",
+    "ActiveBatch",
+    "ActiveJob",
+    "ActiveJobSet",
+    "EarlierAttempts",
+    "QueueResources",
+    "current_job",
+]
 
 _MAX_RECENTLY_SCHEDULED: Final = 1_000
 
 
+class EarlierAttempts(NamedTuple):
+    """What the server has recorded about a job's earlier claims.
+
+    Attributes:
+        unstarted_claims: The claims that were released before the handler was called.
+        uncounted: The claims that do not count toward `max_attempts`, including `unstarted_claims`.
+        crashes: The attempts that count toward `max_crashes`.
+        failures: The encoded failures, for the history. None on the first attempt and until they have been loaded.
+    """
+
+    unstarted_claims: int = 0
+    uncounted: int = 0
+    crashes: int = 0
+    failures: bytes | None = None
+
+
+_FIRST_ATTEMPT: Final = EarlierAttempts()
+
+
 @dataclass(slots=True, eq=False, repr=False)
-class ActiveJob:
+class ActiveJob(AttemptState):
     """One attempt of a job, from its claim to its acknowledgement.
 
-    Compared by identity, because a worker can claim the next attempt of a job whose previous handler is still stuck.
-    The heartbeat thread writes `deadline_ms`, `migrating_until_ms` and `lost_reason`.
+    Compared by identity, because a worker can claim the next attempt of a job while the handler of one that has lost
+    its lease is still running.
     """
 
     job_id: JobId
     token: Token
     payload: bytes | None
     lane: str | None
-    deadline_ms: int
-    """Lease expiry on the local monotonic clock. Measured from before the request, so never later than the server's."""
     queue: str = ""
+    lease: Lease = field(default_factory=Lease)
     is_prefetched: bool = False
     """Whether the job was claimed ahead of a slot. A crash then only counts against it if it is marked as started."""
-    grace_ms: int = 0
-    """How long the job may continue after `deadline_ms`, in case the server is failing over."""
-    migrating_until_ms: int = 0
-    """Extends `deadline_ms` while a slot migration prevents both renewing and reaping."""
-
-    # Set while the job has a record in a supervisor's table.
-    table: JobTable | None = None
-    table_position: int = NO_POSITION
 
     # Set while the job is prepared.
     task_name: str = ""
     request: TaskRequest | None = None
     """The decoded payload. None for raw handlers."""
+    earlier: EarlierAttempts = _FIRST_ATTEMPT
     timeout_ms: int | None = None
-    unstarted_claims: int = 0
-    """The number of earlier claims that were released before the handler was called."""
-    uncounted_attempts: int = 0
-    """The number of earlier claims that do not count toward `max_attempts`, including `unstarted_claims`."""
-    crashes: int = 0
-    """The number of earlier attempts that count toward `max_crashes`."""
     max_attempts: int | None = None
     checkpoint_data: bytes | None = None
-    failures: bytes | None = None
-    """The encoded earlier failures, for the history. None on the first attempt and until they have been loaded."""
     start_deadline: float | None = None
     """The event loop time at which the job expires unless it has started."""
     step: StepLink | None = None
@@ -84,53 +99,35 @@ class ActiveJob:
     """Set if the job has called `Context.wait_for`, in this or an earlier attempt."""
     is_suspect: bool = False
     """Whether the job may have crashed a worker, and one more crash would dead-letter it."""
-    is_batched: bool = False
-    """Whether the job belongs to a batch task. If so, its batch takes a slot and runs in its place."""
     batch: "ActiveBatch | None" = None
-    """Set from when the job joins a batch until it has an action."""
+    """Set from when the job joins a batch until it has finished. The batch takes a slot and runs in its place."""
 
-    # Execution state.
+    # Where the job's code is running.
     asyncio_task: asyncio.Task[None] | None = None
-    is_decoding: bool = False
-    """Whether the event loop is decoding the payload outside of any asyncio task, which may run user code."""
-    is_started: bool = False
-    """Whether preparation is over, so that middleware or the handler may be running."""
-    is_awaiting_pool: bool = False
-    """Whether the handler has yet to get a thread or a subprocess."""
-    in_thread: bool = False
-    """Whether the handler is running in a thread, where it cannot be interrupted."""
     thread_id: int = 0
-    """The thread that runs a sync handler, or 0."""
+    """The thread that is decoding the payload or running a sync handler, or 0."""
     interrupt_process: Callable[[], None] | None = None
-    """Raises `JobTimeoutError` in the handler. Set while it is running in a subprocess."""
-    last_wait_at: float | None = None
-    """When the handler last reported that it is waiting for another job's result."""
+    """Raises `JobTimeoutError` in the handler. Set once it is running in a subprocess."""
+
+    # What its code has done.
     started_at: float | None = None
     finished_at: float | None = None
-    is_resolved: bool = False
-    """Whether the outcome is final. A stuck handler may still be running."""
-    is_stuck: bool = False
-    """Whether the handler has outlasted its hard timeout, or a cancellation by `cancel_timeout`."""
-    error: BaseException | None = None
-    """The exception that failed the attempt, kept for the log and the hooks until the job is acknowledged."""
+    last_wait_at: float | None = None
+    """When the handler last reported that it is waiting for another job's result."""
+    has_seen_stop: bool = False
+    """Whether the handler knows that it should stop, through `CancelledError` or `Context.cancelled`."""
     result: object = None
     """The handler's return value, kept for the hooks."""
+    error: BaseException | None = None
+    """The exception that failed the attempt, kept for the log and the hooks until the job is acknowledged."""
+    action: AckAction | None = None
+    """What the result or the exception calls for. None until the handler has exited."""
     _state: dict[str, Any] | None = None
-
-    # Reasons to stop early.
-    lost_reason: str | None = None
-    """Why this worker no longer holds the lease."""
-    abort_reason: str | None = None
-    """Set when the job times out or a client cancels it."""
-    cancelled_by_worker: bool = False
-    """Set when the worker stops the handler because of a shutdown or a lost lease."""
-    abort_observed: bool = False
-    """Whether the handler knows that it should stop, through `CancelledError` or `Context.cancelled`."""
 
     @classmethod
     def from_claim(cls, claimed: Claimed, *, deadline_ms: int, queue: str = "") -> Self:
         """Create the state for a newly claimed job."""
-        return cls(claimed.job_id, claimed.token, claimed.payload, claimed.lane, deadline_ms, queue)
+        return cls(claimed.job_id, claimed.token, claimed.payload, claimed.lane, queue, Lease(deadline_ms))
 
     def __repr__(self) -> str:
         lane = "" if self.lane is None else f" in lane {self.lane}"
@@ -139,12 +136,12 @@ class ActiveJob:
     @property
     def attempt(self) -> int:
         """The attempt number. Unlike the fencing token, it skips claims that were released before they started."""
-        return self.token - self.unstarted_claims
+        return self.token - self.earlier.unstarted_claims
 
     @property
     def counted_attempts(self) -> int:
         """The number of attempts that count toward `max_attempts`, including this one."""
-        return self.token - self.uncounted_attempts
+        return self.token - self.earlier.uncounted
 
     @property
     def retries(self) -> int:
@@ -169,9 +166,9 @@ class ActiveJob:
         return self._state
 
     @property
-    def never_ran(self) -> bool:
-        """Whether the handler has not been called."""
-        return not self.is_started or self.is_awaiting_pool
+    def is_decoding(self) -> bool:
+        """Whether the event loop is decoding the payload, which may run user code outside of any asyncio task."""
+        return bool(self.thread_id) and self.phase in (Phase.WAITING, Phase.PREPARING)
 
     @property
     def duration(self) -> float | None:
@@ -208,39 +205,47 @@ class ActiveJob:
         """The claimed jobs that this object stands for: itself, unless it is a batch."""
         return (self,)
 
-    def has_lease(self, now_ms: int) -> bool:
-        """Return whether the lease is presumed valid. A supervisor may have renewed it while this process stalled."""
-        now_ms -= self.grace_ms
-        if now_ms < self.deadline_ms or now_ms < self.migrating_until_ms:
-            return True
-        return (table := self.table) is not None and now_ms < table.lease_deadline_ms(self.table_position)
+    def start(self) -> None:
+        """Record that the handler is about to be called. Thread-safe.
 
-    def record_renewal(self, deadline_ms: int) -> None:
-        """Set the new lease deadline."""
-        self.deadline_ms = deadline_ms
-        if (table := self.table) is not None:
-            table.set_lease_deadline(self.table_position, deadline_ms)
-
-    def record_migration(self, until_ms: int) -> None:
-        """Record that a renewal was rejected by a slot migration, whose duration does not count against the grace."""
-        if self.grace_ms:
-            self.migrating_until_ms = until_ms
+        Raises:
+            asyncio.CancelledError: The job has been stopped, so the handler must not be called.
+        """
+        self.apply(Event.START)
+        if not self.has_started:
+            raise asyncio.CancelledError
 
     def set_hard_deadline(self, deadline_ms: int, *, needs_loop: bool = False) -> None:
         """Record when a supervisor has to stop the job, on the monotonic clock. 0 clears the deadline."""
-        if (table := self.table) is not None:
-            table.set_hard_deadline(self.table_position, deadline_ms, needs_loop=needs_loop)
+        if (table := self.lease.table) is not None:
+            table.set_hard_deadline(self.lease.position, deadline_ms, needs_loop=needs_loop)
+
+    @property
+    def stop_message(self) -> str | None:
+        """Why the handler should stop, if it should. A lost lease shows here before the event loop has seen it."""
+        return self.lease.lost_reason or (None if self.stop_reason is None else self.stop_reason.message)
 
     def observe_abort(self) -> str | None:
-        """Return why the handler should stop, if it should, and record that the handler has seen it."""
-        reason = self.lost_reason or self.abort_reason
-        if reason is None and self.cancelled_by_worker:
-            reason = "the worker is shutting down"
-        if reason is not None:
-            self.abort_observed = True
-        elif (batch := self.batch) is not None:
-            return batch.observe_abort()
-        return reason
+        """Return `stop_message`, and record that the handler has seen it."""
+        if (message := self.stop_message) is not None:
+            self.has_seen_stop = True
+            if (batch := self.batch) is not None:
+                batch.observe_abort()
+        return message
+
+    def final_action(self, action: AckAction, *, now_ms: int) -> AckAction | DropAction:
+        """Apply the lost-lease and shutdown overrides to an action.
+
+        A lost lease overrides everything, because the job may belong to another worker by now. A job that fails after
+        a shutdown has interrupted it is released, because the shutdown is the likely cause.
+        """
+        if self.lease.lost_reason is not None:
+            return DropAction(self.lease.lost_reason)
+        if not self.lease.is_valid(now_ms):
+            return DropAction("the lease expired before it could be renewed")
+        if type(action) is RetryAction and self.stopped_by is Event.RELEASE:
+            return ReleaseAction()
+        return action
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -259,7 +264,7 @@ class ActiveBatch(ActiveJob):
     @classmethod
     def of(cls, job: ActiveJob) -> Self:
         """Create a batch of one prepared job."""
-        batch = cls(job.job_id, job.token, None, job.lane, job.deadline_ms, job.queue)
+        batch = cls(job.job_id, job.token, None, job.lane, job.queue)
         batch.task_name, batch.request, batch.timeout_ms = job.task_name, job.request, job.timeout_ms
         batch.add(job)
         return batch
@@ -273,8 +278,16 @@ class ActiveBatch(ActiveJob):
         """Take the batch's identity from the jobs that it starts with."""
         first = next(iter(self.jobs))
         self.job_id, self.token = first.job_id, first.token
-        self.unstarted_claims, self.uncounted_attempts = first.unstarted_claims, first.uncounted_attempts
+        self.earlier = first.earlier
         self.lane = first.lane if all(job.lane == first.lane for job in self.jobs) else None
+
+    def start(self) -> None:
+        """Start the batch, and those of its jobs that have not been stopped."""
+        ActiveJob.start(self)
+        for job in self.jobs:
+            job.apply(Event.START)
+        if not any(job.has_started for job in self.jobs):
+            raise asyncio.CancelledError
 
     def __repr__(self) -> str:
         return f"batch of {len(self.jobs)} starting with {self.job_id}"
@@ -319,9 +332,9 @@ class ActiveJobSet:
         self._queue_number = queue_number
 
     @property
-    def is_retiring(self) -> bool:
-        """Whether a supervisor is replacing this process and will recover the jobs that remain in the set."""
-        return self._table is not None and bool(self._table[TableField.IS_RETIRING])
+    def is_supervised(self) -> bool:
+        """Whether a supervisor will recover the jobs that are still in the set when this process exits."""
+        return self._table is not None
 
     def __len__(self) -> int:
         return len(self._jobs)
@@ -332,17 +345,17 @@ class ActiveJobSet:
             self._jobs.update(dict.fromkeys(jobs))
             if (table := self._table) is not None:
                 for job in jobs:
-                    job.table_position = table.add(job.job_id, self._queue_number, job.token, job.deadline_ms)
-                    job.table = table
+                    job.lease.position = table.add(job.job_id, self._queue_number, job.token, job.lease.deadline_ms)
+                    job.lease.table = table
 
     def discard(self, jobs: Iterable[ActiveJob]) -> None:
         """Remove jobs from the set if they are present."""
         with self._lock:
             for job in jobs:
                 self._jobs.pop(job, None)
-                if (table := job.table) is not None:
-                    job.table = None
-                    table.remove(job.table_position)
+                if (table := job.lease.table) is not None:
+                    job.lease.table = None
+                    table.remove(job.lease.position)
 
     def snapshot(self) -> list[ActiveJob]:
         """Return the current jobs in insertion order."""
@@ -359,14 +372,14 @@ class QueueResources:
     workflows: Callable[[str, int], AsyncWorkflows]
     """Returns the client for a queue and a shard."""
     workflow_backend: WorkflowBackend
+    active: ActiveJobSet = field(default_factory=ActiveJobSet)
+    fetch: FetchStatus = field(default_factory=FetchStatus)
     is_stopping: bool = False
     recently_scheduled: deque[JobId] = field(default_factory=lambda: deque(maxlen=_MAX_RECENTLY_SCHEDULED))
     """Jobs that this worker just retried or deferred, kept for cancellations that race with the acknowledgement."""
-    on_started: Callable[[ActiveJob], None] | None = None
-    """If set, called when a job has been prepared and is about to run."""
 
     @classmethod
-    def for_shard(cls, app: EchoMQ, queue: str, shard: int) -> Self:
+    def for_shard(cls, app: EchoMQ, queue: str, shard: int, active: ActiveJobSet) -> Self:
         """Create the clients of one shard."""
 
         @lru_cache(maxsize=1024)
@@ -376,7 +389,7 @@ class QueueResources:
             return client.with_layout(ShardLayout([QueueKeys(name, client.keys.namespace, index)]))
 
         sync_jobs = cache(lambda: app.jobs(queue).shard(shard))
-        return cls(app.ajobs(queue).shard(shard), sync_jobs, workflows, app.workflow_backend)
+        return cls(app.ajobs(queue).shard(shard), sync_jobs, workflows, app.workflow_backend, active)
 
 
 CURRENT_JOB: Final[ContextVar[ActiveJob | None]] = ContextVar("echomq_job", default=None)

@@ -269,8 +269,8 @@ def log_ack(job: ActiveJob, action: AckAction, verdict: Completed | Scheduled | 
     elif isinstance(action, DeferAction):
         log_job_event(logging.INFO, "deferred", job, "Job deferred for %gs", action.delay_ms / 1000)
     elif isinstance(verdict, Released):
-        # Hundreds of prefetched jobs can be released at once, which the worker reports in one line.
-        level = logging.DEBUG if job.is_prefetched and job.never_ran else logging.INFO
+        # Hundreds of waiting jobs can be released at once, which the worker reports in one line.
+        level = logging.DEBUG if not job.has_started else logging.INFO
         log_job_event(level, "released", job, "Job released back to the queue")
     else:
         log_completed_jobs([job])

@@ -8,9 +8,8 @@ fetcher triggers maintenance at that time.
 """
 
 import asyncio
-import logging
 import re
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -28,9 +27,10 @@ from echomq.protocol.maintenance.calls import index_lanes, recount_lanes
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.notices import NoticeReader
 from echomq.worker.options import WorkerOptions
+from echomq.worker.recovery import JobRecovery
 from echomq.worker.scheduler import ScheduleFilter
 from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
-from echomq.worker.stats import WorkerStats
+from echomq.worker.stats import FetchStatus, WorkerStats
 
 __all__ = ["LaneReconciler", "Maintenance", "RecoveryWindow", "warn_about_eviction"]
 
@@ -140,14 +140,13 @@ class Maintenance:
         options: The worker's options.
         stats: The worker's counters.
         rng: Source of jitter.
-        is_idle: Returns whether the fetcher is idle and therefore tracks due times itself.
+        fetch: Shows whether the fetcher is idle and therefore tracks due times itself.
         recovery: Decides when expired leases may be reaped.
         fire: Fires one batch of due schedules.
         notices: Runs the hooks of the jobs that `fire` creates, and of discarded jobs.
         outage: Logs connection failures.
         schedule_filter: Selects the schedules that `fire` fires.
-        on_recovered: Called with the jobs that were requeued because their leases expired.
-        on_dead: Reports each job that was dead-lettered because its lease expired.
+        reaped_jobs: Reports the jobs whose leases expired.
         lanes: Corrects the queue's lane data.
     """
 
@@ -158,26 +157,28 @@ class Maintenance:
         stats: WorkerStats,
         *,
         rng: RandomSource,
-        is_idle: Callable[[], bool],
+        fetch: FetchStatus,
         recovery: RecoveryWindow,
         fire: Callable[[], Awaitable[BatchResult]],
         outage: OutageLogger,
         notices: NoticeReader | None = None,
         schedule_filter: ScheduleFilter | None = None,
-        on_recovered: Callable[[Sequence[JobId]], None] | None = None,
-        on_dead: Callable[[JobId], Awaitable[None]] | None = None,
+        reaped_jobs: JobRecovery | None = None,
         lanes: LaneReconciler | None = None,
     ) -> None:
         self._jobs = jobs
         self._options = options
         self._stats = stats
         self._recovery = recovery
-        self._on_recovered = on_recovered
-        self._on_dead = on_dead
+        self._reaped_jobs = reaped_jobs
         self._batch_size = options.maintenance_batch_size
         self._purge_cursor: JobId | None = None
         sweep_ms = max(_SCHEDULE_SWEEP_MS, options.poll_interval_ms)
         periodic = partial(PeriodicService, queue=describe_shard(jobs.keys), stats=stats, rng=rng, outage=outage)
+
+        def is_idle() -> bool:
+            return fetch.tracks_due_times
+
         self._reaper = periodic(
             "reap",
             self._reap_after_recovery,
@@ -262,14 +263,14 @@ class Maintenance:
         if reaped.recovered:
             stats.recovered += len(reaped.recovered)
             LOG.warning("Queue %s: lease expired, requeued: %s", queue, _join_ids(reaped.recovered))
-            if self._on_recovered is not None:
-                self._on_recovered(reaped.recovered)
+            if self._reaped_jobs is not None:
+                self._reaped_jobs.report_requeued(reaped.recovered)
         if reaped.dead:
             stats.reaped_dead += len(reaped.dead)
             message = "Queue %s: lease expired, dead-lettered because of max_attempts or max_crashes: %s"
-            LOG.log(logging.ERROR if self._on_dead is None else logging.WARNING, message, queue, _join_ids(reaped.dead))
-            if self._on_dead is not None:
-                await asyncio.gather(*map(self._on_dead, reaped.dead))
+            LOG.warning(message, queue, _join_ids(reaped.dead))
+            if self._reaped_jobs is not None:
+                await asyncio.gather(*map(self._reaped_jobs.report_dead, reaped.dead))
         if reaped.ghosts:
             stats.corrupt += len(reaped.ghosts)
             LOG.warning("Queue %s: removed leases that have no job data: %s", queue, _join_ids(reaped.ghosts))

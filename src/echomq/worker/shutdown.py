@@ -7,7 +7,6 @@ from typing import Literal, get_args
 
 from echomq.protocol import Completed, Corrupt, Dead, Delayed, Gone, Released, Scheduled, Stale
 from echomq.protocol.ids import JobId
-from echomq.worker.ack.acker import AckVerdict, PendingAck
 from echomq.worker.log import LOG
 
 __all__ = ["ShutdownPhase", "ShutdownReport", "ShutdownReportBuilder", "log_report", "merge_reports"]
@@ -32,7 +31,7 @@ class ShutdownPhase(IntEnum):
 class ShutdownReport:
     """What happened to the jobs that a worker held when it began to shut down.
 
-    Each job appears in exactly one of the first five attributes.
+    Each job appears in at most one of the first five attributes.
 
     Attributes:
         completed: Jobs that finished successfully.
@@ -42,7 +41,8 @@ class ShutdownReport:
             uses an attempt.
         lost: Jobs whose lease the worker had lost.
         still_running: Jobs whose handler did not stop when cancelled. A sync task cannot be interrupted, and its
-            thread keeps the process alive until it returns.
+            thread keeps the process alive until it returns. The job stays active until then, and is released
+            afterwards.
     """
 
     completed: tuple[JobId, ...] = ()
@@ -57,21 +57,20 @@ class ShutdownReportBuilder:
     """Builds the report for one queue or shard. Ignores everything recorded before `start`."""
 
     def __init__(self) -> None:
-        self._is_started = False
+        self.is_started = False
         self._categories: dict[JobId, _Category] = {}
 
     def start(self) -> None:
         """Start recording. Idempotent."""
-        self._is_started = True
+        self.is_started = True
 
     def record(self, category: _Category, job_id: JobId) -> None:
         """Put a job in a category. A fetch in flight can claim a released job again, so the last call counts."""
-        if self._is_started:
+        if self.is_started:
             self._categories[job_id] = category
 
-    def record_ack(self, ack: PendingAck, verdict: AckVerdict | None) -> None:
+    def record_ack(self, job_id: JobId, verdict: object, *, maybe_delivered: bool = False) -> None:
         """Categorize a job by the server's verdict. None means that the acknowledgement was abandoned."""
-        job_id = ack.job.job_id
         match verdict:
             case Completed():
                 self.record("completed", job_id)
@@ -80,7 +79,7 @@ class ShutdownReportBuilder:
             case Released() | Delayed():
                 self.record("released", job_id)
             case Stale() | Gone():
-                self.record("completed" if ack.maybe_delivered else "lost", job_id)
+                self.record("completed" if maybe_delivered else "lost", job_id)
             case None:
                 self.record("abandoned", job_id)
 
@@ -107,11 +106,11 @@ def log_report(queue: str, report: ShutdownReport) -> None:
     """Log the final report of a queue."""
     counts = ", ".join(f"{count} {name}" for name in get_args(_Category) if (count := len(getattr(report, name))))
     LOG.info("Queue %s: worker stopped%s", queue, f" (during shutdown: {counts})" if counts else "")
-    if report.abandoned:
+    if abandoned := [job_id for job_id in report.abandoned if job_id not in report.still_running]:
         LOG.error(
             "Queue %s: failed to acknowledge these jobs, which may run again when their leases expire: %s",
             queue,
-            ", ".join(map(str, report.abandoned)),
+            ", ".join(map(str, abandoned)),
         )
     if report.still_running:
         LOG.error(

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 import psutil
 
-__all__ = ["ConsumerHealth", "WorkerStats", "merge_health", "rss_bytes"]
+__all__ = ["ConsumerHealth", "FetchStatus", "WorkerStats", "merge_health", "rss_bytes"]
 
 
 @dataclass(slots=True, kw_only=True)
@@ -62,6 +62,32 @@ class WorkerStats:
     def copy(self) -> "WorkerStats":
         """Return a snapshot of the counters."""
         return replace(self)
+
+
+@dataclass(slots=True)
+class FetchStatus:
+    """What the fetcher of a queue or shard knows. Only the fetcher writes it.
+
+    Attributes:
+        is_idle: Whether the last fetch left no claimable jobs and reported the next due time.
+        is_queue_empty: Whether the last successful fetch found no claimable or due jobs.
+        has_backlog: Whether the last successful fetch left jobs that could be claimed.
+        is_waiting_for_slots: Whether the fetcher is waiting until it may claim more jobs.
+        last_fetch_ms: When the latest fetch was sent, on the monotonic clock.
+        last_successful_fetch_ms: When the latest fetch that received a reply was sent.
+    """
+
+    is_idle: bool = False
+    is_queue_empty: bool = False
+    has_backlog: bool = False
+    is_waiting_for_slots: bool = False
+    last_fetch_ms: int = 0
+    last_successful_fetch_ms: int = 0
+
+    @property
+    def tracks_due_times(self) -> bool:
+        """Whether the fetcher triggers maintenance when something is due, so that periodic runs are unnecessary."""
+        return self.is_idle and not self.is_waiting_for_slots
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -24,14 +24,13 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
 from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.middleware import MiddlewareStack
-from echomq.worker.attempt.outcome import AckAction
-from echomq.worker.cancellation import CancellationListener, CancellationTracker
+from echomq.worker.cancellation import CancellationListener
 from echomq.worker.consumer import QueueConsumer
 from echomq.worker.consumer_set import ConsumerSet
 from echomq.worker.declarations import Declarations
 from echomq.worker.execution.deadlock import DeadlockDetector
 from echomq.worker.execution.dependencies import enter_lifespans
-from echomq.worker.execution.executor import Executor, WorkerResources
+from echomq.worker.execution.executor import WorkerResources
 from echomq.worker.execution.hooks import ProcessHooks
 from echomq.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
 from echomq.worker.execution.process_main import is_task_process
@@ -241,7 +240,7 @@ class Worker:
         jobs = () if consumers is None else consumers.running_jobs()
         found = next((job for job in jobs if job.is_decoding or (task is not None and job.asyncio_task is task)), None)
         # Of a batch, prefer a job that still has a record in the supervisor's table.
-        return None if found is None else min(found.members, key=lambda job: job.table is None, default=None)
+        return None if found is None else min(found.members, key=lambda job: job.lease.table is None, default=None)
 
     def fail_timed_out(self, queue: str, shard: int, job_id: JobId, token: Token, *, reason: str | None) -> None:
         """Fail an attempt whose process was replaced. Internal: used by `echomq worker`."""
@@ -292,14 +291,12 @@ class Worker:
                 _check_tasks(self._app, is_supervised=self._supervision is not None)
             weights = self._weights or _queue_weights(sorted(self._app.registry.queues))
             async with contextlib.AsyncExitStack() as stack:
-                resources = await self._open_resources(stack)
+                resources = await self._open_resources(stack, ctrl_c_raises=ctrl_c_raises)
                 outage = OutageLogger(self._clock)
                 self._declarations = self._create_declarations(weights, outage)
                 await stack.enter_async_context(self._declarations)
                 stack.callback(asyncio.create_task(warn_about_eviction(self._app.session)).cancel)
-                self._consumers = await self._create_consumers(
-                    stack, resources, weights, outage, ctrl_c_raises=ctrl_c_raises
-                )
+                self._consumers = await self._create_consumers(stack, resources, weights, outage)
                 await stack.enter_async_context(run_reporters(self._create_reporters(self._consumers, weights)))
                 stack.callback(self._notify_shutdown, ShutdownPhase.CLEANUP)
                 self._forward_stop()
@@ -392,7 +389,7 @@ class Worker:
             self.stop()
         await background.join(block_raised=exc_type is not None)
 
-    async def _open_resources(self, stack: contextlib.AsyncExitStack) -> WorkerResources:
+    async def _open_resources(self, stack: contextlib.AsyncExitStack, *, ctrl_c_raises: bool) -> WorkerResources:
         app, options = self._app, self._options
         stack.enter_context(app.session_manager.keep_open())  # A task that uses `with app:` must not close it.
         stack.enter_context(default_signals_in_forks())
@@ -413,6 +410,7 @@ class Worker:
         )
         stack.callback(processes.close)
         stack.push_async_callback(processes.stop_idle)
+        is_main_thread = threading.current_thread() is threading.main_thread()  # No other thread receives Ctrl-C.
         return WorkerResources(
             resolver=self._raw_invoker or TaskResolver(app.registry, lifespan_resources),
             options=options,
@@ -424,6 +422,8 @@ class Worker:
             lifespan_resources=lifespan_resources,
             middleware=middleware,
             hook_threads=hook_threads,
+            on_stuck=None if self._supervision is None else self._supervision.on_stuck,
+            on_interrupt=self._handle_interrupt if ctrl_c_raises and is_main_thread else None,
         )
 
     def _create_declarations(self, weights: Mapping[str, int], outage: OutageLogger) -> Declarations:
@@ -444,46 +444,30 @@ class Worker:
         resources: WorkerResources,
         weights: Mapping[str, int],
         outage: OutageLogger,
-        *,
-        ctrl_c_raises: bool,
     ) -> ConsumerSet:
         app, supervision, is_raw = self._app, self._supervision, self._raw_invoker is not None
         shards = list_shards(app, weights)
         options = _scale_poll_interval(self._options, queue_count=len(weights), scale=poll_scale(app, weights))
         assert self._declarations is not None
         schedule_filters = self._declarations.filters
-        heartbeat = Heartbeat(options, self._stats, clock=self._clock, new_connector=app.session.create_async_connector)
-        trackers: list[CancellationTracker] = []
-        # Python delivers Ctrl-C only to the main thread.
-        is_main_thread = threading.current_thread() is threading.main_thread()
-        on_interrupt = self._handle_interrupt if ctrl_c_raises and is_main_thread else None
-        table, on_stuck = (None, None) if supervision is None else (supervision.table, supervision.on_stuck)
+        heartbeat = Heartbeat(options, self._stats, clock=self._clock, session=app.session)
+        resources = replace(resources, options=options)
+        table = None if supervision is None else supervision.table
         assert resources.processes is not None
         deadlocks = DeadlockDetector(concurrency=options.concurrency, pool_size=resources.processes.size)
         stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(deadlocks))  # The jobs inherit this context.
         prefetch = PrefetchLimit(options.max_prefetch if self._can_prefetch() else 0, concurrency=options.concurrency)
 
-        def new_executor(queue: QueueResources, on_finished: Callable[[ActiveJob, AckAction], None]) -> Executor:
-            executor = Executor(resources, queue, on_finished=on_finished, on_interrupt=on_interrupt, on_stuck=on_stuck)
-            deadlocks.add_executor(app.ajobs(queue.jobs.queue), executor)
-            trackers.append(CancellationTracker(queue.jobs, executor, queue.recently_scheduled))
-            return executor
-
         def new_consumer(queue: str, shard: int, slots: SlotAllocation) -> QueueConsumer:
+            active = ActiveJobSet(table, shards.index((queue, shard)))
+            deadlocks.add_queue(app.ajobs(queue), active)
             return QueueConsumer(
                 app,
-                queue,
-                shard,
-                new_executor,
-                options,
-                self._stats,
+                QueueResources.for_shard(app, queue, shard, active),
+                resources,
                 clock=self._clock,
-                rng=self._rng,
                 slots=slots,
-                prefetch=prefetch,
-                active=ActiveJobSet(table, shards.index((queue, shard))),
-                task_kinds=frozenset() if is_raw else frozenset(task.kind for task in _expected_tasks(app, queue)),
-                only_batches=not is_raw and {task.batch is not None for task in _expected_tasks(app, queue)} == {True},
+                tasks=[] if is_raw else _expected_tasks(app, queue),
                 heartbeat=heartbeat,
                 outage=outage,
                 schedule_filter=schedule_filters[queue, shard],
@@ -501,6 +485,7 @@ class Worker:
             shard_counts={queue: app.shard_count(queue) for queue in weights},
             prefetch=prefetch,
         )
+        trackers = [consumer.cancellations for consumer in consumers.consumers]
         await stack.enter_async_context(CancellationListener(trackers, app.session))
         return consumers
 
@@ -557,7 +542,7 @@ class Worker:
                 self._options.shutdown_timeout_ms / 1000,
                 pluralize(self.running, "job"),
             )
-        self._consumers.stop(immediate=self._phase is ShutdownPhase.IMMEDIATE)
+        self._consumers.stop(self._phase)
 
     def _notify_shutdown(self, phase: ShutdownPhase) -> None:
         for callback in self._shutdown_callbacks:

@@ -7,7 +7,7 @@ of flows, jobs that were deleted, and workers that died between the two calls.
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Sized
 from functools import partial
 from math import inf
 from time import monotonic
@@ -19,7 +19,7 @@ from echomq.errors import EchoMQError
 from echomq.worker.log import describe_shard
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
-from echomq.worker.stats import WorkerStats
+from echomq.worker.stats import FetchStatus, WorkerStats
 
 __all__ = ["WorkflowPump"]
 
@@ -38,10 +38,10 @@ class WorkflowPump:
         workflows: The client for the shard.
         options: The worker's options.
         stats: The worker's counters.
+        fetch: The status of the queue's fetcher.
+        running: The queue's running jobs.
         rng: Source of jitter.
         outage: Logs connection failures.
-        is_idle: Returns whether the queue is empty or paused, and none of its jobs is running in this worker.
-        has_backlog: Returns whether jobs are waiting for a slot.
     """
 
     def __init__(
@@ -49,14 +49,14 @@ class WorkflowPump:
         workflows: AsyncWorkflows,
         options: WorkerOptions,
         stats: WorkerStats,
+        fetch: FetchStatus,
+        running: Sized,
         *,
         rng: RandomSource,
         outage: OutageLogger,
-        is_idle: Callable[[], bool],
-        has_backlog: Callable[[], bool],
     ) -> None:
         self._workflows = workflows
-        self._has_backlog = has_backlog
+        self._fetch = fetch
         self._timer: asyncio.TimerHandle | None = None
         self._is_due = True  # Whether a job may have reported since the last pump began.
         self._is_urgent = False
@@ -65,7 +65,7 @@ class WorkflowPump:
         self._active_until = -inf
 
         def is_quiet() -> bool:
-            return is_idle() and monotonic() > self._active_until
+            return fetch.is_queue_empty and not running and monotonic() > self._active_until
 
         periodic = partial(
             PeriodicService,
@@ -88,7 +88,7 @@ class WorkflowPump:
 
     def pipeline_behind_ack(self) -> None:
         """Pump without waiting for the reply to the ack that is being sent. This saves chains a round trip."""
-        if not self._has_backlog():
+        if not self._fetch.has_backlog:
             self._is_pipelined = not self._is_pumping
             self._pump_service.trigger()
 
@@ -97,7 +97,7 @@ class WorkflowPump:
         self._is_due = True
         self._is_urgent |= has_steps
         if has_steps and not self._is_pipelined:
-            if not self._has_backlog():
+            if not self._fetch.has_backlog:
                 self._pump_service.trigger()
             elif self._timer is None:
                 self._timer = asyncio.get_running_loop().call_later(_BACKLOG_DELAY_S, self._pump_service.trigger)

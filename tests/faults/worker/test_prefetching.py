@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, JobId, RateLimited, Worker
-from echomq.worker.consumer import QueueConsumer
+from echomq.worker import run_queue
 from echomq.worker.fetch import prefetch
 from echomq.worker.job import ActiveJob
+from echomq.worker.run_queue import RunQueue
 from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
@@ -22,9 +23,10 @@ SLOTS, PREFETCHED, SHORT, LONG = 2, 40, 20, 100
 VICTIM = f"""
 import asyncio, sys
 from echomq import EchoMQ, Worker, WorkerOptions
+from echomq.worker import run_queue
 from echomq.worker.fetch import prefetch
 
-prefetch._BUFFER_S, prefetch._SAMPLE_S, prefetch._STALL_CHECK_INTERVAL_S = 3600, 1e-9, 3600
+prefetch._BUFFER_S, prefetch._SAMPLE_S, run_queue._CHECK_INTERVAL_S = 3600, 1e-9, 3600
 app = EchoMQ(sys.argv[1])
 
 @app.task(name="work", queue=sys.argv[2], max_attempts=int(sys.argv[3]))
@@ -50,7 +52,7 @@ def prefetch_eagerly(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def never_stall(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prefetch, "_STALL_CHECK_INTERVAL_S", 3600)
+    monkeypatch.setattr(run_queue, "_CHECK_INTERVAL_S", 3600)
 
 
 class Workload:
@@ -170,13 +172,13 @@ async def test_jobs_of_all_shards_start_in_the_order_of_their_claims(
 ) -> None:
     claimed: list[JobId] = []
     started: list[JobId] = []
-    on_claimed = QueueConsumer._on_claimed
+    on_claimed = RunQueue.add
 
-    def record_claims(consumer: QueueConsumer, jobs: Sequence[ActiveJob]) -> None:
+    def record_claims(consumer: RunQueue, jobs: Sequence[ActiveJob]) -> None:
         claimed.extend(job.job_id for job in jobs)
         on_claimed(consumer, jobs)
 
-    monkeypatch.setattr(QueueConsumer, "_on_claimed", record_claims)
+    monkeypatch.setattr(RunQueue, "add", record_claims)
     async with EchoMQ(server.url, shards={queue: 4}) as app:
 
         @app.task(queue=queue)

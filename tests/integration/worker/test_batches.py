@@ -348,6 +348,9 @@ async def test_forced_shutdown_releases_running_and_open_batches(app: EchoMQ, qu
             await poll_until(lambda: bool(calls) and worker.stats.claimed == 5)
     finally:
         gate.set()
-    assert sorted(run.result().released) == sorted(job.job_id for job in jobs)
+    report = run.result()
+    assert sorted(report.released + report.still_running) == sorted(job.job_id for job in jobs)
+    assert len(report.still_running) == (0 if is_async else 3)
+    await wait_for_counts(app.ajobs(queue), active=0)
     assert [(await job.astatus()).state for job in jobs] == [JobState.PENDING] * 5
     assert calls == [3]

@@ -10,37 +10,36 @@ from echomq import Context, EchoMQ, JobFailedError
 from echomq.protocol import CancelRequested, Claimed, Failed, Token
 from echomq.protocol.ids import JobId
 from echomq.worker import Worker
+from echomq.worker.attempt.state import Event
 from echomq.worker.cancellation import CancellationTracker
 from echomq.worker.job import ActiveJob
 from tests.integration.worker.helpers import poll_until, wait_for_result
 from tests.support.jobs import J1, J2
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
+from tests.unit.worker.helpers import make_resources
 
 
 class FakeExecutor:
     def __init__(self) -> None:
-        self.running: dict[ActiveJob, None] = {}
         self.cancelled: list[tuple[JobId, str]] = []
 
-    def held_jobs(self) -> list[ActiveJob]:
-        return list(self.running)
-
-    def handle_cancellation(self, job: ActiveJob, reason: str) -> None:
+    def stop(self, job: ActiveJob, _event: Event, reason: str) -> None:
         self.cancelled.append((job.job_id, reason))
 
 
 async def test_request_that_arrives_before_its_job_applies_only_to_first_attempt(app: EchoMQ, queue: str) -> None:
     executor: Any = FakeExecutor()
-    tracker = CancellationTracker(app.ajobs(queue), executor)
+    resources = make_resources(app.ajobs(queue))
+    tracker = CancellationTracker(resources, executor)
     for job_id in (J1, J2):
         tracker.handle_message(b'{"event":"cancel","job":"%s","reason":"obsolete"}' % str(job_id).encode())
     tracker.handle_message(b"not JSON")
     tracker.handle_message(b'{"event":"cancel","job":"not an id"}')
     await asyncio.sleep(0)
     for job_id, token in ((J1, 1), (J2, 2)):
-        executor.running[ActiveJob.from_claim(Claimed(job_id, b"", Token(token)), deadline_ms=0)] = None
+        resources.active.add([ActiveJob.from_claim(Claimed(job_id, b"", Token(token)), deadline_ms=0)])
     await poll_until(lambda: bool(executor.cancelled))
-    assert executor.cancelled == [(J1, "obsolete")]
+    assert executor.cancelled == [(J1, "cancelled: obsolete")]
 
 
 async def test_raw_handler_can_be_cancelled(app: EchoMQ, queue: str) -> None:

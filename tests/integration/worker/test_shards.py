@@ -177,7 +177,7 @@ async def test_shard_that_cannot_acknowledge_does_not_block_the_others(
         return await complete(jobs, *args)
 
     monkeypatch.setattr(type(workload.jobs.consumer), "complete_recorded", hang_on_first_shard)
-    monkeypatch.setattr("echomq.worker.consumer.MAX_PENDING_ACKS", 3)
+    monkeypatch.setattr("echomq.worker.run_queue.MAX_PENDING_ACKS", 3)
     await workload.add(0, 20)
     async with running_worker(Worker(app, options=WorkerOptions(concurrency=2, **NO_POLLING))):
         await workload.wait_for_starts(5)

@@ -242,9 +242,11 @@ async def test_second_stop_does_not_wait_for_threads(app: EchoMQ, queue: str, sh
             await asyncio.sleep(0.05)
             assert not task.done()
             worker.stop()
-            assert await task == ShutdownReport(released=(job_id,), still_running=(job_id,))
+            assert await task == ShutdownReport(still_running=(job_id,))
+        assert await jobs.get_state(job_id) is JobState.ACTIVE
     finally:
         proceed.set()
+    await wait_for_counts(jobs, active=0)
     stored = await jobs.get_job(job_id)
     assert isinstance(stored, StoredJob)
     assert stored.state is JobState.PENDING
@@ -296,7 +298,7 @@ async def test_stop_before_run_applies_to_next_run(app: EchoMQ, queue: str) -> N
     assert await app.ajobs(queue).get_state(job_id) is JobState.PENDING
 
 
-async def test_stuck_thread_is_released_and_reported(app: EchoMQ, queue: str) -> None:
+async def test_thread_that_outlives_the_worker_keeps_its_lease_until_it_returns(app: EchoMQ, queue: str) -> None:
     started, proceed = threading.Event(), threading.Event()
     reasons: list[str | None] = []
 
@@ -314,17 +316,18 @@ async def test_stuck_thread_is_released_and_reported(app: EchoMQ, queue: str) ->
             await asyncio.to_thread(started.wait, WAIT_TIMEOUT_S)
             worker.stop()
             report = await task
-        assert report == ShutdownReport(released=(job_id,), still_running=(job_id,))
-        assert await jobs.get_state(job_id) is JobState.PENDING
+        assert report == ShutdownReport(still_running=(job_id,))
+        assert await jobs.get_state(job_id) is JobState.ACTIVE
     finally:
         proceed.set()
+    await _join_threads("echomq-lease-keeper")
     await _join_threads("echomq-job")
     assert reasons[0] is not None
     assert worker.stats.completed == 0
     assert await jobs.get_state(job_id) is JobState.PENDING
 
 
-async def test_coroutine_that_ignores_cancellation_is_released_and_reported(app: EchoMQ, queue: str) -> None:
+async def test_coroutine_that_ignores_cancellation_is_released_when_it_returns(app: EchoMQ, queue: str) -> None:
     started, proceed = asyncio.Event(), asyncio.Event()
 
     async def handler(ctx: Context) -> bytes:
@@ -342,9 +345,10 @@ async def test_coroutine_that_ignores_cancellation_is_released_and_reported(app:
     async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
         await started.wait()
         worker.stop()
-        assert await task == ShutdownReport(released=(job_id,), still_running=(job_id,))
+        assert await task == ShutdownReport(still_running=(job_id,))
+    assert await jobs.get_state(job_id) is JobState.ACTIVE
     proceed.set()
-    await asyncio.sleep(0)
+    await _join_threads("echomq-lease-keeper")
     assert await jobs.get_state(job_id) is JobState.PENDING
 
 

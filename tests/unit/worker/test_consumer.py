@@ -27,9 +27,9 @@ from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.worker import ShutdownReport, WorkerOptions
-from echomq.worker.consumer import MAX_PENDING_ACKS
 from echomq.worker.execution.executor import Executor
 from echomq.worker.job import ActiveJob
+from echomq.worker.run_queue import MAX_PENDING_ACKS
 from tests.support.fakes import FakeClock, FixedRandom
 from tests.unit.worker.helpers import FakeLongPoll, make_claimed, make_job_id, wait_until
 

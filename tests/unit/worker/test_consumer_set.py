@@ -18,13 +18,14 @@ class FakeConsumer:
 
     def __init__(self, slots: SlotAllocation) -> None:
         self.slots = slots
+        self.run_queue = self
         self.running = self.waiting = self.reserved = 0
         self.size: int | None = None  # of the fetch in flight
         self.is_awake = True
         self.wakeups = 0
         self.is_blocked = False  # unable to fetch for a reason other than slots
 
-    def start_waiting_job(self) -> None:
+    def start_next(self) -> None:
         self.waiting -= 1
         self.running += 1
         self.is_awake = True

@@ -5,17 +5,17 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import cast
+from unittest.mock import Mock
 
 import pytest
 
-from echomq.connector.aio.connector import AsyncConnector
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError, SlotMigratingError, WrongTypeError
 from echomq.protocol import NotExtended
 from echomq.protocol.attempt.calls import EXTEND_MANY
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.worker.attempt.state import Event
 from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob, ActiveJobSet
 from echomq.worker.options import WorkerOptions
@@ -78,7 +78,7 @@ class HeartbeatHarness:
             WorkerOptions(lease=LEASE_MS / 1000),
             self.stats,
             clock=self.clock,
-            new_connector=lambda: cast("AsyncConnector", self.connector),
+            session=Mock(create_async_connector=lambda: self.connector),
         )
         for queue, active in self.active.items():
             self.heartbeat.add_queue(QueueKeys(queue), active, self.lost.add)
@@ -112,7 +112,7 @@ async def test_renews_leases_from_dedicated_thread() -> None:
     harness.heartbeat.start()
     for _ in range(6):
         harness.advance_to_renewal()
-        await wait_until(lambda: job.deadline_ms == harness.clock.now_ms + LEASE_MS)
+        await wait_until(lambda: job.lease.deadline_ms == harness.clock.now_ms + LEASE_MS)
     await harness.stop()
     assert not harness.lost
     assert harness.connector.threads == {"echomq-heartbeat"}
@@ -124,7 +124,7 @@ async def test_renewals_of_all_queues_share_one_round_trip() -> None:
     jobs = [harness.add_job(number, queue) for number, queue in enumerate("aab")]
     harness.advance_to_renewal()
     harness.heartbeat.start()
-    await wait_until(lambda: all(job.deadline_ms == harness.clock.now_ms + LEASE_MS for job in jobs))
+    await wait_until(lambda: all(job.lease.deadline_ms == harness.clock.now_ms + LEASE_MS for job in jobs))
     await harness.stop()
     assert harness.connector.pipeline_sizes == [2]
 
@@ -139,7 +139,7 @@ async def test_error_on_one_queue_does_not_affect_another(failing_jobs: int) -> 
     harness.heartbeat.start()
     await wait_until(lambda: harness.stats.errors > 0)
     await harness.stop()
-    assert failing[0].deadline_ms < healthy.deadline_ms == harness.clock.now_ms + LEASE_MS
+    assert failing[0].lease.deadline_ms < healthy.lease.deadline_ms == harness.clock.now_ms + LEASE_MS
 
 
 async def test_frozen_node_does_not_delay_other_queues() -> None:
@@ -149,7 +149,7 @@ async def test_frozen_node_does_not_delay_other_queues() -> None:
     harness.heartbeat.start()
     for _ in range(4):
         harness.advance_to_renewal()
-        await wait_until(lambda: healthy.deadline_ms == harness.clock.now_ms + LEASE_MS)
+        await wait_until(lambda: healthy.lease.deadline_ms == harness.clock.now_ms + LEASE_MS)
     await wait_until(lambda: harness.lost == {frozen})
     await harness.stop()
     assert harness.connector.renewals.count(frozen_key) == 1
@@ -168,14 +168,14 @@ async def test_outage_longer_than_lease_needs_grace(error: EchoMQError, grace_ms
     harness = HeartbeatHarness()
     harness.connector.error = error
     job = harness.add_job()
-    job.grace_ms = grace_ms
+    job.lease.grace_ms = grace_ms
     harness.heartbeat.start()
     for _ in range(4):
         harness.advance_to_renewal()
         errors = harness.stats.errors
         await wait_until(lambda: harness.stats.errors > errors + 1 or bool(harness.lost))  # noqa: B023
     harness.connector.error = None
-    await wait_until(lambda: job.deadline_ms > harness.clock.now_ms or bool(harness.lost))
+    await wait_until(lambda: job.lease.deadline_ms > harness.clock.now_ms or bool(harness.lost))
     await harness.stop()
     assert (not harness.lost) == is_kept
 
@@ -186,10 +186,10 @@ async def test_discarded_job_is_not_renewed() -> None:
     job = harness.add_job()
     harness.active["a"].discard([job])
     renewed = harness.add_job(2)
-    deadline_ms = renewed.deadline_ms
+    deadline_ms = renewed.lease.deadline_ms
     harness.advance_to_renewal()
-    await wait_until(lambda: renewed.deadline_ms > deadline_ms)
-    assert job.deadline_ms <= deadline_ms
+    await wait_until(lambda: renewed.lease.deadline_ms > deadline_ms)
+    assert job.lease.deadline_ms <= deadline_ms
     await harness.stop()
 
 
@@ -200,9 +200,9 @@ async def test_rejected_renewal_marks_lease_lost() -> None:
     harness.heartbeat.start()
     harness.advance_to_renewal()
     await wait_until(lambda: harness.lost == {job})
-    assert job.lost_reason is not None
-    assert "rejected" in job.lost_reason
-    assert other.lost_reason is None
+    assert job.lease.lost_reason is not None
+    assert "rejected" in job.lease.lost_reason
+    assert other.lease.lost_reason is None
     await harness.stop()
 
 
@@ -210,12 +210,12 @@ async def test_rejected_renewal_of_finished_job_is_ignored() -> None:
     harness = HeartbeatHarness()
     harness.connector.rejected = (make_job_id(1),)
     job = harness.add_job(1)
-    job.is_resolved = True
+    job.apply(Event.EXIT)
     harness.heartbeat.start()
     harness.advance_to_renewal()
     await wait_until(lambda: len(harness.connector.pipeline_sizes) >= 2)
     await harness.stop()
-    assert job.lost_reason is None
+    assert job.lease.lost_reason is None
     assert not harness.lost
 
 
@@ -227,10 +227,10 @@ async def test_unrenewed_lease_is_lost_at_deadline() -> None:
     harness.advance_to_renewal()
     await wait_until(lambda: harness.stats.errors > 0)
     assert not harness.lost
-    harness.clock.now_ms = job.deadline_ms
+    harness.clock.now_ms = job.lease.deadline_ms
     await wait_until(lambda: harness.lost == {job})
-    assert job.lost_reason is not None
-    assert "expired" in job.lost_reason
+    assert job.lease.lost_reason is not None
+    assert "expired" in job.lease.lost_reason
     assert harness.stats.errors > 0
     await harness.stop()
 
@@ -239,12 +239,12 @@ async def test_outage_shorter_than_lease_loses_nothing() -> None:
     harness = HeartbeatHarness()
     harness.connector.error = DisconnectedError("not connected")
     job = harness.add_job()
-    first_deadline_ms = job.deadline_ms
+    first_deadline_ms = job.lease.deadline_ms
     harness.heartbeat.start()
     harness.advance_to_renewal()
     await wait_until(lambda: harness.stats.errors > 0)
     harness.connector.error = None
-    await wait_until(lambda: job.deadline_ms > first_deadline_ms)
+    await wait_until(lambda: job.lease.deadline_ms > first_deadline_ms)
     await harness.stop()
     assert not harness.lost
 
@@ -267,10 +267,10 @@ async def test_blocked_loop_is_logged_with_job_and_stack(caplog: pytest.LogCaptu
     with caplog.at_level(logging.WARNING, "echomq.worker"):
         harness.heartbeat.start()
         harness.advance_to_renewal()
-        await wait_until(lambda: job.deadline_ms == harness.clock.now_ms + LEASE_MS)
+        await wait_until(lambda: job.lease.deadline_ms == harness.clock.now_ms + LEASE_MS)
         for _ in range(9):  # block the loop for three leases while the thread keeps renewing
             harness.advance_to_renewal()
-            _block_until(lambda: job.deadline_ms == harness.clock.now_ms + LEASE_MS)
+            _block_until(lambda: job.lease.deadline_ms == harness.clock.now_ms + LEASE_MS)
         await wait_until(lambda: "Event loop resumed" in caplog.text)
     first, *later = [message for message in caplog.messages if "Event loop blocked" in message]
     assert f"while running {job!r};" in first

@@ -13,6 +13,7 @@ import pytest
 from echomq import JobId, Retry
 from echomq.protocol import Completed, Completion, Dead, Delayed, Released, Scheduled, Token
 from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
+from echomq.worker.attempt.state import Event
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import (
     COMPLETED_LOG,
@@ -47,7 +48,9 @@ def test_outcome_is_logged_with_job_details_in_text_and_fields(
     action: AckAction, verdict: Any, event: str, level: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG, "echomq.worker")
-    job = ActiveJob(JOB_ID, Token(2), b"", "acme", 0, "mail", task_name="send", started_at=1.0, finished_at=1.25)
+    job = ActiveJob(JOB_ID, Token(2), b"", "acme", "mail", task_name="send", started_at=1.0, finished_at=1.25)
+    job.apply(Event.PREPARED)
+    job.start()
     log_ack(job, action, verdict(JOB_ID))
     (record,) = caplog.records
     assert record.levelname == level
@@ -62,7 +65,9 @@ def test_release_of_prefetched_job_is_quiet_unless_it_ran(
 ) -> None:
     caplog.set_level(logging.DEBUG, "echomq.worker")
     job = make_active_job()
-    job.is_prefetched, job.is_started = True, is_started
+    if is_started:
+        job.apply(Event.PREPARED)
+        job.start()
     log_ack(job, ReleaseAction(), Released(JOB_ID))
     assert [record.levelname for record in caplog.records] == [level]
 
@@ -129,7 +134,7 @@ def log_exception(job: ActiveJob) -> None:
 )
 def test_untrusted_text_cannot_forge_lines(log: Any, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "echomq.worker")
-    log(ActiveJob(JobId.from_server(b"JOB\nCRITICAL"), Token(1), b"", FORGED, 0, "mail", task_name=FORGED))
+    log(ActiveJob(JobId.from_server(b"JOB\nCRITICAL"), Token(1), b"", FORGED, "mail", task_name=FORGED))
     first, *rest = caplog.text.rstrip("\n").split("\n")
     assert r"x\r\x1b[2J" in first
     assert all(line.isprintable() for line in (first, *rest))
@@ -159,7 +164,7 @@ def only_default_handler() -> Iterator[DefaultHandler]:
 
 def make_jobs(count: int) -> list[ActiveJob]:
     return [
-        ActiveJob(make_job_id(n), Token(1), b"", f"é{n}" if n % 2 else None, 0, "mail", task_name=f"task{n}")
+        ActiveJob(make_job_id(n), Token(1), b"", f"é{n}" if n % 2 else None, "mail", task_name=f"task{n}")
         for n in range(count)
     ]
 

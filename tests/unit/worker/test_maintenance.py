@@ -19,7 +19,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.worker.maintenance import LaneReconciler, Maintenance, RecoveryWindow
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import BatchResult, OutageLogger
-from echomq.worker.stats import WorkerStats
+from echomq.worker.stats import FetchStatus, WorkerStats
 from tests.support.fakes import FakeClock, FixedRandom
 from tests.unit.worker.helpers import ManualLoopTime, make_job_id, wait_until
 
@@ -74,7 +74,7 @@ class MaintenanceHarness:
     def __init__(self, **options: float | None) -> None:
         self.queue = FakeQueue()
         self.stats = WorkerStats()
-        self.is_idle = False
+        self.fetch = FetchStatus()
         self.has_grace = False
         self.clock = FakeClock()
         self.outage = OutageLogger(FakeClock())
@@ -84,7 +84,7 @@ class MaintenanceHarness:
             WorkerOptions(**{**intervals, **options}),  # type: ignore[arg-type]
             self.stats,
             rng=FixedRandom(0.0),
-            is_idle=lambda: self.is_idle,
+            fetch=self.fetch,
             recovery=RecoveryWindow(LEASE_MS, self.clock, is_enabled=lambda: self.has_grace),
             fire=self.queue.fire,
             outage=self.outage,
@@ -160,19 +160,19 @@ async def test_promotes_until_nothing_is_due() -> None:
 
 async def test_idle_worker_suspends_reap_and_promote_but_not_purge() -> None:
     harness = MaintenanceHarness(reap_interval=0.001, promote_interval=0.001, purge_interval=0.001, purge_dead_after=60)
-    harness.is_idle = True
+    harness.fetch.is_idle = True
     harness.start()
     await wait_until(lambda: harness.queue.calls.count(("purge", 60_000, 100, None)) == 3)
     assert {call[0] for call in harness.queue.calls} == {"purge", "fire"}
     assert harness.queue.calls.count(("fire",)) == 1
-    harness.is_idle = False
+    harness.fetch.is_idle = False
     await wait_until(lambda: {call[0] for call in harness.queue.calls} == {"purge", "reap", "promote", "fire"})
     await harness.stop()
 
 
 async def test_trigger_runs_suspended_services() -> None:
     harness = MaintenanceHarness()
-    harness.is_idle = True
+    harness.fetch.is_idle = True
     harness.start()
     await wait_until(lambda: True)
     harness.queue.calls.clear()
@@ -187,7 +187,7 @@ async def test_idle_worker_sweeps_schedules_at_startup_and_periodically(
 ) -> None:
     time = ManualLoopTime(monkeypatch)
     harness = MaintenanceHarness(schedule_interval=1, poll_interval=poll_interval, purge_dead_after=None)
-    harness.is_idle = True
+    harness.fetch.is_idle = True
     harness.start()
     await time.advance(0)
     assert harness.queue.calls == [("fire",)], "schedules may have become due while no worker was running"
@@ -221,7 +221,7 @@ async def test_busy_worker_fires_at_reported_due_time(monkeypatch: pytest.Monkey
 
 async def test_catch_up_runs_one_batch_and_continues_in_background() -> None:
     harness = MaintenanceHarness()
-    harness.is_idle = True
+    harness.fetch.is_idle = True
     harness.queue.reaps = [Reaped((make_job_id(1),), (), (), more=True), Reaped((make_job_id(2),), (), (), more=False)]
     harness.queue.promotes = [PromotedMany(100, more=True), PromotedMany(1, more=False)]
     assert await harness.maintenance.catch_up()

@@ -26,7 +26,7 @@ def noop() -> None:
 def finished_job(*, age: float = 1000, run: float = 2, token: int = 1, **options: Any) -> ActiveJob:
     """Return a job that was enqueued `age` seconds before it started."""
     job_id = JobId.from_snowflake((int((time() - age) * 1000) - EPOCH_MS) << 22)
-    job = ActiveJob(job_id, Token(token), noop.options(**options).message().payload(), None, 0, task_name="noop")
+    job = ActiveJob(job_id, Token(token), noop.options(**options).message().payload(), None, task_name="noop")
     job.request, job.started_at = app.registry.decode(job.payload), monotonic()
     job.finished_at = job.started_at + run
     return job
@@ -74,7 +74,7 @@ def test_jobs_of_one_batch_each_have_their_own_wait() -> None:
 def test_job_that_never_started_has_no_durations_and_names_are_bounded() -> None:
     metrics = QueueMetrics("mail")
     for number in range(MAX_TASKS + 5):
-        job = ActiveJob(JobId.from_snowflake(1), Token(1), None, None, 0, task_name=f"unknown{number}")
+        job = ActiveJob(JobId.from_snowflake(1), Token(1), None, None, task_name=f"unknown{number}")
         metrics.record_failed(job, is_dead=number % 2 == 0)
     *named, other = metrics.snapshot()
     assert (len(named), other.task, other.failed, other.dead, other.run.count) == (MAX_TASKS, "(other)", 5, 3, 0)

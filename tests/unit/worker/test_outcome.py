@@ -13,8 +13,8 @@ from echomq.worker.attempt.outcome import (
     RetryAction,
     RetryDefaults,
     action_for_error,
-    resolve_action,
 )
+from echomq.worker.attempt.state import Event
 from tests.support.fakes import FixedRandom
 from tests.unit.worker.helpers import make_active_job, make_job_id
 
@@ -23,22 +23,22 @@ ACTIONS = [Completion(make_job_id(), Token(1), b"r", 60_000), RETRY, DeferAction
 
 
 @pytest.mark.parametrize("action", ACTIONS)
-class TestResolveAction:
+class TestFinalAction:
     def test_keeps_action_while_lease_is_held(self, action: AckAction) -> None:
-        assert resolve_action(make_active_job(deadline_ms=100), action, now_ms=99) is action
+        assert make_active_job(deadline_ms=100).final_action(action, now_ms=99) is action
 
     def test_shutdown_turns_only_retries_into_releases(self, action: AckAction) -> None:
         job = make_active_job(deadline_ms=100)
-        job.cancelled_by_worker = True
-        assert resolve_action(job, action, now_ms=99) == (ReleaseAction() if action is RETRY else action)
+        job.apply(Event.RELEASE)
+        assert job.final_action(action, now_ms=99) == (ReleaseAction() if action is RETRY else action)
 
     def test_lost_lease_drops_action(self, action: AckAction) -> None:
         job = make_active_job(deadline_ms=100)
-        job.lost_reason = "claimed again"
-        assert resolve_action(job, action, now_ms=99) == DropAction("claimed again")
+        job.lease.lost_reason = "claimed again"
+        assert job.final_action(action, now_ms=99) == DropAction("claimed again")
 
     def test_expired_lease_drops_action(self, action: AckAction) -> None:
-        assert isinstance(resolve_action(make_active_job(deadline_ms=100), action, now_ms=100), DropAction)
+        assert isinstance(make_active_job(deadline_ms=100).final_action(action, now_ms=100), DropAction)
 
 
 @pytest.mark.parametrize(("attempt", "delay_ms"), [(1, 1_000), (3, 4_000), (99, 900_000)])

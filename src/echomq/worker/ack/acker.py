@@ -14,8 +14,8 @@ separately.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
-from typing import Final, assert_never
+from collections.abc import Sequence
+from typing import Final, Protocol, assert_never
 
 from msgspec import Struct
 
@@ -37,16 +37,26 @@ from echomq.protocol import Completed, Completion, Corrupt, Dead, Delayed, Gone,
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.ack.history import HistoryWriter
-from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
+from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, DropAction, ReleaseAction, RetryAction
 from echomq.worker.job import ActiveJob, ActiveJobSet
 from echomq.worker.log import LOG, log_ack, log_completed_jobs, log_job_event
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.monitoring.metrics import QueueMetrics
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import MAX_OUTAGE_BACKOFF_MS, Service
+from echomq.worker.shutdown import ShutdownReportBuilder
 from echomq.worker.stats import WorkerStats
 
-__all__ = ["MAX_ACK_BATCH_BYTES", "AckRecorder", "AckVerdict", "Acker", "PendingAck", "involves_workflow", "send_ack"]
+__all__ = [
+    "MAX_ACK_BATCH_BYTES",
+    "AckListener",
+    "AckRecorder",
+    "AckVerdict",
+    "Acker",
+    "PendingAck",
+    "involves_workflow",
+    "send_ack",
+]
 
 MAX_ACK_BATCH_BYTES: Final = 4 * 1024 * 1024
 """The maximum total size of the results in a batch. A larger result is sent on its own."""
@@ -77,6 +87,25 @@ class PendingAck(Struct, eq=False):
     log_throttle: LogThrottle | None = None
 
 
+class AckListener(Protocol):
+    """Is told how the acknowledgements of a queue progress."""
+
+    def acks_sending(self, acks: Sequence[PendingAck]) -> None:
+        """A batch is about to be sent."""
+
+    def acks_flushed(self, acks: Sequence[PendingAck]) -> None:
+        """A batch has been sent, so `Acker.pending_count` may have dropped."""
+
+    def job_scheduled(self, job_id: JobId, delay_ms: int) -> None:
+        """A job has been retried or deferred."""
+
+    def job_completed(self, job: ActiveJob) -> None:
+        """A job has been completed."""
+
+    def job_failed(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> None:
+        """A job has been retried or dead-lettered."""
+
+
 def involves_workflow(acks: Sequence[PendingAck]) -> bool:
     """Return whether any of the acks reports to a workflow or starts one."""
     for ack in acks:
@@ -92,12 +121,10 @@ class Acker(Service):
         jobs: The client for the queue.
         recorder: Receives every verdict and error.
         options: The worker's options.
+        listener: Is told about each batch.
         history: Encodes the history records.
         clock: Source of monotonic time.
         rng: Source of jitter.
-        is_last: Returns true if no job is running, in which case waiting would not make the batch larger.
-        on_sending: Called with each batch just before it is sent.
-        on_flushed: Called with each batch after it was sent, since `pending_count` may have dropped.
     """
 
     def __init__(
@@ -105,24 +132,20 @@ class Acker(Service):
         jobs: AsyncConsumerClient,
         recorder: "AckRecorder",
         options: WorkerOptions,
+        listener: AckListener,
         *,
         history: HistoryWriter,
         clock: Clock,
         rng: RandomSource,
-        is_last: Callable[[], bool],
-        on_sending: Callable[[Sequence[PendingAck]], None],
-        on_flushed: Callable[[Sequence[PendingAck]], None],
     ) -> None:
         super().__init__("acker")
         self._jobs = jobs
-        self._recorder = recorder
+        self.recorder = recorder
         self._history = history
         self._batch_window_s = options.batch_window_ms / 1000
         self._clock = clock
         self._rng = rng
-        self._is_last = is_last
-        self._on_sending = on_sending
-        self._on_flushed = on_flushed
+        self._listener = listener
         self._queued: deque[PendingAck] = deque()
         self._retry_timers: dict[PendingAck, asyncio.TimerHandle] = {}
         self._in_flight = 0
@@ -146,14 +169,22 @@ class Acker(Service):
         """The jobs whose ack was not confirmed. Complete only after the service has exited."""
         return [ack.job for ack in (*self._queued, *self._retry_timers)]
 
-    def add(self, ack: PendingAck) -> None:
-        """Queue an ack for the next batch."""
+    def acknowledge(self, job: ActiveJob, action: AckAction, *, is_last: bool) -> None:
+        """Queue the ack for a job's action, unless the job has lost its lease."""
+        final = job.final_action(action, now_ms=self._clock.monotonic_ms())
+        if isinstance(final, DropAction):
+            self.recorder.record_lost(job, final.reason)
+        else:
+            self.add(PendingAck(job, final), is_last=is_last)
+
+    def add(self, ack: PendingAck, *, is_last: bool = False) -> None:
+        """Queue an ack. `is_last` means that no job is running, so waiting would not make the batch larger."""
         self._queued.append(ack)
         if (count := len(self._queued)) == 1:
             self._not_empty.set()
         if type(ack.action) is DeferAction and ack.action.pauses_lane and not ack.rejections:
             self._unsent_pauses.add(ack)
-        if count >= MAX_BATCH_SIZE or self._unsent_pauses or self._is_last():
+        if count >= MAX_BATCH_SIZE or self._unsent_pauses or is_last:
             self._flush_now.set()
 
     def stop(self) -> None:
@@ -184,7 +215,7 @@ class Acker(Service):
     async def _flush(self) -> None:
         batch = self._take_batch()
         self._in_flight = len(batch)
-        self._on_sending(batch)
+        self._listener.acks_sending(batch)
         try:
             failed = await self._send_batch(batch)
         except BaseException:
@@ -197,12 +228,12 @@ class Acker(Service):
         if self._unsent_pauses:
             self._unsent_pauses.intersection_update(self._queued)
         self._queued.extendleft(reversed(failed))
-        self._on_flushed(batch)
+        self._listener.acks_flushed(batch)
         if failed:
             await asyncio.sleep(self._backoff.next_delay_ms() / 1000)
         elif self._backoff.failures:
             self._backoff.reset()
-            self._recorder.record_send_success()
+            self.recorder.record_send_success()
 
     def _take_batch(self) -> list[PendingAck]:
         """Dequeue acks up to the batch limits, abandoning those whose lease has expired."""
@@ -218,10 +249,10 @@ class Acker(Service):
                 if batch and size_bytes > MAX_ACK_BATCH_BYTES:
                     queued.appendleft(ack)
                     break
-            if now_ms < ack.job.deadline_ms or ack.job.has_lease(now_ms):
+            if ack.job.lease.is_valid(now_ms):
                 batch.append(ack)
             else:
-                self._recorder.record_abandoned(ack)
+                self.recorder.record_abandoned(ack)
         return batch
 
     # The following coroutines return the acks that have to be sent again with the next batch.
@@ -254,10 +285,10 @@ class Acker(Service):
         except EchoMQError as error:
             return await self._handle_error(batch, error)
         if set(map(type, verdicts)) == {Completed}:
-            self._recorder.record_completed(batch)
+            self.recorder.record_completed(batch)
         else:
             for ack, verdict in zip(batch, verdicts, strict=True):
-                self._recorder.record(ack, verdict)
+                self.recorder.record(ack, verdict)
         return []
 
     async def _send_one(self, ack: PendingAck) -> list[PendingAck]:
@@ -265,7 +296,7 @@ class Acker(Service):
             verdict = await send_ack(self._jobs, ack, self._history)
         except EchoMQError as error:
             return await self._handle_error([ack], error)
-        self._recorder.record(ack, verdict)
+        self.recorder.record(ack, verdict)
         return []
 
     async def _bisect(self, batch: list[PendingAck]) -> list[PendingAck]:
@@ -278,14 +309,14 @@ class Acker(Service):
             for ack in batch:
                 ack.maybe_delivered = True
         if not _may_be_caused_by_job(error):
-            self._recorder.record_send_failure(batch, error)
+            self.recorder.record_send_failure(batch, error)
             return batch
         if len(batch) > 1:
-            self._recorder.record_split(batch, error)
+            self.recorder.record_split(batch, error)
             return await self._bisect(batch)
         (ack,) = batch
         if _is_corrupt_row(error):
-            self._recorder.record(ack, Corrupt(ack.job.job_id))
+            self.recorder.record(ack, Corrupt(ack.job.job_id))
         else:
             self._retry_later(ack, error)
         return []
@@ -295,12 +326,12 @@ class Acker(Service):
         delay_ms = backoff_delay_ms(ack.rejections, self._rng, initial_ms=_INITIAL_BACKOFF_MS, max_ms=_MAX_BACKOFF_MS)
         ack.rejections += 1
         self._in_flight -= 1
-        self._recorder.record_rejection(ack, error, retry_in_ms=delay_ms)
+        self.recorder.record_rejection(ack, error, retry_in_ms=delay_ms)
         self._retry_timers[ack] = asyncio.get_running_loop().call_later(delay_ms / 1000, self._requeue, ack)
 
     def _requeue(self, ack: PendingAck) -> None:
         del self._retry_timers[ack]
-        self.add(ack)
+        self.add(ack, is_last=True)
 
 
 async def send_ack(jobs: AsyncConsumerClient, ack: PendingAck, history: HistoryWriter) -> AckVerdict:
@@ -333,7 +364,7 @@ async def _send_action(jobs: AsyncConsumerClient, ack: PendingAck, history: Hist
                 job_id, token, delay_ms=delay_ms, max_attempts=max_attempts, error=error, crashed=crashed
             )
         case ReleaseAction():
-            return await jobs.release(job_id, token, unstarted=ack.job.never_ran)
+            return await jobs.release(job_id, token, unstarted=not ack.job.has_started)
         case DeferAction(workflow_id=str(workflow_id)):
             return await jobs.await_workflow(job_id, token, workflow_id, action.submission)
         case DeferAction(delay_ms, pauses_lane=True):
@@ -364,14 +395,10 @@ class AckRecorder:
         queue: The queue name, for logging.
         active: The jobs whose leases are being renewed.
         stats: The worker's counters.
-        on_scheduled: Called with the id and the delay in milliseconds of each retried or deferred job.
-        on_failed: Called for each retried or dead-lettered job, with whether it is dead.
-        on_completed: Called for each completed job.
+        listener: Is told about each outcome.
+        report: Receives the verdicts during a shutdown.
         events: Publishes the outcomes, if events are enabled.
-        metrics: Receives the completed jobs, unless metrics are off.
-
-    Attributes:
-        on_acked: If set, called with each ack and its verdict, or None if the ack was abandoned.
+        metrics: Receives the finished attempts, unless metrics are off.
     """
 
     def __init__(
@@ -379,23 +406,20 @@ class AckRecorder:
         queue: str,
         active: ActiveJobSet,
         stats: WorkerStats,
+        listener: AckListener,
         *,
-        on_scheduled: Callable[[JobId, int], None],
-        on_failed: Callable[[ActiveJob, AckAction, bool], None] | None = None,
-        on_completed: Callable[[ActiveJob], None] | None = None,
+        report: ShutdownReportBuilder,
         events: EventPublisher | None = None,
         metrics: QueueMetrics | None = None,
     ) -> None:
         self._queue = queue
         self._active = active
         self._stats = stats
-        self._on_scheduled = on_scheduled
-        self._on_failed = on_failed
-        self._on_completed = on_completed
+        self._listener = listener
+        self._shutdown_report = report
         self._events = events
         self._metrics = metrics
         self._log_throttle = LogThrottle()
-        self.on_acked: Callable[[PendingAck, AckVerdict | None], None] | None = None
 
     def record_completed(self, acks: Sequence[PendingAck]) -> None:
         """Record accepted completions. This is a faster equivalent of calling `record` for each."""
@@ -409,10 +433,9 @@ class AckRecorder:
             ack.is_recorded = True
             if self._events is not None:
                 self._events.record_ack(ack.job, ack.action, Completed(ack.job.job_id))
-            if self._on_completed is not None:
-                self._on_completed(ack.job)
-            if self.on_acked is not None:
-                self.on_acked(ack, Completed(ack.job.job_id))
+            self._listener.job_completed(ack.job)
+            if self._shutdown_report.is_started:
+                self._shutdown_report.record_ack(ack.job.job_id, Completed(ack.job.job_id))
 
     def record(self, ack: PendingAck, verdict: AckVerdict) -> None:
         """Record the server's verdict on an ack."""
@@ -427,6 +450,25 @@ class AckRecorder:
         self._stats.lost += 1
         log_job_event(logging.ERROR, "lost", ack.job, "Job not acknowledged before its lease expired; it may run again")
         self._finish(ack, None)
+
+    def record_lost(self, job: ActiveJob, reason: str) -> None:
+        """Record that a job lost its lease before it had an outcome."""
+        self._stats.lost += 1
+        self._active.discard([job])
+        log_job_event(logging.ERROR, "lost", job, "Job lease lost, its result is discarded: %s", reason)
+        self._shutdown_report.record("lost", job.job_id)
+
+    def record_requeued(self, job_ids: Sequence[JobId]) -> None:
+        """Record that the reaper has requeued jobs."""
+        if self._events is not None:
+            self._events.record_recovered(job_ids)
+
+    def record_reaped(self, job: ActiveJob, action: BuryAction) -> None:
+        """Record that the reaper has dead-lettered a job."""
+        log_ack(job, action, Dead(job.job_id))
+        if self._events is not None:
+            self._events.record_reaped(job)
+        self._record_failed(job, action, is_dead=True)
 
     def record_send_failure(self, batch: Sequence[PendingAck], error: EchoMQError) -> None:
         """Record a connection or server-wide error, after which the whole batch is retried."""
@@ -473,7 +515,7 @@ class AckRecorder:
                 self._stats.deferred += 1
         if isinstance(verdict, Scheduled) or isinstance(ack.action, DeferAction):
             delay_ms = ack.action.delay_ms if isinstance(ack.action, RetryAction | DeferAction) else 0
-            self._on_scheduled(ack.job.job_id, delay_ms)
+            self._listener.job_scheduled(ack.job.job_id, delay_ms)
 
     def _record_not_applied(self, ack: PendingAck, verdict: Stale | Gone | Corrupt) -> None:
         job = ack.job
@@ -487,8 +529,8 @@ class AckRecorder:
             if isinstance(ack.action, RetryAction | BuryAction):  # Nothing else would report this failure.
                 is_dead = isinstance(ack.action, BuryAction) or job.is_last_attempt
                 self._report(ack, Dead(job.job_id) if is_dead else Scheduled(job.job_id))
-            elif isinstance(ack.action, Completion) and isinstance(verdict, Gone) and self._on_completed is not None:
-                self._on_completed(job)
+            elif isinstance(ack.action, Completion) and isinstance(verdict, Gone):
+                self._listener.job_completed(job)
         else:
             self._stats.stale += 1
             reason = (
@@ -500,14 +542,18 @@ class AckRecorder:
         log_ack(ack.job, ack.action, verdict)
         if self._events is not None:
             self._events.record_ack(ack.job, ack.action, verdict)
-        if self._on_failed is not None and isinstance(verdict, Scheduled | Dead):
-            self._on_failed(ack.job, ack.action, isinstance(verdict, Dead))
-        elif self._on_completed is not None and isinstance(verdict, Completed):
-            self._on_completed(ack.job)
+        if isinstance(verdict, Scheduled | Dead):
+            self._record_failed(ack.job, ack.action, is_dead=isinstance(verdict, Dead))
+        elif isinstance(verdict, Completed):
+            self._listener.job_completed(ack.job)
+
+    def _record_failed(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> None:
+        if self._metrics is not None:
+            self._metrics.record_failed(job, is_dead=is_dead)
+        self._listener.job_failed(job, action, is_dead=is_dead)
 
     def _finish(self, ack: PendingAck, verdict: AckVerdict | None) -> None:
         ack.is_recorded = True
         ack.job.error = None  # Its traceback refers to the job.
         self._active.discard([ack.job])
-        if self.on_acked is not None:
-            self.on_acked(ack, verdict)
+        self._shutdown_report.record_ack(ack.job.job_id, verdict, maybe_delivered=ack.maybe_delivered)

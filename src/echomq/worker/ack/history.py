@@ -73,7 +73,7 @@ class HistoryWriter:
         max_bytes, now = self._max_value_bytes, monotonic()
         for ack in acks:
             job = ack.job
-            mode = True if job.request is None else job.request.definition.history
+            mode = _history_mode(job)
             if not mode:
                 unrecorded.append(ack)
                 continue
@@ -93,7 +93,7 @@ class HistoryWriter:
                     result,
                     job.started_at,
                     job.finished_at or now,
-                    job.failures,
+                    job.earlier.failures,
                     job.attempt,
                 )
             )
@@ -102,12 +102,12 @@ class HistoryWriter:
 
     def failures(self, job: ActiveJob, error: str) -> bytes | None:
         """Return the job's failed attempts including this one, or None if they are not to be recorded."""
-        is_loaded = job.token == 1 or job.failures is not None
-        if not (self._is_enabled and is_loaded and (job.request is None or job.request.definition.history)):
+        is_loaded = job.token == 1 or job.earlier.failures is not None
+        if not (self._is_enabled and is_loaded and _history_mode(job)):
             return None
         origin_s, finished = self._origin_s(), job.finished_at or monotonic()
         started_s, finished_s = origin_s + (job.started_at or finished), origin_s + finished
-        return add_failure(job.failures, StoredAttempt(job.attempt, self._worker, started_s, finished_s, error))
+        return add_failure(job.earlier.failures, StoredAttempt(job.attempt, self._worker, started_s, finished_s, error))
 
     def _encode(self, acks: list[A], rows: Sequence[StoredCompletion], origin_s: float) -> list[tuple[list[A], bytes]]:
         if len(rows) <= self._max_batch_jobs:
@@ -120,6 +120,10 @@ class HistoryWriter:
     def _origin_s(self) -> float:
         """Return the Unix time at which the monotonic clock was zero."""
         return self._clock.unix_ms() / 1000 - monotonic()
+
+
+def _history_mode(job: ActiveJob) -> bool | str:
+    return True if job.request is None else job.request.definition.history
 
 
 def _stores_result(job: ActiveJob) -> bool:

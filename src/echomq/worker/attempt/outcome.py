@@ -25,7 +25,6 @@ from echomq.tasks.retry import (
     find_control_flow,
 )
 from echomq.tasks.workflows.children import AwaitWorkflow
-from echomq.worker.job import ActiveJob
 from echomq.worker.tracebacks import format_error, truncate
 
 __all__ = [
@@ -44,8 +43,6 @@ __all__ = [
     "action_for_unknown_task",
     "describe_timeout",
     "dictates_action",
-    "is_cancellation",
-    "resolve_action",
 ]
 
 MAX_UNKNOWN_TASK_ATTEMPTS: Final = 90
@@ -124,21 +121,6 @@ class RetryDefaults(Struct, frozen=True):
     backoff: Backoff
 
 
-def resolve_action(job: ActiveJob, action: AckAction, *, now_ms: int) -> AckAction | DropAction:
-    """Apply the lost-lease and shutdown overrides to the executor's action.
-
-    A lost lease overrides everything, because the job may belong to another worker by now. A job that fails after
-    the worker cancelled it is released, because the shutdown is the likely cause.
-    """
-    if job.lost_reason is not None:
-        return DropAction(job.lost_reason)
-    if not job.has_lease(now_ms):
-        return DropAction("the lease expired before it could be renewed")
-    if job.cancelled_by_worker and isinstance(action, RetryAction):
-        return ReleaseAction()
-    return action
-
-
 def action_for_error(
     error: BaseException, policy: RetryPolicy, defaults: RetryDefaults, *, attempt: int, rng: RandomSource
 ) -> RetryAction | DeferAction | BuryAction:
@@ -191,11 +173,6 @@ def action_for_cancellation(reason: str) -> BuryAction:
 def describe_timeout(timeout_ms: int | None) -> str:
     """Return the error message for an attempt that timed out."""
     return TIMED_OUT if timeout_ms is None else f"{TIMED_OUT} after {timeout_ms / 1000:g}s"
-
-
-def is_cancellation(abort_reason: str) -> bool:
-    """Return whether an abort reason is a cancellation by a client, as opposed to a timeout."""
-    return abort_reason.partition(":")[0] == CANCELLED
 
 
 def action_for_unknown_task(

@@ -3,66 +3,68 @@
 A job of a batch task never occupies a slot. It is prepared like any other job and then joins the open batch of its
 task. A batch closes when it is full or its first job has waited for `max_wait`, and only then competes for a slot.
 Open batches therefore cannot use up the slots that the fetcher needs in order to fill them.
+
+One bad item can make a whole call fail. Each failed attempt therefore halves the size of the batches that a job joins,
+and its last retry runs alone, so that only the bad item uses up its attempts.
 """
 
 import asyncio
 import contextvars
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from echomq._utils.aio import create_lazy_task
 from echomq.tasks.batch import BatchPolicy
 from echomq.tasks.serialization.envelope import peek_task_name
-from echomq.worker.execution.prepare import JobPreparer
+from echomq.worker.attempt.state import Event
+from echomq.worker.execution.executor import Executor, WorkerResources
+from echomq.worker.fetch.batching import Capacity
 from echomq.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob
 
 __all__ = ["Batcher"]
 
 _MAX_OPEN_JOBS: Final = 10_000
 
-_Key = tuple[str, str | None, int | None]
-"""What the jobs of a batch have in common: the task, the lane if it batches per lane, and the timeout."""
+_Key = tuple[str, str | None, int | None, int]
+"""What the jobs of a batch have in common: the task, the lane if it batches per lane, the timeout and the size."""
 
 
 class Batcher:
     """Forms the batches of one queue or shard. Must be used from the event loop.
 
     Args:
-        task_names: The names and aliases of the batch tasks.
-        preparer: Decodes the jobs.
-        concurrency: The worker's number of slots.
-        on_rejected: Called with a job that cannot be prepared, and the exception that says why.
+        resources: The worker's tasks and options.
+        executor: Prepares the jobs.
+        on_ready: Called with each closed batch.
+        capacity: Notified when `preparing` has become empty.
+        uses_timers: If False, a batch that is not full stays open until it is flushed.
 
     Attributes:
-        task_names: As above. Empty if the application has no batch task.
-        on_ready: Called with each closed batch. The owner sets it.
-        on_prepared: Called when `preparing` has become empty.
-        uses_timers: If False, a batch that is not full stays open until it is flushed.
         preparing: The jobs that have yet to join a batch.
     """
 
-    on_ready: Callable[[ActiveBatch], None]
-
     def __init__(
         self,
-        task_names: frozenset[str],
-        preparer: JobPreparer,
+        resources: WorkerResources,
+        executor: Executor,
+        on_ready: Callable[[ActiveBatch], None],
         *,
-        concurrency: int,
-        on_rejected: Callable[[ActiveJob, BaseException], None],
+        capacity: Capacity | None = None,
+        uses_timers: bool = True,
     ) -> None:
-        self.task_names = task_names
-        self.on_prepared: Callable[[], None] = lambda: None
-        self.uses_timers = True
         self.preparing: dict[ActiveJob, asyncio.Task[None]] = {}
-        self._preparer = preparer
-        self._concurrency = concurrency
-        self._on_rejected = on_rejected
+        self._task_names = frozenset(resources.resolver.batch_invokers)
+        self._options = resources.options
+        self._executor = executor
+        self._on_ready = on_ready
+        self._capacity = capacity
+        self._uses_timers = uses_timers
+        self._overdue: set[_Key] = set()  # The open batches that contain a job which was released before.
         self._loop = asyncio.get_running_loop()
         self._open: dict[_Key, ActiveBatch] = {}  # Oldest first.
         self._timers: dict[_Key, asyncio.TimerHandle] = {}
         self._open_jobs = 0
-        self._latest: tuple[_Key, int] | None = None
+        self._latest: _Key | None = None
 
     @property
     def is_empty(self) -> bool:
@@ -74,8 +76,8 @@ class Batcher:
         """The number of jobs that would fill the batch of the task and lane that was claimed last."""
         if self._latest is None or self.preparing:
             return 0
-        key, max_size = self._latest
-        return max_size - (len(self._open[key].jobs) if key in self._open else 0)
+        key = self._latest
+        return key[-1] - (len(self._open[key].jobs) if key in self._open else 0)
 
     def jobs(self) -> Iterator[ActiveJob]:
         """Yield the jobs that are being prepared or are in an open batch."""
@@ -83,13 +85,17 @@ class Batcher:
         for batch in self._open.values():
             yield from batch.jobs
 
-    def offer(self, job: ActiveJob) -> bool:
-        """Take a claimed job if it belongs to a batch task, and return whether it does."""
-        if peek_task_name(job.payload) not in self.task_names:
-            return False
-        job.is_batched = True
-        self.preparing[job] = create_lazy_task(self._loop, self._prepare(job))
-        return True
+    def collect(self, jobs: Sequence[ActiveJob]) -> Sequence[ActiveJob]:
+        """Take the claimed jobs that belong to batch tasks, and return the others."""
+        if not self._task_names:
+            return jobs
+        for job in jobs:
+            if peek_task_name(job.payload) in self._task_names:
+                self.preparing[job] = create_lazy_task(self._loop, self._prepare(job))
+        if others := [job for job in jobs if job not in self.preparing]:
+            for key in list(self._overdue):  # Otherwise newer jobs could take the slots from it every time.
+                self._close(key)
+        return others
 
     def remove(self, job: ActiveJob) -> None:
         """Take a job out of its preparation or out of its batch, which must not have started."""
@@ -103,6 +109,8 @@ class Batcher:
                 self._open_jobs -= 1
                 if not batch.jobs:
                     self._pop(key)
+            elif not batch.jobs:
+                self._executor.stop(batch, Event.RELEASE)
 
     def flush_oldest(self) -> bool:
         """Close the oldest open batch, and return whether there was one."""
@@ -119,45 +127,49 @@ class Batcher:
     async def _prepare(self, job: ActiveJob) -> None:
         CURRENT_JOB.set(job)
         try:
-            await self._preparer.prepare(job)
+            await self._executor.preparer.prepare(job)
         except BaseException as error:
             if job in self.preparing:  # Otherwise `remove` has cancelled this task.
                 self._end_preparation(job)
-                self._on_rejected(job, error)
+                self._executor.fail(job, error)
             return
         self._end_preparation(job)
+        job.max_attempts = job.max_attempts or self._options.max_attempts
         if job.is_suspect:  # If it crashes the worker again, it must not take a batch along.
-            self.on_ready(ActiveBatch.of(job))
+            self._on_ready(ActiveBatch.of(job))
         else:
             self._join(job, _key(job), _policy(job))
 
     def _end_preparation(self, job: ActiveJob) -> None:
         del self.preparing[job]
-        if not self.preparing:
-            self.on_prepared()
+        if not self.preparing and self._capacity is not None:
+            self._capacity.slot_freed(is_last=True)
 
     def _join(self, job: ActiveJob, key: _Key, policy: BatchPolicy) -> None:
-        self._latest = key, policy.max_size
+        self._latest = key
         self._open_jobs += 1
         if (batch := self._open.get(key)) is not None:
             batch.add(job)
         else:
             batch = self._open[key] = ActiveBatch.of(job)
-            if self.uses_timers:
+            if self._uses_timers:
                 delay = policy.max_wait_ms / 1000
                 self._timers[key] = self._loop.call_later(delay, self._close, key, context=contextvars.Context())
-        max_open_jobs = self._concurrency * policy.max_size if policy.per_lane else _MAX_OPEN_JOBS
-        if len(batch.jobs) >= policy.max_size:
+        if job.earlier.unstarted_claims:
+            self._overdue.add(key)
+        max_open_jobs = self._options.concurrency * policy.max_size if policy.per_lane else _MAX_OPEN_JOBS
+        if len(batch.jobs) >= key[-1]:
             self._close(key)
         elif self._open_jobs >= min(max_open_jobs, _MAX_OPEN_JOBS):
             self.flush_oldest()  # With many lanes, the worker would otherwise claim the whole backlog.
 
     def _close(self, key: _Key) -> None:
-        self.on_ready(self._pop(key))
+        self._on_ready(self._pop(key))
 
     def _pop(self, key: _Key) -> ActiveBatch:
         if (timer := self._timers.pop(key, None)) is not None:
             timer.cancel()
+        self._overdue.discard(key)
         batch = self._open.pop(key)
         self._open_jobs -= len(batch.jobs)
         return batch
@@ -170,4 +182,6 @@ def _policy(job: ActiveJob) -> BatchPolicy:
 
 
 def _key(job: ActiveJob) -> _Key:
-    return job.task_name, job.lane if _policy(job).per_lane else None, job.timeout_ms
+    policy = _policy(job)
+    max_size = 1 if job.retries and job.is_last_attempt else max(1, policy.max_size >> job.retries)
+    return job.task_name, job.lane if policy.per_lane else None, job.timeout_ms, max_size

@@ -15,6 +15,7 @@ from echomq.tasks.context import UpdateKind
 from echomq.tasks.workflows.builder import Workflow
 from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.tasks.workflows.handle import WorkflowBackend
+from echomq.worker.attempt.state import Event
 from echomq.worker.execution.ipc import UpdateReply, UpdateRequest
 from echomq.worker.job import ActiveBatch, ActiveJob, QueueResources
 from echomq.worker.log import log_job_event
@@ -86,7 +87,7 @@ class LocalContextBackend:
             await self.aupdate(job, request.kind, request.data)
         except EchoMQError as error:
             return UpdateReply(error=str(error))
-        return UpdateReply(abort_reason=job.lost_reason or job.abort_reason)
+        return UpdateReply(abort_reason=job.stop_message)
 
     def _is_backing_off(self) -> bool:
         """Count an update as dropped if the last one has only just failed."""
@@ -146,18 +147,19 @@ class IpcContextBackend:
         reply = self._send(UpdateRequest(self._run_id, kind, data))
         if reply.error is not None:
             raise EchoMQError(reply.error)
-        job.abort_reason = reply.abort_reason or job.abort_reason
+        if reply.abort_reason is not None:
+            job.record_stop(Event.CANCEL, reply.abort_reason)
         if kind == "checkpoint":
             job.checkpoint_data = data
 
 
 def _children(job: ActiveJob) -> ChildWorkflows:
-    if job.is_batched or isinstance(job, ActiveBatch) or job.is_resolved:
+    if job.batch is not None or isinstance(job, ActiveBatch) or job.is_resolved:
         raise InvalidWorkflowError("`wait_for` cannot be used in a batch task or a hook. Enqueue the workflow instead.")
     job.children = job.children or ChildWorkflows([])
     return job.children
 
 
 def _check_lease(job: ActiveJob, verdict: object) -> None:
-    if isinstance(verdict, Gone | Stale) and job.lost_reason is None:
-        job.lost_reason = "the server rejected an update because the job was removed or claimed again"
+    if isinstance(verdict, Gone | Stale) and job.lease.lost_reason is None:
+        job.lease.lost_reason = "the server rejected an update because the job was removed or claimed again"

@@ -5,19 +5,14 @@ lets the awaited jobs run.
 """
 
 import asyncio
-from collections.abc import Iterator
 from time import monotonic
-from typing import TYPE_CHECKING
 
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client.results import diagnostics
 from echomq.errors import DeadlockError
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
-from echomq.worker.job import CURRENT_JOB, ActiveJob
-
-if TYPE_CHECKING:
-    from echomq.worker.execution.executor import Executor
+from echomq.worker.job import CURRENT_JOB, ActiveJob, ActiveJobSet
 
 __all__ = ["DeadlockDetector"]
 
@@ -34,11 +29,11 @@ class DeadlockDetector:
         self._concurrency = concurrency
         self._pool_size = pool_size
         self._loop = asyncio.get_running_loop()
-        self._queues: dict[str, tuple[AsyncJobs, list[Executor]]] = {}
+        self._queues: dict[str, tuple[AsyncJobs, list[ActiveJobSet]]] = {}
 
-    def add_executor(self, jobs: AsyncJobs, executor: "Executor") -> None:
-        """Register the executor of a queue or of one of its shards. `jobs` is the client for the whole queue."""
-        self._queues.setdefault(jobs.queue, (jobs, []))[1].append(executor)
+    def add_queue(self, jobs: AsyncJobs, active: ActiveJobSet) -> None:
+        """Register the claimed jobs of a queue or of one of its shards. `jobs` is the client for the whole queue."""
+        self._queues.setdefault(jobs.queue, (jobs, []))[1].append(active)
 
     async def acheck(self, queue: str, job_id: JobId) -> None:
         """Record that the current job is waiting, and raise `DeadlockError` if the awaited job cannot start."""
@@ -51,7 +46,7 @@ class DeadlockDetector:
 
     def check(self, queue: str, job_id: JobId) -> None:
         """Synchronous version of `check`, for a job's thread."""
-        if (job := CURRENT_JOB.get()) is not None and job.in_thread and queue in self._queues:
+        if (job := CURRENT_JOB.get()) is not None and job.thread_id and job.has_started and queue in self._queues:
             asyncio.run_coroutine_threadsafe(self._check(job, queue, job_id), self._loop).result()
 
     async def _check(self, job: ActiveJob, queue: str, job_id: JobId) -> None:
@@ -72,13 +67,14 @@ class DeadlockDetector:
             return f"task process (process_pool_size={self._pool_size})"
         return None
 
-    def _running(self) -> Iterator[ActiveJob]:
-        return (job for _, executors in self._queues.values() for executor in executors for job in executor.running)
+    def _running(self) -> set[ActiveJob]:
+        claimed = (job for _, shards in self._queues.values() for active in shards for job in active.snapshot())
+        return {job.batch or job for job in claimed if not job.is_resolved}
 
     async def _is_unstarted(self, queue: str, job_id: JobId) -> bool:
-        jobs, executors = self._queues[queue]
-        claimed = (job for executor in executors for job in executor.held_jobs())
-        if any(job.job_id == job_id and job.never_ran for job in claimed):
+        jobs, shards = self._queues[queue]
+        claimed = (job for active in shards for job in active.snapshot())
+        if any(job.job_id == job_id and not job.has_started for job in claimed):
             return True
         try:
             return await jobs.get_state(job_id) is JobState.PENDING

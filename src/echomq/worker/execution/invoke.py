@@ -101,7 +101,7 @@ class TaskResolver:
 
     def resolve(self, job: ActiveJob) -> Invoker:
         """Decode the payload into `job.request` and return the task's invoker."""
-        job.request = request = self._registry.decode(job.payload)
+        job.request = request = job.request or self._registry.decode(job.payload)
         job.task_name, job.step = request.definition.name, request.envelope.workflow
         job.timeout_ms = request.timeout_ms
         job.max_attempts = job.max_attempts or request.envelope.max_attempts or request.definition.policy.max_attempts
@@ -161,7 +161,7 @@ class TaskInvoker:
 
     def _call(self, job: ActiveJob, injected: Mapping[str, object]) -> Any:
         assert job.request is not None
-        args, kwargs = job.request.codec.to_call_args(job.request.arguments, injected)
+        args, kwargs = job.request.to_call_args(injected)
         return self._function(*args, **kwargs)
 
     async def _call_async_with_providers(
@@ -206,7 +206,10 @@ class BatchInvoker(TaskInvoker):
     def _call(self, job: ActiveJob, injected: Mapping[str, object]) -> Any:
         assert isinstance(job, ActiveBatch)
         kwargs = dict(injected)
-        args = [*map(kwargs.pop, self._context_names), list(job.jobs.values())]
+        args = [
+            *map(kwargs.pop, self._context_names),
+            [item for member, item in job.jobs.items() if member.has_started],
+        ]
         if self.is_async:
             return self._await_call(job, args, kwargs)
         return self._record_return(job, self._function(*args, **kwargs))

@@ -95,7 +95,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
             payload=job.payload,
             checkpoint=job.checkpoint_data,
             retry_defaults=retry_defaults,
-            unstarted_claims=job.unstarted_claims,
+            unstarted_claims=job.earlier.unstarted_claims,
             max_attempts=job.max_attempts,
             shard=shard,
             children=job.children,

@@ -5,6 +5,7 @@ import contextlib
 import contextvars
 import logging
 from collections.abc import Awaitable, Callable
+from threading import get_ident
 from typing import Final, TypeVar
 
 from echomq._utils.clock import RandomSource
@@ -27,7 +28,7 @@ from echomq.worker.attempt.outcome import (
     action_for_unknown_task,
 )
 from echomq.worker.execution.invoke import Invoker, Resolver
-from echomq.worker.job import ActiveJob, QueueResources
+from echomq.worker.job import ActiveJob, EarlierAttempts, QueueResources
 from echomq.worker.log import LOG, log_job_event
 
 __all__ = ["JobPreparer", "PoisonJobGate"]
@@ -107,16 +108,16 @@ class JobPreparer:
 
     def try_prepare(self, job: ActiveJob) -> Invoker | None:
         """Like `prepare`, but return None if the job needs a request to the server. Most first attempts need none."""
-        job.step = step = peek_step(job.payload)
+        job.step = step = job.step or peek_step(job.payload)
         if job.token != 1 or (step is not None and step.inputs):
             return None
-        job.is_decoding = True
+        job.thread_id = get_ident()
         try:
             invoker = self._resolver.resolve(job)
         except (UnknownTaskError, DecodeError) as error:
             raise self._reject(job, error, None) from None
         finally:
-            job.is_decoding = False
+            job.thread_id = 0
         if job.is_prefetched and job.max_attempts == 1:
             return None
         if job.request is not None and job.request.envelope.expires_in_ms is not None:
@@ -135,7 +136,8 @@ class JobPreparer:
         Raises:
             EndAttempt: The handler must not run.
         """
-        job.step = job.step or peek_step(job.payload)
+        if (invoker := self.try_prepare(job)) is not None:
+            return invoker
         info = None if job.token == 1 else await self._load_attempt_info(job)
         if job.is_prefetched and info is not None and not info.expired_attempt:
             await self._mark_started(job)  # Only a first attempt may crash a worker without being counted.
@@ -180,12 +182,9 @@ class JobPreparer:
         if info is not None:
             if info.cancel_reason is not None:
                 raise EndAttempt(action_for_cancellation(info.cancel_reason))
-            job.unstarted_claims = info.unstarted_claims
-            job.uncounted_attempts = info.uncounted
-            job.crashes = info.crashes
+            job.earlier = EarlierAttempts(info.unstarted_claims, info.uncounted, info.crashes, info.failures or b"")
             job.max_attempts = info.max_attempts
             job.checkpoint_data = info.checkpoint
-            job.failures = info.failures or b""
             if info.workflows:
                 job.children = ChildWorkflows([*map(str, info.workflows)], is_revived=info.is_revived)
         return info

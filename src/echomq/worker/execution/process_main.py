@@ -35,6 +35,7 @@ from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.retry import RetryPolicy
 from echomq.tasks.task import Task
 from echomq.worker.attempt.outcome import BuryAction, action_for_error, describe_timeout
+from echomq.worker.attempt.state import Event
 from echomq.worker.execution.context import IpcContextBackend
 from echomq.worker.execution.hooks import ProcessHooks
 from echomq.worker.execution.invoke import MiddlewareChain, TaskResolver
@@ -50,7 +51,7 @@ from echomq.worker.execution.ipc import (
     recv_frame,
 )
 from echomq.worker.execution.remote_errors import capture_exception
-from echomq.worker.job import CURRENT_JOB, ActiveJob
+from echomq.worker.job import CURRENT_JOB, ActiveJob, EarlierAttempts
 from echomq.worker.log import finish_logging_setup, log_stack
 from echomq.worker.stats import rss_bytes
 from echomq.worker.subprocesses import default_signals_in_forks, exit_with_parent, kill_own_group
@@ -227,10 +228,8 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
         Token(request.token),
         request.payload,
         request.lane,
-        deadline_ms=0,  # The worker manages the lease.
         queue=request.queue,
-        unstarted_claims=request.unstarted_claims,
-        uncounted_attempts=request.token - request.counted_attempts,
+        earlier=EarlierAttempts(request.unstarted_claims, request.token - request.counted_attempts),
         max_attempts=request.max_attempts,
         checkpoint_data=request.checkpoint,
         children=request.children,
@@ -241,12 +240,12 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
     context = Context(job, IpcContextBackend(request.run_id, channel.send_update, task.workflow_backend, request.shard))
 
     def on_timeout(_signum: int, _frame: object) -> None:
-        job.abort_reason = describe_timeout(job.timeout_ms)
+        job.record_stop(Event.TIME_OUT, describe_timeout(job.timeout_ms))
         raise JobTimeoutError(job.observe_abort())
 
     def encode_result(value: object) -> bytes | None:
-        if value is None and job.abort_observed:  # As in the worker, giving up does not complete the job.
-            raise JobTimeoutError(job.abort_reason)
+        if value is None and job.has_seen_stop:  # As in the worker, giving up does not complete the job.
+            raise JobTimeoutError(job.stop_message)
         encoded = invoker.encode_result(job, value)
         if encoded is None and value is not None and request.needs_result:
             with contextlib.suppress(InvalidResultError):  # Adding a hook must not fail the job.

@@ -14,7 +14,6 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context
-from math import inf
 from typing import Any, BinaryIO, Final, Self
 
 import msgspec
@@ -26,7 +25,7 @@ from echomq.errors import EXPIRED, DeadlockError, TaskProcessExitedError
 from echomq.protocol.ids import JobId
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.registry import TaskRegistry
-from echomq.worker.attempt.outcome import BuryAction, DeferAction, EndAttempt, ReleaseAction
+from echomq.worker.attempt.outcome import BuryAction, DeferAction, EndAttempt
 from echomq.worker.execution.ipc import (
     ProcessMessage,
     RunRequest,
@@ -61,10 +60,9 @@ _SPAWN_RETRY_DELAY_S: Final = 1.0
 _NO_PROCESS_DEFER_MS: Final = 5_000
 _MAX_KILL_PASSES: Final = 20
 _FETCH_PAUSE_S: Final = 1.0
-"""How long a worker with a full pool leaves a mixed queue to other workers after claiming a process job."""
+"""How long a worker with a full pool leaves a mixed queue to other workers after releasing a process job."""
 _SHORT_JOB_S: Final = 0.02
 """Process jobs are only prefetched while the latest one took less than this."""
-_MAX_PREFETCHED_WAIT_S: Final = 0.5
 
 _decode_message: Final = msgspec.msgpack.Decoder(ProcessMessage).decode
 
@@ -120,7 +118,6 @@ class ProcessPool:
         self._demand = 0  # The jobs that are running or waiting for a process.
         self._loop = asyncio.get_running_loop()
         self._fetch_pause: asyncio.TimerHandle | None = None
-        self._fetch_pause_end = 0.0
         self._listeners: list[Callable[[], None]] = []
         self._capacity = asyncio.Semaphore(size)
         self._processes: set[TaskProcess] = set()
@@ -157,7 +154,7 @@ class ProcessPool:
         on_started: _StartHandler,
         on_update: _UpdateHandler,
         start_deadline: float | None = None,
-        is_prefetched: bool = False,
+        on_acquired: Callable[[], Awaitable[None]] | None = None,
     ) -> bytes | None:
         """Run one attempt and return its encoded result. Cancelling this call kills the process.
 
@@ -167,65 +164,54 @@ class ProcessPool:
                 `JobTimeoutError` in it.
             on_update: Handles the task's progress, log lines and checkpoints.
             start_deadline: The event loop time at which the job expires if it is still waiting for a process.
-            is_prefetched: Whether to release the job for other workers unless a process is free soon.
+            on_acquired: Awaited when the job no longer has to wait for other jobs.
 
         Raises:
-            EndAttempt: The task raised an exception, the job expired or was released, or no process could be started.
+            EndAttempt: The task raised an exception, the job expired, or no process could be started.
             TaskProcessExitedError: The process died or corrupted its socket.
         """
         self._demand += 1
-        self._fetch_pause_end = self._loop.time() + _FETCH_PAUSE_S
-        if self._fetch_pause is None:
-            self._check_fetch_pause()
         try:
-            return await self._run_when_free(request, on_started, on_update, start_deadline, is_prefetched)
+            await self._acquire(start_deadline)
+            try:
+                if on_acquired is not None:
+                    await on_acquired()
+                return await self._run_in_any(request, on_started, on_update)
+            finally:
+                self._capacity.release()
         finally:
             self._demand -= 1
             self._notify_listeners()
 
-    def _check_fetch_pause(self) -> None:
-        if self._loop.time() < self._fetch_pause_end:
-            self._fetch_pause = self._loop.call_at(self._fetch_pause_end, self._check_fetch_pause)
-        else:
-            self._fetch_pause = None
-            self._notify_listeners()
+    def _resume_fetching(self) -> None:
+        self._fetch_pause = None
+        self._notify_listeners()
 
     def _notify_listeners(self) -> None:
         for callback in self._listeners:
             callback()
 
-    async def _run_when_free(
-        self,
-        request: RunRequest,
-        on_started: _StartHandler,
-        on_update: _UpdateHandler,
-        start_deadline: float | None,
-        is_prefetched: bool,  # noqa: FBT001 - private
-    ) -> bytes | None:
-        release_at = self._loop.time() + _MAX_PREFETCHED_WAIT_S if is_prefetched else None
-        await self._acquire(start_deadline, release_at)
+    async def _acquire(self, expires_at: float | None) -> None:
         try:
-            if (process := self._pop_idle()) is not None:
-                with contextlib.suppress(_NotStartedError):  # It broke while idle, which is not this job's fault.
-                    return await self._run_in(process, request, on_started, on_update)
-            process = await self._spawn() or self._pop_idle()
-            if process is None:  # Another worker may have the resources to run the job.
-                raise EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS))
-            return await self._run_in(process, request, on_started, on_update)
-        finally:
-            self._capacity.release()
-
-    async def _acquire(self, expires_at: float | None, release_at: float | None) -> None:
-        """Wait until a process may be used, or end the attempt at the earlier of two optional deadlines."""
-        deadline = min(expires_at or inf, release_at or inf)
-        try:
-            async with contextlib.nullcontext() if deadline == inf else asyncio.timeout_at(deadline):
+            async with contextlib.nullcontext() if expires_at is None else asyncio.timeout_at(expires_at):
                 await self._capacity.acquire()
         except TimeoutError:
-            if deadline == expires_at:
-                raise EndAttempt(BuryAction(f"{EXPIRED}: no task process became available in time")) from None
+            raise EndAttempt(BuryAction(f"{EXPIRED}: no task process became available in time")) from None
+        except asyncio.CancelledError:  # Usually because the job has waited too long, and is being released.
             self.has_short_jobs = False
-            raise EndAttempt(ReleaseAction()) from None
+            self._fetch_pause = self._fetch_pause or self._loop.call_later(_FETCH_PAUSE_S, self._resume_fetching)
+            raise
+
+    async def _run_in_any(
+        self, request: RunRequest, on_started: _StartHandler, on_update: _UpdateHandler
+    ) -> bytes | None:
+        if (process := self._pop_idle()) is not None:
+            with contextlib.suppress(_NotStartedError):  # It broke while idle, which is not this job's fault.
+                return await self._run_in(process, request, on_started, on_update)
+        process = await self._spawn() or self._pop_idle()
+        if process is None:  # Another worker may have the resources to run the job.
+            raise EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS))
+        return await self._run_in(process, request, on_started, on_update)
 
     async def stop_idle(self) -> None:
         """Let the idle processes exit gracefully, and wait a bounded time for them."""

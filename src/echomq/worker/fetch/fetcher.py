@@ -19,7 +19,7 @@ A shard always parks, because that needs no slot and claims nothing. It waits fo
 import asyncio
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -30,20 +30,21 @@ from echomq._utils.backoff import ExponentialBackoff
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client._async.queue.consumer import AsyncConsumerClient
-from echomq.connector.aio.long_poll import LongPollConnection
+from echomq.client.session import Session
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol import Paused, Taken
 from echomq.protocol.claim.calls import MAX_PARK_MS, take_blocking
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.worker.fetch.batching import Capacity, Linger
+from echomq.worker.attempt.lease import Lease, failover_grace_ms
+from echomq.worker.fetch.batching import Linger
 from echomq.worker.fetch.idle import NOT_WOKEN, DueTimer, IdleWaiter, parse_wakeup_count
-from echomq.worker.fetch.slots import SlotAllocation
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.maintenance import Maintenance
 from echomq.worker.options import WorkerOptions
+from echomq.worker.run_queue import RunQueue
 from echomq.worker.service import MAX_OUTAGE_BACKOFF_MS, OutageLogger, Service
-from echomq.worker.stats import WorkerStats
+from echomq.worker.stats import FetchStatus, WorkerStats
 
 __all__ = ["Fetcher"]
 
@@ -92,18 +93,13 @@ class _IdleWait:
 
 
 class Fetcher(Service):
-    """Claims as many jobs as `free` allows and passes them to `on_claimed`.
+    """Claims as many jobs as the run queue has capacity for, and adds them to it.
 
-    `stop` does not abandon a fetch in flight, because its jobs are already leased. They are still passed to
-    `on_claimed`, which must release them. While `is_blocked` returns true, the fetcher leaves its slots to others.
-    `max_fetch_size` replaces the limit on the size of a fetch, which otherwise follows from the concurrency.
+    `stop` does not abandon a fetch in flight, because its jobs are already leased. The run queue releases them.
     `store_limits` has to succeed before the first fetch, and again after an error, which may have been a restart.
 
     Attributes:
-        is_idle: Whether the last fetch left no claimable jobs and reported the next due time.
-        is_queue_empty: Whether the last successful fetch found no claimable or due jobs.
-        last_fetch_ms: When the latest fetch was sent, on the monotonic clock.
-        last_successful_fetch_ms: When the latest fetch that received a reply was sent.
+        status: Shows the other components what the latest fetch found.
     """
 
     def __init__(
@@ -112,16 +108,13 @@ class Fetcher(Service):
         options: WorkerOptions,
         stats: WorkerStats,
         maintenance: Maintenance,
+        run_queue: RunQueue,
         *,
+        status: FetchStatus,
+        session: Session,
         clock: Clock,
         rng: RandomSource,
-        new_long_poll: Callable[[], Awaitable[LongPollConnection]],
-        slots: SlotAllocation,
         outage: OutageLogger,
-        free: Callable[[], int],
-        on_claimed: Callable[[Sequence[ActiveJob]], None],
-        is_blocked: Callable[[], bool] = lambda: False,
-        max_fetch_size: int | None = None,
         store_limits: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         super().__init__("fetcher")
@@ -130,10 +123,13 @@ class Fetcher(Service):
         self._stats = stats
         self._maintenance = maintenance
         self._clock = clock
-        self._slots = slots
+        self._run_queue = run_queue
+        self._slots = run_queue.slots
+        self._capacity = run_queue.capacity
+        self._options = options
+        self._session = session
+        self.status = status
         self._outage = outage
-        self._on_claimed = on_claimed
-        self._is_blocked = is_blocked
         self._store_limits = store_limits
         self._has_stored_limits = False
         self._lease_ms = options.lease_ms
@@ -141,11 +137,8 @@ class Fetcher(Service):
         # The server assigns the next due time to one idle worker, the watcher, which it identifies by this id.
         self._watcher_id = secrets.token_hex(8)
 
-        self._capacity = Capacity(
-            free, concurrency=options.concurrency, batch_window_ms=options.batch_window_ms, max_batch=max_fetch_size
-        )
         self._linger = Linger(options.batch_window_ms)
-        self._waiter = IdleWaiter(self._queue, stats, new_long_poll=new_long_poll, on_wakeup=self._capacity.notify)
+        self._waiter = IdleWaiter(jobs.keys, session, stats, self._capacity)
         self._due_timer = DueTimer(self._on_due)
 
         # A few rounds without progress are normal, since another worker may have been faster.
@@ -165,24 +158,6 @@ class Fetcher(Service):
         self._expects_job = False  # whether `expect_job` was called since the fetcher last caught up
         self._wakeups = b""  # sent with the next fetch: a wake-up count, NOT_WOKEN or nothing
         self._backlog_since_ms: int | None = None
-        self.is_idle = False
-        self.is_queue_empty = False
-        self.last_fetch_ms = 0
-        self.last_successful_fetch_ms = 0
-
-    @property
-    def tracks_due_times(self) -> bool:
-        """Whether the fetcher triggers maintenance when something is due, so that periodic runs are unnecessary."""
-        return self.is_idle and self._state is not _State.WAITING_FOR_SLOTS
-
-    @property
-    def has_backlog(self) -> bool:
-        """Whether the last fetch left jobs that could be claimed."""
-        return self._backlog_since_ms is not None
-
-    def slot_freed(self, *, is_last: bool) -> None:
-        """Report that a slot has become free. `is_last` means that no job is running."""
-        self._capacity.slot_freed(is_last=is_last)
 
     def expect_job(self) -> None:
         """Report that the calls that are being sent will probably enqueue the next step of a workflow.
@@ -234,12 +209,14 @@ class Fetcher(Service):
     @contextmanager
     def _in_state(self, state: _State) -> Iterator[None]:
         self._state = state
+        self.status.is_waiting_for_slots = state is _State.WAITING_FOR_SLOTS
         if self._is_due and state in (_State.WAITING_FOR_SLOTS, _State.BACKING_OFF):
             self._on_due()  # the timer fired during a fetch, and no other fetch is about to follow
         try:
             yield
         finally:
             self._state = _State.FETCHING
+            self.status.is_waiting_for_slots = False
 
     def _on_due(self) -> None:
         self._is_due = True
@@ -297,14 +274,14 @@ class Fetcher(Service):
                 continue
             self._wakeups = b""
             if self._slots.free() > 0:  # something other than the slots is the limit
-                if self._is_blocked():
+                if self._run_queue.is_blocked:
                     self._slots.fetch_finished(is_backlogged=False)
                 else:
                     self._slots.yield_share()
             await self._capacity.wait_for_change()
 
     def _request_turn(self) -> None:
-        if self._slots.takes_turns and not self._is_blocked():
+        if self._slots.takes_turns and not self._run_queue.is_blocked:
             self._slots.request_turn()
 
     async def _wait_for_jobs(self, size: int, wait: _IdleWait) -> None:
@@ -352,7 +329,7 @@ class Fetcher(Service):
             expiry = asyncio.get_running_loop().call_later(_MAX_RESERVATION_S, self._cancel_reservation)
         try:
             if self._store_limits is not None and not self._has_stored_limits:
-                self.last_fetch_ms = self._clock.monotonic_ms()
+                self.status.last_fetch_ms = self._clock.monotonic_ms()
                 await self._store_limits()
                 self._has_stored_limits = True
             request = self._new_request(size, self._poll_interval_ms, is_prefetch=is_prefetch)
@@ -399,7 +376,7 @@ class Fetcher(Service):
 
     def _new_request(self, size: int, park_ms: int, *, is_prefetch: bool = False) -> _FetchRequest:
         self._due_timer.fetch_started()
-        now_ms = self.last_fetch_ms = self._clock.monotonic_ms()
+        now_ms = self.status.last_fetch_ms = self._clock.monotonic_ms()
         buffered = self._waiter.take_buffered_wakeup()
         self._wakeups = self._wakeups or buffered  # cleared by the reply, so a retry sends it again
         since_ms = self._backlog_since_ms
@@ -423,7 +400,7 @@ class Fetcher(Service):
         self, verdict: Taken | Paused | None, request: _FetchRequest, waited_ms: int | None
     ) -> None:
         self._record_success(has_backlog=isinstance(verdict, Taken) and verdict.more)
-        self.is_queue_empty = not isinstance(verdict, Taken)
+        self.status.is_queue_empty = not isinstance(verdict, Taken)
         if verdict is None:  # the long poll timed out
             self._linger.reset()
             self._wakeups = NOT_WOKEN
@@ -431,7 +408,7 @@ class Fetcher(Service):
             return
         self._maintenance.record_contact()
         if isinstance(verdict, Paused):
-            self.is_idle = False
+            self.status.is_idle = False
             self._slots.fetch_finished(is_backlogged=False)
             self._plan_wait(self._poll_interval_ms, waited_ms)
             return
@@ -440,11 +417,11 @@ class Fetcher(Service):
         self._update_pacing(verdict, waited_ms)
         if verdict.jobs:
             self._deliver(verdict, request, waited_ms)
-        self.is_idle = len(verdict.jobs) < request.size and not verdict.more
-        self._slots.fetch_finished(is_backlogged=not self.is_idle and not verdict.full)
+        self.status.is_idle = len(verdict.jobs) < request.size and not verdict.more
+        self._slots.fetch_finished(is_backlogged=not self.status.is_idle and not verdict.full)
         if verdict.jobs and not (verdict.more and self._capacity.free() >= self._capacity.min_batch):
             await asyncio.sleep(0)  # the next fetch is not urgent, so let the handlers start first
-        if self.is_idle:
+        if self.status.is_idle:
             await self._handle_caught_up(verdict, request, waited_ms)
         elif not verdict.jobs and not verdict.corrupt:
             await self._handle_corrupt_lanes()
@@ -453,9 +430,12 @@ class Fetcher(Service):
         # The local deadline must not be later than the server's, and `waited_ms` may have been rounded up.
         deadline_ms = request.sent_ms + (waited_ms - 1 if waited_ms else 0) + self._lease_ms
         queue, is_prefetch = self._jobs.queue, request.is_prefetch
-        self._on_claimed(
+        grace_ms = failover_grace_ms(self._options, self._session)
+        self._run_queue.add(
             [
-                ActiveJob(job.job_id, job.token, job.payload, job.lane, deadline_ms, queue, is_prefetch)
+                ActiveJob(
+                    job.job_id, job.token, job.payload, job.lane, queue, Lease(deadline_ms, grace_ms), is_prefetch
+                )
                 for job in verdict.jobs
             ]
         )
@@ -467,7 +447,7 @@ class Fetcher(Service):
         is_chain = self._expects_job and bool(verdict.jobs)  # The expected step arrived, so another may follow.
         self._expects_job = False
         if not verdict.due:
-            self.is_queue_empty = not verdict.jobs
+            self.status.is_queue_empty = not verdict.jobs
             self._maintenance_backoff.reset()
             is_watcher = verdict.wait_ms < request.park_ms
             self._due_timer.fetch_finished(verdict.wait_ms if is_watcher else None)
@@ -479,7 +459,7 @@ class Fetcher(Service):
             self._maintenance_backoff.reset()
         elif delay_ms := self._maintenance_backoff.next_delay_ms():
             # Something is due but cannot be moved. It hides later due times, so periodic maintenance has to resume.
-            self.is_idle = False
+            self.status.is_idle = False
             self._next_wait = _IdleWait(delay_ms, park_only=True)
 
     def _plan_wait(self, timeout_ms: float, waited_ms: int | None) -> None:
@@ -503,7 +483,7 @@ class Fetcher(Service):
             await self._back_off(delay_ms)
 
     async def _handle_error(self, error: EchoMQError) -> None:
-        self.is_idle = self._has_stored_limits = False
+        self.status.is_idle = self._has_stored_limits = False
         self._stats.errors += 1
         if not self._outage.report(self._queue, "fetch", error):
             if isinstance(error, OutcomeUnknownError):
@@ -518,7 +498,8 @@ class Fetcher(Service):
     # Bookkeeping
 
     def _record_success(self, *, has_backlog: bool) -> None:
-        self.last_successful_fetch_ms = self.last_fetch_ms
+        self.status.last_successful_fetch_ms = self.status.last_fetch_ms
+        self.status.has_backlog = has_backlog
         self._wakeups = b""
         self._outage.recovered(self._queue)
         if self._error_backoff.failures:

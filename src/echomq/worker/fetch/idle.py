@@ -10,19 +10,22 @@ The server sends no wake-up when a delayed job becomes due or a lease expires. `
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from math import inf
 from typing import Final
 
 from echomq._utils.aio import wait_event
 from echomq._utils.log_throttle import LogThrottle
+from echomq.client.session import Session
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol import LongPollResult
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import TAKE_BLOCKING
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.worker.log import LOG
+from echomq.worker.fetch.batching import Capacity
+from echomq.worker.log import LOG, describe_shard
 from echomq.worker.stats import WorkerStats
 
 __all__ = ["NOT_WOKEN", "DueTimer", "IdleWaiter", "parse_wakeup_count"]
@@ -42,25 +45,19 @@ class IdleWaiter:
 
     If the connection fails, `park` degrades to a sleep, so the worker still finds jobs by polling.
 
-    A `BLPOP` can outlive the `park` call that sent it. A token that arrives afterwards is buffered, and `on_wakeup` is
-    called so that the fetcher can use or forward it.
+    A `BLPOP` can outlive the `park` call that sent it. A token that arrives afterwards is buffered, and `capacity` is
+    notified so that the fetcher can use or forward it.
 
     Attributes:
         has_waited: Whether this worker has ever blocked on the server.
     """
 
-    def __init__(
-        self,
-        queue: str,
-        stats: WorkerStats,
-        *,
-        new_long_poll: Callable[[], Awaitable[LongPollConnection]],
-        on_wakeup: Callable[[], None],
-    ) -> None:
-        self._queue = queue
+    def __init__(self, keys: QueueKeys, session: Session, stats: WorkerStats, capacity: Capacity) -> None:
+        self._keys = keys
+        self._queue = describe_shard(keys)
+        self._session = session
         self._stats = stats
-        self._new_long_poll = new_long_poll
-        self._on_wakeup = on_wakeup
+        self._capacity = capacity
         self._connection: LongPollConnection | None = None
         self._interrupted = asyncio.Event()
         self._log_throttle = LogThrottle()
@@ -131,8 +128,8 @@ class IdleWaiter:
 
     async def _open(self) -> LongPollConnection:
         if self._connection is None:
-            self._connection = await self._new_long_poll()
-            self._connection.set_token_callback(self._on_wakeup)
+            self._connection = await self._session.create_long_poll(self._keys)
+            self._connection.set_token_callback(self._capacity.notify)
         return self._connection
 
     async def _sleep_after_error(self, error: EchoMQError, deadline_s: float) -> None:

@@ -2,26 +2,22 @@
 
 Without this, a worker with ten slots moves at most ten jobs per round trip, and its slots are idle during each one. The
 number of prefetched jobs follows the measured throughput, so that they amount to a fixed time's worth of work. If they
-wait much longer than that, the jobs have become slower. They are then released for other workers.
+wait much longer than that, the jobs have become slower. The run queue then releases them for other workers.
 
 The server does not count the lease expiry of a prefetched job. See "Prefetched jobs" in docs/protocol/jobs.md.
 """
 
-import asyncio
 from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
-from echomq.worker.job import ActiveJob
-
-__all__ = ["PrefetchLimit", "StallDetector"]
+__all__ = ["PrefetchLimit"]
 
 _BUFFER_S: Final = 0.02
 """How much work to prefetch per slot. Jobs that take longer than this on average are not prefetched."""
 _SAMPLE_S: Final = 0.05
 """The shortest interval over which the throughput is measured."""
 _SUSPENSION_S: Final = 10
-_STALL_CHECK_INTERVAL_S: Final = 0.1
 
 
 class PrefetchLimit:
@@ -61,38 +57,3 @@ class PrefetchLimit:
         """Stop prefetching for a while, so that a mix of short and long jobs does not cause constant releases."""
         self._limit = 0
         self._resumes_at_s = self._now_s() + _SUSPENSION_S
-
-
-class StallDetector:
-    """Calls `on_stall` when a job has been waiting for a slot at three consecutive checks.
-
-    Counting checks instead of measuring time keeps a pause of the whole process from looking like a stall.
-
-    Args:
-        waiting: The jobs that have no slot, oldest first.
-        on_stall: Must remove the prefetched jobs from `waiting`.
-    """
-
-    def __init__(self, waiting: dict[ActiveJob, None], on_stall: Callable[[], None]) -> None:
-        self._waiting = waiting
-        self._on_stall = on_stall
-        self._timer: asyncio.TimerHandle | None = None
-
-    def watch(self) -> None:
-        """Keep checking until no job is waiting. Call this whenever prefetched jobs start to wait."""
-        if self._timer is None:
-            self._check(None, None)
-
-    def close(self) -> None:
-        """Stop checking."""
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _check(self, older: ActiveJob | None, newer: ActiveJob | None) -> None:
-        """Check for a stall. `older` and `newer` are the jobs that were last in line at the previous two checks."""
-        self._timer = None
-        if older in self._waiting:
-            self._on_stall()
-        elif self._waiting:
-            last = next(reversed(self._waiting))
-            self._timer = asyncio.get_running_loop().call_later(_STALL_CHECK_INTERVAL_S, self._check, newer, last)

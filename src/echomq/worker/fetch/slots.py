@@ -6,7 +6,7 @@ queue that is furthest behind. With weights 6, 3 and 1, ten job starts are split
 queue earns no credit while it is empty. With strict priority, the first backlogged queue gets every slot.
 
 A queue that is not backlogged may fetch one job even if no slot is free, which keeps its long poll open. That job waits
-inside the worker and gets the next free slot.
+inside the worker for the next free slot. If it has to be released instead, its queue counts as backlogged.
 
 While jobs are short, the backlogged queues also divide the `PrefetchLimit` among them, in the same way as free slots.
 
@@ -91,7 +91,7 @@ class SlotPool:
     ) -> None:
         self._queues = {name: _QueueState(weight) for name, weight in check_weights(weights).items()}
         self._strict = strict
-        self._prefetch = prefetch or PrefetchLimit()
+        self.prefetch = prefetch or PrefetchLimit()
         self._cached_shares: dict[str, int] | None = None
         self._reserved = 0
         self._waiting = 0
@@ -109,7 +109,7 @@ class SlotPool:
 
     def is_prefetching(self, name: str) -> bool:
         """Return whether the queue's fetch limit includes jobs that would have to wait for a slot."""
-        return self._queues[name].is_backlogged and self._prefetch.available(self._waiting) > 0
+        return self._queues[name].is_backlogged and self.prefetch.available(self._waiting) > 0
 
     def fetch_limit(self, name: str) -> int:
         """Return how many jobs the queue may fetch now, not counting a fetch in flight."""
@@ -124,7 +124,7 @@ class SlotPool:
         """Return each backlogged queue's share of the free slots."""
         if self._cached_shares is None:
             times = {name: queue.virtual_time for name, queue in self._queues.items() if queue.is_backlogged}
-            self._cached_shares = self._divide(max(0, self.free) + self._prefetch.available(self._waiting), times)
+            self._cached_shares = self._divide(max(0, self.free) + self.prefetch.available(self._waiting), times)
         return self._cached_shares
 
     def reserve(self, name: str, size: int) -> None:
@@ -135,7 +135,7 @@ class SlotPool:
         """Release the queue's unused reservation and record whether it has more jobs."""
         queue = self._queues[name]
         self._set_reserved(queue, 0)
-        self._prefetch.update()
+        self.prefetch.update()
         if is_backlogged and not queue.is_backlogged:
             queue.virtual_time = self._rejoin_time(queue)
         queue.is_backlogged = is_backlogged
@@ -230,6 +230,8 @@ def _water_fill(weights: dict[str, int], times: dict[str, float], free: int) -> 
 class SlotAllocation(ABC):
     """One consumer's view of the worker's slots."""
 
+    prefetch: PrefetchLimit
+
     is_shared: ClassVar[bool]
     """Whether other consumers use the same slots. If so, `release` wakes the fetchers that can use the slot."""
 
@@ -295,13 +297,13 @@ class ExclusiveSlots(SlotAllocation):
 
     def __init__(self, concurrency: int, prefetch: PrefetchLimit | None = None) -> None:
         self._free = concurrency
-        self._prefetch = prefetch or PrefetchLimit()
+        self.prefetch = prefetch or PrefetchLimit()
         self._waiting = 0
         self._is_backlogged = False
 
     def free(self) -> int:
         """Return the number of unused slots, plus the jobs that may be prefetched."""
-        return self._free + self._prefetch.available(self._waiting) if self._is_backlogged else self._free
+        return self._free + self.prefetch.available(self._waiting) if self._is_backlogged else self._free
 
     def is_prefetching(self) -> bool:
         """Return whether more jobs may be fetched than there are unused slots."""
@@ -313,7 +315,7 @@ class ExclusiveSlots(SlotAllocation):
     def fetch_finished(self, *, is_backlogged: bool) -> None:
         """Record whether the queue has more jobs."""
         self._is_backlogged = is_backlogged
-        self._prefetch.update()
+        self.prefetch.update()
 
     def acquire(self) -> bool:
         """Take a slot, or count the job as waiting."""
@@ -340,6 +342,7 @@ class SharedSlots(SlotAllocation):
 
     def __init__(self, pool: SlotPool, queue: str, on_change: Callable[[], None]) -> None:
         self._pool = pool
+        self.prefetch = pool.prefetch
         self._queue = queue
         self._on_change = on_change
 

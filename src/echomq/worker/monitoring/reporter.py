@@ -229,7 +229,7 @@ async def run_reporters(reporters: Sequence[Reporter]) -> AsyncIterator[None]:
 
 def _describe_job(job: ActiveJob, started_at: float) -> ReportedJob:
     lane = None if job.lane is None else job.lane.encode(errors="replace").decode()
-    batch = (0, False) if job.batch is None else (len(job.batch.jobs), not job.batch.is_started)
+    batch = (0, False) if job.batch is None else (len(job.batch.jobs), not job.batch.has_started)
     return ReportedJob(str(job.job_id), job.queue, job.task_name, lane, job.attempt, int(started_at * 1000), *batch)
 
 

@@ -20,10 +20,10 @@ import msgspec
 from echomq._utils.aio import in_background
 from echomq.connector.credentials import Credentials
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.worker.consumer import MAX_PENDING_ACKS
 from echomq.worker.execution.ipc import encode_frame, read_frame
 from echomq.worker.fetch.slots import MAX_WORKER_SHARDS
 from echomq.worker.job_table import JobTable, TableField
+from echomq.worker.run_queue import MAX_PENDING_ACKS
 from echomq.worker.runtime import process
 from echomq.worker.runtime.config import RuntimeConfig
 from echomq.worker.runtime.control import (

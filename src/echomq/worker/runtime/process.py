@@ -234,7 +234,7 @@ class _WorkerProcess:
             previous, ticks = ticks, table[TableField.LOOP_TICKS]
             if ticks == previous:
                 job = self._worker.find_job(asyncio.current_task(loop))
-                table[TableField.BLOCKING_POSITION] = NO_POSITION if job is None else job.table_position
+                table[TableField.BLOCKING_POSITION] = NO_POSITION if job is None else job.lease.position
             if is_suspended(os.getppid()):  # Ctrl-Z and SIGSTOP do not reach this process group.
                 table[TableField.IS_SUSPENDED] = True
                 os.killpg(0, signal.SIGSTOP)

@@ -5,6 +5,7 @@ import json
 import logging
 from collections.abc import Sequence
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -91,24 +92,17 @@ class AckerHarness:
         self.acked: list[tuple[JobId, AckVerdict | None]] = []
         self.scheduled: list[int] = []
         self.completed: list[ActiveJob] = []
-        recorder = AckRecorder(
-            "q",
-            self.active,
-            self.stats,
-            on_scheduled=lambda _, delay_ms: self.scheduled.append(delay_ms),
-            on_completed=self.completed.append,
-        )
-        recorder.on_acked = lambda ack, verdict: self.acked.append((ack.job.job_id, verdict))
+        listener = Mock(job_scheduled=lambda _, ms: self.scheduled.append(ms), job_completed=self.completed.append)
+        report = Mock(record_ack=lambda job_id, verdict, **_: self.acked.append((job_id, verdict)))
+        recorder = AckRecorder("q", self.active, self.stats, listener, report=report)
         self.acker = Acker(
             cast("AsyncConsumerClient", self.queue),
             recorder,
             WorkerOptions(batch_window=batch_window_ms / 1000),
+            listener,
             history=HistoryWriter(None, self.clock),
             clock=self.clock,
             rng=FixedRandom(0.0),
-            is_last=lambda: self.is_last,
-            on_sending=lambda _: None,
-            on_flushed=lambda _: None,
         )
 
     def add(
@@ -124,7 +118,7 @@ class AckerHarness:
         ack = PendingAck(
             active_job, Completion(active_job.job_id, active_job.token, result) if action is None else action
         )
-        self.acker.add(ack)
+        self.acker.add(ack, is_last=self.is_last)
         return ack
 
     async def stop(self) -> None:
@@ -291,7 +285,7 @@ async def test_ack_is_abandoned_after_lease_deadline(caplog: pytest.LogCaptureFi
     harness = AckerHarness()
     harness.acker.start()
     ack = harness.add(1)
-    ack.job.deadline_ms = harness.clock.now_ms
+    ack.job.lease.deadline_ms = harness.clock.now_ms
     kept = harness.add(2)
     with caplog.at_level(logging.WARNING, "echomq.worker"):
         await harness.stop()

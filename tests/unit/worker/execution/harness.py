@@ -13,6 +13,7 @@ from echomq import Backoff, Context, EchoMQ, JobId, Middleware, Task, WorkerOpti
 from echomq.client import AsyncJobs
 from echomq.protocol import AttemptInfo, Completion, Token
 from echomq.worker import RawHandler, WorkerStats
+from echomq.worker.attempt.lease import Lease
 from echomq.worker.attempt.outcome import (
     AckAction,
 )
@@ -56,9 +57,10 @@ class ExecutorHarness:
             rng=FixedRandom(0.5),
             lifespan_resources=self.lifespan_resources,
             middleware=self.app.middleware,
+            on_interrupt=self.interrupts.append,
         )
         queue = make_resources(self.app.ajobs("mail"))
-        return Executor(resources, queue, on_finished=self._record, on_interrupt=self.interrupts.append)
+        return Executor(resources, queue, self)
 
     def close(self) -> None:
         self.processes.close()
@@ -87,7 +89,7 @@ class ExecutorHarness:
         return task
 
     def start(self, payload: bytes | None = b"", *, attempt: int = 1) -> ActiveJob:
-        job = ActiveJob(make_job_id(), Token(attempt), payload, None, deadline_ms=10**15, queue="mail")
+        job = ActiveJob(make_job_id(), Token(attempt), payload, None, "mail", Lease(10**15))
         self.executor.start(job)
         return job
 
@@ -116,8 +118,13 @@ class ExecutorHarness:
         finally:
             release.set()
 
-    def _record(self, job: ActiveJob, action: AckAction) -> None:
-        job.is_resolved = True
+    # `JobOwner`
+
+    def dequeue(self, job: ActiveJob) -> None: ...
+
+    def free_slot(self) -> None: ...
+
+    def acknowledge(self, job: ActiveJob, action: AckAction) -> None:
         self.finished.append((job, action))
         self._job_finished.set()
 

@@ -18,6 +18,7 @@ from echomq.worker.attempt.outcome import (
     ReleaseAction,
     RetryAction,
 )
+from echomq.worker.attempt.state import Event, Phase
 from echomq.worker.job import ActiveJob
 from tests.unit.worker.execution import cpu_tasks
 from tests.unit.worker.execution.harness import (
@@ -51,9 +52,9 @@ def interrupt(harness: ExecutorHarness, job: ActiveJob, cause: str) -> None:
     if cause == "timeout":
         harness.executor._handle_timeout(job, 20)
     elif cause == "cancel":
-        harness.executor.handle_cancellation(job, "not needed")
+        harness.executor.stop(job, Event.CANCEL, CANCELLED.error)
     else:
-        harness.executor.cancel(job, "shutdown")
+        harness.executor.stop(job, Event.RELEASE, "shutdown")
 
 
 def assert_interrupted(action: AckAction, cause: str) -> None:
@@ -78,7 +79,7 @@ async def start_blocked_thread(harness: ExecutorHarness, result: object) -> tupl
         return result
 
     job = harness.start(payload_for(harness.task("thread", body)))
-    await wait_until(lambda: not job.never_ran)
+    await wait_until(lambda: job.has_started)
     return job, proceed
 
 
@@ -211,7 +212,7 @@ async def test_async_task_is_buried_on_cancel_and_released_on_shutdown(harness: 
         await asyncio.Event().wait()
 
     job = harness.start(payload_for(hang))
-    await wait_until(lambda: job.is_started)
+    await wait_until(lambda: job.has_started)
     interrupt(harness, job, cause)
     assert_interrupted(await harness.action_for(job), cause)
 
@@ -223,7 +224,7 @@ async def test_timeout_kills_subprocess_and_excludes_time_spent_waiting_for_it(
     first = harness.start(payload_for(hang.options(timeout=1000), str(tmp_path / "pids")))
     second = harness.start(payload_for(pid.options(timeout=900)))  # Waits for the only process.
     pids = await wait_for_pids(tmp_path / "pids")
-    await wait_until(lambda: not first.never_ran)
+    await wait_until(lambda: first.has_started)
     monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: time.monotonic() + 1001)
     action = await harness.action_for(first)
     assert isinstance(action, RetryAction)
@@ -263,11 +264,11 @@ async def test_job_interrupted_while_waiting_for_thread_never_runs(harness: Exec
     calls: list[Context] = []
     with harness.busy_threads():
         job = harness.start(payload_for(harness.task("thread", calls.append)))
-        await wait_until(lambda: job.is_started)
+        await wait_until(lambda: job.phase is Phase.STARTING)
         interrupt(harness, job, cause)
         assert_interrupted(await harness.action_for(job), cause)
     await harness.threads.run(lambda: None)  # The queue is served in order.
-    assert job.never_ran
+    assert not job.has_started
     assert calls == []
 
 
@@ -287,8 +288,8 @@ async def test_job_cancelled_just_as_its_thread_starts_never_runs(
         harness.app.add_middleware(Recorder())
     with harness.busy_threads():
         job = harness.start(payload_for(harness.task("thread", calls.append)))
-        await wait_until(lambda: job.is_started)
-        job.in_thread = True  # Simulates a thread that has set the flag but not yet checked for an interruption.
+        await wait_until(lambda: job.phase is Phase.STARTING)
+        job.thread_id = 1  # Simulates a thread that has taken the job but not yet started it.
         interrupt(harness, job, "cancel")
     assert await harness.action_for(job) == CANCELLED
     assert calls == []
@@ -314,7 +315,7 @@ class TestResponseToInterruption:
 
         function: Any = thread if kind == "thread" else coroutine
         job = harness.start(payload_for(harness.app.task(function, **options)))
-        await wait_until(lambda: not job.never_ran)
+        await wait_until(lambda: job.has_started)
         interrupt(harness, job, cause)
         return await harness.action_for(job)
 

@@ -10,8 +10,9 @@ from echomq import Context, Fail, JobId, Retry
 from echomq.client import AsyncConsumerClient
 from echomq.errors import DisconnectedError
 from echomq.protocol import Completion
-from echomq.worker import outcome
+from echomq.worker.attempt import outcome
 from echomq.worker.attempt.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction
+from echomq.worker.attempt.state import Event
 from tests.unit.worker.execution import cpu_tasks
 from tests.unit.worker.execution.harness import ExecutorHarness, NoopMiddleware, completion, logged_events, payload_for
 
@@ -38,7 +39,7 @@ async def test_large_fetch_starts_in_order_and_skips_cancelled_job(harness: Exec
         started.append(number)
 
     jobs = [harness.start(payload_for(record, number)) for number in range(100)]
-    harness.executor.cancel(jobs[70], "the worker is stopping")
+    harness.executor.stop(jobs[70], Event.RELEASE, "the worker is stopping")
     await harness.executor.wait_idle()
 
     assert started == [*range(70), *range(71, 100)]

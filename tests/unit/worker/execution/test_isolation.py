@@ -132,7 +132,7 @@ async def test_job_is_released_if_other_code_cancels_its_task_before_it_starts(h
     for task in asyncio.all_tasks() - {current_task()}:
         task.cancel()
     assert await harness.action_for(job) == ReleaseAction()
-    assert job.never_ran
+    assert not job.has_started
     assert not harness.executor.running
 
 

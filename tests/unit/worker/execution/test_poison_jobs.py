@@ -13,6 +13,7 @@ from echomq.worker.attempt.outcome import (
     ReleaseAction,
     RetryAction,
 )
+from echomq.worker.attempt.state import Event
 from echomq.worker.execution import prepare
 from echomq.worker.execution.prepare import PoisonJobGate
 from echomq.worker.job import ActiveJob
@@ -190,8 +191,8 @@ async def test_suspect_interrupted_before_start_releases_gate(
         patch.setattr(AsyncConsumerClient, "mark_started", hang)
         holder, waiter = suspects.start(), suspects.start()
         await requested.wait()
-        harness.executor.cancel(holder, "shutdown")
-        harness.executor.cancel(waiter, "shutdown")
+        harness.executor.stop(holder, Event.RELEASE, "shutdown")
+        harness.executor.stop(waiter, Event.RELEASE, "shutdown")
     assert harness.finished == [(holder, ReleaseAction()), (waiter, ReleaseAction())]
     suspects.start()
     await suspects.wait_for_running(1)

@@ -19,6 +19,7 @@ from echomq.worker.attempt.outcome import (
     ReleaseAction,
     RetryAction,
 )
+from echomq.worker.attempt.state import Event
 from echomq.worker.execution import prepare
 from tests.unit.worker.execution.harness import (
     ExecutorHarness,
@@ -160,7 +161,7 @@ async def test_shutdown_releases_job_waiting_for_server_clock(
     harness.task("coroutine", lambda _: None)
     job = harness.start(EXPIRING % 2_000)
     await wait_until(lambda: clock.requests > 3)
-    harness.executor.cancel(job, "shutdown")
+    harness.executor.stop(job, Event.RELEASE, "shutdown")
     await wait_until(lambda: len(asyncio.all_tasks()) == 1)
     assert harness.finished == [(job, ReleaseAction())]
 
@@ -201,7 +202,7 @@ async def test_interrupting_one_job_does_not_cancel_shared_attempt_info_request(
     payload = payload_for(harness.task("coroutine", lambda _: None))
     first, second = (harness.start(payload, attempt=2) for _ in range(2))
     await asyncio.sleep(0)
-    harness.executor.cancel(first, "lease lost")
+    harness.executor.stop(first, Event.RELEASE, "lease lost")
     assert await harness.action_for(first) == ReleaseAction()
     assert isinstance(await harness.action_for(second), Completion)
 

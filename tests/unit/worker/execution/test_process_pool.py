@@ -18,8 +18,6 @@ from echomq.errors import DisconnectedError, TaskProcessExitedError
 from echomq.worker.attempt.outcome import (
     BuryAction,
     DeferAction,
-    EndAttempt,
-    ReleaseAction,
     RetryAction,
 )
 from echomq.worker.execution import process_pool
@@ -369,23 +367,22 @@ class TestMainScript:
         assert 'under `if __name__ == "__main__":`' in output
 
 
-async def test_prefetched_job_is_released_if_no_process_becomes_free(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_releasing_a_job_that_waits_for_a_process_ends_prefetching(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_pool, "_SHORT_JOB_S", 600)
-    monkeypatch.setattr(process_pool, "_MAX_PREFETCHED_WAIT_S", 0.001)
     async with open_pool() as pool:
 
         async def run_prefetched(_update: UpdateRequest) -> UpdateReply:
-            with pytest.raises(EndAttempt) as raised:
-                await pool.run(request, on_started=lambda _: None, on_update=run_prefetched, is_prefetched=True)
-            seen.append((raised.value.action, pool.has_short_jobs))
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(pool.run(request, on_started=lambda _: None, on_update=run_prefetched), 0.001)
+            seen.append(pool.has_short_jobs)
             return UpdateReply()
 
-        seen: list[object] = []
+        seen: list[bool] = []
         request = request_for(cpu_tasks.report)
         await get_pid(pool)
         assert pool.has_short_jobs
         await pool.run(request, on_started=lambda _: None, on_update=run_prefetched)
-    assert seen[0] == (ReleaseAction(), False)
+    assert seen[0] is False
 
 
 async def test_jobs_with_one_attempt_are_not_prefetched(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -414,17 +411,21 @@ async def test_fetch_limit_leaves_process_jobs_to_other_workers(monkeypatch: pyt
     clock, finish = ManualLoopTime(monkeypatch), asyncio.Event()
     pool, changes = ProcessPool(2), mock.Mock()
     pool.add_listener(changes)
-    monkeypatch.setattr(pool, "_run_when_free", lambda *_: finish.wait())
+    monkeypatch.setattr(pool, "_run_in_any", lambda *_: finish.wait())
 
     def limits(unidentified: int = 0) -> list[int]:
         return [pool.fetch_limit(unidentified, only_processes=only) for only in (True, False)]
 
     assert (limits(), limits(1), limits(2)) == ([2, 2], [1, 1], [0, 0])
     runs = asyncio.gather(*(pool.run(mock.Mock(), on_started=mock.Mock(), on_update=mock.Mock()) for _ in range(2)))
+    released = asyncio.create_task(pool.run(mock.Mock(), on_started=mock.Mock(), on_update=mock.Mock()))
+    await clock.advance(0)
+    assert limits() == [0, 1]
+    released.cancel()
     await clock.advance(0)
     assert limits() == [0, 0]
     await clock.advance(1_001)
-    assert (limits(), limits(1), changes.call_count) == ([0, 1], [0, 0], 1)  # A mixed queue is not starved.
+    assert (limits(), limits(1), changes.call_count) == ([0, 1], [0, 0], 2)  # A mixed queue is not starved.
     finish.set()
     await runs
-    assert (limits(), changes.call_count) == ([2, 2], 3)
+    assert (limits(), changes.call_count) == ([2, 2], 4)

@@ -17,6 +17,7 @@ from echomq.worker.attempt.outcome import (
     ReleaseAction,
     RetryAction,
 )
+from echomq.worker.attempt.state import Event
 from tests.unit.worker.execution.harness import (
     ExecutorHarness,
     completion,
@@ -130,8 +131,8 @@ async def test_shutdown_releases_job_unless_handler_returns_result(
 
     harness.raw_handler = handler
     job = harness.start()
-    await wait_until(lambda: job.is_started)
-    harness.executor.cancel(job, "shutdown")
+    await wait_until(lambda: job.has_started)
+    harness.executor.stop(job, Event.RELEASE, "shutdown")
     await harness.executor.wait_idle()
     assert harness.finished == [(job, completion(b"done", 60_000) if returns_result else ReleaseAction())]
 
@@ -148,10 +149,10 @@ async def test_shutdown_releases_queued_sync_job_but_lets_running_ones_finish(ha
     running, queued = [harness.start(b"running") for _ in range(2)], harness.start(b"queued")
     await wait_until(lambda: len(payloads) == 2)
     for job in (*running, queued):
-        harness.executor.cancel(job, "shutdown")
+        harness.executor.stop(job, Event.RELEASE, "shutdown")
     await harness.action_for(queued)
     assert harness.finished == [(queued, ReleaseAction())]
-    assert queued.never_ran
+    assert not queued.has_started
     proceed.set()
     assert [await harness.action_for(job) for job in running] == [completion(None, 60_000)] * 2
     assert payloads == [b"running"] * 2

@@ -16,6 +16,7 @@ from echomq.protocol import Completion
 from echomq.tasks import BatchItem
 from echomq.testing import memory_app
 from echomq.worker.attempt.outcome import RetryAction
+from echomq.worker.attempt.state import Event
 from tests.unit.worker.execution import wrapped_tasks
 from tests.unit.worker.execution.harness import ExecutorHarness, payload_for
 from tests.unit.worker.execution.wrapped_tasks import blocking, passing
@@ -89,7 +90,7 @@ async def test_interrupted_job_keeps_its_slot_while_the_wrapper_blocks(harness: 
     job = harness.start(payload_for(block))
     try:
         await asyncio.to_thread(started.wait)
-        harness.executor.cancel(job, "shutting down")
+        harness.executor.stop(job, Event.RELEASE, "shutting down")
         for _ in range(10):
             await asyncio.sleep(0)
         assert job in harness.executor.running

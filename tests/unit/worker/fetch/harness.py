@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final, cast
+from unittest.mock import Mock
 
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.connector.aio.long_poll import LongPollConnection
@@ -12,12 +13,13 @@ from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.worker import maintenance
+from echomq.worker.fetch.batching import Capacity
 from echomq.worker.fetch.fetcher import Fetcher
 from echomq.worker.fetch.slots import ExclusiveSlots
 from echomq.worker.job import ActiveJob
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import OutageLogger
-from echomq.worker.stats import WorkerStats
+from echomq.worker.stats import FetchStatus, WorkerStats
 from tests.support.fakes import FakeClock, FixedRandom
 from tests.unit.worker.helpers import FakeLongPoll, make_claimed, wait_until
 
@@ -108,21 +110,21 @@ class FetchHarness:
         self.stats = WorkerStats()
         self.claimed: list[ActiveJob] = []
         self.on_claimed: Callable[[], object] = lambda: None
+        self.capacity = Capacity(lambda: self.slots - self.running, concurrency=slots, batch_window_ms=batch_window_ms)
         self.fetcher = Fetcher(
             cast("AsyncConsumerClient", self.queue),
             WorkerOptions(concurrency=slots, batch_window=batch_window_ms / 1000, poll_interval=poll_interval, lease=5),
             self.stats,
             cast("maintenance.Maintenance", self.maintenance),
+            Mock(slots=ExclusiveSlots(slots), capacity=self.capacity, is_blocked=False, add=self._on_claimed),
+            status=FetchStatus(),
+            session=Mock(create_long_poll=self._new_long_poll, has_discovery=False),
             clock=self.clock,
             rng=FixedRandom(0.0),
-            new_long_poll=self._new_long_poll,
-            slots=ExclusiveSlots(slots),
             outage=OutageLogger(self.clock),
-            free=lambda: self.slots - self.running,
-            on_claimed=self._on_claimed,
         )
 
-    async def _new_long_poll(self) -> LongPollConnection:
+    async def _new_long_poll(self, _keys: object) -> LongPollConnection:
         return cast("LongPollConnection", self.connection)
 
     async def wait_for_long_poll(self) -> Call[LongPollResult]:
@@ -142,7 +144,7 @@ class FetchHarness:
         """Simulate `count` jobs finishing."""
         for _ in range(count):
             self.running -= 1
-            self.fetcher.slot_freed(is_last=self.running == 0)
+            self.capacity.slot_freed(is_last=self.running == 0)
 
     async def run_pending(self) -> None:
         for _ in range(20):

@@ -18,7 +18,7 @@ async def test_one_fetch_fills_all_free_slots() -> None:
     await harness.run_pending()
     assert harness.queue.sizes == [40]
     assert harness.stats.claimed == 40
-    assert {job.deadline_ms for job in harness.claimed} == {6_000}
+    assert {job.lease.deadline_ms for job in harness.claimed} == {6_000}
     await harness.stop()
 
 
@@ -118,7 +118,7 @@ async def test_parks_for_poll_interval_or_until_next_due_time(monkeypatch: pytes
     harness.fetcher.start()
     await harness.wait_until_parked()
     assert (harness.queue.park_ms, harness.connection.waits_ms) == (2_000, [2_000])
-    assert harness.fetcher.is_idle
+    assert harness.fetcher.status.is_idle
     harness.connection.end_park()
     await wait_until(lambda: len(harness.connection.waits_ms) == 2)
     assert harness.connection.waits_ms[1] == pytest.approx(700, abs=100)
@@ -175,7 +175,7 @@ async def test_parks_on_paused_queue_without_suspending_maintenance() -> None:
     harness.fetcher.start()
     for _ in range(2):
         await harness.wait_until_parked()
-        assert not harness.fetcher.is_idle
+        assert not harness.fetcher.status.is_idle
         harness.connection.end_park(b"1")
         await harness.run_pending()
     assert harness.stats.claimed == 1
@@ -201,7 +201,7 @@ async def test_backs_off_when_maintenance_makes_no_progress() -> None:
     for round_ in range(6):
         await harness.wait_until_parked()
         assert harness.maintenance.catch_ups == 4 + round_
-        assert not harness.fetcher.is_idle, "periodic maintenance must resume"
+        assert not harness.fetcher.status.is_idle, "periodic maintenance must resume"
         harness.connection.end_park()
         await harness.run_pending()
     assert harness.connection.waits_ms[:6] == [20, 40, 80, 100, 100, 100]
@@ -281,7 +281,7 @@ async def test_due_timer_triggers_maintenance_when_all_slots_are_busy() -> None:
     harness.fetcher.start()
     await wait_until(lambda: harness.running == 1)
     await harness.run_pending()
-    assert not harness.fetcher.is_idle
+    assert not harness.fetcher.status.is_idle
     harness.fetcher.job_scheduled(1)
     await wait_until(lambda: harness.maintenance.triggers == 1)
     assert harness.queue.sizes == [1]

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from unittest.mock import Mock
 
 import pytest
 
@@ -29,9 +30,10 @@ class ParkHarness:
         self.connections: list[FakeLongPoll] = []
         self.connect_error: EchoMQError | None = None
         self.wakeup_callbacks = 0
-        self.waiter = IdleWaiter("q", self.stats, new_long_poll=self._connect, on_wakeup=self._on_wakeup)  # type: ignore[arg-type]  # a fake
+        session, capacity = Mock(create_long_poll=self._connect), Mock(notify=self._on_wakeup)
+        self.waiter = IdleWaiter(QueueKeys("q"), session, self.stats, capacity)
 
-    async def _connect(self) -> FakeLongPoll:
+    async def _connect(self, _keys: object) -> FakeLongPoll:
         if self.connect_error is not None:
             raise self.connect_error
         self.connections.append(FakeLongPoll())
@@ -147,8 +149,8 @@ async def test_close_returns_unused_wakeup() -> None:
 class LongPollHarness(ParkHarness):
     """Simulates a server with the native module."""
 
-    async def _connect(self) -> FakeLongPoll:
-        connection = await super()._connect()
+    async def _connect(self, _keys: object) -> FakeLongPoll:
+        connection = await super()._connect(_keys)
         connection.can_block = True
         return connection
 

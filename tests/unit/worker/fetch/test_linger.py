@@ -257,7 +257,7 @@ async def test_does_not_park_until_fetch_is_empty(stream: Stream) -> None:
         stream.finish_jobs()
     assert stream.fetches == [(10, b"1"), (10, b""), (10, b"")]
     assert len(stream.connection.waits_ms) == parked
-    assert stream.harness.fetcher.is_idle  # each reply reports due times, so maintenance stays suspended
+    assert stream.harness.fetcher.status.is_idle  # each reply reports due times, so maintenance stays suspended
     await stream.time.advance(WINDOW_MS + 0.01)
     assert (len(stream.fetches), len(stream.connection.waits_ms)) == (4, parked + 1)
     assert stream.connection.is_parked

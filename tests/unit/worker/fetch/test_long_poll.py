@@ -23,7 +23,7 @@ async def test_idle_worker_long_polls_for_all_free_slots() -> None:
     harness.fetcher.start()
     call = await harness.wait_for_long_poll()
     assert harness.queue.sizes == [4]
-    assert harness.fetcher.is_idle
+    assert harness.fetcher.status.is_idle
     lease_ms, size, wakeups, watcher, park_ms, _, keyword, block_ms = call.args
     assert (lease_ms, size, wakeups, keyword, block_ms) == (5_000, 3, b"", b"BLOCK", POLL_INTERVAL_MS)
     assert park_ms == POLL_INTERVAL_MS + 100, "includes a margin in case the server times out late"
@@ -53,7 +53,7 @@ async def test_local_lease_deadline_is_not_later_than_on_server(waited_ms: int, 
     harness.clock.now_ms += 900  # network latency must not extend the deadline
     harness.connection.reply(taken(make_claimed(1), wait_ms=PARK_MS), waited_ms=waited_ms)
     await wait_until(lambda: harness.stats.claimed == 1)
-    assert [job.deadline_ms for job in harness.claimed] == [deadline_ms]
+    assert [job.lease.deadline_ms for job in harness.claimed] == [deadline_ms]
     await harness.stop()
 
 
@@ -77,7 +77,7 @@ async def test_polls_again_after_timeout() -> None:
         harness.connection.reply(None)
         await wait_until(lambda polls=polls: len(harness.connection.calls) > polls)  # type: ignore[misc]
     assert harness.queue.sizes == [4]
-    assert harness.fetcher.is_idle
+    assert harness.fetcher.status.is_idle
     assert harness.stats.woken == 0
     await harness.stop()
 
@@ -101,10 +101,10 @@ async def test_long_polls_on_paused_queue_without_suspending_maintenance() -> No
     for verdict in (Paused(), None):  # a timeout reports no due times either
         await harness.run_pending()
         await harness.wait_for_long_poll()
-        idle_states.append(harness.fetcher.is_idle)
+        idle_states.append(harness.fetcher.status.is_idle)
         harness.connection.reply(verdict)
     await harness.run_pending()
-    assert [*idle_states, harness.fetcher.is_idle] == [True, False, False]
+    assert [*idle_states, harness.fetcher.status.is_idle] == [True, False, False]
     await harness.stop()
 
 

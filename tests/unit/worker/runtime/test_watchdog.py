@@ -38,10 +38,10 @@ def test_other_view_sees_active_jobs_and_records_are_reused(table: JobTable) -> 
 def test_job_honors_renewal_by_supervisor(table: JobTable) -> None:
     job = make_active_job(deadline_ms=100)
     ActiveJobSet(table).add([job])
-    assert not job.has_lease(100)
-    table.set_lease_deadline(job.table_position, 200)
-    assert job.has_lease(199)
-    assert not job.has_lease(200)
+    assert not job.lease.is_valid(100)
+    table.set_lease_deadline(job.lease.position, 200)
+    assert job.lease.is_valid(199)
+    assert not job.lease.is_valid(200)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,60 @@
+"""The worker's view of a job's lease."""
+
+from dataclasses import dataclass
+from typing import Final
+
+from echomq.client.session import Session
+from echomq.worker.job_table import NO_POSITION, JobTable
+from echomq.worker.options import WorkerOptions
+
+__all__ = ["Lease", "failover_grace_ms"]
+
+_DEFAULT_FAILOVER_GRACE_MS: Final = 60_000
+
+
+def failover_grace_ms(options: WorkerOptions, session: Session) -> int:
+    """Return how long a job may outlast its lease. This can change: a plain URL may turn out to be a cluster node."""
+    if options.failover_grace_ms is not None:
+        return options.failover_grace_ms
+    return _DEFAULT_FAILOVER_GRACE_MS if session.has_discovery else 0
+
+
+@dataclass(slots=True, eq=False)
+class Lease:
+    """The part of an attempt that is shared with the heartbeat thread and with a supervisor.
+
+    Attributes:
+        deadline_ms: The expiry on the local monotonic clock. It is measured from before the request, so it is never
+            later than the server's.
+        grace_ms: How long the job may continue after `deadline_ms`, in case the server is failing over.
+        migrating_until_ms: Extends `deadline_ms` while a slot migration prevents both renewing and reaping.
+        lost_reason: Why this worker no longer holds the lease. Any thread may set it, and the heartbeat then stops
+            the job.
+        table: A supervisor's table, while the job has a record in it.
+        position: The position of that record.
+    """
+
+    deadline_ms: int = 0
+    grace_ms: int = 0
+    migrating_until_ms: int = 0
+    lost_reason: str | None = None
+    table: JobTable | None = None
+    position: int = NO_POSITION
+
+    def is_valid(self, now_ms: int) -> bool:
+        """Return whether the lease is presumed valid. A supervisor may have renewed it while this process stalled."""
+        now_ms -= self.grace_ms
+        if now_ms < self.deadline_ms or now_ms < self.migrating_until_ms:
+            return True
+        return (table := self.table) is not None and now_ms < table.lease_deadline_ms(self.position)
+
+    def record_renewal(self, deadline_ms: int) -> None:
+        """Set the new deadline."""
+        self.deadline_ms = deadline_ms
+        if (table := self.table) is not None:
+            table.set_lease_deadline(self.position, deadline_ms)
+
+    def record_migration(self, until_ms: int) -> None:
+        """Record that a renewal was rejected by a slot migration, whose duration does not count against the grace."""
+        if self.grace_ms:
+            self.migrating_until_ms = until_ms

@@ -1,0 +1,197 @@
+"""The state machine of an attempt. This is the only module that assigns a phase.
+
+    WAITING -> PREPARING -> STARTING -> RUNNING -> STOPPING -> STUCK -> ABANDONED
+       |           |           |           |          |          |          |
+       +-----------+-----------+-----------+----------+----------+----------+---> FINISHED
+
+`TRANSITIONS` maps a phase and an event to the next phase and to effects, which the executor carries out. An event that
+is not listed for a phase is ignored. Two rules shape the table:
+
+- A job that is stopped before its handler has been called finishes at once, and the handler is never called.
+- Once the handler has been called, the job is acknowledged only after it has exited. No other attempt can therefore
+  run beside it. The exception is a lost lease, when there is nothing left to acknowledge.
+"""
+
+import threading
+from dataclasses import dataclass, field
+from enum import StrEnum, auto
+from typing import Final, NamedTuple
+
+__all__ = ["TRANSITIONS", "AttemptState", "Effect", "Event", "Phase", "StopReason"]
+
+
+class Phase(StrEnum):
+    """Where an attempt is between its claim and its acknowledgement."""
+
+    WAITING = auto()
+    """Claimed, and waiting in the run queue for a slot or for its batch."""
+    PREPARING = auto()
+    """Has a slot. Its payload is being decoded, and its earlier attempts loaded."""
+    STARTING = auto()
+    """Prepared, and waiting for a thread or a task process."""
+    RUNNING = auto()
+    """The handler has been called."""
+    STOPPING = auto()
+    """The handler has been told to stop."""
+    STUCK = auto()
+    """The handler has not stopped in time. The job keeps its slot and its lease, and its result will be discarded."""
+    ABANDONED = auto()
+    """The handler is still running, but this worker will not acknowledge the job."""
+    FINISHED = auto()
+    """The handler has exited or will never be called."""
+
+
+class Event(StrEnum):
+    """Something that happens to an attempt."""
+
+    ASSIGN_SLOT = auto()
+    PREPARED = auto()
+    START = auto()
+    """The handler is about to be called."""
+    EXIT = auto()
+    """The handler has returned or raised, or the preparation has failed."""
+
+    # The reasons to stop, in increasing order of precedence.
+    TIME_OUT = auto()
+    RELEASE = auto()
+    """The worker wants to return the job: it is shutting down or being recycled, or the job has waited too long."""
+    CANCEL = auto()
+    """A client has cancelled the job."""
+    LOSE_LEASE = auto()
+
+    # The deadlines for stopping.
+    CANCEL_TIMEOUT = auto()
+    HARD_TIMEOUT = auto()
+    ABANDON = auto()
+    """The shutdown cannot wait any longer."""
+
+
+class Effect(StrEnum):
+    """Something that the executor has to do after a transition."""
+
+    DEQUEUE = auto()
+    """Take the job out of the run queue."""
+    INTERRUPT = auto()
+    """Cancel a coroutine, or signal or kill a task process. A thread can only notice `Context.cancelled`."""
+    START_CANCEL_TIMER = auto()
+    FORCE_CANCEL = auto()
+    """Kill a task process, or report a handler in this process as stuck."""
+    FORCE_TIMEOUT = auto()
+    """The same, and have a supervisor replace this process."""
+    CLEAN_UP = auto()
+    """Stop the job's timers, and stop counting it as running."""
+    ACKNOWLEDGE = auto()
+    FREE_SLOT = auto()
+
+
+class StopReason(NamedTuple):
+    """Why an attempt should stop. `message` is what `Context.cancelled` returns."""
+
+    event: Event
+    message: str
+
+
+_PRECEDENCE: Final = {Event.TIME_OUT: 1, Event.RELEASE: 2, Event.CANCEL: 3, Event.LOSE_LEASE: 4}
+
+_Transition = tuple[Phase, tuple[Effect, ...]]
+
+_DROP: Final = Phase.FINISHED, (Effect.DEQUEUE, Effect.CLEAN_UP, Effect.ACKNOWLEDGE)
+_FINISH: Final = Phase.FINISHED, (Effect.CLEAN_UP, Effect.ACKNOWLEDGE, Effect.FREE_SLOT)
+_ABORT: Final = Phase.FINISHED, (Effect.INTERRUPT, Effect.CLEAN_UP, Effect.ACKNOWLEDGE, Effect.FREE_SLOT)
+_LOSE: Final = Phase.ABANDONED, (Effect.INTERRUPT, Effect.ACKNOWLEDGE)  # The acknowledgement is only recorded.
+
+TRANSITIONS: Final[dict[Phase, dict[Event, _Transition]]] = {
+    Phase.WAITING: {
+        Event.ASSIGN_SLOT: (Phase.PREPARING, ()),
+        Event.PREPARED: (Phase.STARTING, ()),  # A job in a batch uses the slot of the batch.
+        Event.EXIT: _DROP,
+        **dict.fromkeys(_PRECEDENCE, _DROP),
+    },
+    Phase.PREPARING: {
+        Event.PREPARED: (Phase.STARTING, ()),
+        Event.EXIT: _FINISH,
+        **dict.fromkeys(_PRECEDENCE, _ABORT),
+    },
+    Phase.STARTING: {
+        Event.START: (Phase.RUNNING, ()),
+        Event.EXIT: _FINISH,
+        **dict.fromkeys(_PRECEDENCE, _ABORT),
+    },
+    Phase.RUNNING: {
+        Event.EXIT: _FINISH,
+        Event.TIME_OUT: (Phase.STOPPING, (Effect.INTERRUPT,)),
+        Event.RELEASE: (Phase.STOPPING, (Effect.INTERRUPT,)),
+        Event.CANCEL: (Phase.STOPPING, (Effect.INTERRUPT, Effect.START_CANCEL_TIMER)),
+        Event.LOSE_LEASE: _LOSE,
+        Event.ABANDON: (Phase.ABANDONED, ()),
+    },
+    Phase.STOPPING: {
+        Event.EXIT: _FINISH,
+        Event.RELEASE: (Phase.STOPPING, (Effect.INTERRUPT,)),
+        Event.CANCEL: (Phase.STOPPING, (Effect.START_CANCEL_TIMER,)),  # Another interrupt would break its cleanup.
+        Event.LOSE_LEASE: _LOSE,
+        Event.CANCEL_TIMEOUT: (Phase.STUCK, (Effect.FORCE_CANCEL,)),
+        Event.HARD_TIMEOUT: (Phase.STUCK, (Effect.FORCE_TIMEOUT,)),
+        Event.ABANDON: (Phase.ABANDONED, ()),
+    },
+    Phase.STUCK: {
+        Event.EXIT: _FINISH,
+        Event.CANCEL: (Phase.STUCK, ()),
+        Event.LOSE_LEASE: _LOSE,
+        Event.HARD_TIMEOUT: (Phase.STUCK, (Effect.FORCE_TIMEOUT,)),
+        Event.ABANDON: (Phase.ABANDONED, ()),
+    },
+    Phase.ABANDONED: {
+        Event.EXIT: (Phase.FINISHED, (Effect.CLEAN_UP, Effect.FREE_SLOT)),
+        Event.HARD_TIMEOUT: (Phase.ABANDONED, (Effect.FORCE_TIMEOUT,)),
+    },
+    Phase.FINISHED: {},
+}
+
+_RESOLVED: Final = frozenset({Phase.ABANDONED, Phase.FINISHED})
+_RUNNING: Final = Phase.RUNNING
+
+# A pool thread applies `START` while the event loop may be applying a stop, and exactly one of them must come first.
+_LOCK: Final = threading.Lock()
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class AttemptState:
+    """The phase of one attempt, and why it should stop. Only the methods of this class write these fields.
+
+    Attributes:
+        phase: The current phase.
+        stop_reason: The reason with the highest precedence so far.
+        has_started: Whether the handler has been called.
+    """
+
+    phase: Phase = field(default=Phase.WAITING, init=False)
+    stop_reason: StopReason | None = field(default=None, init=False)
+    has_started: bool = field(default=False, init=False)
+
+    @property
+    def is_resolved(self) -> bool:
+        """Whether the outcome can no longer change, as far as this worker is concerned."""
+        return self.phase in _RESOLVED
+
+    @property
+    def stopped_by(self) -> Event | None:
+        """The event of the stop reason."""
+        return None if self.stop_reason is None else self.stop_reason.event
+
+    def apply(self, event: Event, message: str = "") -> tuple[Effect, ...]:
+        """Make the transition for an event and return its effects. `message` describes a reason to stop."""
+        with _LOCK:
+            if (transition := TRANSITIONS[self.phase].get(event)) is None:
+                return ()
+            if event in _PRECEDENCE:
+                self.record_stop(event, message)
+            self.phase, effects = transition
+            if self.phase is _RUNNING:
+                self.has_started = True
+        return effects
+
+    def record_stop(self, event: Event, message: str) -> None:
+        """Record a reason to stop, unless an earlier one takes precedence. A task process tracks nothing else."""
+        if self.stop_reason is None or _PRECEDENCE[event] > _PRECEDENCE[self.stop_reason.event]:
+            self.stop_reason = StopReason(event, message)

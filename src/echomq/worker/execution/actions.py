@@ -1,0 +1,111 @@
+"""Chooses the `AckAction` for what a handler returned or raised, taking into account why it was told to stop."""
+
+import asyncio
+from typing import Any, Final
+
+from echomq._utils.clock import RandomSource
+from echomq.errors import JobTimeoutError, TaskProcessExitedError
+from echomq.protocol import Completion
+from echomq.tasks.batch import BatchItem
+from echomq.tasks.retry import Retry, RetryPolicy
+from echomq.worker.attempt.outcome import (
+    AckAction,
+    BuryAction,
+    EndAttempt,
+    ReleaseAction,
+    RetryDefaults,
+    action_for_crash,
+    action_for_error,
+    dictates_action,
+)
+from echomq.worker.attempt.state import Event, Phase
+from echomq.worker.execution.invoke import BatchInvoker, Invoker
+from echomq.worker.job import ActiveBatch, ActiveJob
+from echomq.worker.options import WorkerOptions
+
+__all__ = ["ActionChooser"]
+
+_DEFAULT_POLICY: Final = RetryPolicy()
+
+
+class ActionChooser:
+    """Applies a worker's retry settings. Does no I/O, and may be called from a job's thread.
+
+    The methods also store the result or the exception on the job, for the log and the hooks.
+
+    Attributes:
+        retry_defaults: The settings for tasks that have none of their own.
+    """
+
+    def __init__(self, options: WorkerOptions, rng: RandomSource) -> None:
+        self.retry_defaults = RetryDefaults(options.max_attempts, options.backoff)
+        self._max_crashes = options.max_crashes
+        self._rng = rng
+
+    def for_result(self, job: ActiveJob, invoker: Invoker, value: object) -> AckAction:
+        """Return the action for a return value, or raise `InvalidResultError`."""
+        if type(job) is ActiveBatch:  # Only marks the call as successful. Its jobs get their own actions.
+            return Completion(job.job_id, job.token, None, None)
+        if value is None and job.has_seen_stop:  # `if ctx.cancelled: return` does not complete the job.
+            return self.for_stop(job)
+        job.result = value
+        return Completion(job.job_id, job.token, invoker.encode_result(job, value), invoker.result_ttl_ms)
+
+    def for_stop(self, job: ActiveJob) -> AckAction:
+        """Dead-letter a cancelled job, fail one that timed out, and release any other."""
+        if (reason := job.stop_reason) is None or reason.event not in (Event.CANCEL, Event.TIME_OUT):
+            return ReleaseAction()
+        return self.for_error(job, JobTimeoutError(reason.message))
+
+    def for_exception(self, job: ActiveJob, error: BaseException) -> AckAction:
+        """Return the action for any exception that ended a job's preparation or execution."""
+        if type(error) is EndAttempt:
+            job.error = error.error
+            return error.action
+        if not issubclass(type(error), asyncio.CancelledError):
+            return self.for_error(job, error)
+        action = self.for_error(job, error) if job.stop_reason is None else self.for_stop(job)
+        if job.error is not None and job.error.__traceback__ is None:
+            job.error.__traceback__ = error.__traceback__  # Shows where the task was when it timed out.
+        return action
+
+    def for_error(self, job: ActiveJob, error: BaseException) -> AckAction:
+        """Apply the retry policy, unless a cancellation or shutdown explains the exception."""
+        if isinstance(job, ActiveBatch):  # The policy is applied to each of its jobs instead.
+            job.error = error
+            return ReleaseAction()
+        if (reason := job.stop_reason) is not None:
+            if reason.event is Event.CANCEL:
+                return BuryAction(reason.message)
+            if reason.event is not Event.TIME_OUT and job.has_seen_stop and not dictates_action(error):
+                return ReleaseAction()
+        if job.phase is not Phase.ABANDONED:
+            job.error = error
+        # An error during preparation did not come from the task, so the task's rules do not apply.
+        request = None if job.phase in (Phase.WAITING, Phase.PREPARING) else job.request
+        policy = _DEFAULT_POLICY if request is None else request.definition.policy
+        action = action_for_error(error, policy, self.retry_defaults, attempt=job.counted_attempts, rng=self._rng)
+        if issubclass(type(error), TaskProcessExitedError):
+            return action_for_crash(action, crashes=job.earlier.crashes + 1, max_crashes=self._max_crashes)
+        return action
+
+    def for_item(
+        self, job: ActiveJob, item: BatchItem[Any, Any], batch: ActiveBatch, invoker: BatchInvoker, action: AckAction
+    ) -> AckAction:
+        """Return the action for one job of a batch, given the action for the call as a whole."""
+        job.has_seen_stop |= batch.has_seen_stop
+        if item.error is not None:
+            return self.for_error(job, item.error)
+        # A failure after the function has returned may be that of a commit, which undoes what it has reported.
+        if item.is_completed and (isinstance(action, Completion) or not batch.has_returned):
+            job.has_seen_stop = False
+        elif batch.error is not None:
+            return self.for_error(job, batch.error)
+        elif not isinstance(action, Completion):
+            return action if job.stop_reason is None else self.for_stop(job)
+        elif invoker.needs_results and not job.has_seen_stop:
+            return self.for_error(job, Retry(reason="the batch task reported no outcome for this job"))
+        try:
+            return self.for_result(job, invoker, item.result)
+        except BaseException as error:
+            return self.for_error(job, error)
