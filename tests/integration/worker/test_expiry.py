@@ -8,7 +8,7 @@ from echomq import EchoMQ
 from echomq.client.server_clock import ServerClock
 from echomq.protocol import Failed
 from echomq.protocol.ids import JobId
-from echomq.worker import Worker
+from echomq.worker import ShutdownPhase, Worker
 from echomq.worker.execution.process_pool import ProcessPool
 from tests.faults.worker import task_samples as samples
 from tests.integration.worker.helpers import wait_for_result
@@ -50,7 +50,9 @@ async def test_released_job_expires_only_if_it_never_started(
     waiting_for_process = await enqueue_expiring(app, queue, "cpu_task", 3_600_000, mode="quick")
     beyond_max_jobs = await enqueue_expiring(app, queue, "async_task", 3_600_000, mode="quiet")
     options = fast_options(process_pool_size=1, shutdown_timeout=0.2, lease=3600)
-    report = await Worker(app, queue, options=options, max_jobs=3).arun()
+    worker = Worker(app, queue, options=options, max_jobs=3)
+    worker.add_shutdown_callback(lambda _: worker.shut_down(ShutdownPhase.GRACEFUL))  # Draining has no deadline.
+    report = await worker.arun()
     assert {started, waiting_for_process, beyond_max_jobs} <= set(report.released)
     monkeypatch.setattr(ServerClock, "cached_ms", lambda _: 3_600_001)
     async with running_worker(Worker(app, queue, options=options)):
