@@ -11,7 +11,6 @@
 
 import asyncio
 from collections.abc import Collection, Sequence
-from functools import partial
 from typing import Final
 
 from echomq._utils.aio import wait_for_any
@@ -132,7 +131,6 @@ class QueueConsumer:
             batch_size=options.maintenance_batch_size,
             schedule_filter=schedule_filter,
         )
-        store_limits = partial(app.astore_limits, name, shard) if name in app.declared_limits else None
         self._maintenance = Maintenance(
             jobs,
             options,
@@ -145,10 +143,9 @@ class QueueConsumer:
                 is_enabled=lambda: failover_grace_ms(options, app.session) > 0,
                 opens_at_start=job_limit is None,  # Workers that never outlive the window would never reap.
             ),
-            fire=scheduler.step,
+            scheduler=scheduler,
             notices=self._notices,
             outage=outage,
-            schedule_filter=schedule_filter,
             reaped_jobs=self.recovery,
             lanes=LaneReconciler(app.session, jobs.keys),
         )
@@ -163,7 +160,7 @@ class QueueConsumer:
             clock=clock,
             rng=rng,
             outage=outage,
-            store_limits=store_limits,
+            limits=app.async_clients.limits if name in app.declared_limits else None,
         )
 
     def health(self) -> ConsumerHealth:

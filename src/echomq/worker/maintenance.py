@@ -28,7 +28,7 @@ from echomq.worker.log import LOG, describe_shard
 from echomq.worker.notices import NoticeReader
 from echomq.worker.options import WorkerOptions
 from echomq.worker.recovery import JobRecovery
-from echomq.worker.scheduler import ScheduleFilter
+from echomq.worker.scheduler import Scheduler
 from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
 from echomq.worker.stats import FetchStatus, WorkerStats
 
@@ -142,10 +142,9 @@ class Maintenance:
         rng: Source of jitter.
         fetch: Shows whether the fetcher is idle and therefore tracks due times itself.
         recovery: Decides when expired leases may be reaped.
-        fire: Fires one batch of due schedules.
-        notices: Runs the hooks of the jobs that `fire` creates, and of discarded jobs.
+        scheduler: Fires the schedules.
+        notices: Runs the hooks of the jobs that schedules create, and of discarded jobs.
         outage: Logs connection failures.
-        schedule_filter: Selects the schedules that `fire` fires.
         reaped_jobs: Reports the jobs whose leases expired.
         lanes: Corrects the queue's lane data.
     """
@@ -159,10 +158,9 @@ class Maintenance:
         rng: RandomSource,
         fetch: FetchStatus,
         recovery: RecoveryWindow,
-        fire: Callable[[], Awaitable[BatchResult]],
+        scheduler: Scheduler,
         outage: OutageLogger,
         notices: NoticeReader | None = None,
-        schedule_filter: ScheduleFilter | None = None,
         reaped_jobs: JobRecovery | None = None,
         lanes: LaneReconciler | None = None,
     ) -> None:
@@ -186,6 +184,7 @@ class Maintenance:
             is_suspended=lambda: is_idle() and not recovery.is_reap_postponed,
         )
         self.services: list[PeriodicService] = []
+        fire: Callable[[], Awaitable[BatchResult]] = scheduler.step
         if notices is not None and notices.is_enabled:
             reader = periodic(
                 "notices",
@@ -204,7 +203,7 @@ class Maintenance:
                 "scheduler",
                 fire,
                 interval_ms=options.schedule_interval_ms,
-                is_suspended=lambda: is_idle() and not (schedule_filter and schedule_filter.is_tick_late()),
+                is_suspended=lambda: is_idle() and not scheduler.is_tick_late(),
                 sweep_ms=sweep_ms,
             ),
         ]

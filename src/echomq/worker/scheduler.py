@@ -143,6 +143,10 @@ class Scheduler:
             lambda: LogThrottle(initial=_MISSED_TICKS_LOG_INTERVAL_MS, maximum=_MISSED_TICKS_LOG_INTERVAL_MS)
         )
 
+    def is_tick_late(self) -> bool:
+        """Return whether to step although the worker is idle. See `ScheduleFilter.is_tick_late`."""
+        return self._schedule_filter is not None and self._schedule_filter.is_tick_late()
+
     async def step(self) -> BatchResult:
         """Fire one batch. Safe to retry after a server or connection error."""
         result = await self._fire_schedules()

@@ -18,6 +18,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.worker.maintenance import LaneReconciler, Maintenance, RecoveryWindow
 from echomq.worker.options import WorkerOptions
+from echomq.worker.scheduler import Scheduler
 from echomq.worker.service import BatchResult, OutageLogger
 from echomq.worker.stats import FetchStatus, WorkerStats
 from tests.support.fakes import FakeClock, FixedRandom
@@ -58,7 +59,10 @@ class FakeQueue:
         self.calls.append(("promote", limit))
         return self.promotes.pop(0) if self.promotes else PromotedMany(0, more=False)
 
-    async def fire(self) -> BatchResult:
+    def is_tick_late(self) -> bool:
+        return False
+
+    async def step(self) -> BatchResult:
         self.calls.append(("fire",))
         return self.fires.pop(0) if self.fires else BatchResult(moved=False, more=False)
 
@@ -86,7 +90,7 @@ class MaintenanceHarness:
             rng=FixedRandom(0.0),
             fetch=self.fetch,
             recovery=RecoveryWindow(LEASE_MS, self.clock, is_enabled=lambda: self.has_grace),
-            fire=self.queue.fire,
+            scheduler=cast("Scheduler", self.queue),
             outage=self.outage,
         )
 

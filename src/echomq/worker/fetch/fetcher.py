@@ -19,7 +19,7 @@ A shard always parks, because that needs no slot and claims nothing. It waits fo
 import asyncio
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -30,6 +30,7 @@ from echomq._utils.backoff import ExponentialBackoff
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client._async.queue.consumer import AsyncConsumerClient
+from echomq.client._async.queue.limits import AsyncLimitDeclarer
 from echomq.client.session import Session
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol import Paused, Taken
@@ -96,7 +97,7 @@ class Fetcher(Service):
     """Claims as many jobs as the run queue has capacity for, and adds them to it.
 
     `stop` does not abandon a fetch in flight, because its jobs are already leased. The run queue releases them.
-    `store_limits` has to succeed before the first fetch, and again after an error, which may have been a restart.
+    The declared `limits` are stored before the first fetch, and again after an error, which may have been a restart.
 
     Attributes:
         status: Shows the other components what the latest fetch found.
@@ -115,7 +116,7 @@ class Fetcher(Service):
         clock: Clock,
         rng: RandomSource,
         outage: OutageLogger,
-        store_limits: Callable[[], Awaitable[None]] | None = None,
+        limits: AsyncLimitDeclarer | None = None,
     ) -> None:
         super().__init__("fetcher")
         self._jobs = jobs
@@ -130,7 +131,7 @@ class Fetcher(Service):
         self._session = session
         self.status = status
         self._outage = outage
-        self._store_limits = store_limits
+        self._limits = limits
         self._has_stored_limits = False
         self._lease_ms = options.lease_ms
         self._poll_interval_ms = min(options.poll_interval_ms, MAX_PARK_MS)
@@ -328,9 +329,9 @@ class Fetcher(Service):
             slots.reserve(size)
             expiry = asyncio.get_running_loop().call_later(_MAX_RESERVATION_S, self._cancel_reservation)
         try:
-            if self._store_limits is not None and not self._has_stored_limits:
+            if self._limits is not None and not self._has_stored_limits:
                 self.status.last_fetch_ms = self._clock.monotonic_ms()
-                await self._store_limits()
+                await self._limits.store(self._jobs.queue, self._jobs.keys.shard)
                 self._has_stored_limits = True
             request = self._new_request(size, self._poll_interval_ms, is_prefetch=is_prefetch)
             verdict = await self._jobs.take(
