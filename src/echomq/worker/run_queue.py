@@ -81,7 +81,7 @@ class RunQueue:
         self._check_timer: asyncio.TimerHandle | None = None
         self._is_wake_scheduled = False
         self._kinds = {task.kind for task in tasks}
-        self._uses_processes = TaskKind.PROCESS in self._kinds
+        self._uses_processes = TaskKind.PROCESS in self._kinds and resources.processes is not None
         self._only_batches = {task.batch is not None for task in tasks} == {True}
         self.slots = slots
         self.waiting: OrderedDict[ActiveJob, None] = OrderedDict()  # A dict is slow to drain from the front.

@@ -100,6 +100,7 @@ class Worker:
         max_jobs: Start this many jobs, and stop once they have finished. None means no limit.
         options: Concurrency, lease, retry and shutdown settings.
         lifespans: The lifespans to enter while the worker runs. Defaults to those registered on `app`.
+        use_subprocesses: If False, process tasks run in threads, where debuggers and coverage tools can see them.
         clock: The time source, replaceable in tests.
         rng: The source of jitter, replaceable in tests.
         supervision: Internal: used by `echomq worker`.
@@ -118,6 +119,7 @@ class Worker:
         max_jobs: int | None = None,
         options: WorkerOptions = _DEFAULT_OPTIONS,
         lifespans: Sequence[Lifespan] | None = None,
+        use_subprocesses: bool = True,
         clock: Clock = SYSTEM_CLOCK,
         rng: RandomSource = SYSTEM_RANDOM,
         supervision: Supervision | None = None,
@@ -135,6 +137,7 @@ class Worker:
         )
         self._options = options
         self._lifespans = lifespans
+        self._use_subprocesses = use_subprocesses
         self._clock = clock
         self._rng = rng
         self._supervision = supervision
@@ -288,7 +291,7 @@ class Worker:
         self._loop = asyncio.get_running_loop()
         try:
             if self._raw_invoker is None:
-                _check_tasks(self._app, is_supervised=self._supervision is not None)
+                _check_tasks(self._app, checks_imports=self._use_subprocesses and self._supervision is None)
             weights = self._weights or _queue_weights(sorted(self._app.registry.queues))
             async with contextlib.AsyncExitStack() as stack:
                 resources = await self._open_resources(stack, ctrl_c_raises=ctrl_c_raises)
@@ -415,7 +418,7 @@ class Worker:
             resolver=self._raw_invoker or TaskResolver(app.registry, lifespan_resources),
             options=options,
             threads=threads,
-            processes=processes,
+            processes=processes if self._use_subprocesses else None,
             server_clock=app.session.server_clock,
             stats=self._stats,
             rng=self._rng,
@@ -453,8 +456,8 @@ class Worker:
         heartbeat = Heartbeat(options, self._stats, clock=self._clock, session=app.session)
         resources = replace(resources, options=options)
         table = None if supervision is None else supervision.table
-        assert resources.processes is not None
-        deadlocks = DeadlockDetector(concurrency=options.concurrency, pool_size=resources.processes.size)
+        pool_size = options.concurrency if resources.processes is None else resources.processes.size
+        deadlocks = DeadlockDetector(concurrency=options.concurrency, pool_size=pool_size)
         stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(deadlocks))  # The jobs inherit this context.
         prefetch = PrefetchLimit(options.max_prefetch if self._can_prefetch() else 0, concurrency=options.concurrency)
 
@@ -634,7 +637,7 @@ class _BackgroundRun:
             self._parent.cancel()
 
 
-def _check_tasks(app: EchoMQ, *, is_supervised: bool) -> None:
+def _check_tasks(app: EchoMQ, *, checks_imports: bool) -> None:
     if is_task_process():
         raise RuntimeError(
             "Cannot start a worker in the subprocess of a process task. These subprocesses import the main script,"
@@ -642,7 +645,7 @@ def _check_tasks(app: EchoMQ, *, is_supervised: bool) -> None:
         )
     app.registry.check()
     app.periodic_registry.check()
-    if not is_supervised:
+    if checks_imports:
         check_process_tasks(app.registry)
 
 
