@@ -46,6 +46,7 @@ from echomq.worker.maintenance import warn_about_eviction
 from echomq.worker.monitoring.metrics import MetricsRecorder, TaskMetrics
 from echomq.worker.monitoring.reporter import Reporter, SeriesWriter, StatusReporter, run_reporters
 from echomq.worker.options import WorkerOptions
+from echomq.worker.programs import PROGRAMS
 from echomq.worker.service import OutageLogger
 from echomq.worker.shards import list_shards, poll_scale
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport
@@ -574,6 +575,8 @@ async def arun_until_signal(worker: Worker, *, signals: Sequence[signal.Signals]
     loop, interrupts = asyncio.get_running_loop(), InterruptCounter()
 
     def stop(signum: int) -> None:
+        PROGRAMS.record_signal()
+        PROGRAMS.record_stop()
         worker.shut_down(ShutdownPhase.IMMEDIATE if interrupts.is_second_interrupt(signum) else ShutdownPhase.GRACEFUL)
 
     handlers: dict[int, Callable[[], None]] = {signum: partial(stop, signum) for signum in respect_nohup(signals)}
@@ -583,7 +586,8 @@ async def arun_until_signal(worker: Worker, *, signals: Sequence[signal.Signals]
     for signum, handler in handlers.items():
         loop.add_signal_handler(signum, handler)
     try:
-        return await worker.arun(ctrl_c_raises=signal.SIGINT not in signals)
+        async with PROGRAMS.watch():
+            return await worker.arun(ctrl_c_raises=signal.SIGINT not in signals)
     finally:
         # remove_signal_handler installs the default action. Block the signals so that a late one cannot trigger it.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, handlers)

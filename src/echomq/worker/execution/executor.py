@@ -47,6 +47,7 @@ from echomq.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, QueueResource
 from echomq.worker.log import log_job_event
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.options import WorkerOptions
+from echomq.worker.programs import PROGRAMS
 from echomq.worker.stats import WorkerStats
 from echomq.worker.tracebacks import format_thread_stack
 
@@ -172,7 +173,7 @@ class Executor:
     def fail(self, job: ActiveJob, error: BaseException) -> None:
         """End a job whose preparation or handler has raised. Does nothing if it has already finished."""
         if job.phase is not Phase.FINISHED:
-            self._exit(job, self.actions.for_exception(job, error))
+            self._exit_or_hold(job, self.actions.for_exception(job, error))
 
     def watch_processes(self, callback: Callable[[], None]) -> None:
         """Register a function to call whenever `process_fetch_limit` may have increased."""
@@ -365,7 +366,7 @@ class Executor:
         if isinstance(result, BaseException):
             self.fail(job, result)
         else:
-            self._exit(job, result)
+            self._exit_or_hold(job, result)
 
     async def _run_in_subprocess(self, job: ActiveJob) -> bytes | None:
         async def on_acquired() -> None:
@@ -402,6 +403,26 @@ class Executor:
     def _apply(self, job: ActiveJob, event: Event, message: str = "") -> None:
         for effect in job.apply(event, message):
             self._effects[effect](job)
+
+    def _exit_or_hold(self, job: ActiveJob, action: AckAction) -> None:
+        """Like `_exit`, but release a job that failed because the shutdown signal has ended its external program."""
+        error = job.error
+        if error is None or job.phase is not Phase.RUNNING or not PROGRAMS.may_explain(error, since=job.started_at):
+            self._exit(job, action)
+            return
+
+        def end_hold(check: asyncio.Task[bool]) -> None:
+            job.asyncio_task, outcome = None, action
+            if job.stop_reason is not None:  # That has cancelled the check.
+                outcome = self.actions.for_error(job, error)
+            elif not check.cancelled() and check.result():
+                self.stop(job, Event.RELEASE, "the shutdown signal has ended its program")
+                job.has_seen_stop, outcome = True, ReleaseAction()
+            self._exit(job, outcome)
+
+        job.interrupt_process = None  # The task process may already be running another job.
+        job.asyncio_task = self._loop.create_task(PROGRAMS.was_ended_by_shutdown(error))
+        job.asyncio_task.add_done_callback(end_hold)
 
     def _exit(self, job: ActiveJob, action: AckAction) -> None:
         if job in self.stuck:

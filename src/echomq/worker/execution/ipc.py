@@ -147,6 +147,8 @@ class RunResult(msgspec.Struct, tag=True):
     rss_bytes: int = 0
     """0 unless the pool has a memory limit."""
     has_standard_streams: bool = True
+    has_ended_program: bool = False
+    """Whether a program of the task process ended during a failed attempt."""
 
 
 ProcessMessage = RunStarted | UpdateRequest | WaitReport | RunResult

@@ -53,6 +53,7 @@ from echomq.worker.execution.ipc import (
 from echomq.worker.execution.remote_errors import capture_exception
 from echomq.worker.job import CURRENT_JOB, ActiveJob, EarlierAttempts
 from echomq.worker.log import finish_logging_setup, log_stack
+from echomq.worker.programs import has_zombie, reaped_usage
 from echomq.worker.stats import rss_bytes
 from echomq.worker.subprocesses import default_signals_in_forks, exit_with_parent, kill_own_group
 from echomq.worker.tracebacks import format_thread_stack
@@ -197,7 +198,7 @@ def _log_stack(_signum: int) -> None:
 
 
 def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> RunResult:
-    policy = _DEFAULT_POLICY
+    policy, usage = _DEFAULT_POLICY, reaped_usage()
     try:
         loaded = tasks.get(request)
         policy = loaded.task.definition.policy
@@ -205,7 +206,10 @@ def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> R
     except BaseException as error:
         attempt = request.counted_attempts
         action = action_for_error(error, policy, request.retry_defaults, attempt=attempt, rng=SYSTEM_RANDOM)
-        return RunResult(request.run_id, failure=action, error=capture_exception(error))
+        has_ended_program = reaped_usage() != usage or has_zombie()
+        return RunResult(
+            request.run_id, failure=action, error=capture_exception(error), has_ended_program=has_ended_program
+        )
 
 
 def _load_middleware(task: Task[..., object], expected: dict[str, str], loader: "ModuleLoader") -> None:

@@ -40,6 +40,7 @@ from echomq.worker.execution.ipc import (
 from echomq.worker.execution.process_main import PROCESS_MARKER, TIMEOUT_SIGNAL, find_task, main
 from echomq.worker.execution.remote_errors import rebuild_exception
 from echomq.worker.log import LOG
+from echomq.worker.programs import PROGRAMS
 from echomq.worker.subprocesses import ChildInterpreter, describe_exit
 
 __all__ = ["ProcessPool", "TaskProcess", "available_cpus", "check_process_tasks", "locate_app"]
@@ -254,6 +255,8 @@ class ProcessPool:
             self._retire(process)
         if result.failure is None:
             return result.value
+        if result.has_ended_program:
+            PROGRAMS.record_end()
         raise EndAttempt(result.failure, None if result.error is None else rebuild_exception(result.error))
 
     def _reason_to_replace(self, result: RunResult) -> str | None:

@@ -33,6 +33,7 @@ from echomq.errors import CredentialsError, EchoMQError, InvalidOptionError
 from echomq.protocol import Token
 from echomq.protocol.ids import JobId
 from echomq.worker.job_table import NO_POSITION, JobTable, TableField
+from echomq.worker.programs import PROGRAMS
 from echomq.worker.runtime.config import RuntimeConfig
 from echomq.worker.runtime.control import (
     ControlChannel,
@@ -138,7 +139,7 @@ class _WorkerProcess:
     async def _serve(self) -> None:
         loop = self._loop = asyncio.get_running_loop()
         threading.Thread(target=self._watch, args=(loop,), name="echomq-monitor", daemon=True).start()
-        async with self._app, run_monitors(self._reason, self._create_monitors()):
+        async with self._app, PROGRAMS.watch(), run_monitors(self._reason, self._create_monitors()):
             await self._worker.arun(ctrl_c_raises=False)
 
     def _create_monitors(self) -> list[Monitor]:
@@ -191,6 +192,8 @@ class _WorkerProcess:
     def _receive(self, message: SupervisorMessage) -> None:
         """Handle a message in the channel's thread, so that a shutdown starts even if the event loop is blocked."""
         if isinstance(message, ShutdownRequest):
+            if message.phase is not ShutdownPhase.DRAINING:
+                PROGRAMS.record_stop()
             self._worker.shut_down(message.phase)
         elif self._loop is not None:
             with contextlib.suppress(RuntimeError):  # The loop is closed, so the process is already exiting.
@@ -208,6 +211,7 @@ class _WorkerProcess:
 
     def _handle_stop_signal(self, _signum: int) -> None:
         """Stop gracefully, however often it arrives. Only the supervisor makes a shutdown immediate."""
+        PROGRAMS.record_signal()
         self._table[TableField.IS_RETIRING] = True
         self._worker.shut_down(ShutdownPhase.GRACEFUL)
 
@@ -264,6 +268,7 @@ def create_worker(
         max_jobs=config.max_jobs,
         options=options,
         lifespans=[wrap_lifespan(lifespan) for lifespan in app.lifespans],
+        use_subprocesses=not config.single_process,
         supervision=supervision,
     )
 
