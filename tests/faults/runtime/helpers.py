@@ -99,7 +99,7 @@ def start_signalled_worker(
     server: RealServer, *arguments: str, wrapper: tuple[str, ...] = ()
 ) -> contextlib.AbstractAsyncContextManager[WorkerCommand]:
     """Start a worker for the `signalled` module, with Python's default buffering."""
-    return start_worker(server.url, *arguments, app=SIGNALLED, wrapper=wrapper, PYTHONUNBUFFERED="")
+    return start_worker(server.url, *arguments, app=SIGNALLED, wrapper=wrapper, PYTHONUNBUFFERED="", SIGNAL_WAIT="3600")
 
 
 def pid_in(line: str) -> int:

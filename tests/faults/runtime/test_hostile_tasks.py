@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from echomq import JobFailedError, JobHandle, JobState
-from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, WorkerCommand, children_of, start_worker
+from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, WorkerCommand, children_of, pid_in, start_worker
 from tests.support.server_probe import open_probe
 from tests.support.servers import RealServer
 from tests.unit.worker.execution.pool_helpers import is_running, wait_for_exit
@@ -41,10 +41,6 @@ async def failure_of(job: JobHandle[Any]) -> JobFailedError:
     with pytest.raises(JobFailedError) as raised:
         await job.aresult(timeout=WAIT_TIMEOUT_S)
     return raised.value
-
-
-def pid_in(line: str) -> int:
-    return int(line.rsplit(maxsplit=1)[-1])
 
 
 async def test_retry_never_runs_beside_a_timed_out_thread(
@@ -123,7 +119,7 @@ async def test_prompt_on_the_terminal_does_not_suspend_the_worker(server: RealSe
         assert await job.aresult(timeout=WAIT_TIMEOUT_S) != 0
 
 
-@pytest.mark.parametrize("name", ["block_loop", "hang_with_gil", "ignore_cancellation"])
+@pytest.mark.parametrize("name", ["block_loop", "hang_with_gil"])
 async def test_unstoppable_job_times_out_and_its_neighbor_is_released(
     server: RealServer, tasks: ModuleType, tmp_path: Path, name: str
 ) -> None:
@@ -137,6 +133,20 @@ async def test_unstoppable_job_times_out_and_its_neighbor_is_released(
         await worker.wait_for_output("waiting", times=2)
         gate.touch()
         assert await neighbor.aresult(timeout=WAIT_TIMEOUT_S) == 2  # Its only attempt was not used up.
+
+
+async def test_neighbor_of_a_stuck_coroutine_finishes_beyond_the_shutdown_timeout(
+    server: RealServer, tasks: ModuleType, tmp_path: Path
+) -> None:
+    gate = tmp_path / "gate"
+    neighbor, job = await tasks.neighbor.aenqueue(str(gate)), await tasks.ignore_cancellation.aenqueue()
+    async with run_worker(server, "--shutdown-timeout", "0", "--lease", "3600") as worker:
+        pid = pid_in(await worker.wait_for_output("waiting"))
+        await worker.wait_for_log(") started", times=2)
+        gate.touch()
+        assert "timed out after 0.2s" in (await failure_of(job)).error
+        assert not is_running(pid)
+        assert await neighbor.aresult(timeout=WAIT_TIMEOUT_S) == 1
 
 
 async def test_programs_of_a_stuck_job_are_killed(server: RealServer, tasks: ModuleType) -> None:

@@ -1,10 +1,13 @@
 """`--max-jobs`, `--max-memory` and the subprocesses of process tasks."""
 
+import asyncio
 import json
 import signal
+from pathlib import Path
 from types import ModuleType
 
-from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, parse_report, start_worker
+from echomq import JobState
+from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, children_of, parse_report, start_signalled_worker, start_worker
 from tests.support.servers import RealServer
 
 JSON_LOGS = ("--log-format", "json")
@@ -20,15 +23,49 @@ async def test_max_jobs_starts_exactly_that_many(server: RealServer, shop: Modul
     assert [report["counts"]["completed"] for report in reports] == [3, 3, 3, 10]
 
 
-async def test_max_memory_triggers_graceful_shutdown(server: RealServer, shop: ModuleType) -> None:
-    job_id = (await shop.wait.aenqueue()).job_id
-    async with start_worker(server.url, *JSON_LOGS, "--max-memory", "400M", "--shutdown-timeout", "0.1") as worker:
-        await worker.wait_for_output("waiting")
-        await shop.leak_memory.aenqueue(500)
+async def test_job_that_exceeds_max_memory_finishes_beside_the_replacement(
+    server: RealServer, signalled: ModuleType, gate: Path
+) -> None:
+    hungry = await signalled.in_thread.aenqueue(str(gate), leak_mib=200)
+    async with start_signalled_worker(server, *JSON_LOGS, "--max-memory", "200M", "--shutdown-timeout", "0") as worker:
+        await worker.wait_for_log(") started", times=2)
+        assert await (await signalled.on_loop.aenqueue("/")).aresult(timeout=WAIT_TIMEOUT_S) == 1
+        await asyncio.to_thread(gate.touch)
         report = parse_report(await worker.wait_for_output("stopped"))
-        await worker.wait_for_output("waiting", times=2)
     assert report["reason"] == "memory limit reached"
-    assert report["jobs"]["released"] == [str(job_id)]
+    assert (report["jobs"]["completed"], report["jobs"]["released"]) == ([str(hungry.job_id)], [])
+    assert await hungry.aresult(timeout=0) == 1
+
+
+async def test_draining_processes_are_bounded_and_stop_with_the_supervisor(
+    server: RealServer, signalled: ModuleType, tmp_path: Path
+) -> None:
+    gates = [tmp_path / name for name in "abc"]
+    jobs = [await signalled.on_loop.aenqueue(str(gate)) for gate in gates]
+    async with start_signalled_worker(
+        server, "--max-jobs", "1", "--max-draining", "1", "--shutdown-timeout", "0"
+    ) as worker:
+        await worker.wait_for_log("Reached --max-draining")
+        await worker.wait_for_output("started", times=2)
+        assert len(children_of(worker.pid)) == 2
+        await asyncio.to_thread(gates[0].touch)
+        await worker.wait_for_output(f"started {jobs[2].job_id}")
+        worker.signal(signal.SIGTERM)
+        assert await worker.exit_code() == 0
+    assert await jobs[0].aresult(timeout=0) == 1
+    assert [(await job.astatus()).state for job in jobs[1:]] == [JobState.PENDING] * 2
+
+
+async def test_sigusr2_replaces_the_process_without_interrupting_its_job(
+    server: RealServer, signalled: ModuleType, gate: Path
+) -> None:
+    job = await signalled.on_loop.aenqueue(str(gate))
+    async with start_signalled_worker(server, "--shutdown-timeout", "0") as worker:
+        await worker.wait_for_output("started")
+        worker.signal(signal.SIGUSR2)
+        await worker.wait_for_log(") started", times=2)
+        await asyncio.to_thread(gate.touch)
+        assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 1
 
 
 async def test_max_memory_replaces_task_process_without_stopping_worker(server: RealServer, shop: ModuleType) -> None:

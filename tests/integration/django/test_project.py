@@ -71,6 +71,17 @@ def test_worker_runs_orm_jobs_without_django_in_the_supervisor(project: Project)
         assert "manage.py" not in worker.cmdline()
 
 
+def test_single_process_worker_can_be_measured_by_coverage(project: Project, valkey: RealServer) -> None:
+    valkey.execute("FLUSHALL")
+    (project.path / "demo" / "tasks.py").write_text(
+        "from echomq.contrib.django import task\n\n@task\ndef write():\n    print('measured')\n"
+    )
+    project.shell("from demo.tasks import write; write.enqueue()")
+    command = ("manage.py", "echomq", "worker", "--single-process", "--burst")
+    assert "measured" in project.python("-m", "coverage", "run", "--include=demo/tasks.py", *command)
+    project.python("-m", "coverage", "report", "--fail-under=100")
+
+
 @pytest.mark.parametrize("source", ["setting", pytest.param("variable", marks=pytest.mark.extended)])
 def test_commands_use_the_credentials_callback_of_the_project(
     project: Project, valkey: RealServer, source: str
