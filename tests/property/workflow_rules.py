@@ -184,11 +184,12 @@ def _check_steps(fields: dict[bytes, bytes], old: dict[bytes, bytes]) -> None:
     for index, state in enumerate(states):
         edges = fields[b"a%d" % index]
         is_blocked = any(states[int(edges[at : at + 6])] in UNFINISHED for at in range(0, len(edges), 6))
-        if state == b"enqueued" and b"reason" not in fields:
+        if state == b"enqueued" and (b"reason" not in fields or b"has_always" in fields):
             assert not is_blocked, f"step {index} was enqueued early"
         if state == b"waiting" and not _has_work(fields):
             assert is_blocked, f"step {index} is stranded"
-        if index in with_jobs and _state(old, index) == b"completed":
+        is_repeatable = fields[b"d%d" % index].startswith(b"always")
+        if index in with_jobs and _state(old, index) == b"completed" and not is_repeatable:
             assert (state, fields[b"r%d" % index]) == (b"completed", old[b"r%d" % index]), f"step {index} ran again"
     if fields[b"state"] == b"running":
         assert _has_work(fields) or counts[b"enqueued"], "a running workflow waits for nothing"

@@ -34,6 +34,7 @@ from echomq.tasks import (
     TaskDefinition,
 )
 from echomq.tasks.handle import unwrap_result
+from echomq.tasks.workflows.empty import EMPTY_WORKFLOW_ID, EmptyWorkflowBackend
 from echomq.tasks.workflows.handle import WorkflowHandle
 
 __all__ = ["ClientBackend"]
@@ -68,6 +69,8 @@ class ClientBackend:
 
     def workflow_handle(self, workflow_id: JobId, home: str | None) -> WorkflowHandle[Any]:
         """Return a handle for an existing workflow, whose queue is `home` if that is known."""
+        if workflow_id == EMPTY_WORKFLOW_ID:
+            return EmptyWorkflowBackend().handle
         return WorkflowHandle(workflow_id, home, self.workflow_backend)
 
     def send_deferred(

@@ -216,7 +216,7 @@ def other_application() -> Workflow[Any]:
         other_application,
         lambda: chain([one()] * 2),
         lambda: group([one()] * 2),
-        lambda: chain([]),
+        lambda: chain([]) | subtract.step(1),
         lambda: subtract.step(1),
         lambda: group(one(), subtract.step(1)),
         lambda: one() | total.step(),
@@ -240,9 +240,26 @@ def test_oversized_workflow_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None
         build_graph(chain(one(), one(), one(), one()))
 
 
-def test_empty_workflow_cannot_be_enqueued() -> None:
-    with pytest.raises(InvalidWorkflowError):
-        group().enqueue()
+@pytest.mark.parametrize(
+    ("workflow", "result"),
+    [(group(), []), (chain(), []), (group(group(), group()), [[], []]), (group().optional() | group(), [])],
+    ids=repr,
+)
+async def test_workflow_without_steps_has_completed(workflow: Workflow[Any], result: object) -> None:
+    handle = await workflow.aenqueue()
+    assert (await handle.aresult(0), await handle.acancel(), await handle.aretry()) == (result, False, False)
+    status = await handle.astatus()
+    assert (status.state, status.progress) == ("completed", 1)
+
+
+def test_empty_chain_passes_the_previous_result_on() -> None:
+    assert chain(subtract.step(5, 1), chain([]), subtract.step(1)) == subtract.step(5, 1) | subtract.step(1)
+
+
+def test_cleanup_must_be_one_step_that_accepts_missing_results() -> None:
+    for cleanup in (group(one()), subtract.step(1), subtract.step(one(), 1)):
+        with pytest.raises(InvalidWorkflowError):
+            one().always(cleanup)
 
 
 @pytest.mark.parametrize("args", [(), ("a",), (1, "a"), (1, 2, 3)])

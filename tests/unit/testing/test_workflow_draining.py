@@ -8,7 +8,7 @@ from echomq import Context, EchoMQ, Fail
 from echomq.errors import InvalidOptionError, WorkflowFailedError, WorkflowNotFoundError
 from echomq.protocol.states import JobState
 from echomq.testing import FakeJob, memory_app
-from echomq.workflows import WorkflowState, chain, group
+from echomq.workflows import StepState, WorkflowState, chain, group
 
 app = EchoMQ(shards={"wide": 4})
 
@@ -152,3 +152,91 @@ def test_retry_of_a_workflow_reaches_the_steps_that_its_steps_wait_for() -> None
         assert handle.retry()
         jobs.drain()
         assert handle.result(0) == 7
+
+
+@app.task
+def count(numbers: list[int]) -> int:
+    return len(numbers)
+
+
+def test_empty_group_works_wherever_a_group_does() -> None:
+    nothing: list[int] = []
+    with memory_app(app) as jobs:
+        alone = group(add.step(n, n) for n in nothing).enqueue()
+        passed, awaited = count.step(add.step(n, n) for n in nothing).enqueue(), total.enqueue(0)
+        jobs.drain()
+        stored = app.workflow_handle(str(alone.workflow_id))
+        assert (alone.result(0), stored.result(0), passed.result(0), awaited.result(0)) == ([], [], 0, 0)
+        assert (stored.status().state, stored.cancel(), stored.retry()) == (WorkflowState.COMPLETED, False, False)
+
+
+class Site:
+    """`work` fails or cancels its own workflow if `script` says so. Both tasks record their calls."""
+
+    def __init__(self) -> None:
+        self.app = EchoMQ()
+        self.calls: list[str] = []
+        self.script: dict[str, str] = {}
+
+        @self.app.task(name="work", queue="remote")
+        def work(name: str) -> str:
+            action = self.script.pop(name, None)
+            if action == "cancel":
+                self.handle.cancel()
+                self.calls.append(f"{self.handle.status().counts[StepState.ENQUEUED]} enqueued")
+            self.calls.append(name)
+            if action:
+                raise Fail(action)
+            return name
+
+        @self.app.task(name="clean_up")
+        def clean_up(result: str | None) -> None:
+            if self.script.pop("clean_up", None):
+                self.handle.cancel()
+            self.calls.append(f"clean up {result}")
+
+        guarded = chain(work.step("a"), work.step("b")).always(clean_up.step())
+        self.workflow = chain(work.options(queue="default").step("first"), guarded, work.step("last"))
+
+    def enqueue(self) -> None:
+        self.handle = self.workflow.enqueue()
+
+
+@pytest.mark.parametrize(
+    ("script", "calls", "state"),
+    [
+        ({}, ["first", "a", "b", "clean up b", "last"], WorkflowState.COMPLETED),
+        ({"first": "fail"}, ["first", "clean up None"], WorkflowState.FAILED),
+        ({"a": "fail"}, ["first", "a", "clean up None"], WorkflowState.FAILED),
+        ({"a": "cancel"}, ["first", "1 enqueued", "a", "clean up None"], WorkflowState.CANCELLED),
+        ({"clean_up": "cancel"}, ["first", "a", "b", "clean up b"], WorkflowState.CANCELLED),
+    ],
+    ids=str,
+)
+def test_cleanup_runs_after_its_work_in_every_case(
+    script: dict[str, str], calls: list[str], state: WorkflowState
+) -> None:
+    site = Site()
+    site.script = dict(script)
+    with memory_app(site.app) as jobs:
+        site.enqueue()
+        jobs.drain(raise_errors=False)
+        assert (site.calls, site.handle.status().state) == (calls, state)
+        site.handle.retry()
+        jobs.drain()
+        assert site.handle.result(0) == "last"
+        assert (site.calls[-2:], site.calls.count("clean up b")) == (["clean up b", "last"], 1)
+
+
+@pytest.mark.parametrize("done", [[], ["first"]], ids=["on its own queue", "on another queue"])
+def test_cleanup_runs_if_the_workflow_is_cancelled_while_a_job_waits(done: list[str]) -> None:
+    site = Site()
+    with memory_app(site.app) as jobs:
+        site.enqueue()
+        if done:
+            jobs.drain("default")
+        assert site.handle.cancel()
+        jobs.drain("default")
+        status = site.handle.status()
+        assert (site.calls, status.state) == ([*done, "clean up None"], WorkflowState.CANCELLED)
+        assert (status.counts[StepState.CANCELLED], status.counts[StepState.FAILED]) == (4 - len(done), 0)

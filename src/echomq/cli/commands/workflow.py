@@ -25,7 +25,12 @@ _QueueOption = Annotated[
     str | None, typer.Option(help="The queue of the workflow's first step. Defaults to all registered queues.")
 ]
 
-_CONDITIONS: Final = {Trigger.SUCCESS: "", Trigger.DONE: " (optional)", Trigger.FAILURE: " (on error)"}
+_CONDITIONS: Final = {
+    Trigger.SUCCESS: "",
+    Trigger.DONE: " (optional)",
+    Trigger.FAILURE: " (on error)",
+    Trigger.ALWAYS: " (always)",
+}
 
 
 @command(group, "list", examples=["echomq workflow list", "echomq workflow list --queue mail --state failed"])

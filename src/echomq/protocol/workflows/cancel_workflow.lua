@@ -8,6 +8,8 @@
 -- Reply:
 --   `1`: the workflow is being cancelled
 --   `0`: the workflow does not exist or is not running
+--
+-- Steps with the trigger `always` still run, once the jobs that they depend on have stopped.
 --@use or_raise
 --@use load_workflow
 --@use check_workflow_keys

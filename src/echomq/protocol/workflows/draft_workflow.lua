@@ -56,7 +56,7 @@ if from ~= stored then
   return from < stored and 1 or -1
 end
 
-local fields, used = { 'stored', from + count }, 2
+local fields, used, has_always = { 'stored', from + count }, 2, false
 local function add(name, value)
   fields[used + 1] = name
   fields[used + 2] = value
@@ -68,6 +68,7 @@ for offset = 0, count - 1 do
   if not job then
     return redis.error_reply('ERR the definition of step ' .. index .. ' is malformed')
   end
+  has_always = has_always or string.sub(ARGV[pos], 1, 7) == 'always\0'
   add('d' .. index, ARGV[pos])
   add('p' .. index, ARGV[pos + 1])
   add('a' .. index, ARGV[pos + 2])
@@ -81,6 +82,10 @@ redis.call('ZADD', base_key .. 'workflows:due', now_ms() + 3600000, id)
 if from == 0 then
   redis.call('HSET', key, 'state', 'draft', 'token', token, 'size', total, 'waiting', jobs, 'retention_ms',
     retention_ms, 'success_ms', success_ms, 'name', name, 'output', output, 'e-1', roots)
+  redis.call('HDEL', key, 'has_always') -- It may be left from a draft that this one replaces.
+end
+if has_always then
+  add('has_always', 1)
 end
 call_in_chunks('HSET', key, fields)
 return 1

@@ -26,13 +26,15 @@ class Trigger(StrEnum):
 
     Attributes:
         SUCCESS: Every dependency completed.
-        DONE: Always.
+        DONE: Whatever their outcome.
         FAILURE: At least one dependency did not complete.
+        ALWAYS: Like `DONE`, and even if the workflow is cancelled.
     """
 
     SUCCESS = "success"
     DONE = "done"
     FAILURE = "failure"
+    ALWAYS = "always"
 
 
 class StepState(StrEnum):
@@ -97,7 +99,8 @@ class StepInfo(Struct, frozen=True, gc=False):
     Attributes:
         result: The job's result, if it completed.
         error: The job's last error, if it failed.
-        cause: The index of the step whose failure keeps this one from completing, which can be its own.
+        cause: The index of the step whose failure keeps this one from completing, which can be its own. A
+            completed `ALWAYS` step keeps that of its dependencies.
     """
 
     index: int

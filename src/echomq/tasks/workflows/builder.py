@@ -22,8 +22,9 @@ from echomq.tasks.definition import TaskDefinition, TaskKind
 from echomq.tasks.message import Message, ResolvedOptions
 from echomq.tasks.serialization.arguments import OpenArgument
 from echomq.tasks.workflows.compatibility import describe_mismatch
+from echomq.tasks.workflows.empty import EmptyWorkflowBackend
 from echomq.tasks.workflows.graph import Graph, Node, Source
-from echomq.tasks.workflows.handle import WorkflowBackend, WorkflowHandle, WorkflowRequest
+from echomq.tasks.workflows.handle import SubmitBackend, WorkflowBackend, WorkflowHandle, WorkflowRequest
 from echomq.tasks.workflows.inputs import StepFailure
 
 __all__ = ["Step", "Workflow", "build_graph", "chain", "group"]
@@ -90,7 +91,7 @@ class Workflow(Generic[R_co]):
 
     @property
     def parts(self) -> list["Workflow[Any]"]:
-        """The members of a chain or group, the work and callback of `on_error`, or the workflows passed to a step."""
+        """The members of a chain or group, the work and step of `on_error` or `always`, or a step's inputs."""
         return list(self._parts)
 
     @property
@@ -120,6 +121,26 @@ class Workflow(Generic[R_co]):
         """
         return _Guarded(self, *_check_members("on_error", (callback,), allow_iterable=False))
 
+    def always(self, cleanup: "Workflow[Any]") -> "Workflow[R_co]":
+        """Return the same work with a step that runs after it in every case, like a `finally` clause.
+
+        The step runs once this work has completed, failed or been skipped. If the workflow is cancelled, it runs once
+        the running jobs of this work have stopped, and is not cancelled itself. The result is that of this work, which
+        fails if the step does.
+
+        Args:
+            cleanup: One step. If its call lacks an argument, it receives the result of this work. That argument, and
+                any step among its arguments, has None in place of each missing result.
+
+        Raises:
+            InvalidWorkflowError: `cleanup` is not a single step, or its parameters do not accept those values.
+        """
+        if not isinstance(cleanup, Step):
+            raise InvalidWorkflowError(
+                f"`always` expects one step, got {cleanup!r:.200}. Call it once for each `task.step(...)`."
+            )
+        return _WithCleanup(self, cleanup)
+
     @blocking
     def enqueue(
         self,
@@ -137,10 +158,11 @@ class Workflow(Generic[R_co]):
             workflow_id: An id from `app.jobs(queue).mint()`. Submitting an id that is still stored has no effect.
 
         Returns:
-            A handle to wait for, inspect, cancel or retry the workflow.
+            A handle to wait for, inspect, cancel or retry the workflow. One without steps, such as an empty group, has
+            completed already. It is not stored, and all such workflows have the same id.
 
         Raises:
-            InvalidWorkflowError: The workflow is empty or too large, has a cycle, or a step lacks an argument.
+            InvalidWorkflowError: The workflow is too large, has a cycle, or a step lacks an argument.
             ConnectionFailedError: The server is unreachable. The workflow was not submitted.
             OutcomeUnknownError: It may have been submitted. To retry, pass the error's `job_id` as `workflow_id`.
         """
@@ -160,11 +182,10 @@ class Workflow(Generic[R_co]):
 
     def _prepare(
         self, name: str | None, retention: Duration | None, workflow_id: JobId | str | None
-    ) -> tuple[WorkflowBackend, WorkflowRequest]:
+    ) -> tuple[SubmitBackend, WorkflowRequest]:
         builder = _GraphBuilder(self)
-        if builder.backend is None:
-            raise InvalidWorkflowError("it has no steps. Check for an empty group before enqueueing it.")
-        return builder.backend, WorkflowRequest.create(builder.build(), name, retention, workflow_id)
+        request = WorkflowRequest.create(builder.build(), name, retention, workflow_id)
+        return builder.backend or EmptyWorkflowBackend(request.name, request.graph.output), request
 
     def _matches(self, other: "Workflow[Any]") -> bool:
         """Return whether the workflows are equal, apart from their parts."""
@@ -202,6 +223,10 @@ class _Result:
         self.hint = hint
         self.optional_hint = optional_hint
         self.definitions = definitions
+
+    def as_optional(self) -> "_Result":
+        """Return the same value for a dependent that runs even if it is missing."""
+        return _Result(self.source, self.optional_hint, self.optional_hint, self.definitions)
 
 
 class Step(Workflow[R_co]):
@@ -329,6 +354,13 @@ class _Group(Workflow[Any]):
         builder.add(self._exit, *[member._exit for member in self._parts])
 
 
+class _EmptyChain(_Group):
+    __slots__ = ()
+
+    def _format(self, depth: int) -> str:
+        return "chain()"
+
+
 class _Chain(Workflow[Any]):
     __slots__ = ()
 
@@ -365,11 +397,10 @@ class _Optional(Workflow[Any]):
     __slots__ = ("_finished",)
 
     def __init__(self, inner: Workflow[Any]) -> None:
-        result = inner._result
         self._parts = (inner,)
         self._entries = [*inner._entries, self]
         self._finished, self._exit = Node(trigger=Trigger.DONE), Node()
-        self._result = _Result(result.source, result.optional_hint, result.optional_hint, result.definitions)
+        self._result = inner._result.as_optional()
 
     def _format(self, depth: int) -> str:
         return f"{_format_value(self._parts[0], depth)}.optional()"
@@ -403,6 +434,26 @@ class _Guarded(Workflow[Any]):
                 entry._receive(builder, self._failed, self._failure)
 
 
+class _WithCleanup(Workflow[Any]):
+    __slots__ = ("_cleanup",)
+
+    def __init__(self, inner: Workflow[Any], cleanup: Step[Any]) -> None:
+        self._parts, self._cleanup = (inner, cleanup), cleanup
+        self._entries, self._exit, self._result = inner._entries, Node(), inner._result
+        for argument in cleanup._open_arguments:
+            source = inner if argument.value is _PREVIOUS else argument.value
+            cleanup._check_argument(argument, source._result.as_optional())
+
+    def _format(self, depth: int) -> str:
+        return f"{_format_value(self._parts[0], depth)}.always({_format_value(self._cleanup, depth)})"
+
+    def _connect(self, builder: "_GraphBuilder") -> None:
+        inner, cleanup = self._parts[0], self._cleanup
+        cleanup._receive(builder, inner._exit, inner._result)
+        builder.cleanups.add(cleanup._exit)
+        builder.add(self._exit, inner._exit, cleanup._exit)
+
+
 class _GraphBuilder:
     """Collects the nodes and edges of a workflow."""
 
@@ -411,6 +462,7 @@ class _GraphBuilder:
         self.inputs: dict[Node, dict[str, Source]] = {}
         self.unfilled: dict[Node, tuple[Step[Any], OpenArgument]] = {}
         self.guards: dict[int, _Guarded] = {}  # By the id of the callback.
+        self.cleanups: set[Node] = set()
         self._root = root
         self._dependencies: dict[Node, list[Node]] = {}
         for workflow in _walk(root):
@@ -433,7 +485,7 @@ class _GraphBuilder:
                 f"{step.task}.step(...) has no value for `{argument.name}`."
                 " Pass one, or put the step after another in a chain."
             )
-        return Graph(self._dependencies, self.inputs, self._root._exit, self._root._result.source)
+        return Graph(self._dependencies, self.inputs, self._root._exit, self._root._result.source, self.cleanups)
 
 
 @overload
@@ -450,17 +502,17 @@ def chain(*steps: Any) -> Workflow[Any]:
     """Run workflows one after another. The result is that of the last one. `a | b` is short for `chain(a, b)`.
 
     A step whose call lacks an argument receives the previous result as its first argument. A step whose call is
-    complete only waits. If a step fails, the rest are skipped.
+    complete only waits. If a step fails, the rest are skipped. An empty chain passes the previous result on, and on
+    its own is like an empty group.
 
     Args:
         *steps: Steps, chains or groups, or one iterable of them.
 
     Raises:
-        InvalidWorkflowError: The chain is empty, or a result does not match the type of the parameter that receives it.
+        InvalidWorkflowError: A result does not match the type of the parameter that receives it.
     """
-    if not (members := _check_members("chain", steps)):
-        raise InvalidWorkflowError("a chain needs at least one step.")
-    return _Chain(members)
+    members = [member for member in _check_members("chain", steps) if not isinstance(member, _EmptyChain)]
+    return _Chain(members) if members else _EmptyChain(())
 
 
 @overload
@@ -496,6 +548,7 @@ def _as_argument(value: object) -> object:
         for first in value:
             items = (item for part in ([first], value) for item in part)
             return group(items) if isinstance(first, Workflow) else items
+        return []
     if type(value) in (list, tuple) and value and isinstance(value[0], Workflow):  # type: ignore[index]
         return group(value)  # type: ignore[call-overload]
     return value

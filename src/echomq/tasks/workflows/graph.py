@@ -1,6 +1,6 @@
 """The dependency graph of a workflow, and its conversion to the steps that the server stores."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, Final
 
@@ -40,6 +40,7 @@ class Graph:
         inputs: The sources of each job's arguments.
         last: The node that completes if the workflow succeeds.
         output: The source of the workflow's result.
+        cleanups: The jobs that run in every case.
 
     Attributes:
         messages: The message of each step that has a job, in order.
@@ -50,9 +51,15 @@ class Graph:
     """
 
     def __init__(
-        self, dependencies: dict[Node, list[Node]], inputs: dict[Node, dict[str, Source]], last: Node, output: Source
+        self,
+        dependencies: dict[Node, list[Node]],
+        inputs: dict[Node, dict[str, Source]],
+        last: Node,
+        output: Source,
+        cleanups: Collection[Node],
     ) -> None:
         self._inputs = inputs
+        self._cleanups = cleanups
         self._indexes: dict[Node, int] = {}
         self._steps: list[tuple[Node, tuple[int, ...]]] = []
         self._described: dict[int, StepInput] = {}
@@ -107,7 +114,8 @@ class Graph:
                 priority=options.priority,
                 delay_ms=options.delay_ms or 0,
             )
-            steps.append(NewStep(definition.name, job, dependencies))
+            trigger = Trigger.ALWAYS if node in self._cleanups else Trigger.SUCCESS
+            steps.append(NewStep(definition.name, job, dependencies, trigger))
         return steps
 
     def _add(self, node: Node, dependencies: list[Node]) -> None:

@@ -14,7 +14,7 @@ from echomq.protocol.workflows.records import StepState, WorkflowInfo, WorkflowS
 from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.tasks.workflows.graph import Graph
 
-__all__ = ["WorkflowBackend", "WorkflowHandle", "WorkflowRequest", "WorkflowStatus"]
+__all__ = ["SubmitBackend", "WorkflowBackend", "WorkflowHandle", "WorkflowRequest", "WorkflowStatus"]
 
 R_co = TypeVar("R_co", covariant=True)
 
@@ -115,13 +115,13 @@ class WorkflowHandle(Generic[R_co]):
 
     Attributes:
         workflow_id: The id of the workflow.
-        queue: The queue that stores it, which is that of its first step. None if it was not passed to
-            `EchoMQ.workflow_handle`.
+        queue: The queue that stores it, which is that of its first step. None if it has no steps, or if the queue was
+            not passed to `EchoMQ.workflow_handle`.
     """
 
     workflow_id: JobId
     queue: str | None
-    backend: "WorkflowBackend" = field(compare=False, repr=False)
+    backend: "SubmitBackend" = field(compare=False, repr=False)
 
     if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
         get = AttributeHint("`handle.result()` or `await handle.aresult()`")
@@ -160,7 +160,11 @@ class WorkflowHandle(Generic[R_co]):
 
     @blocking
     def cancel(self, reason: str = "") -> bool:
-        """Cancel every unfinished step, like `JobHandle.cancel`. Returns False if the workflow was not running."""
+        """Cancel every unfinished step, like `JobHandle.cancel`, except for those added with `Workflow.always`.
+
+        Returns:
+            False if the workflow was not running.
+        """
         return self.backend.cancel(self, reason)
 
     async def acancel(self, reason: str = "") -> bool:
@@ -181,7 +185,7 @@ class WorkflowHandle(Generic[R_co]):
         return await self.backend.aretry(self)
 
 
-class WorkflowBackend(Protocol):
+class SubmitBackend(Protocol):
     """Performs the I/O for `Workflow` and `WorkflowHandle`, which document the methods."""
 
     def submit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
@@ -223,6 +227,10 @@ class WorkflowBackend(Protocol):
     async def aretry(self, handle: WorkflowHandle[Any]) -> bool:
         """Asynchronous version of `retry`."""
         ...
+
+
+class WorkflowBackend(SubmitBackend, Protocol):
+    """An application's backend, which also serves `Context.wait_for`."""
 
     def wait_for(self, children: ChildWorkflows, workflow: Any, queue: str, shard: int) -> Any:
         """Return the result of a job's next child workflow, or raise `AwaitWorkflow`."""

@@ -241,7 +241,7 @@ class Workflows(SyncQueueBase):
         """Delete a workflow and its results, after cancelling it if it is running. Dead jobs stay in their queues.
 
         Returns:
-            Whether the workflow was deleted.
+            Whether the workflow was deleted. It is only cancelled if an `ALWAYS` step has yet to finish.
         """
         parsed = JobId.parse(workflow_id)
         keys = self._locate_workflow(parsed)

@@ -53,9 +53,10 @@ local function send_for_step(workflow, step, kind, rest, now)
   end
 end
 
+-- A completed `always` step keeps the cause that it inherited, which makes a replay run it again.
 local function finish_step(workflow, step, state)
   if state == 'completed' then
-    step.cause = '-1'
+    step.cause = step.trigger == 'always' and step.cause or '-1'
   elseif state == 'failed' or step.cause == '-1' then
     step.cause = step.index
   end
@@ -63,9 +64,13 @@ local function finish_step(workflow, step, state)
     set_field(workflow, 'failed_step', step.index)
   end
   set_step(workflow, step, state)
-  if not get_field(workflow, 'reason') then
+  if not get_field(workflow, 'reason') or get_field(workflow, 'has_always') then
     push_work(workflow, 'notify', step.index)
   end
+end
+
+local function is_cancelled(workflow, step)
+  return step.trigger ~= 'always' and get_field(workflow, 'reason')
 end
 
 -- Remove and return what another client's pump has stored for a job under the workflow's row.
@@ -99,7 +104,10 @@ local function record_outcome(workflow, id, is_success, value)
   if result then
     is_success, value = true, result
   end
-  if step.state == 'enqueued' then
+  if step.state == 'enqueued' and not is_success and get_field(workflow, 'has_always')
+    and is_cancelled(workflow, step) then
+    finish_step(workflow, step, 'cancelled')
+  elseif step.state == 'enqueued' then
     set_field(workflow, 'r' .. index, value)
     finish_step(workflow, step, is_success and 'completed' or 'failed')
   elseif is_success and (step.state == 'failed' or step.state == 'cancelled') then
@@ -135,10 +143,12 @@ end
 -- Enqueue, complete or skip a step whose dependencies have finished, `last` being the index of the last to do so.
 -- Returns the size of an enqueued job in bytes.
 local function trigger_step(workflow, step, now, last)
-  if step.trigger ~= 'done' and (step.trigger == 'failure') ~= (step.cause ~= '-1') then
-    finish_step(workflow, step, 'skipped')
+  local reason, has_cause = is_cancelled(workflow, step), step.cause ~= '-1'
+  if reason or (step.trigger == 'success' and has_cause) or (step.trigger == 'failure' and not has_cause) then
+    local state = reason and 'cancelled' or 'skipped'
+    finish_step(workflow, step, state)
     if step.job then
-      add_discard(workflow.base, step.job, 'skipped')
+      add_discard(workflow.base, step.job, state, reason)
     end
   elseif not step.job then
     finish_step(workflow, step, 'completed')
@@ -182,7 +192,8 @@ end
 
 -- A replay goes backwards, so the dependents of a step have been reset by the time that it notifies them.
 local function replay_step(workflow, step, is_retry, now)
-  if step.job and (step.state == 'completed' or (step.state == 'failed' and not is_retry)) then
+  local is_done = step.state == 'completed' and step.cause == '-1'
+  if step.job and (is_done or (step.state == 'failed' and not is_retry)) then
     finish_step(workflow, step, step.state)
     return 0
   end
@@ -207,6 +218,12 @@ local function visit_step(workflow, kind, step, now)
     return replay_step(workflow, step, kind == 'retry', now)
   elseif kind == 'check' and (step.state == 'enqueued' or step.state == 'failed') then
     check_step(workflow, step, now)
+  elseif kind == 'cancel' and get_field(workflow, 'has_always') then
+    -- An `always` step waits for running jobs to stop. The check reports a job that the cancellation has deleted.
+    if step.state == 'enqueued' and is_cancelled(workflow, step) then
+      send_for_step(workflow, step, 'cancel', get_field(workflow, 'reason'), now)
+      send_for_step(workflow, step, 'check', '', now)
+    end
   elseif kind == 'cancel' and (step.state == 'waiting' or step.state == 'enqueued') then
     if step.state == 'enqueued' then
       send_for_step(workflow, step, 'cancel', get_field(workflow, 'reason') or '', now)
