@@ -170,12 +170,32 @@ def test_enqueued_job_has_its_options(driver: Driver) -> None:
 
 @pytest.mark.parametrize(
     ("error", "states"),
-    [(None, "completed enqueued enqueued skipped"), ("boom", "failed skipped enqueued enqueued")],
+    [(None, "completed enqueued enqueued skipped enqueued"), ("boom", "failed skipped enqueued enqueued enqueued")],
 )
 def test_triggers(driver: Driver, error: str | None, states: str) -> None:
     driver.submit([step(1), *(step(2 + n, 0, trigger=trigger) for n, trigger in enumerate(Trigger))])
     driver.finish(J1, error=error)
     assert driver.states() == states
+
+
+@pytest.mark.parametrize("queue", [HOME, OTHER.queue])
+def test_always_step_waits_for_cancelled_jobs_and_runs_again_after_a_retry(driver: Driver, queue: str) -> None:
+    cleanup = step(3, 0, 1, trigger=Trigger.ALWAYS)
+    driver.submit([step(1, queue=queue), step(2, queue=queue, delay_ms=HOUR), cleanup, step(4, 2)])
+    assert driver.claim() == {J1}
+    driver.run(cancel_workflow(driver.keys, WORKFLOW))
+    driver.pump()
+    assert driver.states() == "enqueued cancelled waiting waiting"
+    driver.finish(J1, error="cancelled")
+    assert (driver.states(), driver.info().state) == ("cancelled cancelled enqueued waiting", WorkflowState.RUNNING)
+    driver.finish(J3)
+    assert (driver.states(), driver.info().state) == (
+        "cancelled cancelled completed cancelled",
+        WorkflowState.CANCELLED,
+    )
+    driver.run(retry_workflow(driver.keys, WORKFLOW))
+    driver.pump()
+    assert driver.states() == "enqueued enqueued waiting waiting"
 
 
 def test_failure_names_the_step_that_caused_it(driver: Driver) -> None:
