@@ -54,6 +54,7 @@ __all__ = [
     "NoPermissionError",
     "NodeIdsExhaustedError",
     "NodeLeaseExpiredError",
+    "NotCommittedError",
     "NotEnoughReplicasError",
     "NotUnderTestError",
     "OutOfMemoryError",
@@ -768,7 +769,7 @@ class WorkflowNotFoundError(EchoMQError):
     def __init__(self, workflow_id: str, queue: str | None) -> None:
         super().__init__(
             f"Workflow {workflow_id} not found in {'any queue' if queue is None else f'queue {queue}'}: its `retention`"
-            " has passed, it was deleted, or it was enqueued in a transaction that has not committed."
+            " has passed, it was deleted, or it was enqueued in a transaction that did not commit."
         )
         self.workflow_id = workflow_id
         self.queue = queue
@@ -799,11 +800,23 @@ class ResultTimeoutError(EchoMQError, TimeoutError):
         self.reason = reason
 
 
+class NotCommittedError(EchoMQError, RuntimeError):
+    """The caller waited for a job or workflow that is only sent when the caller's own transaction commits."""
+
+    def __init__(self, job_id: str, task: str) -> None:
+        super().__init__(
+            f"Cannot wait for {job_id} ({task}), which is only sent when the current transaction commits. Wait after"
+            " the commit, or enqueue it with `on_commit=False`."
+        )
+        self.job_id = job_id
+        self.task = task
+
+
 class ResultNotFoundError(EchoMQError):
     """The job was removed, its result has expired, or it never existed."""
 
     def __init__(self, job_id: str, task: str, reason: str | None = None) -> None:
-        reason = reason or "it was removed, its result has expired (see `result_ttl`), or it never existed"
+        reason = reason or "it was removed, its result has expired (see `result_ttl`), or it was never sent"
         super().__init__(f"No result for job {job_id} ({task}): {reason}")
         self.job_id = job_id
         self.task = task

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from echomq._utils.aio import BlockingCallGuard
 from echomq.client._async.clients import AsyncClients
 from echomq.client._sync.clients import SyncClients
+from echomq.client.deferred import DeferredSends
 from echomq.client.events import AsyncSubscription, Subscription
 from echomq.client.job_stream import astream_events, stream_events
 from echomq.client.results import diagnostics
@@ -20,12 +21,14 @@ from echomq.client.results.common import MAX_POLL_INTERVAL_S, TerminalState
 from echomq.client.results.diagnostics import DEADLOCK_CHECK, LOOKUP_ERRORS, WaitDiagnostics, describe_lookup_error
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.client.workflow_backend import ClientWorkflowBackend
-from echomq.errors import EchoMQError, ResultTimeoutError
-from echomq.protocol import Waiting
+from echomq.errors import EchoMQError, ResultTimeoutError, TaskMismatchError
+from echomq.protocol import Cancelled, Waiting
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.notices.records import DiscardReason
 from echomq.tasks import (
     CancelResult,
+    JobChanged,
     JobEvent,
     JobHandle,
     JobStatus,
@@ -34,8 +37,9 @@ from echomq.tasks import (
     TaskDefinition,
 )
 from echomq.tasks.handle import unwrap_result
+from echomq.tasks.middleware import DiscardedJob
 from echomq.tasks.workflows.empty import EMPTY_WORKFLOW_ID, EmptyWorkflowBackend
-from echomq.tasks.workflows.handle import WorkflowHandle
+from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 
 __all__ = ["ClientBackend"]
 
@@ -48,6 +52,8 @@ class ClientBackend:
     Attributes:
         sync: The synchronous clients of the application.
         aio: Its asyncio clients.
+        deferred_jobs: Its jobs that wait for a commit.
+        deferred_workflows: Its workflows that do.
     """
 
     def __init__(self, sessions: SessionManager, settings: ClientSettings) -> None:
@@ -56,9 +62,11 @@ class ClientBackend:
         self._settings = settings
         self._guard = BlockingCallGuard()
         self._diagnostics = WaitDiagnostics()
+        self.deferred_jobs = DeferredSends[JobStatus]()
+        self.deferred_workflows = DeferredSends[WorkflowStatus]()
         self.sync = SyncClients(sessions, settings, self)
         self.aio = AsyncClients(sessions, settings, self)
-        self.workflow_backend = ClientWorkflowBackend(self.sync.graphs, self.aio.graphs)
+        self.workflow_backend = ClientWorkflowBackend(self.sync.graphs, self.aio.graphs, self.deferred_workflows)
         self.subscription = partial(Subscription, sessions)
         self.asubscription = partial(AsyncSubscription, sessions)
 
@@ -127,11 +135,13 @@ class ClientBackend:
     def result(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
         """Wait for the job to finish and return its result."""
         self._guard.check("result", "aresult")
-        return _unwrap(handle, timeout_ms, self.wait_finished(handle, timeout_ms))
+        remaining_ms = self.deferred_jobs.wait(handle.job_id, timeout_ms)
+        return _unwrap(handle, timeout_ms, self.wait_finished(handle, remaining_ms))
 
     async def aresult(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
         """Asynchronous version of `result`."""
-        return _unwrap(handle, timeout_ms, await self.await_finished(handle, timeout_ms))
+        remaining_ms = await self.deferred_jobs.await_(handle.job_id, timeout_ms)
+        return _unwrap(handle, timeout_ms, await self.await_finished(handle, remaining_ms))
 
     def wait_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
         """Return the job's terminal state, or the reason why it has none at the timeout.
@@ -175,30 +185,60 @@ class ClientBackend:
 
     def status(self, handle: JobHandle[Any]) -> JobStatus:
         """Return the job's current status."""
-        return self.sync.status(handle)
+        return self._unsent_status(handle) or self.sync.status(handle)
 
     async def astatus(self, handle: JobHandle[Any]) -> JobStatus:
         """Asynchronous version of `status`."""
-        return await self.aio.status(handle)
+        return self._unsent_status(handle) or await self.aio.status(handle)
 
     def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
         """Cancel the job."""
+        if (verdict := self._cancel_unsent(handle, reason)) is not None:
+            return verdict
+        self.deferred_jobs.wait(handle.job_id)  # Another thread may be sending it.
         return self.sync.cancel(handle, reason)
 
     async def acancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
         """Asynchronous version of `cancel`."""
+        if (verdict := self._cancel_unsent(handle, reason)) is not None:
+            return verdict
+        await self.deferred_jobs.await_(handle.job_id)
         return await self.aio.cancel(handle, reason)
 
     def events(self, handle: JobHandle[Any]) -> Generator[JobEvent, None, None]:
         """Stream the job's events until it finishes."""
-        return stream_events(self.sessions, self.sync.jobs_for(handle), handle)
+        if status := self._unsent_status(handle):
+            yield JobChanged(status)
+            self.deferred_jobs.wait(handle.job_id)
+        yield from stream_events(self.sessions, self.sync.jobs_for(handle), handle)
 
     async def aevents(self, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
         """Asynchronous version of `events`."""
+        if status := self._unsent_status(handle):
+            yield JobChanged(status)
+            await self.deferred_jobs.await_(handle.job_id)
         keys = await self._await_for_keys(handle)
         async with aclosing(astream_events(self.sessions.current, keys, handle)) as events:
             async for event in events:
                 yield event
+
+    def _unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:
+        entry = self.deferred_jobs.find(handle.job_id)
+        if entry is None or entry.cancel_reason is not None:
+            return None
+        if entry.name not in handle.definition.names:
+            raise TaskMismatchError(str(handle.job_id), handle.definition.name, entry.name)
+        return entry.status
+
+    def _cancel_unsent(self, handle: JobHandle[Any], reason: str) -> CancelResult | None:
+        """Keep a deferred job from being sent. Returns None if it is up to the server."""
+        if self._unsent_status(handle) is None:
+            return None
+        is_unsent, previous = self.deferred_jobs.swap_cancel_reason(handle.job_id, reason)
+        if not is_unsent or previous is not None:
+            return None
+        self.middleware.run_discard_hooks(DiscardedJob(handle.job_id, DiscardReason.CANCELLED, reason))
+        return Cancelled(handle.job_id)
 
     async def _find_keys(self, handle: JobHandle[Any]) -> QueueKeys:
         jobs = self.aio.jobs_for(handle)

@@ -75,6 +75,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             JobFailedError: The job is dead.
             ResultTimeoutError: The job did not finish in time.
             ResultNotFoundError: The job was removed or lost, or its result expired.
+            NotCommittedError: The job is waiting for the caller's own transaction.
             DecodeError: The stored result does not match the task's return type.
         """
         return self._require_backend().result(self, to_timeout_ms(timeout))
@@ -100,8 +101,9 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             reason: If the job is running, it is dead-lettered with the error `cancelled: <reason>`.
 
         Returns:
-            `Cancelled` if a waiting job was removed, `CancelRequested` if its worker was asked to stop it,
-            `AlreadyDead`, `Gone` if the job does not exist, or `Locked` if another client implementation has locked it.
+            `Cancelled` if a waiting job was removed or will not be sent at the commit, `CancelRequested` if its worker
+            was asked to stop it, `AlreadyDead`, `Gone` if the job does not exist, or `Locked` if another client
+            implementation has locked it.
         """
         return self._require_backend().cancel(self, reason)
 

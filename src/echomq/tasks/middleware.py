@@ -146,7 +146,8 @@ class EnqueueRequest:
 
         Args:
             schedule: Called once, after all hooks have run, with a sync function that sends the jobs. That function
-                raises the same errors as `enqueue`. If it is never called, nothing is enqueued.
+                raises the same errors as `enqueue`. If it is never called, nothing is enqueued. After a rollback, drop
+                all references to it: until then, the handles report that the jobs are waiting for a commit.
             schedule_async: Awaited in place of `schedule` if the caller awaits `enqueue` or `enqueue_many`.
         """
         self._deferral = self._deferral or Deferral(schedule, schedule_async)
@@ -235,8 +236,8 @@ class Middleware:
     def on_discard(self, job: DiscardedJob) -> None:
         """Run after a job has been cancelled, skipped or removed, has expired, or was not enqueued after all.
 
-        For a job that was not enqueued, it runs where `on_enqueue` or `around_send` ran. Otherwise it runs in a thread
-        of one worker, whichever process discarded the job. Exceptions are logged.
+        For a job that was not enqueued, it runs where `on_enqueue`, `around_send` or `cancel` ran. Otherwise it runs in
+        a thread of one worker, whichever process discarded the job. Exceptions are logged.
         """
 
     def after_hooks(self) -> None:

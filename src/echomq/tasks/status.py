@@ -90,6 +90,7 @@ class JobStatus:
         unique_rule: For a unique job, how long it blocks duplicates: `finished`, `started` or `debounce`.
         duplicates: How many enqueues have returned this job instead of creating one.
         awaited_workflow: The id of the workflow that the job is waiting for in `Context.wait_for`.
+        awaits_commit: Whether a pending job has not been sent yet, because a transaction of this process is open.
     """
 
     job_id: JobId
@@ -128,6 +129,7 @@ class JobStatus:
     unique_rule: str | None = None
     duplicates: int = 0
     awaited_workflow: str | None = None
+    awaits_commit: bool = False
 
     @property
     def fraction(self) -> float | None:
@@ -244,6 +246,8 @@ def _describe_workflow(info: WorkflowInfo) -> WaitReason:
 def _describe_state(status: JobStatus) -> WaitReason:
     if status.workflow is not None:
         return _describe_workflow(status.workflow)
+    if status.awaits_commit:
+        return WaitReason("awaiting_commit", "not sent yet: waiting for its transaction to commit")
     match status.state:
         case JobState.SCHEDULED | JobState.PENDING | JobState.ACTIVE:
             return _describe_unfinished(status)

@@ -19,6 +19,7 @@ from echomq.client._async.shards import AsyncShardDirectory
 from echomq.client._async.tasks.graphs import AsyncGraphClient
 from echomq.client._async.tasks.hooks import AsyncHookedProducer
 from echomq.client._async.tasks.producer import AsyncProducer
+from echomq.client.deferred import DeferredSends
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.client.waits import AsyncWaits
@@ -28,12 +29,16 @@ from echomq.tasks import CancelResult, HandleBackend, JobHandle, JobStatus, Mess
 from echomq.tasks.definition import define_reference
 from echomq.tasks.middleware import Deferral
 from echomq.tasks.serialization.envelope import check_task
+from echomq.tasks.workflows.handle import WorkflowStatus
 
 __all__ = ["AsyncClients"]
 
 
 class _Backend(HandleBackend, Protocol):
     """The parts of `ClientBackend` that the clients call back."""
+
+    deferred_jobs: DeferredSends[JobStatus]
+    deferred_workflows: DeferredSends[WorkflowStatus]
 
     async def await_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
     def send_deferred(
@@ -86,6 +91,7 @@ class AsyncClients:
             jobs,
             backend,
             backend.send_deferred,
+            deferred=backend.deferred_jobs,
             subscribed_until=lambda: sessions.current.subscribed_until,
             apply_deferral=Deferral.aapply,
             max_payload_bytes=max_payload_bytes,
@@ -99,6 +105,7 @@ class AsyncClients:
             wait=self._wait_for_workflow,
             sleep=AsyncWaits.sleep,
             send_deferred=backend.send_deferred_workflow,
+            deferred=backend.deferred_workflows,
             apply_deferral=Deferral.aapply,
             max_payload_bytes=max_payload_bytes,
         )

@@ -20,6 +20,7 @@ from echomq.client._sync.shards import SyncShardDirectory
 from echomq.client._sync.tasks.graphs import SyncGraphClient
 from echomq.client._sync.tasks.hooks import SyncHookedProducer
 from echomq.client._sync.tasks.producer import SyncProducer
+from echomq.client.deferred import DeferredSends
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.client.waits import SyncWaits
@@ -29,12 +30,16 @@ from echomq.tasks import CancelResult, HandleBackend, JobHandle, JobStatus, Mess
 from echomq.tasks.definition import define_reference
 from echomq.tasks.middleware import Deferral
 from echomq.tasks.serialization.envelope import check_task
+from echomq.tasks.workflows.handle import WorkflowStatus
 
 __all__ = ["SyncClients"]
 
 
 class _Backend(HandleBackend, Protocol):
     """The parts of `ClientBackend` that the clients call back."""
+
+    deferred_jobs: DeferredSends[JobStatus]
+    deferred_workflows: DeferredSends[WorkflowStatus]
 
     def wait_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
     def send_deferred(
@@ -87,6 +92,7 @@ class SyncClients:
             jobs,
             backend,
             backend.send_deferred,
+            deferred=backend.deferred_jobs,
             subscribed_until=lambda: sessions.current.subscribed_until,
             apply_deferral=Deferral.apply,
             max_payload_bytes=max_payload_bytes,
@@ -100,6 +106,7 @@ class SyncClients:
             wait=self._wait_for_workflow,
             sleep=SyncWaits.sleep,
             send_deferred=backend.send_deferred_workflow,
+            deferred=backend.deferred_workflows,
             apply_deferral=Deferral.apply,
             max_payload_bytes=max_payload_bytes,
         )

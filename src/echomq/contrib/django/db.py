@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, Final, NoReturn
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 from asgiref.sync import AsyncToSync, ThreadSensitiveContext, sync_to_async
 from django.db import Error, connections, reset_queries
@@ -131,22 +131,28 @@ def _call_on_commit(function: Callable[[], object]) -> None:
         if _test_depth(connection) and _commit_in_test not in connection.execute_wrappers:
             connection.execute_wrappers.insert(0, _commit_in_test)  # `execute_wrapper` blocks pop the last item.
         connection.on_commit(_CommitCallback(connection.alias, remaining, function))
+        if not isinstance(connection.run_on_commit, _Hooks):  # Rolling back to a savepoint replaces the list.
+            connection.run_on_commit = _Hooks(connection.run_on_commit)
         for _, callback, *_ in reversed(connection.run_on_commit):
             if isinstance(callback, _CommitCallback):
-                if callback.hooks is connection.run_on_commit:
+                if callback.hooks() is connection.run_on_commit:
                     break
-                callback.hooks = connection.run_on_commit  # Rolling back to a savepoint replaces the list.
+                callback.hooks = ref(connection.run_on_commit)
+
+
+class _Hooks(list[Any]):
+    """A list that supports weak references. A rollback must free its callbacks, which is how handles notice it."""
 
 
 class _CommitCallback:
     """Records one database's commit. Idempotent, because `captureOnCommitCallbacks` can call it again.
 
     Attributes:
-        hooks: The connection's list of callbacks, which Django detaches and consumes at the commit.
+        hooks: Returns the connection's list of callbacks, which Django detaches and consumes at the commit.
     """
 
     def __init__(self, alias: str, remaining: set[str], function: Callable[[], object]) -> None:
-        self.hooks: list[Any] = []
+        self.hooks: Callable[[], list[Any] | None] = lambda: None
         self._alias = alias
         self._remaining = remaining
         self._function = function
@@ -162,11 +168,12 @@ class _CommitCallback:
             self._function()
         except (QueueFullError, PartialEnqueueError) as error:
             is_full = isinstance(error.cause if isinstance(error, PartialEnqueueError) else error, QueueFullError)
-            if not is_full or any(hook[1] is self for hook in self.hooks):  # Django is not consuming this list.
+            hooks = self.hooks()
+            if not is_full or hooks is None or any(hook[1] is self for hook in hooks):  # Django is not consuming it.
                 raise
             # Django drops the callbacks after one that raises, so a full lane would cost other lanes their jobs.
             _log.error("Failed to enqueue after the commit: %s", error)
-            self.hooks.append((set(), partial(_raise, error), False))
+            hooks.append((set(), partial(_raise, error), False))
 
 
 def _raise(error: Exception) -> NoReturn:

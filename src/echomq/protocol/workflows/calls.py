@@ -195,7 +195,8 @@ def _decode_submission(transition: Transition, workflow_id: JobId, reply: Reply)
 COMMIT_WORKFLOW = Transition(
     name="commit_workflow",
     keys=("base",),
-    args=("id", "token"),
+    args=("id", "token", "reason"),
+    optional_args=1,
     idempotent=True,
     retry="resend",
     confirm="created",
@@ -203,10 +204,16 @@ COMMIT_WORKFLOW = Transition(
 )
 
 
-def commit_workflow(keys: QueueKeys, workflow_id: JobId, token: bytes) -> Call[Submission]:
-    """Start a workflow that was drafted with `token`. The next `pump` enqueues its roots. Safe to retry."""
+def commit_workflow(
+    keys: QueueKeys, workflow_id: JobId, token: bytes, *, cancel_reason: str | None = None
+) -> Call[Submission]:
+    """Start a workflow that was drafted with `token`. The next `pump` enqueues its roots. Safe to retry.
+
+    With `cancel_reason`, the workflow is cancelled in the same step.
+    """
+    reason = () if cancel_reason is None else (truncate_utf8("reason", cancel_reason, _MAX_REASON_BYTES),)
     decode = partial(_decode_submission, COMMIT_WORKFLOW, workflow_id)
-    return Call(COMMIT_WORKFLOW, (keys.base,), (workflow_id, token), decode, workflow_id)
+    return Call(COMMIT_WORKFLOW, (keys.base,), (workflow_id, token, *reason), decode, workflow_id)
 
 
 AWAIT_WORKFLOW = Transition(

@@ -1,10 +1,11 @@
 -- commit_workflow: Start a workflow whose steps have all been drafted.
 --
 -- Keys:
---   base   the queue's key prefix
+--   base      the queue's key prefix
 -- Args:
---   id     workflow id
---   token  the token that the steps were drafted with
+--   id        workflow id
+--   token     the token that the steps were drafted with
+--   [reason]  cancel the workflow at once, with this reason of at most 4096 bytes
 -- Reply:
 --   `1`: committed, by this call or by an earlier one with this token
 --   `0`: another workflow or a job has this id
@@ -16,7 +17,11 @@
 --@use check_workflow_keys
 --@use is_row_taken
 --@use start_workflow
+--@use stop_workflow
 
+if reason and #reason > 4096 then
+  return redis.error_reply('ERR the reason has ' .. #reason .. ' bytes and the limit is 4096')
+end
 local workflow = or_raise(load_workflow(base_key, id))
 check_workflow_keys(base_key)
 if not workflow or workflow.fields.state == 'deleted' then
@@ -29,5 +34,8 @@ elseif is_row_taken(workflow) then
   return 0
 end
 start_workflow(workflow)
+if reason then
+  stop_workflow(workflow, reason)
+end
 save_workflows()
 return 1

@@ -1,11 +1,9 @@
 """Workflows without steps, such as a group over an empty query. They have no application, and so no server."""
 
-from datetime import UTC, datetime
 from typing import Any, Final, NoReturn
 
 from echomq._utils.validation import Duration
 from echomq.protocol.ids import JobId
-from echomq.protocol.workflows.records import StepState, WorkflowState
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest, WorkflowStatus
 from echomq.tasks.workflows.inputs import assemble, decode_output
 
@@ -21,16 +19,7 @@ class EmptyWorkflowBackend:
     def __init__(self, name: str = "empty", output: bytes = b"") -> None:
         self.handle: WorkflowHandle[Any] = WorkflowHandle(EMPTY_WORKFLOW_ID, None, self)
         self._output = output
-        now = datetime.now(UTC)
-        self._status = WorkflowStatus(
-            workflow_id=EMPTY_WORKFLOW_ID,
-            name=name,
-            queue="",
-            state=WorkflowState.COMPLETED,
-            counts=dict.fromkeys(StepState, 0),
-            created_at=now,
-            finished_at=now,
-        )
+        self._status = WorkflowStatus.unstarted(EMPTY_WORKFLOW_ID, name, "", 0)
 
     def submit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
         """Return the handle."""

@@ -61,6 +61,7 @@ class WorkflowStatus:
     Attributes:
         counts: The number of steps in each state.
         finished_at: None while it is running.
+        awaits_commit: Whether it has not been sent yet, because a transaction of this process is open.
     """
 
     workflow_id: JobId
@@ -70,6 +71,7 @@ class WorkflowStatus:
     counts: Mapping[StepState, int]
     created_at: datetime
     finished_at: datetime | None
+    awaits_commit: bool = False
 
     @classmethod
     def from_info(cls, info: WorkflowInfo) -> Self:
@@ -83,6 +85,21 @@ class WorkflowStatus:
             counts={state: info.counts.get(state, 0) for state in StepState},
             created_at=datetime.fromtimestamp(info.created_at_ms / 1000, UTC),
             finished_at=None if finished_ms is None else datetime.fromtimestamp(finished_ms / 1000, UTC),
+        )
+
+    @classmethod
+    def unstarted(cls, workflow_id: JobId, name: str, queue: str, steps: int) -> Self:
+        """Return the status of a workflow that the server does not have. Without steps, it has completed."""
+        now = datetime.now(UTC)
+        return cls(
+            workflow_id=workflow_id,
+            name=name,
+            queue=queue,
+            state=WorkflowState.RUNNING if steps else WorkflowState.COMPLETED,
+            counts={**dict.fromkeys(StepState, 0), StepState.WAITING: steps},
+            created_at=now,
+            finished_at=None if steps else now,
+            awaits_commit=steps > 0,
         )
 
     @property
@@ -139,6 +156,7 @@ class WorkflowHandle(Generic[R_co]):
         Raises:
             WorkflowFailedError: The workflow failed or was cancelled.
             ResultTimeoutError: It did not finish in time.
+            NotCommittedError: It is waiting for the caller's own transaction.
             DecodeError: A stored result does not match its task's return type.
         """
         result: R_co = self.backend.result(self, timeout)

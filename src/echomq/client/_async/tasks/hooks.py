@@ -3,16 +3,17 @@
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextvars import copy_context
 from typing import Any, Final, TypeVar
 
 from echomq.client._async.queue.enqueue import MAX_COLLISION_RETRIES
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.tasks.producer import AsyncProducer, shard_of
+from echomq.client.deferred import DeferredSends, Unsent
 from echomq.errors import EchoMQError
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.sizes import check_sizes
-from echomq.tasks import HandleBackend, JobHandle, Message, ResolvedOptions, TaskDefinition
+from echomq.protocol.states import JobState
+from echomq.tasks import HandleBackend, JobHandle, JobStatus, Message, ResolvedOptions, TaskDefinition
 from echomq.tasks.handle import DeferredHandle
 from echomq.tasks.middleware import Deferral, MiddlewareStack, id_of
 
@@ -36,6 +37,7 @@ class AsyncHookedProducer:
         get_jobs: Returns the jobs client of a queue.
         backend: Serves the handles of deferred jobs.
         send_deferred: The synchronous producer's `send`.
+        deferred: Tracks the deferred jobs.
         apply_deferral: Hands a deferred send to the hook that requested it.
         subscribed_until: Returns the session's record of when `subscribe_to_discards` is due for each queue.
         max_payload_bytes: The size limit of each payload.
@@ -49,6 +51,7 @@ class AsyncHookedProducer:
         backend: HandleBackend,
         send_deferred: Callable[[Sequence[Message[Any]], Sequence[Message[Any] | None]], list[JobHandle[Any]]],
         *,
+        deferred: DeferredSends[JobStatus],
         apply_deferral: Callable[[Deferral, Callable[[], None]], Awaitable[None]],
         subscribed_until: Callable[[], dict[str, float]],
         max_payload_bytes: int,
@@ -58,6 +61,7 @@ class AsyncHookedProducer:
         self._get_jobs = get_jobs
         self._backend = backend
         self._send_deferred = send_deferred
+        self._deferred = deferred
         self._apply_deferral = apply_deferral
         self._subscribed_until = subscribed_until
         self._max_payload_bytes = max_payload_bytes
@@ -142,21 +146,22 @@ class AsyncHookedProducer:
         with self._middleware.reporting_unsent(messages):
             check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
             handles = [await self._deferred_handle(message) for message in messages]
+        entries = {id_of(message): _describe_unsent(message) for message in messages}
         is_first_try, is_sent = True, False
 
         def send() -> None:
             nonlocal is_first_try, is_sent
-            if is_sent:
+            kept = [index for index, message in enumerate(messages) if entries[id_of(message)].cancel_reason is None]
+            if is_sent or not kept:
                 return
             # After a failed try, an existing id is probably our own job.
-            unsent, is_first_try = originals if is_first_try else [None] * len(messages), False
-            for handle, sent in zip(handles, self._send_deferred(messages, unsent), strict=True):
-                if sent.job_id != handle.job_id:
-                    handle.resolve(sent)
+            unsent, is_first_try = [originals[index] if is_first_try else None for index in kept], False
+            for index, sent in zip(kept, self._send_deferred([messages[index] for index in kept], unsent), strict=True):
+                if sent.job_id != handles[index].job_id:
+                    handles[index].resolve(sent)
             is_sent = True
 
-        context = copy_context()  # By the time of the send, the caller may have left its span or request.
-        await self._apply_deferral(deferral, lambda: context.copy().run(send))
+        await self._apply_deferral(deferral, self._deferred.add(entries, send))
         return [*handles]
 
     async def _deferred_handle(self, message: Message[R]) -> DeferredHandle[R]:
@@ -166,6 +171,20 @@ class AsyncHookedProducer:
         return DeferredHandle.expecting(
             JobHandle[R](job.job_id, message.definition, backend=self._backend, shard=shard)
         )
+
+
+def _describe_unsent(message: Message[Any]) -> Unsent[JobStatus]:
+    definition, options = message.definition, message.options
+    status = JobStatus(
+        job_id=id_of(message),
+        state=JobState.PENDING,
+        queue=definition.queue,
+        task=definition.name,
+        lane=options.lane,
+        priority=options.priority,
+        awaits_commit=True,
+    )
+    return Unsent(definition.name, status)
 
 
 async def subscribe_to_discards(queues: Iterable[AsyncJobs]) -> None:

@@ -69,6 +69,7 @@ class Workflows(SyncQueueBase):
         success_retention_ms: int | None = None,
         output: bytes = b"",
         shard: int | None = None,
+        cancel_reason: str | None = None,
     ) -> bool:
         """Store a workflow and enqueue the steps that have no dependencies. All or nothing, and idempotent.
 
@@ -80,6 +81,7 @@ class Workflows(SyncQueueBase):
             success_retention_ms: Replaces `retention_ms` if the workflow completes and no step has failed.
             output: Opaque bytes that `get` returns.
             shard: The home shard. By default, it follows from the id.
+            cancel_reason: If set, the workflow is cancelled before any step can start.
 
         Returns:
             False if a workflow or a job with this id exists.
@@ -90,7 +92,7 @@ class Workflows(SyncQueueBase):
         keys, token = self._home(workflow_id, shard), secrets.token_hex(8).encode()
         calls: list[Call[Any]] = [
             *self._draft_calls(keys, workflow_id, steps, token, name, retention_ms, success_retention_ms, output),
-            commit_workflow(keys, workflow_id, token),
+            commit_workflow(keys, workflow_id, token, cancel_reason=cancel_reason),
         ]
         verdict, pumped = self._run_submission(keys, workflow_id, calls)
         if pumped is None or pumped.more or pumped.batches:

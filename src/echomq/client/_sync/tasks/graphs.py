@@ -3,12 +3,12 @@
 
 import time
 from collections.abc import Callable, Sequence
-from contextvars import copy_context
 from typing import Any, Final
 
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.workflows import Workflows, find_workflow
 from echomq.client._sync.tasks.hooks import subscribe_to_discards
+from echomq.client.deferred import DeferredSends, Unsent
 from echomq.errors import (
     DecodeError,
     NoPermissionError,
@@ -57,6 +57,7 @@ class SyncGraphClient:
         wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
         sleep: Sleeps for a number of seconds.
         send_deferred: The synchronous client's `send`.
+        deferred: Tracks the deferred workflows.
         apply_deferral: Hands a deferred submission to the hook that requested it.
         max_payload_bytes: The size limit of each step's payload.
     """
@@ -71,7 +72,8 @@ class SyncGraphClient:
         list_queues: Callable[[], list[str]],
         wait: Callable[[str, JobId, int | None], object],
         sleep: Callable[[float], None],
-        send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]]], None],
+        send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]], str | None], None],
+        deferred: DeferredSends[WorkflowStatus],
         apply_deferral: Callable[[Deferral, Callable[[], None]], None],
         max_payload_bytes: int,
     ) -> None:
@@ -83,6 +85,7 @@ class SyncGraphClient:
         self._wait = wait
         self._sleep = sleep
         self._send_deferred = send_deferred
+        self._deferred = deferred
         self._apply_deferral = apply_deferral
         self._max_payload_bytes = max_payload_bytes
 
@@ -95,14 +98,28 @@ class SyncGraphClient:
         else:
             with self._middleware.reporting_unsent(messages):
                 check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
-            context = copy_context()  # By the time of the send, the caller may have left its span or request.
-            self._apply_deferral(
-                deferral, lambda: context.copy().run(self._send_deferred, request, workflow_id, messages)
+            entry = Unsent(
+                request.name, WorkflowStatus.unstarted(workflow_id, request.name, request.queue, len(messages))
             )
+            send = self._deferred.add(
+                {workflow_id: entry}, lambda: self._send_deferred(request, workflow_id, messages, entry.cancel_reason)
+            )
+            self._apply_deferral(deferral, send)
         return workflow_id
 
-    def send(self, request: WorkflowRequest, workflow_id: JobId, messages: Sequence[Message[Any]]) -> None:
-        """Send a workflow whose messages have been through `on_enqueue`."""
+    def send(
+        self,
+        request: WorkflowRequest,
+        workflow_id: JobId,
+        messages: Sequence[Message[Any]],
+        cancel_reason: str | None = None,
+    ) -> None:
+        """Send a workflow whose messages have been through `on_enqueue`.
+
+        One that has been cancelled is stored as such, so that its clean-up steps run and it can be retried.
+        """
+        if cancel_reason is not None:  # The submission itself discards the steps.
+            self._subscribe_to_discards(request, messages)
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
             home = self._get_jobs(request.queue).keys_for(workflow_id, None)
             try:
@@ -113,6 +130,7 @@ class SyncGraphClient:
                     retention_ms=request.retention_ms,
                     success_retention_ms=request.success_retention_ms,
                     output=request.graph.output,
+                    cancel_reason=cancel_reason,
                 )
             except OutcomeUnknownError as error:
                 error.job_id = str(workflow_id)
@@ -120,6 +138,9 @@ class SyncGraphClient:
             # A workflow with a minted id can only duplicate itself, when a deferred send is repeated.
             is_duplicate = not is_new and request.workflow_id is not None
             sent_ids.extend(workflow_id if is_duplicate else id_of(message) for message in messages)
+        self._subscribe_to_discards(request, messages)
+
+    def _subscribe_to_discards(self, request: WorkflowRequest, messages: Sequence[Message[Any]]) -> None:
         if self._middleware.subscription.discards:
             queues = {request.queue, *(message.definition.queue for message in messages)}
             subscribe_to_discards(map(self._get_jobs, queues))

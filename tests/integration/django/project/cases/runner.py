@@ -1,6 +1,7 @@
 """Run by `manage.py test`."""
 
 import asyncio
+import gc
 import threading
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -14,7 +15,14 @@ from demo.models import Note
 from demo.tasks import audit, chain, write, write_async, write_in_process
 from echomq import EchoMQ
 from echomq.contrib.django import app
-from echomq.errors import InvalidArgumentsError, NotUnderTestError, PartialEnqueueError, QueueFullError
+from echomq.errors import (
+    InvalidArgumentsError,
+    NotCommittedError,
+    NotUnderTestError,
+    PartialEnqueueError,
+    QueueFullError,
+)
+from echomq.protocol import Cancelled, Gone
 from echomq.testing import memory_app
 
 
@@ -29,6 +37,28 @@ class OnCommitCases:
             handle = write.enqueue("a")
             self.jobs.assert_not_enqueued(write)
         assert self.jobs.assert_enqueued_once(write, "a").job_id == handle.job_id
+
+    def test_job_that_is_cancelled_before_the_commit_is_never_sent(self):
+        with transaction.atomic():
+            handle = write.enqueue("a")
+            assert handle.cancel() == Cancelled(handle.job_id)
+        self.jobs.assert_not_enqueued(write)
+
+    def test_handles_notice_a_rollback_without_the_garbage_collector(self):
+        gc.disable()
+        self.addCleanup(gc.enable)
+        with transaction.atomic():
+            kept = write.enqueue("kept")
+            with suppress(NotCommittedError), transaction.atomic():
+                dropped, workflow = write.enqueue("dropped"), write.step("dropped").enqueue()
+                from_async = async_to_sync(write.aenqueue)("dropped")
+                assert dropped.status().awaits_commit
+                assert workflow.status().awaits_commit
+                dropped.result()
+            assert kept.status().awaits_commit
+            assert (dropped.status().state, from_async.status().state, workflow.cancel()) == ("absent", "absent", False)
+            transaction.set_rollback(True)
+        assert kept.cancel() == Gone(kept.job_id)
 
     def test_send_hooks_run_on_commit_in_the_context_of_the_call(self):
         span, seen = ContextVar("span"), []

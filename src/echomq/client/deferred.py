@@ -1,0 +1,114 @@
+"""The jobs and workflows that wait for a commit, so that their handles can answer before the server knows them.
+
+A hook that defers a send gets a function to call. Transactions report no rollbacks, but they drop that function, and
+its jobs are then forgotten. From there on the server's answer is true: they do not exist.
+"""
+
+import asyncio
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from contextvars import copy_context
+from dataclasses import dataclass, field
+from typing import Final, Generic, TypeVar
+
+from echomq.errors import NotCommittedError, ResultTimeoutError
+from echomq.protocol.ids import JobId
+
+__all__ = ["DeferredSends", "Unsent"]
+
+T = TypeVar("T")
+
+_POLL_INTERVAL_S: Final = 0.01
+
+
+@dataclass(slots=True, eq=False)
+class Unsent(Generic[T]):
+    """A job or workflow whose send has been deferred.
+
+    Attributes:
+        name: The name of its task or workflow.
+        status: What its handle reports.
+        cancel_reason: Set if it has been cancelled. It does not change once the send has begun.
+        owner: The thread that enqueued it.
+        sender: The thread that is sending it.
+    """
+
+    name: str
+    status: T
+    cancel_reason: str | None = None
+    owner: int = field(default_factory=threading.get_ident)
+    sender: int | None = None
+
+
+class DeferredSends(Generic[T]):
+    """The unsent jobs, or workflows, of an application by id. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._unsent: dict[JobId, Unsent[T]] = {}
+        self._lock = threading.Lock()
+
+    def add(self, entries: Mapping[JobId, Unsent[T]], send: Callable[[], None]) -> Callable[[], None]:
+        """Return the function for the hook. The entries are kept until that has been called or dropped."""
+        context = copy_context()  # By the time of the send, the caller may have left its span or request.
+
+        def run() -> None:
+            with self._lock:
+                for entry in entries.values():
+                    entry.sender = threading.get_ident()
+            try:
+                context.copy().run(send)
+            finally:
+                forget()
+
+        self._unsent.update(entries)
+        forget = weakref.finalize(run, self._forget, entries)
+        return run
+
+    def find(self, job_id: JobId) -> Unsent[T] | None:
+        """Return the entry of an id, or None if the server has the answer, as it does for the hooks of the send."""
+        entry = self._unsent.get(job_id)
+        return None if entry is None or entry.sender == threading.get_ident() else entry
+
+    def swap_cancel_reason(self, job_id: JobId, reason: str | None) -> tuple[bool, str | None]:
+        """Cancel an entry, or undo that with None. Returns whether its send has yet to begin, and the old reason."""
+        with self._lock:
+            if (entry := self.find(job_id)) is None or entry.sender is not None:
+                return False, None
+            previous, entry.cancel_reason = entry.cancel_reason, reason
+            return True, previous
+
+    def wait(self, job_id: JobId, timeout_ms: int | None = None) -> int | None:
+        """Wait until an id has been sent, dropped or cancelled, and return what is left of the timeout.
+
+        Raises:
+            NotCommittedError: This thread enqueued it, and so would be waiting for its own commit.
+            ResultTimeoutError: The timeout has passed.
+        """
+        for timeout_ms in self._poll(job_id, timeout_ms):  # noqa: B007, B020 - the last value is returned
+            time.sleep(_POLL_INTERVAL_S)
+        return timeout_ms
+
+    async def await_(self, job_id: JobId, timeout_ms: int | None = None) -> int | None:
+        """Asynchronous version of `wait`."""
+        for timeout_ms in self._poll(job_id, timeout_ms):  # noqa: B007, B020 - the last value is returned
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        return timeout_ms
+
+    def _poll(self, job_id: JobId, timeout_ms: int | None) -> Iterator[int | None]:
+        """Yield the remaining timeout for as long as the caller has to wait."""
+        start = time.monotonic()
+        while (entry := self.find(job_id)) and (entry.cancel_reason is None or entry.sender is not None):
+            if entry.sender is None and entry.owner == threading.get_ident():
+                raise NotCommittedError(str(job_id), entry.name)
+            remaining_ms = None
+            if timeout_ms is not None and (remaining_ms := timeout_ms - int((time.monotonic() - start) * 1000)) <= 0:
+                raise ResultTimeoutError(str(job_id), entry.name, timeout_ms, "its transaction has not committed")
+            yield remaining_ms
+
+    def _forget(self, entries: Mapping[JobId, Unsent[T]]) -> None:
+        """Takes no lock, because the garbage collector can call this at any point."""
+        for job_id, entry in entries.items():
+            if self._unsent.get(job_id) is entry:
+                self._unsent.pop(job_id, None)
