@@ -202,14 +202,19 @@ class TaskSchema:
             message = "Task %s: %s does not match its annotation (%s). Fix either one. This warning is logged once."
             _log.warning(message, self._task, subject, problem)
 
-    def check(self) -> None:
-        """Validate the signature now, tolerating types that may still be defined or registered."""
+    def check(self) -> bool:
+        """Validate the signature now, tolerating types that may still be defined or registered.
+
+        Returns:
+            Whether all types are known. If not, using the schema now would treat the undefined ones as `Any` for good.
+        """
         try:
             self._inspect(allow_undefined=False)
         except (UnresolvedHintError, UnregisteredTypeError):
-            pass
+            return False
         except UnsupportedHintError as error:
             raise self._invalid_task(error) from error
+        return True
 
     def find_errors(self) -> Iterator[InvalidTaskError]:
         """Yield an error for each annotation that is invalid now."""

@@ -170,14 +170,12 @@ class PeriodicRegistry:
                     f"it already has a schedule named {periodic.name}, in queue {other.queue}."
                     " Rename one of them with `name=`.",
                 )
-        periodic.task.definition.schema.check()
         try:
-            periodic.to_schedule()
+            if periodic.task.definition.schema.check():  # Otherwise `check` does this, once the types are defined.
+                periodic.to_schedule()
         except InvalidArgumentsError as error:
             reason = f"{error.reason} (pass a schedule's arguments with `args=` and `kwargs=`)"
             raise InvalidArgumentsError(error.task, reason, parameter=error.parameter) from error
-        except InvalidTaskError:
-            pass  # A forward reference; check() tries again later.
         self._entries[periodic.queue, periodic.name] = periodic
 
     def replace_task(self, declaration: Declaration, old: Task[..., Any], new: Task[..., Any]) -> None:

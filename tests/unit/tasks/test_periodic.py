@@ -181,6 +181,15 @@ def test_check_reports_unsupported_type(app: EchoMQ) -> None:
         app.periodic_registry.check()
 
 
+def test_annotation_can_refer_to_a_type_that_is_defined_after_the_schedule(app: EchoMQ) -> None:
+    namespace: dict[str, Any] = {"app": app, "__name__": __name__}
+    exec("@app.every(60, args=[1])\ndef report(days: 'Days') -> 'Days': ...\nDays = int", namespace)
+    app.periodic_registry.check()
+    assert namespace["report"].definition.schema.signature.returns is int
+    with pytest.raises(InvalidArgumentsError):
+        namespace["report"].message("one")
+
+
 def test_build_trigger() -> None:
     assert build_trigger(every=1.5) == Every.from_ms(1_500)
     assert build_trigger(every=timedelta(days=1), offset=timedelta(hours=2)) == Every.from_ms(86_400_000, 7_200_000)
