@@ -14,6 +14,7 @@ from echomq._utils.text import did_you_mean
 from echomq.app import EchoMQ
 from echomq.connector.options import ConnectionOptions, Durability
 from echomq.contrib.django.db import DatabaseMiddleware
+from echomq.contrib.django.i18n import LocaleMiddleware
 from echomq.contrib.django.isolation import IsolationMiddleware
 from echomq.errors import ValidationError
 from echomq.tasks import HistoryOptions
@@ -68,6 +69,7 @@ def get_app() -> EchoMQ:
     # Added first, so that the project's own middleware can use the database.
     app.add_middleware(DatabaseMiddleware(on_commit=config["ENQUEUE_ON_COMMIT"]))
     app.add_middleware(IsolationMiddleware(app))
+    app.add_middleware(LocaleMiddleware())
     return app
 
 

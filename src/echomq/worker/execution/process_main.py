@@ -16,6 +16,7 @@ import signal
 import socket
 import sys
 import threading
+from contextvars import copy_context
 from time import monotonic
 from types import ModuleType
 from typing import Any, Final, NamedTuple
@@ -123,7 +124,6 @@ def main(
         tasks = _TaskCache(ModuleLoader(main_file, main_package, app_target))
         while (request := channel.receive_request()) is not None:
             result = _run(request, channel, tasks)
-            CURRENT_JOB.set(None)
             if channel.is_fork:  # The task forked and both sides returned. Only the parent reports.
                 os._exit(0)
             try:
@@ -198,14 +198,17 @@ def _log_stack(_signum: int) -> None:
 
 
 def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> RunResult:
-    policy, usage = _DEFAULT_POLICY, reaped_usage()
+    policy, variables, usage = _DEFAULT_POLICY, copy_context(), reaped_usage()
     try:
         loaded = tasks.get(request)
-        policy = loaded.task.definition.policy
-        return RunResult(request.run_id, _call_task(loaded, request, channel))
+        # Later jobs see the context variables that the imports have set, but not those of this job.
+        policy, variables = loaded.task.definition.policy, copy_context()
+        return RunResult(request.run_id, variables.run(_call_task, loaded, request, channel))
     except BaseException as error:
         attempt = request.counted_attempts
-        action = action_for_error(error, policy, request.retry_defaults, attempt=attempt, rng=SYSTEM_RANDOM)
+        action = variables.run(
+            action_for_error, error, policy, request.retry_defaults, attempt=attempt, rng=SYSTEM_RANDOM
+        )
         has_ended_program = reaped_usage() != usage or has_zombie()
         return RunResult(
             request.run_id, failure=action, error=capture_exception(error), has_ended_program=has_ended_program

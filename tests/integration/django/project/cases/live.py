@@ -30,6 +30,9 @@ class WorkerTests(unittest.TestCase):
             pids.append(pid)
         assert pids[0] == pids[1] != pids[2]
 
+    def test_every_job_starts_with_a_fresh_context(self):
+        assert [handle.result(100) for handle in tasks.enqueue_swaps()] == [tasks.FRESH_CONTEXT] * 12
+
     def test_batch_task_can_use_models(self):
         with transaction.atomic():
             handles = [tasks.write_many.enqueue("batch") for _ in range(3)]

@@ -10,9 +10,10 @@ from unittest import mock
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connection, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase
+from django.utils import timezone, translation
 
 from demo.models import Note
-from demo.tasks import audit, chain, write, write_async, write_in_process
+from demo.tasks import FRESH_CONTEXT, audit, chain, enqueue_swaps, write, write_async, write_in_process
 from echomq import EchoMQ
 from echomq.contrib.django import app
 from echomq.errors import (
@@ -59,6 +60,13 @@ class OnCommitCases:
             assert (dropped.status().state, from_async.status().state, workflow.cancel()) == ("absent", "absent", False)
             transaction.set_rollback(True)
         assert kept.cancel() == Gone(kept.job_id)
+
+    def test_jobs_and_the_test_keep_their_own_language_and_time_zone(self):
+        handles = enqueue_swaps()
+        with translation.override("fr"), timezone.override("Asia/Tokyo"):
+            self.jobs.drain()
+            assert (translation.get_language(), timezone.get_current_timezone_name()) == ("fr", "Asia/Tokyo")
+        assert [handle.result(0) for handle in handles] == [FRESH_CONTEXT] * 12
 
     def test_send_hooks_run_on_commit_in_the_context_of_the_call(self):
         span, seen = ContextVar("span"), []

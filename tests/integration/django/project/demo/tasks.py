@@ -1,9 +1,13 @@
 import asyncio
 import os
 import threading
+from contextvars import ContextVar
 
+from asgiref.local import Local
 from asgiref.sync import sync_to_async
+from django.conf import settings
 from django.db import connection, transaction
+from django.utils import timezone, translation
 
 from demo.models import Note
 from echomq import Context
@@ -66,3 +70,50 @@ _BARRIER = threading.Barrier(2)
 async def meet() -> None:
     """Finishes only if two jobs are in sync code at the same time."""
     await asyncio.wait_for(sync_to_async(_BARRIER.wait)(60), 90)
+
+
+_LOCAL, _VARIABLE = Local(), ContextVar("variable", default="unset")
+
+
+def _swap_context() -> list[str]:
+    """Return the context that the job starts with, and leave another behind."""
+    seen = [
+        translation.get_language(),
+        timezone.get_current_timezone_name(),
+        getattr(_LOCAL, "tenant", "unset"),
+        _VARIABLE.get(),
+    ]
+    translation.activate("de")
+    timezone.activate("Europe/Berlin")
+    _LOCAL.tenant = "leaked"
+    _VARIABLE.set("leaked")
+    return seen
+
+
+@task
+def swap_in_thread() -> list[str]:
+    return _swap_context()
+
+
+@task(executor="process")
+def swap_in_process() -> list[str]:
+    return _swap_context()
+
+
+@task
+async def swap_async() -> list[str]:
+    return _swap_context()
+
+
+@app.batch_task(max_size=1)
+def swap_in_batch(items: list[BatchItem[None, list[str]]]) -> None:
+    items[0].complete(_swap_context())
+
+
+def enqueue_swaps():
+    """Enqueue more jobs for each executor than the tests' workers have threads or processes."""
+    handles = [task.enqueue() for task in (swap_in_thread, swap_in_process, swap_async) for _ in range(3)]
+    return handles + [swap_in_batch.enqueue(None) for _ in range(3)]
+
+
+FRESH_CONTEXT = [settings.LANGUAGE_CODE, settings.TIME_ZONE, "unset", "unset"]
