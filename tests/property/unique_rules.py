@@ -1,11 +1,16 @@
 """State machine rules and invariants for unique jobs."""
 
+from collections.abc import Iterable
+from typing import TypeVar
+
 import hypothesis.strategies as st
 from hypothesis.stateful import rule
 
 from echomq.protocol import Duplicate, Enqueued, NewSchedule, Scheduled, UniqueKey, UniqueRule
+from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import enqueue_unique, sweep_unique
 from echomq.protocol.ids import JobId
+from echomq.protocol.maintenance.calls import PROMOTE
 from echomq.protocol.schedules.calls import register_schedule
 from echomq.protocol.timing import Every
 from tests.property.invariants import QueueView
@@ -13,6 +18,8 @@ from tests.property.machine import GROUPS, POOL, Machine
 from tests.support.state import HOUR
 
 __all__ = ["UniqueRules"]
+
+Verdict = TypeVar("Verdict")
 
 FINISHED = UniqueKey("finished")
 KEYS = [
@@ -55,6 +62,15 @@ class UniqueRules(Machine):
     def sweep_unique_keys(self, span: int) -> None:
         self.advance_time(span)
         self.step(sweep_unique(self.keys, recheck_ms=HOUR))
+
+    def step(self, call: Call[Verdict], *, may_delete: Iterable[bytes] = ()) -> Verdict | None:
+        """Let `promote` delete the jobs that debounced ones follow."""
+        rows = QueueView(self.keys, self.state).jobs.values() if call.transition is PROMOTE else ()
+        followed = [row[b"follows"] for row in rows if b"follows" in row]
+        verdict = super().step(call, may_delete=[*may_delete, *followed])
+        if followed:
+            self.advance_time(1)  # Otherwise it would depend on real time whether a postponed job is due.
+        return verdict
 
     def check(self, description: str, before: QueueView, may_delete: set[bytes]) -> None:
         super().check(description, before, may_delete)

@@ -198,6 +198,16 @@ def test_always_step_waits_for_cancelled_jobs_and_runs_again_after_a_retry(drive
     assert driver.states() == "enqueued enqueued waiting waiting"
 
 
+def test_removed_workflow_ends_if_the_job_of_its_always_step_vanishes(driver: Driver) -> None:
+    driver.submit([step(1), step(2, 0, trigger=Trigger.ALWAYS)])
+    driver.run(remove(driver.keys, WORKFLOW))
+    driver.sweep()
+    assert driver.states() == "cancelled enqueued"
+    driver.body.delete([driver.keys.job(J2)])
+    driver.sweep()
+    assert (driver.states(), driver.info().state) == ("cancelled failed", WorkflowState.CANCELLED)
+
+
 def test_failure_names_the_step_that_caused_it(driver: Driver) -> None:
     driver.submit([step(1), join(0, trigger=Trigger.DONE), step(2, 1), step(3, 2), join(3)])
     driver.finish(J1, error="tolerated")

@@ -10,7 +10,7 @@ import pytest
 
 from echomq import Context, EchoMQ, EnqueueRequest, Fail, Middleware, ResultTimeoutError, Task, Worker
 from echomq.cli.permissions import Role, acl_rules
-from echomq.errors import PayloadTooLargeError, WorkflowNotFoundError
+from echomq.errors import PayloadTooLargeError
 from echomq.workflows import StepFailure, StepState, Workflow, WorkflowFailedError, WorkflowState, chain, group
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer
@@ -201,8 +201,8 @@ async def test_middleware_adds_headers_and_defers_the_whole_workflow(shop: Shop)
 
     shop.app.add_middleware(Transaction())
     handle = await (shop.check.step(1) | describe.step()).aenqueue()
-    with pytest.raises(WorkflowNotFoundError):
-        await handle.astatus()
+    assert (await handle.astatus()).awaits_commit
+    assert await shop.app.aworkflows(shop.queue).get(handle.workflow_id) is None
     (commit,) = deferred
     await asyncio.to_thread(commit)
     async with running_worker(Worker(shop.app, shop.queue, options=fast_options())):

@@ -20,6 +20,7 @@
 --@use mark_corrupt
 --@use call_in_chunks
 --@use changes
+--@use supersede
 --@use flush_lanes
 
 local call, pcall = redis.call, redis.pcall
@@ -92,7 +93,6 @@ for _, id in ipairs(postponed) do
   call('ZADD', schedule_key, now + 500, id)
 end
 if #followers > 0 then
-  --@use supersede
   for _, i in ipairs(followers) do
     supersede(base, rows[i][4], due[i])
     call('HDEL', row_prefix .. due[i], 'follows')

@@ -55,7 +55,8 @@ for _, id in ipairs(ids) do
     if get_field(workflow, 'stale') then
       set_field(workflow, 'stale', '1')
     end
-    if not row[1] or (row[2] and not read_row(row[2])[1]) then
+    local is_abandoned = not row[1] or (row[2] and not read_row(row[2])[1])
+    if is_abandoned and not get_field(workflow, 'reason') then
       stop_workflow(workflow, row[1] and 'the parent job was removed' or 'the workflow was removed')
     elseif not has_work(workflow) then
       start_pass(workflow, 'check')
