@@ -167,7 +167,8 @@ def test_duplicate_raises_the_priority_but_never_lowers_it(app: EchoMQ, test: Me
 def test_debounced_retry_does_not_overwrite_newer_arguments(
     app: EchoMQ, test: MemoryApp, arrives: str, backoff: int, lane: str | None
 ) -> None:
-    saved, discarded = [], []
+    saved: list[str] = []
+    discarded: list[tuple[str, str]] = []
 
     class Discards(Middleware):
         def on_discard(self, job: DiscardedJob) -> None:
@@ -227,7 +228,7 @@ def test_deferred_duplicate_switches_to_the_existing_job(app: EchoMQ, test: Memo
 
 
 def test_schedule_skips_ticks_while_the_key_is_held_and_continues(app: EchoMQ) -> None:
-    runs = []
+    runs: list[int] = []
 
     @app.every(1)
     @app.task(name="refresh", unique=True)
