@@ -10,6 +10,7 @@ import pytest
 
 from echomq import BatchItem, Context, DiscardedJob, EchoMQ, EnqueueRequest, Fail, Middleware, Task
 from echomq.client import AsyncJobs
+from echomq.client._async.queue.enqueue import AsyncEnqueuer
 from echomq.errors import (
     DisconnectedError,
     OutcomeUnknownError,
@@ -216,7 +217,7 @@ def test_full_lane_discards_only_the_rejected_jobs(test: MemoryApp, rows: Tracki
 def test_failed_send(
     test: MemoryApp, rows: Tracking, echo: Echo, monkeypatch: pytest.MonkeyPatch, error: Exception, outcome: str
 ) -> None:
-    monkeypatch.setattr(AsyncJobs, "send", AsyncMock(side_effect=error))  # As after its last retry.
+    monkeypatch.setattr(AsyncEnqueuer, "send", AsyncMock(side_effect=error))  # As after its last retry.
     with pytest.raises(type(error)):
         asyncio.run(echo.aenqueue("a"))
     assert rows.outcomes == [outcome]
