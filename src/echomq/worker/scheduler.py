@@ -46,6 +46,9 @@ class ScheduleFilter:
         queue: The queue name, for logging.
         declared: The names of the schedules that the worker declares. The caller may change it.
         tasks: The names and aliases of its tasks, or None if it accepts any payload.
+
+    Attributes:
+        changes: How often a declared schedule was registered or found due, either of which changes its next run.
     """
 
     def __init__(self, queue: str, declared: set[str], tasks: frozenset[str] | None) -> None:
@@ -57,12 +60,14 @@ class ScheduleFilter:
         self._skipped_count = 0
         self._scan_started_ms = 0
         self._late_at = inf
+        self.changes = 0
         self.cursor: ScheduleCursor | None = None
 
     def accepts(self, schedule: StoredSchedule) -> bool:
         """Return whether to fire a due schedule."""
         if schedule.source is not None:
             is_accepted = schedule.name in self.declared
+            self.changes += is_accepted
         else:
             task = peek_task_name(schedule.payload)
             is_accepted = task is None or self._tasks is None or task in self._tasks
@@ -80,11 +85,14 @@ class ScheduleFilter:
     def reset(self) -> None:
         """Forget what is known about the due list, because a schedule has been registered."""
         self.cursor, self._late_at = None, 0
+        self.changes += 1
 
-    def advance(self, result: FireDueResult) -> None:
-        """Move past the schedules that the last batch skipped."""
+    def advance(self, result: FireDueResult, *, changes_before: int) -> None:
+        """Move past the schedules that the last batch skipped. `changes_before` is `changes` at its start."""
         cursor, now_ms = result.cursor, result.now_ms
-        self._late_at = time.monotonic() + ((result.next_at_ms or inf) - now_ms + _LATE_AFTER_MS) / 1000
+        # The result lacks the next run of a schedule that was registered meanwhile, or that another caller fired first.
+        next_ms = (result.next_at_ms or inf) - now_ms if self.changes == changes_before else 0
+        self._late_at = time.monotonic() + (next_ms + _LATE_AFTER_MS) / 1000
         self._skipped_count = len(self._skipped) + (0 if self.cursor is None else self._skipped_count)
         while self._skipped:
             self._log_skipped(self._skipped.popitem()[1], now_ms)
@@ -164,10 +172,11 @@ class Scheduler:
         schedule_filter = self._schedule_filter
         if schedule_filter is None:
             return await self._schedules.fire_due(limit=self._batch_size)
+        changes = schedule_filter.changes
         result = await self._schedules.fire_due(
             limit=self._batch_size, after=schedule_filter.cursor, predicate=schedule_filter.accepts
         )
-        schedule_filter.advance(result)
+        schedule_filter.advance(result, changes_before=changes)
         return result
 
     async def _fire_repeatables(self, limit: int) -> BatchResult:

@@ -8,9 +8,9 @@ import pytest
 
 from echomq.client._async.queue.schedules import AsyncSchedules
 from echomq.errors import WrongTypeError
-from echomq.protocol import FireDueResult, Occurrence, OccurrenceOutcome, RepeatsFired, ScheduleFired
+from echomq.protocol import FireDueResult, Occurrence, OccurrenceOutcome, RepeatsFired, ScheduleFired, StoredSchedule
 from echomq.protocol.ids import JobId
-from echomq.worker.scheduler import Scheduler
+from echomq.worker.scheduler import ScheduleFilter, Scheduler
 from echomq.worker.service import BatchResult
 from echomq.worker.stats import WorkerStats
 from tests.unit.worker.helpers import make_job_id
@@ -145,3 +145,18 @@ async def test_corrupt_repeatable_warning_is_throttled(caplog: pytest.LogCapture
                 moved=False, more=False
             )
     assert [record.levelname for record in caplog.records] == ["WARNING"] * 4
+
+
+@pytest.mark.parametrize(("event", "is_late"), [("none", False), ("fired elsewhere", True), ("registered", True)])
+def test_idle_worker_looks_again_if_a_batch_missed_the_next_run(
+    event: str, is_late: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("echomq.worker.scheduler._LATE_AFTER_MS", 0)
+    schedule_filter = ScheduleFilter("q", {"s"}, frozenset())
+    changes = schedule_filter.changes
+    if event == "registered":
+        schedule_filter.reset()
+    elif event == "fired elsewhere":
+        assert schedule_filter.accepts(StoredSchedule(name="s", next_at_ms=1, trigger=None, payload=b"", source="app"))
+    schedule_filter.advance(FireDueResult(fired=(), more=False, now_ms=2, next_at_ms=None), changes_before=changes)
+    assert schedule_filter.is_tick_late() is is_late
