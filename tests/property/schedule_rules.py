@@ -91,7 +91,7 @@ class ScheduleRules(LaneRules):
     def register_cron(self, name: str, after: int, span: int) -> None:
         def call_for(body: Body) -> Call[object]:
             call = register_schedule(self.keys, NewSchedule(name=name, trigger=hourly, payload=b"c"))
-            assert REGISTER.args[-2:] == ("after_ms", "next_ms")
+            assert REGISTER.args[: len(call.args)][-2:] == ("after_ms", "next_ms")
             at = self.now + after
             return Call(
                 call.transition,
