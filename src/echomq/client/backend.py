@@ -57,7 +57,7 @@ class ClientBackend:
         self._diagnostics = WaitDiagnostics()
         self.sync = SyncClients(sessions, settings, self)
         self.aio = AsyncClients(sessions, settings, self)
-        self.workflow_backend = ClientWorkflowBackend(self.sync.graphs, self.aio.graphs)
+        self.workflow_backend = ClientWorkflowBackend(self.sync.graphs, self.aio.graphs, self.middleware)
         self.subscription = partial(Subscription, sessions)
         self.asubscription = partial(AsyncSubscription, sessions)
 
@@ -103,16 +103,22 @@ class ClientBackend:
 
     def asend(self, message: Message[R]) -> Coroutine[Any, Any, JobHandle[R]]:
         """Asynchronous version of `send`."""
+        if in_thread := self.middleware.in_thread:
+            return in_thread(self.send)(message)
         return self.aio.select_producer().enqueue(message)
 
     def asend_many(self, messages: Sequence[Message[R]]) -> Coroutine[Any, Any, list[JobHandle[R]]]:
         """Asynchronous version of `send_many`."""
+        if in_thread := self.middleware.in_thread:
+            return in_thread(self.send_many)(messages)
         return self.aio.select_producer().enqueue_many(messages)
 
     def aenqueue_uniform(
         self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
     ) -> Coroutine[Any, Any, list[JobHandle[Any]]]:
         """Asynchronous version of `enqueue_uniform`."""
+        if in_thread := self.middleware.in_thread:
+            return in_thread(self.enqueue_uniform)(definition, arguments, options)
         return self.aio.select_producer().enqueue_uniform(definition, arguments, options)
 
     def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]:

@@ -6,6 +6,7 @@ from echomq._utils.aio import BlockingCallGuard
 from echomq._utils.validation import Duration, to_timeout_ms
 from echomq.client._async.tasks.graphs import AsyncGraphClient
 from echomq.client._sync.tasks.graphs import SyncGraphClient
+from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.workflows.builder import Workflow
 from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest, WorkflowStatus
@@ -21,7 +22,8 @@ class ClientWorkflowBackend:
         sync: The synchronous client behind it.
     """
 
-    def __init__(self, sync: SyncGraphClient, aio: AsyncGraphClient) -> None:
+    def __init__(self, sync: SyncGraphClient, aio: AsyncGraphClient, middleware: MiddlewareStack) -> None:
+        self._middleware = middleware
         self._guard = BlockingCallGuard()
         self.sync = sync
         self.aio = aio
@@ -33,7 +35,9 @@ class ClientWorkflowBackend:
 
     async def asubmit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
         """Asynchronous version of `submit`."""
-        return WorkflowHandle(await self.aio.submit(request), request.queue, self)
+        in_thread = self._middleware.in_thread
+        submit = in_thread(self.sync.submit) if in_thread else self.aio.submit
+        return WorkflowHandle(await submit(request), request.queue, self)
 
     def result(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:
         """Wait for the workflow's result."""
@@ -75,4 +79,6 @@ class ClientWorkflowBackend:
 
     async def await_for(self, children: ChildWorkflows, workflow: Workflow[Any], queue: str, shard: int) -> Any:
         """Asynchronous version of `wait_for`."""
-        return await self.aio.wait_for(children, workflow, queue, shard)
+        in_thread = self._middleware.in_thread
+        wait_for = in_thread(self.sync.wait_for) if in_thread else self.aio.wait_for
+        return await wait_for(children, workflow, queue, shard)

@@ -38,6 +38,7 @@ class SentryMiddleware(Middleware):
     """
 
     skips_schedules = True  # Their jobs would all continue the worker's trace.
+    is_async_safe = True
 
     def __init__(self, *, propagate_traces: bool = True) -> None:
         self._propagate_traces = propagate_traces

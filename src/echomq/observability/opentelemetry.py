@@ -47,6 +47,8 @@ class OpenTelemetryMiddleware(Middleware):
         InvalidOptionError: An option is invalid.
     """
 
+    is_async_safe = True
+
     def __init__(
         self,
         *,

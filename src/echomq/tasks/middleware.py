@@ -4,7 +4,7 @@ import inspect
 import logging
 import os
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 
@@ -23,6 +23,7 @@ __all__ = ["Deferral", "DiscardedJob", "EnqueueRequest", "Middleware", "Middlewa
 R = TypeVar("R")
 
 _Send = Callable[[], None]
+_ThreadAdapter = Callable[[Callable[..., Any]], Callable[..., Coroutine[Any, Any, Any]]]
 
 _HOOK_PARAMETERS: Final = {
     "on_enqueue": ("request",),
@@ -37,6 +38,7 @@ _HOOK_PARAMETERS: Final = {
     "on_process_start": (),
     "on_process_stop": (),
 }
+_CALLER_HOOKS: Final = ("on_enqueue", "around_send", "on_discard")
 _MAY_BE_ASYNC: Final = frozenset({"on_success", "on_retry", "on_failure"})
 
 _log: Final = logging.getLogger("echomq.middleware")
@@ -147,7 +149,7 @@ class EnqueueRequest:
         Args:
             schedule: Called once, after all hooks have run, with a sync function that sends the jobs. That function
                 raises the same errors as `enqueue`. If it is never called, nothing is enqueued.
-            schedule_async: Awaited in place of `schedule` if the caller awaits `enqueue` or `enqueue_many`.
+            schedule_async: Awaited in place of `schedule` if the caller awaits `aenqueue` or `aenqueue_many`.
         """
         self._deferral = self._deferral or Deferral(schedule, schedule_async)
 
@@ -162,6 +164,8 @@ class Middleware:
 
     Attributes:
         skips_schedules: Set it to True if `on_enqueue` and `around_send` have no use for the jobs of schedules.
+        is_async_safe: Set it to True if `on_enqueue`, `around_send` and `on_discard` never block or use the ORM.
+            Otherwise `aenqueue` runs in a thread in a Django project.
 
     Example:
         ```python
@@ -175,6 +179,7 @@ class Middleware:
     """
 
     skips_schedules: ClassVar[bool] = False
+    is_async_safe: ClassVar[bool] = False
 
     def _before_enqueue(self) -> None:
         """Run before an enqueue call first contacts the server. For the test isolation of integrations."""
@@ -252,13 +257,24 @@ class Middleware:
 class MiddlewareStack:
     """The middleware of an application, outermost first."""
 
-    __slots__ = ("_enqueue_hooks", "_items", "_prepare_hooks", "_send_hooks", "has_producer_hooks", "subscription")
+    __slots__ = (
+        "_enqueue_hooks",
+        "_items",
+        "_may_block",
+        "_prepare_hooks",
+        "_send_hooks",
+        "_thread_adapter",
+        "has_producer_hooks",
+        "subscription",
+    )
 
     def __init__(self) -> None:
         self._items: list[tuple[Middleware, Declaration]] = []
         self._prepare_hooks: list[Callable[[], None]] = []
         self._enqueue_hooks: list[Callable[[EnqueueRequest], None]] = []
         self._send_hooks: list[Callable[[Sequence[EnqueueRequest]], AbstractContextManager[Any]]] = []
+        self._may_block = False
+        self._thread_adapter: _ThreadAdapter | None = None
         self.has_producer_hooks = False
         self.subscription = Subscription()
         """The notices that the server has to keep for the hooks."""
@@ -280,6 +296,18 @@ class MiddlewareStack:
         self.has_producer_hooks = bool(
             self._prepare_hooks or self._enqueue_hooks or self._send_hooks or self.subscription.discards
         )
+        self._may_block = any(
+            _overrides(item, name) for item in self if not item.is_async_safe for name in _CALLER_HOOKS
+        )
+
+    def set_thread_adapter(self, adapter: _ThreadAdapter) -> None:
+        """Set a function like `sync_to_async`, for a framework that forbids blocking calls on the event loop."""
+        self._thread_adapter = adapter
+
+    @property
+    def in_thread(self) -> _ThreadAdapter | None:
+        """The adapter through which async code must make a sync enqueue, or None if the hooks can run on its loop."""
+        return self._thread_adapter if self._may_block else None
 
     def hooks(self, name: str, *, inherited_from: str | None = None) -> list[Callable[..., Any]]:
         """Return the hook `name` of all middleware that overrides it or `inherited_from`, outermost first."""

@@ -191,6 +191,7 @@ class _Signals(Middleware):
     """Sends the signals whose time only echomq knows: a send can wait for a commit, and a failure can be retried."""
 
     skips_schedules = True
+    is_async_safe = True  # Django's `aenqueue` is already in a thread.
 
     @contextmanager
     def around_send(self, requests: Sequence[EnqueueRequest]) -> Iterator[None]:

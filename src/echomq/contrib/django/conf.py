@@ -6,6 +6,7 @@ from functools import cache
 from typing import Any, Final
 
 import django
+from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -65,6 +66,7 @@ def get_app() -> EchoMQ:
         app = EchoMQ(**arguments)
     except (ValidationError, TypeError) as error:
         raise ImproperlyConfigured(f"Invalid ECHOMQ setting: {error}") from error
+    app.middleware.set_thread_adapter(sync_to_async)  # The ORM refuses to run on an event loop.
     # Added first, so that the project's own middleware can use the database.
     app.add_middleware(DatabaseMiddleware(on_commit=config["ENQUEUE_ON_COMMIT"]))
     app.add_middleware(IsolationMiddleware(app))

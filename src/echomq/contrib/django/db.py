@@ -38,6 +38,7 @@ class DatabaseMiddleware(Middleware):
     """
 
     skips_schedules = True
+    is_async_safe = True
 
     def __init__(self, *, on_commit: bool) -> None:
         self._on_commit = on_commit

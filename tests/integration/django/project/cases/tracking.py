@@ -2,12 +2,13 @@
 
 from contextlib import suppress
 
+from asgiref.sync import async_to_sync
 from django.db import transaction
 from django.test import TransactionTestCase
 
 from demo.models import Note
 from demo.standard import add
-from echomq import Middleware
+from echomq import Context, Middleware
 from echomq.contrib.django import app
 from echomq.testing import memory_app
 
@@ -29,6 +30,16 @@ app.add_middleware(Tracking())
 @app.task(unique=True)
 def once() -> str:
     return "done"
+
+
+@app.task
+def step() -> str:
+    return "done"
+
+
+@app.task
+async def parent(ctx: Context) -> str:
+    return await ctx.await_for(step.step())
 
 
 class TrackingTests(TransactionTestCase):
@@ -58,3 +69,26 @@ class TrackingTests(TransactionTestCase):
             first, second = once.enqueue().job_id, once.enqueue().job_id
         self.jobs.drain("default")
         assert self.rows() == [(first, "done"), (second, "duplicate")]
+
+    def test_hooks_can_use_the_orm_for_every_async_enqueue(self):
+        async def view():
+            await once.aenqueue()
+            await once.aenqueue()
+            await step.aenqueue_many([(), ()])
+            await step.aenqueue_many([step.message()])
+            await step.step().aenqueue()
+            await parent.aenqueue()
+
+        async_to_sync(view)()
+        self.jobs.drain("default")
+        assert [state for _, state in self.rows()] == ["done", "duplicate", *["done"] * 6]
+
+    def test_row_and_job_of_async_code_share_the_enclosing_transaction(self):
+        with suppress(LookupError), transaction.atomic():
+            async_to_sync(step.aenqueue)()
+            raise LookupError
+        with transaction.atomic():
+            job = async_to_sync(step.aenqueue)()
+            assert self.jobs.enqueued() == []
+        self.jobs.drain("default")
+        assert self.rows() == [(job.job_id, "done")]
