@@ -2,13 +2,16 @@
 
 import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from inspect import Parameter
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast
 
 from echomq._utils.blocking import blocking
+from echomq._utils.introspection import get_signature
 from echomq._utils.lazy import LazyModule
 from echomq._utils.text import AttributeHint
 from echomq.errors import InvalidArgumentsError, InvalidOptionError
 from echomq.protocol.ids import JobId
+from echomq.tasks.context import Dependency
 from echomq.tasks.definition import TaskDefinition, Upgrade
 from echomq.tasks.handle import JobHandle
 from echomq.tasks.message import (
@@ -351,5 +354,21 @@ class TaskFunction(Task[P, R], Generic[P, R, CallP, CallR]):
                 f"Calling task {self.name} directly would run it here and ignore its options."
                 " Use `task.options(...).enqueue(...)` or `await task.options(...).aenqueue(...)`."
             )
+        for name, position in self._dependency_defaults.items():
+            if name not in kwargs and (position is None or position >= len(args)):
+                raise TypeError(f"Only a worker injects `{name}`. To call task {self.name} directly, pass `{name}=`.")
         result: CallR = self.definition.function(*args, **kwargs)
         return result
+
+    @functools.cached_property
+    def _dependency_defaults(self) -> dict[str, int | None]:
+        """The position of each parameter whose default is a `Depends` marker, or None if it is keyword-only."""
+        declared = get_signature(self.definition.function).parameters
+        names = {name for name, param in declared.items() if isinstance(param.default, Dependency)}
+        if not names:
+            return {}  # Other tasks can be called before their annotations can be resolved.
+        return {
+            param.name: None if param.kind is Parameter.KEYWORD_ONLY else position
+            for position, param in enumerate(self.definition.schema.signature.all)
+            if param.name in names
+        }

@@ -66,6 +66,22 @@ def test_caller_cannot_pass_a_dependency() -> None:
     assert raised.value.parameter == "db"
 
 
+def test_direct_call_must_pass_a_dependency() -> None:
+    @app.task
+    def positional(number: int, tenant: str = Depends(str)) -> str:
+        return f"{tenant} {number}"
+
+    @app.task
+    def keyword_only(*numbers: int, tenant: str = Depends(str)) -> str:
+        return f"{tenant} {sum(numbers)}"
+
+    assert positional(1, "acme") == positional(1, tenant="acme") == keyword_only(0, 1, tenant="acme") == "acme 1"
+    with pytest.raises(TypeError, match="`tenant`"):
+        positional(1)
+    with pytest.raises(TypeError, match="`tenant`"):
+        keyword_only(0, 1)
+
+
 def test_depends_of_fastapi_is_rejected_at_definition() -> None:
     def as_default(db: Session = fastapi.Depends(get_session)) -> None: ...  # noqa: B008
 
