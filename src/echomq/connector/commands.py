@@ -6,7 +6,7 @@ from echomq.connector.address import Address
 from echomq.connector.handshake import HandshakeSettings
 from echomq.connector.options import ConnectionOptions
 from echomq.errors import EchoMQError
-from echomq.protocol.call import Call, ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.call import Call, ErrorReply, MalformedReplyError, Reply, Transition
 
 __all__ = ["CommandArg", "command_call", "decode_or_error", "handshake_settings"]
 
@@ -24,13 +24,13 @@ def command_call(parts: tuple[CommandArg, ...], key: bytes | None = None) -> Cal
     name = _format_arg(args[0]) if args else "an empty command"
     transition = Transition(name=name, keys=(), args=(), idempotent=False)
     subject = _format_arg(args[1]) if len(args) > 1 and name.upper() not in _SENSITIVE_COMMANDS else "the server"
+    return Call(transition, () if key is None else (key,), args, _reject_error, subject)
 
-    def decode(reply: Reply) -> Reply:
-        if isinstance(reply, ErrorReply):
-            raise reply_error(transition, subject, reply)
-        return reply
 
-    return Call(transition=transition, keys=() if key is None else (key,), args=args, decode=decode, subject=subject)
+def _reject_error(reply: Reply) -> Reply:
+    if isinstance(reply, ErrorReply):
+        raise MalformedReplyError
+    return reply
 
 
 def decode_or_error(call: Call[T], result: Reply | EchoMQError) -> T | EchoMQError:

@@ -23,7 +23,17 @@ from echomq.errors import (
 )
 from echomq.protocol.ids import JobId
 
-__all__ = ["CLUSTER_CODES", "Arg", "Call", "ErrorReply", "Reply", "Transition", "encode_args", "reply_error"]
+__all__ = [
+    "CLUSTER_CODES",
+    "Arg",
+    "Call",
+    "ErrorReply",
+    "MalformedReplyError",
+    "Reply",
+    "Transition",
+    "encode_args",
+    "reply_error",
+]
 
 CLUSTER_CODES: Final = frozenset({"MOVED", "ASK", "TRYAGAIN", "CLUSTERDOWN"})
 """Error codes that only a cluster node sends. Each one means that the command was not executed."""
@@ -41,6 +51,10 @@ class ErrorReply(Exception):  # noqa: N818 - returned as a value, like any other
         super().__init__(text)
         self.text = text
         self.code = text.split(" ", 1)[0]
+
+
+class MalformedReplyError(Exception):
+    """A decoder has no verdict for a reply, or for a part of it. Never propagates out of `Call.decode`."""
 
 
 # A parsed RESP value: None, bool, int, float, bytes, ErrorReply, or a list or dict of these.
@@ -127,20 +141,27 @@ class Call(Struct, Generic[Verdict_co], frozen=True, gc=False):
     """One invocation of a transition.
 
     Attributes:
-        decode: Converts the server's reply to a verdict, or raises an `EchoMQError`.
+        decoder: Converts the server's reply to a verdict, or raises `MalformedReplyError` or an `EchoMQError`.
         subject: The job or queue to name in error messages.
     """
 
     transition: Transition
     keys: Sequence[bytes]
     args: Sequence[Arg]
-    decode: Callable[[Reply], Verdict_co]
+    decoder: Callable[[Reply], Verdict_co]
     subject: object
 
     @property
     def description(self) -> str:
         """The call as named in error messages, such as "claim of mail"."""
         return f"{self.transition.name} of {self.subject}"
+
+    def decode(self, reply: Reply) -> Verdict_co:
+        """Return the verdict for the server's reply. An error reply or a malformed one raises an `EchoMQError`."""
+        try:
+            return self.decoder(reply)
+        except MalformedReplyError:
+            raise reply_error(self.transition, self.subject, reply) from None
 
 
 def encode_args(args: Iterable[Arg]) -> list[bytes]:

@@ -1,14 +1,12 @@
 """Strict decoders for the parts of a reply.
 
-They raise `MalformedReplyError` on an unexpected shape. A handle catches it and raises `reply_error(...)` instead, so
-that the user sees the whole reply. The `decode_*_reply` functions decode a whole reply, so they raise that error
-themselves.
+They raise `MalformedReplyError` on an unexpected shape, and `Call.decode` then reports the whole reply.
 """
 
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
-from echomq.protocol.call import ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.call import ErrorReply, MalformedReplyError, Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Drained, Gone, Stale, Updated
 from echomq.protocol.states import JobState
@@ -35,10 +33,6 @@ __all__ = [
 T = TypeVar("T")
 
 _PRIORITIES: Final = {b"%d" % priority: priority for priority in range(-MAX_PRIORITY, MAX_PRIORITY + 1)}
-
-
-class MalformedReplyError(Exception):
-    """Part of a reply has an unexpected shape. Never propagates out of `Call.decode`."""
 
 
 def decode_bytes(reply: Reply) -> bytes:
@@ -99,14 +93,14 @@ def decode_priority(field: bytes | None) -> int:
     return 0 if field is None else _PRIORITIES.get(field, 0)
 
 
-def decode_per_job(job_ids: Sequence[JobId], reply: Reply, decode_entry: Callable[[JobId, Reply], T]) -> tuple[T, ...]:
+def decode_per_job(decode_entry: Callable[[JobId, Reply], T], job_ids: Sequence[JobId], reply: Reply) -> tuple[T, ...]:
     """Decode one entry per job. The server may truncate a large reply, but returns at least one entry."""
     if not isinstance(reply, list) or not 1 <= len(reply) <= len(job_ids):
         raise MalformedReplyError
     return tuple([decode_entry(job_id, entry) for job_id, entry in zip(job_ids, reply, strict=False)])
 
 
-def decode_update_reply(transition: Transition, job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
+def decode_update_reply(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
     """Decode the reply to an update of one job field."""
     match reply:
         case int(1):
@@ -116,22 +110,22 @@ def decode_update_reply(transition: Transition, job_id: JobId, reply: Reply) -> 
         case ErrorReply(code="EMQSTALE"):
             return Stale(job_id)
         case _:
-            raise reply_error(transition, job_id, reply)
+            raise MalformedReplyError
 
 
-def decode_count_reply(transition: Transition, queue: str, reply: Reply) -> int:
+def decode_count_reply(reply: Reply) -> int:
     """Decode a reply that is a number of jobs."""
     match reply:
         case int(count) if count >= 0:
             return count
         case _:
-            raise reply_error(transition, queue, reply)
+            raise MalformedReplyError
 
 
-def decode_drain_reply(transition: Transition, queue: str, limit: int, reply: Reply) -> Drained:
+def decode_drain_reply(limit: int, reply: Reply) -> Drained:
     """Decode the number of deleted jobs. A full batch means that more may remain."""
     match reply:
         case int(count) if count >= 0:
             return Drained(count, count >= limit)
         case _:
-            raise reply_error(transition, queue, reply)
+            raise MalformedReplyError

@@ -187,7 +187,7 @@ class ScratchQueue:
             name = _text(key.removeprefix(self.keys.base))
             if family := _KEY_FAMILIES.get(name.partition(":")[0]):
                 self._known_keys[name] = family
-        reply = await connector.run(msgspec.structs.replace(call, decode=lambda reply: reply))
+        reply = await connector.run(msgspec.structs.replace(call, decoder=lambda reply: reply))
         verdict: T | IdNamespaceError
         try:
             verdict = call.decode(reply)

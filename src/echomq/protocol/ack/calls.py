@@ -10,7 +10,8 @@ from typing import Final
 
 from echomq._utils.validation import MAX_SAFE_INTEGER, check_number
 from echomq.protocol.ack.records import Completed, Completion, Dead, Delayed, Released, Retention
-from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
+from echomq.protocol.decoding import MalformedReplyError
 from echomq.protocol.enqueue.records import Scheduled
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -87,7 +88,7 @@ def _decode_complete(job_id: JobId, reply: Reply) -> Completed | Gone | Stale:
         case ErrorReply(code="EMQSTALE"):
             return Stale(job_id)
         case _:
-            raise reply_error(COMPLETE, job_id, reply)
+            raise MalformedReplyError
 
 
 COMPLETE_MANY = Transition(
@@ -164,20 +165,18 @@ def _complete_batch(
         transition,
         (keys.active, keys.base),
         args,
-        partial(_decode_complete_batch, transition, keys.queue, tuple(job_ids)),
+        partial(_decode_complete_batch, tuple(job_ids)),
         keys.queue,
     )
 
 
-def _decode_complete_batch(
-    transition: Transition, queue: str, job_ids: tuple[JobId, ...], reply: Reply
-) -> tuple[_CompleteVerdict, ...]:
+def _decode_complete_batch(job_ids: tuple[JobId, ...], reply: Reply) -> tuple[_CompleteVerdict, ...]:
     if reply == [b"completed"] * len(job_ids):
         return tuple(map(Completed, job_ids))
     if isinstance(reply, list) and len(reply) == len(job_ids):
         with suppress(KeyError, TypeError):  # unknown or unhashable status
             return tuple([_COMPLETE_VERDICTS[status](job_id) for job_id, status in zip(job_ids, reply, strict=True)])
-    raise reply_error(transition, queue, reply)
+    raise MalformedReplyError
 
 
 RETRY = Transition(
@@ -244,7 +243,7 @@ def _decode_retry(job_id: JobId, reply: Reply) -> Scheduled | Dead | Stale:
         case ErrorReply(code="EMQSTALE"):
             return Stale(job_id)
         case _:
-            raise reply_error(RETRY, job_id, reply)
+            raise MalformedReplyError
 
 
 def _decode_bury(job_id: JobId, reply: Reply) -> Dead | Gone | Stale:
@@ -254,7 +253,7 @@ def _decode_bury(job_id: JobId, reply: Reply) -> Dead | Gone | Stale:
         case ErrorReply(code="EMQSTALE", text=text):
             return Gone(job_id) if text == "EMQSTALE job gone" else Stale(job_id)
         case _:
-            raise reply_error(RETRY, job_id, reply)
+            raise MalformedReplyError
 
 
 RELEASE = Transition(
@@ -290,7 +289,7 @@ def _decode_release(job_id: JobId, reply: Reply) -> Released | Stale | Gone:
         case [b"gone"]:
             return Gone(job_id)
         case _:
-            raise reply_error(RELEASE, job_id, reply)
+            raise MalformedReplyError
 
 
 DELAY = Transition(
@@ -347,4 +346,4 @@ def _decode_delay(job_id: JobId, reply: Reply) -> Delayed | Gone | Stale:
         case ErrorReply(code="EMQSTALE"):
             return Stale(job_id)
         case _:
-            raise reply_error(DELAY, job_id, reply)
+            raise MalformedReplyError

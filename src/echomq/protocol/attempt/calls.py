@@ -4,12 +4,11 @@ After `Stale` or `Gone`, the caller no longer holds the job and should stop it w
 """
 
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 
 from echomq._utils.validation import check_number
 from echomq.protocol.attempt.records import AttemptInfo, Extended, Logged, NotExtended
-from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
 from echomq.protocol.decoding import (
     MalformedReplyError,
     decode_bytes,
@@ -71,7 +70,7 @@ def _decode_extend(job_id: JobId, reply: Reply) -> Extended | Gone | Stale:
         case ErrorReply(code="EMQSTALE"):
             return Stale(job_id)
         case _:
-            raise reply_error(EXTEND, job_id, reply)
+            raise MalformedReplyError
 
 
 EXTEND_MANY = Transition(
@@ -89,13 +88,11 @@ def extend_many(keys: QueueKeys, jobs: Sequence[tuple[JobId, Token]], *, lease_m
     args: list[Arg] = [keys.base, check_lease(lease_ms)]
     for job_id, token in jobs:
         args += (JobId.parse(job_id), check_token(token))
-    return Call(EXTEND_MANY, (keys.active,), args, partial(_decode_extend_many, keys.queue), keys.queue)
+    return Call(EXTEND_MANY, (keys.active,), args, _decode_extend_many, keys.queue)
 
 
-def _decode_extend_many(queue: str, reply: Reply) -> NotExtended:
-    with suppress(MalformedReplyError):
-        return NotExtended(decode_job_ids(reply))
-    raise reply_error(EXTEND_MANY, queue, reply)
+def _decode_extend_many(reply: Reply) -> NotExtended:
+    return NotExtended(decode_job_ids(reply))
 
 
 MARK_STARTED = Transition(
@@ -125,7 +122,7 @@ def _decode_mark_started(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
         case [b"stale"]:
             return Stale(job_id)
         case _:
-            raise reply_error(MARK_STARTED, job_id, reply)
+            raise MalformedReplyError
 
 
 GET_ATTEMPT_INFO = Transition(name="get_attempt_info", keys=("base",), args=(), more_args=("id",), idempotent=True)
@@ -145,15 +142,9 @@ def get_attempt_info(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[tuple[At
         GET_ATTEMPT_INFO,
         (keys.base,),
         parsed_ids,
-        partial(_decode_get_attempt_info, keys.queue, parsed_ids),
+        partial(decode_per_job, _decode_attempt_entry, parsed_ids),
         keys.queue,
     )
-
-
-def _decode_get_attempt_info(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -> tuple[_AttemptInfoVerdict, ...]:
-    with suppress(MalformedReplyError):
-        return decode_per_job(job_ids, reply, _decode_attempt_entry)
-    raise reply_error(GET_ATTEMPT_INFO, queue, reply)
 
 
 def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
@@ -217,7 +208,7 @@ def _decode_save_checkpoint(job_id: JobId, reply: Reply) -> Updated | Gone | Sta
         case [b"stale"]:
             return Stale(job_id)
         case _:
-            raise reply_error(SAVE_CHECKPOINT, job_id, reply)
+            raise MalformedReplyError
 
 
 UPDATE_PROGRESS = Transition(
@@ -239,9 +230,7 @@ def update_progress(
     args: tuple[Arg, ...] = (check_progress(progress), job_id, keys.base)
     if token is not None:
         args = (*args, check_token(token))
-    return Call(
-        UPDATE_PROGRESS, (keys.job(job_id),), args, partial(decode_update_reply, UPDATE_PROGRESS, job_id), job_id
-    )
+    return Call(UPDATE_PROGRESS, (keys.job(job_id),), args, partial(decode_update_reply, job_id), job_id)
 
 
 ADD_LOG = Transition(
@@ -279,4 +268,4 @@ def _decode_add_log(job_id: JobId, reply: Reply) -> Logged | Gone | Stale:
         case ErrorReply(code="EMQSTALE"):
             return Stale(job_id)
         case _:
-            raise reply_error(ADD_LOG, job_id, reply)
+            raise MalformedReplyError

@@ -4,15 +4,13 @@ The caller must acknowledge each job or renew its lease within `lease_ms`. If th
 stay leased until they are reaped.
 """
 
-from contextlib import suppress
-from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
-from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
 from echomq.protocol.claim.records import Claimed, ClaimedMany, Empty, LongPollResult, Taken
 from echomq.protocol.decoding import (
     MalformedReplyError,
@@ -66,19 +64,19 @@ def claim(keys: QueueKeys, *, lease_ms: int) -> Call[Claimed | Empty]:
         CLAIM,
         (keys.pending, keys.active, keys.base),
         (check_lease(lease_ms),),
-        partial(_decode_claim, keys.queue),
+        _decode_claim,
         keys.queue,
     )
 
 
-def _decode_claim(queue: str, reply: Reply) -> Claimed | Empty:
+def _decode_claim(reply: Reply) -> Claimed | Empty:
     match reply:
         case [bytes(job_id), (bytes() | None) as payload, int(token)]:
             return Claimed(JobId.from_server(job_id), payload, Token(token))
         case []:
             return Empty()
         case _:
-            raise reply_error(CLAIM, queue, reply)
+            raise MalformedReplyError
 
 
 CLAIM_MANY = Transition(
@@ -95,21 +93,19 @@ def claim_many(keys: QueueKeys, *, lease_ms: int, size: int) -> Call[ClaimedMany
         CLAIM_MANY,
         (keys.pending, keys.active, keys.meta, keys.dead, keys.base),
         (check_lease(lease_ms), check_number("size", size, minimum=1, maximum=MAX_BATCH_SIZE)),
-        partial(_decode_claim_many, keys.queue),
+        _decode_claim_many,
         keys.queue,
     )
 
 
-def _decode_claim_many(queue: str, reply: Reply) -> ClaimedMany | Paused:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"claimed" | b"empty", int(remaining), corrupt, list(jobs)]:
-                return ClaimedMany(tuple([_decode_flat_claim(job) for job in jobs]), remaining, decode_job_ids(corrupt))
-            case [b"paused"]:
-                return Paused()
-            case _:
-                pass
-    raise reply_error(CLAIM_MANY, queue, reply)
+def _decode_claim_many(reply: Reply) -> ClaimedMany | Paused:
+    match reply:
+        case [b"claimed" | b"empty", int(remaining), corrupt, list(jobs)]:
+            return ClaimedMany(tuple([_decode_flat_claim(job) for job in jobs]), remaining, decode_job_ids(corrupt))
+        case [b"paused"]:
+            return Paused()
+        case _:
+            raise MalformedReplyError
 
 
 def _decode_flat_claim(reply: Reply) -> Claimed:
@@ -135,22 +131,19 @@ def gclaim(keys: QueueKeys, *, lease_ms: int) -> Call[Claimed | Empty | Paused]:
         GCLAIM,
         (keys.ring, keys.active, keys.meta),
         (keys.base, check_lease(lease_ms)),
-        partial(_decode_gclaim, keys.queue),
+        _decode_gclaim,
         keys.queue,
     )
 
 
-def _decode_gclaim(queue: str, reply: Reply) -> Claimed | Empty | Paused:
+def _decode_gclaim(reply: Reply) -> Claimed | Empty | Paused:
     match reply:
         case [b"paused"]:
             return Paused()
         case []:
             return Empty()
         case _:
-            try:
-                return _decode_claimed(reply)
-            except MalformedReplyError:
-                raise reply_error(GCLAIM, queue, reply) from None
+            return _decode_claimed(reply)
 
 
 GWCLAIM = Transition(
@@ -168,16 +161,9 @@ def gwclaim(keys: QueueKeys, *, lease_ms: int) -> Call[tuple[Claimed, ...] | Pau
         GWCLAIM,
         (keys.ring, keys.active, keys.meta),
         (keys.base, check_lease(lease_ms)),
-        partial(_decode_lane_batch, GWCLAIM, keys.queue),
+        _decode_claims_or_paused,
         keys.queue,
     )
-
-
-def _decode_lane_batch(transition: Transition, queue: str, reply: Reply) -> tuple[Claimed, ...] | Paused:
-    try:
-        return _decode_claims_or_paused(reply)
-    except MalformedReplyError:
-        raise reply_error(transition, queue, reply) from None
 
 
 GBCLAIM = Transition(
@@ -196,7 +182,7 @@ def gbclaim(keys: QueueKeys, *, lease_ms: int, size: int = 100) -> Call[tuple[Cl
         GBCLAIM,
         (keys.ring, keys.active, keys.meta),
         (keys.base, check_lease(lease_ms), check_number("size", size, minimum=1, maximum=MAX_BATCH_SIZE)),
-        partial(_decode_lane_batch, GBCLAIM, keys.queue),
+        _decode_claims_or_paused,
         keys.queue,
     )
 
@@ -245,7 +231,7 @@ def take(
     args = _take_args(lease_ms, size, wakeups, watcher, park_ms)
     if prefetch:
         args += (b"1",)
-    return Call(TAKE, _take_keys(keys), args, partial(_decode_take, keys.queue), keys.queue)
+    return Call(TAKE, _take_keys(keys), args, _decode_take, keys.queue)
 
 
 def take_blocking(
@@ -265,7 +251,7 @@ def take_blocking(
     """
     wait = (b"BLOCK", check_number("block_ms", block_ms, minimum=1, maximum=MAX_PARK_MS))
     args = (*_take_args(lease_ms, size, wakeups, watcher, park_ms), b"", *wait)  # A long poll never prefetches.
-    return Call(TAKE_BLOCKING, _take_keys(keys), args, partial(_decode_take_blocking, keys.queue), keys.queue)
+    return Call(TAKE_BLOCKING, _take_keys(keys), args, _decode_take_blocking, keys.queue)
 
 
 def _take_keys(keys: QueueKeys) -> tuple[bytes, ...]:
@@ -288,29 +274,20 @@ def _check_wakeups(wakeups: bytes) -> bytes:
     return wakeups
 
 
-def _decode_take(queue: str, reply: Reply) -> Taken | Paused:
-    try:
-        return _decode_take_fields(reply)
-    except MalformedReplyError:
-        raise reply_error(TAKE, queue, reply) from None
+def _decode_take_blocking(reply: Reply) -> LongPollResult:
+    match reply:
+        case [b"empty", 0, 0, 0, [], [], int(waited_ms)]:
+            # A timeout: a take that ran and found nothing would have set `due` or `wait_ms`.
+            return LongPollResult(None, waited_ms)
+        case [*fields, int(waited_ms)]:
+            return LongPollResult(_decode_take(fields), max(0, waited_ms), can_block=waited_ms >= 0)
+        case ErrorReply(code="UNBLOCKED"):
+            return LongPollResult(None, 0)  # CLIENT UNBLOCK or a failover
+        case _:
+            raise MalformedReplyError
 
 
-def _decode_take_blocking(queue: str, reply: Reply) -> LongPollResult:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"empty", 0, 0, 0, [], [], int(waited_ms)]:
-                # A timeout: a take that ran and found nothing would have set `due` or `wait_ms`.
-                return LongPollResult(None, waited_ms)
-            case [*fields, int(waited_ms)]:
-                return LongPollResult(_decode_take_fields(fields), max(0, waited_ms), can_block=waited_ms >= 0)
-            case ErrorReply(code="UNBLOCKED"):
-                return LongPollResult(None, 0)  # CLIENT UNBLOCK or a failover
-            case _:
-                pass
-    raise reply_error(TAKE_BLOCKING, queue, reply)
-
-
-def _decode_take_fields(reply: Reply) -> Taken | Paused:
+def _decode_take(reply: Reply) -> Taken | Paused:
     match reply:
         case [b"taken" | b"empty" | b"full" as status, 0 | 1 as more, 0 | 1 as due, wait, corrupt, list(jobs)]:
             return Taken(
@@ -345,15 +322,15 @@ def wake(keys: QueueKeys, *, wakeups: int, watcher: str | None = None) -> Call[b
         WAKE,
         (keys.wake, keys.ring, keys.pending, keys.base),
         (check_number("wakeups", wakeups, minimum=1, maximum=MAX_BATCH_SIZE), check_watcher(watcher)),
-        partial(_decode_wake, keys.queue),
+        _decode_wake,
         keys.queue,
     )
 
 
-def _decode_wake(queue: str, reply: Reply) -> bool:
+def _decode_wake(reply: Reply) -> bool:
     if reply in (0, 1):
         return reply == 1
-    raise reply_error(WAKE, queue, reply)
+    raise MalformedReplyError
 
 
 def _decode_claimed(reply: Reply) -> Claimed:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from echomq._utils.validation import check_number
 from echomq.errors import EchoMQError, InvalidOptionError, QueueFullError
 from echomq.protocol.call import Arg, Call, Reply, Transition, encode_args, reply_error
-from echomq.protocol.decoding import decode_job_id
+from echomq.protocol.decoding import MalformedReplyError, decode_count_reply, decode_job_id
 from echomq.protocol.enqueue.records import (
     Children,
     Duplicate,
@@ -336,7 +336,7 @@ def decode_enqueue_many(
                 for job_id, status in zip(job_ids, reply, strict=True)
             ]
             raise error
-    raise reply_error(transition, queue, reply)
+    raise MalformedReplyError
 
 
 # The functions below accept the calls of any transition with `retry="resend_missing"`.
@@ -358,7 +358,7 @@ def select_jobs(call: Call[T], selected: Sequence[bool]) -> Call[T]:
     ]
     job_ids = _job_ids(args[::step])
     return replace(
-        call, args=args, decode=partial(decode_enqueue_many, str(call.subject), job_ids, transition=call.transition)
+        call, args=args, decoder=partial(decode_enqueue_many, str(call.subject), job_ids, transition=call.transition)
     )
 
 
@@ -381,13 +381,7 @@ def sweep_unique(keys: QueueKeys, *, recheck_ms: int, limit: int = 100) -> Call[
     The others are checked again after `recheck_ms`. Safe to retry.
     """
     args = (check_number("recheck_ms", recheck_ms, minimum=1, maximum=MAX_HOLD_MS), check_limit(limit))
-    return Call(SWEEP_UNIQUE, (keys.unique, keys.base), args, partial(_decode_sweep_unique, keys.queue), keys.queue)
-
-
-def _decode_sweep_unique(queue: str, reply: Reply) -> int:
-    if isinstance(reply, int) and reply >= 0:
-        return reply
-    raise reply_error(SWEEP_UNIQUE, queue, reply)
+    return Call(SWEEP_UNIQUE, (keys.unique, keys.base), args, decode_count_reply, keys.queue)
 
 
 def enqueue_flow(keys: QueueKeys, jobs: Sequence[FlowNode]) -> Call[tuple[Enqueued | Duplicate, ...]]:
@@ -439,7 +433,7 @@ def _decode_get_children(job_id: JobId, reply: Reply) -> Children | Gone:
                 errors={child: error.decode(errors="replace") for child, error in errors.items()},
             )
         case _:
-            raise reply_error(GET_CHILDREN, job_id, reply)
+            raise MalformedReplyError
 
 
 def _by_id(fields: list[bytes]) -> dict[JobId, bytes]:

@@ -2,12 +2,11 @@
 
 import re
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from echomq.errors import InvalidOptionError
-from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
 from echomq.protocol.decoding import MalformedReplyError, decode_id_cursor, decode_int, decode_update_reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.records import (
@@ -86,7 +85,7 @@ def _decode_cancel(job_id: JobId, reply: Reply) -> _CancelVerdict:
         case [bytes() as status] if status in _CANCEL_VERDICTS:
             return _CANCEL_VERDICTS[status](job_id)
         case _:
-            raise reply_error(CANCEL, job_id, reply)
+            raise MalformedReplyError
 
 
 REMOVE = Transition(
@@ -122,7 +121,7 @@ def _decode_remove(job_id: JobId, reply: Reply) -> Removed | Gone | Locked:
         case ErrorReply(code="EMQLOCK"):
             return Locked(job_id)
         case _:
-            raise reply_error(REMOVE, job_id, reply)
+            raise MalformedReplyError
 
 
 REPROCESS = Transition(
@@ -155,7 +154,7 @@ def _decode_reprocess(job_id: JobId, reply: Reply) -> Reprocessed | NotDead | Go
         case ErrorReply(code="EMQSTATE"):
             return NotDead(job_id)
         case _:
-            raise reply_error(REPROCESS, job_id, reply)
+            raise MalformedReplyError
 
 
 REPROCESS_MANY = Transition(
@@ -188,7 +187,7 @@ def reprocess_many(
         REPROCESS_MANY,
         (keys.dead, keys.base),
         (*args, *skip_args),
-        partial(_decode_reprocess_many, keys.queue),
+        _decode_reprocess_many,
         keys.queue,
     )
 
@@ -201,14 +200,12 @@ def _encode_skip_reasons(reasons: Sequence[str]) -> bytes:
     return " ".join(reasons).encode()
 
 
-def _decode_reprocess_many(queue: str, reply: Reply) -> ReprocessedMany:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"reprocessed", int(count), after]:
-                return ReprocessedMany(count, decode_id_cursor(after))
-            case _:
-                pass
-    raise reply_error(REPROCESS_MANY, queue, reply)
+def _decode_reprocess_many(reply: Reply) -> ReprocessedMany:
+    match reply:
+        case [b"reprocessed", int(count), after]:
+            return ReprocessedMany(count, decode_id_cursor(after))
+        case _:
+            raise MalformedReplyError
 
 
 RESCHEDULE = Transition(
@@ -235,17 +232,15 @@ def reschedule(
 
 
 def _decode_reschedule(job_id: JobId, reply: Reply) -> Rescheduled | NotScheduled | Gone:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"scheduled", due]:
-                return Rescheduled(job_id, decode_int(due))
-            case [b"not_scheduled"]:
-                return NotScheduled(job_id)
-            case [b"gone"]:
-                return Gone(job_id)
-            case _:
-                pass
-    raise reply_error(RESCHEDULE, job_id, reply)
+    match reply:
+        case [b"scheduled", due]:
+            return Rescheduled(job_id, decode_int(due))
+        case [b"not_scheduled"]:
+            return NotScheduled(job_id)
+        case [b"gone"]:
+            return Gone(job_id)
+        case _:
+            raise MalformedReplyError
 
 
 PROMOTE_NOW = Transition(
@@ -276,7 +271,7 @@ def _decode_promote_now(job_id: JobId, reply: Reply) -> Promoted | NotScheduled 
         case [b"gone"]:
             return Gone(job_id)
         case _:
-            raise reply_error(PROMOTE_NOW, job_id, reply)
+            raise MalformedReplyError
 
 
 UPDATE_DATA = Transition(
@@ -298,4 +293,4 @@ def update_data(
     args: tuple[Arg, ...] = (check_bytes("payload", payload),)
     if token is not None:
         args = (*args, check_token(token))
-    return Call(UPDATE_DATA, (keys.job(job_id),), args, partial(decode_update_reply, UPDATE_DATA, job_id), job_id)
+    return Call(UPDATE_DATA, (keys.job(job_id),), args, partial(decode_update_reply, job_id), job_id)

@@ -1,11 +1,10 @@
 """Transitions that inspect and configure lanes. The `g` prefix stands for "group", a lane's name on the wire."""
 
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from echomq.errors import InvalidOptionError
-from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
+from echomq.protocol.call import Arg, Call, Reply, Transition
 from echomq.protocol.decoding import (
     MalformedReplyError,
     decode_bytes,
@@ -78,17 +77,13 @@ def lanes(keys: QueueKeys, *, cursor: str | None = None, limit: int = 100) -> Ca
     clients follow, and may repeat if they change between pages. A page can be empty; continue until its `cursor` is
     None. Read-only.
     """
-    return Call(
-        LANES, (keys.base,), (_check_cursor(cursor), check_limit(limit)), partial(_decode_lanes, keys.queue), keys.queue
-    )
+    return Call(LANES, (keys.base,), (_check_cursor(cursor), check_limit(limit)), _decode_lanes, keys.queue)
 
 
 def get_lane(keys: QueueKeys, lane: LaneName) -> Call[LaneInfo]:
     """Read one lane's counts and settings. An unknown lane has zero counts and default settings. Read-only."""
     group = check_lane(lane)
-    return Call(
-        LANES, (keys.base,), (b"", b"", group), partial(_decode_get_lane, keys.queue, lane_name(lane)), keys.queue
-    )
+    return Call(LANES, (keys.base,), (b"", b"", group), partial(_decode_get_lane, lane_name(lane)), keys.queue)
 
 
 def _check_cursor(cursor: str | None) -> bytes:
@@ -102,28 +97,24 @@ def _check_cursor(cursor: str | None) -> bytes:
     raise InvalidOptionError("cursor", cursor, "None or the cursor of the previous page")
 
 
-def _decode_lanes(queue: str, reply: Reply) -> LanePage:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"lanes", bytes(cursor), list(page)]:
-                return LanePage(
-                    tuple([_decode_lane_info(entry) for entry in page]), cursor.decode(_CURSOR_ENCODING) or None
-                )
-            case _:
-                pass
-    raise reply_error(LANES, queue, reply)
+def _decode_lanes(reply: Reply) -> LanePage:
+    match reply:
+        case [b"lanes", bytes(cursor), list(page)]:
+            return LanePage(
+                tuple([_decode_lane_info(entry) for entry in page]), cursor.decode(_CURSOR_ENCODING) or None
+            )
+        case _:
+            raise MalformedReplyError
 
 
-def _decode_get_lane(queue: str, name: str, reply: Reply) -> LaneInfo:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"lanes", b"", []]:
-                return LaneInfo(lane=name, depth=0, in_flight=0, limit=None, weight=1, paused=False, oldest=None)
-            case [b"lanes", b"", [entry]]:
-                return _decode_lane_info(entry)
-            case _:
-                pass
-    raise reply_error(LANES, queue, reply)
+def _decode_get_lane(name: str, reply: Reply) -> LaneInfo:
+    match reply:
+        case [b"lanes", b"", []]:
+            return LaneInfo(lane=name, depth=0, in_flight=0, limit=None, weight=1, paused=False, oldest=None)
+        case [b"lanes", b"", [entry]]:
+            return _decode_lane_info(entry)
+        case _:
+            raise MalformedReplyError
 
 
 def _decode_lane_info(reply: Reply) -> LaneInfo:
@@ -147,7 +138,7 @@ DEPTH = Transition(name="depth", keys=("lane",), args=(), idempotent=True)
 
 def depth(keys: QueueKeys, lane: LaneName) -> Call[int]:
     """Count the jobs waiting in a lane. Read-only."""
-    return Call(DEPTH, (keys.lane(lane),), (), partial(decode_count_reply, DEPTH, keys.queue), keys.queue)
+    return Call(DEPTH, (keys.lane(lane),), (), decode_count_reply, keys.queue)
 
 
 WAITING = Transition(name="waiting", keys=("base",), args=("after", "limit", "top"), optional_args=1, idempotent=True)
@@ -168,7 +159,7 @@ def waiting(
             times are not read, which is faster.
     """
     args: tuple[Arg, ...] = (_check_after(after), check_limit(limit), *(() if top is None else (check_limit(top),)))
-    return Call(WAITING, (keys.base,), args, partial(_decode_waiting, keys.queue), keys.queue)
+    return Call(WAITING, (keys.base,), args, _decode_waiting, keys.queue)
 
 
 def _check_after(after: bytes | None) -> bytes:
@@ -179,19 +170,15 @@ def _check_after(after: bytes | None) -> bytes:
     return after
 
 
-def _decode_waiting(queue: str, reply: Reply) -> WaitingJobs:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"waiting", int(count), after, int(examined), int(paused), since, list(top), int(limited)] if (
-                count >= 0
-            ):
-                described = tuple(map(_decode_waiting_lane, top))
-                return WaitingJobs(
-                    count, decode_bytes(after) or None, examined, paused, decode_optional_int(since), described, limited
-                )
-            case _:
-                pass
-    raise reply_error(WAITING, queue, reply)
+def _decode_waiting(reply: Reply) -> WaitingJobs:
+    match reply:
+        case [b"waiting", int(count), after, int(examined), int(paused), since, list(top), int(limited)] if count >= 0:
+            described = tuple(map(_decode_waiting_lane, top))
+            return WaitingJobs(
+                count, decode_bytes(after) or None, examined, paused, decode_optional_int(since), described, limited
+            )
+        case _:
+            raise MalformedReplyError
 
 
 def _decode_waiting_lane(reply: Reply) -> WaitingLane:
@@ -212,15 +199,15 @@ def gpause(keys: QueueKeys, lane: LaneName) -> Call[LaneUpdated]:
         GPAUSE,
         (keys.paused, keys.ring),
         (check_lane(lane),),
-        partial(_decode_lane_updated, GPAUSE, keys.queue, lane_name(lane)),
+        partial(_decode_lane_updated, lane_name(lane)),
         keys.queue,
     )
 
 
-def _decode_lane_updated(transition: Transition, queue: str, lane: str, reply: Reply) -> LaneUpdated:
+def _decode_lane_updated(lane: str, reply: Reply) -> LaneUpdated:
     if reply == 1:
         return LaneUpdated(lane)
-    raise reply_error(transition, queue, reply)
+    raise MalformedReplyError
 
 
 GRESUME = Transition(
@@ -237,7 +224,7 @@ def gresume(keys: QueueKeys, lane: LaneName) -> Call[LaneUpdated]:
         GRESUME,
         (keys.paused, keys.ring, keys.group_limit, keys.group_active, keys.wake),
         (keys.base, check_lane(lane)),
-        partial(_decode_lane_updated, GRESUME, keys.queue, lane_name(lane)),
+        partial(_decode_lane_updated, lane_name(lane)),
         keys.queue,
     )
 
@@ -260,7 +247,7 @@ def glimit(keys: QueueKeys, lane: LaneName, limit: int | None) -> Call[LaneUpdat
         GLIMIT,
         (keys.group_limit, keys.group_active, keys.ring, keys.paused, keys.wake),
         (keys.base, check_lane(lane), check_concurrency_limit("lane", limit)),
-        partial(_decode_lane_updated, GLIMIT, keys.queue, lane_name(lane)),
+        partial(_decode_lane_updated, lane_name(lane)),
         keys.queue,
     )
 
@@ -274,7 +261,7 @@ def gweight(keys: QueueKeys, lane: LaneName, weight: int | None) -> Call[LaneUpd
         GWEIGHT,
         (keys.group_weight,),
         (check_lane(lane), check_weight(weight)),
-        partial(_decode_lane_updated, GWEIGHT, keys.queue, lane_name(lane)),
+        partial(_decode_lane_updated, lane_name(lane)),
         keys.queue,
     )
 
@@ -320,7 +307,7 @@ def _decode_greassign(job_id: JobId, lane: str, reply: Reply) -> Reassigned | Al
         case -2:
             return NotInLane(job_id)
         case _:
-            raise reply_error(GREASSIGN, job_id, reply)
+            raise MalformedReplyError
 
 
 GDRAIN = Transition(
@@ -341,6 +328,6 @@ def gdrain(keys: QueueKeys, lane: LaneName, *, limit: int = 1000) -> Call[Draine
         GDRAIN,
         (keys.base, keys.lane(lane), keys.ring),
         (check_lane(lane), check_limit(limit)),
-        partial(decode_drain_reply, GDRAIN, keys.queue, limit),
+        partial(decode_drain_reply, limit),
         keys.queue,
     )

@@ -4,13 +4,12 @@ Each call affects one shard. The queue's concurrency limit is set with `queues.s
 """
 
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
-from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
+from echomq.protocol.call import Arg, Call, Reply, Transition
 from echomq.protocol.decoding import MalformedReplyError, decode_optional_int
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane, lane_name
 from echomq.protocol.lanes.records import LaneUpdated
@@ -87,7 +86,7 @@ def set_limits(
         _rate_arg("lane_rate", lane_rate),
         _count_arg("lane_concurrency", lane_concurrency),
     )
-    return Call(SET_LIMITS, (keys.meta, keys.base), args, partial(_decode_updated, SET_LIMITS, keys.queue), keys.queue)
+    return Call(SET_LIMITS, (keys.meta, keys.base), args, _decode_updated, keys.queue)
 
 
 def _rate_arg(name: str, rate: object) -> bytes:
@@ -104,10 +103,10 @@ def _count_arg(name: str, count: int | Keep | None) -> Arg:
     return check_number(name, count, minimum=1, maximum=UNLIMITED_CONCURRENCY)
 
 
-def _decode_updated(transition: Transition, queue: str, reply: Reply) -> LimitsUpdated:
+def _decode_updated(reply: Reply) -> LimitsUpdated:
     if reply in (0, 1):
         return LimitsUpdated(needs_recheck=reply == 1)
-    raise reply_error(transition, queue, reply)
+    raise MalformedReplyError
 
 
 RECHECK_LANES = Transition(name="recheck_lanes", keys=("base",), args=("limit",), idempotent=True)
@@ -118,8 +117,7 @@ def recheck_lanes(keys: QueueKeys, *, limit: int = 500) -> Call[LimitsUpdated]:
 
     The server stores the position, so any client can continue an interrupted pass.
     """
-    decode = partial(_decode_updated, RECHECK_LANES, keys.queue)
-    return Call(RECHECK_LANES, (keys.base,), (check_limit(limit),), decode, keys.queue)
+    return Call(RECHECK_LANES, (keys.base,), (check_limit(limit),), _decode_updated, keys.queue)
 
 
 SET_LANE_LIMITS = Transition(
@@ -148,14 +146,14 @@ def set_lane_limits(
         b"unlimited" if rate == UNLIMITED else _rate_arg("rate", rate),
         UNLIMITED_CONCURRENCY if concurrency == UNLIMITED else _count_arg("concurrency", concurrency),
     )
-    decode = partial(_decode_set_lane_limits, keys.queue, lane_name(lane))
+    decode = partial(_decode_set_lane_limits, lane_name(lane))
     return Call(SET_LANE_LIMITS, (keys.base,), args, decode, keys.queue)
 
 
-def _decode_set_lane_limits(queue: str, name: str, reply: Reply) -> LaneUpdated:
+def _decode_set_lane_limits(name: str, reply: Reply) -> LaneUpdated:
     if reply == 1:
         return LaneUpdated(name)
-    raise reply_error(SET_LANE_LIMITS, queue, reply)
+    raise MalformedReplyError
 
 
 PAUSE_FOR = Transition(
@@ -174,13 +172,13 @@ def pause_for(keys: QueueKeys, *, duration_ms: int, lane: LaneName | None = None
     place without using an attempt, call this first and then `ack.release`.
     """
     args = (check_number("duration_ms", duration_ms, maximum=MAX_PAUSE_MS), b"" if lane is None else check_lane(lane))
-    return Call(PAUSE_FOR, (keys.meta, keys.base), args, partial(_decode_pause_for, keys.queue), keys.queue)
+    return Call(PAUSE_FOR, (keys.meta, keys.base), args, _decode_pause_for, keys.queue)
 
 
-def _decode_pause_for(queue: str, reply: Reply) -> PausedUntil:
+def _decode_pause_for(reply: Reply) -> PausedUntil:
     if isinstance(reply, int) and reply >= 0:
         return PausedUntil(reply or None)
-    raise reply_error(PAUSE_FOR, queue, reply)
+    raise MalformedReplyError
 
 
 GET_LIMITS = Transition(name="get_limits", keys=("meta", "base"), args=(), more_args=("group",), idempotent=True)
@@ -194,35 +192,33 @@ def get_limits(keys: QueueKeys, lanes: Sequence[LaneName] = ()) -> Call[QueueLim
     if isinstance(lanes, str | bytes) or len(lanes) > MAX_BATCH_SIZE:
         raise InvalidOptionError("lanes", lanes, f"a sequence of at most {MAX_BATCH_SIZE} lane names")
     args = [check_lane(lane) for lane in lanes]
-    decode = partial(_decode_get_limits, keys.queue, [lane_name(lane) for lane in lanes])
+    decode = partial(_decode_get_limits, [lane_name(lane) for lane in lanes])
     return Call(GET_LIMITS, (keys.meta, keys.base), args, decode, keys.queue)
 
 
-def _decode_get_limits(queue: str, names: Sequence[str], reply: Reply) -> QueueLimits:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [
-                b"limits",
-                int(now_ms),
-                [concurrency, rate, paused_until, limited_until],
-                [lane_concurrency, lane_rate, int(throttled), next_lane],
-                list(lanes),
-            ] if len(lanes) == len(names):
-                return QueueLimits(
-                    now_ms=now_ms,
-                    concurrency=decode_optional_int(concurrency),
-                    rate=_decode_rate(rate),
-                    lane_concurrency=decode_optional_int(lane_concurrency),
-                    lane_rate=_decode_rate(lane_rate),
-                    paused_until_ms=decode_optional_int(paused_until),
-                    limited_until_ms=decode_optional_int(limited_until),
-                    throttled_lanes=throttled,
-                    next_lane_ms=decode_optional_int(next_lane),
-                    lanes=tuple(map(_decode_lane_limits, names, lanes)),
-                )
-            case _:
-                pass
-    raise reply_error(GET_LIMITS, queue, reply)
+def _decode_get_limits(names: Sequence[str], reply: Reply) -> QueueLimits:
+    match reply:
+        case [
+            b"limits",
+            int(now_ms),
+            [concurrency, rate, paused_until, limited_until],
+            [lane_concurrency, lane_rate, int(throttled), next_lane],
+            list(lanes),
+        ] if len(lanes) == len(names):
+            return QueueLimits(
+                now_ms=now_ms,
+                concurrency=decode_optional_int(concurrency),
+                rate=_decode_rate(rate),
+                lane_concurrency=decode_optional_int(lane_concurrency),
+                lane_rate=_decode_rate(lane_rate),
+                paused_until_ms=decode_optional_int(paused_until),
+                limited_until_ms=decode_optional_int(limited_until),
+                throttled_lanes=throttled,
+                next_lane_ms=decode_optional_int(next_lane),
+                lanes=tuple(map(_decode_lane_limits, names, lanes)),
+            )
+        case _:
+            raise MalformedReplyError
 
 
 def _decode_lane_limits(name: str, reply: Reply) -> LaneLimits:
@@ -286,14 +282,14 @@ def set_max_backlog(
         SET_MAX_BACKLOG,
         (keys.backlog, keys.group_backlog),
         args,
-        partial(_decode_set_max_backlog, keys.queue),
+        _decode_set_max_backlog,
         keys.queue,
     )
 
 
-def _decode_set_max_backlog(queue: str, reply: Reply) -> None:
+def _decode_set_max_backlog(reply: Reply) -> None:
     if reply != 1:
-        raise reply_error(SET_MAX_BACKLOG, queue, reply)
+        raise MalformedReplyError
 
 
 GET_MAX_BACKLOG = Transition(
@@ -311,12 +307,12 @@ def get_max_backlog(keys: QueueKeys, lanes: Sequence[LaneName] = ()) -> Call[Bac
         GET_MAX_BACKLOG,
         (keys.backlog, keys.group_backlog),
         args,
-        partial(_decode_get_max_backlog, keys.queue, names),
+        partial(_decode_get_max_backlog, names),
         keys.queue,
     )
 
 
-def _decode_get_max_backlog(queue: str, names: Sequence[str], reply: Reply) -> BacklogLimits:
+def _decode_get_max_backlog(names: Sequence[str], reply: Reply) -> BacklogLimits:
     match reply:
         case list(values) if len(values) == len(names) + 2 and all(type(value) is bytes for value in values):
             own, default, *texts = values
@@ -325,7 +321,7 @@ def _decode_get_max_backlog(queue: str, names: Sequence[str], reply: Reply) -> B
             }
             return BacklogLimits(_parse_limit(own), _parse_limit(default), lanes)
         case _:
-            raise reply_error(GET_MAX_BACKLOG, queue, reply)
+            raise MalformedReplyError
 
 
 def _parse_limit(text: bytes) -> int | None:

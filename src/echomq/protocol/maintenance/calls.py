@@ -4,11 +4,10 @@ Each call processes one batch.
 """
 
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 
 from echomq._utils.validation import check_number
-from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
+from echomq.protocol.call import Arg, Call, Reply, Transition
 from echomq.protocol.decoding import (
     MalformedReplyError,
     decode_count_reply,
@@ -56,17 +55,17 @@ def promote(keys: QueueKeys, *, limit: int = 100) -> Call[PromotedMany]:
         PROMOTE,
         (keys.schedule, keys.pending),
         (keys.base, check_limit(limit)),
-        partial(_decode_promote, keys.queue, limit),
+        partial(_decode_promote, limit),
         keys.queue,
     )
 
 
-def _decode_promote(queue: str, limit: int, reply: Reply) -> PromotedMany:
+def _decode_promote(limit: int, reply: Reply) -> PromotedMany:
     match reply:
         case int(count) if count >= 0:
             return PromotedMany(count, count >= limit)
         case _:
-            raise reply_error(PROMOTE, queue, reply)
+            raise MalformedReplyError
 
 
 REAP = Transition(
@@ -107,17 +106,15 @@ def reap(
         args = (*args, b"1" if track_starts else b"", check_number("max_crashes", max_crashes, minimum=1))
     elif track_starts:
         args = (*args, b"1")
-    return Call(REAP, (keys.active, keys.pending), args, partial(_decode_reap, keys.queue, limit), keys.queue)
+    return Call(REAP, (keys.active, keys.pending), args, partial(_decode_reap, limit), keys.queue)
 
 
-def _decode_reap(queue: str, limit: int, reply: Reply) -> Reaped:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"reaped", int(count), recovered, dead, ghosts]:
-                return Reaped(decode_job_ids(recovered), decode_job_ids(dead), decode_job_ids(ghosts), count >= limit)
-            case _:
-                pass
-    raise reply_error(REAP, queue, reply)
+def _decode_reap(limit: int, reply: Reply) -> Reaped:
+    match reply:
+        case [b"reaped", int(count), recovered, dead, ghosts]:
+            return Reaped(decode_job_ids(recovered), decode_job_ids(dead), decode_job_ids(ghosts), count >= limit)
+        case _:
+            raise MalformedReplyError
 
 
 GREAP_GROUP = Transition(
@@ -137,9 +134,7 @@ def greap_group(keys: QueueKeys, lane: LaneName, *, limit: int = 100, max_attemp
     args: tuple[Arg, ...] = (check_lane(lane), check_limit(limit))
     if max_attempts is not None:
         args = (*args, check_number("max_attempts", max_attempts, minimum=1))
-    return Call(
-        GREAP_GROUP, (keys.active, keys.base), args, partial(decode_count_reply, GREAP_GROUP, keys.queue), keys.queue
-    )
+    return Call(GREAP_GROUP, (keys.active, keys.base), args, decode_count_reply, keys.queue)
 
 
 PURGE = Transition(
@@ -158,24 +153,22 @@ def purge(keys: QueueKeys, *, age_ms: int, limit: int = 100, after: JobId | None
     call until it is None. Safe to retry.
     """
     args = (check_number("age_ms", age_ms), check_limit(limit), b"" if after is None else JobId.parse(after))
-    return Call(PURGE, (keys.dead, keys.base), args, partial(_decode_purge, keys.queue), keys.queue)
+    return Call(PURGE, (keys.dead, keys.base), args, _decode_purge, keys.queue)
 
 
 def purge_jobs(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[Purged]:
     """Delete those of up to 1000 jobs that are dead. Safe to retry."""
     check_batch("jobs", job_ids)
     args: tuple[Arg, ...] = (0, MAX_BATCH_SIZE, b"", *map(JobId.parse, job_ids))
-    return Call(PURGE, (keys.dead, keys.base), args, partial(_decode_purge, keys.queue), keys.queue)
+    return Call(PURGE, (keys.dead, keys.base), args, _decode_purge, keys.queue)
 
 
-def _decode_purge(queue: str, reply: Reply) -> Purged:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"purged", int(count), after]:
-                return Purged(count, decode_id_cursor(after))
-            case _:
-                pass
-    raise reply_error(PURGE, queue, reply)
+def _decode_purge(reply: Reply) -> Purged:
+    match reply:
+        case [b"purged", int(count), after]:
+            return Purged(count, decode_id_cursor(after))
+        case _:
+            raise MalformedReplyError
 
 
 REPAIR = Transition(
@@ -193,17 +186,15 @@ def repair(keys: QueueKeys, *, cursor: str | None = None, budget: int = 1000) ->
     the verdict's `cursor` to the next call until it is None. Safe to retry.
     """
     args = (check_cursor(cursor), check_number("budget", budget, minimum=1, maximum=MAX_BATCH_SIZE))
-    return Call(REPAIR, (keys.base,), args, partial(_decode_repair, keys.queue), keys.queue)
+    return Call(REPAIR, (keys.base,), args, _decode_repair, keys.queue)
 
 
-def _decode_repair(queue: str, reply: Reply) -> Repaired:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"repaired", bytes(cursor), job_ids] if cursor.isdigit():
-                return Repaired(decode_job_ids(job_ids), None if cursor == b"0" else cursor.decode())
-            case _:
-                pass
-    raise reply_error(REPAIR, queue, reply)
+def _decode_repair(reply: Reply) -> Repaired:
+    match reply:
+        case [b"repaired", bytes(cursor), job_ids] if cursor.isdigit():
+            return Repaired(decode_job_ids(job_ids), None if cursor == b"0" else cursor.decode())
+        case _:
+            raise MalformedReplyError
 
 
 INDEX_LANES = Transition(name="index_lanes", keys=("base",), args=("cursor", "limit"), idempotent=True)
@@ -216,15 +207,15 @@ def index_lanes(keys: QueueKeys, *, cursor: bytes | None = None, limit: int = 50
     retry.
     """
     args = (cursor or b"", check_limit(limit))
-    return Call(INDEX_LANES, (keys.base,), args, partial(_decode_index_lanes, keys.queue), keys.queue)
+    return Call(INDEX_LANES, (keys.base,), args, _decode_index_lanes, keys.queue)
 
 
-def _decode_index_lanes(queue: str, reply: Reply) -> LanesIndexed:
+def _decode_index_lanes(reply: Reply) -> LanesIndexed:
     match reply:
         case [b"indexed", bytes(cursor), int(changes)]:
             return LanesIndexed(changes, cursor or None)
         case _:
-            raise reply_error(INDEX_LANES, queue, reply)
+            raise MalformedReplyError
 
 
 RECOUNT_LANES = Transition(
@@ -243,19 +234,17 @@ def recount_lanes(
         dry_run: Only report the wrong counts.
     """
     args: tuple[Arg, ...] = (check_number("max_active", max_active, minimum=1), *((b"1",) if dry_run else ()))
-    return Call(RECOUNT_LANES, (keys.base,), args, partial(_decode_recount_lanes, keys.queue), keys.queue)
+    return Call(RECOUNT_LANES, (keys.base,), args, _decode_recount_lanes, keys.queue)
 
 
-def _decode_recount_lanes(queue: str, reply: Reply) -> tuple[MiscountedLane, ...] | None:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"skipped"]:
-                return None
-            case [b"recounted", list(lanes)]:
-                return tuple(map(_decode_miscounted_lane, lanes))
-            case _:
-                pass
-    raise reply_error(RECOUNT_LANES, queue, reply)
+def _decode_recount_lanes(reply: Reply) -> tuple[MiscountedLane, ...] | None:
+    match reply:
+        case [b"skipped"]:
+            return None
+        case [b"recounted", list(lanes)]:
+            return tuple(map(_decode_miscounted_lane, lanes))
+        case _:
+            raise MalformedReplyError
 
 
 def _decode_miscounted_lane(reply: Reply) -> MiscountedLane:

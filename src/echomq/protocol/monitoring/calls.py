@@ -1,12 +1,11 @@
 """Transitions for the queue and worker registries, the series, life-cycle events and the audit log."""
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from echomq._utils.validation import check_number
-from echomq.protocol.call import Call, Reply, Transition, reply_error
+from echomq.protocol.call import Call, Reply, Transition
 from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_count_reply, decode_int
 from echomq.protocol.keys import QUEUES_KEY, QueueKeys, audit_key, task_list_key, worker_key, workers_key
 from echomq.protocol.series import MAX_TASKS, MINUTE_MS, hour_period, minute_period
@@ -62,8 +61,9 @@ REGISTER_QUEUES = Transition(
 def register_queues(queues: Sequence[QueueKeys]) -> Call[int]:
     """Register up to 1,000 queues, given the keys of any of their shards, and count the new ones. Safe to retry."""
     check_number("the number of queues", len(queues), maximum=MAX_BATCH_SIZE)
-    decode = partial(decode_count_reply, REGISTER_QUEUES, _QUEUES)
-    return Call(REGISTER_QUEUES, (QUEUES_KEY,), [_registered_name(keys) for keys in queues], decode, _QUEUES)
+    return Call(
+        REGISTER_QUEUES, (QUEUES_KEY,), [_registered_name(keys) for keys in queues], decode_count_reply, _QUEUES
+    )
 
 
 UNREGISTER_QUEUE = Transition(
@@ -73,8 +73,7 @@ UNREGISTER_QUEUE = Transition(
 
 def unregister_queue(keys: QueueKeys) -> Call[int]:
     """Remove a queue from the registry, and return 1 if it was registered. Safe to retry."""
-    decode = partial(decode_count_reply, UNREGISTER_QUEUE, keys.queue)
-    return Call(UNREGISTER_QUEUE, (QUEUES_KEY,), (_registered_name(keys),), decode, keys.queue)
+    return Call(UNREGISTER_QUEUE, (QUEUES_KEY,), (_registered_name(keys),), decode_count_reply, keys.queue)
 
 
 def _registered_name(keys: QueueKeys) -> bytes:
@@ -90,13 +89,11 @@ def list_queues() -> Call[list[bytes]]:
 
 
 def _decode_list_queues(reply: Reply) -> list[bytes]:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"queues", list(names)]:
-                return [decode_bytes(name) for name in names]
-            case _:
-                pass
-    raise reply_error(LIST_QUEUES, _QUEUES, reply)
+    match reply:
+        case [b"queues", list(names)]:
+            return [decode_bytes(name) for name in names]
+        case _:
+            raise MalformedReplyError
 
 
 REPORT_WORKER = Transition(
@@ -125,7 +122,7 @@ def report_worker(
     keys = (workers_key(namespace), worker_key(worker_id), task_list_key(digest))
     ttl_ms = check_number("ttl_ms", ttl_ms, minimum=1, maximum=MAX_REPORT_TTL_MS)
     args = (worker_id.encode(), check_bytes("report", report), ttl_ms, check_bytes("task_list", task_list))
-    return Call(REPORT_WORKER, keys, args, partial(decode_count_reply, REPORT_WORKER, _WORKERS), _WORKERS)
+    return Call(REPORT_WORKER, keys, args, decode_count_reply, _WORKERS)
 
 
 REMOVE_WORKER = Transition(
@@ -135,8 +132,8 @@ REMOVE_WORKER = Transition(
 
 def remove_worker(namespace: str | None, worker_id: str) -> Call[int]:
     """Remove a worker from the registry, and return 1 if it was registered. Safe to retry."""
-    keys, decode = (workers_key(namespace), worker_key(worker_id)), partial(decode_count_reply, REMOVE_WORKER, _WORKERS)
-    return Call(REMOVE_WORKER, keys, (worker_id.encode(),), decode, _WORKERS)
+    keys = (workers_key(namespace), worker_key(worker_id))
+    return Call(REMOVE_WORKER, keys, (worker_id.encode(),), decode_count_reply, _WORKERS)
 
 
 LIST_WORKERS = Transition(name="list_workers", keys=("workers",), args=(), idempotent=True)
@@ -148,13 +145,11 @@ def list_workers(namespace: str | None) -> Call[dict[str, int]]:
 
 
 def _decode_list_workers(reply: Reply) -> dict[str, int]:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"workers", list(flat)]:
-                return {name: decode_int(expiry) for name, expiry in _decode_pairs(flat).items()}
-            case _:
-                pass
-    raise reply_error(LIST_WORKERS, _WORKERS, reply)
+    match reply:
+        case [b"workers", list(flat)]:
+            return {name: decode_int(expiry) for name, expiry in _decode_pairs(flat).items()}
+        case _:
+            raise MalformedReplyError
 
 
 READ_REPORTS = Transition(name="read_reports", keys=("report",), more_keys="other", args=(), idempotent=True)
@@ -167,13 +162,11 @@ def read_reports(keys: Sequence[bytes]) -> Call[list[bytes | None]]:
 
 
 def _decode_read_reports(count: int, reply: Reply) -> list[bytes | None]:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"reports", list(values)] if len(values) == count:
-                return [decode_bytes(value) or None for value in values]
-            case _:
-                pass
-    raise reply_error(READ_REPORTS, _WORKERS, reply)
+    match reply:
+        case [b"reports", list(values)] if len(values) == count:
+            return [decode_bytes(value) or None for value in values]
+        case _:
+            raise MalformedReplyError
 
 
 RECORD_SERIES = Transition(
@@ -195,7 +188,7 @@ def record_series(keys: QueueKeys, records: Mapping[str, bytes], *, at_ms: int) 
     minute = check_number("at_ms", at_ms) // MINUTE_MS
     periods = (keys.series(minute_period(minute)), keys.series(hour_period(minute)))
     args = [part for task, record in records.items() for part in (task.encode(), check_bytes("record", record))]
-    return Call(RECORD_SERIES, periods, args, partial(decode_count_reply, RECORD_SERIES, keys.queue), keys.queue)
+    return Call(RECORD_SERIES, periods, args, decode_count_reply, keys.queue)
 
 
 READ_SERIES = Transition(
@@ -208,17 +201,15 @@ def read_series(keys: QueueKeys, periods: Sequence[bytes], *, task: str | None) 
     maximum = MAX_PERIODS_WITH_ALL_TASKS if task is None else MAX_BATCH_SIZE
     check_number("the number of periods", len(periods), maximum=maximum)
     args = (b"all" if task is None else b"one", (task or "").encode(errors="replace"), *periods)
-    return Call(READ_SERIES, (keys.base,), args, partial(_decode_read_series, keys.queue, len(periods)), keys.queue)
+    return Call(READ_SERIES, (keys.base,), args, partial(_decode_read_series, len(periods)), keys.queue)
 
 
-def _decode_read_series(queue: str, count: int, reply: Reply) -> list[dict[str, bytes]]:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"series", list(periods)] if len(periods) == count:
-                return [{} if flat == [] else _decode_pairs(flat) for flat in periods]
-            case _:
-                pass
-    raise reply_error(READ_SERIES, queue, reply)
+def _decode_read_series(count: int, reply: Reply) -> list[dict[str, bytes]]:
+    match reply:
+        case [b"series", list(periods)] if len(periods) == count:
+            return [{} if flat == [] else _decode_pairs(flat) for flat in periods]
+        case _:
+            raise MalformedReplyError
 
 
 def _decode_pairs(flat: Reply) -> dict[str, bytes]:
@@ -236,8 +227,7 @@ APPEND_AUDIT = Transition(name="append_audit", keys=("audit",), args=("entry", "
 def append_audit(namespace: str | None, entry: bytes, *, keep: int) -> Call[int]:
     """Add an entry, keep the newest `keep` and return how many are stored. Not safe to retry."""
     args = (check_bytes("entry", entry), check_number("keep", keep, minimum=1))
-    decode = partial(decode_count_reply, APPEND_AUDIT, _SUBJECT)
-    return Call(APPEND_AUDIT, (audit_key(namespace),), args, decode, _SUBJECT)
+    return Call(APPEND_AUDIT, (audit_key(namespace),), args, decode_count_reply, _SUBJECT)
 
 
 READ_AUDIT = Transition(name="read_audit", keys=("audit",), args=("start", "count"), idempotent=True)
@@ -250,13 +240,11 @@ def read_audit(namespace: str | None, *, start: int, count: int) -> Call[tuple[i
 
 
 def _decode_read_audit(reply: Reply) -> tuple[int, list[bytes]]:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"audit", int(total), list(entries)]:
-                return total, [decode_bytes(entry) for entry in entries]
-            case _:
-                pass
-    raise reply_error(READ_AUDIT, _SUBJECT, reply)
+    match reply:
+        case [b"audit", int(total), list(entries)]:
+            return total, [decode_bytes(entry) for entry in entries]
+        case _:
+            raise MalformedReplyError
 
 
 PUBLISH_EVENTS = Transition(
@@ -270,12 +258,10 @@ def publish_events(keys: QueueKeys, messages: Sequence[bytes]) -> Call[int]:
     Safe to retry, but the events are published again.
     """
     check_number("the number of events", len(messages), maximum=MAX_BATCH_SIZE)
-    return Call(
-        PUBLISH_EVENTS, (keys.base,), messages, partial(_decode_publish_events, keys.queue, len(messages)), keys.queue
-    )
+    return Call(PUBLISH_EVENTS, (keys.base,), messages, partial(_decode_publish_events, len(messages)), keys.queue)
 
 
-def _decode_publish_events(queue: str, count: int, reply: Reply) -> int:
+def _decode_publish_events(count: int, reply: Reply) -> int:
     if reply != count:
-        raise reply_error(PUBLISH_EVENTS, queue, reply)
+        raise MalformedReplyError
     return count

@@ -1,10 +1,8 @@
 """Transitions that lease node ids, which keep job ids unique across processes. See docs/protocol/ids.md."""
 
-from contextlib import suppress
-
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
-from echomq.protocol.call import Call, Reply, Transition, reply_error
+from echomq.protocol.call import Call, Reply, Transition
 from echomq.protocol.decoding import MalformedReplyError, decode_int
 from echomq.protocol.ids import MAX_ID_TIMESTAMP_MS, MAX_NODE_ID
 from echomq.protocol.keys import NODE_OWNERS_KEY, NODES_KEY
@@ -59,15 +57,13 @@ def check_owner(owner: bytes) -> bytes:
 
 
 def _decode_lease_node(reply: Reply) -> NodeLeased | NoNodeAvailable:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"leased", node, after, mark]:
-                return NodeLeased(decode_int(node), decode_int(after), decode_int(mark))
-            case [b"exhausted", wait]:
-                return NoNodeAvailable(decode_int(wait))
-            case _:
-                pass
-    raise reply_error(LEASE_NODE, "a node id", reply)
+    match reply:
+        case [b"leased", node, after, mark]:
+            return NodeLeased(decode_int(node), decode_int(after), decode_int(mark))
+        case [b"exhausted", wait]:
+            return NoNodeAvailable(decode_int(wait))
+        case _:
+            raise MalformedReplyError
 
 
 RETURN_NODE = Transition(
@@ -91,4 +87,4 @@ def _decode_return_node(reply: Reply) -> NodeReturned | NodeNotHeld:
         case [b"not_held"]:
             return NodeNotHeld()
         case _:
-            raise reply_error(RETURN_NODE, "a node id", reply)
+            raise MalformedReplyError

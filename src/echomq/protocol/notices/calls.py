@@ -1,10 +1,7 @@
 """The transition that subscribes to notices and takes them."""
 
-from contextlib import suppress
-from functools import partial
-
 from echomq._utils.validation import check_number
-from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
+from echomq.protocol.call import Arg, Call, Reply, Transition
 from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_job_id
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.notices.records import DiscardNotice, DiscardReason, Notices, Subscription
@@ -19,16 +16,15 @@ def take_notices(keys: QueueKeys, subscription: Subscription, *, limit: int) -> 
     """Renew a subscription, and take up to `limit` notices of each kind. Not safe to retry."""
     flags = [b"1" if is_wanted else b"" for is_wanted in (subscription.ticks, subscription.discards)]
     args: tuple[Arg, ...] = (check_number("limit", limit, maximum=MAX_BATCH_SIZE), *flags)
-    return Call(TAKE_NOTICES, (keys.base,), args, partial(_decode_notices, keys.queue), keys.queue)
+    return Call(TAKE_NOTICES, (keys.base,), args, _decode_notices, keys.queue)
 
 
-def _decode_notices(queue: str, reply: Reply) -> Notices:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [list(ticks), list(entries), int(more), int(has_schedules)]:
-                discards = tuple(filter(None, map(_decode_discard, entries)))
-                return Notices(tuple(map(decode_job_id, ticks)), discards, bool(more), bool(has_schedules))
-    raise reply_error(TAKE_NOTICES, queue, reply)
+def _decode_notices(reply: Reply) -> Notices:
+    match reply:
+        case [list(ticks), list(entries), int(more), int(has_schedules)]:
+            discards = tuple(filter(None, map(_decode_discard, entries)))
+            return Notices(tuple(map(decode_job_id, ticks)), discards, bool(more), bool(has_schedules))
+    raise MalformedReplyError
 
 
 def _decode_discard(entry: Reply) -> DiscardNotice | None:

@@ -1,7 +1,6 @@
 """Read-only transitions for inspecting jobs and queues."""
 
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -9,7 +8,7 @@ from msgspec.structs import replace
 
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
-from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
+from echomq.protocol.call import Arg, Call, Reply, Transition
 from echomq.protocol.decoding import (
     MalformedReplyError,
     decode_bytes,
@@ -101,7 +100,7 @@ def browse(
         BROWSE,
         (key,),
         (check_limit(limit), b"1" if backwards else b"", *cursor),
-        partial(_decode_browse, keys.queue, name, limit),
+        partial(_decode_browse, name, limit),
         keys.queue,
     )
 
@@ -130,12 +129,11 @@ def _encode_browse_cursor(after: BrowsedJob | None) -> tuple[Arg, Arg]:
     return (0 if after.at_ms is None else check_number("at_ms", after.at_ms)), job_id
 
 
-def _decode_browse(queue: str, name: SetName, limit: int, reply: Reply) -> Page:
-    with suppress(MalformedReplyError):
-        if isinstance(reply, list):
-            jobs = tuple([_decode_member(name, member) for member in reply])
-            return Page(name, jobs, jobs[-1] if len(jobs) >= limit else None)
-    raise reply_error(BROWSE, queue, reply)
+def _decode_browse(name: SetName, limit: int, reply: Reply) -> Page:
+    if isinstance(reply, list):
+        jobs = tuple([_decode_member(name, member) for member in reply])
+        return Page(name, jobs, jobs[-1] if len(jobs) >= limit else None)
+    raise MalformedReplyError
 
 
 def _decode_member(name: SetName, member: Reply) -> BrowsedJob:
@@ -172,13 +170,12 @@ def get_position(
 
 
 def _decode_get_position(name: SetName, job_id: JobId, reply: Reply) -> Position | Gone:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"position", int(ahead), score, int(lower)]:
-                return Position(ahead, None, lower) if name in _UNTIMED_SETS else Position(ahead, _decode_score(score))
-            case [b"gone"]:
-                return Gone(job_id)
-    raise reply_error(GET_POSITION, job_id, reply)
+    match reply:
+        case [b"position", int(ahead), score, int(lower)]:
+            return Position(ahead, None, lower) if name in _UNTIMED_SETS else Position(ahead, _decode_score(score))
+        case [b"gone"]:
+            return Gone(job_id)
+    raise MalformedReplyError
 
 
 OVERVIEW = Transition(name="overview", keys=("base",), args=(), idempotent=True)
@@ -188,20 +185,19 @@ _OVERVIEW_COUNTS: Final = 10
 
 def overview(keys: QueueKeys) -> Call[Overview]:
     """Read a queue's settings and sizes, and how much of its work is due. Read-only."""
-    return Call(OVERVIEW, (keys.base,), (), partial(_decode_overview, keys.queue), keys.queue)
+    return Call(OVERVIEW, (keys.base,), (), _decode_overview, keys.queue)
 
 
-def _decode_overview(queue: str, reply: Reply) -> Overview:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"overview", int(now), (0 | 1) as paused, limit, since, list(sizes), startable] if (
-                len(sizes) == _OVERVIEW_COUNTS
-            ):
-                found = Overview(
-                    now, paused == 1, decode_optional_int(limit), decode_optional_int(since), *map(decode_int, sizes)
-                )
-                return replace(found, startable=decode_optional_int(startable))
-    raise reply_error(OVERVIEW, queue, reply)
+def _decode_overview(reply: Reply) -> Overview:
+    match reply:
+        case [b"overview", int(now), (0 | 1) as paused, limit, since, list(sizes), startable] if (
+            len(sizes) == _OVERVIEW_COUNTS
+        ):
+            found = Overview(
+                now, paused == 1, decode_optional_int(limit), decode_optional_int(since), *map(decode_int, sizes)
+            )
+            return replace(found, startable=decode_optional_int(startable))
+    raise MalformedReplyError
 
 
 COUNTS = Transition(
@@ -233,7 +229,7 @@ def counts(keys: QueueKeys, names: Sequence[CountName | str] = COUNT_NAMES) -> C
         COUNTS,
         (keys.base, *[set_keys[name] for name in sets]),
         [name.encode() for name in metrics],
-        partial(_decode_counts, keys.queue, (*sets, *metrics)),
+        partial(_decode_counts, (*sets, *metrics)),
         keys.queue,
     )
 
@@ -247,10 +243,10 @@ def check_count_name(name: CountName | str) -> CountName:
         raise InvalidOptionError("count name", name, f"one of {allowed}") from None
 
 
-def _decode_counts(queue: str, names: tuple[CountName, ...], reply: Reply) -> Counts:
+def _decode_counts(names: tuple[CountName, ...], reply: Reply) -> Counts:
     if isinstance(reply, list) and len(reply) == len(names) and all(isinstance(count, int) for count in reply):
         return Counts(dict(zip(names, reply, strict=True)))
-    raise reply_error(COUNTS, queue, reply)
+    raise MalformedReplyError
 
 
 GET_JOB = Transition(name="get_job", keys=("job",), args=(), idempotent=True)
@@ -290,10 +286,8 @@ def get_job(keys: QueueKeys, job_id: JobId) -> Call[StoredJob | Absent]:
 
 
 def _decode_get_job(job_id: JobId, reply: Reply) -> StoredJob | Absent:
-    with suppress(MalformedReplyError):
-        fields = _decode_fields(reply)
-        return _build_stored_job(job_id, fields) if b"attempts" in fields else Absent(job_id)
-    raise reply_error(GET_JOB, job_id, reply)
+    fields = _decode_fields(reply)
+    return _build_stored_job(job_id, fields) if b"attempts" in fields else Absent(job_id)
 
 
 def _decode_fields(reply: Reply) -> dict[bytes, bytes]:
@@ -358,15 +352,15 @@ def get_state(keys: QueueKeys, job_id: JobId) -> Call[JobState]:
         GET_STATE,
         (keys.pending, keys.active, keys.schedule, keys.dead, keys.job(job_id)),
         (job_id,),
-        partial(_decode_get_state, job_id),
+        _decode_get_state,
         job_id,
     )
 
 
-def _decode_get_state(job_id: JobId, reply: Reply) -> JobState:
+def _decode_get_state(reply: Reply) -> JobState:
     if isinstance(reply, bytes) and reply in _STATES:
         return _STATES[reply]
-    raise reply_error(GET_STATE, job_id, reply)
+    raise MalformedReplyError
 
 
 GET_SUMMARIES = Transition(
@@ -395,15 +389,9 @@ def get_summaries(
         GET_SUMMARIES,
         (keys.base,),
         (*bounds, *parsed_ids),
-        partial(_decode_get_summaries, keys.queue, parsed_ids),
+        partial(decode_per_job, _decode_summary, parsed_ids),
         keys.queue,
     )
-
-
-def _decode_get_summaries(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -> tuple[_SummaryVerdict, ...]:
-    with suppress(MalformedReplyError):
-        return decode_per_job(job_ids, reply, _decode_summary)
-    raise reply_error(GET_SUMMARIES, queue, reply)
 
 
 def _decode_summary(job_id: JobId, entry: Reply) -> _SummaryVerdict:
@@ -446,7 +434,7 @@ def _decode_logs(job_id: JobId, reply: Reply) -> Logs | Gone:
         case [b"gone"]:
             return Gone(job_id)
         case _:
-            raise reply_error(LOGS, job_id, reply)
+            raise MalformedReplyError
 
 
 METRICS = Transition(name="metrics", keys=("metrics", "data"), args=(), idempotent=True)
@@ -460,12 +448,12 @@ def metrics(keys: QueueKeys, name: CountName) -> Call[Metrics]:
     }
     if name not in pairs:
         raise InvalidOptionError("name", name, " or ".join(pairs))
-    return Call(METRICS, pairs[name], (), partial(_decode_metrics, keys.queue), keys.queue)
+    return Call(METRICS, pairs[name], (), _decode_metrics, keys.queue)
 
 
-def _decode_metrics(queue: str, reply: Reply) -> Metrics:
+def _decode_metrics(reply: Reply) -> Metrics:
     match reply:
         case [int(count), int(length)]:
             return Metrics(count, length)
         case _:
-            raise reply_error(METRICS, queue, reply)
+            raise MalformedReplyError

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from functools import partial
 
 from echomq._utils.validation import check_number
-from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
-from echomq.protocol.decoding import decode_drain_reply
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
+from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_drain_reply
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
 from echomq.protocol.queues.records import (
     ConcurrencyUpdated,
@@ -45,13 +45,13 @@ PAUSE = Transition(name="pause", keys=("meta",), args=(), idempotent=True, regis
 
 def pause(keys: QueueKeys) -> Call[Paused]:
     """Pause the queue. Active jobs keep running and new jobs can be enqueued. Safe to retry."""
-    return Call(PAUSE, (keys.meta,), (), partial(_decode_pause, keys.queue), keys.queue)
+    return Call(PAUSE, (keys.meta,), (), _decode_pause, keys.queue)
 
 
-def _decode_pause(queue: str, reply: Reply) -> Paused:
+def _decode_pause(reply: Reply) -> Paused:
     if reply == 1:
         return Paused()
-    raise reply_error(PAUSE, queue, reply)
+    raise MalformedReplyError
 
 
 RESUME = Transition(name="resume", keys=("meta", "base"), args=(), optional_keys=1, idempotent=True)
@@ -59,13 +59,13 @@ RESUME = Transition(name="resume", keys=("meta", "base"), args=(), optional_keys
 
 def resume(keys: QueueKeys) -> Call[Resumed]:
     """Resume the queue and wake workers for its jobs. Safe to retry."""
-    return Call(RESUME, (keys.meta, keys.base), (), partial(_decode_resume, keys.queue), keys.queue)
+    return Call(RESUME, (keys.meta, keys.base), (), _decode_resume, keys.queue)
 
 
-def _decode_resume(queue: str, reply: Reply) -> Resumed:
+def _decode_resume(reply: Reply) -> Resumed:
     if reply == 1:
         return Resumed()
-    raise reply_error(RESUME, queue, reply)
+    raise MalformedReplyError
 
 
 IS_PAUSED = Transition(name="is_paused", keys=("meta",), args=(), idempotent=True)
@@ -73,15 +73,15 @@ IS_PAUSED = Transition(name="is_paused", keys=("meta",), args=(), idempotent=Tru
 
 def is_paused(keys: QueueKeys) -> Call[bool]:
     """Check whether the queue is paused. Only `claim` needs this; the other claims check atomically. Read-only."""
-    return Call(IS_PAUSED, (keys.meta,), (), partial(_decode_is_paused, keys.queue), keys.queue)
+    return Call(IS_PAUSED, (keys.meta,), (), _decode_is_paused, keys.queue)
 
 
-def _decode_is_paused(queue: str, reply: Reply) -> bool:
+def _decode_is_paused(reply: Reply) -> bool:
     if reply is None:
         return False
     if isinstance(reply, bytes):
         return True
-    raise reply_error(IS_PAUSED, queue, reply)
+    raise MalformedReplyError
 
 
 SET_CONCURRENCY = Transition(
@@ -102,15 +102,15 @@ def set_concurrency(keys: QueueKeys, limit: int | None) -> Call[ConcurrencyUpdat
         SET_CONCURRENCY,
         (keys.meta, keys.base),
         (check_concurrency_limit("queue", limit),),
-        partial(_decode_set_concurrency, keys.queue, limit),
+        partial(_decode_set_concurrency, limit),
         keys.queue,
     )
 
 
-def _decode_set_concurrency(queue: str, limit: int | None, reply: Reply) -> ConcurrencyUpdated:
+def _decode_set_concurrency(limit: int | None, reply: Reply) -> ConcurrencyUpdated:
     if reply == 1:
         return ConcurrencyUpdated(limit)
-    raise reply_error(SET_CONCURRENCY, queue, reply)
+    raise MalformedReplyError
 
 
 DECLARED_LIMITS = Transition(name="declared_limits", keys=("meta",), args=("declaration",), idempotent=True)
@@ -119,13 +119,7 @@ DECLARED_LIMITS = Transition(name="declared_limits", keys=("meta",), args=("decl
 def declared_limits(keys: QueueKeys, declaration: bytes = b"") -> Call[bytes]:
     """Return the declaration of limits last applied to a shard, after storing `declaration` if given. Safe to retry."""
     args = (check_bytes("declaration", declaration),)
-    return Call(DECLARED_LIMITS, (keys.meta,), args, partial(_decode_declared_limits, keys.queue), keys.queue)
-
-
-def _decode_declared_limits(queue: str, reply: Reply) -> bytes:
-    if isinstance(reply, bytes):
-        return reply
-    raise reply_error(DECLARED_LIMITS, queue, reply)
+    return Call(DECLARED_LIMITS, (keys.meta,), args, decode_bytes, keys.queue)
 
 
 SHARD_COUNTS = Transition(name="shard_counts", keys=("meta", "base"), args=("expected", "counts"), idempotent=True)
@@ -134,20 +128,20 @@ SHARD_COUNTS = Transition(name="shard_counts", keys=("meta", "base"), args=("exp
 def shard_counts(keys: QueueKeys, *, counts: Sequence[int] = (), expected: Sequence[int] = ()) -> Call[ShardCounts]:
     """Return the shard counts stored in one shard. If they equal `expected`, store `counts` first. Safe to retry."""
     args = (_encode_counts(expected), _encode_counts(counts))
-    return Call(SHARD_COUNTS, (keys.meta, keys.base), args, partial(_decode_shard_counts, keys.queue), keys.queue)
+    return Call(SHARD_COUNTS, (keys.meta, keys.base), args, _decode_shard_counts, keys.queue)
 
 
 def _encode_counts(counts: Sequence[int]) -> bytes:
     return b" ".join(b"%d" % check_number("shards", count, minimum=1, maximum=MAX_SHARDS) for count in counts)
 
 
-def _decode_shard_counts(queue: str, reply: Reply) -> ShardCounts:
+def _decode_shard_counts(reply: Reply) -> ShardCounts:
     match reply:
         case [bytes(text), int(in_use)] if all(word.isdigit() and len(word) <= 3 for word in text.split()):
             counts = [int(word) for word in text.split()]
             if counts == sorted(counts) and all(1 <= count <= MAX_SHARDS for count in counts):
                 return ShardCounts(tuple(counts), is_in_use=bool(in_use))
-    raise reply_error(SHARD_COUNTS, queue, reply)
+    raise MalformedReplyError
 
 
 DRAIN = Transition(
@@ -171,7 +165,7 @@ def drain(keys: QueueKeys, *, schedule: bool = False, limit: int = 1000) -> Call
         DRAIN,
         (*base_keys, keys.schedule) if schedule else base_keys,
         (check_limit(limit),),
-        partial(decode_drain_reply, DRAIN, keys.queue, limit),
+        partial(decode_drain_reply, limit),
         keys.queue,
     )
 
@@ -204,10 +198,10 @@ def obliterate(
     )
     if cursor is not None:
         args = (*args, check_cursor(cursor))
-    return Call(OBLITERATE, (keys.meta, keys.base), args, partial(_decode_obliterate, keys.queue), keys.queue)
+    return Call(OBLITERATE, (keys.meta, keys.base), args, _decode_obliterate, keys.queue)
 
 
-def _decode_obliterate(queue: str, reply: Reply) -> Obliterated | MoreToObliterate | NotPaused | HasActiveJobs:
+def _decode_obliterate(reply: Reply) -> Obliterated | MoreToObliterate | NotPaused | HasActiveJobs:
     match reply:
         case int(0):
             return Obliterated()
@@ -218,4 +212,4 @@ def _decode_obliterate(queue: str, reply: Reply) -> Obliterated | MoreToOblitera
         case ErrorReply(text="EMQSTATE active jobs present"):
             return HasActiveJobs()
         case _:
-            raise reply_error(OBLITERATE, queue, reply)
+            raise MalformedReplyError

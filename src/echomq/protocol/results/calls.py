@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -10,7 +9,7 @@ import msgspec
 
 from echomq._utils.validation import check_number
 from echomq.errors import EchoMQError, InvalidOptionError
-from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
+from echomq.protocol.call import Arg, Call, Reply, Transition
 from echomq.protocol.decoding import (
     MalformedReplyError,
     decode_bytes,
@@ -50,15 +49,7 @@ def get_result(keys: QueueKeys, job_id: JobId) -> Call[Finished | Failed | Waiti
     `Gone` means that the job was removed, was never enqueued, or has no stored result. An id that was enqueued again is
     `Waiting` even if an earlier result is still stored. Read-only.
     """
-    return Call(
-        GET_RESULT, (keys.job(job_id), keys.job_result(job_id)), (), partial(_decode_get_result, job_id), job_id
-    )
-
-
-def _decode_get_result(job_id: JobId, reply: Reply) -> Finished | Failed | Waiting | Gone:
-    with suppress(MalformedReplyError):
-        return _decode_result(job_id, reply)
-    raise reply_error(GET_RESULT, job_id, reply)
+    return Call(GET_RESULT, (keys.job(job_id), keys.job_result(job_id)), (), partial(_decode_result, job_id), job_id)
 
 
 WATCH_MANY = Transition(name="watch_many", keys=("base",), args=("listener",), more_args=("id",), idempotent=True)
@@ -83,7 +74,7 @@ def watch_many(
     """
     check_batch("jobs", job_ids)
     parsed_ids = tuple([JobId.parse(job_id) for job_id in job_ids])
-    decode = partial(_decode_watch_many, keys.queue, parsed_ids)
+    decode = partial(decode_per_job, _decode_watch_entry, parsed_ids)
     return Call(WATCH_MANY, (keys.base,), (_encode_listener(listener), *parsed_ids), decode, keys.queue)
 
 
@@ -133,16 +124,8 @@ def _encode_listener(name: str) -> bytes:
     return name.encode()
 
 
-def _decode_watch_many(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -> tuple[_WatchVerdict, ...]:
-    with suppress(MalformedReplyError):
-        return decode_per_job(job_ids, reply, _decode_watch_entry)
-    raise reply_error(WATCH_MANY, queue, reply)
-
-
 def _decode_watch_job(job_id: JobId, reply: Reply) -> _WatchVerdict:
-    with suppress(MalformedReplyError):
-        return decode_per_job((job_id,), reply, _decode_watch_entry)[0]
-    raise reply_error(WATCH_MANY, job_id, reply)
+    return decode_per_job(_decode_watch_entry, (job_id,), reply)[0]
 
 
 def _decode_watch_entry(job_id: JobId, entry: Reply) -> _WatchVerdict:
@@ -180,15 +163,14 @@ def read_history(
     args: tuple[Arg, ...] = (check_limit(limit), b"" if before is None else check_number("before", before, minimum=1))
     if job_id is not None:
         args = (*args, JobId.parse(job_id))
-    return Call(READ_HISTORY, (keys.history,), args, partial(_decode_read_history, keys.queue), keys.queue)
+    return Call(READ_HISTORY, (keys.history,), args, _decode_read_history, keys.queue)
 
 
-def _decode_read_history(queue: str, reply: Reply) -> HistoryBatches:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [before, list(batches)]:
-                return HistoryBatches(tuple(map(_decode_batch, batches)), decode_int(before) or None)
-    raise reply_error(READ_HISTORY, queue, reply)
+def _decode_read_history(reply: Reply) -> HistoryBatches:
+    match reply:
+        case [before, list(batches)]:
+            return HistoryBatches(tuple(map(_decode_batch, batches)), decode_int(before) or None)
+    raise MalformedReplyError
 
 
 def _decode_batch(entry: Reply) -> HistoryBatch:
@@ -206,7 +188,7 @@ SAVE_FAILURES = Transition(name="save_failures", keys=("job",), args=("token", "
 def save_failures(keys: QueueKeys, job_id: JobId, token: Token, failures: bytes) -> Call[Updated | Gone | Stale]:
     """Replace the record of a job's failed attempts (at most 16 KiB) for `get_attempt_info`. Safe to retry."""
     check_size("failures", failures, MAX_FAILURES_BYTES)
-    decode = partial(decode_update_reply, SAVE_FAILURES, job_id)
+    decode = partial(decode_update_reply, job_id)
     return Call(SAVE_FAILURES, (keys.job(job_id),), (check_token(token), failures), decode, job_id)
 
 

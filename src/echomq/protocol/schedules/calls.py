@@ -172,7 +172,7 @@ def _encode_next_tick(trigger: Trigger | None, after_ms: int | None) -> tuple[Ar
 
 
 def _decode_register_schedule(name: str, subject: str, reply: Reply) -> ScheduleRegistered | StaleReferenceTime:
-    with suppress(MalformedReplyError, ValueError):
+    with suppress(ValueError):
         match reply:
             case [b"now", now]:
                 return StaleReferenceTime(name, decode_int(now))
@@ -457,7 +457,7 @@ def fire_schedule(
 def _decode_fire_schedule(
     name: str, subject: str, reply: Reply
 ) -> ScheduleFired | ScheduleMoved | ScheduleEarly | ScheduleGone:
-    with suppress(MalformedReplyError, ValueError):
+    with suppress(ValueError):
         match reply:
             case [b"fired", next_at, dropped, list(entries)]:
                 return ScheduleFired(

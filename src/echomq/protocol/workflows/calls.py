@@ -8,7 +8,7 @@ from typing import Final
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidNameError, InvalidOptionError
 from echomq.protocol.ack.records import Delayed
-from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
 from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_count_reply, decode_int, decode_job_ids
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_lane
@@ -131,13 +131,12 @@ def draft_workflow(
     success_ms = retention_ms if success_retention_ms is None else success_retention_ms
     retentions = (retention_ms, check_number("success_retention_ms", success_ms, maximum=MAX_TIMESTAMP_MS))
     header = (truncate_utf8("name", name, _MAX_NAME_BYTES), check_bytes("output", output), _encode_indexes(roots))
-    decode = partial(_decode_submission, DRAFT_WORKFLOW, workflow_id)
     calls: list[Call[Submission]] = []
     first = 0
     for batch in split_batches(encoded, lambda parts: sum(map(len, parts))):
         args: list[Arg] = [workflow_id, token, first, *counts, *retentions, *(header if first == 0 else [b""] * 3)]
         args += [part for parts in batch for part in parts]
-        calls.append(Call(DRAFT_WORKFLOW, (keys.base,), args, decode, workflow_id))
+        calls.append(Call(DRAFT_WORKFLOW, (keys.base,), args, _decode_submission, workflow_id))
         first += len(batch)
     return calls
 
@@ -186,10 +185,10 @@ def _encode_indexes(indexes: Sequence[int]) -> bytes:
     return (b"%06d" * len(indexes)) % tuple(indexes)
 
 
-def _decode_submission(transition: Transition, workflow_id: JobId, reply: Reply) -> Submission:
+def _decode_submission(reply: Reply) -> Submission:
     if type(reply) is int and reply in _SUBMISSIONS:
         return _SUBMISSIONS[reply]
-    raise reply_error(transition, workflow_id, reply)
+    raise MalformedReplyError
 
 
 COMMIT_WORKFLOW = Transition(
@@ -205,8 +204,7 @@ COMMIT_WORKFLOW = Transition(
 
 def commit_workflow(keys: QueueKeys, workflow_id: JobId, token: bytes) -> Call[Submission]:
     """Start a workflow that was drafted with `token`. The next `pump` enqueues its roots. Safe to retry."""
-    decode = partial(_decode_submission, COMMIT_WORKFLOW, workflow_id)
-    return Call(COMMIT_WORKFLOW, (keys.base,), (workflow_id, token), decode, workflow_id)
+    return Call(COMMIT_WORKFLOW, (keys.base,), (workflow_id, token), _decode_submission, workflow_id)
 
 
 AWAIT_WORKFLOW = Transition(
@@ -248,7 +246,7 @@ def _decode_await_workflow(job_id: JobId, reply: Reply) -> Delayed | Gone | Stal
         case ErrorReply(code="EMQSTALE"):
             return Stale(job_id)
         case _:
-            raise reply_error(AWAIT_WORKFLOW, job_id, reply)
+            raise MalformedReplyError
 
 
 CANCEL_WORKFLOW = Transition(name="cancel_workflow", keys=("base",), args=("id", "reason"), idempotent=True)
@@ -282,7 +280,7 @@ def _change(transition: Transition, keys: QueueKeys, workflow_id: JobId, *args: 
     def decode(reply: Reply) -> bool:
         if type(reply) is int and reply in (0, 1):
             return reply == 1
-        raise reply_error(transition, workflow_id, reply)
+        raise MalformedReplyError
 
     return Call(transition, (keys.base,), (workflow_id, *args), decode, workflow_id)
 
@@ -292,8 +290,7 @@ SWEEP_WORKFLOWS = Transition(name="sweep_workflows", keys=("base",), args=("limi
 
 def sweep_workflows(keys: QueueKeys, *, limit: int = 100) -> Call[int]:
     """Delete expired workflows and schedule checks of running ones. The verdict is how many were due. Safe to retry."""
-    decode = partial(decode_count_reply, SWEEP_WORKFLOWS, keys.queue)
-    return Call(SWEEP_WORKFLOWS, (keys.base,), (check_limit(limit),), decode, keys.queue)
+    return Call(SWEEP_WORKFLOWS, (keys.base,), (check_limit(limit),), decode_count_reply, keys.queue)
 
 
 PUMP = Transition(
@@ -315,15 +312,14 @@ def pump(keys: QueueKeys, *, delivered: Sequence[InstructionBatch] = (), limit: 
     args: list[Arg] = [check_limit(limit)]
     for batch in delivered:
         args += (batch.target.encode(), batch.sequence + len(batch.instructions))
-    return Call(PUMP, (keys.base,), args, partial(_decode_pump, keys.queue), keys.queue)
+    return Call(PUMP, (keys.base,), args, _decode_pump, keys.queue)
 
 
-def _decode_pump(queue: str, reply: Reply) -> Pumped:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [int(count), int(more), list(batches)]:
-                return Pumped(count, bool(more), tuple(map(_decode_batch, batches)))
-    raise reply_error(PUMP, queue, reply)
+def _decode_pump(reply: Reply) -> Pumped:
+    match reply:
+        case [int(count), int(more), list(batches)]:
+            return Pumped(count, bool(more), tuple(map(_decode_batch, batches)))
+    raise MalformedReplyError
 
 
 def _decode_batch(reply: Reply) -> InstructionBatch:
@@ -348,7 +344,7 @@ DELIVER = Transition(
 def deliver(keys: QueueKeys, source: QueueKeys, batch: InstructionBatch) -> Call[int]:
     """Apply the instructions of `source` to their target. The verdict is the length of its outbox. Safe to retry."""
     args: tuple[Arg, ...] = (source.wire_name.encode(), batch.sequence, *batch.instructions)
-    return Call(DELIVER, (keys.base,), args, partial(decode_count_reply, DELIVER, keys.queue), keys.queue)
+    return Call(DELIVER, (keys.base,), args, decode_count_reply, keys.queue)
 
 
 GET_WORKFLOW = Transition(name="get_workflow", keys=("base",), args=("id",), idempotent=True)
@@ -360,7 +356,7 @@ def get_workflow(keys: QueueKeys, workflow_id: JobId) -> Call[WorkflowInfo | Non
 
 
 def _decode_workflow(keys: QueueKeys, workflow_id: JobId, reply: Reply) -> WorkflowInfo | None:
-    with suppress(MalformedReplyError, ValueError):
+    with suppress(ValueError):
         match reply:
             case []:
                 return None
@@ -379,7 +375,7 @@ def _decode_workflow(keys: QueueKeys, workflow_id: JobId, reply: Reply) -> Workf
                     created_at_ms=decode_int(created_at),
                     finished_at_ms=None if finished_at is None else decode_int(finished_at),
                 )
-    raise reply_error(GET_WORKFLOW, workflow_id, reply)
+    raise MalformedReplyError
 
 
 GET_STEPS = Transition(name="get_steps", keys=("base",), args=("id",), more_args=("index",), idempotent=True)
@@ -392,15 +388,15 @@ def get_steps(keys: QueueKeys, workflow_id: JobId, indexes: Sequence[int]) -> Ca
     """
     check_batch("steps", indexes)
     checked = [check_number("index", index) for index in indexes]
-    decode = partial(_decode_steps, workflow_id, checked)
+    decode = partial(_decode_steps, checked)
     return Call(GET_STEPS, (keys.base,), (workflow_id, *checked), decode, workflow_id)
 
 
-def _decode_steps(workflow_id: JobId, indexes: Sequence[int], reply: Reply) -> tuple[StepInfo | None, ...]:
-    with suppress(MalformedReplyError, ValueError, InvalidNameError):
+def _decode_steps(indexes: Sequence[int], reply: Reply) -> tuple[StepInfo | None, ...]:
+    with suppress(ValueError, InvalidNameError):
         if isinstance(reply, list):
             return tuple(map(_decode_step, indexes, reply))
-    raise reply_error(GET_STEPS, workflow_id, reply)
+    raise MalformedReplyError
 
 
 def _decode_step(index: int, reply: Reply) -> StepInfo | None:
@@ -468,10 +464,4 @@ def list_workflows(
     if state not in tuple(WorkflowState):
         raise InvalidOptionError("state", state, f"one of {', '.join(WorkflowState)}")
     args = (state.encode(), cursor or b"", check_limit(limit))
-    return Call(LIST_WORKFLOWS, (keys.workflows,), args, partial(_decode_ids, keys.queue), keys.queue)
-
-
-def _decode_ids(queue: str, reply: Reply) -> tuple[JobId, ...]:
-    with suppress(MalformedReplyError):
-        return decode_job_ids(reply)
-    raise reply_error(LIST_WORKFLOWS, queue, reply)
+    return Call(LIST_WORKFLOWS, (keys.workflows,), args, decode_job_ids, keys.queue)
