@@ -198,7 +198,7 @@ def states_page() -> list[str]:
 def transitions_page() -> list[str]:
     """Return the Markdown blocks of transitions.md."""
     sections = {family: [f"## {title}"] for family, title in FAMILY_TITLES.items()}
-    for transition in sorted(TRANSITIONS, key=lambda transition: transition.name):
+    for transition in TRANSITIONS:
         [path] = LUA.glob(f"*/{transition.name}.lua")
         sections[path.parent.name] += _describe(transition, path.read_text(encoding="utf-8"))
     return ["# Transitions", TRANSITIONS_INTRO, *(block for blocks in sections.values() for block in blocks)]
