@@ -1,11 +1,11 @@
-"""Job states and the transitions between them. `tools/tables.py` generates docs/protocol/states.md from this."""
+"""Job states, and the names of a queue's sets and counters."""
 
 from enum import StrEnum
 from typing import Final, Self
 
 from echomq.errors import InvalidOptionError
 
-__all__ = ["COUNT_NAMES", "SET_NAMES", "STATE_CHANGES", "CountName", "JobState", "SetName"]
+__all__ = ["COUNT_NAMES", "SET_NAMES", "CountName", "JobState", "SetName"]
 
 
 class JobState(StrEnum):
@@ -69,52 +69,3 @@ class CountName(_NameEnum):
 
 SET_NAMES: Final = tuple(SetName)
 COUNT_NAMES: Final = tuple(CountName)
-
-# (from, transition, to), where None means that the job does not exist.
-STATE_CHANGES: Final[tuple[tuple[JobState | None, str, JobState | None], ...]] = (
-    (None, "enqueue", JobState.PENDING),
-    (None, "enqueue_many", JobState.PENDING),
-    (None, "enqueue_flow", JobState.PENDING),
-    (None, "enqueue_flow", JobState.AWAITING_CHILDREN),
-    (None, "schedule", JobState.SCHEDULED),
-    (None, "fire_schedule", JobState.PENDING),
-    (None, "fire_schedule", JobState.DEAD),  # the lane is corrupt
-    (None, "run_schedule", JobState.PENDING),
-    (None, "fire_repeats", JobState.PENDING),
-    (JobState.PENDING, "claim", JobState.ACTIVE),
-    (JobState.PENDING, "claim_many", JobState.ACTIVE),
-    (JobState.PENDING, "complete", None),  # a late ack of a reaped job that is still unclaimed
-    (JobState.PENDING, "complete_many", None),
-    (JobState.PENDING, "complete_recorded", None),
-    (JobState.PENDING, "retry", JobState.SCHEDULED),
-    (JobState.PENDING, "retry", JobState.DEAD),
-    (JobState.PENDING, "delay", JobState.SCHEDULED),
-    (JobState.PENDING, "drain", None),
-    (JobState.ACTIVE, "complete", None),
-    (JobState.ACTIVE, "complete_many", None),
-    (JobState.ACTIVE, "complete_recorded", None),
-    (JobState.ACTIVE, "retry", JobState.SCHEDULED),
-    (JobState.ACTIVE, "retry", JobState.DEAD),
-    (JobState.ACTIVE, "release", JobState.PENDING),
-    (JobState.ACTIVE, "delay", JobState.SCHEDULED),
-    (JobState.ACTIVE, "await_workflow", JobState.AWAITING_CHILDREN),
-    (JobState.ACTIVE, "await_workflow", JobState.PENDING),  # the workflow has already ended
-    (JobState.ACTIVE, "extend", JobState.ACTIVE),
-    (JobState.ACTIVE, "extend_many", JobState.ACTIVE),
-    (JobState.ACTIVE, "reap", JobState.PENDING),
-    (JobState.ACTIVE, "reap", JobState.DEAD),
-    (JobState.SCHEDULED, "promote", JobState.PENDING),
-    (JobState.SCHEDULED, "promote_now", JobState.PENDING),
-    (JobState.SCHEDULED, "reschedule", JobState.SCHEDULED),
-    (JobState.SCHEDULED, "drain", None),
-    (JobState.DEAD, "reprocess", JobState.PENDING),
-    (JobState.DEAD, "reprocess_many", JobState.PENDING),
-    (JobState.DEAD, "purge", None),
-    (JobState.PENDING, "cancel", None),
-    (JobState.SCHEDULED, "cancel", None),
-    (JobState.ACTIVE, "cancel", JobState.ACTIVE),  # only requests cancellation
-    (JobState.PENDING, "remove", None),
-    (JobState.ACTIVE, "remove", None),
-    (JobState.SCHEDULED, "remove", None),
-    (JobState.DEAD, "remove", None),
-)
