@@ -49,7 +49,7 @@ def warn_if_queue_unknown(app: EchoMQ, queue: str) -> bool:
 
 def warn_if_lane_unknown(app: EchoMQ, queue: str, info: LaneInfo) -> bool:
     """Print a warning and return True if the lane has neither jobs nor settings."""
-    if info.depth or info.in_flight or info.limit is not None or info.weight != 1 or info.paused:
+    if info.is_in_use:
         return False
     if (limits := app.lanes(queue).get_limits(info.lane)).own or limits.paused_until_ms:
         return False

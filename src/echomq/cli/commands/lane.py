@@ -10,6 +10,7 @@ import typer
 
 from echomq._utils.text import pluralize
 from echomq.cli.base import command, command_group
+from echomq.cli.commands.queue import drain_batches
 from echomq.cli.exit_codes import CommandError, ExitCode
 from echomq.cli.limits import (
     PauseForOption,
@@ -292,12 +293,7 @@ def drain(
             confirm(f"delete {pluralize(count, 'pending job')} from lane {lane} of queue {queue}", yes=yes)
         else:
             warn_if_lane_unknown(app, queue, lanes.get(lane))
-        drained = 0
-        while drained < count:  # Bounded, because producers may enqueue faster than this deletes.
-            batch = lanes.drain(lane)
-            drained += batch.count
-            if not batch.more:
-                break
+        drained = drain_batches(lambda: lanes.drain(lane), count)
     print_record({"queue": queue, "lane": lane, "drained": drained}, json=json)
 
 

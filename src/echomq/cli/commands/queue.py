@@ -38,6 +38,7 @@ from echomq.tasks.limits import check_queue_limits
 
 __all__ = [
     "drain",
+    "drain_batches",
     "group",
     "list_queues",
     "obliterate",
@@ -242,12 +243,13 @@ def drain(
             confirm(f"delete {pluralize(total, noun)}{detail} from queue {queue}", yes=yes)
         else:
             warn_if_queue_unknown(app, queue)
-        drained = _drain_batches(partial(jobs.drain, schedule=scheduled), others)
-        drained += sum(_drain_batches(partial(lanes.drain, lane), depth) for lane, depth in depths.items())
+        drained = drain_batches(partial(jobs.drain, schedule=scheduled), others)
+        drained += sum(drain_batches(partial(lanes.drain, lane), depth) for lane, depth in depths.items())
         print_record({"queue": queue, "drained": drained}, json=json)
 
 
-def _drain_batches(drain_batch: Callable[[], Drained], expected: int) -> int:
+def drain_batches(drain_batch: Callable[[], Drained], expected: int) -> int:
+    """Delete batches until about `expected` jobs are gone, and return their number."""
     drained = 0
     while drained < expected:  # Bounded, because producers may enqueue faster than this deletes.
         batch = drain_batch()

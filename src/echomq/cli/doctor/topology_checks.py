@@ -4,6 +4,7 @@ from typing import Final
 
 from echomq._utils.text import pluralize
 from echomq.cli.doctor.snapshot import DeploymentSnapshot, Facts, Finding, join_words, note, ok, problem
+from echomq.protocol.keys import SLOT_COUNT
 
 __all__ = [
     "check_cluster",
@@ -15,7 +16,6 @@ __all__ = [
     "check_sentinels",
 ]
 
-_SLOTS: Final = 16_384
 _MIN_VOTERS: Final = 3  # The smallest group that keeps a majority after losing one member.
 _MAX_DETECTION_MS: Final = 15_000  # Leaves 5 of the 20 seconds of enqueue retries for the election and promotion.
 
@@ -29,8 +29,8 @@ def check_cluster(deployment: DeploymentSnapshot) -> Finding | None:
     assigned = min((int(view["cluster_slots_assigned"]) for view in views if view), default=None)
     facts: Facts = {"primaries": names, "unreachable": sorted(deployment.unreachable), "slots_assigned": assigned}
     message = f"Cluster with {len(names)} {'primary' if len(names) == 1 else 'primaries'}: {join_words(names)}."
-    if assigned is not None and assigned < _SLOTS:
-        message += f" {_SLOTS - assigned:,} of {_SLOTS:,} slots have no owner, so their queues are unavailable."
+    if assigned is not None and assigned < SLOT_COUNT:
+        message += f" {SLOT_COUNT - assigned:,} of {SLOT_COUNT:,} slots have no owner, so their queues are unavailable."
         return problem("cluster", message, f"valkey-cli --cluster fix {names[0]}", **facts)
     if deployment.unreachable:
         message += f" The queues on {join_words(sorted(deployment.unreachable))} are unavailable."

@@ -61,6 +61,11 @@ class LaneInfo(Struct, frozen=True, kw_only=True):
     paused: bool
     oldest: JobId | None
 
+    @property
+    def is_in_use(self) -> bool:
+        """Whether the lane has jobs, or one of these settings differs from its default."""
+        return bool(self.depth or self.in_flight or self.paused or self.limit is not None or self.weight != 1)
+
 
 class LanePage(Struct, frozen=True):
     """A page of lanes, possibly empty. Pass `cursor` to the next call until it is None."""

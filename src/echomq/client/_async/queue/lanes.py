@@ -251,10 +251,6 @@ class AsyncLanes(AsyncQueueBase):
             parts = {keys: info if keys is listed else next(replies) for keys in shards}
             if listed not in parts:  # Enqueued by a client that ignores the routing rules.
                 merged.append(info)
-            elif next((keys for keys, part in parts.items() if _is_in_use(part)), listed) is listed:
+            elif next((keys for keys, part in parts.items() if part.is_in_use), listed) is listed:
                 merged.append(merge_lane_info([*parts.values()]))
         return tuple(merged)
-
-
-def _is_in_use(info: LaneInfo) -> bool:
-    return bool(info.depth or info.in_flight or info.paused or info.limit is not None or info.weight != 1)
