@@ -6,11 +6,8 @@ either start one loop per request or do not survive a fork.
 
 import asyncio
 import atexit
-import contextvars
 import os
-import threading
-from collections.abc import Callable, Iterable, Mapping
-from concurrent.futures import Future
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Any, Final
@@ -19,6 +16,7 @@ from wsgiref.types import StartResponse, WSGIEnvironment
 from starlette.types import ASGIApp, Message, Scope
 
 from echomq._utils.locks import ForkSafeLock
+from echomq._utils.loop_thread import LoopThread
 from echomq.dashboard.security import MAX_BODY_BYTES
 
 __all__ = ["BufferedResponse", "WsgiAdapter", "build_scope"]
@@ -42,7 +40,7 @@ class WsgiAdapter:
         self._app = app
         self._lock = ForkSafeLock()
         # A parent's entry stays, because finalizing its loop in a child would unregister the parent's sockets.
-        self._threads: dict[int, _LoopThread] = {}
+        self._threads: dict[int, LoopThread] = {}
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """Handle a WSGI request."""
@@ -61,18 +59,16 @@ class WsgiAdapter:
         """Run one request and wait for its response."""
         with self._lock:
             if (thread := self._threads.get(os.getpid())) is None:
-                thread = self._threads[os.getpid()] = _LoopThread()
+                thread = self._threads[os.getpid()] = LoopThread("echomq-dashboard")
                 atexit.register(self.close)
-        # Background tasks would otherwise inherit, and keep alive, the context variables of this request.
-        submit: Callable[..., Future[BufferedResponse]] = asyncio.run_coroutine_threadsafe
-        return contextvars.Context().run(submit, self._run(scope, body), thread.loop).result()
+        return thread.submit(self._run(scope, body)).result()
 
     def close(self) -> None:
         """Cancel the background tasks and stop this process's thread. A later request starts a new one."""
         with self._lock:
             thread = self._threads.pop(os.getpid(), None)
         if thread is not None:
-            thread.stop()
+            thread.stop(_STOP_TIMEOUT_S)
 
     async def _run(self, scope: Scope, body: bytes) -> BufferedResponse:
         response, incoming = BufferedResponse(), asyncio.Queue[Message]()
@@ -87,32 +83,6 @@ class WsgiAdapter:
 
         await self._app(scope, incoming.get, send)
         return response
-
-
-class _LoopThread:
-    def __init__(self) -> None:
-        self._stopping = asyncio.Event()
-        started: Future[asyncio.AbstractEventLoop] = Future()
-
-        async def wait() -> None:
-            started.set_result(asyncio.get_running_loop())
-            await self._stopping.wait()
-
-        def run() -> None:
-            try:
-                asyncio.run(wait())
-            except Exception as error:
-                if started.done():
-                    raise
-                started.set_exception(error)
-
-        self._thread = threading.Thread(target=run, name="echomq-dashboard", daemon=True)
-        self._thread.start()
-        self.loop = started.result()
-
-    def stop(self) -> None:
-        self.loop.call_soon_threadsafe(self._stopping.set)
-        self._thread.join(_STOP_TIMEOUT_S)
 
 
 def build_scope(environ: Mapping[str, Any], *, scheme: str, prefix: str, path: str) -> Scope:

@@ -7,16 +7,15 @@ import asyncio
 import logging
 import math
 import os
-import threading
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
+from echomq._utils.loop_thread import LoopThread
 from echomq.app import EchoMQ
 from echomq.client import Backlog, QueueInfo, WorkerInfo
 from echomq.errors import DisconnectedError, EchoMQError
@@ -80,14 +79,14 @@ class QueueReader:
         with self._lock:
             if (poller := self._pollers.get(os.getpid())) is None:
                 poller = self._pollers[os.getpid()] = self._new_poller()
-            reading = poller.submit(self._timeout_s)
+            reading = poller.thread.submit(poller.read(self._timeout_s))
         return reading.result()
 
     def close(self) -> None:
         """Stop the thread and close its connections. Another `read` starts over."""
         with self._lock:
             if (poller := self._pollers.pop(os.getpid(), None)) is not None:
-                poller.stop()
+                poller.thread.stop()
 
 
 class _Poller:
@@ -104,23 +103,9 @@ class _Poller:
         self._names = _CachedRead("the list of queues", self._discover_queues, lambda _: interval_s)
         self._queues: dict[str, _CachedRead[QueueReading]] = {}
         self._track(())
-        self._loop = asyncio.new_event_loop()
-        self._stopping = asyncio.Event()
-        self._thread = threading.Thread(target=self._run, name="echomq-metrics", daemon=True)
-        self._thread.start()
+        self.thread = LoopThread("echomq-metrics")
 
-    def submit(self, timeout_s: float) -> "Future[Reading]":
-        return asyncio.run_coroutine_threadsafe(self._read(timeout_s), self._loop)
-
-    def stop(self) -> None:
-        self._loop.call_soon_threadsafe(self._stopping.set)
-        self._thread.join()
-
-    def _run(self) -> None:
-        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
-            runner.run(self._stopping.wait())
-
-    async def _read(self, timeout_s: float) -> Reading:
+    async def read(self, timeout_s: float) -> Reading:
         deadline = time.monotonic() + timeout_s
         for read in self._all_reads():  # Known queues do not wait for the registry, which may be on a failed node.
             read.refresh()
