@@ -73,7 +73,7 @@ class ClientBackend:
     def send_deferred(
         self, messages: Sequence[Message[Any]], originals: Sequence[Message[Any] | None]
     ) -> list[JobHandle[Any]]:
-        """Send jobs that a hook has deferred. That is always synchronous, whoever enqueued them."""
+        """Send jobs that a hook has deferred. That is always synchronous, even after `aenqueue`."""
         return self.sync.hooked_producer.send(messages, originals)
 
     def send_deferred_workflow(self, *arguments: Any) -> None:
@@ -218,7 +218,7 @@ class ClientBackend:
             await asyncio.sleep(MAX_POLL_INTERVAL_S)
 
     def _wait_for_keys(self, handle: JobHandle[Any], deadline: float) -> QueueKeys | str:
-        """Like `_wait_for_keys`, but return the reason for the last failure at the deadline."""
+        """Like `_await_for_keys`, but return the reason for the last failure at the deadline."""
         jobs = self.sync.jobs_for(handle)
         while True:
             try:

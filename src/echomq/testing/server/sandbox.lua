@@ -1,6 +1,6 @@
 -- The environment that a server gives to scripts. Returns a function that compiles a script.
 --
--- Python exceptions arrive here as userdata. Scripts cannot catch them, and they are handed back to be raised again.
+-- Python exceptions arrive here as userdata. Scripts cannot catch them, and they are returned to be raised again.
 local encode_json, unsupported = ...
 local execute -- Runs a command on the store of the current call.
 
