@@ -14,22 +14,13 @@
 --   `WRONGTYPE`: the row is not a hash
 --
 -- The event omits lines longer than 4096 bytes. A failed publish is ignored.
---@use stale_error
---@use read_row
---@use is_stale_token
+--@use check_token
 --@use parse_int
 --@use to_utf8
 
-local row, row_err = read_row(job_key, 'attempts')
-if row_err then
-  return row_err
-end
-local attempts = row[1]
-if not attempts then
-  return -1
-end
-if is_stale_token(attempts, token) then
-  return stale_error()
+local rejection = check_token(job_key, token)
+if rejection then
+  return rejection
 end
 local max_count
 if keep ~= '' then

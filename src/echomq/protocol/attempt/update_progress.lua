@@ -14,24 +14,15 @@
 --   `WRONGTYPE`: the row is not a hash
 --
 -- A failed publish is ignored, because the progress is already stored.
---@use stale_error
---@use read_row
---@use is_stale_token
+--@use check_token
 --@use to_utf8
 
 if #progress > 4096 then
   return redis.error_reply('ERR the progress has ' .. #progress .. ' bytes and the limit is 4096')
 end
-local row, row_err = read_row(job_key, 'attempts')
-if row_err then
-  return row_err
-end
-local attempts = row[1]
-if not attempts then
-  return -1
-end
-if is_stale_token(attempts, token) then
-  return stale_error()
+local rejection = check_token(job_key, token)
+if rejection then
+  return rejection
 end
 local event = cjson.encode({ event = 'progress', job = to_utf8(id), progress = to_utf8(progress) })
 redis.call('HSET', job_key, 'progress', progress)

@@ -10,20 +10,11 @@
 --   `-1`: the job does not exist
 --   `EMQSTALE`: the caller does not hold the job
 --   `WRONGTYPE`: the row is not a hash
---@use stale_error
---@use read_row
---@use is_stale_token
+--@use check_token
 
-local row, row_err = read_row(job_key, 'attempts')
-if row_err then
-  return row_err
-end
-local attempts = row[1]
-if not attempts then
-  return -1
-end
-if is_stale_token(attempts, token) then
-  return stale_error()
+local rejection = check_token(job_key, token)
+if rejection then
+  return rejection
 end
 redis.call('HSET', job_key, 'payload', payload)
 return 1
