@@ -3,7 +3,8 @@
 They raise `MalformedReplyError` on an unexpected shape, and `Call.decode` then reports the whole reply.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Final, TypeVar
 
 from echomq.protocol.call import ErrorReply, MalformedReplyError, Reply
@@ -13,7 +14,9 @@ from echomq.protocol.states import JobState
 from echomq.protocol.validation import MAX_PRIORITY
 
 __all__ = [
+    "UPDATE_VERDICTS",
     "MalformedReplyError",
+    "StatusTable",
     "decode_bytes",
     "decode_count_reply",
     "decode_drain_reply",
@@ -26,11 +29,17 @@ __all__ = [
     "decode_per_job",
     "decode_priority",
     "decode_state",
-    "decode_update_reply",
+    "status_decoder",
 ]
 
 
 T = TypeVar("T")
+
+StatusTable = Mapping[int | bytes | str, Callable[[JobId], T]]
+"""Verdicts by status: an integer reply, the word in a reply such as `[b"gone"]`, or the code of an error reply."""
+
+UPDATE_VERDICTS: Final[StatusTable[Updated | Gone | Stale]] = {1: Updated, -1: Gone, "EMQSTALE": Stale}
+"""The replies to an update of one job field."""
 
 _PRIORITIES: Final = {b"%d" % priority: priority for priority in range(-MAX_PRIORITY, MAX_PRIORITY + 1)}
 
@@ -100,15 +109,15 @@ def decode_per_job(decode_entry: Callable[[JobId, Reply], T], job_ids: Sequence[
     return tuple([decode_entry(job_id, entry) for job_id, entry in zip(job_ids, reply, strict=False)])
 
 
-def decode_update_reply(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
-    """Decode the reply to an update of one job field."""
+def status_decoder(job_id: JobId, verdicts: StatusTable[T]) -> Callable[[Reply], T]:
+    """Return the decoder for a transition that replies with nothing but a status."""
+    return partial(_decode_status, job_id, verdicts)
+
+
+def _decode_status(job_id: JobId, verdicts: StatusTable[T], reply: Reply) -> T:
     match reply:
-        case int(1):
-            return Updated(job_id)
-        case int(-1):
-            return Gone(job_id)
-        case ErrorReply(code="EMQSTALE"):
-            return Stale(job_id)
+        case int(status) | [bytes(status)] | ErrorReply(code=status) if status in verdicts:
+            return verdicts[status](job_id)
         case _:
             raise MalformedReplyError
 

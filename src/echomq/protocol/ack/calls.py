@@ -11,7 +11,7 @@ from typing import Final
 from echomq._utils.validation import MAX_SAFE_INTEGER, check_number
 from echomq.protocol.ack.records import Completed, Completion, Dead, Delayed, Released, Retention
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
-from echomq.protocol.decoding import MalformedReplyError
+from echomq.protocol.decoding import MalformedReplyError, status_decoder
 from echomq.protocol.enqueue.records import Scheduled
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -69,7 +69,13 @@ def complete(
     args: tuple[Arg, ...] = (job_id, check_token(token), keys.base)
     if result is not None or result_ttl_ms is not None:
         args = (*args, *_encode_result(result, result_ttl_ms))
-    return Call(COMPLETE, (keys.active, keys.job(job_id)), args, partial(_decode_complete, job_id), job_id)
+    return Call(
+        COMPLETE,
+        (keys.active, keys.job(job_id)),
+        args,
+        status_decoder(job_id, {1: Completed, 0: Gone, "EMQSTALE": Stale}),
+        job_id,
+    )
 
 
 def _encode_result(result: bytes | None, result_ttl_ms: int | None) -> tuple[Arg, Arg]:
@@ -77,18 +83,6 @@ def _encode_result(result: bytes | None, result_ttl_ms: int | None) -> tuple[Arg
         b"" if result_ttl_ms is None else check_number("result_ttl_ms", result_ttl_ms),
         b"" if result is None else check_bytes("result", result),
     )
-
-
-def _decode_complete(job_id: JobId, reply: Reply) -> Completed | Gone | Stale:
-    match reply:
-        case int(1):
-            return Completed(job_id)
-        case int(0):
-            return Gone(job_id)
-        case ErrorReply(code="EMQSTALE"):
-            return Stale(job_id)
-        case _:
-            raise MalformedReplyError
 
 
 COMPLETE_MANY = Transition(
@@ -275,21 +269,9 @@ def release(keys: QueueKeys, job_id: JobId, token: Token, *, unstarted: bool = F
         RELEASE,
         (keys.active, keys.job(job_id), keys.base),
         (job_id, check_token(token), *([b"1"] if unstarted else [])),
-        partial(_decode_release, job_id),
+        status_decoder(job_id, {b"released": Released, b"stale": Stale, b"gone": Gone}),
         job_id,
     )
-
-
-def _decode_release(job_id: JobId, reply: Reply) -> Released | Stale | Gone:
-    match reply:
-        case [b"released"]:
-            return Released(job_id)
-        case [b"stale"]:
-            return Stale(job_id)
-        case [b"gone"]:
-            return Gone(job_id)
-        case _:
-            raise MalformedReplyError
 
 
 DELAY = Transition(

@@ -10,12 +10,13 @@ from echomq._utils.validation import check_number
 from echomq.protocol.attempt.records import AttemptInfo, Extended, Logged, NotExtended
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
 from echomq.protocol.decoding import (
+    UPDATE_VERDICTS,
     MalformedReplyError,
     decode_bytes,
     decode_int,
     decode_job_ids,
     decode_per_job,
-    decode_update_reply,
+    status_decoder,
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -58,19 +59,13 @@ EXTEND = Transition(
 def extend(keys: QueueKeys, job_id: JobId, token: Token, *, lease_ms: int) -> Call[Extended | Gone | Stale]:
     """Renew a lease so that it expires `lease_ms` from now. Safe to retry."""
     args = (job_id, check_token(token), check_lease(lease_ms))
-    return Call(EXTEND, (keys.active, keys.job(job_id)), args, partial(_decode_extend, job_id), job_id)
-
-
-def _decode_extend(job_id: JobId, reply: Reply) -> Extended | Gone | Stale:
-    match reply:
-        case int(1):
-            return Extended(job_id)
-        case int(-1):
-            return Gone(job_id)
-        case ErrorReply(code="EMQSTALE"):
-            return Stale(job_id)
-        case _:
-            raise MalformedReplyError
+    return Call(
+        EXTEND,
+        (keys.active, keys.job(job_id)),
+        args,
+        status_decoder(job_id, {1: Extended, -1: Gone, "EMQSTALE": Stale}),
+        job_id,
+    )
 
 
 EXTEND_MANY = Transition(
@@ -110,19 +105,13 @@ def mark_started(keys: QueueKeys, job_id: JobId, token: Token) -> Call[Updated |
     lease expiry is blamed on another job and is not counted. Safe to retry.
     """
     args = (job_id, check_token(token))
-    return Call(MARK_STARTED, (keys.active, keys.job(job_id)), args, partial(_decode_mark_started, job_id), job_id)
-
-
-def _decode_mark_started(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
-    match reply:
-        case [b"begun"]:
-            return Updated(job_id)
-        case [b"gone"]:
-            return Gone(job_id)
-        case [b"stale"]:
-            return Stale(job_id)
-        case _:
-            raise MalformedReplyError
+    return Call(
+        MARK_STARTED,
+        (keys.active, keys.job(job_id)),
+        args,
+        status_decoder(job_id, {b"begun": Updated, b"gone": Gone, b"stale": Stale}),
+        job_id,
+    )
 
 
 GET_ATTEMPT_INFO = Transition(name="get_attempt_info", keys=("base",), args=(), more_args=("id",), idempotent=True)
@@ -194,21 +183,9 @@ def save_checkpoint(keys: QueueKeys, job_id: JobId, token: Token, checkpoint: by
         SAVE_CHECKPOINT,
         (keys.active, keys.job(job_id), keys.base),
         args,
-        partial(_decode_save_checkpoint, job_id),
+        status_decoder(job_id, {b"saved": Updated, b"gone": Gone, b"stale": Stale}),
         job_id,
     )
-
-
-def _decode_save_checkpoint(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
-    match reply:
-        case [b"saved"]:
-            return Updated(job_id)
-        case [b"gone"]:
-            return Gone(job_id)
-        case [b"stale"]:
-            return Stale(job_id)
-        case _:
-            raise MalformedReplyError
 
 
 UPDATE_PROGRESS = Transition(
@@ -230,7 +207,7 @@ def update_progress(
     args: tuple[Arg, ...] = (check_progress(progress), job_id, keys.base)
     if token is not None:
         args = (*args, check_token(token))
-    return Call(UPDATE_PROGRESS, (keys.job(job_id),), args, partial(decode_update_reply, job_id), job_id)
+    return Call(UPDATE_PROGRESS, (keys.job(job_id),), args, status_decoder(job_id, UPDATE_VERDICTS), job_id)
 
 
 ADD_LOG = Transition(

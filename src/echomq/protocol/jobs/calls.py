@@ -1,13 +1,20 @@
 """Transitions that manage existing jobs: cancel, remove, reprocess, reschedule and update."""
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
 from echomq.errors import InvalidOptionError
-from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
-from echomq.protocol.decoding import MalformedReplyError, decode_id_cursor, decode_int, decode_update_reply
+from echomq.protocol.call import Arg, Call, Reply, Transition
+from echomq.protocol.decoding import (
+    UPDATE_VERDICTS,
+    MalformedReplyError,
+    StatusTable,
+    decode_id_cursor,
+    decode_int,
+    status_decoder,
+)
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.records import (
     AlreadyDead,
@@ -56,7 +63,7 @@ MAX_REASON_BYTES: Final = 4096
 """Cancellation reasons are truncated to this many bytes of UTF-8."""
 
 _CancelVerdict = Cancelled | CancelRequested | AlreadyDead | Gone | Locked
-_CANCEL_VERDICTS: Final[dict[bytes, Callable[[JobId], _CancelVerdict]]] = {
+_CANCEL_VERDICTS: Final[StatusTable[_CancelVerdict]] = {
     b"cancelled": Cancelled,
     b"asked": CancelRequested,
     b"dead": AlreadyDead,
@@ -77,15 +84,7 @@ def cancel(
     """
     sets = (keys.pending, keys.active, keys.schedule, keys.dead)
     args = (job_id, truncate_utf8("reason", reason, MAX_REASON_BYTES))
-    return Call(CANCEL, (keys.job(job_id), *sets, keys.base), args, partial(_decode_cancel, job_id), job_id)
-
-
-def _decode_cancel(job_id: JobId, reply: Reply) -> _CancelVerdict:
-    match reply:
-        case [bytes() as status] if status in _CANCEL_VERDICTS:
-            return _CANCEL_VERDICTS[status](job_id)
-        case _:
-            raise MalformedReplyError
+    return Call(CANCEL, (keys.job(job_id), *sets, keys.base), args, status_decoder(job_id, _CANCEL_VERDICTS), job_id)
 
 
 REMOVE = Transition(
@@ -107,21 +106,9 @@ def remove(keys: QueueKeys, job_id: JobId, *, dedup_id: str | None = None) -> Ca
         REMOVE,
         (keys.job(job_id), keys.pending, keys.active, keys.schedule, keys.dead, dedup_key),
         (job_id, b"" if dedup_id is None else dedup_id.encode()),
-        partial(_decode_remove, job_id),
+        status_decoder(job_id, {1: Removed, -1: Gone, "EMQLOCK": Locked}),
         job_id,
     )
-
-
-def _decode_remove(job_id: JobId, reply: Reply) -> Removed | Gone | Locked:
-    match reply:
-        case int(1):
-            return Removed(job_id)
-        case int(-1):
-            return Gone(job_id)
-        case ErrorReply(code="EMQLOCK"):
-            return Locked(job_id)
-        case _:
-            raise MalformedReplyError
 
 
 REPROCESS = Transition(
@@ -141,20 +128,12 @@ def reprocess(keys: QueueKeys, job_id: JobId, *, reset_attempts: bool = False) -
     """
     args = (job_id, b"1") if reset_attempts else (job_id,)
     return Call(
-        REPROCESS, (keys.job(job_id), keys.dead, keys.pending), args, partial(_decode_reprocess, job_id), job_id
+        REPROCESS,
+        (keys.job(job_id), keys.dead, keys.pending),
+        args,
+        status_decoder(job_id, {1: Reprocessed, -1: Gone, "EMQSTATE": NotDead}),
+        job_id,
     )
-
-
-def _decode_reprocess(job_id: JobId, reply: Reply) -> Reprocessed | NotDead | Gone:
-    match reply:
-        case int(1):
-            return Reprocessed(job_id)
-        case int(-1):
-            return Gone(job_id)
-        case ErrorReply(code="EMQSTATE"):
-            return NotDead(job_id)
-        case _:
-            raise MalformedReplyError
 
 
 REPROCESS_MANY = Transition(
@@ -257,21 +236,9 @@ def promote_now(keys: QueueKeys, job_id: JobId) -> Call[Promoted | NotScheduled 
         PROMOTE_NOW,
         (keys.job(job_id), keys.schedule, keys.base),
         (job_id,),
-        partial(_decode_promote_now, job_id),
+        status_decoder(job_id, {b"promoted": Promoted, b"not_scheduled": NotScheduled, b"gone": Gone}),
         job_id,
     )
-
-
-def _decode_promote_now(job_id: JobId, reply: Reply) -> Promoted | NotScheduled | Gone:
-    match reply:
-        case [b"promoted"]:
-            return Promoted(job_id)
-        case [b"not_scheduled"]:
-            return NotScheduled(job_id)
-        case [b"gone"]:
-            return Gone(job_id)
-        case _:
-            raise MalformedReplyError
 
 
 UPDATE_DATA = Transition(
@@ -293,4 +260,4 @@ def update_data(
     args: tuple[Arg, ...] = (check_bytes("payload", payload),)
     if token is not None:
         args = (*args, check_token(token))
-    return Call(UPDATE_DATA, (keys.job(job_id),), args, partial(decode_update_reply, job_id), job_id)
+    return Call(UPDATE_DATA, (keys.job(job_id),), args, status_decoder(job_id, UPDATE_VERDICTS), job_id)

@@ -11,12 +11,13 @@ from echomq._utils.validation import check_number
 from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.protocol.call import Arg, Call, Reply, Transition
 from echomq.protocol.decoding import (
+    UPDATE_VERDICTS,
     MalformedReplyError,
     decode_bytes,
     decode_int,
     decode_per_job,
     decode_state,
-    decode_update_reply,
+    status_decoder,
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -188,7 +189,7 @@ SAVE_FAILURES = Transition(name="save_failures", keys=("job",), args=("token", "
 def save_failures(keys: QueueKeys, job_id: JobId, token: Token, failures: bytes) -> Call[Updated | Gone | Stale]:
     """Replace the record of a job's failed attempts (at most 16 KiB) for `get_attempt_info`. Safe to retry."""
     check_size("failures", failures, MAX_FAILURES_BYTES)
-    decode = partial(decode_update_reply, job_id)
+    decode = status_decoder(job_id, UPDATE_VERDICTS)
     return Call(SAVE_FAILURES, (keys.job(job_id),), (check_token(token), failures), decode, job_id)
 
 
