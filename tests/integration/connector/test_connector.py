@@ -110,7 +110,7 @@ class TestCalls:
     async def test_encoding_error_leaves_connection_usable(self, factory: ConnectorFactory, server: RealServer) -> None:
         (job_id,) = new_ids(1)
         good = enqueue(KEYS, job_id, b"x")
-        bad = Call(ENQUEUE, good.keys, ("text",), good.decode, job_id)  # type: ignore[arg-type]
+        bad = Call(ENQUEUE, good.keys, (None,), good.decode, job_id)  # type: ignore[arg-type]
         async with open_connector(factory, server.url) as client:
             with pytest.raises(TypeError):
                 await client.run(bad)
