@@ -66,7 +66,9 @@ class ClientBackend:
         self.deferred_workflows = DeferredSends[WorkflowStatus]()
         self.sync = SyncClients(sessions, settings, self)
         self.aio = AsyncClients(sessions, settings, self)
-        self.workflow_backend = ClientWorkflowBackend(self.sync.graphs, self.aio.graphs, self.deferred_workflows)
+        self.workflow_backend = ClientWorkflowBackend(
+            self.sync.graphs, self.aio.graphs, self.middleware, self.deferred_workflows
+        )
         self.subscription = partial(Subscription, sessions)
         self.asubscription = partial(AsyncSubscription, sessions)
 
@@ -84,7 +86,7 @@ class ClientBackend:
     def send_deferred(
         self, messages: Sequence[Message[Any]], originals: Sequence[Message[Any] | None]
     ) -> list[JobHandle[Any]]:
-        """Send jobs that a hook has deferred. That is always synchronous, whoever enqueued them."""
+        """Send jobs that a hook has deferred. That is always synchronous, even after `aenqueue`."""
         return self.sync.hooked_producer.send(messages, originals)
 
     def send_deferred_workflow(self, *arguments: Any) -> None:
@@ -114,16 +116,22 @@ class ClientBackend:
 
     def asend(self, message: Message[R]) -> Coroutine[Any, Any, JobHandle[R]]:
         """Asynchronous version of `send`."""
+        if in_thread := self.middleware.in_thread:
+            return in_thread(self.send)(message)
         return self.aio.select_producer().enqueue(message)
 
     def asend_many(self, messages: Sequence[Message[R]]) -> Coroutine[Any, Any, list[JobHandle[R]]]:
         """Asynchronous version of `send_many`."""
+        if in_thread := self.middleware.in_thread:
+            return in_thread(self.send_many)(messages)
         return self.aio.select_producer().enqueue_many(messages)
 
     def aenqueue_uniform(
         self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
     ) -> Coroutine[Any, Any, list[JobHandle[Any]]]:
         """Asynchronous version of `enqueue_uniform`."""
+        if in_thread := self.middleware.in_thread:
+            return in_thread(self.enqueue_uniform)(definition, arguments, options)
         return self.aio.select_producer().enqueue_uniform(definition, arguments, options)
 
     def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]:
@@ -255,7 +263,7 @@ class ClientBackend:
             await asyncio.sleep(MAX_POLL_INTERVAL_S)
 
     def _wait_for_keys(self, handle: JobHandle[Any], deadline: float) -> QueueKeys | str:
-        """Like `_wait_for_keys`, but return the reason for the last failure at the deadline."""
+        """Like `_await_for_keys`, but return the reason for the last failure at the deadline."""
         jobs = self.sync.jobs_for(handle)
         while True:
             try:

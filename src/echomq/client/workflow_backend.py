@@ -10,6 +10,7 @@ from echomq.client._sync.tasks.graphs import SyncGraphClient
 from echomq.client.deferred import DeferredSends
 from echomq.errors import WorkflowFailedError
 from echomq.protocol.workflows.records import StepState, WorkflowState
+from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.workflows.builder import Workflow
 from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest, WorkflowStatus
@@ -25,8 +26,15 @@ class ClientWorkflowBackend:
         sync: The synchronous client behind it.
     """
 
-    def __init__(self, sync: SyncGraphClient, aio: AsyncGraphClient, deferred: DeferredSends[WorkflowStatus]) -> None:
+    def __init__(
+        self,
+        sync: SyncGraphClient,
+        aio: AsyncGraphClient,
+        middleware: MiddlewareStack,
+        deferred: DeferredSends[WorkflowStatus],
+    ) -> None:
         self._deferred = deferred
+        self._middleware = middleware
         self._guard = BlockingCallGuard()
         self.sync = sync
         self.aio = aio
@@ -38,7 +46,9 @@ class ClientWorkflowBackend:
 
     async def asubmit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
         """Asynchronous version of `submit`."""
-        return WorkflowHandle(await self.aio.submit(request), request.queue, self)
+        in_thread = self._middleware.in_thread
+        submit = in_thread(self.sync.submit) if in_thread else self.aio.submit
+        return WorkflowHandle(await submit(request), request.queue, self)
 
     def result(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:
         """Wait for the workflow's result."""
@@ -102,7 +112,9 @@ class ClientWorkflowBackend:
 
     async def await_for(self, children: ChildWorkflows, workflow: Workflow[Any], queue: str, shard: int) -> Any:
         """Asynchronous version of `wait_for`."""
-        return await self.aio.wait_for(children, workflow, queue, shard)
+        in_thread = self._middleware.in_thread
+        wait_for = in_thread(self.sync.wait_for) if in_thread else self.aio.wait_for
+        return await wait_for(children, workflow, queue, shard)
 
     def _unsent_status(self, handle: WorkflowHandle[Any]) -> WorkflowStatus | None:
         entry = self._deferred.find(handle.workflow_id)

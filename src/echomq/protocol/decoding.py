@@ -1,21 +1,22 @@
 """Strict decoders for the parts of a reply.
 
-They raise `MalformedReplyError` on an unexpected shape. A handle catches it and raises `reply_error(...)` instead, so
-that the user sees the whole reply. The `decode_*_reply` functions decode a whole reply, so they raise that error
-themselves.
+They raise `MalformedReplyError` on an unexpected shape, and `Call.decode` then reports the whole reply.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Final, TypeVar
 
-from echomq.protocol.call import ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.call import ErrorReply, MalformedReplyError, Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Drained, Gone, Stale, Updated
 from echomq.protocol.states import JobState
 from echomq.protocol.validation import MAX_PRIORITY
 
 __all__ = [
+    "UPDATE_VERDICTS",
     "MalformedReplyError",
+    "StatusTable",
     "decode_bytes",
     "decode_count_reply",
     "decode_drain_reply",
@@ -28,17 +29,19 @@ __all__ = [
     "decode_per_job",
     "decode_priority",
     "decode_state",
-    "decode_update_reply",
+    "status_decoder",
 ]
 
 
 T = TypeVar("T")
 
+StatusTable = Mapping[int | bytes | str, Callable[[JobId], T]]
+"""Verdicts by status: an integer reply, the word in a reply such as `[b"gone"]`, or the code of an error reply."""
+
+UPDATE_VERDICTS: Final[StatusTable[Updated | Gone | Stale]] = {1: Updated, -1: Gone, "EMQSTALE": Stale}
+"""The replies to an update of one job field."""
+
 _PRIORITIES: Final = {b"%d" % priority: priority for priority in range(-MAX_PRIORITY, MAX_PRIORITY + 1)}
-
-
-class MalformedReplyError(Exception):
-    """Part of a reply has an unexpected shape. Never propagates out of `Call.decode`."""
 
 
 def decode_bytes(reply: Reply) -> bytes:
@@ -99,39 +102,39 @@ def decode_priority(field: bytes | None) -> int:
     return 0 if field is None else _PRIORITIES.get(field, 0)
 
 
-def decode_per_job(job_ids: Sequence[JobId], reply: Reply, decode_entry: Callable[[JobId, Reply], T]) -> tuple[T, ...]:
+def decode_per_job(decode_entry: Callable[[JobId, Reply], T], job_ids: Sequence[JobId], reply: Reply) -> tuple[T, ...]:
     """Decode one entry per job. The server may truncate a large reply, but returns at least one entry."""
     if not isinstance(reply, list) or not 1 <= len(reply) <= len(job_ids):
         raise MalformedReplyError
     return tuple([decode_entry(job_id, entry) for job_id, entry in zip(job_ids, reply, strict=False)])
 
 
-def decode_update_reply(transition: Transition, job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
-    """Decode the reply to an update of one job field."""
+def status_decoder(job_id: JobId, verdicts: StatusTable[T]) -> Callable[[Reply], T]:
+    """Return the decoder for a transition that replies with nothing but a status."""
+    return partial(_decode_status, job_id, verdicts)
+
+
+def _decode_status(job_id: JobId, verdicts: StatusTable[T], reply: Reply) -> T:
     match reply:
-        case int(1):
-            return Updated(job_id)
-        case int(-1):
-            return Gone(job_id)
-        case ErrorReply(code="EMQSTALE"):
-            return Stale(job_id)
+        case int(status) | [bytes(status)] | ErrorReply(code=status) if status in verdicts:
+            return verdicts[status](job_id)
         case _:
-            raise reply_error(transition, job_id, reply)
+            raise MalformedReplyError
 
 
-def decode_count_reply(transition: Transition, queue: str, reply: Reply) -> int:
+def decode_count_reply(reply: Reply) -> int:
     """Decode a reply that is a number of jobs."""
     match reply:
         case int(count) if count >= 0:
             return count
         case _:
-            raise reply_error(transition, queue, reply)
+            raise MalformedReplyError
 
 
-def decode_drain_reply(transition: Transition, queue: str, limit: int, reply: Reply) -> Drained:
+def decode_drain_reply(limit: int, reply: Reply) -> Drained:
     """Decode the number of deleted jobs. A full batch means that more may remain."""
     match reply:
         case int(count) if count >= 0:
             return Drained(count, count >= limit)
         case _:
-            raise reply_error(transition, queue, reply)
+            raise MalformedReplyError

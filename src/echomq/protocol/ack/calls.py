@@ -10,7 +10,8 @@ from typing import Final
 
 from echomq._utils.validation import MAX_SAFE_INTEGER, check_number
 from echomq.protocol.ack.records import Completed, Completion, Dead, Delayed, Released, Retention
-from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
+from echomq.protocol.decoding import MalformedReplyError, status_decoder
 from echomq.protocol.enqueue.records import Scheduled
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -68,7 +69,13 @@ def complete(
     args: tuple[Arg, ...] = (job_id, check_token(token), keys.base)
     if result is not None or result_ttl_ms is not None:
         args = (*args, *_encode_result(result, result_ttl_ms))
-    return Call(COMPLETE, (keys.active, keys.job(job_id)), args, partial(_decode_complete, job_id), job_id)
+    return Call(
+        COMPLETE,
+        (keys.active, keys.job(job_id)),
+        args,
+        status_decoder(job_id, {1: Completed, 0: Gone, "EMQSTALE": Stale}),
+        job_id,
+    )
 
 
 def _encode_result(result: bytes | None, result_ttl_ms: int | None) -> tuple[Arg, Arg]:
@@ -76,18 +83,6 @@ def _encode_result(result: bytes | None, result_ttl_ms: int | None) -> tuple[Arg
         b"" if result_ttl_ms is None else check_number("result_ttl_ms", result_ttl_ms),
         b"" if result is None else check_bytes("result", result),
     )
-
-
-def _decode_complete(job_id: JobId, reply: Reply) -> Completed | Gone | Stale:
-    match reply:
-        case int(1):
-            return Completed(job_id)
-        case int(0):
-            return Gone(job_id)
-        case ErrorReply(code="EMQSTALE"):
-            return Stale(job_id)
-        case _:
-            raise reply_error(COMPLETE, job_id, reply)
 
 
 COMPLETE_MANY = Transition(
@@ -164,20 +159,18 @@ def _complete_batch(
         transition,
         (keys.active, keys.base),
         args,
-        partial(_decode_complete_batch, transition, keys.queue, tuple(job_ids)),
+        partial(_decode_complete_batch, tuple(job_ids)),
         keys.queue,
     )
 
 
-def _decode_complete_batch(
-    transition: Transition, queue: str, job_ids: tuple[JobId, ...], reply: Reply
-) -> tuple[_CompleteVerdict, ...]:
+def _decode_complete_batch(job_ids: tuple[JobId, ...], reply: Reply) -> tuple[_CompleteVerdict, ...]:
     if reply == [b"completed"] * len(job_ids):
         return tuple(map(Completed, job_ids))
     if isinstance(reply, list) and len(reply) == len(job_ids):
         with suppress(KeyError, TypeError):  # unknown or unhashable status
             return tuple([_COMPLETE_VERDICTS[status](job_id) for job_id, status in zip(job_ids, reply, strict=True)])
-    raise reply_error(transition, queue, reply)
+    raise MalformedReplyError
 
 
 RETRY = Transition(
@@ -244,7 +237,7 @@ def _decode_retry(job_id: JobId, reply: Reply) -> Scheduled | Dead | Stale:
         case ErrorReply(code="EMQSTALE"):
             return Stale(job_id)
         case _:
-            raise reply_error(RETRY, job_id, reply)
+            raise MalformedReplyError
 
 
 def _decode_bury(job_id: JobId, reply: Reply) -> Dead | Gone | Stale:
@@ -254,7 +247,7 @@ def _decode_bury(job_id: JobId, reply: Reply) -> Dead | Gone | Stale:
         case ErrorReply(code="EMQSTALE", text=text):
             return Gone(job_id) if text == "EMQSTALE job gone" else Stale(job_id)
         case _:
-            raise reply_error(RETRY, job_id, reply)
+            raise MalformedReplyError
 
 
 RELEASE = Transition(
@@ -276,21 +269,9 @@ def release(keys: QueueKeys, job_id: JobId, token: Token, *, unstarted: bool = F
         RELEASE,
         (keys.active, keys.job(job_id), keys.base),
         (job_id, check_token(token), *([b"1"] if unstarted else [])),
-        partial(_decode_release, job_id),
+        status_decoder(job_id, {b"released": Released, b"stale": Stale, b"gone": Gone}),
         job_id,
     )
-
-
-def _decode_release(job_id: JobId, reply: Reply) -> Released | Stale | Gone:
-    match reply:
-        case [b"released"]:
-            return Released(job_id)
-        case [b"stale"]:
-            return Stale(job_id)
-        case [b"gone"]:
-            return Gone(job_id)
-        case _:
-            raise reply_error(RELEASE, job_id, reply)
 
 
 DELAY = Transition(
@@ -347,4 +328,4 @@ def _decode_delay(job_id: JobId, reply: Reply) -> Delayed | Gone | Stale:
         case ErrorReply(code="EMQSTALE"):
             return Stale(job_id)
         case _:
-            raise reply_error(DELAY, job_id, reply)
+            raise MalformedReplyError

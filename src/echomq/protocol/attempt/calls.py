@@ -4,19 +4,19 @@ After `Stale` or `Gone`, the caller no longer holds the job and should stop it w
 """
 
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 
 from echomq._utils.validation import check_number
 from echomq.protocol.attempt.records import AttemptInfo, Extended, Logged, NotExtended
-from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
 from echomq.protocol.decoding import (
+    UPDATE_VERDICTS,
     MalformedReplyError,
     decode_bytes,
     decode_int,
     decode_job_ids,
     decode_per_job,
-    decode_update_reply,
+    status_decoder,
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -59,19 +59,13 @@ EXTEND = Transition(
 def extend(keys: QueueKeys, job_id: JobId, token: Token, *, lease_ms: int) -> Call[Extended | Gone | Stale]:
     """Renew a lease so that it expires `lease_ms` from now. Safe to retry."""
     args = (job_id, check_token(token), check_lease(lease_ms))
-    return Call(EXTEND, (keys.active, keys.job(job_id)), args, partial(_decode_extend, job_id), job_id)
-
-
-def _decode_extend(job_id: JobId, reply: Reply) -> Extended | Gone | Stale:
-    match reply:
-        case int(1):
-            return Extended(job_id)
-        case int(-1):
-            return Gone(job_id)
-        case ErrorReply(code="EMQSTALE"):
-            return Stale(job_id)
-        case _:
-            raise reply_error(EXTEND, job_id, reply)
+    return Call(
+        EXTEND,
+        (keys.active, keys.job(job_id)),
+        args,
+        status_decoder(job_id, {1: Extended, -1: Gone, "EMQSTALE": Stale}),
+        job_id,
+    )
 
 
 EXTEND_MANY = Transition(
@@ -89,13 +83,11 @@ def extend_many(keys: QueueKeys, jobs: Sequence[tuple[JobId, Token]], *, lease_m
     args: list[Arg] = [keys.base, check_lease(lease_ms)]
     for job_id, token in jobs:
         args += (JobId.parse(job_id), check_token(token))
-    return Call(EXTEND_MANY, (keys.active,), args, partial(_decode_extend_many, keys.queue), keys.queue)
+    return Call(EXTEND_MANY, (keys.active,), args, _decode_extend_many, keys.queue)
 
 
-def _decode_extend_many(queue: str, reply: Reply) -> NotExtended:
-    with suppress(MalformedReplyError):
-        return NotExtended(decode_job_ids(reply))
-    raise reply_error(EXTEND_MANY, queue, reply)
+def _decode_extend_many(reply: Reply) -> NotExtended:
+    return NotExtended(decode_job_ids(reply))
 
 
 MARK_STARTED = Transition(
@@ -113,19 +105,13 @@ def mark_started(keys: QueueKeys, job_id: JobId, token: Token) -> Call[Updated |
     lease expiry is blamed on another job and is not counted. Safe to retry.
     """
     args = (job_id, check_token(token))
-    return Call(MARK_STARTED, (keys.active, keys.job(job_id)), args, partial(_decode_mark_started, job_id), job_id)
-
-
-def _decode_mark_started(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
-    match reply:
-        case [b"begun"]:
-            return Updated(job_id)
-        case [b"gone"]:
-            return Gone(job_id)
-        case [b"stale"]:
-            return Stale(job_id)
-        case _:
-            raise reply_error(MARK_STARTED, job_id, reply)
+    return Call(
+        MARK_STARTED,
+        (keys.active, keys.job(job_id)),
+        args,
+        status_decoder(job_id, {b"begun": Updated, b"gone": Gone, b"stale": Stale}),
+        job_id,
+    )
 
 
 GET_ATTEMPT_INFO = Transition(name="get_attempt_info", keys=("base",), args=(), more_args=("id",), idempotent=True)
@@ -145,15 +131,9 @@ def get_attempt_info(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[tuple[At
         GET_ATTEMPT_INFO,
         (keys.base,),
         parsed_ids,
-        partial(_decode_get_attempt_info, keys.queue, parsed_ids),
+        partial(decode_per_job, _decode_attempt_entry, parsed_ids),
         keys.queue,
     )
-
-
-def _decode_get_attempt_info(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -> tuple[_AttemptInfoVerdict, ...]:
-    with suppress(MalformedReplyError):
-        return decode_per_job(job_ids, reply, _decode_attempt_entry)
-    raise reply_error(GET_ATTEMPT_INFO, queue, reply)
 
 
 def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
@@ -203,21 +183,9 @@ def save_checkpoint(keys: QueueKeys, job_id: JobId, token: Token, checkpoint: by
         SAVE_CHECKPOINT,
         (keys.active, keys.job(job_id), keys.base),
         args,
-        partial(_decode_save_checkpoint, job_id),
+        status_decoder(job_id, {b"saved": Updated, b"gone": Gone, b"stale": Stale}),
         job_id,
     )
-
-
-def _decode_save_checkpoint(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
-    match reply:
-        case [b"saved"]:
-            return Updated(job_id)
-        case [b"gone"]:
-            return Gone(job_id)
-        case [b"stale"]:
-            return Stale(job_id)
-        case _:
-            raise reply_error(SAVE_CHECKPOINT, job_id, reply)
 
 
 UPDATE_PROGRESS = Transition(
@@ -239,9 +207,7 @@ def update_progress(
     args: tuple[Arg, ...] = (check_progress(progress), job_id, keys.base)
     if token is not None:
         args = (*args, check_token(token))
-    return Call(
-        UPDATE_PROGRESS, (keys.job(job_id),), args, partial(decode_update_reply, UPDATE_PROGRESS, job_id), job_id
-    )
+    return Call(UPDATE_PROGRESS, (keys.job(job_id),), args, status_decoder(job_id, UPDATE_VERDICTS), job_id)
 
 
 ADD_LOG = Transition(
@@ -279,4 +245,4 @@ def _decode_add_log(job_id: JobId, reply: Reply) -> Logged | Gone | Stale:
         case ErrorReply(code="EMQSTALE"):
             return Stale(job_id)
         case _:
-            raise reply_error(ADD_LOG, job_id, reply)
+            raise MalformedReplyError

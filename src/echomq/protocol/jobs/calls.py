@@ -1,14 +1,20 @@
 """Transitions that manage existing jobs: cancel, remove, reprocess, reschedule and update."""
 
 import re
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
 from echomq.errors import InvalidOptionError
-from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
-from echomq.protocol.decoding import MalformedReplyError, decode_id_cursor, decode_int, decode_update_reply
+from echomq.protocol.call import Arg, Call, Reply, Transition
+from echomq.protocol.decoding import (
+    UPDATE_VERDICTS,
+    MalformedReplyError,
+    StatusTable,
+    decode_id_cursor,
+    decode_int,
+    status_decoder,
+)
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.records import (
     AlreadyDead,
@@ -57,7 +63,7 @@ MAX_REASON_BYTES: Final = 4096
 """Cancellation reasons are truncated to this many bytes of UTF-8."""
 
 _CancelVerdict = Cancelled | CancelRequested | AlreadyDead | Gone | Locked
-_CANCEL_VERDICTS: Final[dict[bytes, Callable[[JobId], _CancelVerdict]]] = {
+_CANCEL_VERDICTS: Final[StatusTable[_CancelVerdict]] = {
     b"cancelled": Cancelled,
     b"asked": CancelRequested,
     b"dead": AlreadyDead,
@@ -78,15 +84,7 @@ def cancel(
     """
     sets = (keys.pending, keys.active, keys.schedule, keys.dead)
     args = (job_id, truncate_utf8("reason", reason, MAX_REASON_BYTES))
-    return Call(CANCEL, (keys.job(job_id), *sets, keys.base), args, partial(_decode_cancel, job_id), job_id)
-
-
-def _decode_cancel(job_id: JobId, reply: Reply) -> _CancelVerdict:
-    match reply:
-        case [bytes() as status] if status in _CANCEL_VERDICTS:
-            return _CANCEL_VERDICTS[status](job_id)
-        case _:
-            raise reply_error(CANCEL, job_id, reply)
+    return Call(CANCEL, (keys.job(job_id), *sets, keys.base), args, status_decoder(job_id, _CANCEL_VERDICTS), job_id)
 
 
 REMOVE = Transition(
@@ -108,21 +106,9 @@ def remove(keys: QueueKeys, job_id: JobId, *, dedup_id: str | None = None) -> Ca
         REMOVE,
         (keys.job(job_id), keys.pending, keys.active, keys.schedule, keys.dead, dedup_key),
         (job_id, b"" if dedup_id is None else dedup_id.encode()),
-        partial(_decode_remove, job_id),
+        status_decoder(job_id, {1: Removed, -1: Gone, "EMQLOCK": Locked}),
         job_id,
     )
-
-
-def _decode_remove(job_id: JobId, reply: Reply) -> Removed | Gone | Locked:
-    match reply:
-        case int(1):
-            return Removed(job_id)
-        case int(-1):
-            return Gone(job_id)
-        case ErrorReply(code="EMQLOCK"):
-            return Locked(job_id)
-        case _:
-            raise reply_error(REMOVE, job_id, reply)
 
 
 REPROCESS = Transition(
@@ -142,20 +128,12 @@ def reprocess(keys: QueueKeys, job_id: JobId, *, reset_attempts: bool = False) -
     """
     args = (job_id, b"1") if reset_attempts else (job_id,)
     return Call(
-        REPROCESS, (keys.job(job_id), keys.dead, keys.pending), args, partial(_decode_reprocess, job_id), job_id
+        REPROCESS,
+        (keys.job(job_id), keys.dead, keys.pending),
+        args,
+        status_decoder(job_id, {1: Reprocessed, -1: Gone, "EMQSTATE": NotDead}),
+        job_id,
     )
-
-
-def _decode_reprocess(job_id: JobId, reply: Reply) -> Reprocessed | NotDead | Gone:
-    match reply:
-        case int(1):
-            return Reprocessed(job_id)
-        case int(-1):
-            return Gone(job_id)
-        case ErrorReply(code="EMQSTATE"):
-            return NotDead(job_id)
-        case _:
-            raise reply_error(REPROCESS, job_id, reply)
 
 
 REPROCESS_MANY = Transition(
@@ -188,7 +166,7 @@ def reprocess_many(
         REPROCESS_MANY,
         (keys.dead, keys.base),
         (*args, *skip_args),
-        partial(_decode_reprocess_many, keys.queue),
+        _decode_reprocess_many,
         keys.queue,
     )
 
@@ -201,14 +179,12 @@ def _encode_skip_reasons(reasons: Sequence[str]) -> bytes:
     return " ".join(reasons).encode()
 
 
-def _decode_reprocess_many(queue: str, reply: Reply) -> ReprocessedMany:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"reprocessed", int(count), after]:
-                return ReprocessedMany(count, decode_id_cursor(after))
-            case _:
-                pass
-    raise reply_error(REPROCESS_MANY, queue, reply)
+def _decode_reprocess_many(reply: Reply) -> ReprocessedMany:
+    match reply:
+        case [b"reprocessed", int(count), after]:
+            return ReprocessedMany(count, decode_id_cursor(after))
+        case _:
+            raise MalformedReplyError
 
 
 RESCHEDULE = Transition(
@@ -235,17 +211,15 @@ def reschedule(
 
 
 def _decode_reschedule(job_id: JobId, reply: Reply) -> Rescheduled | NotScheduled | Gone:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"scheduled", due]:
-                return Rescheduled(job_id, decode_int(due))
-            case [b"not_scheduled"]:
-                return NotScheduled(job_id)
-            case [b"gone"]:
-                return Gone(job_id)
-            case _:
-                pass
-    raise reply_error(RESCHEDULE, job_id, reply)
+    match reply:
+        case [b"scheduled", due]:
+            return Rescheduled(job_id, decode_int(due))
+        case [b"not_scheduled"]:
+            return NotScheduled(job_id)
+        case [b"gone"]:
+            return Gone(job_id)
+        case _:
+            raise MalformedReplyError
 
 
 PROMOTE_NOW = Transition(
@@ -262,21 +236,9 @@ def promote_now(keys: QueueKeys, job_id: JobId) -> Call[Promoted | NotScheduled 
         PROMOTE_NOW,
         (keys.job(job_id), keys.schedule, keys.base),
         (job_id,),
-        partial(_decode_promote_now, job_id),
+        status_decoder(job_id, {b"promoted": Promoted, b"not_scheduled": NotScheduled, b"gone": Gone}),
         job_id,
     )
-
-
-def _decode_promote_now(job_id: JobId, reply: Reply) -> Promoted | NotScheduled | Gone:
-    match reply:
-        case [b"promoted"]:
-            return Promoted(job_id)
-        case [b"not_scheduled"]:
-            return NotScheduled(job_id)
-        case [b"gone"]:
-            return Gone(job_id)
-        case _:
-            raise reply_error(PROMOTE_NOW, job_id, reply)
 
 
 UPDATE_DATA = Transition(
@@ -298,4 +260,4 @@ def update_data(
     args: tuple[Arg, ...] = (check_bytes("payload", payload),)
     if token is not None:
         args = (*args, check_token(token))
-    return Call(UPDATE_DATA, (keys.job(job_id),), args, partial(decode_update_reply, UPDATE_DATA, job_id), job_id)
+    return Call(UPDATE_DATA, (keys.job(job_id),), args, status_decoder(job_id, UPDATE_VERDICTS), job_id)
