@@ -94,7 +94,7 @@ WorkerMessage: TypeAlias = WorkerReady | CredentialsUpdate | HealthReport | Metr
 
 
 class ControlChannel:
-    """The worker's end of the channel."""
+    """The worker's end of the channel. It stays open until the process exits, for a late second Ctrl-C."""
 
     def __init__(self, fd: int) -> None:
         self._socket = socket.socket(fileno=fd)
@@ -118,7 +118,3 @@ class ControlChannel:
                     on_message(decode(recv_frame(self._socket)))
 
         threading.Thread(target=read_messages, name="echomq-control", daemon=True).start()
-
-    def close(self) -> None:
-        """Close the channel."""
-        self._socket.close()

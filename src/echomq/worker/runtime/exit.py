@@ -157,7 +157,7 @@ class ForceExitTimer:
         self.on_timeout: Callable[[], None] = lambda: None
         self._deadlines: SimpleQueue[float] = SimpleQueue()  # `put` is reentrant, so signal handlers can use it.
         self._code: int = WorkerExitCode.FAILED
-        self._is_immediate = False
+        self._is_immediate = self._is_exiting = False
         self._timed_out = threading.Event()
         self._reporter = threading.Thread(target=self._report_timeout, name="echomq-exit-report", daemon=True)
 
@@ -176,6 +176,8 @@ class ForceExitTimer:
         def on_phase(phase: ShutdownPhase) -> None:
             if phase is ShutdownPhase.IMMEDIATE:
                 self._is_immediate = True
+                if self._is_exiting:
+                    self.exit_within(_IMMEDIATE_INTERPRETER_TIMEOUT_S)
             if phase is ShutdownPhase.CLEANUP:
                 self.exit_within(_CLEANUP_TIMEOUT_S)
             elif phase is not ShutdownPhase.DRAINING:
@@ -186,6 +188,7 @@ class ForceExitTimer:
     def limit_interpreter_shutdown(self, code: int) -> None:
         """Set a deadline for threads and atexit hooks. A forced exit uses `code`, or `FAILED` if that is 0."""
         self._code = code or WorkerExitCode.FAILED
+        self._is_exiting = True
         self.exit_within(_IMMEDIATE_INTERPRETER_TIMEOUT_S if self._is_immediate else _INTERPRETER_TIMEOUT_S)
 
     def exit_now(self, blockers: Sequence[str]) -> NoReturn:

@@ -87,8 +87,7 @@ def main(socket_fd: int, liveness_fd: int, table_fd: int, config_json: str) -> i
     timer.start()
     code: int = WorkerExitCode.FAILED
     try:
-        with contextlib.closing(ControlChannel(socket_fd)) as channel:
-            code = _WorkerProcess(config, timer, channel, JobTable(table_fd)).run()
+        code = _WorkerProcess(config, timer, ControlChannel(socket_fd), JobTable(table_fd)).run()
     except (EchoMQError, OSError) as error:
         code = report_fatal_error(error)
     finally:

@@ -26,6 +26,7 @@ from echomq._utils.signals import (
     STACK_SIGNALS,
     STOP_SIGNALS,
     InterruptCounter,
+    block_signals,
     respect_nohup,
     unblock_signals,
 )
@@ -113,9 +114,10 @@ class Supervisor:
             self._stopping.set()
             if watcher is not None:
                 await watcher
-            for signum in signums:
-                loop.remove_signal_handler(signum)
-                signal.signal(signum, signal.SIG_IGN)  # A late signal must not change the exit code.
+            with block_signals():  # A late signal must not change the exit code.
+                for signum in signums:
+                    loop.remove_signal_handler(signum)
+                    signal.signal(signum, signal.SIG_IGN)
         if self._has_started:
             self._on_report(msgspec.structs.replace(self._total, reason=self._reason))
         return self._exit_code or (WorkerExitCode.OK if self._total.is_clean else WorkerExitCode.FAILED)
