@@ -36,7 +36,7 @@ def test_producer_does_not_import_worker(server: RealServer) -> None:
     program = """
         import asyncio, echomq.contrib.sentry, echomq.observability.opentelemetry, echomq.workflows
         ping.enqueue().status()
-        asyncio.run(ping.enqueue())
+        asyncio.run(ping.aenqueue())
         echomq.workflows.chain(ping.step()).enqueue()
     """
     assert not run(server, APP, program) & {"echomq.worker", "psutil"}

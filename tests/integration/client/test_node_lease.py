@@ -22,7 +22,7 @@ with EchoMQ(url) as app, open(path, "wb") as out:
     print("ready", flush=True)
     sys.stdin.readline()
     for _ in range(count):
-        out.write(jobs.mint())
+        out.write(jobs.mint().encode())
 """
 
 
@@ -72,11 +72,11 @@ with EchoMQ(sys.argv[1]) as app:
     parent = [jobs.mint() for _ in range(100)]
     read, write = os.pipe()
     if os.fork() == 0:
-        os.write(write, b"".join(jobs.mint() for _ in range(100)))
+        os.write(write, "".join(jobs.mint() for _ in range(100)).encode())
         os._exit(0)
     parent += [jobs.mint() for _ in range(100)]
     os.wait()
-    raw = os.read(read, 1400)
+    raw = os.read(read, 1400).decode()
     child = [raw[at:at + 14] for at in range(0, 1400, 14)]
     assert len(set(parent) | set(child)) == 300, "a child minted its parent's ids"
 """

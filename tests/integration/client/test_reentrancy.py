@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from echomq import EchoMQ
-from echomq.client import session
+from echomq.client import waits
 from echomq.client.connections import ServerAddress
 from echomq.client.node_lease import NodeIdLease
 from echomq.connector.sync.connection import SyncConnection
@@ -49,7 +49,7 @@ def test_nested_enqueue_succeeds_or_raises(
     server: RealServer, monkeypatch: pytest.MonkeyPatch, cls: type, method: str, succeeds: bool
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(session, "LEASE_WAIT_MS", 1)  # Fail quickly if the call does wait.
+        patch.setattr(waits, "LEASE_WAIT_MS", 1)  # Fail quickly if the call does wait.
         app = EchoMQ(server.url)
         jobs = app.jobs("interrupted")
         outcomes = interrupt_once(patch, cls, method, lambda: jobs.enqueue(b"of the handler"))
@@ -89,7 +89,7 @@ def test_nested_mint_produces_unique_ids() -> None:
 async def test_sync_call_does_not_wait_for_lease_request_on_its_own_loop(
     server: RealServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session, "LEASE_WAIT_MS", 1)
+    monkeypatch.setattr(waits, "LEASE_WAIT_MS", 1)
     async with EchoMQ(server.url) as app:
         leasing = asyncio.create_task(app.ajobs("interrupted").enqueue(b"x"))
         while app.session.node_lease._state._in_flight is None:  # noqa: ASYNC110 - no event to wait for

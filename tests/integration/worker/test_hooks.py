@@ -27,6 +27,7 @@ from echomq import (
     Worker,
     current_job,
 )
+from echomq._utils.declaration import Declaration
 from echomq.errors import DecodeError, InvalidTaskError, TaskProcessExitedError
 from echomq.protocol import Failed, Finished, StoredSchedule
 from echomq.worker.execution import process_pool
@@ -77,10 +78,15 @@ def failures(app: EchoMQ) -> Failures:
     return middleware
 
 
+def pretend_to_import(module: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Attribute the middleware that the test adds to the import of `module`."""
+    monkeypatch.setattr(Declaration, "of", lambda subject: Declaration(repr(subject), module, None))
+
+
 @pytest.fixture
 def add_recorder(app: EchoMQ, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
     """Give the test's app the middleware that `hook_setup` adds to the app of the tasks."""
-    monkeypatch.setattr("echomq.tasks.middleware._importing_module", lambda: hook_setup.__name__)
+    pretend_to_import(hook_setup.__name__, monkeypatch)
     return lambda: app.add_middleware(FileRecorder())
 
 
@@ -140,7 +146,7 @@ async def test_process_task_does_not_run_without_the_workers_middleware(
         def around(self, ctx: Context) -> Any:
             return contextlib.nullcontext()
 
-    monkeypatch.setattr("echomq.tasks.middleware._importing_module", lambda: "json")
+    pretend_to_import("json", monkeypatch)
     app.add_middleware(AddedLate())
     await run("process", "return", max_attempts=1)
     assert failures.calls == [("failure", 1, InvalidTaskError)]
