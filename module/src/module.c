@@ -73,7 +73,7 @@
     X("EMQ.PROMOTE", promote, "write", 1, 2, 0, KEYS({"schedule", RW}, {"pending", RW}), "schedule pending",           \
       "base [limit]", "Makes due jobs ready.")                                                                         \
     X("EMQ.REAP", reap, "write", 1, 6, 0, KEYS({"active", RW}, {"pending", RW}), "active pending",                     \
-      "base [limit] [max_attempts] [naming] [begins] [max_crashes]", "Recovers jobs whose lease expired.")
+      "base [limit] [max_attempts] [naming] [unused] [max_crashes]", "Recovers jobs whose lease expired.")
 
 /* Each command needs its own entry point, because the server passes no user data to it. */
 static int run(RedisModuleCtx *ctx, RedisModuleString **argv, int argc, int index);

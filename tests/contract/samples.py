@@ -391,7 +391,7 @@ SAMPLES: Final = (
         "save_checkpoint",
         lambda c: (_child(c, checkpoint=b"a"), save_checkpoint(c.keys, J1, _ONE, b"b")),
     ),
-    Sample("mark_started", lambda c: (_child(c, 3, lapsed=b"2"), mark_started(c.keys, J1, Token(3)))),
+    Sample("mark_started", lambda c: (_child(c, 3, prefetched=b"3"), mark_started(c.keys, [(J1, Token(3))]))),
     Sample("save_checkpoint late", lambda c: (c.seed().pending(J1, 1), save_checkpoint(c.keys, J1, _ONE, b"b"))),
     Sample(
         "get_attempt_info",
@@ -441,8 +441,8 @@ SAMPLES: Final = (
     Sample(
         "reap last",
         lambda c: (
-            _child(c, 4, expires=-1, lapsed=b"2", unspent=b"1").active(J2, 2, expires=-1),
-            reap(c.keys, max_attempts=3, track_starts=True),
+            _child(c, 4, expires=-1, prefetched=b"4", unspent=b"1").active(J2, 2, expires=-1),
+            reap(c.keys, max_attempts=3),
         ),
     ),
     Sample("reap dead", lambda c: (_child(c, 3, expires=-1), reap(c.keys, max_attempts=3))),

@@ -99,7 +99,7 @@ BY_ID: list[tuple[str, str, Callable[[QueueKeys], Call[object]]]] = [
     ("cancel", "pending", lambda keys: cancel(keys, make_job_id(5))),
     ("cancel", "active", lambda keys: cancel(keys, make_job_id(5))),
     ("save_checkpoint", "active", lambda keys: save_checkpoint(keys, make_job_id(5), Token(1), b"c")),
-    ("mark_started", "active", lambda keys: mark_started(keys, make_job_id(5), Token(1))),
+    ("mark_started", "active", lambda keys: mark_started(keys, [(make_job_id(5), Token(1))])),
     ("complete", "active", lambda keys: complete(keys, make_job_id(5), Token(1))),
     ("retry", "active", lambda keys: retry(keys, make_job_id(5), Token(1), delay_ms=1, max_attempts=3, error="e")),
     ("claim", "pending", lambda keys: claim(keys, lease_ms=HOUR)),

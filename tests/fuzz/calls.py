@@ -19,7 +19,7 @@ _TYPICAL_VALUES: dict[str, list[bytes]] = {
     "unstarted": [b"", b"1", b"0"],
     "crashed": [b"", b"1", b"0"],
     "max_crashes": [b"", b"1", b"2", b"3"],
-    "begins": [b"", b"1", b"0"],
+    "unused": [b""],
     "lease_ms": [b"1", b"1000", b"900000"],
     "size": [b"", b"1", b"3", b"10", b"100", b"1000"],
     "limit": [b"", b"1", b"3", b"100", b"1000"],

@@ -34,7 +34,7 @@ static const char *const JOB_KEY_SUFFIXES[] = {":dependencies", ":processed", ":
                                                ":unsuccessful", ":result",    ":logs"};
 static const char *const FIELDS[] = {
     "attempts",    "state",  "payload",      "group",         "max_attempts", "unspent",
-    "lapsed",      "parent", "parent_queue", "parent_policy", "watchers",     "count",
+    "prefetched",  "parent", "parent_queue", "parent_policy", "watchers",     "count",
     "concurrency", "paused", "flat",         "turn",          "left",         "a",
     "b",           "c",      "priority"};
 static const char *const COMMON_VALUES[] = {"1", "", "2", "0", "3", "100", "1000", "ids"};
@@ -255,7 +255,7 @@ static void write_job(struct step *step) {
     maybe_hset(step, 96, "job", "max_attempts", "1");
     maybe_hset(step, 64, "job", "watchers", "me you");
     maybe_hset(step, 32, "job", "unspent", "1");
-    maybe_hset(step, 32, "job", "lapsed", "1");
+    maybe_hset(step, 32, "job", "prefetched", "1");
     strcpy(step->id, parent);
     maybe_hset(step, 128, "job", "state", "awaiting_children");
     maybe_hset(step, 128, "job", "attempts", "0");

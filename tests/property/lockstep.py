@@ -210,16 +210,16 @@ class LockStep(CombinationRules, ScheduleRules):
         self.advance_time(span)
         self.step(promote(self.keys, limit=limit))
 
-    @rule(limit=limits, max_attempts=attempt_limits, span=hours, track_starts=st.booleans(), crashes=attempt_limits)
-    def reap(self, limit: int, max_attempts: int | None, span: int, track_starts: bool, crashes: int | None) -> None:
+    @rule(limit=limits, max_attempts=attempt_limits, span=hours, crashes=attempt_limits)
+    def reap(self, limit: int, max_attempts: int | None, span: int, crashes: int | None) -> None:
         self.advance_time(span)
         self.step(
-            reap(self.keys, limit=limit, max_attempts=max_attempts, track_starts=track_starts, max_crashes=crashes)
+            reap(self.keys, limit=limit, max_attempts=max_attempts, max_crashes=crashes)
         )
 
     @rule(choice=holders)
-    def start_final_attempt(self, choice: tuple[int, int]) -> None:
-        self.step(mark_started(self.keys, *self.holder(choice)))
+    def mark_started(self, choice: tuple[int, int]) -> None:
+        self.step(mark_started(self.keys, [self.holder(choice)]))
 
     @rule(pick=picks, offset=st.integers(-1, 2))
     def move_scheduled_job(self, pick: int, offset: int) -> None:

@@ -100,16 +100,14 @@ int emq_promote(struct emq_cmd *cmd) {
 
 /* ---- EMQ.REAP ---------------------------------------------------------------------------------------------------- */
 
-#define MAX_UNCOUNTED_EXPIRIES 12
-
 struct expired_job {
     struct emq_key *row;
     RedisModuleString *id, *attempts;
     struct emq_lane_ref *lane;
     struct emq_error error;
-    struct emq_parent *parent;        /* set only if the job dies and has a parent */
-    RedisModuleString *field, *value; /* extra field to write when requeuing, or NULL */
-    RedisModuleString *crashes;       /* the new crash count, or NULL to leave it */
+    struct emq_parent *parent;    /* set only if the job dies and has a parent */
+    RedisModuleString *uncounted; /* the new value of `unspent`, or NULL to leave it */
+    RedisModuleString *crashes;   /* the new crash count, or NULL to leave it */
     bool dies, ignored, at_crash_limit;
 };
 
@@ -122,49 +120,26 @@ struct reap_batch {
     uint32_t expired_count, recovered_count, dead_count, ghost_count, count, parent_count, flat_count, lane_job_count;
     long long max_attempts;
     long long max_crashes; /* 0 if crashes are not counted */
-    bool tracks_start;
 };
 
-/* Count the expiry as a crash, and return what is left under the stricter of the two limits. */
-static enum emq_attempts_left plan_crash(struct emq_cmd *cmd, const struct reap_batch *batch, struct expired_job *job,
-                                         enum emq_attempts_left left) {
-    if (batch->max_crashes == 0 || left == EMQ_NONE_LEFT) return left;
+/* Count the expiry as a crash, and return whether that reaches the limit. */
+static bool plan_crash(struct emq_cmd *cmd, const struct reap_batch *batch, struct expired_job *job) {
+    if (batch->max_crashes == 0) return false;
     long long crashes = emq_next_crash(cmd, job->row);
     job->at_crash_limit = crashes >= batch->max_crashes;
-    if (job->at_crash_limit) return EMQ_NONE_LEFT;
     job->crashes = emq_int_string(cmd, crashes);
-    return crashes + 1 >= batch->max_crashes ? EMQ_ONE_LEFT : left;
+    return job->at_crash_limit;
 }
 
 static void plan_uncounted(struct emq_cmd *cmd, struct expired_job *job) {
     long long uncounted;
     emq_to_counter(emq_hget(cmd, job->row, emq_interned[EMQ_UNSPENT]), 0, &uncounted);
-    job->field = emq_interned[EMQ_UNSPENT];
-    job->value = emq_int_string(cmd, uncounted + 1);
+    job->uncounted = emq_int_string(cmd, uncounted + 1);
 }
 
-/* A job marked with `lapsed` is left to plan_retry, which bounds the number of uncounted expiries. */
 static bool is_prefetched(struct emq_cmd *cmd, const struct expired_job *job) {
     RedisModuleString *token = emq_hget(cmd, job->row, emq_interned[EMQ_PREFETCHED]);
-    return token != NULL && emq_equal(token, job->attempts) &&
-           emq_hget(cmd, job->row, emq_interned[EMQ_LAPSED]) == NULL;
-}
-
-/* Return whether the job runs again. With one attempt left it is marked with `lapsed`. Until a worker reports that
- * this last attempt has started, up to MAX_UNCOUNTED_EXPIRIES further expiries are not counted. */
-static bool plan_retry(struct emq_cmd *cmd, const struct reap_batch *batch, struct expired_job *job,
-                       enum emq_attempts_left left) {
-    long long attempt_count, marked;
-    if (left == EMQ_ONE_LEFT && batch->tracks_start) {
-        job->field = emq_interned[EMQ_LAPSED];
-        job->value = job->attempts;
-    }
-    if (left != EMQ_NONE_LEFT) return true;
-    if (!emq_to_counter(emq_hget(cmd, job->row, emq_interned[EMQ_LAPSED]), 0, &marked) || marked <= 0) return false;
-    emq_to_counter(job->attempts, 0, &attempt_count);
-    if (attempt_count <= marked || attempt_count > marked + MAX_UNCOUNTED_EXPIRIES) return false;
-    plan_uncounted(cmd, job);
-    return true;
+    return token != NULL && emq_equal(token, job->attempts);
 }
 
 static void load_expired_job(struct emq_cmd *cmd, struct reap_batch *batch, struct expired_job *job) {
@@ -174,7 +149,7 @@ static void load_expired_job(struct emq_cmd *cmd, struct reap_batch *batch, stru
     if (job->error.code == EMQ_OK && is_prefetched(cmd, job)) {
         plan_uncounted(cmd, job);
     } else if (job->error.code == EMQ_OK) {
-        exhausted = !plan_retry(cmd, batch, job, plan_crash(cmd, batch, job, left));
+        exhausted = left == EMQ_NONE_LEFT || plan_crash(cmd, batch, job);
     }
     RedisModuleString *group = emq_hget(cmd, job->row, emq_interned[EMQ_GROUP]);
     job->lane = group != NULL ? emq_load_lane(cmd, group) : NULL;
@@ -234,9 +209,9 @@ static void dead_letter(struct emq_cmd *cmd, struct expired_job *job) {
 /* Store the job's extra fields in `pairs`, which needs room for four strings, and return how many were stored. */
 static size_t extra_pairs(const struct expired_job *job, RedisModuleString **pairs) {
     size_t count = 0;
-    if (job->field != NULL) {
-        pairs[count++] = job->field;
-        pairs[count++] = job->value;
+    if (job->uncounted != NULL) {
+        pairs[count++] = emq_interned[EMQ_UNSPENT];
+        pairs[count++] = job->uncounted;
     }
     if (job->crashes != NULL) {
         pairs[count++] = emq_interned[EMQ_CRASHES];
@@ -296,7 +271,7 @@ static int reply_reaped(struct emq_cmd *cmd, struct reap_batch *batch, bool with
 }
 
 int emq_reap(struct emq_cmd *cmd) {
-    enum { ACTIVE, PENDING, BASE, LIMIT, MAX_ATTEMPTS, REPLY_FORMAT, TRACKS_START, MAX_CRASHES };
+    enum { ACTIVE, PENDING, BASE, LIMIT, MAX_ATTEMPTS, REPLY_FORMAT, UNUSED_ARG, MAX_CRASHES };
     struct reap_batch batch;
     struct emq_error counter_error = EMQ_NO_ERROR;
     long long counter = 0;
@@ -305,7 +280,6 @@ int emq_reap(struct emq_cmd *cmd) {
         batch.lane_job_count = 0;
     batch.max_attempts = LLONG_MAX; /* unlimited by default */
     batch.max_crashes = 0;
-    batch.tracks_start = cmd->argc > TRACKS_START && emq_equal_cstr(cmd->argv[TRACKS_START], "1");
     if (!emq_limit_arg(cmd, LIMIT, &limit)) return REDISMODULE_OK;
     if (emq_has_arg(cmd, MAX_ATTEMPTS) &&
         !emq_int_arg(cmd, MAX_ATTEMPTS, "max_attempts", 0, EMQ_MAX_INT, &batch.max_attempts)) {

@@ -28,7 +28,6 @@ void emq_intern_strings(void) {
         [EMQ_COMPLETED_AT] = "completed_at",
         [EMQ_RESULT] = "result",
         [EMQ_WATCHERS] = "watchers",
-        [EMQ_LAPSED] = "lapsed",
         [EMQ_PREFETCHED] = "prefetched",
         [EMQ_CRASHES] = "crashes",
         [EMQ_COUNT] = "count",

@@ -27,7 +27,6 @@ enum emq_interned_id {
     EMQ_COMPLETED_AT,
     EMQ_RESULT,
     EMQ_WATCHERS,
-    EMQ_LAPSED,
     EMQ_PREFETCHED,
     EMQ_CRASHES,
     EMQ_COUNT,

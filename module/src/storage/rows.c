@@ -34,7 +34,7 @@ struct emq_error emq_load_attempts_left(struct emq_cmd *cmd, struct emq_key *row
     if (!emq_to_counter(stored_limit, 0, &row_limit)) return emq_field_error(row, EMQ_MAX_ATTEMPTS);
     long long used = attempt_count - uncounted;
     if (stored_limit != NULL) max_attempts = row_limit;
-    *left = used >= max_attempts ? EMQ_NONE_LEFT : used + 1 >= max_attempts ? EMQ_ONE_LEFT : EMQ_SOME_LEFT;
+    *left = used >= max_attempts ? EMQ_NONE_LEFT : EMQ_SOME_LEFT;
     return EMQ_NO_ERROR;
 }
 

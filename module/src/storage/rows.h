@@ -12,7 +12,7 @@ struct emq_error emq_field_error(const struct emq_key *key, enum emq_interned_id
 /* Return whether `token` is the job's current fencing token. Tokens are compared as bytes. */
 bool emq_token_matches(const RedisModuleString *attempts, const RedisModuleString *token);
 
-enum emq_attempts_left { EMQ_SOME_LEFT, EMQ_ONE_LEFT, EMQ_NONE_LEFT };
+enum emq_attempts_left { EMQ_SOME_LEFT, EMQ_NONE_LEFT };
 
 /* Determine how many attempts remain. A limit stored in the row overrides `max_attempts`. */
 struct emq_error emq_load_attempts_left(struct emq_cmd *cmd, struct emq_key *row, const RedisModuleString *attempts,

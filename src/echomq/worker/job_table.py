@@ -2,6 +2,7 @@
 
 A task can hold the GIL or block the event loop at any moment, after which the process cannot send messages. It
 therefore records each job before running it, and the supervisor polls the table. A record costs no system call.
+The table also outlives a crash, and then shows which jobs can have caused it.
 
 Neither side takes a lock, because the worker process may be killed or frozen at any point. Acting on an outdated
 record is safe: the server checks the fencing token.
@@ -17,16 +18,31 @@ from typing import Final, NamedTuple, Self
 from echomq.protocol import Token
 from echomq.protocol.ids import JobId
 
-__all__ = ["NO_POSITION", "JobTable", "TableField", "TableRecord"]
+__all__ = ["NO_POSITION", "JobTable", "RecordState", "TableField", "TableRecord"]
 
 NO_POSITION: Final = -1
 
 # The last three fields are aligned 64-bit words, which are updated individually.
-_RECORD: Final = struct.Struct("14sx?qqqq")
+_RECORD: Final = struct.Struct("14sB?qqqq")
 _WORD_BYTES: Final = 8
 _RECORD_WORDS: Final = _RECORD.size // _WORD_BYTES
 _TOKEN, _LEASE_DEADLINE, _HARD_DEADLINE = 3, 4, 5
-_NEEDS_LOOP_OFFSET: Final = 15
+_STATE_OFFSET, _NEEDS_LOOP_OFFSET = 14, 15
+
+
+class RecordState(IntEnum):
+    """What a job is doing, as far as it matters if the process crashes."""
+
+    WAITING = 0
+    """The handler has not been called."""
+    RUNNING = 1
+    """The job's code is running in this process, which includes decoding its payload. It can cause a crash."""
+    BYSTANDER = 2
+    """The handler is running in a subprocess, or has ended without failing."""
+    FAILED = 3
+    """The attempt has failed, and the job is retried if it has attempts left."""
+    DEAD = 4
+    """The job must not be retried."""
 
 
 class TableField(IntEnum):
@@ -59,6 +75,7 @@ class TableRecord(NamedTuple):
     lease_deadline_ms: int
     hard_deadline_ms: int
     """0 unless the job is running and has a timeout."""
+    state: RecordState = RecordState.WAITING
 
     def is_overdue(self, now_ms: int) -> bool:
         """Return whether the job has passed its hard timeout."""
@@ -107,13 +124,17 @@ class JobTable:
             position = self._words[TableField.SIZE]
             self._words[TableField.SIZE] = position + 1
         offset = (_HEADER_WORDS + position * _RECORD_WORDS) * _WORD_BYTES
-        _RECORD.pack_into(self._memory, offset, job_id.encode(), 0, queue_number, token, lease_deadline_ms, 0)
+        _RECORD.pack_into(self._memory, offset, job_id.encode(), 0, 0, queue_number, token, lease_deadline_ms, 0)
         return position
 
     def remove(self, position: int) -> None:
         """Delete a record."""
         self._words[_HEADER_WORDS + position * _RECORD_WORDS + _TOKEN] = 0
         self._unused.append(position)
+
+    def set_state(self, position: int, state: RecordState) -> None:
+        """Record what a job is doing."""
+        self._memory[(_HEADER_WORDS + position * _RECORD_WORDS) * _WORD_BYTES + _STATE_OFFSET] = state
 
     def lease_deadline_ms(self, position: int) -> int:
         """Return when a job's lease expires, taking the renewals of both processes into account."""
@@ -132,8 +153,8 @@ class JobTable:
         """Return a snapshot of the recorded jobs."""
         data = self._memory[_word(0) * _WORD_BYTES : _word(self[TableField.SIZE]) * _WORD_BYTES]
         return [
-            TableRecord(position, JobId.from_server(job_id), queue_number, needs_loop, token, lease_ms, hard_ms)
-            for position, (job_id, needs_loop, queue_number, token, lease_ms, hard_ms) in enumerate(
+            TableRecord(position, JobId.from_server(job_id), number, needs_loop, token, lease, hard, RecordState(state))
+            for position, (job_id, state, needs_loop, number, token, lease, hard) in enumerate(
                 _RECORD.iter_unpack(data)
             )
             if token

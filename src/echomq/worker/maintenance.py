@@ -256,7 +256,6 @@ class Maintenance:
             limit=self._batch_size,
             max_attempts=options.max_attempts,
             max_crashes=options.max_crashes,
-            track_starts=True,
         )
         stats, queue = self._stats, self._jobs.queue
         if reaped.recovered:

@@ -45,14 +45,14 @@ def test_reports_attempt_limit_of_the_job(case: Case) -> None:
     case.assert_no_change(get_attempt_info(case.keys, [J1]), (AttemptInfo(J1, 0, max_attempts=7),))
 
 
-def test_reports_final_attempt_marker(case: Case) -> None:
-    case.given(case.seed().active(J1, 5, expires=1, lapsed=2))
-    case.assert_no_change(get_attempt_info(case.keys, [J1]), (AttemptInfo(J1, 0, expired_attempt=2),))
+def test_reports_last_reported_start(case: Case) -> None:
+    case.given(case.seed().active(J1, 5, expires=1, started=2))
+    case.assert_no_change(get_attempt_info(case.keys, [J1]), (AttemptInfo(J1, 0, started_token=2),))
 
 
 @pytest.mark.parametrize("count", [b"many", b"", b"01", b"9" * 16])
 def test_invalid_counters_read_as_zero(case: Case, count: bytes) -> None:
-    case.given(case.seed().active(J1, 2, expires=1, unspent=count, lapsed=count, unstarted_claims=count))
+    case.given(case.seed().active(J1, 2, expires=1, unspent=count, started=count, unstarted_claims=count))
     case.assert_reply(get_attempt_info(case.keys, [J1]), [[b"0", None, None, b"0", b"0", b"0", b"0", None]])
 
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from echomq.protocol import Reaped, Taken, Token, Updated
+from echomq.protocol import Reaped, Taken, Token
 from echomq.protocol.attempt.calls import mark_started
 from echomq.protocol.claim.calls import take
-from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.maintenance.calls import greap_group, reap
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, RED
 from tests.support.state import HOUR
@@ -27,7 +27,7 @@ def test_take_copies_token_if_requested(case: Case, lane: str | None, prefetch: 
 def test_expiry_is_neither_an_attempt_nor_a_crash(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=-2, max_attempts=1, prefetched=1)
     case.given(seed.active(J2, 3, expires=-1, unspent=1, crashes=1, prefetched=3))
-    assert case.body.run(reap(case.keys, max_crashes=2, track_starts=True)) == Reaped((J1, J2), (), (), more=False)
+    assert case.body.run(reap(case.keys, max_crashes=2)) == Reaped((J1, J2), (), (), more=False)
     case.assert_state(seed.copy().pending(J1, unspent=1).pending(J2, unspent=2).wake_tokens(2))
 
 
@@ -38,10 +38,17 @@ def test_mark_of_earlier_attempt_is_ignored(case: Case) -> None:
 
 def test_expiry_counts_after_mark_started(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=-1, max_attempts=1, prefetched=1))
-    assert case.body.run(mark_started(case.keys, J1, Token(1))) == Updated(J1)
+    assert case.body.run(mark_started(case.keys, [(J1, Token(1))])) == ()
     assert case.body.run(reap(case.keys)) == Reaped((), (J1,), (), more=False)
 
 
-def test_prefetching_does_not_extend_protection_of_suspect(case: Case) -> None:
-    case.given(case.seed().active(J1, 15, expires=-1, max_attempts=3, unspent=12, lapsed=2, prefetched=15))
-    assert case.body.run(reap(case.keys)) == Reaped((), (J1,), (), more=False)
+def test_job_that_keeps_waiting_in_crashing_workers_is_never_dead_lettered(case: Case) -> None:
+    case.given(case.seed().active(J1, 50, expires=-1, max_attempts=3, unspent=47, crashes=2, prefetched=50))
+    assert case.body.run(reap(case.keys, max_crashes=3)) == Reaped((J1,), (), (), more=False)
+
+
+def test_lane_reaper_does_not_count_the_expiry_either(case: Case) -> None:
+    seed = case.seed().active(J1, 3, expires=-1, prefetched=3, group=RED.encode()).in_flight(RED, 1)
+    case.given(seed)
+    assert case.body.run(greap_group(case.keys, RED, max_attempts=3)) == 1
+    case.assert_state(seed.copy().pending(J1, unspent=1).in_flight(RED, None).wake_tokens(1))

@@ -1,9 +1,9 @@
-"""The crash count, which `reap` and `retry` increment, `reap` limits and `reprocess` resets."""
+"""The crash count, which `reap`, `retry` and `release` increment, `reap` limits and `reprocess` resets."""
 
 import pytest
 
 from echomq.protocol import AttemptInfo, Reaped, Token
-from echomq.protocol.ack.calls import retry
+from echomq.protocol.ack.calls import release, retry
 from echomq.protocol.attempt.calls import get_attempt_info
 from echomq.protocol.jobs.calls import reprocess
 from echomq.protocol.maintenance.calls import reap
@@ -12,7 +12,7 @@ from tests.support.jobs import J1, RED
 
 
 def run_reap(case: Case) -> Reaped:
-    return case.body.run(reap(case.keys, max_attempts=20, max_crashes=3, track_starts=True))
+    return case.body.run(reap(case.keys, max_attempts=20, max_crashes=3))
 
 
 @pytest.mark.parametrize("fields", [{}, {"crashes": b"x"}], ids=["missing", "malformed"])
@@ -23,12 +23,12 @@ def test_ordinary_failures_are_not_crashes(case: Case, fields: dict[str, bytes])
     case.assert_state(seed.copy().pending(J1, crashes=1).wake_tokens(1))
 
 
-def test_job_with_one_crash_left_is_marked_as_suspect(case: Case) -> None:
+def test_job_with_one_crash_left_runs_again(case: Case) -> None:
     seed = case.seed().active(J1, 7, expires=-1, crashes=1, group=RED.encode()).in_flight(RED, 1)
     case.given(seed)
     assert run_reap(case).recovered == (J1,)
-    case.assert_state(seed.copy().pending(J1, crashes=2, lapsed=7).in_flight(RED, None).wake_tokens(1))
-    assert case.body.run(get_attempt_info(case.keys, [J1])) == (AttemptInfo(J1, 0, expired_attempt=7, crashes=2),)
+    case.assert_state(seed.copy().pending(J1, crashes=2).in_flight(RED, None).wake_tokens(1))
+    assert case.body.run(get_attempt_info(case.keys, [J1])) == (AttemptInfo(J1, 0, crashes=2),)
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_last_crash_dead_letters_the_job(case: Case, max_attempts: int, cause: b
 
 
 def test_crash_before_suspect_started_is_not_counted(case: Case) -> None:
-    seed = case.seed().active(J1, 3, expires=-1, crashes=2, lapsed=2)
+    seed = case.seed().active(J1, 3, expires=-1, crashes=2, prefetched=3)
     case.given(seed)
     assert run_reap(case).recovered == (J1,)
     case.assert_state(seed.copy().pending(J1, unspent=1).wake_tokens(1))
@@ -53,7 +53,7 @@ def test_crash_before_suspect_started_is_not_counted(case: Case) -> None:
 def test_count_is_ignored_without_a_limit(case: Case) -> None:
     seed = case.seed().active(J1, 9, expires=-1, crashes=8)
     case.given(seed)
-    assert case.body.run(reap(case.keys, max_attempts=20, track_starts=True)).recovered == (J1,)
+    assert case.body.run(reap(case.keys, max_attempts=20)).recovered == (J1,)
     case.assert_state(seed.copy().pending(J1).wake_tokens(1))
 
 
@@ -63,6 +63,14 @@ def test_retry_counts_a_reported_crash_once(case: Case, crashed: bool, expected:
     for _ in range(2):
         case.body.run(retry(case.keys, J1, Token(4), delay_ms=0, max_attempts=20, error="boom", crashed=crashed))
     assert case.body.run(get_attempt_info(case.keys, [J1])) == (AttemptInfo(J1, 0, crashes=expected),)
+
+
+def test_release_counts_a_crash_once_but_no_attempt(case: Case) -> None:
+    seed = case.seed().active(J1, 1, expires=1, max_attempts=1, crashes=2)
+    case.given(seed)
+    for _ in range(2):
+        case.body.run(release(case.keys, J1, Token(1), crashed=True))
+    case.assert_state(seed.copy().pending(J1, unspent=1, crashes=3).wake_tokens(1))
 
 
 @pytest.mark.parametrize("reset_attempts", [False, True])

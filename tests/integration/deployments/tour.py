@@ -122,7 +122,7 @@ class Tour:
         await jobs.consumer.wake(wakeups=1)
         first = await jobs.consumer.claim(lease_ms=LEASE_MS)
         job_id, token = first.job_id, first.token
-        await jobs.consumer.mark_started(job_id, token)
+        await jobs.consumer.mark_started([(job_id, token)])
         await jobs.consumer.extend(job_id, token, lease_ms=LEASE_MS)
         await jobs.consumer.extend_many([(job_id, token)], lease_ms=LEASE_MS)
         await jobs.consumer.update_progress(job_id, b"1", token=token)

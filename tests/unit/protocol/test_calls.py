@@ -131,7 +131,7 @@ MALFORMED: tuple[tuple[str, Reply], ...] = (
     ("retry", b"bogus"),
     ("save_checkpoint", [b"bogus"]),
     ("save_checkpoint", 1),
-    ("mark_started", [b"bogus"]),
+    ("mark_started", [1]),
     ("mark_started", 1),
     ("get_attempt_info", []),
     ("get_attempt_info", [b"gone"] * 3),

@@ -117,7 +117,7 @@ def test_header_matches_declared_signature(transition: Transition) -> None:
 def test_body_uses_every_key_and_argument(transition: Transition) -> None:
     body = strip_comments(BODIES[transition.name])
     script = strip_comments(scripts.load_script(transition).text.decode())
-    for name in transition.args:
+    for name in set(transition.args) - {"unused"}:  # That one keeps the position of the next argument.
         assert re.search(rf"\b{name}\b", body), f"unused argument {name}"
     for key in transition.keys:
         # Fragments derive keys from the base instead of using the declared ones.

@@ -85,7 +85,7 @@ TOKENS: dict[str, CallBuilder] = {
     "update_data": lambda token: update_data(KEYS, JOB, b"", token=Token(token)),
     "bury": lambda token: bury(KEYS, JOB, Token(token), error=""),
     "save_checkpoint": lambda token: save_checkpoint(KEYS, JOB, Token(token), b""),
-    "mark_started": lambda token: mark_started(KEYS, JOB, Token(token)),
+    "mark_started": lambda token: mark_started(KEYS, [(JOB, Token(token))]),
     "update_progress": lambda token: update_progress(KEYS, JOB, b"", token=Token(token)),
 }
 

@@ -155,7 +155,7 @@ class FakeApp:
         self.released.append(job)
         return Released(job)
 
-    async def reap(self, *, limit: int, max_attempts: int, max_crashes: int, track_starts: bool) -> Reaped:
+    async def reap(self, *, limit: int, max_attempts: int, max_crashes: int) -> Reaped:
         return Reaped((), (), (), more=False)
 
     async def promote(self, *, limit: int) -> PromotedMany:

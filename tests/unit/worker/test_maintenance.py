@@ -42,7 +42,7 @@ class FakeQueue:
         self.fires: list[BatchResult] = []
         self.calls: list[tuple[object, ...]] = []
 
-    async def reap(self, *, limit: int, max_attempts: int, max_crashes: int, track_starts: bool) -> Reaped:
+    async def reap(self, *, limit: int, max_attempts: int, max_crashes: int) -> Reaped:
         self.calls.append(("reap", limit, max_attempts))
         reply = self.reaps.pop(0) if self.reaps else Reaped((), (), (), more=False)
         if self.reap_error is not None:

@@ -253,22 +253,25 @@ def _decode_bury(job_id: JobId, reply: Reply) -> Dead | Gone | Stale:
 RELEASE = Transition(
     name="release",
     keys=("active", "job", "base"),
-    args=("id", "token", "unstarted"),
-    optional_args=1,
+    args=("id", "token", "unstarted", "crashed"),
+    optional_args=2,
     idempotent=True,
 )
 
 
-def release(keys: QueueKeys, job_id: JobId, token: Token, *, unstarted: bool = False) -> Call[Released | Stale | Gone]:
+def release(
+    keys: QueueKeys, job_id: JobId, token: Token, *, unstarted: bool = False, crashed: bool = False
+) -> Call[Released | Stale | Gone]:
     """Make an active job ready again without counting the attempt.
 
-    Set `unstarted` if the handler never ran; `get_attempt_info` reports this to later attempts. Safe to retry: the
-    second call returns `Stale`.
+    Set `unstarted` if the handler never ran, or `crashed` if it may have crashed its process. `get_attempt_info`
+    reports both to later attempts. Safe to retry: the second call returns `Stale`.
     """
+    flags = [b"1" if unstarted else b"", b"1"] if crashed else [b"1"] if unstarted else []
     return Call(
         RELEASE,
         (keys.active, keys.job(job_id), keys.base),
-        (job_id, check_token(token), *([b"1"] if unstarted else [])),
+        (job_id, check_token(token), *flags),
         status_decoder(job_id, {b"released": Released, b"stale": Stale, b"gone": Gone}),
         job_id,
     )

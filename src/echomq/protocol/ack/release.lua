@@ -5,9 +5,10 @@
 --   job        job row (hash)
 --   base       the queue's key prefix
 -- Args:
---   id         job id
---   token      fencing token from the claim
+--   id           job id
+--   token        fencing token from the claim
 --   [unstarted]  1 if the handler never started
+--   [crashed]    1 if it was one of several jobs that were running when their process crashed; increments `crashes`
 -- Reply:
 --   `["released"]`: the job is ready
 --   `["stale"]`: wrong token, or the job is not active
@@ -26,7 +27,7 @@
 --@use make_ready
 --@use flush_lanes
 
-local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'unspent', 'unstarted_claims')
+local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'unspent', 'unstarted_claims', 'crashes')
 if row.err and is_wrong_type(row) then
   return corrupt_row_error(id)
 end
@@ -55,6 +56,9 @@ end
 redis.call('HSET', job_key, 'unspent', uncounted + 1)
 if unstarted == '1' then
   redis.call('HSET', job_key, 'unstarted_claims', string.format('%.0f', (parse_counter(row[4] or '0') or 0) + 1))
+end
+if crashed == '1' then
+  redis.call('HSET', job_key, 'crashes', (parse_counter(row[5] or '0') or 0) + 1)
 end
 make_ready(base_key, id, job_key, group, lane)
 flush_lanes(base_key)

@@ -79,11 +79,16 @@ EXTEND_MANY = Transition(
 
 def extend_many(keys: QueueKeys, jobs: Sequence[tuple[JobId, Token]], *, lease_ms: int) -> Call[NotExtended]:
     """Renew several leases and return the ids that could not be renewed. Safe to retry."""
+    args = (keys.base, check_lease(lease_ms), *_attempt_args(jobs))
+    return Call(EXTEND_MANY, (keys.active,), args, _decode_extend_many, keys.queue)
+
+
+def _attempt_args(jobs: Sequence[tuple[JobId, Token]]) -> list[Arg]:
     check_batch("jobs", jobs)
-    args: list[Arg] = [keys.base, check_lease(lease_ms)]
+    args: list[Arg] = []
     for job_id, token in jobs:
         args += (JobId.parse(job_id), check_token(token))
-    return Call(EXTEND_MANY, (keys.active,), args, _decode_extend_many, keys.queue)
+    return args
 
 
 def _decode_extend_many(reply: Reply) -> NotExtended:
@@ -92,26 +97,20 @@ def _decode_extend_many(reply: Reply) -> NotExtended:
 
 MARK_STARTED = Transition(
     name="mark_started",
-    keys=("active", "job"),
-    args=("id", "token"),
+    keys=("active",),
+    args=("base",),
+    more_args=("id", "token"),
     idempotent=True,
 )
 
 
-def mark_started(keys: QueueKeys, job_id: JobId, token: Token) -> Call[Updated | Gone | Stale]:
-    """Record that an attempt has started, so that a lease expiry now counts against the job.
+def mark_started(keys: QueueKeys, jobs: Sequence[tuple[JobId, Token]]) -> Call[tuple[JobId, ...]]:
+    """Record that attempts have started, and return the ids of the jobs that the caller no longer holds.
 
-    Call this just before running a job that was prefetched or whose `AttemptInfo.expired_attempt` is set. Until then, a
-    lease expiry is blamed on another job and is not counted. Safe to retry.
+    The lease expiry of a job that was claimed with `prefetch` only counts after this call. Safe to retry.
     """
-    args = (job_id, check_token(token))
-    return Call(
-        MARK_STARTED,
-        (keys.active, keys.job(job_id)),
-        args,
-        status_decoder(job_id, {b"begun": Updated, b"gone": Gone, b"stale": Stale}),
-        job_id,
-    )
+    args = (keys.base, *_attempt_args(jobs))
+    return Call(MARK_STARTED, (keys.active,), args, decode_job_ids, keys.queue)
 
 
 GET_ATTEMPT_INFO = Transition(name="get_attempt_info", keys=("base",), args=(), more_args=("id",), idempotent=True)
@@ -142,7 +141,7 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
             return Gone(job_id)
         case b"broken":
             return Corrupt(job_id)
-        case [uncounted, checkpoint, cancel, unknown, lease_expired, unstarted_claims, crashes, failures, *optional]:
+        case [uncounted, checkpoint, cancel, unknown, started, unstarted_claims, crashes, failures, *optional]:
             limit, awaited, *_ = *optional, None, None
             awaited_token, *workflows = decode_bytes(awaited or b"0").split(b" ")
             reason = None if cancel is None else decode_bytes(cancel).decode("utf-8", "replace")
@@ -153,7 +152,7 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
                 checkpoint_data,
                 reason,
                 decode_int(unknown),
-                decode_int(lease_expired),
+                decode_int(started),
                 decode_int(unstarted_claims),
                 decode_int(crashes),
                 None if failures is None else decode_bytes(failures),

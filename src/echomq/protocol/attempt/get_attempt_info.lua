@@ -5,11 +5,10 @@
 -- Args:
 --   {id}  job id
 -- Reply:
---   `[entry, ...]`: `[unspent, checkpoint, cancel, unknown, lapsed, unstarted_claims, crashes, failures]` or a status
+--   `[entry, ...]`: `[unspent, checkpoint, cancel, unknown, started, unstarted_claims, crashes, failures]` or a status
 --
 -- The status is "gone" or "broken". `checkpoint`, `cancel` and `failures` may be null; missing counters are "0".
--- `unknown` is also "0" unless the previous attempt was deferred for an unknown task. If `lapsed` is not "0", call
--- `mark_started` before running the job.
+-- `unknown` is also "0" unless the previous attempt was deferred for an unknown task.
 --
 -- If the job has its own attempt limit, the entry ends with one more element, `max_attempts`. If it has called
 -- `await_workflow`, that element may be null and is followed by the `awaited` field.
@@ -29,7 +28,7 @@ local function unknown_deferrals(attempts, unknown)
 end
 
 local fields = {
-  'attempts', 'unspent', 'checkpoint', 'cancel', 'unknown', 'lapsed', 'unstarted_claims', 'crashes', 'failures',
+  'attempts', 'unspent', 'checkpoint', 'cancel', 'unknown', 'started', 'unstarted_claims', 'crashes', 'failures',
   'max_attempts', 'awaited',
 }
 

@@ -1,27 +1,35 @@
--- mark_started: Record that an attempt has started, so that a lease expiry now counts against it.
+-- mark_started: Record that up to 1000 attempts have started, so that a lease expiry now counts against them.
 --
 -- Keys:
---   active  active jobs by lease deadline (zset)
---   job     job row (hash)
+--   active   active jobs by lease deadline (zset)
 -- Args:
---   id      job id
---   token   fencing token from the claim
+--   base     the queue's key prefix
+--   {id}     job id
+--   {token}  fencing token from the claim
 -- Reply:
---   `["begun"]`: the fields `lapsed` and `prefetched` were removed
---   `["stale"]`: wrong token, or the job is not active
---   `["gone"]`: the job does not exist
---   `WRONGTYPE`: the row is not a hash
---@use read_row
+--   `[id, ...]`: jobs that were not marked because they are stale, missing, not active or corrupt
+--
+-- Removes the field `prefetched` and copies the token to `started`.
+--@use is_wrong_type
 
-local row, row_err = read_row(job_key, 'attempts')
-if row_err then
-  return row_err
+if (#ARGV - more_args_at + 1) / more_args_width > 1000 then
+  return redis.error_reply('ERR mark_started takes at most 1000 jobs')
 end
-if not row[1] then
-  return { 'gone' }
+local rejected, accepted = {}, {}
+for pos = more_args_at, #ARGV, 2 do
+  local id, token = ARGV[pos], ARGV[pos + 1]
+  local job_key = base .. 'job:' .. id
+  local row = redis.pcall('HMGET', job_key, 'attempts')
+  local corrupt = row.err and is_wrong_type(row)
+  if not corrupt and row[1] == token and token ~= '0' and redis.call('ZSCORE', active_key, id) then
+    accepted[#accepted + 1] = { job_key, token }
+  else
+    rejected[#rejected + 1] = id
+  end
 end
-if row[1] ~= token or token == '0' or not redis.call('ZSCORE', active_key, id) then
-  return { 'stale' }
+for i = 1, #accepted do
+  -- HDEL first: it is allowed at maxmemory, and so is every write after the first.
+  redis.call('HDEL', accepted[i][1], 'prefetched')
+  redis.call('HSET', accepted[i][1], 'started', accepted[i][2])
 end
-redis.call('HDEL', job_key, 'lapsed', 'prefetched')
-return { 'begun' }
+return rejected

@@ -27,11 +27,10 @@ class AttemptInfo(Struct, frozen=True):
         checkpoint: The most recently saved checkpoint.
         cancel_reason: The reason of a pending cancellation request, or None if there is none.
         unknown_deferrals: How many directly preceding attempts were deferred because the task was unknown.
-        expired_attempt: The attempt whose lease expiry left the job one expiry from being dead-lettered, or 0. If set,
-            call `mark_started` before running the job.
+        started_token: The token of the last attempt that was reported with `mark_started`, or 0.
         unstarted_claims: Attempts that were released before the handler started.
         failures: The encoded record of failed attempts.
-        crashes: Attempts that ended with an expired lease or a crashed process.
+        crashes: Attempts that were running when their lease expired or their process crashed.
         max_attempts: The job's own attempt limit, if it has one.
         workflows: The workflows that the job has started with `await_workflow`, in order.
         is_revived: Whether the job has been dead and was retried since it last waited for one of those workflows.
@@ -42,7 +41,7 @@ class AttemptInfo(Struct, frozen=True):
     checkpoint: bytes | None = None
     cancel_reason: str | None = None
     unknown_deferrals: int = 0
-    expired_attempt: int = 0
+    started_token: int = 0
     unstarted_claims: int = 0
     crashes: int = 0
     failures: bytes | None = None

@@ -242,6 +242,7 @@ def take_blocking(
     wakeups: bytes = b"",
     watcher: str | None = None,
     park_ms: int = 1000,
+    prefetch: bool = False,
     block_ms: int,
 ) -> Call[LongPollResult]:
     """Like `take`, but block on the server for up to `block_ms` if there are no jobs.
@@ -250,7 +251,7 @@ def take_blocking(
     on the caller's behalf. Requires the native module and a dedicated connection. Not safe to retry.
     """
     wait = (b"BLOCK", check_number("block_ms", block_ms, minimum=1, maximum=MAX_PARK_MS))
-    args = (*_take_args(lease_ms, size, wakeups, watcher, park_ms), b"", *wait)  # A long poll never prefetches.
+    args = (*_take_args(lease_ms, size, wakeups, watcher, park_ms), b"1" if prefetch else b"", *wait)
     return Call(TAKE_BLOCKING, _take_keys(keys), args, _decode_take_blocking, keys.queue)
 
 

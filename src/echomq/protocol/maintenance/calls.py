@@ -72,7 +72,7 @@ REAP = Transition(
     name="reap",
     keys=("active", "pending"),
     # `naming` selects the reply format. The handle always requests ids.
-    args=("base", "limit", "max_attempts", "naming", "begins", "max_crashes"),
+    args=("base", "limit", "max_attempts", "naming", "unused", "max_crashes"),
     optional_args=5,
     idempotent=True,
     fails_fast=True,  # If it ran just as an outage ends, it would reap leases that workers had no chance to renew.
@@ -84,7 +84,6 @@ def reap(
     *,
     limit: int = 100,
     max_attempts: int | None = None,
-    track_starts: bool = False,
     max_crashes: int | None = None,
 ) -> Call[Reaped]:
     """Make jobs with expired leases ready again. Jobs that are corrupt or out of attempts are dead-lettered.
@@ -95,17 +94,13 @@ def reap(
         keys: The queue's keys.
         limit: Maximum number of jobs.
         max_attempts: The attempt limit for jobs without their own. None is unlimited.
-        track_starts: Whether the queue's workers call `mark_started`. If so, a job's last attempt only counts once it
-            has started.
         max_crashes: Dead-letter a job on this many crashes, even if it has attempts left. Each expiry is one crash.
             None does not count them.
     """
     attempt_limit = b"" if max_attempts is None else check_number("max_attempts", max_attempts, minimum=1)
     args: tuple[Arg, ...] = (keys.base, check_limit(limit), attempt_limit, b"ids")
     if max_crashes is not None:
-        args = (*args, b"1" if track_starts else b"", check_number("max_crashes", max_crashes, minimum=1))
-    elif track_starts:
-        args = (*args, b"1")
+        args = (*args, b"", check_number("max_crashes", max_crashes, minimum=1))
     return Call(REAP, (keys.active, keys.pending), args, partial(_decode_reap, limit), keys.queue)
 
 

@@ -18,5 +18,5 @@ local default_limit
 if max_attempts and max_attempts ~= '' then
   default_limit = parse_int('max_attempts', max_attempts, 0)
 end
-local count = reap_expired(base_key, active_key, max_count, default_limit, false, group)
+local count = reap_expired(base_key, active_key, max_count, default_limit, group)
 return count

@@ -8,7 +8,7 @@
 --   [limit]         maximum jobs, 1 to 1000 (default 100)
 --   [max_attempts]  attempt limit for jobs that have none; empty is unlimited
 --   [naming]        `ids` to list the affected jobs
---   [begins]        1 if the queue's workers call `mark_started`
+--   [unused]        reserved; must be empty
 --   [max_crashes]   dead-letter a job on this many crashes; empty does not count them
 -- Reply:
 --   `count`: ids removed from `active`
@@ -28,8 +28,7 @@ local crash_limit
 if max_crashes and max_crashes ~= '' then
   crash_limit = parse_int('max_crashes', max_crashes, 1)
 end
-local count, recovered, dead, ghosts =
-  reap_expired(base, active_key, max_count, default_limit, begins == '1', nil, crash_limit)
+local count, recovered, dead, ghosts = reap_expired(base, active_key, max_count, default_limit, nil, crash_limit)
 if naming == 'ids' then
   return { 'reaped', count, recovered, dead, ghosts }
 end

@@ -175,12 +175,11 @@ CASES: tuple[CallCase, ...] = (
         ([b"stale"], Stale(JOB)),
     ),
     call_case(
-        mark_started(KEYS, JOB, TOKEN),
-        "active $",
-        (JOB, 3),
-        ([b"begun"], Updated(JOB)),
-        ([b"gone"], Gone(JOB)),
-        ([b"stale"], Stale(JOB)),
+        mark_started(KEYS, [(JOB, TOKEN)]),
+        "active",
+        (BASE, JOB, 3),
+        ([], ()),
+        ([JOB.encode()], (JOB,)),
     ),
     call_case(
         get_attempt_info(KEYS, [JOB, OTHER_JOB]),

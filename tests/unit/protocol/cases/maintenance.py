@@ -63,7 +63,7 @@ CASES: tuple[CallCase, ...] = (
         ),
     ),
     call_case(reap(KEYS, max_attempts=4), "active pending", (BASE, 100, 4, b"ids")),
-    call_case(reap(KEYS, track_starts=True), "active pending", (BASE, 100, b"", b"ids", b"1")),
+    call_case(reap(KEYS, max_crashes=2), "active pending", (BASE, 100, b"", b"ids", b"", 2)),
     call_case(
         remove(KEYS, JOB),
         "$ pending active schedule dead de:",

@@ -343,14 +343,11 @@ class AsyncConsumerClient(AsyncQueueBase):
             job_id, lambda keys: save_checkpoint(keys, JobId.parse(job_id), token, checkpoint)
         )
 
-    async def mark_started(self, job_id: JobId | str, token: Token) -> Updated | Gone | Stale:
-        """Record that an attempt that was prefetched or follows a crash has started, so that a lease expiry counts.
-
-        Args:
-            job_id: The active job.
-            token: The fencing token from the claim.
-        """
-        return await self._run_for_job(job_id, lambda keys: mark_started(keys, JobId.parse(job_id), token))
+    async def mark_started(self, jobs: Sequence[tuple[JobId, Token]]) -> list[JobId]:
+        """Record that attempts claimed with `prefetch` have started, and return the jobs that are no longer held."""
+        keys = await self._only_shard()
+        calls = [mark_started(keys, jobs[at : at + MAX_BATCH_SIZE]) for at in range(0, len(jobs), MAX_BATCH_SIZE)]
+        return [job_id for rejected in await self._run_all(calls) for job_id in rejected]
 
     async def update_progress(
         self, job_id: JobId | str, progress: bytes, *, token: Token | None = None

@@ -202,7 +202,6 @@ class AsyncJobs(AsyncFlowEnqueuer):
         *,
         limit: int = 100,
         max_attempts: int | None = None,
-        track_starts: bool = False,
         max_crashes: int | None = None,
     ) -> Reaped:
         """Recover jobs whose leases have expired, dead-lettering those with no attempts left.
@@ -212,12 +211,11 @@ class AsyncJobs(AsyncFlowEnqueuer):
         Args:
             limit: The maximum number of jobs.
             max_attempts: The limit for jobs that do not have their own. None means unlimited.
-            track_starts: Consumers call `mark_started`, so attempts that never started are not counted.
             max_crashes: Dead-letter a job on this many crashes, even if it has attempts left. None means unlimited.
         """
         return await self._run_on_only_shard(
             lambda keys: reap(
-                keys, limit=limit, max_attempts=max_attempts, track_starts=track_starts, max_crashes=max_crashes
+                keys, limit=limit, max_attempts=max_attempts, max_crashes=max_crashes
             )
         )
 

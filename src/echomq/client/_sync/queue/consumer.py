@@ -340,14 +340,11 @@ class ConsumerClient(SyncQueueBase):
         """
         return self._run_for_job(job_id, lambda keys: save_checkpoint(keys, JobId.parse(job_id), token, checkpoint))
 
-    def mark_started(self, job_id: JobId | str, token: Token) -> Updated | Gone | Stale:
-        """Record that an attempt that was prefetched or follows a crash has started, so that a lease expiry counts.
-
-        Args:
-            job_id: The active job.
-            token: The fencing token from the claim.
-        """
-        return self._run_for_job(job_id, lambda keys: mark_started(keys, JobId.parse(job_id), token))
+    def mark_started(self, jobs: Sequence[tuple[JobId, Token]]) -> list[JobId]:
+        """Record that attempts claimed with `prefetch` have started, and return the jobs that are no longer held."""
+        keys = self._only_shard()
+        calls = [mark_started(keys, jobs[at : at + MAX_BATCH_SIZE]) for at in range(0, len(jobs), MAX_BATCH_SIZE)]
+        return [job_id for rejected in self._run_all(calls) for job_id in rejected]
 
     def update_progress(
         self, job_id: JobId | str, progress: bytes, *, token: Token | None = None

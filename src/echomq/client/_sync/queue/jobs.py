@@ -199,7 +199,6 @@ class Jobs(SyncFlowEnqueuer):
         *,
         limit: int = 100,
         max_attempts: int | None = None,
-        track_starts: bool = False,
         max_crashes: int | None = None,
     ) -> Reaped:
         """Recover jobs whose leases have expired, dead-lettering those with no attempts left.
@@ -209,13 +208,10 @@ class Jobs(SyncFlowEnqueuer):
         Args:
             limit: The maximum number of jobs.
             max_attempts: The limit for jobs that do not have their own. None means unlimited.
-            track_starts: Consumers call `mark_started`, so attempts that never started are not counted.
             max_crashes: Dead-letter a job on this many crashes, even if it has attempts left. None means unlimited.
         """
         return self._run_on_only_shard(
-            lambda keys: reap(
-                keys, limit=limit, max_attempts=max_attempts, track_starts=track_starts, max_crashes=max_crashes
-            )
+            lambda keys: reap(keys, limit=limit, max_attempts=max_attempts, max_crashes=max_crashes)
         )
 
     def remove(self, job_id: JobId | str, *, dedup_id: str | None = None) -> Removed | Gone | Locked:

@@ -1,7 +1,7 @@
 -- Check whether a job has used all of its attempts.
 --
--- The row's max_attempts overrides the caller's; with neither, attempts are unlimited. Returns three values: whether
--- none are left, an error message if a counter is corrupt, and whether at most one is left.
+-- The row's max_attempts overrides the caller's; with neither, attempts are unlimited. Returns whether none are left,
+-- and an error message if a counter is corrupt.
 --@use parse_counter
 --@use bad_counter_message
 local function attempts_exhausted(job_key, attempts, unspent, row_limit, attempt_limit)
@@ -15,8 +15,5 @@ local function attempts_exhausted(job_key, attempts, unspent, row_limit, attempt
     return nil, bad_counter_message(job_key, 'max_attempts')
   end
   attempt_limit = row_limit and parsed_limit or attempt_limit
-  if not attempt_limit then
-    return false, nil, false
-  end
-  return attempt_count - uncounted >= attempt_limit, nil, attempt_count - uncounted + 1 >= attempt_limit
+  return attempt_limit ~= nil and attempt_count - uncounted >= attempt_limit
 end

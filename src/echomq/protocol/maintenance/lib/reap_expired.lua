@@ -5,10 +5,7 @@
 --
 -- With `crash_limit`, expiries are also counted in the field `crashes`, and a job that reaches the limit is dead.
 --
--- With `track_starts`, a job that the next expiry would kill gets the field `lapsed`. Until mark_started clears it, up
--- to 12 more expiries are not counted. This protects jobs whose worker keeps crashing because of a different job.
---
--- An attempt that is marked as `prefetched`, and not as `lapsed`, counts neither as an attempt nor as a crash.
+-- A claim that is still marked as `prefetched` may never have started, and counts neither as an attempt nor as a crash.
 --@use is_wrong_type
 --@use now_ms
 --@use attempts_exhausted
@@ -24,25 +21,16 @@
 --@use mark_corrupt
 --@use call_in_chunks
 --@use flush_lanes
-local function is_exempt(attempts, expired)
-  local marked = parse_counter(expired or '0') or 0
-  return marked > 0 and marked < attempts and attempts <= marked + 12
-end
-
-local function plan_recovery(base, id, row, default_limit, crash_limit, track_starts)
+local function plan_recovery(base, id, row, default_limit, crash_limit)
   local job_key, group = base .. 'job:' .. id, row[2] or nil
   local job = { id = id, key = job_key, group = group }
-  local exhausted, corruption, is_last = attempts_exhausted(job_key, row[1], row[4], row[3], default_limit)
-  if crash_limit and not corruption then
-    job.crashes = (parse_counter(row[9] or '0') or 0) + 1
+  local exhausted, corruption = attempts_exhausted(job_key, row[1], row[4], row[3], default_limit)
+  if row[9] == row[1] and not corruption then
+    exhausted, job.uncounted = false, parse_counter(row[4] or '0') + 1
+  elseif crash_limit and not corruption then
+    job.crashes = (parse_counter(row[8] or '0') or 0) + 1
     job.at_crash_limit = not exhausted and job.crashes >= crash_limit
-    exhausted, is_last = exhausted or job.at_crash_limit, is_last or job.crashes + 1 >= crash_limit
-  end
-  local is_prefetched = row[10] == row[1] and not row[8] and not corruption
-  if is_prefetched or (exhausted and is_exempt(parse_counter(row[1]), row[8])) then
-    exhausted, job.crashes, job.field, job.value = false, nil, 'unspent', parse_counter(row[4] or '0') + 1
-  elseif is_last and not exhausted and track_starts then
-    job.field, job.value = 'lapsed', row[1]
+    exhausted = exhausted or job.at_crash_limit
   end
   if group then
     local key_err
@@ -75,7 +63,7 @@ local function bury(base, job, now, count_failure)
   end
 end
 
-local function reap_expired(base, active_key, max_count, default_limit, track_starts, only_group, crash_limit)
+local function reap_expired(base, active_key, max_count, default_limit, only_group, crash_limit)
   local now, row_prefix, dead_key = now_ms(), base .. 'job:', base .. 'dead'
   local expired = redis.call('ZRANGE', active_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
   local to_remove, jobs, recovered, dead, ghosts = {}, {}, {}, {}, {}
@@ -83,7 +71,7 @@ local function reap_expired(base, active_key, max_count, default_limit, track_st
   for i = 1, #expired do
     local id = expired[i]
     local row = redis.pcall('HMGET', row_prefix .. id, 'attempts', 'group', 'max_attempts', 'unspent', 'parent',
-      'parent_queue', 'parent_policy', 'lapsed', 'crashes', 'prefetched')
+      'parent_queue', 'parent_policy', 'crashes', 'prefetched')
     local corrupt = row.err and is_wrong_type(row)
     if not only_group or (row[1] and row[2] == only_group) then
       to_remove[#to_remove + 1] = id
@@ -92,7 +80,7 @@ local function reap_expired(base, active_key, max_count, default_limit, track_st
       elseif not row[1] then
         ghosts[#ghosts + 1] = id
       else
-        local job = plan_recovery(base, id, row, default_limit, crash_limit, track_starts)
+        local job = plan_recovery(base, id, row, default_limit, crash_limit)
         jobs[#jobs + 1] = job
         if job.is_dead then
           dead[#dead + 1] = id
@@ -129,10 +117,9 @@ local function reap_expired(base, active_key, max_count, default_limit, track_st
       bury(base, job, now, not metric_err)
     else
       make_ready(base, job.id, job.key, job.group, job.lane)
-      if job.field then
-        redis.call('HSET', job.key, job.field, job.value)
-      end
-      if job.crashes then
+      if job.uncounted then
+        redis.call('HSET', job.key, 'unspent', job.uncounted)
+      elseif job.crashes then
         redis.call('HSET', job.key, 'crashes', job.crashes)
       end
     end
