@@ -1,0 +1,96 @@
+"""Tasks that crash their worker, and healthy ones to run beside them. Each writes `<event> <job id>` lines."""
+
+import asyncio
+import ctypes
+import os
+import resource
+import signal
+import time
+from pathlib import Path
+
+from echomq import Context, EchoMQ, Fail
+from echomq.tasks import BatchItem
+from echomq.worker.ack.acker import Acker
+
+app = EchoMQ()
+
+# In a process that starts while the file exists, healthy jobs keep running and nothing is acknowledged.
+HOLD = Path(os.environ.get("HOLD_FILE", "/nonexistent"))
+IS_FIRST_PROCESS = HOLD.exists()
+if IS_FIRST_PROCESS:
+    Acker.add = lambda _self, ack: os.write(1, f"ended {ack.job.job_id}\n".encode())  # type: ignore[method-assign,assignment]
+
+
+def start(ctx: Context) -> None:
+    os.write(1, f"started {ctx.job_id}\n".encode())
+
+
+def crash(how: str) -> None:
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    if how == "segfault":
+        ctypes.string_at(0)
+    elif how == "exit":
+        os._exit(0)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def hold() -> None:
+    """Block forever in the first worker process, and not at all in its replacements."""
+    while IS_FIRST_PROCESS:
+        time.sleep(3600)
+
+
+@app.task
+def crash_in_thread(ctx: Context, how: str) -> None:
+    start(ctx)
+    while HOLD.exists():
+        time.sleep(0.01)
+    crash(how)
+
+
+@app.task
+async def crash_in_loop(ctx: Context, how: str) -> None:
+    start(ctx)
+    crash(how)
+
+
+@app.task(max_attempts=1)
+def in_thread(ctx: Context) -> None:
+    start(ctx)
+    hold()
+
+
+@app.task(max_attempts=1)
+async def in_loop(ctx: Context) -> None:
+    start(ctx)
+    await asyncio.sleep(3600 if IS_FIRST_PROCESS else 0)
+
+
+@app.task(max_attempts=1, executor="process")
+def in_process(ctx: Context) -> None:
+    start(ctx)
+    hold()
+
+
+@app.batch_task(max_size=2, max_wait=3600, max_attempts=1)
+def in_batch(items: list[BatchItem[int]]) -> None:
+    for item in items:
+        start(item.context)
+    hold()
+
+
+@app.task(max_attempts=1)
+def succeed(ctx: Context) -> None:
+    start(ctx)
+
+
+@app.task(max_attempts=1)
+def fail_once(ctx: Context) -> None:
+    start(ctx)
+    raise ValueError
+
+
+@app.task
+def fail_for_good(ctx: Context) -> None:
+    start(ctx)
+    raise Fail("no")
