@@ -299,7 +299,8 @@ class ChildProcess:
                 if ready.has_credentials_callback:
                     connection = replace(ready.connection, credentials=self._get_credentials)
                     ready = msgspec.structs.replace(ready, connection=connection)
-                self.watchdog = Watchdog(self._table, ready, lease_ms=self._config.options.lease_ms)
+                options = self._config.options
+                self.watchdog = Watchdog(self._table, ready, lease_ms=options.lease_ms, max_attempts=options.max_attempts)
                 self._ready_at = time.monotonic()
                 self._advance(ProcessState.SERVING)
                 self._on_ready(self)

@@ -193,6 +193,7 @@ class Supervisor:
     async def _recover_jobs(self, child: ChildProcess, watchdog: Watchdog) -> list[TimedOutJob]:
         """Release the jobs that an exited process leaves behind, except for the timed-out ones, which are returned."""
         if child.has_crashed:
+            await watchdog.recover_after_crash()
             return []
         return await watchdog.recover_jobs()
 

@@ -1,7 +1,7 @@
 """The supervisor's view of one worker process's jobs: their leases and their hard timeouts.
 
 A responsive process handles both itself. The watchdog steps in when a task holds the GIL or blocks the event loop, and
-recovers the jobs that a replaced process leaves behind.
+recovers the jobs that a replaced or crashed process leaves behind.
 """
 
 import asyncio
@@ -16,22 +16,24 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.errors import EchoMQError
-from echomq.protocol import Released, Token
-from echomq.protocol.ack.calls import release
-from echomq.protocol.attempt.calls import extend_many
+from echomq.protocol import Call, Released, Token
+from echomq.protocol.ack.calls import bury, release, retry
+from echomq.protocol.attempt.calls import extend_many, mark_started
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.heartbeat import renewal_timeout_ms
-from echomq.worker.job_table import JobTable, TableField, TableRecord
+from echomq.worker.job_table import JobTable, RecordState, TableField, TableRecord
 from echomq.worker.runtime.control import TimedOutJob, WorkerReady
 from echomq.worker.runtime.log_config import LOG
 
 __all__ = ["Watchdog", "find_timed_out", "is_suspended"]
 
 _MAX_TICK_MS: Final = 250
+_MAX_LOGGED_JOBS: Final = 10
 _UNRESPONSIVE_MS: Final = 2_000
 """How long the event loop must be silent before an overdue job gets the process killed instead of drained."""
 _BLOCKED_OTHERS: Final = "Job blocked the event loop beyond the timeout of another job"
+_ERROR_LOST: Final = "The attempt failed, but its worker process exited before it could record the error"
 
 
 class Watchdog:
@@ -41,17 +43,19 @@ class Watchdog:
         table: The process's jobs.
         ready: The server and queues of the process.
         lease_ms: The lease duration.
+        max_attempts: The attempt limit for jobs that have none.
 
     Attributes:
         released: The ids of the jobs that were released after the process had exited.
     """
 
-    def __init__(self, table: JobTable, ready: WorkerReady, *, lease_ms: int) -> None:
+    def __init__(self, table: JobTable, ready: WorkerReady, *, lease_ms: int, max_attempts: int) -> None:
         self.released: list[str] = []
         self._table = table
         self._keys = [QueueKeys(queue, ready.namespace, shard) for queue, shard in ready.shards]
         self._connector = AsyncConnector(ready.connection)  # Connects on first use, which is normally never.
         self._lease_ms = lease_ms
+        self._max_attempts = max_attempts
         self._tick_ms = min(lease_ms // 10, _MAX_TICK_MS)
         self._log_throttles = [LogThrottle() for _ in self._keys]
         self._timed_out: list[TableRecord] | None = None
@@ -108,6 +112,18 @@ class Watchdog:
             for record in timed_out
         ]
 
+    async def recover_after_crash(self) -> None:
+        """Return the jobs of a crashed process to their queues. Only a job that was running alone is charged."""
+        records = self._table.records()
+        running = [record for record in records if record.state is RecordState.RUNNING]
+        if len(running) == 1:
+            records.remove(running[0])
+            await self._charge(running[0])
+        elif running:
+            job_ids = ", ".join(str(record.job_id) for record in running[:_MAX_LOGGED_JOBS])
+            LOG.warning("%d jobs were running when the process crashed, including %s", len(running), job_ids)
+        await self._release(records, has_crashed=True)
+
     async def renew_remaining(self) -> set[tuple[str, Token]]:
         """After `recover_jobs`, renew the remaining leases and return the attempts that have yet to be failed."""
         remaining = _by_queue([record for record in self._table.records() if record.lease_deadline_ms])
@@ -134,10 +150,30 @@ class Watchdog:
             self._table.set_lease_deadline(record.position, 0 if record.job_id in rejected else deadline_ms)
         log_throttle.reset()
 
-    async def _release(self, records: Sequence[TableRecord]) -> None:
+    async def _charge(self, record: TableRecord) -> None:
+        """Let a job's lease expire now. The worker that reaps it applies the limits and runs the failure hooks."""
+        LOG.error("Job %s was the only one running when the process crashed", record.job_id)
+        keys, attempt = self._keys[record.queue_number], [(record.job_id, record.token)]
+        try:
+            await self._connector.run(mark_started(keys, attempt))
+            await self._connector.run(extend_many(keys, attempt, lease_ms=1))
+        except EchoMQError as error:
+            LOG.error("Failed to record the crash of job %s; it runs after its lease expires: %s", record.job_id, error)
+
+    def _release_call(self, record: TableRecord, *, has_crashed: bool) -> Call[object]:
+        """Return the call that ends a lease. It uses no attempt, unless the attempt had already failed."""
+        keys, job_id, token, state = self._keys[record.queue_number], record.job_id, record.token, record.state
+        if state is RecordState.DEAD:
+            return bury(keys, job_id, token, error=_ERROR_LOST)
+        if state is RecordState.FAILED:
+            return retry(keys, job_id, token, delay_ms=0, max_attempts=self._max_attempts, error=_ERROR_LOST)
+        crashed = has_crashed and state is RecordState.RUNNING
+        return release(keys, job_id, token, unstarted=state is RecordState.WAITING, crashed=crashed)
+
+    async def _release(self, records: Sequence[TableRecord], *, has_crashed: bool = False) -> None:
         if not records:
             return
-        calls = [release(self._keys[record.queue_number], record.job_id, record.token) for record in records]
+        calls = [self._release_call(record, has_crashed=has_crashed) for record in records]
         try:
             verdicts = await self._connector.run_all(calls)
         except EchoMQError as error:
