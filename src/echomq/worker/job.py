@@ -29,9 +29,9 @@ from echomq.tasks.serialization.envelope import StepLink, decode_envelope
 from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.attempt.lease import Lease
-from echomq.worker.attempt.outcome import AckAction, DropAction, ReleaseAction, RetryAction
+from echomq.worker.attempt.outcome import AckAction, BuryAction, DropAction, ReleaseAction, RetryAction
 from echomq.worker.attempt.state import AttemptState, Event, Phase
-from echomq.worker.job_table import JobTable
+from echomq.worker.job_table import JobTable, RecordState
 from echomq.worker.stats import FetchStatus
 
 __all__ = [
@@ -81,7 +81,7 @@ class ActiveJob(AttemptState):
     queue: str = ""
     lease: Lease = field(default_factory=Lease)
     is_prefetched: bool = False
-    """Whether the job was claimed ahead of a slot. A crash then only counts against it if it is marked as started."""
+    """Whether the job was claimed ahead of a slot."""
 
     # Set while the job is prepared.
     task_name: str = ""
@@ -98,7 +98,7 @@ class ActiveJob(AttemptState):
     children: ChildWorkflows | None = None
     """Set if the job has called `Context.wait_for`, in this or an earlier attempt."""
     is_suspect: bool = False
-    """Whether the job may have crashed a worker, and one more crash would dead-letter it."""
+    """Whether the job runs alone, because it may have crashed a worker."""
     batch: "ActiveBatch | None" = None
     """Set from when the job joins a batch until it has finished. The batch takes a slot and runs in its place."""
 
@@ -205,7 +205,7 @@ class ActiveJob(AttemptState):
         """The claimed jobs that this object stands for: itself, unless it is a batch."""
         return (self,)
 
-    def start(self) -> None:
+    def start(self, state: RecordState = RecordState.RUNNING) -> None:
         """Record that the handler is about to be called. Thread-safe.
 
         Raises:
@@ -214,6 +214,16 @@ class ActiveJob(AttemptState):
         self.apply(Event.START)
         if not self.has_started:
             raise asyncio.CancelledError
+        self.lease.record_state(state)
+
+    def record_exit(self, action: AckAction) -> None:
+        """Record that the handler has exited, so that a failure stands if the process crashes now. Thread-safe."""
+        if type(action) is BuryAction:
+            self.lease.record_state(RecordState.DEAD)
+        elif type(action) is RetryAction and self.stopped_by is not Event.RELEASE:
+            self.lease.record_state(RecordState.FAILED)
+        else:
+            self.lease.record_state(RecordState.BYSTANDER)
 
     def set_hard_deadline(self, deadline_ms: int, *, needs_loop: bool = False) -> None:
         """Record when a supervisor has to stop the job, on the monotonic clock. 0 clears the deadline."""
@@ -281,11 +291,12 @@ class ActiveBatch(ActiveJob):
         self.earlier = first.earlier
         self.lane = first.lane if all(job.lane == first.lane for job in self.jobs) else None
 
-    def start(self) -> None:
+    def start(self, state: RecordState = RecordState.RUNNING) -> None:
         """Start the batch, and those of its jobs that have not been stopped."""
         ActiveJob.start(self)
         for job in self.jobs:
-            job.apply(Event.START)
+            with contextlib.suppress(asyncio.CancelledError):
+                job.start(state)
         if not any(job.has_started for job in self.jobs):
             raise asyncio.CancelledError
 

@@ -74,6 +74,7 @@ class RunQueue:
         self._options = options = resources.options
         self._queue = queue
         self._acker = acker
+        self._isolation = resources.isolation
         self._clock = clock
         self._job_limit = job_limit
         self._loop = asyncio.get_running_loop()
@@ -93,6 +94,7 @@ class RunQueue:
             max_batch=MAX_BATCH_SIZE if self._only_batches else None,
         )
         self.batcher = Batcher(resources, self.executor, self._start_or_wait, capacity=self.capacity)
+        self._isolation.add_listener(self.wake_fetcher)
         if self._uses_processes:
             self.executor.watch_processes(self._on_process_limit_changed)
 
@@ -203,7 +205,7 @@ class RunQueue:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether fetching has to wait for acknowledgements or hooks."""
+        """Whether fetching has to wait for acknowledgements, hooks or a job that runs alone."""
         return self._ack_capacity() <= 0
 
     @property
@@ -223,7 +225,8 @@ class RunQueue:
         self.capacity.slot_freed(is_last=not (self.executor.running or self.waiting or self.slots.is_used_by_others()))
 
     def _ack_capacity(self) -> int:
-        if self._acker.is_pausing:  # A fetch could overtake the pause and start more jobs of that lane.
+        # A fetch could overtake a pause and start more jobs of that lane.
+        if self._acker.is_pausing or self._isolation.suspect is not None:
             return 0
         pending = self._acker.pending_count + len(self.executor.hooks.pending)
         return MAX_PENDING_ACKS + self._options.concurrency - pending

@@ -494,13 +494,8 @@ class Worker:
         return consumers
 
     def _can_prefetch(self) -> bool:
-        """Return whether jobs may be claimed ahead of the free slots.
-
-        A prefetched job that must not run twice has to report its start. The worker only recognizes such a job by its
-        envelope, so this rules out raw handlers, and defaults that allow a single attempt or crash.
-        """
-        may_rerun = self._raw_invoker is None and min(self._options.max_attempts, self._options.max_crashes) > 1
-        return may_rerun and self._job_limit is None  # `max_jobs` counts claims, not starts.
+        """Return whether jobs may be claimed ahead of the free slots."""
+        return self._raw_invoker is None and self._job_limit is None  # `max_jobs` counts claims, not starts.
 
     def _create_reporters(self, consumers: ConsumerSet, weights: Mapping[str, int]) -> list[Reporter]:
         app, options, is_raw = self._app, self._options, self._raw_invoker is not None

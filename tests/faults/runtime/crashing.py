@@ -18,7 +18,7 @@ app = EchoMQ()
 HOLD = Path(os.environ.get("HOLD_FILE", "/nonexistent"))
 IS_FIRST_PROCESS = HOLD.exists()
 if IS_FIRST_PROCESS:
-    Acker.add = lambda _self, ack: os.write(1, f"ended {ack.job.job_id}\n".encode())  # type: ignore[method-assign,assignment]
+    Acker.acknowledge = lambda _self, job, *_, **__: os.write(1, f"ended {job.job_id}\n".encode())  # type: ignore[method-assign,assignment]
 
 
 def start(ctx: Context) -> None:

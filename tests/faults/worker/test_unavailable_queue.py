@@ -176,7 +176,7 @@ async def test_supervisor_renews_leases_beside_a_frozen_node(cluster: ClusterDep
                 assert isinstance(taken, Taken)
                 table.add(taken.jobs[0].job_id, number, taken.jobs[0].token, lease_deadline_ms=1)
             ready = WorkerReady(ConnectionOptions(url=cluster.url), [(queue, 0) for queue in queues], None)
-            watchdog = Watchdog(table, ready, lease_ms=60_000)
+            watchdog = Watchdog(table, ready, lease_ms=60_000, max_attempts=20)
 
             async def is_renewed() -> bool:
                 return table.lease_deadline_ms(1) > 1

@@ -155,6 +155,9 @@ class FakeApp:
         self.released.append(job)
         return Released(job)
 
+    async def mark_started(self, jobs: Sequence[tuple[JobId, Token]]) -> list[JobId]:
+        return []
+
     async def reap(self, *, limit: int, max_attempts: int, max_crashes: int) -> Reaped:
         return Reaped((), (), (), more=False)
 

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from echomq.client.session import Session
-from echomq.worker.job_table import NO_POSITION, JobTable
+from echomq.worker.job_table import NO_POSITION, JobTable, RecordState
 from echomq.worker.options import WorkerOptions
 
 __all__ = ["Lease", "failover_grace_ms"]
@@ -27,6 +27,7 @@ class Lease:
         deadline_ms: The expiry on the local monotonic clock. It is measured from before the request, so it is never
             later than the server's.
         grace_ms: How long the job may continue after `deadline_ms`, in case the server is failing over.
+        is_provisional: Whether the server has yet to be told of the start. Until then, an expiry costs the job nothing.
         migrating_until_ms: Extends `deadline_ms` while a slot migration prevents both renewing and reaping.
         lost_reason: Why this worker no longer holds the lease. Any thread may set it, and the heartbeat then stops
             the job.
@@ -36,6 +37,7 @@ class Lease:
 
     deadline_ms: int = 0
     grace_ms: int = 0
+    is_provisional: bool = False
     migrating_until_ms: int = 0
     lost_reason: str | None = None
     table: JobTable | None = None
@@ -53,6 +55,11 @@ class Lease:
         self.deadline_ms = deadline_ms
         if (table := self.table) is not None:
             table.set_lease_deadline(self.position, deadline_ms)
+
+    def record_state(self, state: RecordState) -> None:
+        """Record what the job is doing, in case the process crashes."""
+        if (table := self.table) is not None:
+            table.set_state(self.position, state)
 
     def record_migration(self, until_ms: int) -> None:
         """Record that a renewal was rejected by a slot migration, whose duration does not count against the grace."""

@@ -38,12 +38,14 @@ from echomq.worker.execution.actions import ActionChooser
 from echomq.worker.execution.context import LocalContextBackend
 from echomq.worker.execution.hooks import EncodedResult, OutcomeHooks
 from echomq.worker.execution.invoke import Invoker, MiddlewareChain, Resolver
-from echomq.worker.execution.ipc import TASK_PROCESS_HOOKS, RunRequest
-from echomq.worker.execution.prepare import JobPreparer, PoisonJobGate
+from echomq.worker.execution.ipc import TASK_PROCESS_HOOKS, RunRequest, UpdateReply, UpdateRequest
+from echomq.worker.execution.isolation import Isolation
+from echomq.worker.execution.prepare import JobPreparer
 from echomq.worker.execution.process_pool import ProcessPool
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.execution.timeouts import TimeoutTracker
 from echomq.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, QueueResources
+from echomq.worker.job_table import RecordState
 from echomq.worker.log import log_job_event
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.options import WorkerOptions
@@ -58,6 +60,7 @@ _TIME_SLICE_S: Final = 0.05
 # Short jobs then finish while their objects are still in the processor's cache, and replies are read in between.
 _STARTS_PER_ITERATION: Final = 32
 _JOBS_PER_EXTRA_CLAIM: Final = 10
+_LATE_REPORT_INTERVAL_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,7 +79,7 @@ class WorkerResources:
     middleware: MiddlewareStack = field(default_factory=MiddlewareStack)
     hook_threads: ThreadPool | None = None
     """Runs sync outcome hooks, which do not occupy a slot. If None, they use `threads`."""
-    poison_gate: PoisonJobGate = field(default_factory=PoisonJobGate)
+    isolation: Isolation = field(default_factory=Isolation)
     on_stuck: Callable[[], None] | None = None
     """Has this process replaced. Called when a handler is still running in it at its hard timeout."""
     on_interrupt: Callable[[KeyboardInterrupt], None] | None = None
@@ -117,7 +120,7 @@ class Executor:
         self.stuck: set[ActiveJob] = set()
         self.awaiting_process: set[ActiveJob] = set()
         self.preparer = JobPreparer(
-            resources.resolver, queue, resources.server_clock, resources.poison_gate, resources.rng
+            resources.resolver, queue, resources.server_clock, resources.options, resources.isolation, resources.rng
         )
         self.actions = ActionChooser(resources.options, resources.rng)
         self._backend = LocalContextBackend(queue, resources.lifespan_resources, resources.stats)
@@ -134,6 +137,7 @@ class Executor:
         self._on_prepared: Callable[[], None] | None = None
         self._new_jobs: list[ActiveJob] = []
         self._time_slice_end: float | None = None
+        self._late_report_timer: asyncio.TimerHandle | None = None
         self._middleware = MiddlewareChain(resources.middleware)
         self._process_middleware = resources.middleware.origins(*TASK_PROCESS_HOOKS)
         self._thread_kinds = {TaskKind.THREAD} if resources.processes else {TaskKind.THREAD, TaskKind.PROCESS}
@@ -150,13 +154,16 @@ class Executor:
             Effect.ACKNOWLEDGE: self._acknowledge,
             Effect.FREE_SLOT: self._free_slot,
         }
+        resources.isolation.add_executor(self.running)
 
     def start(self, job: ActiveJob) -> None:
         """Run a job or batch for which the caller has acquired a slot. No user code runs before this returns."""
         self._apply(job, Event.ASSIGN_SLOT)
         self.running[job] = None
         self._preparing.add(job)
-        if len(self.running) == 1:
+        if self._late_report_timer is None:
+            self._report_late_starts(set())
+        if len(self.running) == 1 and self._resources.isolation.suspect is None:
             self._context_vars.copy().run(self._start_alone, job)
             return
         # The rest of a fetch starts one loop iteration later. That lets the connection flush the next fetch first,
@@ -202,6 +209,8 @@ class Executor:
         self._timeouts.close()
         self._cancel_timeouts.close()
         self._hard_timeouts.close()
+        if self._late_report_timer is not None:
+            self._late_report_timer.cancel()
         self.preparer.close()
         self.hooks.close()
         self.running.clear()
@@ -219,7 +228,9 @@ class Executor:
             self._loop.call_soon(self._start_new_jobs, context=self._context_vars)
         time_slice_end = monotonic() + _TIME_SLICE_S  # Decoding can be slow, and may run user code.
         for job in jobs:
-            if job in self.running:
+            if (suspect := self._resources.isolation.suspect) is not None and suspect.batch is not job:
+                self.stop(job, Event.RELEASE, "another job has to run alone")
+            elif job in self.running:
                 self._context_vars.copy().run(self._start_job, job, monotonic() < time_slice_end)
         if with_tasks := [job for job in jobs if job.asyncio_task is not None]:
             self._loop.call_soon(self._watch_unstarted, with_tasks)
@@ -232,7 +243,7 @@ class Executor:
         CURRENT_JOB.set(job)
         try:
             invoker = self.preparer.try_prepare(job) if may_decode and type(job) is not ActiveBatch else None
-            if invoker is not None and invoker.kind in self._thread_kinds:
+            if invoker is not None and invoker.kind in self._thread_kinds and not self.preparer.must_report_start(job):
                 self._submit_to_thread(job, invoker)
             else:
                 job.asyncio_task = create_lazy_task(self._loop, self._run(job, invoker), _TASK_NAME)
@@ -254,8 +265,12 @@ class Executor:
         try:
             while self._should_yield():  # noqa: ASYNC110 - waits for the next iteration
                 await asyncio.sleep(0)
-            if invoker is None:
-                invoker = self._prepare_batch(job) if type(job) is ActiveBatch else await self.preparer.prepare(job)
+            if type(job) is ActiveBatch:
+                invoker = await self._prepare_batch(job)
+            else:
+                invoker = invoker or await self.preparer.prepare(job)
+                if self.preparer.must_report_start(job) and (invoker.is_async or invoker.kind in self._thread_kinds):
+                    await self.preparer.report_start(job)
             if invoker.is_async:
                 self._mark_prepared(job)
                 self._start_timer(job)
@@ -302,8 +317,20 @@ class Executor:
     def _reset_time_slice(self) -> None:
         self._time_slice_end = None
 
-    def _prepare_batch(self, batch: ActiveBatch) -> Invoker:
+    def _report_late_starts(self, previous: set[ActiveJob]) -> None:
+        """Report the jobs that were already running at the previous check, and whose start needed no report."""
+        started = {job for unit in self.running for job in unit.members if job.has_started and job.lease.is_provisional}
+        self.preparer.report_late_starts(started & previous)
+        self._late_report_timer = None
+        if self.running:
+            self._late_report_timer = self._loop.call_later(
+                _LATE_REPORT_INTERVAL_S, self._report_late_starts, started, context=self._context_vars
+            )
+
+    async def _prepare_batch(self, batch: ActiveBatch) -> Invoker:
         """Drop the jobs that expired while they waited, and create the items of the others."""
+        if any(map(self.preparer.must_report_start, batch.jobs)):
+            await self.preparer.report_start(batch)
         now = self._loop.time()
         for job in batch.members:
             if job.start_deadline is not None and job.start_deadline <= now:
@@ -351,16 +378,20 @@ class Executor:
             job.start()
             context = Context(job, self._backend)
             if self._middleware.has_sync_hooks:
-                return self._middleware.call_sync(invoker, job, context, partial(self.actions.for_result, job, invoker))
-            return self.actions.for_result(job, invoker, invoker.call_sync(job, context))
+                encode = partial(self.actions.for_result, job, invoker)
+                action = self._middleware.call_sync(invoker, job, context, encode)
+            else:
+                action = self.actions.for_result(job, invoker, invoker.call_sync(job, context))
         except BaseException as error:
             if not job.has_started:
                 raise
-            return self.actions.for_error(job, error)
+            action = self.actions.for_error(job, error)
         finally:
             job.thread_id = 0
             if job.timeout_ms is not None and job not in self.stuck:
                 job.set_hard_deadline(0)  # Another job may block the event loop before this one is cleaned up.
+        job.record_exit(action)
+        return action
 
     def _on_thread_done(self, job: ActiveJob, result: AckAction | BaseException) -> None:
         if isinstance(result, BaseException):
@@ -373,9 +404,15 @@ class Executor:
             self.awaiting_process.discard(job)
 
         def on_started(interrupt: Callable[[], None]) -> None:
-            job.start()
+            job.start(RecordState.BYSTANDER)
             job.interrupt_process = interrupt
             self._start_timer(job)  # Waiting for a subprocess does not count toward the timeout.
+
+        async def on_update(update: UpdateRequest) -> UpdateReply:
+            if update.kind != "start":
+                return await self._backend.forward_update(job, update)
+            await self.preparer.report_start(job)
+            return UpdateReply()
 
         self._mark_prepared(job)
         self._jobs_since_process_job = 0
@@ -389,10 +426,11 @@ class Executor:
                     self.actions.retry_defaults,
                     self._process_middleware,
                     needs_result=self.hooks.needs_results,
+                    reports_start=self.preparer.must_report_start(job),
                 ),
                 on_acquired=on_acquired,
                 on_started=on_started,
-                on_update=partial(self._backend.forward_update, job),
+                on_update=on_update,
                 start_deadline=job.start_deadline,
             )
         finally:
@@ -431,6 +469,8 @@ class Executor:
             action = self.actions.for_stop(job)
         if type(job) is ActiveBatch:
             self._exit_members(job, action)
+        if job.has_started:
+            job.record_exit(action)
         job.action = action
         self._apply(job, Event.EXIT)
 
@@ -503,7 +543,7 @@ class Executor:
         if job in self._preparing:
             self._end_preparation(job)
         if job.token > 1:
-            self._resources.poison_gate.release(job)
+            self._resources.isolation.release(job)
         if len(self.running) == len(self.stuck):
             self._may_be_idle.set()
 

@@ -15,7 +15,7 @@ process carries the `run_id` of its request, so a late message cannot be attribu
 
 import asyncio
 import socket
-from typing import Final, Self
+from typing import Final, Literal, Self
 
 import msgspec
 
@@ -67,6 +67,8 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The worker's middleware that has hooks for task processes: class name to the module that adds it."""
     needs_result: bool = False
     """Whether a hook receives the return value, even if it is not stored."""
+    reports_start: bool = False
+    """Whether the process must send a "start" update and wait for the reply before it calls the task."""
     run_id: int = 0
     """Assigned when the request is sent, counting from 1 for each process."""
 
@@ -79,6 +81,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         middleware: dict[str, str],
         *,
         needs_result: bool = False,
+        reports_start: bool = False,
     ) -> Self:
         """Build the request for a prepared job. `middleware` comes from `MiddlewareStack.origins`."""
         assert job.request is not None
@@ -101,6 +104,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
             children=job.children,
             middleware=middleware,
             needs_result=needs_result,
+            reports_start=reports_start,
         )
 
 
@@ -111,10 +115,10 @@ class RunStarted(msgspec.Struct, frozen=True, tag=True):
 
 
 class UpdateRequest(msgspec.Struct, frozen=True, tag=True):
-    """Asks the worker to send progress, a log line or a checkpoint to the server."""
+    """Asks the worker to send progress, a log line, a checkpoint or the start of the attempt to the server."""
 
     run_id: int
-    kind: UpdateKind
+    kind: UpdateKind | Literal["start"]
     data: bytes
 
 

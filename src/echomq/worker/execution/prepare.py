@@ -1,20 +1,24 @@
-"""Prepares a claimed job: loads earlier attempts, decodes the payload, checks expiry and isolates poison jobs."""
+"""Prepares a claimed job: loads earlier attempts, decodes the payload, checks expiry and isolates suspects.
+
+Every claim is provisional: the server counts its lease expiry only after the start has been reported. See "What a
+crash costs" in docs/concepts/leases.md.
+"""
 
 import asyncio
 import contextlib
 import contextvars
 import logging
-from collections.abc import Awaitable, Callable
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from threading import get_ident
-from typing import Final, TypeVar
+from typing import Final, Generic, TypeVar
 
 from echomq._utils.clock import RandomSource
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.tasks.graphs import load_inputs
 from echomq.client.server_clock import ServerClock
 from echomq.errors import EXPIRED, DecodeError, EchoMQError, SignatureMismatchError, UnknownTaskError, ValidationError
-from echomq.protocol import AttemptInfo, StoredJob, Updated
-from echomq.protocol.ids import JobId
+from echomq.protocol import AttemptInfo, StoredJob
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.retry import Backoff
 from echomq.tasks.serialization.envelope import StepLink, peek_step, peek_task_name
@@ -28,63 +32,22 @@ from echomq.worker.attempt.outcome import (
     action_for_unknown_task,
 )
 from echomq.worker.execution.invoke import Invoker, Resolver
+from echomq.worker.execution.isolation import Isolation
 from echomq.worker.job import ActiveJob, EarlierAttempts, QueueResources
+from echomq.worker.job_table import RecordState
 from echomq.worker.log import LOG, log_job_event
+from echomq.worker.options import WorkerOptions
 
-__all__ = ["JobPreparer", "PoisonJobGate"]
+__all__ = ["JobPreparer"]
 
 T = TypeVar("T")
 
 _RETRY_DELAY_S: Final = 0.2
-_GATE_TIMEOUT_S: Final = 1.0
-"""How long a suspect waits for the gate in its slot before it is deferred."""
-_GATE_BACKOFF: Final = Backoff(initial=0.5, maximum=120)
-_MAX_GATE_DEFERRALS: Final = 12
-"""After this many deferrals (about eight minutes) a suspect bypasses the gate, whose holder might run for days.
-
-The `reap` transition protects suspects that have not started for the same number of attempts.
-"""
-
-
-class PoisonJobGate:
-    """Runs suspected poison jobs one at a time, across all queues of a worker.
-
-    A worker crash counts against every running job, and those jobs tend to be claimed together again. Jobs that one
-    more crash would dead-letter therefore run one at a time, so the job that causes it cannot take the others along.
-
-    Jobs in subprocesses cannot crash the worker, so they share the gate with each other. They still die with the
-    worker, so they do not share it with an in-process job.
-    """
-
-    def __init__(self) -> None:
-        self._holders: dict[ActiveJob, bool] = {}  # Maps each job to whether it runs in a subprocess.
-        self._acquired_at = 0.0
-        self._released = asyncio.Event()
-
-    async def acquire(self, job: ActiveJob, *, in_subprocess: bool) -> bool:
-        """Wait briefly for the gate and return whether it was acquired."""
-        loop = asyncio.get_running_loop()
-        if not self._is_available(in_subprocess=in_subprocess):
-            if loop.time() - self._acquired_at >= _GATE_TIMEOUT_S:
-                return False  # The holder is a long job, so waiting would only waste a slot.
-            try:
-                async with asyncio.timeout(_GATE_TIMEOUT_S):
-                    while not self._is_available(in_subprocess=in_subprocess):
-                        await self._released.wait()
-            except TimeoutError:
-                return False
-        self._holders[job] = in_subprocess
-        self._acquired_at = loop.time()
-        return True
-
-    def release(self, job: ActiveJob) -> None:
-        """Release the gate if the job holds it."""
-        if self._holders.pop(job, None) is not None:
-            self._released.set()
-            self._released = asyncio.Event()
-
-    def _is_available(self, *, in_subprocess: bool) -> bool:
-        return not self._holders or (in_subprocess and all(self._holders.values()))
+_SUSPECT_BACKOFF: Final = Backoff(initial=0.5, maximum=120)
+_MAX_DRAIN_DOUBLINGS: Final = 12
+"""A suspect waits for the running jobs twice as long with each claim, up to about an hour."""
+_MAX_UNSTARTED_CLAIMS: Final = 10
+"""After this many unexplained claims without a start, decoding the job may be what crashes its workers."""
 
 
 class JobPreparer:
@@ -95,31 +58,26 @@ class JobPreparer:
         resolver: Resolver,
         queue: QueueResources,
         server_clock: ServerClock,
-        gate: PoisonJobGate,
+        options: WorkerOptions,
+        isolation: Isolation,
         rng: RandomSource,
     ) -> None:
         self._resolver = resolver
         self._jobs = queue.jobs
         self._workflows = queue.workflows
         self._server_clock = server_clock
-        self._gate = gate
+        self._options = options
+        self._isolation = isolation
         self._rng = rng
         self._info_loader = _AttemptInfoLoader(queue.jobs)
+        self._start_reporter = _StartReporter(queue.jobs)
 
     def try_prepare(self, job: ActiveJob) -> Invoker | None:
         """Like `prepare`, but return None if the job needs a request to the server. Most first attempts need none."""
         job.step = step = job.step or peek_step(job.payload)
         if job.token != 1 or (step is not None and step.inputs):
             return None
-        job.thread_id = get_ident()
-        try:
-            invoker = self._resolver.resolve(job)
-        except (UnknownTaskError, DecodeError) as error:
-            raise self._reject(job, error, None) from None
-        finally:
-            job.thread_id = 0
-        if job.is_prefetched and job.max_attempts == 1:
-            return None
+        invoker = self._decode(job, None)
         if job.request is not None and job.request.envelope.expires_in_ms is not None:
             return None
         if job.request is not None and (expires_at_ms := job.request.envelope.expires_at) is not None:
@@ -131,7 +89,7 @@ class JobPreparer:
     async def prepare(self, job: ActiveJob) -> Invoker:
         """Fill in the job's fields and return its invoker.
 
-        The caller must release the poison job gate when the job finishes.
+        The caller must call `report_start` if `must_report_start`, and release the isolation when the job finishes.
 
         Raises:
             EndAttempt: The handler must not run.
@@ -139,23 +97,49 @@ class JobPreparer:
         if (invoker := self.try_prepare(job)) is not None:
             return invoker
         info = None if job.token == 1 else await self._load_attempt_info(job)
-        if job.is_prefetched and info is not None and not info.expired_attempt:
-            await self._mark_started(job)  # Only a first attempt may crash a worker without being counted.
-        try:
-            if job.step is not None:
+        if info is not None and self._may_crash_while_decoding(job, info):
+            await self._isolate(job, info)
+            await self.report_start(job)
+        if job.step is not None:
+            try:
                 await self._bind_inputs(job, job.step)
-            invoker = self._resolver.resolve(job)
-        except (UnknownTaskError, DecodeError) as error:
-            raise self._reject(job, error, info) from None
+            except DecodeError as error:
+                raise self._reject(job, error, info) from None
+        invoker = self._decode(job, info)
         if not _may_have_run(job, info) and (expires_at_ms := await self._load_expiry(job)) is not None:
             if (now_ms := self._server_clock.cached_ms()) is None:
                 now_ms = await _retry(job, "read the server clock", self._server_clock.anow_ms)
             _check_expiry(job, expires_at_ms - now_ms)
-        if info is not None and info.expired_attempt:
-            await self._isolate_suspect(job, invoker, attempts_since_crash=job.token - info.expired_attempt)
-        elif job.is_prefetched and job.max_attempts == job.token == 1:
-            await self._mark_started(job)  # It must not run again after a crash.
+        if info is not None and invoker.kind is not TaskKind.PROCESS and self._is_suspect(job, info):
+            await self._isolate(job, info)
         return invoker
+
+    def must_report_start(self, job: ActiveJob) -> bool:
+        """Return whether the server has to know of the start before the handler of a prepared job is called.
+
+        Only a first claim can do without, and only if an uncounted run neither exceeds a limit nor lets the job expire.
+        The limit of a raw job is unknown.
+        """
+        if not job.lease.is_provisional:
+            return False
+        if job.token > 1 or job.request is None or job.start_deadline is not None:
+            return True
+        return (job.max_attempts or self._options.max_attempts) == 1 or self._options.max_crashes == 1
+
+    async def report_start(self, job: ActiveJob) -> None:
+        """Report the start of a job, or of all jobs of a batch. Call this after all waiting.
+
+        Raises:
+            EndAttempt: The worker no longer holds one of the jobs.
+        """
+        jobs = [member for member in job.members if member.lease.is_provisional]
+        if not all(await _retry(job, "record the start", lambda: asyncio.gather(*map(self._start_reporter.add, jobs)))):
+            raise EndAttempt(ReleaseAction())  # The server rejects this too, and the acker logs why.
+
+    def report_late_starts(self, jobs: Collection[ActiveJob]) -> None:
+        """Report in the background that jobs have started. They stay provisional if that fails."""
+        for job in jobs:
+            self._start_reporter.add(job).add_done_callback(asyncio.Future.exception)
 
     async def load_inherited(self, job: ActiveJob) -> None:
         """Fill in the fields of a job that another process claimed, as far as they are available.
@@ -176,9 +160,22 @@ class JobPreparer:
     def close(self) -> None:
         """Cancel requests that are still in flight."""
         self._info_loader.close()
+        self._start_reporter.close()
+
+    def _decode(self, job: ActiveJob, info: AttemptInfo | None) -> Invoker:
+        """Decode the payload, which may run user code."""
+        job.thread_id = get_ident()
+        job.lease.record_state(RecordState.RUNNING)
+        try:
+            return self._resolver.resolve(job)
+        except (UnknownTaskError, DecodeError) as error:
+            raise self._reject(job, error, info) from None
+        finally:
+            job.thread_id = 0
+            job.lease.record_state(RecordState.WAITING)
 
     async def _load_attempt_info(self, job: ActiveJob) -> AttemptInfo | None:
-        info = await _retry(job, "load earlier attempts", lambda: self._info_loader.load(job.job_id))
+        info = await _retry(job, "load earlier attempts", lambda: self._info_loader.add(job))
         if info is not None:
             if info.cancel_reason is not None:
                 raise EndAttempt(action_for_cancellation(info.cancel_reason))
@@ -219,58 +216,83 @@ class JobPreparer:
         count = 1 if info is None else info.unknown_deferrals + 1
         return EndAttempt(action_for_unknown_task(error, count, self._rng), error)
 
-    async def _isolate_suspect(self, job: ActiveJob, invoker: Invoker, *, attempts_since_crash: int) -> None:
-        """Gate a job that one more expired lease would dead-letter."""
+    def _is_suspect(self, job: ActiveJob, info: AttemptInfo) -> bool:
+        """Return whether the job has been through a crash, and the reaper would dead-letter it after another."""
+        is_last_attempt = job.counted_attempts >= (info.max_attempts or self._options.max_attempts)
+        return info.crashes > 0 and (is_last_attempt or info.crashes + 1 >= self._options.max_crashes)
+
+    def _may_crash_while_decoding(self, job: ActiveJob, info: AttemptInfo) -> bool:
+        """Return whether crashes continue although the job's handler runs alone, or is never reached."""
+        unexplained = job.token - info.started_token - info.unstarted_claims - info.unknown_deferrals
+        is_unreported = job.lease.is_provisional and unexplained > _MAX_UNSTARTED_CLAIMS
+        return is_unreported or info.crashes >= self._options.max_crashes
+
+    async def _isolate(self, job: ActiveJob, info: AttemptInfo) -> None:
+        """Wait until the job is the only one in this worker, or defer it."""
+        if self._isolation.suspect is job:
+            return
+        log_job_event(logging.INFO, "isolated", job, "Job may have crashed a worker and has to run alone")
+        claims = max(1, job.token - info.started_token)
+        if not await self._isolation.acquire(job, drain_timeout_s=2 ** min(claims, _MAX_DRAIN_DOUBLINGS)):
+            raise EndAttempt(DeferAction(_SUSPECT_BACKOFF.delay_ms(claims, self._rng)))
         job.is_suspect = True
-        is_gated = attempts_since_crash <= _MAX_GATE_DEFERRALS
-        if is_gated and not await self._gate.acquire(job, in_subprocess=invoker.kind is TaskKind.PROCESS):
-            message = "Job may have crashed a worker and must wait for another suspect to finish"
-            log_job_event(logging.INFO, "isolated", job, message)
-            raise EndAttempt(DeferAction(_GATE_BACKOFF.delay_ms(attempts_since_crash, self._rng)))
-        # The server counts a suspect's last attempt only once it is marked as started.
-        await self._mark_started(job)
-
-    async def _mark_started(self, job: ActiveJob) -> None:
-        verdict = await _retry(job, "record the start", lambda: self._jobs.consumer.mark_started(job.job_id, job.token))
-        if not isinstance(verdict, Updated):
-            raise EndAttempt(ReleaseAction())  # The server rejects this too, and the acker logs why.
 
 
-class _AttemptInfoLoader:
-    """Loads `AttemptInfo` with one request for all jobs that start in the same event loop iteration."""
+class _CoalescedRequest(ABC, Generic[T]):
+    """Sends one request for all jobs that are added in the same event loop iteration."""
 
     def __init__(self, jobs: AsyncJobs) -> None:
         self._jobs = jobs
-        self._batch: dict[asyncio.Future[AttemptInfo | None], JobId] = {}
+        self._batch: dict[asyncio.Future[T], ActiveJob] = {}
         self._requests: set[asyncio.Task[None]] = set()
 
-    def load(self, job_id: JobId) -> asyncio.Future[AttemptInfo | None]:
-        """Request a job's `AttemptInfo`. It is None for a missing or corrupt row, which the acknowledgement reports."""
+    def add(self, job: ActiveJob) -> asyncio.Future[T]:
+        """Include a job in the next request, and return its part of the reply."""
         loop = asyncio.get_running_loop()
         if not self._batch:
             request = loop.create_task(self._send_batch(), context=contextvars.Context())
             self._requests.add(request)
             request.add_done_callback(self._requests.discard)
         future = loop.create_future()
-        self._batch[future] = job_id
+        self._batch[future] = job
         return future
 
     def close(self) -> None:
         for request in self._requests:
             request.cancel()
 
+    @abstractmethod
+    async def _send(self, jobs: Sequence[ActiveJob]) -> list[T]: ...
+
     async def _send_batch(self) -> None:
         await asyncio.sleep(0)
         batch, self._batch = self._batch, {}
         try:
-            verdicts = await self._jobs.get_attempt_info(list(batch.values()))
-            for future, verdict in zip(batch, verdicts, strict=True):
+            for future, reply in zip(batch, await self._send(list(batch.values())), strict=True):
                 if not future.done():
-                    future.set_result(verdict if isinstance(verdict, AttemptInfo) else None)
+                    future.set_result(reply)
         except Exception as error:
             for future in batch:
                 if not future.done():
                     future.set_exception(error)
+
+
+class _AttemptInfoLoader(_CoalescedRequest[AttemptInfo | None]):
+    """Loads `AttemptInfo`. It is None for a missing or corrupt row, which the acknowledgement reports."""
+
+    async def _send(self, jobs: Sequence[ActiveJob]) -> list[AttemptInfo | None]:
+        verdicts = await self._jobs.get_attempt_info([job.job_id for job in jobs])
+        return [verdict if isinstance(verdict, AttemptInfo) else None for verdict in verdicts]
+
+
+class _StartReporter(_CoalescedRequest[bool]):
+    """Marks jobs as started, and tells for each whether the worker still holds it."""
+
+    async def _send(self, jobs: Sequence[ActiveJob]) -> list[bool]:
+        rejected = set(await self._jobs.consumer.mark_started([(job.job_id, job.token) for job in jobs]))
+        for job in jobs:
+            job.lease.is_provisional = False
+        return [job.job_id not in rejected for job in jobs]
 
 
 async def _retry(job: ActiveJob, description: str, request: Callable[[], Awaitable[T]]) -> T:
@@ -294,4 +316,4 @@ def _check_expiry(job: ActiveJob, remaining_ms: int) -> None:
 
 def _may_have_run(job: ActiveJob, info: AttemptInfo | None) -> bool:
     """Return whether an earlier attempt may have called the handler. Such a job no longer expires."""
-    return job.attempt - 1 > (0 if info is None else info.unknown_deferrals)
+    return info is not None and (info.started_token > 0 or job.retries > 0)

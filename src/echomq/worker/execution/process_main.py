@@ -263,7 +263,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
         if job.timeout_ms is not None:
             signal.signal(TIMEOUT_SIGNAL, on_timeout)
         if not channel.is_fork:  # This starts the timeout, whose signal would be lost without the handler.
-            channel.send_started(request.run_id)
+            channel.send_started(request)
         return middleware.call_sync(invoker, job, context, encode_result)
 
 
@@ -340,8 +340,10 @@ class _WorkerChannel:
         self._run_id = request.run_id
         return request
 
-    def send_started(self, run_id: int) -> None:
-        self._socket.sendall(encode_frame(RunStarted(run_id)))
+    def send_started(self, request: RunRequest) -> None:
+        if request.reports_start:  # Only now, because starting this process and importing the task can take seconds.
+            self.send_update(UpdateRequest(request.run_id, "start", b""))
+        self._socket.sendall(encode_frame(RunStarted(request.run_id)))
 
     async def acheck(self, queue: str, job_id: JobId) -> None:
         self.check(queue, job_id)

@@ -242,8 +242,7 @@ class ProcessPool:
         except BaseException:
             self._discard(process)
             raise
-        # A job with one attempt is marked as started before it waits for a process, so a crash would dead-letter it.
-        self.has_short_jobs = time.monotonic() - sent_at < _SHORT_JOB_S and request.max_attempts != 1
+        self.has_short_jobs = time.monotonic() - sent_at < _SHORT_JOB_S
         if process.was_interrupted:  # The exception may have left anything half done, including running programs.
             self._discard(process)
         elif process.job_count == self._max_jobs:

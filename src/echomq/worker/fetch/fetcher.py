@@ -340,7 +340,7 @@ class Fetcher(Service):
                 wakeups=request.wakeups,
                 watcher=self._watcher_id,
                 park_ms=request.park_ms,
-                prefetch=is_prefetch,
+                prefetch=True,  # Any job may have to wait, or fail to arrive.
             )
         finally:
             if expiry is not None:
@@ -367,6 +367,7 @@ class Fetcher(Service):
                 wakeups=request.wakeups,
                 watcher=self._watcher_id,
                 park_ms=park_ms,
+                prefetch=True,
                 block_ms=block_ms,
             )
             result = await self._waiter.long_poll(call, block_ms)
@@ -435,7 +436,7 @@ class Fetcher(Service):
         self._run_queue.add(
             [
                 ActiveJob(
-                    job.job_id, job.token, job.payload, job.lane, queue, Lease(deadline_ms, grace_ms), is_prefetch
+                    job.job_id, job.token, job.payload, job.lane, queue, Lease(deadline_ms, grace_ms, is_provisional=True), is_prefetch
                 )
                 for job in verdict.jobs
             ]

@@ -1,6 +1,7 @@
 -- Make a job ready after removing it from `dead`, and clear its error, its crash count and any cancellation request.
 --
 -- With `fresh`, all earlier attempts become uncounted. `attempts` is the fencing token and must never decrease.
+-- Setting `started` keeps the job from expiring again.
 -- Setting the attempt in `awaited` to 0 lets the next attempt continue a workflow that has failed.
 --@use make_ready
 --@use now_ms
@@ -15,6 +16,6 @@ local function revive(base, id, job_key, attempts, group, lane, fresh)
   if workflows then
     redis.call('HSET', job_key, 'awaited', '0' .. workflows)
   end
-  redis.call('HSET', job_key, 'ready_at', now_ms())
+  redis.call('HSET', job_key, 'ready_at', now_ms(), 'started', attempts)
   make_ready(base, id, job_key, group, lane)
 end
