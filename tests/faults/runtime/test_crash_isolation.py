@@ -1,5 +1,6 @@
 """Only the job that crashes a process of `echomq worker` is dead-lettered for it."""
 
+import asyncio
 import importlib
 import os
 import signal
@@ -76,7 +77,7 @@ async def test_crash_spares_jobs_in_every_state_and_keeps_failures_final(
     async with run_worker(server, "--lease", "300", HOLD_FILE=str(hold)) as worker:
         await worker.wait_for_output("started", times=len(running) + 4)
         await worker.wait_for_output("ended", times=3)
-        hold.unlink()
+        await asyncio.to_thread(hold.unlink)
         await failure_of(poison)
         await tasks.in_batch.aenqueue(4)
         await wait_for_counts(tasks.app.ajobs("default"), completed=len(running) + 3, dead=3)

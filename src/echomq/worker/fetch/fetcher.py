@@ -436,7 +436,13 @@ class Fetcher(Service):
         self._run_queue.add(
             [
                 ActiveJob(
-                    job.job_id, job.token, job.payload, job.lane, queue, Lease(deadline_ms, grace_ms, is_provisional=True), is_prefetch
+                    job.job_id,
+                    job.token,
+                    job.payload,
+                    job.lane,
+                    queue,
+                    Lease(deadline_ms, grace_ms, is_provisional=True),
+                    is_prefetch,
                 )
                 for job in verdict.jobs
             ]

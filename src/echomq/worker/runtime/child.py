@@ -300,7 +300,9 @@ class ChildProcess:
                     connection = replace(ready.connection, credentials=self._get_credentials)
                     ready = msgspec.structs.replace(ready, connection=connection)
                 options = self._config.options
-                self.watchdog = Watchdog(self._table, ready, lease_ms=options.lease_ms, max_attempts=options.max_attempts)
+                self.watchdog = Watchdog(
+                    self._table, ready, lease_ms=options.lease_ms, max_attempts=options.max_attempts
+                )
                 self._ready_at = time.monotonic()
                 self._advance(ProcessState.SERVING)
                 self._on_ready(self)

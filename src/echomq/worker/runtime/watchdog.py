@@ -16,9 +16,10 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.errors import EchoMQError
-from echomq.protocol import Call, Released, Token
+from echomq.protocol import Released, Token
 from echomq.protocol.ack.calls import bury, release, retry
 from echomq.protocol.attempt.calls import extend_many, mark_started
+from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.heartbeat import renewal_timeout_ms
