@@ -62,3 +62,9 @@ def test_corrupt_row_raises_with_job_id(case: Case) -> None:
     case.given(case.seed().dead(J1).corrupt_row(J1))
     case.assert_wrong_type(reprocess(case.keys, J1), match=str(J1))
     assert not isinstance(case.body.dump(), ErrorReply)
+
+
+def test_expired_job_is_marked_as_started_so_that_it_does_not_expire_again(case: Case) -> None:
+    case.given(case.seed().dead(J1, 2, last_error=b"expired: missed its start deadline"))
+    case.body.run(reprocess(case.keys, J1))
+    case.assert_state(case.seed().pending(J1, 2, ready_at=0, started=2).wake_tokens(1))

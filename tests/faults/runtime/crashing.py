@@ -72,7 +72,7 @@ def in_process(ctx: Context) -> None:
     hold()
 
 
-@app.batch_task(max_size=2, max_wait=3600, max_attempts=1)
+@app.batch_task(max_size=2, max_wait=3600 if IS_FIRST_PROCESS else 0.01, max_attempts=1)
 def in_batch(items: list[BatchItem[int]]) -> None:
     for item in items:
         start(item.context)

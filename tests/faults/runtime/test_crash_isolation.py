@@ -79,8 +79,7 @@ async def test_crash_spares_jobs_in_every_state_and_keeps_failures_final(
         await worker.wait_for_output("ended", times=3)
         await asyncio.to_thread(hold.unlink)
         await failure_of(poison)
-        await tasks.in_batch.aenqueue(4)
-        await wait_for_counts(tasks.app.ajobs("default"), completed=len(running) + 3, dead=3)
+        await wait_for_counts(tasks.app.ajobs("default"), completed=len(running) + 2, dead=3)
         assert [(await failure_of(job)).attempts for job in failed] == [1, 1]
     runs = starts(worker)
     assert {runs[job.job_id] for job in (*running, succeeded, poison)} == {2}

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ
-from echomq.protocol import Failed, Finished
+from echomq.protocol import Claimed, Failed, Finished
 from echomq.protocol.ids import JobId
 from echomq.tasks import Task
 from tests.faults.worker import task_samples as samples
@@ -96,14 +96,14 @@ async def test_task_that_crashes_worker_immediately_is_dead_after_three_crashes(
     jobs = app.ajobs(queue)
     (poison,) = await enqueue(app, queue, samples.async_task, "exit")
     healthy = await enqueue(app, queue, samples.async_task, "sleep", "0.01", times=20)
-    for attempt in (1, 2, 3):
+    for attempt in (1, 2, 3, 4):  # Without a supervisor, nobody learns that the first one had started.
         async with task_worker_process(server.url, queue, **OPTIONS, concurrency=slots) as victim:
             await victim.wait_for_line(f"start {poison} {attempt}")
             assert await victim.exit_code() == 137
     async with task_worker_process(server.url, queue, **OPTIONS, concurrency=4):
         await wait_for_counts(jobs, completed=len(healthy), dead=1, pending=0, active=0, schedule=0)
     assert await jobs.get_result(poison) == Failed(
-        poison, "lease lapsed on attempt 3, and the crash limit is reached", 3
+        poison, "lease lapsed on attempt 4, and the crash limit is reached", 4
     )
     assert all(isinstance(outcome, Finished) for outcome in await jobs.get_results(healthy))
 
@@ -116,11 +116,7 @@ async def test_poison_job_does_not_dead_letter_jobs_running_alongside_it(
     jobs = app.ajobs(queue)
     crash_file, finish_file = tmp_path / "crash", tmp_path / "finish"
 
-    async def enqueue_healthy() -> list[JobId]:
-        sync_jobs = await enqueue(app, queue, samples.healthy_sync, str(finish_file), times=6)
-        return sync_jobs + await enqueue(app, queue, samples.healthy_cpu, str(finish_file), times=2)
-
-    async def crash_while_running(running: list[JobId]) -> None:
+    async def crash_while_running(running: list[JobId]) -> WorkerProcess:
         crash_file.unlink(missing_ok=True)
         async with task_worker_process(server.url, queue, **OPTIONS, concurrency=30) as victim:
             for job_id in (poison, *running):
@@ -128,20 +124,26 @@ async def test_poison_job_does_not_dead_letter_jobs_running_alongside_it(
             crash_file.touch()
             assert await victim.exit_code() == 137
             assert count_events(victim, "start")[str(poison)] == 1
+        return victim
 
     (poison,) = await enqueue(app, queue, samples.crash_worker, str(crash_file))
-    healthy = await enqueue_healthy()
+    healthy = await enqueue(app, queue, samples.healthy_sync, str(finish_file), times=6)
+    healthy += await enqueue(app, queue, samples.healthy_cpu, str(finish_file), times=2)
+    # A later claim reports its start at once, so that every crash counts however soon it comes.
+    for claimed in [await jobs.consumer.claim(lease_ms=60_000) for _ in (poison, *healthy)]:
+        assert isinstance(claimed, Claimed)
+        await jobs.consumer.release(claimed.job_id, claimed.token, unstarted=True)
     await crash_while_running(healthy)
     await crash_while_running(healthy)
-    # The first group is now on its last attempt, and would be dead-lettered if it ran during the third crash.
-    others = await enqueue_healthy()
-    await crash_while_running(others)
+    # The healthy jobs are now on their last chance, and would be dead-lettered if they ran during the third crash.
+    victim = await crash_while_running([])
+    assert [line for line in victim.out if line.startswith("start ")][-1] == f"start {poison} 3"
     finish_file.touch()
     async with task_worker_process(server.url, queue, **OPTIONS, concurrency=30) as last:
-        await wait_for_counts(jobs, completed=len(healthy + others), dead=1, pending=0, active=0, schedule=0)
+        await wait_for_counts(jobs, completed=len(healthy), dead=1, pending=0, active=0, schedule=0)
         assert not count_events(last, "start")[str(poison)]
     assert isinstance(await jobs.get_result(poison), Failed)
-    assert all(isinstance(outcome, Finished) for outcome in await jobs.get_results(healthy + others))
+    assert all(isinstance(outcome, Finished) for outcome in await jobs.get_results(healthy))
 
 
 async def test_unique_job_of_killed_worker_is_recovered_and_then_frees_its_key(

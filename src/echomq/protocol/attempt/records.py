@@ -27,7 +27,7 @@ class AttemptInfo(Struct, frozen=True):
         checkpoint: The most recently saved checkpoint.
         cancel_reason: The reason of a pending cancellation request, or None if there is none.
         unknown_deferrals: How many directly preceding attempts were deferred because the task was unknown.
-        started_token: The token of the last attempt that was reported with `mark_started` or reprocessed, or 0.
+        started_token: The token of the last attempt that was reported with `mark_started`, or 0.
         unstarted_claims: Attempts that were released before the handler started.
         failures: The encoded record of failed attempts.
         crashes: Attempts that were running when their lease expired or their process crashed.

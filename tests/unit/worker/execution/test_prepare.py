@@ -136,19 +136,19 @@ async def test_expiry_check_retries_after_connection_errors(
 
 
 @pytest.mark.parametrize(
-    ("attempt", "uncounted", "unknown", "expired"),
+    ("attempt", "uncounted", "started", "expired"),
     [
         pytest.param(1, 0, 0, True, id="first attempt"),
         pytest.param(2, 0, 0, False, id="failed before"),
-        pytest.param(2, 1, 0, False, id="released or snoozed before"),
-        pytest.param(4, 3, 3, True, id="only deferred as unknown"),
-        pytest.param(5, 3, 3, False, id="failed, then deferred as unknown"),
+        pytest.param(2, 1, 1, False, id="released or snoozed before"),
+        pytest.param(4, 3, 0, True, id="only deferred as unknown, or waiting in killed workers"),
+        pytest.param(5, 3, 0, False, id="failed, then deferred as unknown"),
     ],
 )
 async def test_only_job_that_never_ran_expires(
-    harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch, attempt: int, uncounted: int, unknown: int, expired: bool
+    harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch, attempt: int, uncounted: int, started: int, expired: bool
 ) -> None:
-    stub_attempt_info(monkeypatch, uncounted, unknown_deferrals=unknown)
+    stub_attempt_info(monkeypatch, uncounted, started_token=started)
     monkeypatch.setattr(ServerClock, "cached_ms", lambda _: 1_000)
     harness.task("coroutine", lambda _: None)
     assert_expired(await harness.run_payload(EXPIRING % 1, attempt=attempt), expired=expired)

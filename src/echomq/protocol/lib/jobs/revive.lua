@@ -1,21 +1,25 @@
 -- Make a job ready after removing it from `dead`, and clear its error, its crash count and any cancellation request.
 --
 -- With `fresh`, all earlier attempts become uncounted. `attempts` is the fencing token and must never decrease.
--- Setting `started` keeps the job from expiring again.
+-- Setting `started` keeps an expired job from expiring again.
 -- Setting the attempt in `awaited` to 0 lets the next attempt continue a workflow that has failed.
 --@use make_ready
 --@use now_ms
 local function revive(base, id, job_key, attempts, group, lane, fresh)
+  local has_expired = string.find(redis.call('HGET', job_key, 'last_error') or '', '^expired:')
   if fresh == '1' then
     redis.call('HDEL', job_key, 'last_error', 'died_at', 'cancel', 'crashes', 'stalled')
     redis.call('HSET', job_key, 'unspent', attempts)
   else
     redis.call('HDEL', job_key, 'last_error', 'died_at', 'cancel', 'crashes')
   end
+  if has_expired then
+    redis.call('HSET', job_key, 'started', attempts)
+  end
   local workflows = string.match(redis.call('HGET', job_key, 'awaited') or '', ' .*$')
   if workflows then
     redis.call('HSET', job_key, 'awaited', '0' .. workflows)
   end
-  redis.call('HSET', job_key, 'ready_at', now_ms(), 'started', attempts)
+  redis.call('HSET', job_key, 'ready_at', now_ms())
   make_ready(base, id, job_key, group, lane)
 end
