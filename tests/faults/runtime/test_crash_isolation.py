@@ -19,6 +19,8 @@ from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, WorkerCommand, children
 from tests.support.servers import RealServer
 from tests.support.workers import eventually, wait_for_counts
 
+pytestmark = pytest.mark.slow
+
 MODULE = "tests.faults.runtime.crashing"
 
 

@@ -154,7 +154,7 @@ class Executor:
             Effect.ACKNOWLEDGE: self._acknowledge,
             Effect.FREE_SLOT: self._free_slot,
         }
-        resources.isolation.add_executor(self.running)
+        resources.isolation.add_queue(self.running, queue.active)
 
     def start(self, job: ActiveJob) -> None:
         """Run a job or batch for which the caller has acquired a slot. No user code runs before this returns."""

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from echomq.worker.attempt.state import Phase
-from echomq.worker.job import ActiveJob
+from echomq.worker.job import ActiveJob, ActiveJobSet
 
 __all__ = ["Isolation"]
 
@@ -30,11 +30,13 @@ class Isolation:
         self._lock = asyncio.Lock()
         self._in_line: set[ActiveJob] = set()
         self._running: list[Collection[ActiveJob]] = []
+        self._leased: list[ActiveJobSet] = []
         self._listeners: list[Callable[[], None]] = []
 
-    def add_executor(self, running: Collection[ActiveJob]) -> None:
-        """Register a live view of the jobs that occupy an executor's slots."""
+    def add_queue(self, running: Collection[ActiveJob], leased: ActiveJobSet) -> None:
+        """Register live views of a queue's jobs that occupy a slot, and of all that have not been acknowledged."""
         self._running.append(running)
+        self._leased.append(leased)
 
     def add_listener(self, callback: Callable[[], None]) -> None:
         """Register a function to call when fetching may resume."""
@@ -65,6 +67,7 @@ class Isolation:
                 callback()
 
     def _is_busy(self) -> bool:
-        """Return whether other jobs are running. Stuck jobs are ignored, because they may never end."""
-        others = (job for running in self._running for job in running if job not in self._in_line)
+        """Return whether a crash would make another job run again. Stuck jobs are ignored, as they may never end."""
+        others = [job for running in self._running for job in running if job not in self._in_line]
+        others += [job for leased in self._leased for job in leased.snapshot() if job.has_started]
         return any(job.phase not in (Phase.STUCK, Phase.ABANDONED) for job in others)

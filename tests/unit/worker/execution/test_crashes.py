@@ -92,6 +92,7 @@ class TestStartReport:
         assert sum(map(len, claims.marked)) == 9
         assert len(claims.marked) <= 2  # The first job of an idle executor starts ahead of the others.
 
+    @pytest.mark.slow
     async def test_waits_for_a_task_process(self, harness: ExecutorHarness, claims: Claims) -> None:
         payload = payload_for(harness.register(cpu_tasks.pid).options(max_attempts=1))
         first, second = claims.start(1, payload), claims.start(1, payload)
@@ -181,6 +182,7 @@ class TestIsolation:
         await claims.wait_for_running(1)
         assert (job.is_suspect, claims.marked) == (is_suspect, [[token]])
 
+    @pytest.mark.slow
     async def test_process_job_is_no_suspect(self, harness: ExecutorHarness, claims: Claims) -> None:
         payload = payload_for(harness.register(cpu_tasks.pid))
         claims.start(1)
