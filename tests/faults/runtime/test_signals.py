@@ -51,6 +51,22 @@ async def test_no_signal_but_a_second_ctrl_c_cuts_jobs_off(
     assert [await job.aresult(timeout=0) for job in jobs] == [1, 1, 1]
 
 
+async def test_worker_without_a_supervisor_follows_the_same_rules(
+    server: RealServer, signalled: ModuleType, gate: Path
+) -> None:
+    job, with_program = await signalled.on_loop.aenqueue(str(gate)), await signalled.program_in_thread.aenqueue()
+    async with start_signalled_worker(server, *NO_DEADLINE, "--single-process") as worker:
+        await worker.wait_for_output("started", times=2)
+        worker.signal_tree(signal.SIGTERM)
+        await worker.wait_for_job_log("Job released", with_program.job_id)
+        for signum in (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR2, signal.SIGUSR1):
+            worker.signal(signum)
+        await worker.wait_for_job_log("Job is running", job.job_id)
+        await asyncio.to_thread(gate.touch)
+        assert await worker.exit_code() == 0
+    assert await job.aresult(timeout=0) == 1
+
+
 async def test_sighup_is_ignored_under_nohup(server: RealServer, signalled: ModuleType, gate: Path) -> None:
     job = await signalled.in_thread.aenqueue(str(gate))
     async with start_signalled_worker(server, "--shutdown-timeout", "0", wrapper=("nohup",)) as worker:

@@ -72,7 +72,9 @@ def worker(
     single_process: Annotated[
         bool,
         typer.Option(
-            "--single-process", help="Run the jobs in this process, without a supervisor, for debuggers and coverage."
+            "--single-process",
+            envvar="ECHOMQ_SINGLE_PROCESS",
+            help="Run the jobs in this process, without a supervisor, for debuggers and coverage.",
         ),
     ] = False,
     burst: Annotated[

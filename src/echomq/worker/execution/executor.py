@@ -444,22 +444,23 @@ class Executor:
 
     def _exit_or_hold(self, job: ActiveJob, action: AckAction) -> None:
         """Like `_exit`, but release a job that failed because the shutdown signal has ended its external program."""
-        error = job.error
-        if error is None or job.phase is not Phase.RUNNING or not PROGRAMS.may_explain(error, since=job.started_at):
+        error, started_at = job.error, job.started_at or 0.0
+        if error is None or job.phase is not Phase.RUNNING or not PROGRAMS.may_explain(error, since=started_at):
             self._exit(job, action)
             return
 
-        def end_hold(check: asyncio.Task[bool]) -> None:
-            job.asyncio_task, outcome = None, action
-            if job.stop_reason is not None:  # That has cancelled the check.
-                outcome = self.actions.for_error(job, error)
-            elif not check.cancelled() and check.result():
+        async def hold() -> None:
+            if await PROGRAMS.was_ended_by_shutdown(error):
                 self.stop(job, Event.RELEASE, "the shutdown signal has ended its program")
-                job.has_seen_stop, outcome = True, ReleaseAction()
-            self._exit(job, outcome)
+
+        def end_hold(_task: object) -> None:
+            if job.stopped_by is Event.RELEASE:
+                self._exit(job, ReleaseAction())
+            else:
+                self._exit(job, action if job.stop_reason is None else self.actions.for_error(job, error))
 
         job.interrupt_process = None  # The task process may already be running another job.
-        job.asyncio_task = self._loop.create_task(PROGRAMS.was_ended_by_shutdown(error))
+        job.asyncio_task = self._loop.create_task(hold())  # Any stop cancels it, like a handler.
         job.asyncio_task.add_done_callback(end_hold)
 
     def _exit(self, job: ActiveJob, action: AckAction) -> None:

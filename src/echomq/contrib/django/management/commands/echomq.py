@@ -52,7 +52,8 @@ class Command(BaseCommand):
         else:
             environ = _server_environ()
         os.environ.update(environ)
-        if command == "worker" and "--single-process" in arguments:  # A debugger or coverage tool is attached to us.
+        if command == "worker" and ("--single-process" in arguments or "ECHOMQ_SINGLE_PROCESS" in os.environ):
+            # A debugger or coverage tool is attached to this process.
             sys.argv[1:] = [command, *arguments]
             runpy.run_module("echomq", run_name="__main__")
             return
