@@ -10,10 +10,12 @@ import os
 import sys
 import traceback
 from collections.abc import Iterable, Sequence
+from itertools import takewhile
 from textwrap import indent
 from types import FrameType, TracebackType
 from typing import Any, Final
 
+from echomq._utils import signals
 from echomq.tasks.retry import ControlFlow, Retry
 
 __all__ = ["format_error", "format_task_stack", "format_thread_stack", "truncate", "user_traceback"]
@@ -49,7 +51,9 @@ def format_error(error: BaseException) -> str:
 def format_thread_stack(thread_id: int) -> str:
     """Format the application's frames in a running thread, innermost last. Empty if the thread has exited."""
     frame = sys._current_frames().get(thread_id)  # noqa: SLF001 - documented despite the underscore
-    return "" if frame is None else _format_stack(reversed(list(traceback.walk_stack(frame))))
+    frames = [] if frame is None else reversed(list(traceback.walk_stack(frame)))
+    # Leave out the signal handler that may be asking for this stack.
+    return _format_stack(takewhile(lambda item: item[0].f_code.co_filename != signals.__file__, frames))
 
 
 def format_task_stack(task: "asyncio.Task[Any]") -> str:

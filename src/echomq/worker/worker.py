@@ -22,7 +22,7 @@ from echomq.errors import AlreadyRunningError, InvalidOptionError, ShardCountErr
 from echomq.protocol import Token
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
-from echomq.tasks.definition import TaskDefinition
+from echomq.tasks.definition import TaskDefinition, TaskKind
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.worker.cancellation import CancellationListener
 from echomq.worker.consumer import QueueConsumer
@@ -349,7 +349,7 @@ class Worker:
                 log_stack(job, format_thread_stack(job.thread_id))
             elif task is asyncio.current_task(self._loop):
                 log_stack(job, format_thread_stack(threading.get_ident()))
-            elif job.interrupt_process is None:
+            elif job.request is None or job.request.definition.kind is not TaskKind.PROCESS:
                 log_stack(job, format_task_stack(task))
         for pid in [] if self._processes is None else self._processes.pids:  # Each logs its own job.
             with contextlib.suppress(ProcessLookupError):

@@ -8,11 +8,13 @@ from pathlib import Path
 from types import ModuleType
 
 import coverage
+import pytest
 
 from tests.faults.runtime.helpers import ROOT, SIGNALLED, WAIT_TIMEOUT_S
 from tests.support.servers import RealServer
 
 
+@pytest.mark.slow
 async def test_debugger_reads_stdin_and_coverage_is_collected(
     server: RealServer, signalled: ModuleType, tmp_path: Path
 ) -> None:

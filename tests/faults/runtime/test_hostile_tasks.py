@@ -135,6 +135,7 @@ async def test_unstoppable_job_times_out_and_its_neighbor_is_released(
         assert await neighbor.aresult(timeout=WAIT_TIMEOUT_S) == 2  # Its only attempt was not used up.
 
 
+@pytest.mark.slow
 async def test_neighbor_of_a_stuck_coroutine_finishes_beyond_the_shutdown_timeout(
     server: RealServer, tasks: ModuleType, tmp_path: Path
 ) -> None:

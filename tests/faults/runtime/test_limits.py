@@ -6,6 +6,8 @@ import signal
 from pathlib import Path
 from types import ModuleType
 
+import pytest
+
 from echomq import JobState
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, children_of, parse_report, start_signalled_worker, start_worker
 from tests.support.servers import RealServer
@@ -23,6 +25,7 @@ async def test_max_jobs_starts_exactly_that_many(server: RealServer, shop: Modul
     assert [report["counts"]["completed"] for report in reports] == [3, 3, 3, 10]
 
 
+@pytest.mark.slow
 async def test_job_that_exceeds_max_memory_finishes_beside_the_replacement(
     server: RealServer, signalled: ModuleType, gate: Path
 ) -> None:
@@ -37,6 +40,7 @@ async def test_job_that_exceeds_max_memory_finishes_beside_the_replacement(
     assert await hungry.aresult(timeout=0) == 1
 
 
+@pytest.mark.slow
 async def test_draining_processes_are_bounded_and_stop_with_the_supervisor(
     server: RealServer, signalled: ModuleType, tmp_path: Path
 ) -> None:
@@ -56,6 +60,7 @@ async def test_draining_processes_are_bounded_and_stop_with_the_supervisor(
     assert [(await job.astatus()).state for job in jobs[1:]] == [JobState.PENDING] * 2
 
 
+@pytest.mark.slow
 async def test_sigusr2_replaces_the_process_without_interrupting_its_job(
     server: RealServer, signalled: ModuleType, gate: Path
 ) -> None:

@@ -6,10 +6,14 @@ import signal
 from pathlib import Path
 from types import ModuleType
 
+import pytest
+
 from echomq import JobState
 from tests.faults.runtime.helpers import pid_in, start_signalled_worker
 from tests.support.servers import RealServer
 from tests.unit.worker.execution.pool_helpers import wait_for_exit
+
+pytestmark = pytest.mark.slow
 
 NO_DEADLINE = ("--shutdown-timeout", "3600")
 

@@ -22,6 +22,8 @@ from tests.faults.runtime.helpers import (
 )
 from tests.support.servers import RealServer
 
+pytestmark = pytest.mark.slow
+
 NO_DEADLINE = ("--shutdown-timeout", "3600")
 
 

@@ -71,6 +71,7 @@ def test_worker_runs_orm_jobs_without_django_in_the_supervisor(project: Project)
         assert "manage.py" not in worker.cmdline()
 
 
+@pytest.mark.slow
 def test_single_process_worker_can_be_measured_by_coverage(project: Project, valkey: RealServer) -> None:
     valkey.execute("FLUSHALL")
     (project.path / "demo" / "tasks.py").write_text(
