@@ -251,7 +251,7 @@ class Fleet:
                 if not isinstance(row, StoredJob) or row.state is JobState.COMPLETED:
                     self.history.append(Finished(job.number))
                 elif row.state is JobState.DEAD:
-                    self.history.append(Finished(job.number, (row.last_error or "")[:200]))
+                    self.history.append(Finished(job.number, (row.last_error or "").partition("\n")[0]))
                     self._dead.add(job)
                 else:
                     continue
