@@ -2,6 +2,8 @@
 
     worker                      task process
     RunRequest  ------------->
+                <-------------  UpdateRequest   "start", if the server has to know before the task is called
+    UpdateReply ------------->
                 <-------------  RunStarted      the task is imported and its timeout starts
                 <-------------  UpdateRequest   progress, log or checkpoint; any number of times
     UpdateReply ------------->

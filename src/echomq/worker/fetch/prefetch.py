@@ -3,8 +3,6 @@
 Without this, a worker with ten slots moves at most ten jobs per round trip, and its slots are idle during each one. The
 number of prefetched jobs follows the measured throughput, so that they amount to a fixed time's worth of work. If they
 wait much longer than that, the jobs have become slower. The run queue then releases them for other workers.
-
-The server does not count the lease expiry of a prefetched job. See "Prefetched jobs" in docs/protocol/jobs.md.
 """
 
 from collections.abc import Callable
