@@ -116,6 +116,26 @@ async def test_killed_worker_receives_no_jobs(server: RealServer, app: EchoMQ, q
     assert row.attempts == 0
 
 
+@pytest.mark.slow
+async def test_job_claimed_by_a_vanished_host_keeps_its_only_attempt(
+    server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe
+) -> None:
+    jobs = app.ajobs(queue)
+    async with worker_process(server.url, queue, poll_interval=3600, lease=0.3) as vanished:
+        await probe.wait_for_blocked(1)
+        vanished.signal(signal.SIGSTOP)  # Its connection stays open, so the long poll still claims.
+        await jobs.enqueue(b"", max_attempts=1)
+        await wait_for_counts(jobs, active=1)
+
+        async def has_reaped() -> bool:
+            return bool((await jobs.reap(max_crashes=1)).recovered)
+
+        await eventually(has_reaped)
+        vanished.kill()
+    (row,) = await load_jobs(jobs, "pending")
+    assert (row.attempts, row.uncounted) == (1, 1)
+
+
 async def test_worker_suspended_past_lease_does_not_run_delivered_job(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
