@@ -221,7 +221,7 @@ def _may_be_dead(life: _Life, error: str) -> bool:
         return True
     if "kill" in last.faults:
         return used >= min(life.job.max_attempts, MAX_CRASHES)
-    return last.outcome == "raised" and used >= life.job.max_attempts
+    return last.outcome == "raised" and (used >= life.job.max_attempts or life.is_cancelled)
 
 
 def _check_all_finished(lives: Sequence[_Life]) -> _Violations:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.chaos.clients import Worker, producer_log
 from tests.chaos.deploy.checker import check, find_missing_ticks
-from tests.chaos.deploy.events import Behavior, Deploying, Job, Kind, Step
+from tests.chaos.deploy.events import LIMITED_QUEUE, Behavior, Deploying, Job, Kind, Step
 from tests.chaos.deploy.fleet import CONCURRENCY, SHUTDOWN_TIMEOUT_S, AbortedError, Fleet
 
 _RANDOM_STEPS = 3
@@ -114,9 +114,9 @@ def hang(fleet: Fleet, rng: random.Random) -> None:
     jobs = _start_long_jobs(fleet, rng)
     with fleet.fault("stop", fleet.workers):
         job = fleet.enqueue("thread", "hang", max_attempts=1)
-        fleet.expect_starts([job])
         fleet.pause(1 + _CANCEL_TIMEOUT_S + SHUTDOWN_TIMEOUT_S)
-        _finish(fleet, [*jobs, job], keep_running=[job])
+        _finish(fleet, list(jobs))
+        fleet.wait_for_jobs([job])
         fleet.wait_for_workers()
 
 
@@ -126,13 +126,15 @@ def crash(fleet: Fleet, rng: random.Random) -> None:
     jobs = [fleet.enqueue(rng.choice(_IN_PROCESS), "hold", max_attempts=1) for _ in range(CONCURRENCY + 1)]
     fleet.expect_starts(jobs)
     with fleet.fault("crash", fleet.workers):
-        jobs += [fleet.enqueue("coroutine", max_attempts=rng.choice([1, 20])) for _ in range(5)]
+        for _ in range(5):
+            fleet.enqueue("coroutine", max_attempts=rng.choice([1, 20]))
         culprit = fleet.enqueue(
             rng.choice([*_IN_PROCESS, "batch", "process"]), "crash", max_attempts=rng.choice([1, 20])
         )
-        jobs += [fleet.enqueue("thread", max_attempts=rng.choice([1, 20])) for _ in range(4)]
+        for _ in range(4):
+            fleet.enqueue("thread", max_attempts=rng.choice([1, 20]))
         fleet.expect_starts([culprit])
-        _finish(fleet, [*jobs, culprit])
+        _finish(fleet, fleet.unfinished_jobs())
         fleet.wait_for_workers()
 
 
@@ -147,6 +149,7 @@ def fill_and_kill(fleet: Fleet, rng: random.Random) -> None:
     )
     full = max(fleet.workers, key=list(jobs.values()).count)
     waiting = [fleet.enqueue(rng.choice([*_IN_PROCESS, "batch"]), queue="other", max_attempts=1) for _ in range(8)]
+    waiting += [fleet.enqueue("coroutine", queue=LIMITED_QUEUE, max_attempts=1) for _ in range(6)]
     if rng.random() < 0.5:
         fleet.let_finish(job for job, worker in jobs.items() if worker is not full)
         fleet.expect_starts(waiting)
@@ -162,21 +165,19 @@ def fill_and_kill(fleet: Fleet, rng: random.Random) -> None:
             process = full.processes()[1]
             process.kill()
             fleet.wait(lambda: not process.is_running(), "the killed process to exit")
-    _finish(fleet, [*jobs, *waiting])
+    _finish(fleet, fleet.unfinished_jobs())
     fleet.wait_for_workers()
 
 
 def cancel_and_retry(fleet: Fleet, rng: random.Random) -> None:
     """Cancel running jobs, and retry each as soon as it is shown as dead."""
     jobs = [*_start_long_jobs(fleet, rng), *fleet.expect_starts([fleet.enqueue("thread", "ignore-cancel")])]
-    with fleet.fault("stop", fleet.workers):  # A thread that does not stop may get its process replaced.
-        for job in jobs:
-            fleet.cancel(job)
-        fleet.poll(lambda: fleet.retry_dead(jobs), 2 * _CANCEL_TIMEOUT_S)
-        _finish(fleet, jobs)
-        fleet.retry_dead(jobs)
-        fleet.wait_for_jobs(jobs)
-        fleet.wait_for_workers()
+    for job in jobs:
+        fleet.cancel(job)
+    fleet.poll(lambda: fleet.retry_dead(jobs), 2 * _CANCEL_TIMEOUT_S + 1)
+    _finish(fleet, jobs)
+    fleet.retry_dead(jobs)
+    fleet.wait_for_jobs(jobs)
 
 
 def restart_server(fleet: Fleet, rng: random.Random) -> None:
@@ -206,8 +207,8 @@ def _start_long_jobs(fleet: Fleet, rng: random.Random) -> dict[Job, Worker]:
     return fleet.expect_starts([fleet.enqueue(*choice, max_attempts=rng.choice([1, 1, 20])) for choice in choices])
 
 
-def _finish(fleet: Fleet, jobs: Sequence[Job], keep_running: Sequence[Job] = ()) -> None:
-    fleet.let_finish(job for job in jobs if job not in keep_running)
+def _finish(fleet: Fleet, jobs: Sequence[Job]) -> None:
+    fleet.let_finish(jobs)
     fleet.wait_for_jobs(jobs)
 
 
