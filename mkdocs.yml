@@ -93,6 +93,7 @@ nav:
   - Concepts:
       - concepts/job-lifecycle.md
       - concepts/leases.md
+      - concepts/guarantees.md
       - concepts/lanes.md
       - architecture.md
       - benchmarks.md

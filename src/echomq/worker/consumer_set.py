@@ -31,7 +31,6 @@ class ConsumerSet:
         strict: Allocate slots by queue order instead of by weight.
         shard_counts: The number of shards of each queue.
         prefetch: How many jobs may be claimed beyond the slots. By default, none.
-        call_soon: Schedules a callback. Defaults to the running event loop's `call_soon`.
     """
 
     def __init__(
@@ -44,19 +43,19 @@ class ConsumerSet:
         strict: bool,
         shard_counts: Mapping[str, int],
         prefetch: PrefetchLimit | None = None,
-        call_soon: Callable[[Callable[[], None]], object] | None = None,
     ) -> None:
         self._heartbeat = heartbeat
-        self._pool = SlotPool(weights, concurrency=concurrency, strict=strict, prefetch=prefetch)
-        self._call_soon = asyncio.get_running_loop().call_soon if call_soon is None else call_soon
+        self._pool = SlotPool(
+            weights, concurrency=concurrency, strict=strict, prefetch=prefetch, on_change=self._on_slots_changed
+        )
         self._is_wake_scheduled = False
         self._rotations = {queue: ShardRotation() for queue in weights if shard_counts[queue] > 1}
 
         def new_slots(queue: str, shard: int) -> SlotAllocation:
             if queue in self._rotations:
-                return ShardSlots(self._pool, queue, self._on_slots_changed, self._rotations[queue], shard)
+                return ShardSlots(self._pool, queue, self._rotations[queue], shard)
             if len(weights) > 1:
-                return SharedSlots(self._pool, queue, self._on_slots_changed)
+                return SharedSlots(self._pool, queue)
             return ExclusiveSlots(concurrency, prefetch)
 
         self._by_queue = {
@@ -69,6 +68,11 @@ class ConsumerSet:
     def running(self) -> int:
         """The number of running handlers across all queues."""
         return sum(len(consumer.executor.running) for consumer in self.consumers)
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the shutdown has begun."""
+        return self.consumers[0].queue.is_stopping
 
     def running_jobs(self) -> list[ActiveJob]:
         """Return the jobs that occupy a slot. Thread-safe."""
@@ -134,7 +138,7 @@ class ConsumerSet:
         elif not self._is_wake_scheduled:
             # Recomputing the shares is costly, so do it once per event loop iteration rather than once per job.
             self._is_wake_scheduled = True
-            self._call_soon(self._wake_fetchers)
+            asyncio.get_running_loop().call_soon(self._wake_fetchers)
 
     def _wake_fetchers(self) -> None:
         self._is_wake_scheduled = False

@@ -165,8 +165,6 @@ class RunQueue:
                 LOG.info("Queue %s: releasing %s because the running jobs are taking longer", overdue[0].queue, jobs)
             else:
                 LOG.debug("Queue %s: releasing %s that this worker cannot start now", overdue[0].queue, jobs)
-            if self._queue.fetch.is_waiting_for_slots and not self.slots.takes_turns:
-                self.slots.fetch_finished(is_backlogged=True)  # From now on, claim only when a slot is free.
             self.release(job for job in overdue if job in self.waiting or job in self.executor.awaiting_process)
         self._check_timer = None
         if self.waiting or self.executor.running:

@@ -509,9 +509,7 @@ class Worker:
             tasks=None if is_raw else [task.name for task in tasks],
             aliases=[alias for task in tasks for alias in task.aliases],
             publishes_events=self._app.publishes_events,
-            running_jobs=consumers.running_jobs,
-            collected_jobs=consumers.collected_jobs,
-            is_draining=lambda: self.is_stopping,
+            consumers=consumers,
         )
         recorded = queues if options.record_metrics else []
         return [

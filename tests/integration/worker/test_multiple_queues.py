@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, JobFailedError, Worker, WorkerOptions
+from echomq.worker import run_queue
+from echomq.worker.fetch.slots import SharedSlots
 from tests.support.server_probe import open_probe, record_commands
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
@@ -57,6 +59,27 @@ class Workload:
             while len(self.order) < jobs:
                 self.changed.clear()
                 await self.changed.wait()
+
+
+@pytest.fixture
+def open_long_poll(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let an idle queue claim a job although all slots are taken, as a long poll can, and keep that job waiting."""
+    monkeypatch.setattr(SharedSlots, "is_full", lambda _: False)
+    monkeypatch.setattr(run_queue, "_CHECK_INTERVAL_S", 3600)
+
+
+async def test_idle_queue_gets_a_share_while_another_fills_every_slot(app: EchoMQ, queue: str) -> None:
+    workload = Workload(app, queue)
+    workload.gate.clear()
+    worker = Worker(app, workload.weighted(1, 1, 1), options=fast_options(concurrency=1, max_prefetch=0))
+    async with running_worker(worker):
+        await workload.add("a", 50)
+        await workload.wait_for_starts(1)
+        await eventually(lambda: _as_awaitable(not worker.health()[1].has_capacity))
+        await workload.add("b", 1)
+        workload.gate.set()
+        await workload.wait_for_starts(51)
+    assert "b" in workload.order[:10]
 
 
 async def test_backlogged_queues_start_jobs_by_weight(app: EchoMQ, queue: str) -> None:
@@ -114,6 +137,7 @@ async def test_strict_priority_drains_first_queue_first(app: EchoMQ, queue: str)
     assert before["b"] <= 6, "only jobs fetched before the backlog was known may start early"
 
 
+@pytest.mark.usefixtures("open_long_poll")
 async def test_job_on_idle_queue_gets_next_free_slot(app: EchoMQ, queue: str) -> None:
     workload = Workload(app, queue)
     workload.gate.clear()
@@ -174,6 +198,7 @@ async def test_queue_with_corrupt_lanes_does_not_hold_slots(app: EchoMQ, server:
     assert set(workload.order) == {"a"}
 
 
+@pytest.mark.usefixtures("open_long_poll")
 async def test_job_waiting_for_slot_is_released_on_stop(app: EchoMQ, queue: str) -> None:
     workload = Workload(app, queue)
     workload.gate.clear()
@@ -191,6 +216,7 @@ async def test_job_waiting_for_slot_is_released_on_stop(app: EchoMQ, queue: str)
     assert workload.order == ["a"]
 
 
+@pytest.mark.usefixtures("open_long_poll")
 async def test_job_waiting_for_slot_can_be_cancelled(app: EchoMQ, queue: str) -> None:
     workload = Workload(app, queue)
     workload.gate.clear()

@@ -86,7 +86,7 @@ async def test_shards_are_one_queue_to_tasks_and_operators(
 async def test_no_shard_starves_behind_a_backlog(
     app: EchoMQ, queue: str, concurrency: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(slots, "_TURN_S", 0)  # As if every job took longer than a turn.
+    monkeypatch.setattr(slots, "_TURN_MS", 0)  # As if every job took longer than a turn.
     workload = Workload(app, queue)
     for shard in range(SHARDS):
         await workload.add(shard, 50)

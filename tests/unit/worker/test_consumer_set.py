@@ -1,16 +1,27 @@
 """Slot sharing between consumers: under any order of events, no slot is wasted and no fetcher misses a wake-up."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
+from types import SimpleNamespace
 from typing import cast
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from echomq.worker.consumer import QueueConsumer
 from echomq.worker.consumer_set import ConsumerSet
 from echomq.worker.fetch.slots import SlotAllocation
+
+CALLBACKS: list[Callable[[], None]] = []
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _simulated_event_loop() -> Iterator[None]:
+    with patch("echomq.worker.consumer_set.asyncio") as asyncio:
+        asyncio.get_running_loop = lambda: SimpleNamespace(call_soon=CALLBACKS.append)
+        yield
 
 
 class FakeConsumer:
@@ -63,7 +74,8 @@ class Simulation:
         self.concurrency = concurrency
         self.consumers: list[FakeConsumer] = []
         queues = dict(zip("abcd", weights, strict=False))
-        self.callbacks: list[Callable[[], None]] = []
+        self.callbacks = CALLBACKS
+        CALLBACKS.clear()
         ConsumerSet(
             queues,
             self._new_consumer,
@@ -71,7 +83,6 @@ class Simulation:
             concurrency=concurrency,
             strict=strict,
             shard_counts=dict.fromkeys(queues, 1),
-            call_soon=self.callbacks.append,
         )
 
     def _new_consumer(self, _queue: str, _shard: int, slots: SlotAllocation) -> QueueConsumer:

@@ -188,7 +188,9 @@ class Fetcher(Service):
                 size = min(free, MAX_BATCH_SIZE if is_prefetch else self._capacity.max_batch)
                 wait, self._next_wait = self._next_wait, None
                 try:
-                    if wait is None or is_prefetch:
+                    if self._slots.is_full():
+                        await self._wait_without_claiming(wait)
+                    elif wait is None or is_prefetch:
                         await self._fetch(size, is_prefetch=is_prefetch)
                     else:
                         await self._wait_for_jobs(size, wait)
@@ -289,6 +291,13 @@ class Fetcher(Service):
         deadline_ms = self._clock.monotonic_ms() + wait.timeout_ms
         if wait.park_only or not await self._long_poll(size, wait.timeout_ms):
             await self._park(max(0, deadline_ms - self._clock.monotonic_ms()))
+
+    async def _wait_without_claiming(self, wait: _IdleWait | None) -> None:
+        """While other queues use every slot, park until there may be jobs, and then ask for a share of the slots."""
+        if wait is None:
+            self._slots.fetch_finished(is_backlogged=True)
+        else:
+            await self._park(wait.timeout_ms)
 
     async def _park_between_turns(self) -> None:
         wait, self._next_wait = self._next_wait, None

@@ -5,8 +5,9 @@ weighted fair queueing: starting a job advances a queue's *virtual time* by `1 /
 queue that is furthest behind. With weights 6, 3 and 1, ten job starts are split 6:3:1, however long the jobs run. A
 queue earns no credit while it is empty. With strict priority, the first backlogged queue gets every slot.
 
-A queue that is not backlogged may fetch one job even if no slot is free, which keeps its long poll open. That job waits
-inside the worker for the next free slot. If it has to be released instead, its queue counts as backlogged.
+A queue that is not backlogged may fetch one job even if it has no share, which keeps its long poll open. If that job
+arrives when no slot is free, it waits in the run queue. Once all are taken, the queue counts as backlogged instead,
+so that it claims nothing until it is given one.
 
 While jobs are short, the backlogged queues also divide the `PrefetchLimit` among them, in the same way as free slots.
 
@@ -18,9 +19,9 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from heapq import heapify, heapreplace
-from time import monotonic
 from typing import ClassVar, Final
 
+from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import check_queue
@@ -46,7 +47,7 @@ MAX_QUEUE_WEIGHT: Final = 1_000
 MAX_WORKER_SHARDS: Final = 512
 """The limit on the shards of all queues together. An idle worker has a connection for each."""
 
-_TURN_S: Final = 0.02
+_TURN_MS: Final = 20
 
 
 def check_weights(weights: Mapping[str, int]) -> dict[str, int]:
@@ -79,7 +80,10 @@ class _QueueState:
 
 
 class SlotPool:
-    """Tracks the slots shared by several queues and decides how many jobs each may fetch. Does no I/O."""
+    """Tracks the slots shared by several queues and decides how many jobs each may fetch. Does no I/O.
+
+    The consumers' views of the pool call `on_change` whenever slots may have become available.
+    """
 
     def __init__(
         self,
@@ -88,9 +92,11 @@ class SlotPool:
         concurrency: int,
         strict: bool = False,
         prefetch: PrefetchLimit | None = None,
+        on_change: Callable[[], None] = lambda: None,
     ) -> None:
         self._queues = {name: _QueueState(weight) for name, weight in check_weights(weights).items()}
         self._strict = strict
+        self.on_change = on_change
         self.prefetch = prefetch or PrefetchLimit()
         self._cached_shares: dict[str, int] | None = None
         self._reserved = 0
@@ -253,6 +259,10 @@ class SlotAllocation(ABC):
         """Like `free`, but regardless of whose turn it is."""
         return self.free()
 
+    def is_full(self) -> bool:
+        """Return whether a claimed job would have no slot, because the queue has no share and all slots are taken."""
+        return False
+
     def is_used_by_others(self) -> bool:
         """Return whether more slots will become free for this consumer even if it is running no jobs."""
         return False
@@ -335,16 +345,15 @@ class ExclusiveSlots(SlotAllocation):
 
 
 class SharedSlots(SlotAllocation):
-    """One queue's share of a `SlotPool`. Calls `on_change` whenever slots may have become available."""
+    """One queue's share of a `SlotPool`."""
 
     is_shared = True
     max_unreserved_size = 1  # Every job that such a fetch returns might have to wait for a slot.
 
-    def __init__(self, pool: SlotPool, queue: str, on_change: Callable[[], None]) -> None:
+    def __init__(self, pool: SlotPool, queue: str) -> None:
         self._pool = pool
         self.prefetch = pool.prefetch
         self._queue = queue
-        self._on_change = on_change
 
     def free(self) -> int:
         """Return the queue's current fetch limit."""
@@ -354,6 +363,10 @@ class SharedSlots(SlotAllocation):
         """Return whether the queue's share includes prefetched jobs."""
         return self._pool.is_prefetching(self._queue)
 
+    def is_full(self) -> bool:
+        """Return whether the pool is full and the queue is not backlogged."""
+        return self._pool.free <= 0 and not self._pool.is_backlogged(self._queue)
+
     def reserve(self, size: int) -> None:
         """Reserve slots in the pool."""
         self._pool.reserve(self._queue, size)
@@ -361,7 +374,7 @@ class SharedSlots(SlotAllocation):
     def fetch_finished(self, *, is_backlogged: bool) -> None:
         """Return the unused reservation to the pool."""
         self._pool.fetch_finished(self._queue, is_backlogged=is_backlogged)
-        self._on_change()
+        self._pool.on_change()
 
     def acquire(self) -> bool:
         """Take a slot from the pool, or count the job as waiting."""
@@ -370,7 +383,7 @@ class SharedSlots(SlotAllocation):
     def release(self) -> None:
         """Return a slot to the pool."""
         self._pool.release()
-        self._on_change()
+        self._pool.on_change()
 
     def discard_waiting(self) -> None:
         """Stop counting a job as waiting."""
@@ -389,10 +402,10 @@ class ShardRotation:
         waiting: The shard of each claimed job that has no slot yet, oldest first.
     """
 
-    def __init__(self, now_s: Callable[[], float] = monotonic) -> None:
-        self._now_s = now_s
+    def __init__(self, clock: Clock = SYSTEM_CLOCK) -> None:
+        self._clock = clock
         self._shards: dict[int, None] = {}
-        self._turn_ends_s = 0.0
+        self._turn_ends_ms = 0
         self.current: int | None = None
         self.waiting: deque[int] = deque()
 
@@ -405,7 +418,7 @@ class ShardRotation:
     def fetch_finished(self, shard: int, *, is_backlogged: bool) -> None:
         """Remove a shard that has caught up, and move one with a backlog to the end if its turn is over."""
         is_current = shard == self.current
-        if not is_backlogged or (is_current and self._now_s() >= self._turn_ends_s):
+        if not is_backlogged or (is_current and self._clock.monotonic_ms() >= self._turn_ends_ms):
             self._shards.pop(shard, None)
             if is_current:
                 self._start_turn()
@@ -414,7 +427,7 @@ class ShardRotation:
 
     def _start_turn(self) -> None:
         self.current = next(iter(self._shards), None)
-        self._turn_ends_s = self._now_s() + _TURN_S
+        self._turn_ends_ms = self._clock.monotonic_ms() + _TURN_MS
 
 
 class ShardSlots(SharedSlots):
@@ -426,10 +439,8 @@ class ShardSlots(SharedSlots):
 
     takes_turns = True
 
-    def __init__(
-        self, pool: SlotPool, queue: str, on_change: Callable[[], None], rotation: ShardRotation, shard: int
-    ) -> None:
-        super().__init__(pool, queue, on_change)
+    def __init__(self, pool: SlotPool, queue: str, rotation: ShardRotation, shard: int) -> None:
+        super().__init__(pool, queue)
         self._rotation = rotation
         self._shard = shard
 

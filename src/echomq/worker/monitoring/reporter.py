@@ -15,7 +15,7 @@ import secrets
 import socket
 import time
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import cache, partial
 from operator import sub
@@ -41,6 +41,7 @@ from echomq.protocol.series import (
     merge_records,
 )
 from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.worker.consumer_set import ConsumerSet
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG
 from echomq.worker.monitoring.metrics import QueueMetrics, TaskMetrics
@@ -97,9 +98,7 @@ class StatusReporter(Reporter):
         tasks: The names of the worker's tasks, or None for a raw worker.
         aliases: The former names of these tasks.
         publishes_events: Whether the worker publishes life-cycle events.
-        running_jobs: Returns the jobs that occupy a slot.
-        collected_jobs: Returns the jobs whose batch has not started.
-        is_draining: Returns whether the worker has begun to shut down.
+        consumers: Provides the jobs, and whether the worker is draining.
     """
 
     def __init__(
@@ -112,9 +111,7 @@ class StatusReporter(Reporter):
         tasks: Sequence[str] | None,
         aliases: Sequence[str],
         publishes_events: bool,
-        running_jobs: Callable[[], Sequence[ActiveJob]],
-        collected_jobs: Callable[[], Sequence[ActiveJob]],
-        is_draining: Callable[[], bool],
+        consumers: ConsumerSet,
     ) -> None:
         super().__init__("worker report", session, options)
         self._stats = stats
@@ -122,9 +119,7 @@ class StatusReporter(Reporter):
         self._namespace = queues[0].namespace
         self._is_raw = tasks is None
         self._publishes_events = publishes_events
-        self._running_jobs = running_jobs
-        self._collected_jobs = collected_jobs
-        self._is_draining = is_draining
+        self._consumers = consumers
         self._host = socket.gethostname()
         self._id = f"{self._host}:{os.getpid()}:{secrets.token_hex(3)}"
         self._started_at_ms = int(time.time() * 1000)
@@ -147,15 +142,15 @@ class StatusReporter(Reporter):
             self._reports_until_registration = 0  # The server may have lost its data.
 
     async def _register_queues(self) -> None:
-        if self._reports_until_registration <= 0 and not self._is_draining():
+        if self._reports_until_registration <= 0 and not self._consumers.is_stopping:
             for start in range(0, len(self._queues), MAX_BATCH_SIZE):
                 await self._session.aio.run(register_queues(self._queues[start : start + MAX_BATCH_SIZE]))
             self._reports_until_registration = _REPORTS_PER_REGISTRATION
 
     def _build_report(self) -> WorkerReport:
-        running, now = self._running_jobs(), time.monotonic()
+        running, now = self._consumers.running_jobs(), time.monotonic()
         origin = time.time() - now
-        held = [*(member for job in running for member in job.members), *self._collected_jobs()]
+        held = [*(member for job in running for member in job.members), *self._consumers.collected_jobs()]
         oldest = heapq.nsmallest(_MAX_REPORTED_JOBS, held, key=lambda job: job.started_at or now)
         return WorkerReport(
             host=self._host,
@@ -166,7 +161,7 @@ class StatusReporter(Reporter):
             tasks=self._digest,
             raw=self._is_raw,
             concurrency=self._options.concurrency,
-            state="stopping" if self._is_draining() else "running",
+            state="stopping" if self._consumers.is_stopping else "running",
             started_at=self._started_at_ms,
             ttl_ms=self._ttl_ms,
             rss_bytes=rss_bytes(),

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from echomq.errors import InvalidNameError, InvalidOptionError
 from echomq.worker.fetch.slots import ShardRotation, ShardSlots, SlotPool, check_weights
+from tests.support.fakes import FakeClock
 
 WEIGHTS = {"critical": 6, "default": 3, "low": 1}
 
@@ -171,10 +172,10 @@ class ShardedQueue:
     """Three shards that are the only users of ten slots, with a manual clock."""
 
     def __init__(self) -> None:
-        self.now_s = 0.0
+        self.clock = FakeClock()
         self.pool = SlotPool({"q": 1}, concurrency=10)
-        rotation = ShardRotation(lambda: self.now_s)
-        self.shards = [ShardSlots(self.pool, "q", lambda: None, rotation, shard) for shard in range(3)]
+        rotation = ShardRotation(self.clock)
+        self.shards = [ShardSlots(self.pool, "q", rotation, shard) for shard in range(3)]
         for shard in self.shards:
             shard.request_turn()
 
@@ -187,7 +188,7 @@ def test_backlogged_shard_keeps_all_slots_until_its_turn_is_over() -> None:
     for index in (0, 1, 2, 0):
         queue.shards[index].fetch_finished(is_backlogged=True)
         assert queue.free() == [10 * (shard == index) for shard in range(3)]
-        queue.now_s += 1
+        queue.clock.now_ms += 1_000
         queue.shards[index].fetch_finished(is_backlogged=True)
 
 
