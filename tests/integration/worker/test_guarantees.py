@@ -6,6 +6,7 @@ import threading
 import pytest
 
 from echomq import Context, EchoMQ, JobFailedError, JobState, Rate, Worker
+from echomq.protocol import Failed, Token
 from echomq.tasks import BatchItem
 from tests.faults.worker import task_samples as samples
 from tests.integration.worker.helpers import enqueue, poll_until
@@ -83,6 +84,21 @@ async def test_job_that_waits_for_a_task_process_is_released_and_does_not_block_
         await enqueue(app, queue, samples.async_task, "quiet")
         await wait_for_counts(jobs, completed=1, active=1, pending=1)
     assert await jobs.get_state(waiting) is JobState.PENDING
+
+
+async def test_claims_that_never_started_are_not_reported_as_attempts(app: EchoMQ, queue: str) -> None:
+    @app.task(queue=queue, max_attempts=1)
+    async def fail() -> None:
+        raise ValueError
+
+    job, jobs = await fail.aenqueue(), app.ajobs(queue)
+    await jobs.consumer.claim(lease_ms=60_000)
+    await jobs.consumer.release(job.job_id, Token(1), unstarted=True)
+    async with running_worker(Worker(app, options=fast_options())):
+        with pytest.raises(JobFailedError) as raised:
+            await job.aresult(timeout=WAIT_TIMEOUT_S)
+    assert await jobs.get_result(job.job_id) == Failed(job.job_id, raised.value.error, 1)
+    assert raised.value.attempts == 1
 
 
 async def test_batch_without_a_slot_is_released_and_runs_before_newer_jobs(app: EchoMQ, queue: str) -> None:

@@ -113,17 +113,17 @@ async def test_wait_started_just_after_notification_checks_again() -> None:
     waiter = server.create_waiter()
     first = start_wait(waiter, MAIL, JOBS[0])
     await server.wait_for_trips(1)
-    server.replies = {JOBS[0]: [b"dead", b"no paper", b"3"]}
+    server.replies = {JOBS[0]: [b"dead", b"no paper", b"1"]}
     late = start_wait(waiter, MAIL, JOBS[0])  # Starts after the notification, but before the first waiter resumes.
-    server.publish(b'{"event":"dead","job":"%b","attempts":3}\nno paper' % JOBS[0].encode())
+    server.publish(b'{"event":"dead","job":"%b","attempts":1}\nno paper' % JOBS[0].encode())
     async with asyncio.timeout(10):  # Shorter than the recheck interval.
-        assert await first == await late == Failed(JOBS[0], "no paper", 3)
+        assert await first == await late == Failed(JOBS[0], "no paper", 1)
 
 
 @pytest.mark.parametrize(
     ("message", "expected"),
     [
-        (b'{"event":"dead","job":"%b","attempts":3}\nno paper', Failed(JOBS[0], "no paper", 3)),
+        (b'{"event":"dead","job":"%b","attempts":1}\nno paper', Failed(JOBS[0], "no paper", 1)),
         (b'{"event":"removed","job":"%b"}', Removed(JOBS[0])),
     ],
 )

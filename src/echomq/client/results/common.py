@@ -39,6 +39,8 @@ MAX_POLL_INTERVAL_S: Final = 1.0
 def parse_notification(message: bytes) -> TerminalState | JobId | None:
     """Return the terminal state, the job id if the state must be fetched separately, or None for unrelated messages."""
     notification = decode_notification(message)
+    if isinstance(notification, Failed) and notification.attempts > 1:  # This may include claims that never started.
+        return notification.job_id
     return Removed(notification.job_id) if isinstance(notification, Gone) else notification
 
 

@@ -14,14 +14,15 @@
 -- The row takes precedence over a stored result, because an id can be enqueued again after it completes.
 --@use read_row
 --@use find_receipt
+--@use count_attempts
 
-local row, row_err = read_row(job_key, 'attempts', 'state', 'last_error')
+local row, row_err = read_row(job_key, 'attempts', 'state', 'last_error', 'unstarted_claims')
 if row_err then
   return row_err
 end
 if row[1] then
   if row[2] == 'dead' then
-    return { 'dead', row[3] or '', row[1] }
+    return { 'dead', row[3] or '', count_attempts(row[1], row[4]) }
   end
   return { 'waiting', row[2] or '', row[1] }
 end

@@ -18,7 +18,7 @@ class Finished(Struct, frozen=True):
 
 
 class Failed(Struct, frozen=True):
-    """The job is dead. `error` is from its last attempt."""
+    """The job is dead. `error` is from its last attempt. A read leaves unstarted claims out of `attempts`."""
 
     job_id: JobId
     error: str

@@ -12,6 +12,7 @@
 -- request the rest again.
 --@use is_wrong_type
 --@use find_receipt
+--@use count_attempts
 
 local call, pcall = redis.call, redis.pcall
 if #listener < 1 or #listener > 64 or string.find(listener, '[^!-~]') then
@@ -37,12 +38,12 @@ end
 
 local function watch(id)
   local row_key = row_prefix .. id
-  local row = pcall('HMGET', row_key, 'attempts', 'state', 'last_error', 'watchers')
+  local row = pcall('HMGET', row_key, 'attempts', 'state', 'last_error', 'watchers', 'unstarted_claims')
   if row.err and is_wrong_type(row) then
     return { 'broken' }
   end
   if row[1] and row[2] == 'dead' then
-    return { 'dead', row[3] or '', row[1] }
+    return { 'dead', row[3] or '', count_attempts(row[1], row[5]) }
   end
   if row[1] then
     local watchers = add_listener(row[4] or '')
