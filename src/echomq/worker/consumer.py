@@ -26,8 +26,8 @@ from echomq.worker.attempt.outcome import AckAction
 from echomq.worker.attempt.state import Event, Phase
 from echomq.worker.cancellation import CancellationTracker
 from echomq.worker.execution.executor import WorkerResources
-from echomq.worker.fetch.fetcher import Fetcher
 from echomq.worker.fetch.slots import JobLimit, SlotAllocation
+from echomq.worker.fetcher import Fetcher
 from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob, QueueResources
 from echomq.worker.lease_keeper import LeaseKeeper

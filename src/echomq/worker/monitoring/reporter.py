@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import cache, partial
 from operator import sub
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
@@ -41,7 +41,6 @@ from echomq.protocol.series import (
     merge_records,
 )
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.worker.consumer_set import ConsumerSet
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG
 from echomq.worker.monitoring.metrics import QueueMetrics, TaskMetrics
@@ -87,6 +86,20 @@ class Reporter(Service):
             await self._sleep(self._options.report_interval_ms)
 
 
+class Consumers(Protocol):
+    """What a report shows of a worker's consumers."""
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the shutdown has begun."""
+
+    def running_jobs(self) -> Sequence[ActiveJob]:
+        """Return the jobs that occupy a slot."""
+
+    def collected_jobs(self) -> Sequence[ActiveJob]:
+        """Return the jobs whose batch has not started."""
+
+
 class StatusReporter(Reporter):
     """Keeps a worker and its queues registered, and removes the worker when it stops.
 
@@ -111,7 +124,7 @@ class StatusReporter(Reporter):
         tasks: Sequence[str] | None,
         aliases: Sequence[str],
         publishes_events: bool,
-        consumers: ConsumerSet,
+        consumers: Consumers,
     ) -> None:
         super().__init__("worker report", session, options)
         self._stats = stats

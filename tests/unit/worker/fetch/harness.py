@@ -14,8 +14,8 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.worker import maintenance
 from echomq.worker.fetch.batching import Capacity
-from echomq.worker.fetch.fetcher import Fetcher
 from echomq.worker.fetch.slots import ExclusiveSlots
+from echomq.worker.fetcher import Fetcher
 from echomq.worker.job import ActiveJob
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import OutageLogger
