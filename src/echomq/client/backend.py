@@ -168,7 +168,7 @@ class ClientBackend:
             self._diagnostics.report_slow_wait(handle, outcome)
             if time.monotonic() < deadline:
                 outcome = self._wait(handle, deadline)
-        return self.sync.correct_outcome(handle, outcome or self._final_check(handle))
+        return self.sync.check_history(handle, outcome or self._final_check(handle))
 
     async def await_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
         """Asynchronous version of `wait_finished`."""
@@ -189,7 +189,7 @@ class ClientBackend:
         finally:
             if timer is not None:
                 timer.cancel()
-        return await self.aio.correct_outcome(handle, state or await self._afinal_check(handle))
+        return await self.aio.check_history(handle, state or await self._afinal_check(handle))
 
     def status(self, handle: JobHandle[Any]) -> JobStatus:
         """Return the job's current status."""

@@ -274,23 +274,6 @@ async def test_claim_released_before_its_start_is_not_an_attempt(
     assert [attempt.number for attempt in record.attempts] == [1, 2]
 
 
-async def test_error_of_a_dead_job_skips_claims_that_never_started(app: EchoMQ, queue: str, worker: Worker) -> None:
-    @app.task(queue=queue, max_attempts=1)
-    def fail() -> None:
-        raise ValueError
-
-    job, consumer = await fail.aenqueue(), app.ajobs(queue).consumer
-    claimed = await consumer.claim(lease_ms=60_000)
-    assert isinstance(claimed, Claimed)
-    await consumer.release(job.job_id, claimed.token, unstarted=True)
-    async with running_worker(worker):
-        with pytest.raises(JobFailedError) as notified:
-            await job.aresult(timeout=WAIT_TIMEOUT_S)
-    with pytest.raises(JobFailedError) as read:
-        await asyncio.to_thread(job.result, WAIT_TIMEOUT_S)
-    assert (notified.value.attempts, read.value.attempts) == (1, 1)
-
-
 @dataclass
 class Order:
     number: int

@@ -2,7 +2,6 @@
 """Create the clients of an application, and run the requests of job handles that need no waiting."""
 
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Protocol
 
@@ -23,10 +22,9 @@ from echomq.client._sync.tasks.hooks import SyncHookedProducer
 from echomq.client._sync.tasks.producer import SyncProducer
 from echomq.client.deferred import DeferredSends
 from echomq.client.results.common import TerminalState
-from echomq.client.results.diagnostics import LOOKUP_ERRORS
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.client.waits import SyncWaits
-from echomq.protocol import Failed, Finished, Gone, StoredJob
+from echomq.protocol import Finished, Gone, StoredJob
 from echomq.protocol.ids import JobId
 from echomq.tasks import CancelResult, HandleBackend, JobHandle, JobStatus, Message
 from echomq.tasks.definition import define_reference
@@ -167,17 +165,8 @@ class SyncClients:
         if not handle.is_new and isinstance(row := self.jobs_for(handle).get_job(handle.job_id), StoredJob):
             check_task(row.payload, handle.job_id, handle.definition.names)
 
-    def correct_outcome(self, handle: JobHandle[Any], outcome: TerminalState | str) -> TerminalState | str:
-        """Correct what the server's reply cannot know.
-
-        The attempts of a dead job include claims that never started. A job that stores no result is `Gone` if it
-        completed so long ago that its receipt has expired.
-        """
-        if isinstance(outcome, Failed) and outcome.attempts > 1:
-            with suppress(*LOOKUP_ERRORS):  # The failure is more important than its count.
-                row = self.jobs_for(handle).get_job(handle.job_id)
-                if isinstance(row, StoredJob) and row.attempts == outcome.attempts:
-                    return Failed(outcome.job_id, outcome.error, outcome.attempts - row.unstarted_claims)
+    def check_history(self, handle: JobHandle[Any], outcome: TerminalState | str) -> TerminalState | str:
+        """Correct `Gone` for a job that stores no result, and completed so long ago that its receipt has expired."""
         if not isinstance(outcome, Gone) or handle.definition.result_ttl_ms is not None:
             return outcome
         record = find_completed(self.jobs_for(handle), handle.job_id)

@@ -214,7 +214,9 @@ class AsyncJobs(AsyncFlowEnqueuer):
             max_crashes: Dead-letter a job on this many crashes, even if it has attempts left. None means unlimited.
         """
         return await self._run_on_only_shard(
-            lambda keys: reap(keys, limit=limit, max_attempts=max_attempts, max_crashes=max_crashes)
+            lambda keys: reap(
+                keys, limit=limit, max_attempts=max_attempts, max_crashes=max_crashes
+            )
         )
 
     async def remove(self, job_id: JobId | str, *, dedup_id: str | None = None) -> Removed | Gone | Locked:
