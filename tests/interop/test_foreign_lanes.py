@@ -11,7 +11,7 @@ from echomq import EchoMQ, Worker
 from echomq.errors import QueueFullError
 from echomq.observability.prometheus import QueueCollector
 from echomq.protocol.keys import QueueKeys
-from echomq.worker import maintenance
+from echomq.worker.services import maintenance
 from tests.interop.foreign_client import ForeignClient
 from tests.support.blocking_take import wait_for_blocked
 from tests.support.cli import cli

@@ -7,7 +7,8 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.connector.aio import long_poll
-from echomq.worker import consumer, consumer_set, declarations, fetcher
+from echomq.worker import consumer, consumer_set, fetcher
+from echomq.worker.services import declarations
 from tests.support.server_probe import ServerProbe, open_probe
 from tests.support.servers import RealServer, built_module, valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S

@@ -31,7 +31,6 @@ from echomq.worker.ack.acker import AckVerdict, PendingAck, send_ack
 from echomq.worker.ack.history import HistoryWriter
 from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, DropAction, RetryAction
 from echomq.worker.attempt.state import Event
-from echomq.worker.cancellation import CancellationListener, CancellationTracker
 from echomq.worker.execution.batches import Batcher
 from echomq.worker.execution.dependencies import enter_lifespans
 from echomq.worker.execution.executor import Executor, WorkerResources
@@ -39,9 +38,10 @@ from echomq.worker.execution.invoke import TaskResolver
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.worker.monitoring.events import EventPublisher
-from echomq.worker.notices import NoticeReader
 from echomq.worker.options import WorkerOptions
-from echomq.worker.scheduler import ScheduleFilter, Scheduler
+from echomq.worker.services.cancellation import CancellationListener, CancellationTracker
+from echomq.worker.services.notices import NoticeReader
+from echomq.worker.services.scheduler import ScheduleFilter, Scheduler
 from echomq.worker.stats import WorkerStats
 
 __all__ = ["AttemptOutcome", "Drain", "DrainReport", "DrainedAttempt", "InlinePool"]

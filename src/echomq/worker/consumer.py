@@ -24,25 +24,25 @@ from echomq.worker.ack.history import HistoryWriter
 from echomq.worker.attempt.lease import failover_grace_ms
 from echomq.worker.attempt.outcome import AckAction
 from echomq.worker.attempt.state import Event, Phase
-from echomq.worker.cancellation import CancellationTracker
 from echomq.worker.execution.executor import WorkerResources
 from echomq.worker.fetch.slots import JobLimit, SlotAllocation
 from echomq.worker.fetcher import Fetcher
-from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob, QueueResources
-from echomq.worker.lease_keeper import LeaseKeeper
 from echomq.worker.log import LOG, describe_shard
-from echomq.worker.maintenance import LaneReconciler, Maintenance, RecoveryWindow
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.monitoring.metrics import QueueMetrics
-from echomq.worker.notices import NoticeReader
-from echomq.worker.recovery import JobRecovery
 from echomq.worker.run_queue import RunQueue
-from echomq.worker.scheduler import ScheduleFilter, Scheduler
 from echomq.worker.service import OutageLogger, Service, wait_for_first_crash
+from echomq.worker.services.cancellation import CancellationTracker
+from echomq.worker.services.heartbeat import Heartbeat
+from echomq.worker.services.lease_keeper import LeaseKeeper
+from echomq.worker.services.maintenance import LaneReconciler, Maintenance, RecoveryWindow
+from echomq.worker.services.notices import NoticeReader
+from echomq.worker.services.recovery import JobRecovery
+from echomq.worker.services.scheduler import ScheduleFilter, Scheduler
+from echomq.worker.services.workflows import WorkflowPump
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport, ShutdownReportBuilder
 from echomq.worker.stats import ConsumerHealth
-from echomq.worker.workflows import WorkflowPump
 
 __all__ = ["QueueConsumer"]
 

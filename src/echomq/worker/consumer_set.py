@@ -10,8 +10,8 @@ from echomq.worker.attempt.state import Phase
 from echomq.worker.consumer import QueueConsumer
 from echomq.worker.fetch.prefetch import PrefetchLimit
 from echomq.worker.fetch.slots import ExclusiveSlots, ShardRotation, ShardSlots, SharedSlots, SlotAllocation, SlotPool
-from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob
+from echomq.worker.services.heartbeat import Heartbeat
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport, log_report, merge_reports
 from echomq.worker.stats import ConsumerHealth, merge_health
 

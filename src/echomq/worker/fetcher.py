@@ -41,10 +41,10 @@ from echomq.worker.fetch.batching import Linger
 from echomq.worker.fetch.idle import NOT_WOKEN, DueTimer, IdleWaiter, parse_wakeup_count
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG, describe_shard
-from echomq.worker.maintenance import Maintenance
 from echomq.worker.options import WorkerOptions
 from echomq.worker.run_queue import RunQueue
 from echomq.worker.service import MAX_OUTAGE_BACKOFF_MS, OutageLogger, Service
+from echomq.worker.services.maintenance import Maintenance
 from echomq.worker.stats import FetchStatus, WorkerStats
 
 __all__ = ["Fetcher"]

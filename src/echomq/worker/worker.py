@@ -24,10 +24,8 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
 from echomq.tasks.definition import TaskDefinition, TaskKind
 from echomq.tasks.middleware import MiddlewareStack
-from echomq.worker.cancellation import CancellationListener
 from echomq.worker.consumer import QueueConsumer
 from echomq.worker.consumer_set import ConsumerSet
-from echomq.worker.declarations import Declarations
 from echomq.worker.execution.deadlock import DeadlockDetector
 from echomq.worker.execution.dependencies import enter_lifespans
 from echomq.worker.execution.executor import WorkerResources
@@ -38,16 +36,18 @@ from echomq.worker.execution.process_pool import ProcessPool, available_cpus, ch
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.fetch.prefetch import PrefetchLimit
 from echomq.worker.fetch.slots import JobLimit, SlotAllocation, check_weights
-from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.worker.job_table import JobTable
 from echomq.worker.log import LOG, enable_loggers, finish_logging_setup, log_stack
-from echomq.worker.maintenance import warn_about_eviction
 from echomq.worker.monitoring.metrics import MetricsRecorder, TaskMetrics
 from echomq.worker.monitoring.reporter import Reporter, SeriesWriter, StatusReporter, run_reporters
 from echomq.worker.options import WorkerOptions
 from echomq.worker.programs import PROGRAMS
 from echomq.worker.service import OutageLogger
+from echomq.worker.services.cancellation import CancellationListener
+from echomq.worker.services.declarations import Declarations
+from echomq.worker.services.heartbeat import Heartbeat
+from echomq.worker.services.maintenance import warn_about_eviction
 from echomq.worker.shards import list_shards, poll_scale
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.worker.stats import ConsumerHealth, WorkerStats

@@ -22,7 +22,7 @@ from echomq.errors import (
 )
 from echomq.protocol import NewSchedule
 from echomq.protocol.timing import Cron
-from echomq.worker.maintenance import warn_about_eviction
+from echomq.worker.services.maintenance import warn_about_eviction
 from tests.support.servers import valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, wait_for_counts
 

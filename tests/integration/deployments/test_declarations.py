@@ -4,7 +4,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from echomq.worker import declarations
+from echomq.worker.services import declarations
 from tests.support.releases import Releases
 from tests.support.topologies import ClusterDeployment
 

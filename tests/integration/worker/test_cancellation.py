@@ -11,8 +11,8 @@ from echomq.protocol import CancelRequested, Claimed, Failed, Token
 from echomq.protocol.ids import JobId
 from echomq.worker import Worker
 from echomq.worker.attempt.state import Event
-from echomq.worker.cancellation import CancellationTracker
 from echomq.worker.job import ActiveJob
+from echomq.worker.services.cancellation import CancellationTracker
 from tests.integration.worker.helpers import poll_until, wait_for_result
 from tests.support.jobs import J1, J2
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker

@@ -11,7 +11,7 @@ from collections.abc import Callable
 import pytest
 
 from echomq import EchoMQ, Rate, RateLimited, Task, Worker, WorkerOptions
-from echomq.worker import declarations
+from echomq.worker.services import declarations
 from tests.faults.worker import task_samples
 from tests.integration.worker.helpers import enqueue, poll_until
 from tests.support.servers import RealServer

@@ -11,8 +11,8 @@ import pytest
 from echomq import Context, EchoMQ, JobId, Worker, WorkerOptions
 from echomq.errors import InvalidOptionError, ShardCountError
 from echomq.protocol.keys import QueueKeys
-from echomq.worker import declarations, maintenance
 from echomq.worker.fetch import slots
+from echomq.worker.services import declarations, maintenance
 from tests.integration.worker.helpers import poll_until
 from tests.support.server_probe import ServerProbe, record_commands
 from tests.support.servers import RealServer

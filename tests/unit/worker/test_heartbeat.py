@@ -16,9 +16,9 @@ from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.worker.attempt.state import Event
-from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob, ActiveJobSet
 from echomq.worker.options import WorkerOptions
+from echomq.worker.services.heartbeat import Heartbeat
 from echomq.worker.stats import WorkerStats
 from tests.support.fakes import FakeClock
 from tests.unit.worker.helpers import make_active_job, make_job_id, wait_until

@@ -16,10 +16,10 @@ from echomq.protocol import PromotedMany, Purged, Reaped
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.worker.maintenance import LaneReconciler, Maintenance, RecoveryWindow
 from echomq.worker.options import WorkerOptions
-from echomq.worker.scheduler import Scheduler
 from echomq.worker.service import BatchResult, OutageLogger
+from echomq.worker.services.maintenance import LaneReconciler, Maintenance, RecoveryWindow
+from echomq.worker.services.scheduler import Scheduler
 from echomq.worker.stats import FetchStatus, WorkerStats
 from tests.support.fakes import FakeClock, FixedRandom
 from tests.unit.worker.helpers import ManualLoopTime, make_job_id, wait_until

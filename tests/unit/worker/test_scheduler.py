@@ -10,8 +10,8 @@ from echomq.client._async.queue.schedules import AsyncSchedules
 from echomq.errors import WrongTypeError
 from echomq.protocol import FireDueResult, Occurrence, OccurrenceOutcome, RepeatsFired, ScheduleFired, StoredSchedule
 from echomq.protocol.ids import JobId
-from echomq.worker.scheduler import ScheduleFilter, Scheduler
 from echomq.worker.service import BatchResult
+from echomq.worker.services.scheduler import ScheduleFilter, Scheduler
 from echomq.worker.stats import WorkerStats
 from tests.unit.worker.helpers import make_job_id
 
@@ -151,7 +151,7 @@ async def test_corrupt_repeatable_warning_is_throttled(caplog: pytest.LogCapture
 def test_idle_worker_looks_again_if_a_batch_missed_the_next_run(
     event: str, is_late: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("echomq.worker.scheduler._LATE_AFTER_MS", 0)
+    monkeypatch.setattr("echomq.worker.services.scheduler._LATE_AFTER_MS", 0)
     schedule_filter = ScheduleFilter("q", {"s"}, frozenset())
     changes = schedule_filter.changes
     if event == "registered":

@@ -22,10 +22,10 @@ from echomq.protocol.attempt.calls import extend_many, mark_started
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.worker.heartbeat import renewal_timeout_ms
 from echomq.worker.job_table import JobTable, RecordState, TableField, TableRecord
 from echomq.worker.runtime.control import TimedOutJob, WorkerReady
 from echomq.worker.runtime.log_config import LOG
+from echomq.worker.services.heartbeat import renewal_timeout_ms
 
 __all__ = ["Watchdog", "find_timed_out", "is_suspended"]
 

@@ -12,13 +12,13 @@ from echomq.protocol import Claimed, LongPollResult, Paused, Taken
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.worker import maintenance
 from echomq.worker.fetch.batching import Capacity
 from echomq.worker.fetch.slots import ExclusiveSlots
 from echomq.worker.fetcher import Fetcher
 from echomq.worker.job import ActiveJob
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import OutageLogger
+from echomq.worker.services import maintenance
 from echomq.worker.stats import FetchStatus, WorkerStats
 from tests.support.fakes import FakeClock, FixedRandom
 from tests.unit.worker.helpers import FakeLongPoll, make_claimed, wait_until

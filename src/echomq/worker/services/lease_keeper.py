@@ -18,8 +18,8 @@ from echomq.protocol.ack.calls import release
 from echomq.protocol.attempt.calls import extend_many
 from echomq.protocol.keys import QueueKeys
 from echomq.worker.attempt.state import Event
-from echomq.worker.heartbeat import renewal_timeout_ms
 from echomq.worker.job import ActiveJob
+from echomq.worker.services.heartbeat import renewal_timeout_ms
 
 __all__ = ["LeaseKeeper"]
 

@@ -35,8 +35,8 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.limits import DeclaredLimits
 from echomq.tasks.periodic import PeriodicTask
 from echomq.worker.log import LOG, describe_shard
-from echomq.worker.scheduler import ScheduleFilter
 from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
+from echomq.worker.services.scheduler import ScheduleFilter
 from echomq.worker.stats import WorkerStats
 
 __all__ = ["Declarations"]

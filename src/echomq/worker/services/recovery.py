@@ -17,7 +17,7 @@ from echomq.worker.attempt.state import Event
 from echomq.worker.execution.executor import Executor
 from echomq.worker.job import ActiveJob, EarlierAttempts, QueueResources
 from echomq.worker.options import WorkerOptions
-from echomq.worker.workflows import WorkflowPump
+from echomq.worker.services.workflows import WorkflowPump
 
 __all__ = ["JobRecovery"]
 

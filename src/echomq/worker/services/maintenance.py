@@ -25,11 +25,11 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import index_lanes, recount_lanes
 from echomq.worker.log import LOG, describe_shard
-from echomq.worker.notices import NoticeReader
 from echomq.worker.options import WorkerOptions
-from echomq.worker.recovery import JobRecovery
-from echomq.worker.scheduler import Scheduler
 from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
+from echomq.worker.services.notices import NoticeReader
+from echomq.worker.services.recovery import JobRecovery
+from echomq.worker.services.scheduler import Scheduler
 from echomq.worker.stats import FetchStatus, WorkerStats
 
 __all__ = ["LaneReconciler", "Maintenance", "RecoveryWindow", "warn_about_eviction"]

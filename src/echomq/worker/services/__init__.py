@@ -1,0 +1,1 @@
+"""Background work beside the jobs: leases, cancellations, recovery, maintenance, schedules and workflows."""
