@@ -22,7 +22,7 @@ STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQ
 STACK_SIGNALS: Final = (signal.SIGUSR1, signal.SIGTTIN)
 CONTROL_SIGNALS: Final = (*STOP_SIGNALS, *STACK_SIGNALS, signal.SIGUSR2, signal.SIGTSTP)
 
-_FORWARDING_DELAY_S: Final = 0.25
+_FORWARDING_DELAY_S: Final = 0.5  # `uv run` waits 0.2 seconds before it forwards a SIGINT.
 
 
 class InterruptCounter:

@@ -12,7 +12,7 @@ from echomq._utils import signals
     ("received", "expected"),
     [
         ([(0, signal.SIGINT), (1, signal.SIGINT)], [False, True]),
-        ([(0, signal.SIGINT), (0.2, signal.SIGINT), (0.4, signal.SIGINT)], [False, False, True]),
+        ([(0, signal.SIGINT), (0.35, signal.SIGINT), (0.7, signal.SIGINT)], [False, False, True]),
         ([(0, signal.SIGTERM), (1, signal.SIGTERM), (2, signal.SIGINT), (3, signal.SIGHUP)], [False] * 4),
     ],
 )
