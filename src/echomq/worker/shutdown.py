@@ -104,9 +104,12 @@ def merge_reports(reports: Sequence[ShutdownReport]) -> ShutdownReport:
 
 def log_report(queue: str, report: ShutdownReport) -> None:
     """Log the final report of a queue."""
-    counts = ", ".join(f"{count} {name}" for name in get_args(_Category) if (count := len(getattr(report, name))))
+    abandoned = [job_id for job_id in report.abandoned if job_id not in report.still_running]
+    jobs = {name: getattr(report, name) for name in get_args(_Category)}
+    jobs |= {"abandoned": abandoned, "still running": report.still_running}
+    counts = ", ".join(f"{len(job_ids)} {name}" for name, job_ids in jobs.items() if job_ids)
     LOG.info("Queue %s: worker stopped%s", queue, f" (during shutdown: {counts})" if counts else "")
-    if abandoned := [job_id for job_id in report.abandoned if job_id not in report.still_running]:
+    if abandoned:
         LOG.error(
             "Queue %s: failed to acknowledge these jobs, which may run again when their leases expire: %s",
             queue,

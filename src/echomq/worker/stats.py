@@ -19,7 +19,8 @@ class WorkerStats:
         dead: Attempts that ended with the job being dead-lettered.
         released: Jobs returned to the queue without counting the attempt, usually during shutdown.
         deferred: Jobs rescheduled without counting the attempt, such as snoozed jobs and jobs of unknown tasks.
-        stuck: Handlers that kept running after a hard timeout or a cancellation. Each occupies a slot until it exits.
+        stuck: Handlers that kept running after a hard timeout, or coroutines that ignored a cancellation. Each
+            occupies a slot until it exits.
         stale: Acknowledgements rejected because the job was removed or claimed again.
         unconfirmed: Acknowledgements whose reply was lost and whose retry was rejected. The first one probably
             succeeded.

@@ -141,7 +141,10 @@ async def test_only_the_bad_item_of_a_batch_is_dead_lettered(app: EchoMQ, queue:
 
 
 @pytest.mark.parametrize("is_batch", [False, True])
-async def test_cancelled_thread_is_active_until_it_returns(app: EchoMQ, queue: str, is_batch: bool) -> None:
+async def test_cancelled_thread_is_active_until_it_returns(
+    app: EchoMQ, queue: str, is_batch: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "echomq.worker")
     proceed, events = threading.Event(), list[str]()
 
     def write(_value: int) -> None:
@@ -159,7 +162,7 @@ async def test_cancelled_thread_is_active_until_it_returns(app: EchoMQ, queue: s
         try:
             await poll_until(lambda: bool(events))
             await job.acancel()
-            await poll_until(lambda: worker.stats.stuck == 1)
+            await poll_until(lambda: any(getattr(record, "event", "") == "cancelling" for record in caplog.records))
             await app.ajobs(queue).reprocess(job.job_id)
             assert (await job.astatus()).state is JobState.ACTIVE
         finally:

@@ -465,7 +465,7 @@ class Executor:
 
     def _exit(self, job: ActiveJob, action: AckAction) -> None:
         if job in self.stuck:
-            if job in self.running:
+            if job in self.running and job.stopped_by is not Event.CANCEL:  # A cancellation has its own log line.
                 log_job_event(logging.WARNING, "unstuck", job, "Stuck job returned; its result is discarded")
             action = self.actions.for_stop(job)
         if type(job) is ActiveBatch:
@@ -517,9 +517,15 @@ class Executor:
         if job.interrupt_process is not None and job.asyncio_task is not None:
             job.asyncio_task.cancel()  # This kills the task process, so the job is about to exit.
             return
-        self._resources.stats.stuck += job not in self.stuck
+        is_thread = job.asyncio_task is None
+        is_counted = job in self.stuck and not is_thread
         self.stuck.add(job)
         self._may_be_idle.set()
+        if is_thread and not may_replace_process:  # Most sync tasks never check, so this is no reason for alarm.
+            message = "Job was cancelled, and stays active until its function returns. To stop sooner, check %s"
+            log_job_event(logging.INFO, "cancelling", job, message, 'ctx.cancelled or use executor="process"')
+            return
+        self._resources.stats.stuck += not is_counted
         replace = self._resources.on_stuck if may_replace_process else None
         effect = (
             "its worker process will be replaced" if replace else "it keeps its slot and its lease until it returns"

@@ -164,6 +164,23 @@ async def test_stuck_thread_is_logged_with_its_stack_and_not_as_returned(
     assert "proceed.wait(60)" in caplog.text
 
 
+@pytest.mark.parametrize("times_out", [False, True])
+async def test_cancelled_thread_is_reported_as_stuck_only_at_its_hard_timeout(
+    harness: ExecutorHarness, caplog: pytest.LogCaptureFixture, times_out: bool
+) -> None:
+    caplog.set_level("INFO", "echomq.worker")
+    harness.cancel_timeout = 0.02
+    job, proceed = await start_blocked_thread(harness, 1)
+    interrupt(harness, job, "cancel")
+    await harness.executor.wait_idle(ignore_stuck=True)
+    if times_out:
+        harness.executor.stop(job, Event.HARD_TIMEOUT)
+    proceed.set()
+    assert await harness.action_for(job) == CANCELLED
+    assert logged_events(caplog) == ["cancelling", *["stuck"] * times_out]
+    assert harness.stats.stuck == times_out
+
+
 async def test_sync_task_that_never_checks_for_cancellation_completes(harness: ExecutorHarness) -> None:
     job, proceed = await start_blocked_thread(harness, None)
     interrupt(harness, job, "cancel")
