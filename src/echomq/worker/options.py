@@ -56,8 +56,8 @@ class WorkerOptions:
             or by up to 6 for sharded queues.
         max_attempts: Attempt limit for jobs that do not set their own. Failures and crashes count as attempts. With
             the default backoff, 20 attempts span between 76 and 152 minutes.
-        max_crashes: Dead-letter a job after this many crashes, even if it has attempts left. A crash is an attempt
-            whose lease expired or whose task process died.
+        max_crashes: Dead-letter a job after this many crashes, even if it has attempts left. A crash is a started
+            attempt whose process died or whose lease expired.
         backoff: Retry delay for tasks that do not set their own.
         result_ttl: How long the results of raw handlers are stored. None stores no results.
         shutdown_timeout: How long running jobs may continue after `Worker.stop` before they are cancelled and released.

@@ -142,7 +142,7 @@ def worker(
         typer.Option(
             envvar="ECHOMQ_LEASE",
             metavar="SECONDS",
-            help="Lease duration. The jobs of a crashed worker are retried after this long.",
+            help="Lease duration. The jobs of a killed worker are retried after this long.",
         ),
     ] = _DEFAULTS.lease_ms / 1000,
     failover_grace: Annotated[
