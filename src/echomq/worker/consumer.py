@@ -7,6 +7,9 @@
 
 `Heartbeat` renews each job's lease from the claim until the acknowledgement, and `Maintenance` and the
 `WorkflowPump` run alongside. What happens to a single job is decided by its state machine, in `attempt/state.py`.
+
+The heartbeat and the `CancellationListener` belong to the worker, and keep running until every consumer has shut down.
+A cancellation is also stored with the job, so if this worker releases it instead, the next one dead-letters it.
 """
 
 import asyncio
@@ -280,13 +283,13 @@ class QueueConsumer:
         # 1. Release the jobs that are waiting. A batch that is still filling runs if a slot is free.
         await self._empty_run_queue(min(timeout_ms, options.shutdown_timeout_ms))
 
-        # 2. Let the running jobs finish. Timeouts and cancellations apply as usual.
+        # 2. Let the running jobs finish. Draining has no deadline. Timeouts and cancellations apply as usual.
         if not self._graceful.is_set():
             await wait_for_any(executor.wait_idle(ignore_stuck=True), self._graceful.wait())
         deadline_ms = self._clock.monotonic_ms() + options.shutdown_timeout_ms
         await self._wait_for_running_jobs(options.shutdown_timeout_ms)
 
-        # 3. Interrupt the rest. Each is released when its handler exits, unless a client has cancelled it.
+        # 3. Interrupt the rest. Each is released when its handler exits, or dead-lettered if a client has cancelled it.
         for job in list(executor.running):
             executor.stop(job, Event.RELEASE, "the worker is shutting down")
         # A fetch in flight may still deliver jobs, so the acker has to outlive the fetcher to release them.
@@ -324,7 +327,10 @@ class QueueConsumer:
         run_queue.release([*run_queue.waiting, *batcher.jobs()])
 
     def _abandon(self, jobs: Sequence[ActiveJob]) -> None:
-        """Keep the jobs leased until their code has stopped. A supervisor does that by itself, from its table."""
+        """Leave the jobs leased until their code has stopped, and have them released then.
+
+        A supervisor does that once this process has exited. Without one, a `LeaseKeeper` thread does.
+        """
         for job in jobs:
             self.executor.stop(job, Event.ABANDON)
         members = [member for job in jobs for member in job.members if member.phase is Phase.ABANDONED]

@@ -38,7 +38,7 @@ class ShutdownReport:
         failed: Jobs that failed and were retried or dead-lettered.
         released: Jobs that were returned to the queue without using an attempt.
         abandoned: Jobs that could not be acknowledged in time. They are recovered when their lease expires, which
-            uses an attempt.
+            may use an attempt.
         lost: Jobs whose lease the worker had lost.
         still_running: Jobs whose handler did not stop when cancelled. A sync task cannot be interrupted, and its
             thread keeps the process alive until it returns. The job stays active until then, and is released

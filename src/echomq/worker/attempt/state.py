@@ -10,6 +10,10 @@ is not listed for a phase is ignored. Two rules shape the table:
 - A job that is stopped before its handler has been called finishes at once, and the handler is never called.
 - Once the handler has been called, the job is acknowledged only after it has exited. No other attempt can therefore
   run beside it. The exception is a lost lease, when there is nothing left to acknowledge.
+
+A result that the handler returns completes the job even after a stop, unless the job is stuck or abandoned. Otherwise
+the stop reason with the highest precedence decides: a timeout fails the attempt, a release requeues the job, and a
+cancellation dead-letters it. `execution/actions.py` has the details.
 """
 
 import threading
@@ -127,7 +131,7 @@ TRANSITIONS: Final[dict[Phase, dict[Event, _Transition]]] = {
     },
     Phase.STOPPING: {
         Event.EXIT: _FINISH,
-        Event.RELEASE: (Phase.STOPPING, (Effect.INTERRUPT,)),
+        Event.RELEASE: (Phase.STOPPING, (Effect.INTERRUPT,)),  # A shutdown has no time left for its cleanup.
         Event.CANCEL: (Phase.STOPPING, (Effect.START_CANCEL_TIMER,)),  # Another interrupt would break its cleanup.
         Event.LOSE_LEASE: _LOSE,
         Event.CANCEL_TIMEOUT: (Phase.STUCK, (Effect.FORCE_CANCEL,)),

@@ -55,7 +55,7 @@ class ActionChooser:
         """Dead-letter a cancelled job, fail one that timed out, and release any other."""
         if (reason := job.stop_reason) is None or reason.event not in (Event.CANCEL, Event.TIME_OUT):
             return ReleaseAction()
-        return self.for_error(job, JobTimeoutError(reason.message))
+        return self.for_error(job, JobTimeoutError(reason.message))  # The error is ignored for a cancelled job.
 
     def for_exception(self, job: ActiveJob, error: BaseException) -> AckAction:
         """Return the action for any exception that ended a job's preparation or execution."""

@@ -94,7 +94,7 @@ class Watchdog:
                 return timed_out
 
     async def recover_jobs(self) -> list[TimedOutJob]:
-        """After the process was replaced, release its other jobs and return the ones that timed out."""
+        """After any exit but a crash, release the jobs that are left. Return the timed-out ones instead."""
         now_ms = SYSTEM_CLOCK.monotonic_ms()
         timed_out = self._find_timed_out() if self._timed_out is None else self._timed_out
         positions = {record.position for record in timed_out}
