@@ -223,7 +223,7 @@ class ActiveJob(AttemptState):
         elif type(action) is RetryAction and self.stopped_by is not Event.RELEASE:
             self.lease.record_state(RecordState.FAILED)
         else:
-            self.lease.record_state(RecordState.BYSTANDER)
+            self.lease.record_state(RecordState.INACTIVE)
 
     def set_hard_deadline(self, deadline_ms: int, *, needs_loop: bool = False) -> None:
         """Record when a supervisor has to stop the job, on the monotonic clock. 0 clears the deadline."""

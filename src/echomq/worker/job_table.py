@@ -37,8 +37,8 @@ class RecordState(IntEnum):
     """The handler has not been called."""
     RUNNING = 1
     """The job's code is running in this process, which includes decoding its payload. It can cause a crash."""
-    BYSTANDER = 2
-    """The handler is running in a subprocess, or has ended without failing."""
+    INACTIVE = 2
+    """The handler has been called but cannot crash this process: it is in a subprocess, or ended without failing."""
     FAILED = 3
     """The attempt has failed, and the job is retried if it has attempts left."""
     DEAD = 4

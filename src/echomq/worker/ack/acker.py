@@ -88,7 +88,7 @@ class PendingAck(Struct, eq=False):
 
 
 class AckListener(Protocol):
-    """Is told how the acknowledgements of a queue progress."""
+    """Receives notifications about the acknowledgements of a queue."""
 
     def acks_sending(self, acks: Sequence[PendingAck]) -> None:
         """A batch is about to be sent."""
@@ -121,7 +121,7 @@ class Acker(Service):
         jobs: The client for the queue.
         recorder: Receives every verdict and error.
         options: The worker's options.
-        listener: Is told about each batch.
+        listener: Notified of each batch.
         history: Encodes the history records.
         clock: Source of monotonic time.
         rng: Source of jitter.
@@ -395,7 +395,7 @@ class AckRecorder:
         queue: The queue name, for logging.
         active: The jobs whose leases are being renewed.
         stats: The worker's counters.
-        listener: Is told about each outcome.
+        listener: Notified of each outcome.
         report: Receives the verdicts during a shutdown.
         events: Publishes the outcomes, if events are enabled.
         metrics: Receives the finished attempts, unless metrics are off.

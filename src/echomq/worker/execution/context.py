@@ -88,7 +88,7 @@ class LocalContextBackend:
             await self.aupdate(job, request.kind, request.data)
         except EchoMQError as error:
             return UpdateReply(error=str(error))
-        return UpdateReply(abort_reason=job.stop_message)
+        return UpdateReply(stop_message=job.stop_message)
 
     def _is_backing_off(self) -> bool:
         """Count an update as dropped if the last one has only just failed."""
@@ -148,8 +148,8 @@ class IpcContextBackend:
         reply = self._send(UpdateRequest(self._run_id, kind, data))
         if reply.error is not None:
             raise EchoMQError(reply.error)
-        if reply.abort_reason is not None:
-            job.record_stop(Event.CANCEL, reply.abort_reason)
+        if reply.stop_message is not None:
+            job.record_stop(Event.CANCEL, reply.stop_message)
         if kind == "checkpoint":
             job.checkpoint_data = data
 

@@ -173,7 +173,7 @@ class Executor:
         self._new_jobs.append(job)
 
     def stop(self, job: ActiveJob, event: Event, message: str = "") -> None:
-        """Stop a job, or each job of a batch, in whatever phase it is. `message` is what the handler is told."""
+        """Stop a job, or each job of a batch, in whatever phase it is. `message` becomes `Context.cancelled`."""
         for member in job.members or (job,):
             self._apply(member, event, message)
 
@@ -404,7 +404,7 @@ class Executor:
             self.awaiting_process.discard(job)
 
         def on_started(interrupt: Callable[[], None]) -> None:
-            job.start(RecordState.BYSTANDER)
+            job.start(RecordState.INACTIVE)
             job.interrupt_process = interrupt
             self._start_timer(job)  # Waiting for a subprocess does not count toward the timeout.
 

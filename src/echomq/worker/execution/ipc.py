@@ -135,7 +135,7 @@ class WaitReport(msgspec.Struct, frozen=True, tag=True):
 class UpdateReply(msgspec.Struct, frozen=True, tag=True):
     """Reports whether the task should stop, and whether the update failed."""
 
-    abort_reason: str | None = None
+    stop_message: str | None = None
     error: str | None = None
     exhausted_resource: str | None = None
     """Set if a `WaitReport` revealed a deadlock."""

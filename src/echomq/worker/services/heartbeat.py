@@ -258,10 +258,10 @@ class LoopLagMonitor:
     def _warn(self, lag_ms: int, jobs: Iterable[ActiveJob]) -> None:
         running = [job for job in jobs if (job.asyncio_task is not None or job.is_decoding) and not job.is_resolved]
         current = asyncio.current_task(self._loop)
-        suspects = [job for job in running if job.asyncio_task is current] or running
-        names = ", ".join(map(repr, suspects[:_MAX_LOGGED_JOBS]))
-        if len(suspects) > _MAX_LOGGED_JOBS:
-            names += f" and {len(suspects) - _MAX_LOGGED_JOBS} more"
+        culprits = [job for job in running if job.asyncio_task is current] or running
+        names = ", ".join(map(repr, culprits[:_MAX_LOGGED_JOBS]))
+        if len(culprits) > _MAX_LOGGED_JOBS:
+            names += f" and {len(culprits) - _MAX_LOGGED_JOBS} more"
         stack = format_thread_stack(self._loop_thread_id) or "unavailable"
         LOG.warning(
             "Event loop blocked for %d ms while running %s; move blocking calls to a sync task or a thread. Stack:%s",
