@@ -123,18 +123,18 @@ class JobTable:
         else:
             position = self._words[TableField.SIZE]
             self._words[TableField.SIZE] = position + 1
-        offset = (_HEADER_WORDS + position * _RECORD_WORDS) * _WORD_BYTES
+        offset = _word(position) * _WORD_BYTES
         _RECORD.pack_into(self._memory, offset, job_id.encode(), 0, 0, queue_number, token, lease_deadline_ms, 0)
         return position
 
     def remove(self, position: int) -> None:
         """Delete a record."""
-        self._words[_HEADER_WORDS + position * _RECORD_WORDS + _TOKEN] = 0
+        self._words[_word(position) + _TOKEN] = 0
         self._unused.append(position)
 
     def set_state(self, position: int, state: RecordState) -> None:
         """Record what a job is doing."""
-        self._memory[(_HEADER_WORDS + position * _RECORD_WORDS) * _WORD_BYTES + _STATE_OFFSET] = state
+        self._memory[_word(position) * _WORD_BYTES + _STATE_OFFSET] = state
 
     def lease_deadline_ms(self, position: int) -> int:
         """Return when a job's lease expires, taking the renewals of both processes into account."""

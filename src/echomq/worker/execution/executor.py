@@ -400,9 +400,6 @@ class Executor:
             self._exit_or_hold(job, result)
 
     async def _run_in_subprocess(self, job: ActiveJob) -> bytes | None:
-        async def on_acquired() -> None:
-            self.awaiting_process.discard(job)
-
         def on_started(interrupt: Callable[[], None]) -> None:
             job.start(RecordState.INACTIVE)
             job.interrupt_process = interrupt
@@ -428,7 +425,7 @@ class Executor:
                     needs_result=self.hooks.needs_results,
                     reports_start=self.preparer.must_report_start(job),
                 ),
-                on_acquired=on_acquired,
+                on_acquired=partial(self.awaiting_process.discard, job),
                 on_started=on_started,
                 on_update=on_update,
                 start_deadline=job.start_deadline,

@@ -155,7 +155,7 @@ class ProcessPool:
         on_started: _StartHandler,
         on_update: _UpdateHandler,
         start_deadline: float | None = None,
-        on_acquired: Callable[[], Awaitable[None]] | None = None,
+        on_acquired: Callable[[], None] | None = None,
     ) -> bytes | None:
         """Run one attempt and return its encoded result. Cancelling this call kills the process.
 
@@ -165,7 +165,7 @@ class ProcessPool:
                 `JobTimeoutError` in it.
             on_update: Handles the task's progress, log lines and checkpoints.
             start_deadline: The event loop time at which the job expires if it is still waiting for a process.
-            on_acquired: Awaited when the job no longer has to wait for other jobs.
+            on_acquired: Called when the job no longer has to wait for other jobs.
 
         Raises:
             EndAttempt: The task raised an exception, the job expired, or no process could be started.
@@ -176,7 +176,7 @@ class ProcessPool:
             await self._acquire(start_deadline)
             try:
                 if on_acquired is not None:
-                    await on_acquired()
+                    on_acquired()
                 return await self._run_in_any(request, on_started, on_update)
             finally:
                 self._capacity.release()
