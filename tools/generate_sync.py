@@ -26,6 +26,7 @@ MEMBERS = {
     "aio_writer": "sync_writer",
     "aapply": "apply",
     "anow_ms": "now_ms",
+    "await_": "wait",
     "await_finished": "wait_finished",
 }
 RENAMED = {"_async": "_sync", **MEMBERS, **{f"Async{name}": name for name in PUBLIC}}

@@ -21,24 +21,12 @@ from echomq.client.results.common import MAX_POLL_INTERVAL_S, TerminalState
 from echomq.client.results.diagnostics import DEADLOCK_CHECK, LOOKUP_ERRORS, WaitDiagnostics, describe_lookup_error
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.client.workflow_backend import ClientWorkflowBackend
-from echomq.errors import EchoMQError, ResultTimeoutError, TaskMismatchError
-from echomq.protocol import Cancelled, Waiting
+from echomq.errors import EchoMQError
+from echomq.protocol import Waiting
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.notices.records import DiscardReason
-from echomq.tasks import (
-    CancelResult,
-    JobChanged,
-    JobEvent,
-    JobHandle,
-    JobStatus,
-    Message,
-    ResolvedOptions,
-    TaskDefinition,
-)
-from echomq.tasks.handle import unwrap_result
-from echomq.tasks.middleware import DiscardedJob
-from echomq.tasks.workflows.empty import EMPTY_WORKFLOW_ID, EmptyWorkflowBackend
+from echomq.tasks import JobChanged, JobEvent, JobHandle, JobStatus, Message, ResolvedOptions, TaskDefinition
+from echomq.tasks.workflows.empty import EMPTY_WORKFLOW_ID, empty_handle
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 
 __all__ = ["ClientBackend"]
@@ -66,9 +54,7 @@ class ClientBackend:
         self.deferred_workflows = DeferredSends[WorkflowStatus]()
         self.sync = SyncClients(sessions, settings, self)
         self.aio = AsyncClients(sessions, settings, self)
-        self.workflow_backend = ClientWorkflowBackend(
-            self.sync.graphs, self.aio.graphs, self.middleware, self.deferred_workflows
-        )
+        self.workflow_backend = ClientWorkflowBackend(self.sync.graphs, self.aio.graphs, self.middleware)
         self.subscription = partial(Subscription, sessions)
         self.asubscription = partial(AsyncSubscription, sessions)
 
@@ -80,7 +66,7 @@ class ClientBackend:
     def workflow_handle(self, workflow_id: JobId, home: str | None) -> WorkflowHandle[Any]:
         """Return a handle for an existing workflow, whose queue is `home` if that is known."""
         if workflow_id == EMPTY_WORKFLOW_ID:
-            return EmptyWorkflowBackend().handle
+            return empty_handle()
         return WorkflowHandle(workflow_id, home, self.workflow_backend)
 
     def send_deferred(
@@ -140,22 +126,12 @@ class ClientBackend:
 
     # HandleBackend
 
-    def result(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
-        """Wait for the job to finish and return its result."""
-        self._guard.check("result", "aresult")
-        remaining_ms = self.deferred_jobs.wait(handle.job_id, timeout_ms)
-        return _unwrap(handle, timeout_ms, self.wait_finished(handle, remaining_ms))
-
-    async def aresult(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
-        """Asynchronous version of `result`."""
-        remaining_ms = await self.deferred_jobs.await_(handle.job_id, timeout_ms)
-        return _unwrap(handle, timeout_ms, await self.await_finished(handle, remaining_ms))
-
     def wait_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
         """Return the job's terminal state, or the reason why it has none at the timeout.
 
         A blocking call cannot be interrupted, so once a call fails after the deadline, no further calls are made.
         """
+        self._guard.check("result", "aresult")
         now = time.monotonic()
         deadline = math.inf if timeout_ms is None else now + timeout_ms / 1000
         try:
@@ -191,62 +167,22 @@ class ClientBackend:
                 timer.cancel()
         return await self.aio.check_history(handle, state or await self._afinal_check(handle))
 
-    def status(self, handle: JobHandle[Any]) -> JobStatus:
-        """Return the job's current status."""
-        return self._unsent_status(handle) or self.sync.status(handle)
-
-    async def astatus(self, handle: JobHandle[Any]) -> JobStatus:
-        """Asynchronous version of `status`."""
-        return self._unsent_status(handle) or await self.aio.status(handle)
-
-    def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
-        """Cancel the job."""
-        if (verdict := self._cancel_unsent(handle, reason)) is not None:
-            return verdict
-        self.deferred_jobs.wait(handle.job_id)  # Another thread may be sending it.
-        return self.sync.cancel(handle, reason)
-
-    async def acancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
-        """Asynchronous version of `cancel`."""
-        if (verdict := self._cancel_unsent(handle, reason)) is not None:
-            return verdict
-        await self.deferred_jobs.await_(handle.job_id)
-        return await self.aio.cancel(handle, reason)
-
     def events(self, handle: JobHandle[Any]) -> Generator[JobEvent, None, None]:
         """Stream the job's events until it finishes."""
-        if status := self._unsent_status(handle):
+        if status := self.sync.unsent_status(handle):
             yield JobChanged(status)
             self.deferred_jobs.wait(handle.job_id)
         yield from stream_events(self.sessions, self.sync.jobs_for(handle), handle)
 
     async def aevents(self, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
         """Asynchronous version of `events`."""
-        if status := self._unsent_status(handle):
+        if status := self.sync.unsent_status(handle):
             yield JobChanged(status)
             await self.deferred_jobs.await_(handle.job_id)
         keys = await self._await_for_keys(handle)
         async with aclosing(astream_events(self.sessions.current, keys, handle)) as events:
             async for event in events:
                 yield event
-
-    def _unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:
-        entry = self.deferred_jobs.find(handle.job_id)
-        if entry is None or entry.cancel_reason is not None:
-            return None
-        if entry.name not in handle.definition.names:
-            raise TaskMismatchError(str(handle.job_id), handle.definition.name, entry.name)
-        return entry.status
-
-    def _cancel_unsent(self, handle: JobHandle[Any], reason: str) -> CancelResult | None:
-        """Keep a deferred job from being sent. Returns None if it is up to the server."""
-        if self._unsent_status(handle) is None:
-            return None
-        is_unsent, previous = self.deferred_jobs.swap_cancel_reason(handle.job_id, reason)
-        if not is_unsent or previous is not None:
-            return None
-        self.middleware.run_discard_hooks(DiscardedJob(handle.job_id, DiscardReason.CANCELLED, reason))
-        return Cancelled(handle.job_id)
 
     async def _find_keys(self, handle: JobHandle[Any]) -> QueueKeys:
         jobs = self.aio.jobs_for(handle)
@@ -316,7 +252,7 @@ class ClientBackend:
                 if not isinstance(verdict, Waiting):
                     return verdict
                 with self._diagnostics.lookup_slot() as acquired:
-                    return str(await self.astatus(handle)) if acquired else f"the job is {verdict.state}"
+                    return str(await self.aio.status(handle)) if acquired else f"the job is {verdict.state}"
         except (TimeoutError, *LOOKUP_ERRORS) as error:
             return describe_lookup_error(error)
 
@@ -326,14 +262,6 @@ class ClientBackend:
             if not isinstance(verdict, Waiting):
                 return verdict
             with self._diagnostics.lookup_slot() as acquired:
-                return str(self.status(handle)) if acquired else f"the job is {verdict.state}"
+                return str(self.sync.status(handle)) if acquired else f"the job is {verdict.state}"
         except LOOKUP_ERRORS as error:
             return describe_lookup_error(error)
-
-
-def _unwrap(handle: JobHandle[R], timeout_ms: int | None, outcome: TerminalState | str) -> R:
-    """Return the job's result, or raise `ResultTimeoutError` if `outcome` is a reason."""
-    if isinstance(outcome, str):
-        assert timeout_ms is not None
-        raise ResultTimeoutError(str(handle.job_id), handle.definition.name, timeout_ms, outcome)
-    return unwrap_result(handle, outcome)

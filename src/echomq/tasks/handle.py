@@ -1,6 +1,6 @@
 """`JobHandle`: wait for, inspect or cancel an enqueued job."""
 
-from collections.abc import AsyncGenerator, Generator
+from collections.abc import AsyncGenerator, Awaitable, Generator
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, assert_never, cast
 
 import msgspec
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 __all__ = ["CancelResult", "DeferredHandle", "HandleBackend", "JobHandle", "unwrap_result"]
 
 R = TypeVar("R")
+_Status_co = TypeVar("_Status_co", covariant=True)
+_Cancel_co = TypeVar("_Cancel_co", covariant=True)
 
 CancelResult = Cancelled | CancelRequested | AlreadyDead | Gone | Locked
 """The return type of `JobHandle.cancel`."""
@@ -78,20 +80,20 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             NotCommittedError: The job is waiting for the caller's own transaction.
             DecodeError: The stored result does not match the task's return type.
         """
-        return self._require_backend().result(self, to_timeout_ms(timeout))
+        return cast("R", self._require_backend().sync.result(self, to_timeout_ms(timeout)))
 
     async def aresult(self, timeout: Duration | None = None) -> R:  # noqa: ASYNC109 - the error reports the job's status
         """Asynchronous version of `result`."""
-        return await self._require_backend().aresult(self, to_timeout_ms(timeout))
+        return cast("R", await self._require_backend().aio.result(self, to_timeout_ms(timeout)))
 
     @blocking
     def status(self) -> "JobStatus":
         """Return the job's current state, progress and position in the queue."""
-        return self._require_backend().status(self)
+        return self._require_backend().sync.status(self)
 
     async def astatus(self) -> "JobStatus":
         """Asynchronous version of `status`."""
-        return await self._require_backend().astatus(self)
+        return await self._require_backend().aio.status(self)
 
     @blocking
     def cancel(self, reason: str = "") -> CancelResult:
@@ -105,11 +107,11 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             was asked to stop it, `AlreadyDead`, `Gone` if the job does not exist, or `Locked` if another client
             implementation has locked it.
         """
-        return self._require_backend().cancel(self, reason)
+        return self._require_backend().sync.cancel(self, reason)
 
     async def acancel(self, reason: str = "") -> CancelResult:
         """Asynchronous version of `cancel`."""
-        return await self._require_backend().acancel(self, reason)
+        return await self._require_backend().aio.cancel(self, reason)
 
     def events(self) -> Generator["JobEvent", None, None]:
         """Stream the job's state changes, progress and log lines until it finishes.
@@ -169,31 +171,25 @@ class DeferredHandle(JobHandle[R], frozen=True, eq=False):
         self.targets.append(sent)
 
 
+class _HandleClient(Protocol[_Status_co, _Cancel_co]):
+    """The requests of a `JobHandle`, which documents them. The asyncio client returns awaitables."""
+
+    def result(self, handle: JobHandle[Any], timeout_ms: int | None, /) -> Any: ...
+    def status(self, handle: JobHandle[Any], /) -> _Status_co: ...
+    def cancel(self, handle: JobHandle[Any], reason: str, /) -> _Cancel_co: ...
+
+
 class HandleBackend(Protocol):
     """Performs the I/O for a `JobHandle`."""
 
-    def result(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
-        """Wait for the job's result."""
+    @property
+    def sync(self) -> _HandleClient["JobStatus", CancelResult]:
+        """The synchronous client."""
         ...
 
-    async def aresult(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
-        """Asynchronous version of `result`."""
-        ...
-
-    def status(self, handle: JobHandle[Any]) -> "JobStatus":
-        """Return the job's status."""
-        ...
-
-    async def astatus(self, handle: JobHandle[Any]) -> "JobStatus":
-        """Asynchronous version of `status`."""
-        ...
-
-    def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
-        """Cancel the job."""
-        ...
-
-    async def acancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
-        """Asynchronous version of `cancel`."""
+    @property
+    def aio(self) -> _HandleClient[Awaitable["JobStatus"], Awaitable[CancelResult]]:
+        """The asyncio client."""
         ...
 
     def events(self, handle: JobHandle[Any]) -> Generator["JobEvent", None, None]:

@@ -1,4 +1,4 @@
-"""Create the clients of an application, and run the requests of job handles that need no waiting."""
+"""Create the clients of an application, and run the requests of job handles."""
 
 from collections.abc import Sequence
 from functools import cache, partial
@@ -22,12 +22,14 @@ from echomq.client._async.tasks.producer import AsyncProducer
 from echomq.client.deferred import DeferredSends
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
-from echomq.client.waits import AsyncWaits
-from echomq.protocol import Finished, Gone, StoredJob
+from echomq.errors import ResultTimeoutError, TaskMismatchError
+from echomq.protocol import Cancelled, Finished, Gone, StoredJob
 from echomq.protocol.ids import JobId
+from echomq.protocol.notices.records import DiscardReason
 from echomq.tasks import CancelResult, HandleBackend, JobHandle, JobStatus, Message
 from echomq.tasks.definition import define_reference
-from echomq.tasks.middleware import Deferral
+from echomq.tasks.handle import unwrap_result
+from echomq.tasks.middleware import DiscardedJob
 from echomq.tasks.serialization.envelope import check_task
 from echomq.tasks.workflows.handle import WorkflowStatus
 
@@ -40,7 +42,7 @@ class _Backend(HandleBackend, Protocol):
     deferred_jobs: DeferredSends[JobStatus]
     deferred_workflows: DeferredSends[WorkflowStatus]
 
-    async def await_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
+    async def await_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str: ...
     def send_deferred(
         self, messages: Sequence[Message[Any]], originals: Sequence[Message[Any] | None]
     ) -> list[JobHandle[Any]]: ...
@@ -93,7 +95,6 @@ class AsyncClients:
             backend.send_deferred,
             deferred=backend.deferred_jobs,
             subscribed_until=lambda: sessions.current.subscribed_until,
-            apply_deferral=Deferral.aapply,
             max_payload_bytes=max_payload_bytes,
         )
         self.graphs = AsyncGraphClient(
@@ -103,10 +104,8 @@ class AsyncClients:
             settings.registry,
             list_queues=self.inspector().queues,
             wait=self._wait_for_workflow,
-            sleep=AsyncWaits.sleep,
             send_deferred=backend.send_deferred_workflow,
             deferred=backend.deferred_workflows,
-            apply_deferral=Deferral.aapply,
             max_payload_bytes=max_payload_bytes,
         )
 
@@ -150,14 +149,41 @@ class AsyncClients:
         """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""
         return self._jobs(handle.queue) if handle.shard is None else self._shard(handle.queue, handle.shard)
 
+    async def result(self, handle: JobHandle[Any], timeout_ms: int | None) -> Any:
+        """Wait for the job to finish and return its result."""
+        remaining_ms = await self._backend.deferred_jobs.await_(handle.job_id, timeout_ms)
+        outcome = await self._backend.await_finished(handle, remaining_ms)
+        if isinstance(outcome, str):
+            assert timeout_ms is not None
+            raise ResultTimeoutError(str(handle.job_id), handle.definition.name, timeout_ms, outcome)
+        return unwrap_result(handle, outcome)
+
     async def status(self, handle: JobHandle[Any]) -> JobStatus:
         """Return the job's current status."""
+        if status := self.unsent_status(handle):
+            return status
         return await self._status_reader.status(self.jobs_for(handle), handle.job_id, names=handle.definition.names)
 
     async def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
-        """Cancel the job."""
+        """Cancel the job, or keep it from being sent if it is deferred."""
+        if self.unsent_status(handle):
+            is_unsent, previous = self._backend.deferred_jobs.swap_cancel_reason(handle.job_id, reason)
+            if is_unsent and previous is None:
+                discarded = DiscardedJob(handle.job_id, DiscardReason.CANCELLED, reason)
+                self._settings.middleware.run_discard_hooks(discarded)
+                return Cancelled(handle.job_id)
+        await self._backend.deferred_jobs.await_(handle.job_id)  # Another thread may be sending it.
         await self.check_task(handle)
         return await self.jobs_for(handle).cancel(handle.job_id, reason=reason)
+
+    def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:
+        """Return the status of a job that waits for a commit, or None if the server has the answer."""
+        entry = self._backend.deferred_jobs.find(handle.job_id)
+        if entry is None or entry.cancel_reason is not None:
+            return None
+        if entry.name not in handle.definition.names:
+            raise TaskMismatchError(str(handle.job_id), handle.definition.name, entry.name)
+        return entry.status
 
     async def check_task(self, handle: JobHandle[Any]) -> None:
         """Raise `TaskMismatchError` if the handle was created from the id of another task's job."""

@@ -1,5 +1,5 @@
 # Generated from client/_async/clients.py by tools/generate_sync.py. Do not edit.
-"""Create the clients of an application, and run the requests of job handles that need no waiting."""
+"""Create the clients of an application, and run the requests of job handles."""
 
 from collections.abc import Sequence
 from functools import cache, partial
@@ -23,12 +23,14 @@ from echomq.client._sync.tasks.producer import SyncProducer
 from echomq.client.deferred import DeferredSends
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
-from echomq.client.waits import SyncWaits
-from echomq.protocol import Finished, Gone, StoredJob
+from echomq.errors import ResultTimeoutError, TaskMismatchError
+from echomq.protocol import Cancelled, Finished, Gone, StoredJob
 from echomq.protocol.ids import JobId
+from echomq.protocol.notices.records import DiscardReason
 from echomq.tasks import CancelResult, HandleBackend, JobHandle, JobStatus, Message
 from echomq.tasks.definition import define_reference
-from echomq.tasks.middleware import Deferral
+from echomq.tasks.handle import unwrap_result
+from echomq.tasks.middleware import DiscardedJob
 from echomq.tasks.serialization.envelope import check_task
 from echomq.tasks.workflows.handle import WorkflowStatus
 
@@ -41,7 +43,7 @@ class _Backend(HandleBackend, Protocol):
     deferred_jobs: DeferredSends[JobStatus]
     deferred_workflows: DeferredSends[WorkflowStatus]
 
-    def wait_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
+    def wait_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str: ...
     def send_deferred(
         self, messages: Sequence[Message[Any]], originals: Sequence[Message[Any] | None]
     ) -> list[JobHandle[Any]]: ...
@@ -94,7 +96,6 @@ class SyncClients:
             backend.send_deferred,
             deferred=backend.deferred_jobs,
             subscribed_until=lambda: sessions.current.subscribed_until,
-            apply_deferral=Deferral.apply,
             max_payload_bytes=max_payload_bytes,
         )
         self.graphs = SyncGraphClient(
@@ -104,10 +105,8 @@ class SyncClients:
             settings.registry,
             list_queues=self.inspector().queues,
             wait=self._wait_for_workflow,
-            sleep=SyncWaits.sleep,
             send_deferred=backend.send_deferred_workflow,
             deferred=backend.deferred_workflows,
-            apply_deferral=Deferral.apply,
             max_payload_bytes=max_payload_bytes,
         )
 
@@ -151,14 +150,41 @@ class SyncClients:
         """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""
         return self._jobs(handle.queue) if handle.shard is None else self._shard(handle.queue, handle.shard)
 
+    def result(self, handle: JobHandle[Any], timeout_ms: int | None) -> Any:
+        """Wait for the job to finish and return its result."""
+        remaining_ms = self._backend.deferred_jobs.wait(handle.job_id, timeout_ms)
+        outcome = self._backend.wait_finished(handle, remaining_ms)
+        if isinstance(outcome, str):
+            assert timeout_ms is not None
+            raise ResultTimeoutError(str(handle.job_id), handle.definition.name, timeout_ms, outcome)
+        return unwrap_result(handle, outcome)
+
     def status(self, handle: JobHandle[Any]) -> JobStatus:
         """Return the job's current status."""
+        if status := self.unsent_status(handle):
+            return status
         return self._status_reader.status(self.jobs_for(handle), handle.job_id, names=handle.definition.names)
 
     def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
-        """Cancel the job."""
+        """Cancel the job, or keep it from being sent if it is deferred."""
+        if self.unsent_status(handle):
+            is_unsent, previous = self._backend.deferred_jobs.swap_cancel_reason(handle.job_id, reason)
+            if is_unsent and previous is None:
+                discarded = DiscardedJob(handle.job_id, DiscardReason.CANCELLED, reason)
+                self._settings.middleware.run_discard_hooks(discarded)
+                return Cancelled(handle.job_id)
+        self._backend.deferred_jobs.wait(handle.job_id)  # Another thread may be sending it.
         self.check_task(handle)
         return self.jobs_for(handle).cancel(handle.job_id, reason=reason)
+
+    def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:
+        """Return the status of a job that waits for a commit, or None if the server has the answer."""
+        entry = self._backend.deferred_jobs.find(handle.job_id)
+        if entry is None or entry.cancel_reason is not None:
+            return None
+        if entry.name not in handle.definition.names:
+            raise TaskMismatchError(str(handle.job_id), handle.definition.name, entry.name)
+        return entry.status
 
     def check_task(self, handle: JobHandle[Any]) -> None:
         """Raise `TaskMismatchError` if the handle was created from the id of another task's job."""

@@ -22,9 +22,9 @@ from echomq.tasks.definition import TaskDefinition, TaskKind
 from echomq.tasks.message import Message, ResolvedOptions
 from echomq.tasks.serialization.arguments import OpenArgument
 from echomq.tasks.workflows.compatibility import describe_mismatch
-from echomq.tasks.workflows.empty import EmptyWorkflowBackend
+from echomq.tasks.workflows.empty import empty_handle
 from echomq.tasks.workflows.graph import Graph, Node, Source
-from echomq.tasks.workflows.handle import SubmitBackend, WorkflowBackend, WorkflowHandle, WorkflowRequest
+from echomq.tasks.workflows.handle import WorkflowBackend, WorkflowHandle, WorkflowRequest
 from echomq.tasks.workflows.inputs import StepFailure
 
 __all__ = ["Step", "Workflow", "build_graph", "chain", "group"]
@@ -167,7 +167,7 @@ class Workflow(Generic[R_co]):
             OutcomeUnknownError: It may have been submitted. To retry, pass the error's `job_id` as `workflow_id`.
         """
         backend, request = self._prepare(name, retention, workflow_id)
-        return backend.submit(request)
+        return backend.submit(request) if backend else empty_handle(request.name, request.graph.output)
 
     async def aenqueue(
         self,
@@ -178,14 +178,14 @@ class Workflow(Generic[R_co]):
     ) -> WorkflowHandle[R_co]:
         """Asynchronous version of `enqueue`."""
         backend, request = self._prepare(name, retention, workflow_id)
-        return await backend.asubmit(request)
+        return await backend.asubmit(request) if backend else empty_handle(request.name, request.graph.output)
 
     def _prepare(
         self, name: str | None, retention: Duration | None, workflow_id: JobId | str | None
-    ) -> tuple[SubmitBackend, WorkflowRequest]:
+    ) -> tuple[WorkflowBackend | None, WorkflowRequest]:
         builder = _GraphBuilder(self)
         request = WorkflowRequest.create(builder.build(), name, retention, workflow_id)
-        return builder.backend or EmptyWorkflowBackend(request.name, request.graph.output), request
+        return builder.backend, request
 
     def _matches(self, other: "Workflow[Any]") -> bool:
         """Return whether the workflows are equal, apart from their parts."""

@@ -2,64 +2,56 @@
 
 from typing import Any, Final, NoReturn
 
-from echomq._utils.validation import Duration
 from echomq.protocol.ids import JobId
-from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest, WorkflowStatus
+from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 from echomq.tasks.workflows.inputs import assemble, decode_output
 
-__all__ = ["EMPTY_WORKFLOW_ID", "EmptyWorkflowBackend"]
+__all__ = ["EMPTY_WORKFLOW_ID", "empty_handle"]
 
 EMPTY_WORKFLOW_ID: Final = JobId.from_snowflake(0)
 """The id of every such workflow, by which `EchoMQ.workflow_handle` recognizes a stored one."""
 
 
-class EmptyWorkflowBackend:
-    """Implements `SubmitBackend` for one workflow, which has completed. `output` describes its empty lists."""
+def empty_handle(name: str = "empty", output: bytes = b"") -> WorkflowHandle[Any]:
+    """Return the handle of such a workflow, which has completed. `output` describes its empty lists."""
+    return WorkflowHandle(EMPTY_WORKFLOW_ID, None, _EmptyBackend(name, output))
 
-    def __init__(self, name: str = "empty", output: bytes = b"") -> None:
-        self.handle: WorkflowHandle[Any] = WorkflowHandle(EMPTY_WORKFLOW_ID, None, self)
+
+class _EmptyBackend:
+    """Answers from memory, so it is its own synchronous client."""
+
+    def __init__(self, name: str, output: bytes) -> None:
+        self.sync, self.aio = self, _AsyncEmptyClient(self)
         self._output = output
         self._status = WorkflowStatus.unstarted(EMPTY_WORKFLOW_ID, name, "", 0)
 
-    def submit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
-        """Return the handle."""
-        return self.handle
-
-    def result(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:
+    def result(self, *_: object) -> Any:
         """Return the empty list, or the nested lists of nested groups."""
         return assemble(decode_output(self._output), _unreachable)
 
-    def status(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
-        """Return the status."""
+    def status(self, *_: object) -> WorkflowStatus:
         return self._status
 
-    def cancel(self, handle: WorkflowHandle[Any], reason: str) -> bool:
-        """Return False."""
+    def cancel(self, *_: object) -> bool:
         return False
 
-    def retry(self, handle: WorkflowHandle[Any]) -> bool:
-        """Return False."""
+    retry = cancel
+
+
+class _AsyncEmptyClient:
+    def __init__(self, sync: _EmptyBackend) -> None:
+        self._sync = sync
+
+    async def result(self, *_: object) -> Any:
+        return self._sync.result()
+
+    async def status(self, *_: object) -> WorkflowStatus:
+        return self._sync.status()
+
+    async def cancel(self, *_: object) -> bool:
         return False
 
-    async def asubmit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
-        """Asynchronous version of `submit`."""
-        return self.handle
-
-    async def aresult(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:  # noqa: ASYNC109
-        """Asynchronous version of `result`."""
-        return self.result(handle, timeout)
-
-    async def astatus(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
-        """Asynchronous version of `status`."""
-        return self._status
-
-    async def acancel(self, handle: WorkflowHandle[Any], reason: str) -> bool:
-        """Asynchronous version of `cancel`."""
-        return False
-
-    async def aretry(self, handle: WorkflowHandle[Any]) -> bool:
-        """Asynchronous version of `retry`."""
-        return False
+    retry = cancel
 
 
 def _unreachable(index: int) -> NoReturn:

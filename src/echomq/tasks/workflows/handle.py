@@ -1,22 +1,24 @@
 """`WorkflowHandle`: wait for, inspect, cancel or retry a submitted workflow."""
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar
 
 from echomq._utils.blocking import blocking, blocking_wait
 from echomq._utils.text import AttributeHint, pluralize
-from echomq._utils.validation import Duration, to_ms
+from echomq._utils.validation import Duration, to_ms, to_timeout_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.workflows.records import StepState, WorkflowInfo, WorkflowState
 from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.tasks.workflows.graph import Graph
 
-__all__ = ["SubmitBackend", "WorkflowBackend", "WorkflowHandle", "WorkflowRequest", "WorkflowStatus"]
+__all__ = ["WorkflowBackend", "WorkflowHandle", "WorkflowHandleBackend", "WorkflowRequest", "WorkflowStatus"]
 
 R_co = TypeVar("R_co", covariant=True)
+_Status_co = TypeVar("_Status_co", covariant=True)
+_Bool_co = TypeVar("_Bool_co", covariant=True)
 
 _RETENTION_MS: Final = 86_400_000  # Time for an operator to retry.
 _SUCCESS_RETENTION_MS: Final = 3_600_000
@@ -138,7 +140,7 @@ class WorkflowHandle(Generic[R_co]):
 
     workflow_id: JobId
     queue: str | None
-    backend: "SubmitBackend" = field(compare=False, repr=False)
+    backend: "WorkflowHandleBackend" = field(compare=False, repr=False)
 
     if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
         get = AttributeHint("`handle.result()` or `await handle.aresult()`")
@@ -159,22 +161,22 @@ class WorkflowHandle(Generic[R_co]):
             NotCommittedError: It is waiting for the caller's own transaction.
             DecodeError: A stored result does not match its task's return type.
         """
-        result: R_co = self.backend.result(self, timeout)
+        result: R_co = self.backend.sync.result(self, to_timeout_ms(timeout))
         return result
 
     async def aresult(self, timeout: Duration | None = None) -> R_co:  # noqa: ASYNC109 - the error reports the progress
         """Asynchronous version of `result`."""
-        result: R_co = await self.backend.aresult(self, timeout)
+        result: R_co = await self.backend.aio.result(self, to_timeout_ms(timeout))
         return result
 
     @blocking
     def status(self) -> WorkflowStatus:
         """Return the workflow's state and progress. The cost does not depend on its size."""
-        return self.backend.status(self)
+        return self.backend.sync.status(self)
 
     async def astatus(self) -> WorkflowStatus:
         """Asynchronous version of `status`."""
-        return await self.backend.astatus(self)
+        return await self.backend.aio.status(self)
 
     @blocking
     def cancel(self, reason: str = "") -> bool:
@@ -183,11 +185,11 @@ class WorkflowHandle(Generic[R_co]):
         Returns:
             False if the workflow was not running.
         """
-        return self.backend.cancel(self, reason)
+        return self.backend.sync.cancel(self, reason)
 
     async def acancel(self, reason: str = "") -> bool:
         """Asynchronous version of `cancel`."""
-        return await self.backend.acancel(self, reason)
+        return await self.backend.aio.cancel(self, reason)
 
     @blocking
     def retry(self) -> bool:
@@ -196,15 +198,38 @@ class WorkflowHandle(Generic[R_co]):
         Returns:
             False if the workflow is running or has completed.
         """
-        return self.backend.retry(self)
+        return self.backend.sync.retry(self)
 
     async def aretry(self) -> bool:
         """Asynchronous version of `retry`."""
-        return await self.backend.aretry(self)
+        return await self.backend.aio.retry(self)
 
 
-class SubmitBackend(Protocol):
-    """Performs the I/O for `Workflow` and `WorkflowHandle`, which document the methods."""
+class _HandleClient(Protocol[_Status_co, _Bool_co]):
+    """The requests of a `WorkflowHandle`, which documents them. The asyncio client returns awaitables."""
+
+    def result(self, handle: WorkflowHandle[Any], timeout_ms: int | None, /) -> Any: ...
+    def status(self, handle: WorkflowHandle[Any], /) -> _Status_co: ...
+    def cancel(self, handle: WorkflowHandle[Any], reason: str, /) -> _Bool_co: ...
+    def retry(self, handle: WorkflowHandle[Any], /) -> _Bool_co: ...
+
+
+class WorkflowHandleBackend(Protocol):
+    """Performs the I/O for a `WorkflowHandle`."""
+
+    @property
+    def sync(self) -> _HandleClient[WorkflowStatus, bool]:
+        """The synchronous client."""
+        ...
+
+    @property
+    def aio(self) -> _HandleClient[Awaitable[WorkflowStatus], Awaitable[bool]]:
+        """The asyncio client."""
+        ...
+
+
+class WorkflowBackend(Protocol):
+    """Performs the I/O for a `Workflow` and for `Context.wait_for`."""
 
     def submit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
         """Submit a workflow."""
@@ -213,42 +238,6 @@ class SubmitBackend(Protocol):
     async def asubmit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
         """Asynchronous version of `submit`."""
         ...
-
-    def result(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:
-        """Wait for the workflow's result."""
-        ...
-
-    async def aresult(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:  # noqa: ASYNC109
-        """Asynchronous version of `result`."""
-        ...
-
-    def status(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
-        """Return the workflow's status."""
-        ...
-
-    async def astatus(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
-        """Asynchronous version of `status`."""
-        ...
-
-    def cancel(self, handle: WorkflowHandle[Any], reason: str) -> bool:
-        """Cancel the workflow."""
-        ...
-
-    async def acancel(self, handle: WorkflowHandle[Any], reason: str) -> bool:
-        """Asynchronous version of `cancel`."""
-        ...
-
-    def retry(self, handle: WorkflowHandle[Any]) -> bool:
-        """Retry the workflow."""
-        ...
-
-    async def aretry(self, handle: WorkflowHandle[Any]) -> bool:
-        """Asynchronous version of `retry`."""
-        ...
-
-
-class WorkflowBackend(SubmitBackend, Protocol):
-    """An application's backend, which also serves `Context.wait_for`."""
 
     def wait_for(self, children: ChildWorkflows, workflow: Any, queue: str, shard: int) -> Any:
         """Return the result of a job's next child workflow, or raise `AwaitWorkflow`."""

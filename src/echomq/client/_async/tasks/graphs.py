@@ -2,12 +2,14 @@
 
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.workflows import AsyncWorkflows, find_workflow
 from echomq.client._async.tasks.hooks import subscribe_to_discards
 from echomq.client.deferred import DeferredSends, Unsent
+from echomq.client.waits import AsyncWaits
 from echomq.errors import (
     DecodeError,
     NoPermissionError,
@@ -29,7 +31,7 @@ from echomq.tasks.serialization.results import decode_stored_result
 from echomq.tasks.workflows.builder import Workflow, build_graph
 from echomq.tasks.workflows.children import AwaitWorkflow, ChildWorkflows
 from echomq.tasks.workflows.graph import Graph
-from echomq.tasks.workflows.handle import WorkflowRequest, WorkflowStatus
+from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest, WorkflowStatus
 from echomq.tasks.workflows.inputs import (
     StepFailure,
     assemble,
@@ -54,10 +56,8 @@ class AsyncGraphClient:
         registry: The application's tasks, whose return types decode the results.
         list_queues: Returns the queues that are registered on the server.
         wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
-        sleep: Sleeps for a number of seconds.
         send_deferred: The synchronous client's `send`.
         deferred: Tracks the deferred workflows.
-        apply_deferral: Hands a deferred submission to the hook that requested it.
         max_payload_bytes: The size limit of each step's payload.
     """
 
@@ -70,10 +70,8 @@ class AsyncGraphClient:
         *,
         list_queues: Callable[[], Awaitable[list[str]]],
         wait: Callable[[str, JobId, int | None], Awaitable[object]],
-        sleep: Callable[[float], Awaitable[None]],
         send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]], str | None], None],
         deferred: DeferredSends[WorkflowStatus],
-        apply_deferral: Callable[[Deferral, Callable[[], None]], Awaitable[None]],
         max_payload_bytes: int,
     ) -> None:
         self._get_jobs = get_jobs
@@ -82,10 +80,8 @@ class AsyncGraphClient:
         self._registry = registry
         self._list_queues = list_queues
         self._wait = wait
-        self._sleep = sleep
         self._send_deferred = send_deferred
         self._deferred = deferred
-        self._apply_deferral = apply_deferral
         self._max_payload_bytes = max_payload_bytes
 
     async def submit(self, request: WorkflowRequest) -> JobId:
@@ -103,7 +99,7 @@ class AsyncGraphClient:
             send = self._deferred.add(
                 {workflow_id: entry}, lambda: self._send_deferred(request, workflow_id, messages, entry.cancel_reason)
             )
-            await self._apply_deferral(deferral, send)
+            await deferral.aapply(send)
         return workflow_id
 
     async def send(
@@ -158,10 +154,23 @@ class AsyncGraphClient:
             raise WorkflowNotFoundError(str(workflow_id), queue)
         return info
 
-    async def result(self, queue: str | None, workflow_id: JobId, timeout_ms: int | None) -> Any:
+    async def status(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
+        """Implement `WorkflowHandle.status`."""
+        if (entry := self._deferred.find(handle.workflow_id)) is None:
+            return WorkflowStatus.from_info(await self.get(handle.queue, handle.workflow_id))
+        if entry.cancel_reason is None:
+            return entry.status
+        counts = {**dict.fromkeys(StepState, 0), StepState.CANCELLED: entry.status.total}
+        return replace(entry.status, state=WorkflowState.CANCELLED, counts=counts)
+
+    async def result(self, handle: WorkflowHandle[Any], timeout_ms: int | None) -> Any:
         """Implement `WorkflowHandle.result`."""
+        workflow_id = handle.workflow_id
+        timeout_ms = await self._deferred.await_(workflow_id, timeout_ms)
+        if (entry := self._deferred.find(workflow_id)) and entry.cancel_reason is not None:
+            raise WorkflowFailedError(str(workflow_id))
         start, remaining_ms = time.monotonic(), timeout_ms
-        queue = queue or (await self.get(None, workflow_id)).queue
+        queue = handle.queue or (await self.get(None, workflow_id)).queue
         while True:
             await self._wait(queue, workflow_id, remaining_ms)
             info = await self.get(queue, workflow_id)
@@ -173,20 +182,28 @@ class AsyncGraphClient:
                     status = WorkflowStatus.from_info(info)
                     reason = f"the workflow is {status}. `echomq workflow show {workflow_id}` lists its steps"
                     raise ResultTimeoutError(str(workflow_id), info.name, timeout_ms, reason)
-            await self._sleep(_MIN_WAIT_INTERVAL_S)  # It was retried, or its row is missing until the next sweep.
+            await AsyncWaits.sleep(_MIN_WAIT_INTERVAL_S)  # It was retried, or its row is missing until the next sweep.
 
-    async def cancel(self, queue: str | None, workflow_id: JobId, reason: str) -> bool:
+    async def cancel(self, handle: WorkflowHandle[Any], reason: str) -> bool:
         """Implement `WorkflowHandle.cancel`."""
+        is_unsent, previous = self._deferred.swap_cancel_reason(handle.workflow_id, reason)
+        if is_unsent:
+            return previous is None
+        await self._deferred.await_(handle.workflow_id)
         try:
-            queue = queue or (await self.get(None, workflow_id)).queue
+            queue = handle.queue or (await self.get(None, handle.workflow_id)).queue
         except WorkflowNotFoundError:
             return False
-        return await self._get_workflows(queue).cancel(workflow_id, reason)
+        return await self._get_workflows(queue).cancel(handle.workflow_id, reason)
 
-    async def retry(self, queue: str | None, workflow_id: JobId) -> bool:
+    async def retry(self, handle: WorkflowHandle[Any]) -> bool:
         """Implement `WorkflowHandle.retry`."""
-        info = await self.get(queue, workflow_id)
-        return await self._get_workflows(info.queue).retry(workflow_id)
+        is_unsent, previous = self._deferred.swap_cancel_reason(handle.workflow_id, None)
+        if is_unsent:
+            return previous is not None
+        await self._deferred.await_(handle.workflow_id)
+        info = await self.get(handle.queue, handle.workflow_id)
+        return await self._get_workflows(info.queue).retry(handle.workflow_id)
 
     async def wait_for(self, children: ChildWorkflows, workflow: Workflow[Any], queue: str, shard: int) -> Any:
         """Implement `Context.wait_for` for a job on this queue and shard, which also stores the workflow."""

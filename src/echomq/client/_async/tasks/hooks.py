@@ -38,7 +38,6 @@ class AsyncHookedProducer:
         backend: Serves the handles of deferred jobs.
         send_deferred: The synchronous producer's `send`.
         deferred: Tracks the deferred jobs.
-        apply_deferral: Hands a deferred send to the hook that requested it.
         subscribed_until: Returns the session's record of when `subscribe_to_discards` is due for each queue.
         max_payload_bytes: The size limit of each payload.
     """
@@ -52,7 +51,6 @@ class AsyncHookedProducer:
         send_deferred: Callable[[Sequence[Message[Any]], Sequence[Message[Any] | None]], list[JobHandle[Any]]],
         *,
         deferred: DeferredSends[JobStatus],
-        apply_deferral: Callable[[Deferral, Callable[[], None]], Awaitable[None]],
         subscribed_until: Callable[[], dict[str, float]],
         max_payload_bytes: int,
     ) -> None:
@@ -62,7 +60,6 @@ class AsyncHookedProducer:
         self._backend = backend
         self._send_deferred = send_deferred
         self._deferred = deferred
-        self._apply_deferral = apply_deferral
         self._subscribed_until = subscribed_until
         self._max_payload_bytes = max_payload_bytes
 
@@ -161,7 +158,7 @@ class AsyncHookedProducer:
                     handles[index].resolve(sent)
             is_sent = True
 
-        await self._apply_deferral(deferral, self._deferred.add(entries, send))
+        await deferral.aapply(self._deferred.add(entries, send))
         return [*handles]
 
     async def _deferred_handle(self, message: Message[R]) -> DeferredHandle[R]:

@@ -3,12 +3,14 @@
 
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.workflows import Workflows, find_workflow
 from echomq.client._sync.tasks.hooks import subscribe_to_discards
 from echomq.client.deferred import DeferredSends, Unsent
+from echomq.client.waits import SyncWaits
 from echomq.errors import (
     DecodeError,
     NoPermissionError,
@@ -30,7 +32,7 @@ from echomq.tasks.serialization.results import decode_stored_result
 from echomq.tasks.workflows.builder import Workflow, build_graph
 from echomq.tasks.workflows.children import AwaitWorkflow, ChildWorkflows
 from echomq.tasks.workflows.graph import Graph
-from echomq.tasks.workflows.handle import WorkflowRequest, WorkflowStatus
+from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest, WorkflowStatus
 from echomq.tasks.workflows.inputs import (
     StepFailure,
     assemble,
@@ -55,10 +57,8 @@ class SyncGraphClient:
         registry: The application's tasks, whose return types decode the results.
         list_queues: Returns the queues that are registered on the server.
         wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
-        sleep: Sleeps for a number of seconds.
         send_deferred: The synchronous client's `send`.
         deferred: Tracks the deferred workflows.
-        apply_deferral: Hands a deferred submission to the hook that requested it.
         max_payload_bytes: The size limit of each step's payload.
     """
 
@@ -71,10 +71,8 @@ class SyncGraphClient:
         *,
         list_queues: Callable[[], list[str]],
         wait: Callable[[str, JobId, int | None], object],
-        sleep: Callable[[float], None],
         send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]], str | None], None],
         deferred: DeferredSends[WorkflowStatus],
-        apply_deferral: Callable[[Deferral, Callable[[], None]], None],
         max_payload_bytes: int,
     ) -> None:
         self._get_jobs = get_jobs
@@ -83,10 +81,8 @@ class SyncGraphClient:
         self._registry = registry
         self._list_queues = list_queues
         self._wait = wait
-        self._sleep = sleep
         self._send_deferred = send_deferred
         self._deferred = deferred
-        self._apply_deferral = apply_deferral
         self._max_payload_bytes = max_payload_bytes
 
     def submit(self, request: WorkflowRequest) -> JobId:
@@ -104,7 +100,7 @@ class SyncGraphClient:
             send = self._deferred.add(
                 {workflow_id: entry}, lambda: self._send_deferred(request, workflow_id, messages, entry.cancel_reason)
             )
-            self._apply_deferral(deferral, send)
+            deferral.apply(send)
         return workflow_id
 
     def send(
@@ -159,10 +155,23 @@ class SyncGraphClient:
             raise WorkflowNotFoundError(str(workflow_id), queue)
         return info
 
-    def result(self, queue: str | None, workflow_id: JobId, timeout_ms: int | None) -> Any:
+    def status(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
+        """Implement `WorkflowHandle.status`."""
+        if (entry := self._deferred.find(handle.workflow_id)) is None:
+            return WorkflowStatus.from_info(self.get(handle.queue, handle.workflow_id))
+        if entry.cancel_reason is None:
+            return entry.status
+        counts = {**dict.fromkeys(StepState, 0), StepState.CANCELLED: entry.status.total}
+        return replace(entry.status, state=WorkflowState.CANCELLED, counts=counts)
+
+    def result(self, handle: WorkflowHandle[Any], timeout_ms: int | None) -> Any:
         """Implement `WorkflowHandle.result`."""
+        workflow_id = handle.workflow_id
+        timeout_ms = self._deferred.wait(workflow_id, timeout_ms)
+        if (entry := self._deferred.find(workflow_id)) and entry.cancel_reason is not None:
+            raise WorkflowFailedError(str(workflow_id))
         start, remaining_ms = time.monotonic(), timeout_ms
-        queue = queue or (self.get(None, workflow_id)).queue
+        queue = handle.queue or (self.get(None, workflow_id)).queue
         while True:
             self._wait(queue, workflow_id, remaining_ms)
             info = self.get(queue, workflow_id)
@@ -174,20 +183,28 @@ class SyncGraphClient:
                     status = WorkflowStatus.from_info(info)
                     reason = f"the workflow is {status}. `echomq workflow show {workflow_id}` lists its steps"
                     raise ResultTimeoutError(str(workflow_id), info.name, timeout_ms, reason)
-            self._sleep(_MIN_WAIT_INTERVAL_S)  # It was retried, or its row is missing until the next sweep.
+            SyncWaits.sleep(_MIN_WAIT_INTERVAL_S)  # It was retried, or its row is missing until the next sweep.
 
-    def cancel(self, queue: str | None, workflow_id: JobId, reason: str) -> bool:
+    def cancel(self, handle: WorkflowHandle[Any], reason: str) -> bool:
         """Implement `WorkflowHandle.cancel`."""
+        is_unsent, previous = self._deferred.swap_cancel_reason(handle.workflow_id, reason)
+        if is_unsent:
+            return previous is None
+        self._deferred.wait(handle.workflow_id)
         try:
-            queue = queue or (self.get(None, workflow_id)).queue
+            queue = handle.queue or (self.get(None, handle.workflow_id)).queue
         except WorkflowNotFoundError:
             return False
-        return self._get_workflows(queue).cancel(workflow_id, reason)
+        return self._get_workflows(queue).cancel(handle.workflow_id, reason)
 
-    def retry(self, queue: str | None, workflow_id: JobId) -> bool:
+    def retry(self, handle: WorkflowHandle[Any]) -> bool:
         """Implement `WorkflowHandle.retry`."""
-        info = self.get(queue, workflow_id)
-        return self._get_workflows(info.queue).retry(workflow_id)
+        is_unsent, previous = self._deferred.swap_cancel_reason(handle.workflow_id, None)
+        if is_unsent:
+            return previous is not None
+        self._deferred.wait(handle.workflow_id)
+        info = self.get(handle.queue, handle.workflow_id)
+        return self._get_workflows(info.queue).retry(handle.workflow_id)
 
     def wait_for(self, children: ChildWorkflows, workflow: Workflow[Any], queue: str, shard: int) -> Any:
         """Implement `Context.wait_for` for a job on this queue and shard, which also stores the workflow."""

@@ -39,7 +39,6 @@ class SyncHookedProducer:
         backend: Serves the handles of deferred jobs.
         send_deferred: The synchronous producer's `send`.
         deferred: Tracks the deferred jobs.
-        apply_deferral: Hands a deferred send to the hook that requested it.
         subscribed_until: Returns the session's record of when `subscribe_to_discards` is due for each queue.
         max_payload_bytes: The size limit of each payload.
     """
@@ -53,7 +52,6 @@ class SyncHookedProducer:
         send_deferred: Callable[[Sequence[Message[Any]], Sequence[Message[Any] | None]], list[JobHandle[Any]]],
         *,
         deferred: DeferredSends[JobStatus],
-        apply_deferral: Callable[[Deferral, Callable[[], None]], None],
         subscribed_until: Callable[[], dict[str, float]],
         max_payload_bytes: int,
     ) -> None:
@@ -63,7 +61,6 @@ class SyncHookedProducer:
         self._backend = backend
         self._send_deferred = send_deferred
         self._deferred = deferred
-        self._apply_deferral = apply_deferral
         self._subscribed_until = subscribed_until
         self._max_payload_bytes = max_payload_bytes
 
@@ -162,7 +159,7 @@ class SyncHookedProducer:
                     handles[index].resolve(sent)
             is_sent = True
 
-        self._apply_deferral(deferral, self._deferred.add(entries, send))
+        deferral.apply(self._deferred.add(entries, send))
         return [*handles]
 
     def _deferred_handle(self, message: Message[R]) -> DeferredHandle[R]:
