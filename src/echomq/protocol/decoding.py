@@ -20,15 +20,19 @@ __all__ = [
     "decode_bytes",
     "decode_count_reply",
     "decode_drain_reply",
+    "decode_fields",
     "decode_id_cursor",
     "decode_int",
     "decode_job_id",
     "decode_job_ids",
-    "decode_lane",
+    "decode_list",
     "decode_optional_int",
     "decode_per_job",
     "decode_priority",
+    "decode_score",
     "decode_state",
+    "decode_text",
+    "fixed_decoder",
     "status_decoder",
 ]
 
@@ -71,16 +75,39 @@ def decode_job_id(reply: Reply) -> JobId:
     return JobId.from_server(decode_bytes(reply))
 
 
-def decode_job_ids(reply: Reply) -> tuple[JobId, ...]:
-    """Decode a list of job ids."""
+def decode_list(decode_item: Callable[[Reply], T], reply: Reply) -> list[T]:
+    """Decode each item of a list."""
     if not isinstance(reply, list):
         raise MalformedReplyError
-    return tuple(map(decode_job_id, reply))
+    return list(map(decode_item, reply))
 
 
-def decode_lane(reply: Reply) -> str:
-    """Decode a lane name, replacing invalid UTF-8."""
+def decode_fields(reply: Reply) -> dict[bytes, bytes]:
+    """Decode a flat list of names and values."""
+    parts = decode_list(decode_bytes, reply)
+    if len(parts) % 2:
+        raise MalformedReplyError
+    return dict(zip(parts[::2], parts[1::2], strict=True))
+
+
+def decode_job_ids(reply: Reply) -> tuple[JobId, ...]:
+    """Decode a list of job ids."""
+    return tuple(decode_list(decode_job_id, reply))
+
+
+def decode_text(reply: Reply) -> str:
+    """Decode a name or a message, replacing invalid UTF-8."""
     return decode_bytes(reply).decode("utf-8", "replace")
+
+
+def decode_score(reply: Reply) -> int | None:
+    """Decode a score, or return None if it is infinite. Other clients may write fractional ones."""
+    try:
+        return int(float(decode_bytes(reply)))
+    except OverflowError:
+        return None
+    except ValueError:
+        raise MalformedReplyError from None
 
 
 def decode_id_cursor(reply: Reply) -> JobId | None:
@@ -91,7 +118,7 @@ def decode_id_cursor(reply: Reply) -> JobId | None:
 def decode_state(reply: Reply) -> JobState:
     """Decode a row's state. Unrecognized values become `JobState.UNKNOWN`."""
     try:
-        state = JobState(decode_bytes(reply).decode("utf-8", "replace"))
+        state = JobState(decode_text(reply))
     except ValueError:
         return JobState.UNKNOWN
     return JobState.UNKNOWN if state is JobState.COMPLETED else state
@@ -122,6 +149,18 @@ def _decode_status(job_id: JobId, verdicts: StatusTable[T], reply: Reply) -> T:
             raise MalformedReplyError
 
 
+def fixed_decoder(*cases: tuple[Reply, T]) -> Callable[[Reply], T]:
+    """Return the decoder for a transition whose replies are known in advance, given as `(reply, verdict)`."""
+
+    def decode(reply: Reply) -> T:
+        for expected, verdict in cases:
+            if reply == expected:
+                return verdict
+        raise MalformedReplyError
+
+    return decode
+
+
 def decode_count_reply(reply: Reply) -> int:
     """Decode a reply that is a number of jobs."""
     match reply:
@@ -133,8 +172,5 @@ def decode_count_reply(reply: Reply) -> int:
 
 def decode_drain_reply(limit: int, reply: Reply) -> Drained:
     """Decode the number of deleted jobs. A full batch means that more may remain."""
-    match reply:
-        case int(count) if count >= 0:
-            return Drained(count, count >= limit)
-        case _:
-            raise MalformedReplyError
+    count = decode_count_reply(reply)
+    return Drained(count, count >= limit)

@@ -37,6 +37,7 @@ __all__ = [
     "complete",
     "complete_many",
     "complete_recorded",
+    "decode_delay",
     "delay",
     "release",
     "retry",
@@ -319,10 +320,11 @@ def delay(
         )
     elif uncounted:
         args = (*args, b"1")
-    return Call(DELAY, (keys.job(job_id), keys.active, keys.schedule), args, partial(_decode_delay, job_id), job_id)
+    return Call(DELAY, (keys.job(job_id), keys.active, keys.schedule), args, partial(decode_delay, job_id), job_id)
 
 
-def _decode_delay(job_id: JobId, reply: Reply) -> Delayed | Gone | Stale:
+def decode_delay(job_id: JobId, reply: Reply) -> Delayed | Gone | Stale:
+    """Decode the reply of a transition that ends an attempt and keeps the job for later."""
     match reply:
         case int(1):
             return Delayed(job_id)

@@ -17,7 +17,8 @@ from echomq.protocol.decoding import (
     decode_int,
     decode_job_id,
     decode_job_ids,
-    decode_lane,
+    decode_text,
+    fixed_decoder,
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -323,22 +324,16 @@ def wake(keys: QueueKeys, *, wakeups: int, watcher: str | None = None) -> Call[b
         WAKE,
         (keys.wake, keys.ring, keys.pending, keys.base),
         (check_number("wakeups", wakeups, minimum=1, maximum=MAX_BATCH_SIZE), check_watcher(watcher)),
-        _decode_wake,
+        fixed_decoder((0, False), (1, True)),
         keys.queue,
     )
-
-
-def _decode_wake(reply: Reply) -> bool:
-    if reply in (0, 1):
-        return reply == 1
-    raise MalformedReplyError
 
 
 def _decode_claimed(reply: Reply) -> Claimed:
     """Decode `[id, payload, token, group]`. An empty group means the flat set."""
     match reply:
         case [job_id, (bytes() | None) as payload, token, group]:
-            return Claimed(decode_job_id(job_id), payload, Token(decode_int(token)), decode_lane(group) or None)
+            return Claimed(decode_job_id(job_id), payload, Token(decode_int(token)), decode_text(group) or None)
         case _:
             raise MalformedReplyError
 

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from echomq._utils.validation import check_number
-from echomq.protocol.call import Call, Reply, Transition, reply_error
+from echomq.protocol.call import Call, Reply, Transition
 from echomq.protocol.declarations.records import Declared, InEffect
 from echomq.protocol.decoding import MalformedReplyError, decode_int
 from echomq.protocol.keys import declaration_keys
@@ -49,10 +49,10 @@ def digest(parts: Sequence[object]) -> str:
 
 
 def _decode_declare(count: int, reply: Reply) -> list[InEffect | None]:
-    with suppress(MalformedReplyError, UnicodeError):
+    with suppress(UnicodeError):
         if isinstance(reply, list) and len(reply) == count:
             return [_decode_entry(entry) for entry in reply]
-    raise reply_error(DECLARE, _SUBJECT, reply)
+    raise MalformedReplyError
 
 
 def _decode_entry(entry: Reply) -> InEffect | None:

@@ -12,8 +12,8 @@ from typing import Final, TypeVar, Unpack, cast
 from msgspec.structs import replace
 
 from echomq._utils.validation import check_number
-from echomq.errors import EchoMQError, InvalidOptionError, QueueFullError
-from echomq.protocol.call import Arg, Call, Reply, Transition, encode_args, reply_error
+from echomq.errors import InvalidOptionError, QueueFullError
+from echomq.protocol.call import Arg, Call, Reply, Transition, encode_args
 from echomq.protocol.decoding import MalformedReplyError, decode_count_reply, decode_job_id
 from echomq.protocol.enqueue.records import (
     Children,
@@ -51,7 +51,6 @@ __all__ = [
     "decode_enqueue_many",
     "enqueue",
     "enqueue_at",
-    "enqueue_error",
     "enqueue_flow",
     "enqueue_in",
     "enqueue_job",
@@ -72,53 +71,45 @@ MAX_HOLD_MS: Final = 10**12
 """The longest period or debounce delay, about 31 years."""
 
 
-def enqueue_error(transition: Transition, queue: str, subject: object, reply: Reply) -> EchoMQError:
-    """Like `reply_error`, but also recognize the reply of an enqueue at a backlog limit."""
+def _queue_full_error(transition: Transition, queue: str, subject: object, reply: Reply) -> QueueFullError:
+    """Decode the reply of an enqueue at a backlog limit."""
     match reply:
         case [b"full", bytes(group), int(backlog), int(limit)]:
             lane = group.decode(errors="replace") or None
             return QueueFullError(queue, lane, backlog, limit, operation=f"{transition.name} of {subject}")
         case _:
-            return reply_error(transition, subject, reply)
+            raise MalformedReplyError
 
 
-ENQUEUE = Transition(
+# The transitions that create jobs are retried, confirmed and registered alike.
+_creating = partial(Transition, idempotent=True, retry="resend_missing", confirm="created", registry="adds")
+
+
+ENQUEUE = _creating(
     name="enqueue",
     keys=("job", "pending", "wake"),
     args=("id", "payload", "max_attempts", "priority"),
     optional_args=2,
     optional_keys=1,
-    idempotent=True,
-    retry="resend_missing",
-    confirm="created",
-    registry="adds",
 )
 
-GENQUEUE = Transition(
+GENQUEUE = _creating(
     name="genqueue",
     keys=("job", "lane", "ring", "paused", "glimit", "gactive", "wake", "lanes"),
     args=("id", "payload", "group", "max_attempts", "priority"),
     optional_args=2,
     optional_keys=1,
-    idempotent=True,
-    retry="resend_missing",
-    confirm="created",
-    registry="adds",
 )
 
-SCHEDULE = Transition(
+SCHEDULE = _creating(
     name="schedule",
     keys=("job", "schedule", "wake"),
     args=("id", "payload", "mode", "value", "max_attempts", "group", "priority"),
     optional_args=3,
     optional_keys=1,
-    idempotent=True,
-    retry="resend_missing",
-    confirm="created",
-    registry="adds",
 )
 
-ENQUEUE_UNIQUE = Transition(
+ENQUEUE_UNIQUE = _creating(
     name="enqueue_unique",
     keys=("job", "dedup", "unique", "schedule", "base"),
     args=(
@@ -134,32 +125,20 @@ ENQUEUE_UNIQUE = Transition(
         "max_delay_ms",
         "priority",
     ),
-    idempotent=True,
-    retry="resend_missing",
-    confirm="created",
-    registry="adds",
 )
 
-ENQUEUE_MANY = Transition(
+ENQUEUE_MANY = _creating(
     name="enqueue_many",
     keys=("pending", "base"),
     args=(),
     more_args=("id", "payload", "max_attempts", "group", "priority"),
-    idempotent=True,
-    retry="resend_missing",
-    confirm="created",
-    registry="adds",
 )
 
-ENQUEUE_FLOW = Transition(
+ENQUEUE_FLOW = _creating(
     name="enqueue_flow",
     keys=("pending", "base"),
     args=(),
     more_args=("id", "payload", "max_attempts", "group", "children", "parent", "parent_queue", "policy"),
-    idempotent=True,
-    retry="resend_missing",
-    confirm="created",
-    registry="adds",
 )
 
 
@@ -227,7 +206,7 @@ def _decode_enqueue(
         return Duplicate(job_id)
     if transition is ENQUEUE_UNIQUE and isinstance(reply, bytes):
         return Duplicate(decode_job_id(reply))
-    raise enqueue_error(transition, queue, job_id, reply)
+    raise _queue_full_error(transition, queue, job_id, reply)
 
 
 # The handles of the individual transitions, which narrow the verdict.
@@ -320,23 +299,17 @@ def decode_enqueue_many(
     """Convert the reply of a batch transition to one verdict per job."""
     if reply == [1] * len(job_ids):
         return tuple([Enqueued(job_id) for job_id in job_ids])
-    if isinstance(reply, list) and len(reply) == len(job_ids) and all(status in (0, 1) for status in reply):
-        return tuple(
-            [
-                Enqueued(job_id) if status == 1 else Duplicate(job_id)
-                for job_id, status in zip(job_ids, reply, strict=True)
-            ]
-        )
-    if isinstance(reply, list) and len(reply) == len(job_ids):
-        rejections = [status for status in reply if status not in (0, 1)]
-        error = enqueue_error(transition, queue, queue, rejections[0])
-        if isinstance(error, QueueFullError):
-            error.verdicts = [
-                Enqueued(job_id) if status == 1 else Duplicate(job_id) if status == 0 else None
-                for job_id, status in zip(job_ids, reply, strict=True)
-            ]
-            raise error
-    raise MalformedReplyError
+    if not isinstance(reply, list) or len(reply) != len(job_ids):
+        raise MalformedReplyError
+    verdicts = [
+        Enqueued(job_id) if status == 1 else Duplicate(job_id) if status == 0 else None
+        for job_id, status in zip(job_ids, reply, strict=True)
+    ]
+    if None in verdicts:
+        error = _queue_full_error(transition, queue, queue, reply[verdicts.index(None)])
+        error.verdicts = [*verdicts]
+        raise error
+    return tuple(filter(None, verdicts))
 
 
 # The functions below accept the calls of any transition with `retry="resend_missing"`.

@@ -12,8 +12,9 @@ from echomq.protocol.decoding import (
     decode_drain_reply,
     decode_id_cursor,
     decode_int,
-    decode_lane,
     decode_optional_int,
+    decode_text,
+    fixed_decoder,
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane, lane_name
@@ -121,7 +122,7 @@ def _decode_lane_info(reply: Reply) -> LaneInfo:
     match reply:
         case [name, depth, in_flight, limit, weight, (0 | 1) as paused, oldest]:
             return LaneInfo(
-                lane=decode_lane(name),
+                lane=decode_text(name),
                 depth=decode_int(depth),
                 in_flight=decode_int(in_flight),
                 limit=decode_optional_int(limit),
@@ -199,15 +200,9 @@ def gpause(keys: QueueKeys, lane: LaneName) -> Call[LaneUpdated]:
         GPAUSE,
         (keys.paused, keys.ring),
         (check_lane(lane),),
-        partial(_decode_lane_updated, lane_name(lane)),
+        fixed_decoder((1, LaneUpdated(lane_name(lane)))),
         keys.queue,
     )
-
-
-def _decode_lane_updated(lane: str, reply: Reply) -> LaneUpdated:
-    if reply == 1:
-        return LaneUpdated(lane)
-    raise MalformedReplyError
 
 
 GRESUME = Transition(
@@ -224,7 +219,7 @@ def gresume(keys: QueueKeys, lane: LaneName) -> Call[LaneUpdated]:
         GRESUME,
         (keys.paused, keys.ring, keys.group_limit, keys.group_active, keys.wake),
         (keys.base, check_lane(lane)),
-        partial(_decode_lane_updated, lane_name(lane)),
+        fixed_decoder((1, LaneUpdated(lane_name(lane)))),
         keys.queue,
     )
 
@@ -247,7 +242,7 @@ def glimit(keys: QueueKeys, lane: LaneName, limit: int | None) -> Call[LaneUpdat
         GLIMIT,
         (keys.group_limit, keys.group_active, keys.ring, keys.paused, keys.wake),
         (keys.base, check_lane(lane), check_concurrency_limit("lane", limit)),
-        partial(_decode_lane_updated, lane_name(lane)),
+        fixed_decoder((1, LaneUpdated(lane_name(lane)))),
         keys.queue,
     )
 
@@ -261,7 +256,7 @@ def gweight(keys: QueueKeys, lane: LaneName, weight: int | None) -> Call[LaneUpd
         GWEIGHT,
         (keys.group_weight,),
         (check_lane(lane), check_weight(weight)),
-        partial(_decode_lane_updated, lane_name(lane)),
+        fixed_decoder((1, LaneUpdated(lane_name(lane)))),
         keys.queue,
     )
 

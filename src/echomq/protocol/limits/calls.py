@@ -10,7 +10,7 @@ from typing import Final
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Arg, Call, Reply, Transition
-from echomq.protocol.decoding import MalformedReplyError, decode_optional_int
+from echomq.protocol.decoding import MalformedReplyError, decode_optional_int, fixed_decoder
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane, lane_name
 from echomq.protocol.lanes.records import LaneUpdated
 from echomq.protocol.limits.records import (
@@ -146,14 +146,8 @@ def set_lane_limits(
         b"unlimited" if rate == UNLIMITED else _rate_arg("rate", rate),
         UNLIMITED_CONCURRENCY if concurrency == UNLIMITED else _count_arg("concurrency", concurrency),
     )
-    decode = partial(_decode_set_lane_limits, lane_name(lane))
+    decode = fixed_decoder((1, LaneUpdated(lane_name(lane))))
     return Call(SET_LANE_LIMITS, (keys.base,), args, decode, keys.queue)
-
-
-def _decode_set_lane_limits(name: str, reply: Reply) -> LaneUpdated:
-    if reply == 1:
-        return LaneUpdated(name)
-    raise MalformedReplyError
 
 
 PAUSE_FOR = Transition(
@@ -282,14 +276,9 @@ def set_max_backlog(
         SET_MAX_BACKLOG,
         (keys.backlog, keys.group_backlog),
         args,
-        _decode_set_max_backlog,
+        fixed_decoder((1, None)),
         keys.queue,
     )
-
-
-def _decode_set_max_backlog(reply: Reply) -> None:
-    if reply != 1:
-        raise MalformedReplyError
 
 
 GET_MAX_BACKLOG = Transition(

@@ -13,7 +13,7 @@ from echomq.protocol.decoding import (
     decode_count_reply,
     decode_id_cursor,
     decode_job_ids,
-    decode_lane,
+    decode_text,
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane
@@ -61,11 +61,8 @@ def promote(keys: QueueKeys, *, limit: int = 100) -> Call[PromotedMany]:
 
 
 def _decode_promote(limit: int, reply: Reply) -> PromotedMany:
-    match reply:
-        case int(count) if count >= 0:
-            return PromotedMany(count, count >= limit)
-        case _:
-            raise MalformedReplyError
+    count = decode_count_reply(reply)
+    return PromotedMany(count, count >= limit)
 
 
 REAP = Transition(
@@ -245,6 +242,6 @@ def _decode_recount_lanes(reply: Reply) -> tuple[MiscountedLane, ...] | None:
 def _decode_miscounted_lane(reply: Reply) -> MiscountedLane:
     match reply:
         case [name, int(stored), int(actual)]:
-            return MiscountedLane(decode_lane(name), stored, actual)
+            return MiscountedLane(decode_text(name), stored, actual)
         case _:
             raise MalformedReplyError

@@ -6,7 +6,15 @@ from typing import Final
 
 from echomq._utils.validation import check_number
 from echomq.protocol.call import Call, Reply, Transition
-from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_count_reply, decode_int
+from echomq.protocol.decoding import (
+    MalformedReplyError,
+    decode_bytes,
+    decode_count_reply,
+    decode_fields,
+    decode_int,
+    decode_text,
+    fixed_decoder,
+)
 from echomq.protocol.keys import QUEUES_KEY, QueueKeys, audit_key, task_list_key, worker_key, workers_key
 from echomq.protocol.series import MAX_TASKS, MINUTE_MS, hour_period, minute_period
 from echomq.protocol.sizes import MAX_BATCH_SIZE
@@ -207,16 +215,13 @@ def read_series(keys: QueueKeys, periods: Sequence[bytes], *, task: str | None) 
 def _decode_read_series(count: int, reply: Reply) -> list[dict[str, bytes]]:
     match reply:
         case [b"series", list(periods)] if len(periods) == count:
-            return [{} if flat == [] else _decode_pairs(flat) for flat in periods]
+            return [_decode_pairs(flat) for flat in periods]
         case _:
             raise MalformedReplyError
 
 
 def _decode_pairs(flat: Reply) -> dict[str, bytes]:
-    if not isinstance(flat, list) or len(flat) % 2:
-        raise MalformedReplyError
-    items = map(decode_bytes, flat)
-    return {name.decode(errors="replace"): value for name, value in zip(items, items, strict=True)}
+    return {decode_text(name): value for name, value in decode_fields(flat).items()}
 
 
 _SUBJECT: Final = "the audit log"
@@ -258,10 +263,4 @@ def publish_events(keys: QueueKeys, messages: Sequence[bytes]) -> Call[int]:
     Safe to retry, but the events are published again.
     """
     check_number("the number of events", len(messages), maximum=MAX_BATCH_SIZE)
-    return Call(PUBLISH_EVENTS, (keys.base,), messages, partial(_decode_publish_events, len(messages)), keys.queue)
-
-
-def _decode_publish_events(count: int, reply: Reply) -> int:
-    if reply != count:
-        raise MalformedReplyError
-    return count
+    return Call(PUBLISH_EVENTS, (keys.base,), messages, fixed_decoder((len(messages), len(messages))), keys.queue)

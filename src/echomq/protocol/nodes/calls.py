@@ -3,7 +3,7 @@
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Call, Reply, Transition
-from echomq.protocol.decoding import MalformedReplyError, decode_int
+from echomq.protocol.decoding import MalformedReplyError, decode_int, fixed_decoder
 from echomq.protocol.ids import MAX_ID_TIMESTAMP_MS, MAX_NODE_ID
 from echomq.protocol.keys import NODE_OWNERS_KEY, NODES_KEY
 from echomq.protocol.nodes.records import NodeLeased, NodeNotHeld, NodeReturned, NoNodeAvailable
@@ -77,14 +77,10 @@ RETURN_NODE = Transition(
 def return_node(owner: bytes, node: int, *, last_ms: int) -> Call[NodeReturned | NodeNotHeld]:
     """Release a node id. `last_ms` is the latest Unix time minted with it. Safe to retry."""
     args = (check_owner(owner), check_number("node", node, maximum=MAX_NODE_ID), check_number("last_ms", last_ms))
-    return Call(RETURN_NODE, (NODES_KEY, NODE_OWNERS_KEY), args, _decode_return_node, "a node id")
-
-
-def _decode_return_node(reply: Reply) -> NodeReturned | NodeNotHeld:
-    match reply:
-        case [b"returned"]:
-            return NodeReturned()
-        case [b"not_held"]:
-            return NodeNotHeld()
-        case _:
-            raise MalformedReplyError
+    return Call(
+        RETURN_NODE,
+        (NODES_KEY, NODE_OWNERS_KEY),
+        args,
+        fixed_decoder(([b"returned"], NodeReturned()), ([b"not_held"], NodeNotHeld())),
+        "a node id",
+    )

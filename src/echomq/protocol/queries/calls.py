@@ -12,13 +12,16 @@ from echomq.protocol.call import Arg, Call, Reply, Transition
 from echomq.protocol.decoding import (
     MalformedReplyError,
     decode_bytes,
+    decode_fields,
     decode_int,
     decode_job_id,
-    decode_lane,
+    decode_list,
     decode_optional_int,
     decode_per_job,
     decode_priority,
+    decode_score,
     decode_state,
+    decode_text,
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
@@ -130,10 +133,8 @@ def _encode_browse_cursor(after: BrowsedJob | None) -> tuple[Arg, Arg]:
 
 
 def _decode_browse(name: SetName, limit: int, reply: Reply) -> Page:
-    if isinstance(reply, list):
-        jobs = tuple([_decode_member(name, member) for member in reply])
-        return Page(name, jobs, jobs[-1] if len(jobs) >= limit else None)
-    raise MalformedReplyError
+    jobs = tuple(decode_list(partial(_decode_member, name), reply))
+    return Page(name, jobs, jobs[-1] if len(jobs) >= limit else None)
 
 
 def _decode_member(name: SetName, member: Reply) -> BrowsedJob:
@@ -141,21 +142,11 @@ def _decode_member(name: SetName, member: Reply) -> BrowsedJob:
         case [job_id, score]:
             return BrowsedJob(
                 decode_job_id(job_id),
-                None if name in _UNTIMED_SETS else _decode_score(score),
+                None if name in _UNTIMED_SETS else decode_score(score),
                 decode_bytes(score),
             )
         case _:
             raise MalformedReplyError
-
-
-def _decode_score(score: Reply) -> int | None:
-    # Other clients may write fractional or infinite scores.
-    try:
-        return int(float(decode_bytes(score)))
-    except OverflowError:
-        return None
-    except ValueError:
-        raise MalformedReplyError from None
 
 
 GET_POSITION = Transition(name="get_position", keys=("set",), args=("id",), idempotent=True)
@@ -172,7 +163,7 @@ def get_position(
 def _decode_get_position(name: SetName, job_id: JobId, reply: Reply) -> Position | Gone:
     match reply:
         case [b"position", int(ahead), score, int(lower)]:
-            return Position(ahead, None, lower) if name in _UNTIMED_SETS else Position(ahead, _decode_score(score))
+            return Position(ahead, None, lower) if name in _UNTIMED_SETS else Position(ahead, decode_score(score))
         case [b"gone"]:
             return Gone(job_id)
     raise MalformedReplyError
@@ -286,14 +277,8 @@ def get_job(keys: QueueKeys, job_id: JobId) -> Call[StoredJob | Absent]:
 
 
 def _decode_get_job(job_id: JobId, reply: Reply) -> StoredJob | Absent:
-    fields = _decode_fields(reply)
+    fields = decode_fields(reply)
     return _build_stored_job(job_id, fields) if b"attempts" in fields else Absent(job_id)
-
-
-def _decode_fields(reply: Reply) -> dict[bytes, bytes]:
-    if not isinstance(reply, list) or len(reply) % 2:
-        raise MalformedReplyError
-    return {decode_bytes(name): decode_bytes(value) for name, value in zip(reply[::2], reply[1::2], strict=True)}
 
 
 def _build_stored_job(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
@@ -404,7 +389,7 @@ def _decode_summary(job_id: JobId, entry: Reply) -> _SummaryVerdict:
             return JobSummary(
                 job_id,
                 decode_int(attempts),
-                None if group is None else decode_lane(group),
+                None if group is None else decode_text(group),
                 None if died_at is None else decode_int(died_at),
                 None if error is None else decode_bytes(error).decode("utf-8", "replace"),
                 None if payload is None else decode_bytes(payload),

@@ -5,7 +5,7 @@ from functools import partial
 
 from echomq._utils.validation import check_number
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
-from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_drain_reply
+from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_drain_reply, fixed_decoder
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
 from echomq.protocol.queues.records import (
     ConcurrencyUpdated,
@@ -45,13 +45,7 @@ PAUSE = Transition(name="pause", keys=("meta",), args=(), idempotent=True, regis
 
 def pause(keys: QueueKeys) -> Call[Paused]:
     """Pause the queue. Active jobs keep running and new jobs can be enqueued. Safe to retry."""
-    return Call(PAUSE, (keys.meta,), (), _decode_pause, keys.queue)
-
-
-def _decode_pause(reply: Reply) -> Paused:
-    if reply == 1:
-        return Paused()
-    raise MalformedReplyError
+    return Call(PAUSE, (keys.meta,), (), fixed_decoder((1, Paused())), keys.queue)
 
 
 RESUME = Transition(name="resume", keys=("meta", "base"), args=(), optional_keys=1, idempotent=True)
@@ -59,13 +53,7 @@ RESUME = Transition(name="resume", keys=("meta", "base"), args=(), optional_keys
 
 def resume(keys: QueueKeys) -> Call[Resumed]:
     """Resume the queue and wake workers for its jobs. Safe to retry."""
-    return Call(RESUME, (keys.meta, keys.base), (), _decode_resume, keys.queue)
-
-
-def _decode_resume(reply: Reply) -> Resumed:
-    if reply == 1:
-        return Resumed()
-    raise MalformedReplyError
+    return Call(RESUME, (keys.meta, keys.base), (), fixed_decoder((1, Resumed())), keys.queue)
 
 
 IS_PAUSED = Transition(name="is_paused", keys=("meta",), args=(), idempotent=True)
@@ -102,15 +90,9 @@ def set_concurrency(keys: QueueKeys, limit: int | None) -> Call[ConcurrencyUpdat
         SET_CONCURRENCY,
         (keys.meta, keys.base),
         (check_concurrency_limit("queue", limit),),
-        partial(_decode_set_concurrency, limit),
+        fixed_decoder((1, ConcurrencyUpdated(limit))),
         keys.queue,
     )
-
-
-def _decode_set_concurrency(limit: int | None, reply: Reply) -> ConcurrencyUpdated:
-    if reply == 1:
-        return ConcurrencyUpdated(limit)
-    raise MalformedReplyError
 
 
 DECLARED_LIMITS = Transition(name="declared_limits", keys=("meta",), args=("declaration",), idempotent=True)

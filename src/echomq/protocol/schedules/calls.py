@@ -12,8 +12,16 @@ from typing import Final, assert_never
 
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError, ValidationError
-from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
-from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_int, decode_job_id
+from echomq.protocol.call import Arg, Call, Reply, Transition
+from echomq.protocol.decoding import (
+    MalformedReplyError,
+    decode_bytes,
+    decode_int,
+    decode_job_id,
+    decode_list,
+    decode_text,
+    fixed_decoder,
+)
 from echomq.protocol.enqueue.calls import MAX_HOLD_MS
 from echomq.protocol.enqueue.records import Duplicate, UniqueKey
 from echomq.protocol.ids import JobId
@@ -124,7 +132,6 @@ def register_schedule(
     An existing schedule keeps its paused state and statistics, and also its next run if the trigger is unchanged.
     `after_ms` is only used for cron triggers. Safe to retry.
     """
-    subject = f"{schedule.name} of {keys.queue}"
     declared = schedule.version
     handover = () if declared is None else (keys.schedule_handover(schedule.name),)
     return Call(
@@ -146,8 +153,8 @@ def register_schedule(
             *_encode_next_tick(schedule.trigger, after_ms),
             *(() if declared is None else (declared.version.encode(), declared.epoch, declared.state)),
         ),
-        partial(_decode_register_schedule, schedule.name, subject),
-        subject,
+        partial(_decode_register_schedule, schedule.name),
+        f"{schedule.name} of {keys.queue}",
     )
 
 
@@ -183,16 +190,14 @@ def _encode_next_tick(trigger: Trigger | None, after_ms: int | None) -> tuple[Ar
     return after, next(trigger.runs_after(after))
 
 
-def _decode_register_schedule(name: str, subject: str, reply: Reply) -> ScheduleRegistered | StaleReferenceTime:
+def _decode_register_schedule(name: str, reply: Reply) -> ScheduleRegistered | StaleReferenceTime:
     with suppress(ValueError):
         match reply:
             case [b"now", now]:
                 return StaleReferenceTime(name, decode_int(now))
             case [bytes(change), next_at]:
                 return ScheduleRegistered(name, ScheduleChange(decode_bytes(change).decode()), decode_next_run(next_at))
-            case _:
-                pass
-    raise reply_error(REGISTER_SCHEDULE, subject, reply)
+    raise MalformedReplyError
 
 
 CONFIRM_SCHEDULES = Transition(
@@ -204,14 +209,7 @@ def confirm_schedules(keys: QueueKeys, versions: Mapping[str, str]) -> Call[list
     """Record that a live worker declares these versions, by name, and return the names to register. Safe to retry."""
     check_batch("schedules", list(versions))
     args = [arg for name, version in versions.items() for arg in (check_schedule(name), version.encode())]
-    return Call(CONFIRM_SCHEDULES, (keys.schedules,), args, partial(_decode_confirm_schedules, keys.queue), keys.queue)
-
-
-def _decode_confirm_schedules(queue: str, reply: Reply) -> list[str]:
-    with suppress(MalformedReplyError):
-        if isinstance(reply, list):
-            return [_decode_name(name) for name in reply]
-    raise reply_error(CONFIRM_SCHEDULES, queue, reply)
+    return Call(CONFIRM_SCHEDULES, (keys.schedules,), args, partial(decode_list, decode_text), keys.queue)
 
 
 HAND_OVER_SCHEDULE = Transition(
@@ -221,20 +219,13 @@ HAND_OVER_SCHEDULE = Transition(
 
 def hand_over_schedule(keys: QueueKeys, name: str, *, epoch: int) -> Call[bytes]:
     """Delete a schedule that is now declared elsewhere, and return `ScheduleVersion.state`. Safe to retry."""
-    subject = f"{name} of {keys.queue}"
     return Call(
         HAND_OVER_SCHEDULE,
         (keys.schedule_record(name), keys.schedules, keys.schedule_handover(name)),
         (check_schedule(name), check_number("epoch", epoch)),
-        partial(_decode_hand_over_schedule, subject),
-        subject,
+        decode_bytes,
+        f"{name} of {keys.queue}",
     )
-
-
-def _decode_hand_over_schedule(subject: str, reply: Reply) -> bytes:
-    if isinstance(reply, bytes):
-        return reply
-    raise reply_error(HAND_OVER_SCHEDULE, subject, reply)
 
 
 REMOVE_SCHEDULE = Transition(name="remove_schedule", keys=("record", "schedules"), args=("name",), idempotent=True)
@@ -245,24 +236,13 @@ def remove_schedule(keys: QueueKeys, name: str) -> Call[ScheduleRemoved | Schedu
 
     A schedule declared in code returns while a worker declares it, so pause it instead. Safe to retry.
     """
-    subject = f"{name} of {keys.queue}"
     return Call(
         REMOVE_SCHEDULE,
         (keys.schedule_record(name), keys.schedules),
         (check_schedule(name),),
-        partial(_decode_remove_schedule, name, subject),
-        subject,
+        fixed_decoder(([b"removed"], ScheduleRemoved(name)), ([b"gone"], ScheduleGone(name))),
+        f"{name} of {keys.queue}",
     )
-
-
-def _decode_remove_schedule(name: str, subject: str, reply: Reply) -> ScheduleRemoved | ScheduleGone:
-    match reply:
-        case [b"removed"]:
-            return ScheduleRemoved(name)
-        case [b"gone"]:
-            return ScheduleGone(name)
-        case _:
-            raise reply_error(REMOVE_SCHEDULE, subject, reply)
 
 
 PAUSE_SCHEDULE = Transition(name="pause_schedule", keys=("record", "schedules"), args=("name",), idempotent=True)
@@ -270,24 +250,13 @@ PAUSE_SCHEDULE = Transition(name="pause_schedule", keys=("record", "schedules"),
 
 def pause_schedule(keys: QueueKeys, name: str) -> Call[SchedulePaused | ScheduleGone]:
     """Pause a schedule. Ticks during the pause are not caught up. Safe to retry."""
-    subject = f"{name} of {keys.queue}"
     return Call(
         PAUSE_SCHEDULE,
         (keys.schedule_record(name), keys.schedules),
         (check_schedule(name),),
-        partial(_decode_pause_schedule, name, subject),
-        subject,
+        fixed_decoder(([b"paused"], SchedulePaused(name)), ([b"gone"], ScheduleGone(name))),
+        f"{name} of {keys.queue}",
     )
-
-
-def _decode_pause_schedule(name: str, subject: str, reply: Reply) -> SchedulePaused | ScheduleGone:
-    match reply:
-        case [b"paused"]:
-            return SchedulePaused(name)
-        case [b"gone"]:
-            return ScheduleGone(name)
-        case _:
-            raise reply_error(PAUSE_SCHEDULE, subject, reply)
 
 
 RESUME_SCHEDULE = Transition(
@@ -302,30 +271,25 @@ def resume_schedule(
     keys: QueueKeys, name: str, *, trigger: Trigger | None = None, after_ms: int = 0
 ) -> Call[ScheduleResumed | StaleReferenceTime | ScheduleGone]:
     """Resume a schedule from its next tick. Cron schedules need `trigger` and `after_ms`. Safe to retry."""
-    subject = f"{name} of {keys.queue}"
     return Call(
         RESUME_SCHEDULE,
         (keys.schedule_record(name), keys.schedules, keys.wake),
         (check_schedule(name), *_encode_next_tick(trigger, after_ms)),
-        partial(_decode_resume_schedule, name, subject),
-        subject,
+        partial(_decode_resume_schedule, name),
+        f"{name} of {keys.queue}",
     )
 
 
-def _decode_resume_schedule(
-    name: str, subject: str, reply: Reply
-) -> ScheduleResumed | StaleReferenceTime | ScheduleGone:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"resumed", next_at]:
-                return ScheduleResumed(name, decode_int(next_at))
-            case [b"now", now]:
-                return StaleReferenceTime(name, decode_int(now))
-            case [b"gone"]:
-                return ScheduleGone(name)
-            case _:
-                pass
-    raise reply_error(RESUME_SCHEDULE, subject, reply)
+def _decode_resume_schedule(name: str, reply: Reply) -> ScheduleResumed | StaleReferenceTime | ScheduleGone:
+    match reply:
+        case [b"resumed", next_at]:
+            return ScheduleResumed(name, decode_int(next_at))
+        case [b"now", now]:
+            return StaleReferenceTime(name, decode_int(now))
+        case [b"gone"]:
+            return ScheduleGone(name)
+        case _:
+            raise MalformedReplyError
 
 
 LIST_SCHEDULES = Transition(
@@ -350,7 +314,7 @@ def list_schedules(keys: QueueKeys, *, limit: int = 100, after: ScheduleCursor |
         LIST_SCHEDULES,
         (keys.schedules,),
         (check_limit(limit), *cursor),
-        partial(_decode_list_schedules, keys.queue),
+        _decode_list_schedules,
         keys.queue,
     )
 
@@ -358,30 +322,26 @@ def list_schedules(keys: QueueKeys, *, limit: int = 100, after: ScheduleCursor |
 def get_schedule(keys: QueueKeys, name: str) -> Call[StoredSchedule | ScheduleGone]:
     """Read one schedule. Read-only."""
     args, subject = (1, b"", b"", check_schedule(name)), f"{name} of {keys.queue}"
-    return Call(LIST_SCHEDULES, (keys.schedules,), args, partial(_decode_get_schedule, name, subject), subject)
+    return Call(LIST_SCHEDULES, (keys.schedules,), args, partial(_decode_get_schedule, name), subject)
 
 
-def _decode_list_schedules(queue: str, reply: Reply) -> SchedulePage:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"schedules", now, (0 | 1) as more, list(entries)]:
-                after = _decode_cursor(entries[-1]) if more and entries else None
-                return SchedulePage(tuple([decode_schedule(entry) for entry in entries]), decode_int(now), after)
-            case _:
-                pass
-    raise reply_error(LIST_SCHEDULES, queue, reply)
+def _decode_list_schedules(reply: Reply) -> SchedulePage:
+    match reply:
+        case [b"schedules", now, (0 | 1) as more, list(entries)]:
+            after = _decode_cursor(entries[-1]) if more and entries else None
+            return SchedulePage(tuple([decode_schedule(entry) for entry in entries]), decode_int(now), after)
+        case _:
+            raise MalformedReplyError
 
 
-def _decode_get_schedule(name: str, subject: str, reply: Reply) -> StoredSchedule | ScheduleGone:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"schedules", _, 0, []]:
-                return ScheduleGone(name)
-            case [b"schedules", _, 0, [entry]]:
-                return decode_schedule(entry)
-            case _:
-                pass
-    raise reply_error(LIST_SCHEDULES, subject, reply)
+def _decode_get_schedule(name: str, reply: Reply) -> StoredSchedule | ScheduleGone:
+    match reply:
+        case [b"schedules", _, 0, []]:
+            return ScheduleGone(name)
+        case [b"schedules", _, 0, [entry]]:
+            return decode_schedule(entry)
+        case _:
+            raise MalformedReplyError
 
 
 def _decode_cursor(entry: Reply) -> ScheduleCursor:
@@ -412,27 +372,23 @@ def due_schedules(keys: QueueKeys, *, limit: int = 100, after: ScheduleCursor | 
     """
     cursor = () if after is None else (after.score, after.name)
     args = (check_limit(limit), *cursor)
-    return Call(
-        DUE_SCHEDULES, (keys.schedules, keys.repeat), args, partial(_decode_due_schedules, keys.queue), keys.queue
-    )
+    return Call(DUE_SCHEDULES, (keys.schedules, keys.repeat), args, _decode_due_schedules, keys.queue)
 
 
-def _decode_due_schedules(queue: str, reply: Reply) -> DueSchedules:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"due", now, next_at, list(due), list(corrupt), int(repeats)]:
-                decoded = [_decode_due_entry(entry) for entry in due]
-                return DueSchedules(
-                    decode_int(now),
-                    tuple([item for item in decoded if isinstance(item, DueSchedule)]),
-                    decode_next_run(next_at),
-                    tuple([_decode_name(name) for name in corrupt]),
-                    tuple([item for item in decoded if not isinstance(item, DueSchedule)]),
-                    repeats,
-                )
-            case _:
-                pass
-    raise reply_error(DUE_SCHEDULES, queue, reply)
+def _decode_due_schedules(reply: Reply) -> DueSchedules:
+    match reply:
+        case [b"due", now, next_at, list(due), list(corrupt), int(repeats)]:
+            decoded = [_decode_due_entry(entry) for entry in due]
+            return DueSchedules(
+                decode_int(now),
+                tuple([item for item in decoded if isinstance(item, DueSchedule)]),
+                decode_next_run(next_at),
+                tuple([decode_text(name) for name in corrupt]),
+                tuple([item for item in decoded if not isinstance(item, DueSchedule)]),
+                repeats,
+            )
+        case _:
+            raise MalformedReplyError
 
 
 def _decode_due_entry(entry: Reply) -> DueSchedule | tuple[str, str]:
@@ -446,21 +402,17 @@ def _decode_due_entry(entry: Reply) -> DueSchedule | tuple[str, str]:
                     MisfireMode(decode_bytes(mode).decode()), decode_int(grace), decode_int(max_catch_up)
                 )
                 return DueSchedule(
-                    _decode_name(name),
+                    decode_text(name),
                     due_at,
                     decode_trigger(*[decode_bytes(part) for part in trigger_fields]),
                     misfire,
                 )
             except ValidationError as error:  # a cron syntax or time zone that this host does not support
-                return _decode_name(name), str(error)
+                return decode_text(name), str(error)
             except ValueError:
                 raise MalformedReplyError from None
         case _:
             raise MalformedReplyError
-
-
-def _decode_name(name: Reply) -> str:
-    return decode_bytes(name).decode("utf-8", "replace")
 
 
 FIRE_SCHEDULE = Transition(
@@ -498,19 +450,16 @@ def fire_schedule(
         ticks = plan.ticks
     for job_id, tick in zip(jobs, ticks, strict=True):
         args += (JobId.parse(job_id), tick)
-    subject = f"{name} of {keys.queue}"
     return Call(
         FIRE_SCHEDULE,
         (keys.schedule_record(name), keys.schedules, keys.pending, keys.base),
         args,
-        partial(_decode_fire_schedule, name, subject),
-        subject,
+        partial(_decode_fire_schedule, name),
+        f"{name} of {keys.queue}",
     )
 
 
-def _decode_fire_schedule(
-    name: str, subject: str, reply: Reply
-) -> ScheduleFired | ScheduleMoved | ScheduleEarly | ScheduleGone:
+def _decode_fire_schedule(name: str, reply: Reply) -> ScheduleFired | ScheduleMoved | ScheduleEarly | ScheduleGone:
     with suppress(ValueError):
         match reply:
             case [b"fired", next_at, dropped, list(entries)]:
@@ -526,9 +475,7 @@ def _decode_fire_schedule(
                 return ScheduleEarly(name, decode_int(now))
             case [b"gone"]:
                 return ScheduleGone(name)
-            case _:
-                pass
-    raise reply_error(FIRE_SCHEDULE, subject, reply)
+    raise MalformedReplyError
 
 
 def _decode_occurrence(entry: Reply) -> Occurrence:
@@ -558,30 +505,27 @@ def run_schedule(
     `tick_ms` is the time the occurrence represents, by default now. Safe to retry until the job completes.
     """
     tick = () if tick_ms is None else (check_number("tick_ms", tick_ms),)
-    subject = f"{name} of {keys.queue}"
     return Call(
         RUN_SCHEDULE,
         (keys.schedule_record(name), keys.job(job_id), keys.pending, keys.base),
         (check_schedule(name), job_id, *tick),
-        partial(_decode_run_schedule, name, job_id, subject),
-        subject,
+        partial(_decode_run_schedule, name, job_id),
+        f"{name} of {keys.queue}",
     )
 
 
-def _decode_run_schedule(name: str, job_id: JobId, subject: str, reply: Reply) -> Occurrence | Duplicate | ScheduleGone:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"enqueued", tick]:
-                return Occurrence(job_id, decode_int(tick))
-            case [b"duplicate", holder]:
-                return Duplicate(decode_job_id(holder))
-            case [b"duplicate"]:
-                return Duplicate(job_id)
-            case [b"gone"]:
-                return ScheduleGone(name)
-            case _:
-                pass
-    raise reply_error(RUN_SCHEDULE, subject, reply)
+def _decode_run_schedule(name: str, job_id: JobId, reply: Reply) -> Occurrence | Duplicate | ScheduleGone:
+    match reply:
+        case [b"enqueued", tick]:
+            return Occurrence(job_id, decode_int(tick))
+        case [b"duplicate", holder]:
+            return Duplicate(decode_job_id(holder))
+        case [b"duplicate"]:
+            return Duplicate(job_id)
+        case [b"gone"]:
+            return ScheduleGone(name)
+        case _:
+            raise MalformedReplyError
 
 
 FIRE_REPEATS = Transition(
@@ -603,23 +547,21 @@ def fire_repeats(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[RepeatsFired
         FIRE_REPEATS,
         (keys.repeat, keys.pending, keys.base),
         [JobId.parse(job_id) for job_id in job_ids],
-        partial(_decode_fire_repeats, keys.queue),
+        _decode_fire_repeats,
         keys.queue,
     )
 
 
-def _decode_fire_repeats(queue: str, reply: Reply) -> RepeatsFired:
-    with suppress(MalformedReplyError):
-        match reply:
-            case [b"fired", (0 | 1) as more, list(entries), list(corrupt)]:
-                return RepeatsFired(
-                    tuple([_decode_repeat(item) for item in entries]),
-                    more == 1,
-                    tuple([decode_bytes(name) for name in corrupt]),
-                )
-            case _:
-                pass
-    raise reply_error(FIRE_REPEATS, queue, reply)
+def _decode_fire_repeats(reply: Reply) -> RepeatsFired:
+    match reply:
+        case [b"fired", (0 | 1) as more, list(entries), list(corrupt)]:
+            return RepeatsFired(
+                tuple([_decode_repeat(item) for item in entries]),
+                more == 1,
+                tuple([decode_bytes(name) for name in corrupt]),
+            )
+        case _:
+            raise MalformedReplyError
 
 
 def _decode_repeat(entry: Reply) -> tuple[bytes, JobId]:

@@ -6,8 +6,10 @@ from echomq.errors import ValidationError
 from echomq.protocol.call import Reply
 from echomq.protocol.decoding import (
     MalformedReplyError,
-    decode_bytes,
+    decode_fields,
     decode_priority,
+    decode_score,
+    decode_text,
 )
 from echomq.protocol.enqueue.records import UniqueKey, UniqueRule
 from echomq.protocol.ids import JobId
@@ -19,12 +21,7 @@ __all__ = ["decode_next_run", "decode_schedule", "decode_trigger", "parse_unique
 
 def decode_next_run(reply: Reply) -> int | None:
     """Decode a schedule's score. An empty or infinite score means that there is no next run."""
-    try:
-        return int(float(decode_bytes(reply) or b"inf"))
-    except OverflowError:
-        return None
-    except ValueError:
-        raise MalformedReplyError from None
+    return None if reply == b"" else decode_score(reply)
 
 
 def decode_trigger(
@@ -44,11 +41,8 @@ def decode_trigger(
 def decode_schedule(reply: Reply) -> StoredSchedule:
     """Decode `[name, score, fields]`. A corrupt record is decoded as far as possible, with `error` set."""
     match reply:
-        case [name, score, list(parts)] if len(parts) % 2 == 0:
-            fields = {
-                decode_bytes(field): decode_bytes(value) for field, value in zip(parts[::2], parts[1::2], strict=True)
-            }
-            return _build_schedule(decode_bytes(name).decode("utf-8", "replace"), decode_next_run(score), fields)
+        case [name, score, fields]:
+            return _build_schedule(decode_text(name), decode_next_run(score), decode_fields(fields))
         case _:
             raise MalformedReplyError
 

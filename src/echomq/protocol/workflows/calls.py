@@ -7,9 +7,17 @@ from typing import Final
 
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidNameError, InvalidOptionError
+from echomq.protocol.ack.calls import decode_delay
 from echomq.protocol.ack.records import Delayed
-from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
-from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_count_reply, decode_int, decode_job_ids
+from echomq.protocol.call import Arg, Call, Reply, Transition
+from echomq.protocol.decoding import (
+    MalformedReplyError,
+    decode_bytes,
+    decode_count_reply,
+    decode_int,
+    decode_job_ids,
+    decode_text,
+)
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_lane
 from echomq.protocol.records import Gone, Stale, Token
@@ -240,20 +248,8 @@ def await_workflow(
         submission: The token that commits a draft workflow.
     """
     args = (job_id, check_token(token), JobId.parse(workflow_id), check_bytes("submission", submission))
-    decode = partial(_decode_await_workflow, job_id)
+    decode = partial(decode_delay, job_id)
     return Call(AWAIT_WORKFLOW, (keys.job(job_id), keys.active, keys.base), args, decode, job_id)
-
-
-def _decode_await_workflow(job_id: JobId, reply: Reply) -> Delayed | Gone | Stale:
-    match reply:
-        case int(1):
-            return Delayed(job_id)
-        case ErrorReply(text="EMQSTALE job gone"):
-            return Gone(job_id)
-        case ErrorReply(code="EMQSTALE"):
-            return Stale(job_id)
-        case _:
-            raise MalformedReplyError
 
 
 CANCEL_WORKFLOW = Transition(name="cancel_workflow", keys=("base",), args=("id", "reason"), idempotent=True)
@@ -332,7 +328,7 @@ def _decode_pump(reply: Reply) -> Pumped:
 def _decode_batch(reply: Reply) -> InstructionBatch:
     match reply:
         case [target, sequence, list(instructions)]:
-            return InstructionBatch(_decode_text(target), decode_int(sequence), tuple(map(decode_bytes, instructions)))
+            return InstructionBatch(decode_text(target), decode_int(sequence), tuple(map(decode_bytes, instructions)))
         case _:
             raise MalformedReplyError
 
@@ -372,12 +368,12 @@ def _decode_workflow(keys: QueueKeys, workflow_id: JobId, reply: Reply) -> Workf
                     workflow_id=workflow_id,
                     queue=keys.queue,
                     shard=keys.shard,
-                    name=_decode_text(name),
-                    state=WorkflowState(_decode_text(state)),
+                    name=decode_text(name),
+                    state=WorkflowState(decode_text(state)),
                     size=decode_int(size),
                     counts={key: decode_int(count or 0) for key, count in zip(StepState, counts, strict=True)},
                     failed_step=None if failed_step is None else decode_int(failed_step),
-                    cancel_reason=None if reason is None else _decode_text(reason),
+                    cancel_reason=None if reason is None else decode_text(reason),
                     output=output,
                     created_at_ms=decode_int(created_at),
                     finished_at_ms=None if finished_at is None else decode_int(finished_at),
@@ -429,7 +425,7 @@ def _decode_step(index: int, reply: Reply) -> StepInfo | None:
         JobId.from_server(job_id) if job_id else None,
         queue,
         result,
-        _decode_text(value) if state is StepState.FAILED else None,
+        decode_text(value) if state is StepState.FAILED else None,
         cause,
     )
 
@@ -452,11 +448,7 @@ def _decode_status(status: bytes) -> tuple[StepState, int | None]:
 def _decode_task(fields: bytes) -> tuple[str | None, str]:
     """Return the queue, which a join does not have, and the name."""
     target, name = fields.split(b"\0", 1)
-    return QueueKeys.from_key(b"emq:{%b}:" % target).queue if target else None, _decode_text(name)
-
-
-def _decode_text(reply: Reply) -> str:
-    return decode_bytes(reply).decode("utf-8", "replace")
+    return QueueKeys.from_key(b"emq:{%b}:" % target).queue if target else None, decode_text(name)
 
 
 LIST_WORKFLOWS = Transition(
