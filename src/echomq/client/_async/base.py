@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from copy import copy
-from typing import Final, Self, TypeVar
+from typing import Concatenate, Final, ParamSpec, Self, TypeVar
 
 from echomq._utils.validation import check_number
 from echomq.client._async.runner import AsyncCallRunner, run_or_raise
@@ -18,6 +18,7 @@ from echomq.protocol.sizes import select_batch_error
 
 __all__ = ["PIPELINE_SIZE", "AsyncQueueBase"]
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 # Batch calls per round trip: enough to hide latency, few enough to keep buffers small.
@@ -152,15 +153,25 @@ class AsyncQueueBase:
         if self._known_layout() is None:
             build_call(self._keys)
 
-    async def _run_on_only_shard(self, build_call: Callable[[QueueKeys], Call[T]]) -> T:
+    async def _run_on_only_shard(
+        self, build: Callable[Concatenate[QueueKeys, P], Call[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
         if (layout := self._known_layout()) is not None and layout.only is not None:
-            return await self._runner.run(build_call(layout.only))
-        self._validate(build_call)
-        return await self._runner.run(build_call(await self._only_shard()))
+            return await self._runner.run(build(layout.only, *args, **kwargs))
+        self._validate(lambda keys: build(keys, *args, **kwargs))
+        return await self._runner.run(build(await self._only_shard(), *args, **kwargs))
 
-    async def _run_for_job(self, job_id: JobId | str, build_call: Callable[[QueueKeys], Call[T]]) -> T:
-        self._validate(build_call)
-        return await self._runner.run(build_call(await self._locate_job(job_id)))
+    async def _run_for_job(
+        self,
+        build: Callable[Concatenate[QueueKeys, JobId, P], Call[T]],
+        job_id: JobId | str,
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> T:
+        parsed = JobId.parse(job_id)
+        self._validate(lambda keys: build(keys, parsed, *args, **kwargs))
+        return await self._runner.run(build(await self._locate_job(parsed), parsed, *args, **kwargs))
 
     async def _run_for_lane(self, lane: LaneName, build_call: Callable[[QueueKeys], Call[T]]) -> list[T]:
         self._validate(build_call)

@@ -3,7 +3,7 @@
 
 from collections.abc import Callable, Sequence
 from copy import copy
-from typing import Final, Self, TypeVar
+from typing import Concatenate, Final, ParamSpec, Self, TypeVar
 
 from echomq._utils.validation import check_number
 from echomq.client._sync.runner import SyncCallRunner, run_or_raise
@@ -19,6 +19,7 @@ from echomq.protocol.sizes import select_batch_error
 
 __all__ = ["PIPELINE_SIZE", "SyncQueueBase"]
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 # Batch calls per round trip: enough to hide latency, few enough to keep buffers small.
@@ -153,15 +154,25 @@ class SyncQueueBase:
         if self._known_layout() is None:
             build_call(self._keys)
 
-    def _run_on_only_shard(self, build_call: Callable[[QueueKeys], Call[T]]) -> T:
+    def _run_on_only_shard(
+        self, build: Callable[Concatenate[QueueKeys, P], Call[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
         if (layout := self._known_layout()) is not None and layout.only is not None:
-            return self._runner.run(build_call(layout.only))
-        self._validate(build_call)
-        return self._runner.run(build_call(self._only_shard()))
+            return self._runner.run(build(layout.only, *args, **kwargs))
+        self._validate(lambda keys: build(keys, *args, **kwargs))
+        return self._runner.run(build(self._only_shard(), *args, **kwargs))
 
-    def _run_for_job(self, job_id: JobId | str, build_call: Callable[[QueueKeys], Call[T]]) -> T:
-        self._validate(build_call)
-        return self._runner.run(build_call(self._locate_job(job_id)))
+    def _run_for_job(
+        self,
+        build: Callable[Concatenate[QueueKeys, JobId, P], Call[T]],
+        job_id: JobId | str,
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> T:
+        parsed = JobId.parse(job_id)
+        self._validate(lambda keys: build(keys, parsed, *args, **kwargs))
+        return self._runner.run(build(self._locate_job(parsed), parsed, *args, **kwargs))
 
     def _run_for_lane(self, lane: LaneName, build_call: Callable[[QueueKeys], Call[T]]) -> list[T]:
         self._validate(build_call)

@@ -92,7 +92,7 @@ class AsyncConsumerClient(AsyncQueueBase):
         """
         if await self._run_on_only_shard(is_paused):
             return Paused()
-        return await self._run_on_only_shard(lambda keys: claim(keys, lease_ms=lease_ms))
+        return await self._run_on_only_shard(claim, lease_ms=lease_ms)
 
     async def take(
         self,
@@ -121,9 +121,7 @@ class AsyncConsumerClient(AsyncQueueBase):
             client. Otherwise wait up to `wait_ms` for a wake-up token.
         """
         return await self._run_on_only_shard(
-            lambda keys: take(
-                keys, lease_ms=lease_ms, size=size, wakeups=wakeups, watcher=watcher, park_ms=park_ms, prefetch=prefetch
-            )
+            take, lease_ms=lease_ms, size=size, wakeups=wakeups, watcher=watcher, park_ms=park_ms, prefetch=prefetch
         )
 
     async def wake(self, *, wakeups: int, watcher: str | None = None) -> bool:
@@ -136,7 +134,7 @@ class AsyncConsumerClient(AsyncQueueBase):
         Returns:
             Whether a token was added. None is added if there is no work or a token already exists.
         """
-        return await self._run_on_only_shard(lambda keys: wake(keys, wakeups=wakeups, watcher=watcher))
+        return await self._run_on_only_shard(wake, wakeups=wakeups, watcher=watcher)
 
     # Acknowledging
 
@@ -153,9 +151,7 @@ class AsyncConsumerClient(AsyncQueueBase):
         """
         if result is not None:
             check_size("result", result, self._max_payload_bytes)
-        return await self._run_for_job(
-            job_id, lambda keys: complete(keys, JobId.parse(job_id), token, result=result, result_ttl_ms=result_ttl_ms)
-        )
+        return await self._run_for_job(complete, job_id, token, result=result, result_ttl_ms=result_ttl_ms)
 
     async def complete_many(self, items: Sequence[Completion]) -> list[Completed | Gone | Stale | Corrupt]:
         """Complete several jobs independently, and return one verdict per job, in order."""
@@ -179,11 +175,11 @@ class AsyncConsumerClient(AsyncQueueBase):
         for item in items:
             if item.result is not None:
                 check_size("result", item.result, self._max_payload_bytes)
-        return list(await self._run_on_only_shard(lambda keys: complete_recorded(keys, items, records, retention)))
+        return list(await self._run_on_only_shard(complete_recorded, items, records, retention))
 
     async def save_failures(self, job_id: JobId | str, token: Token, failures: bytes) -> Updated | Gone | Stale:
         """Replace the encoded record of a job's failed attempts, at most 16 KiB. Workers do this before `retry`."""
-        return await self._run_for_job(job_id, lambda keys: save_failures(keys, JobId.parse(job_id), token, failures))
+        return await self._run_for_job(save_failures, job_id, token, failures)
 
     async def retry(
         self, job_id: JobId | str, token: Token, *, delay_ms: int, max_attempts: int, error: str, crashed: bool = False
@@ -202,16 +198,7 @@ class AsyncConsumerClient(AsyncQueueBase):
             `Scheduled`, `Dead` if no attempts remain, or `Stale`.
         """
         return await self._run_for_job(
-            job_id,
-            lambda keys: retry(
-                keys,
-                JobId.parse(job_id),
-                token,
-                delay_ms=delay_ms,
-                max_attempts=max_attempts,
-                error=error,
-                crashed=crashed,
-            ),
+            retry, job_id, token, delay_ms=delay_ms, max_attempts=max_attempts, error=error, crashed=crashed
         )
 
     async def bury(self, job_id: JobId | str, token: Token, *, error: str) -> Dead | Gone | Stale:
@@ -222,7 +209,7 @@ class AsyncConsumerClient(AsyncQueueBase):
             token: The fencing token from the claim.
             error: The error message to store.
         """
-        return await self._run_for_job(job_id, lambda keys: bury(keys, JobId.parse(job_id), token, error=error))
+        return await self._run_for_job(bury, job_id, token, error=error)
 
     async def release(self, job_id: JobId | str, token: Token, *, unstarted: bool = False) -> Released | Stale | Gone:
         """Return an active job to the queue without counting the attempt.
@@ -232,9 +219,7 @@ class AsyncConsumerClient(AsyncQueueBase):
             token: The fencing token from the claim.
             unstarted: The handler never ran, so the job can still expire.
         """
-        return await self._run_for_job(
-            job_id, lambda keys: release(keys, JobId.parse(job_id), token, unstarted=unstarted)
-        )
+        return await self._run_for_job(release, job_id, token, unstarted=unstarted)
 
     async def await_workflow(
         self, job_id: JobId | str, token: Token, workflow_id: JobId | str, submission: bytes = b""
@@ -247,9 +232,7 @@ class AsyncConsumerClient(AsyncQueueBase):
             workflow_id: A workflow that was drafted on the job's shard, or one that the job has started before.
             submission: The token returned by `draft`, to start the workflow with.
         """
-        return await self._run_for_job(
-            job_id, lambda keys: await_workflow(keys, JobId.parse(job_id), token, JobId.parse(workflow_id), submission)
-        )
+        return await self._run_for_job(await_workflow, job_id, token, JobId.parse(workflow_id), submission)
 
     async def pause_and_release(
         self, job_id: JobId | str, token: Token, *, lane: str | None, duration_ms: int
@@ -292,16 +275,13 @@ class AsyncConsumerClient(AsyncQueueBase):
                 task.
         """
         return await self._run_for_job(
+            delay,
             job_id,
-            lambda keys: delay(
-                keys,
-                JobId.parse(job_id),
-                token,
-                delay_ms=delay_ms,
-                at_ms=at_ms,
-                uncounted=uncounted,
-                unknown_deferrals=unknown_deferrals,
-            ),
+            token,
+            delay_ms=delay_ms,
+            at_ms=at_ms,
+            uncounted=uncounted,
+            unknown_deferrals=unknown_deferrals,
         )
 
     # During an attempt
@@ -317,7 +297,7 @@ class AsyncConsumerClient(AsyncQueueBase):
         Returns:
             `Extended`, or `Stale` or `Gone` if the caller has lost the job and must stop working on it.
         """
-        return await self._run_for_job(job_id, lambda keys: extend(keys, JobId.parse(job_id), token, lease_ms=lease_ms))
+        return await self._run_for_job(extend, job_id, token, lease_ms=lease_ms)
 
     async def extend_many(self, jobs: Sequence[tuple[JobId, Token]], *, lease_ms: int) -> NotExtended:
         """Extend several leases to `lease_ms` from now, and return the jobs that could not be extended."""
@@ -339,9 +319,7 @@ class AsyncConsumerClient(AsyncQueueBase):
         Raises:
             PayloadTooLargeError: The checkpoint is too large.
         """
-        return await self._run_for_job(
-            job_id, lambda keys: save_checkpoint(keys, JobId.parse(job_id), token, checkpoint)
-        )
+        return await self._run_for_job(save_checkpoint, job_id, token, checkpoint)
 
     async def mark_started(self, jobs: Sequence[tuple[JobId, Token]]) -> list[JobId]:
         """Record that attempts claimed with `prefetch` have started, and return the jobs that are no longer held."""
@@ -354,9 +332,7 @@ class AsyncConsumerClient(AsyncQueueBase):
     ) -> Updated | Gone | Stale:
         """Store and publish a job's progress. If `token` is given, it must belong to the current attempt."""
         check_size("progress", progress, self._max_payload_bytes)
-        return await self._run_for_job(
-            job_id, lambda keys: update_progress(keys, JobId.parse(job_id), progress, token=token)
-        )
+        return await self._run_for_job(update_progress, job_id, progress, token=token)
 
     async def add_log(
         self, job_id: JobId | str, line: bytes, *, keep: int | None = 1000, token: Token | None = None
@@ -370,9 +346,7 @@ class AsyncConsumerClient(AsyncQueueBase):
             token: If given, it must belong to the current attempt.
         """
         check_size("log line", line, self._max_payload_bytes)
-        return await self._run_for_job(
-            job_id, lambda keys: add_log(keys, JobId.parse(job_id), line, keep=keep, token=token)
-        )
+        return await self._run_for_job(add_log, job_id, line, keep=keep, token=token)
 
 
 def _result_bytes(item: Completion) -> int:

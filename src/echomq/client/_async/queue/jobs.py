@@ -136,13 +136,11 @@ class AsyncJobs(AsyncFlowEnqueuer):
     ) -> Updated | Gone | Stale:
         """Replace a job's payload. If `token` is given, it must belong to the current attempt."""
         check_size("payload", payload, self._max_payload_bytes)
-        return await self._run_for_job(
-            job_id, lambda keys: update_data(keys, JobId.parse(job_id), payload, token=token)
-        )
+        return await self._run_for_job(update_data, job_id, payload, token=token)
 
     async def logs(self, job_id: JobId | str, *, start: int = 0, count: int = MAX_BATCH_SIZE) -> Logs | Gone:
         """Return up to `count` log lines from index `start`, where 0 is the oldest line."""
-        return await self._run_for_job(job_id, lambda keys: logs(keys, JobId.parse(job_id), start=start, count=count))
+        return await self._run_for_job(logs, job_id, start=start, count=count)
 
     # Results
 
@@ -154,7 +152,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
             there is no trace of it. A job that a worker completed without storing a result is `Finished`,
             with an empty result, for 10 minutes.
         """
-        return await self._run_for_job(job_id, lambda keys: get_result(keys, JobId.parse(job_id)))
+        return await self._run_for_job(get_result, job_id)
 
     async def get_results(self, job_ids: Sequence[JobId | str]) -> list[Finished | Failed | Waiting | Gone]:
         """Pipeline `get_result` for several jobs, and return the verdicts in order."""
@@ -165,7 +163,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
 
     async def watch_job(self, job_id: JobId | str, *, listener: str) -> Finished | Failed | Waiting | Gone | Corrupt:
         """Like `watch_many`, for one job."""
-        return await self._run_for_job(job_id, lambda keys: watch_job(keys, listener, JobId.parse(job_id)))
+        return await self._run_for_job(lambda keys, parsed: watch_job(keys, listener, parsed), job_id)
 
     async def watch_many(
         self, job_ids: Sequence[JobId | str], *, listener: str
@@ -185,17 +183,15 @@ class AsyncJobs(AsyncFlowEnqueuer):
         self, job_id: JobId | str, *, delay_ms: int | None = None, at_ms: int | None = None
     ) -> Rescheduled | NotScheduled | Gone:
         """Change a scheduled job's due time to `delay_ms` from now, or to the Unix time `at_ms`."""
-        return await self._run_for_job(
-            job_id, lambda keys: reschedule(keys, JobId.parse(job_id), delay_ms=delay_ms, at_ms=at_ms)
-        )
+        return await self._run_for_job(reschedule, job_id, delay_ms=delay_ms, at_ms=at_ms)
 
     async def promote(self, *, limit: int = 100) -> PromotedMany:
         """Make up to `limit` due jobs pending, most overdue first. Workers do this automatically."""
-        return await self._run_on_only_shard(lambda keys: promote(keys, limit=limit))
+        return await self._run_on_only_shard(promote, limit=limit)
 
     async def promote_now(self, job_id: JobId | str) -> Promoted | NotScheduled | Gone:
         """Make a scheduled job pending immediately."""
-        return await self._run_for_job(job_id, lambda keys: promote_now(keys, JobId.parse(job_id)))
+        return await self._run_for_job(promote_now, job_id)
 
     async def reap(
         self,
@@ -213,15 +209,11 @@ class AsyncJobs(AsyncFlowEnqueuer):
             max_attempts: The limit for jobs that do not have their own. None means unlimited.
             max_crashes: Dead-letter a job on this many crashes, even if it has attempts left. None means unlimited.
         """
-        return await self._run_on_only_shard(
-            lambda keys: reap(
-                keys, limit=limit, max_attempts=max_attempts, max_crashes=max_crashes
-            )
-        )
+        return await self._run_on_only_shard(reap, limit=limit, max_attempts=max_attempts, max_crashes=max_crashes)
 
     async def remove(self, job_id: JobId | str, *, dedup_id: str | None = None) -> Removed | Gone | Locked:
         """Delete a job in any state, with its logs, its result and the deduplication key `dedup_id`."""
-        return await self._run_for_job(job_id, lambda keys: remove(keys, JobId.parse(job_id), dedup_id=dedup_id))
+        return await self._run_for_job(remove, job_id, dedup_id=dedup_id)
 
     async def cancel(
         self, job_id: JobId | str, *, reason: str = ""
@@ -246,13 +238,11 @@ class AsyncJobs(AsyncFlowEnqueuer):
 
     async def take_notices(self, subscription: Subscription, *, limit: int) -> Notices:
         """Renew the subscription of one shard, and take up to `limit` notices of each kind. Workers do this."""
-        return await self._run_on_only_shard(lambda keys: take_notices(keys, subscription, limit=limit))
+        return await self._run_on_only_shard(take_notices, subscription, limit=limit)
 
     async def reprocess(self, job_id: JobId | str, *, reset_attempts: bool = False) -> Reprocessed | NotDead | Gone:
         """Make a dead job pending again. With `reset_attempts`, earlier attempts no longer count."""
-        return await self._run_for_job(
-            job_id, lambda keys: reprocess(keys, JobId.parse(job_id), reset_attempts=reset_attempts)
-        )
+        return await self._run_for_job(reprocess, job_id, reset_attempts=reset_attempts)
 
     async def reprocess_each(
         self, job_ids: Sequence[JobId | str], *, reset_attempts: bool = False
@@ -282,9 +272,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
             skip_reasons: Leave jobs that are dead for these reasons, such as `("cancelled", "expired")`.
         """
         return await self._run_on_only_shard(
-            lambda keys: reprocess_many(
-                keys, limit=limit, after=after, reset_attempts=reset_attempts, skip_reasons=skip_reasons
-            )
+            reprocess_many, limit=limit, after=after, reset_attempts=reset_attempts, skip_reasons=skip_reasons
         )
 
     async def purge(self, *, age_ms: int, limit: int = 100, after: JobId | None = None) -> Purged:
@@ -295,7 +283,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
             limit: The number of dead jobs to examine, from 1 to 1000.
             after: The `after` value of the previous batch.
         """
-        return await self._run_on_only_shard(lambda keys: purge(keys, age_ms=age_ms, limit=limit, after=after))
+        return await self._run_on_only_shard(purge, age_ms=age_ms, limit=limit, after=after)
 
     async def sweep_unique(self, *, recheck_ms: int = 600_000, limit: int = 100) -> int:
         """Free the unique keys of finished jobs, as workers do. Idempotent.
@@ -307,7 +295,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         Returns:
             The number of keys checked. Call again if it equals `limit`.
         """
-        return await self._run_on_only_shard(lambda keys: sweep_unique(keys, recheck_ms=recheck_ms, limit=limit))
+        return await self._run_on_only_shard(sweep_unique, recheck_ms=recheck_ms, limit=limit)
 
     async def purge_each(self, job_ids: Sequence[JobId | str]) -> int:
         """Delete those of these jobs that are dead, and return how many were. Idempotent."""
@@ -379,7 +367,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
 
     async def get_job(self, job_id: JobId | str) -> StoredJob | Absent:
         """Return all stored fields of a job."""
-        return await self._run_for_job(job_id, lambda keys: get_job(keys, JobId.parse(job_id)))
+        return await self._run_for_job(get_job, job_id)
 
     async def get_jobs(self, job_ids: Sequence[JobId | str]) -> list[StoredJob | Absent | Corrupt]:
         """Pipeline `get_job` for several jobs, and return the verdicts in order."""
@@ -395,7 +383,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
             before: The `before` value of the previous call.
             job_id: Only return batches that contain this job.
         """
-        return await self._run_on_only_shard(lambda keys: read_history(keys, limit=limit, before=before, job_id=job_id))
+        return await self._run_on_only_shard(read_history, limit=limit, before=before, job_id=job_id)
 
     async def get_summaries(
         self, job_ids: Sequence[JobId | str], *, error_bytes: int = MAX_ERROR_BYTES, payload_bytes: int = 0
@@ -416,7 +404,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
 
     async def get_state(self, job_id: JobId | str) -> JobState:
         """Return a job's state."""
-        return await self._run_for_job(job_id, lambda keys: get_state(keys, JobId.parse(job_id)))
+        return await self._run_for_job(get_state, job_id)
 
     # Queue control
 

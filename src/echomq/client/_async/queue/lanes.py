@@ -146,18 +146,18 @@ class AsyncLanes(AsyncQueueBase):
         Acknowledge the job through the jobs client. Not idempotent: if the reply is lost, the job becomes available
         again when its lease expires.
         """
-        return await self._run_on_only_shard(lambda keys: gclaim(keys, lease_ms=lease_ms))
+        return await self._run_on_only_shard(gclaim, lease_ms=lease_ms)
 
     async def claim_weighted(self, *, lease_ms: int) -> tuple[Claimed, ...] | Paused:
         """Like `claim`, but claim as many jobs from the next lane as its weight and limit allow."""
-        return await self._run_on_only_shard(lambda keys: gwclaim(keys, lease_ms=lease_ms))
+        return await self._run_on_only_shard(gwclaim, lease_ms=lease_ms)
 
     async def claim_lane(self, *, lease_ms: int, size: int = 100) -> tuple[Claimed, ...] | Paused:
         """Like `claim`, but claim up to `size` jobs (1 to 1000) from the next lane, ignoring its weight.
 
         Use this to process one tenant's jobs as a batch.
         """
-        return await self._run_on_only_shard(lambda keys: gbclaim(keys, lease_ms=lease_ms, size=size))
+        return await self._run_on_only_shard(gbclaim, lease_ms=lease_ms, size=size)
 
     # Queries
 

@@ -241,7 +241,7 @@ class AsyncSchedules(AsyncQueueBase):
 
     async def due(self, *, limit: int = 100, after: ScheduleCursor | None = None) -> DueSchedules:
         """Return up to `limit` due schedules following the cursor `after`, most overdue first."""
-        return await self._run_on_only_shard(lambda keys: due_schedules(keys, limit=limit, after=after))
+        return await self._run_on_only_shard(due_schedules, limit=limit, after=after)
 
     async def fire_due(
         self,
@@ -297,7 +297,7 @@ class AsyncSchedules(AsyncQueueBase):
         occurrence can be duplicated. Call again while the verdict has `more` set.
         """
         ids = [await self._jobs.mint() for _ in range(limit)]
-        return await self._run_on_only_shard(lambda keys: fire_repeats(keys, ids))
+        return await self._run_on_only_shard(fire_repeats, ids)
 
     async def _run_now(
         self, keys: QueueKeys, name: str, job_id: JobId | str | None, tick_ms: int | None

@@ -68,7 +68,7 @@ class SyncFlowEnqueuer(SyncEnqueuer):
 
     def get_children(self, job_id: JobId | str) -> Children | Gone:
         """Return the results and errors of a flow parent's children. They are deleted when the parent completes."""
-        return self._run_for_job(job_id, lambda keys: get_children(keys, JobId.parse(job_id)))
+        return self._run_for_job(get_children, job_id)
 
     def _place_flow(self, root: FlowJob) -> list[_Placement]:
         """Give each job an id and a shard, level by level."""

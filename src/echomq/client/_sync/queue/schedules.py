@@ -241,7 +241,7 @@ class Schedules(SyncQueueBase):
 
     def due(self, *, limit: int = 100, after: ScheduleCursor | None = None) -> DueSchedules:
         """Return up to `limit` due schedules following the cursor `after`, most overdue first."""
-        return self._run_on_only_shard(lambda keys: due_schedules(keys, limit=limit, after=after))
+        return self._run_on_only_shard(due_schedules, limit=limit, after=after)
 
     def fire_due(
         self,
@@ -297,7 +297,7 @@ class Schedules(SyncQueueBase):
         occurrence can be duplicated. Call again while the verdict has `more` set.
         """
         ids = [self._jobs.mint() for _ in range(limit)]
-        return self._run_on_only_shard(lambda keys: fire_repeats(keys, ids))
+        return self._run_on_only_shard(fire_repeats, ids)
 
     def _run_now(
         self, keys: QueueKeys, name: str, job_id: JobId | str | None, tick_ms: int | None
