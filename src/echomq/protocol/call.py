@@ -22,6 +22,7 @@ from echomq.errors import (
     WrongTypeError,
 )
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 
 __all__ = [
     "CLUSTER_CODES",
@@ -61,6 +62,7 @@ class MalformedReplyError(Exception):
 Reply: TypeAlias = object
 
 
+T = TypeVar("T")
 Verdict_co = TypeVar("Verdict_co", covariant=True)
 
 # A command argument. Integers are sent in decimal.
@@ -73,6 +75,14 @@ _ERRORS_BY_CODE: dict[str, type[ServerError]] = {
     "READONLY": ReadOnlyError,
     "LOADING": ServerLoadingError,
     "NOPERM": NoPermissionError,
+}
+
+# The attributes of `QueueKeys` that differ from the protocol's name for the key.
+_KEY_ATTRIBUTES: Final = {
+    "glimit": "group_limit",
+    "gactive": "group_active",
+    "gweight": "group_weight",
+    "gbacklog": "group_backlog",
 }
 
 # ACL errors inside a script have no code of their own, and their wording depends on the server version.
@@ -125,6 +135,25 @@ class Transition(Struct, frozen=True, kw_only=True):
         keys = _format_names(self.keys, self.optional_keys, (self.more_keys,) if self.more_keys else ())
         args = _format_names(self.args, self.optional_args, self.more_args)
         return f"{self.name} takes the keys {keys} and the arguments {args}"
+
+    def for_queue(
+        self,
+        keys: QueueKeys,
+        args: Sequence[Arg],
+        decoder: Callable[[Reply], T],
+        subject: object = None,
+        /,
+        **given: bytes,
+    ) -> "Call[T]":
+        """Return a call with the declared keys. Each is either `given` by name or the queue's key of that name."""
+        found = [given.get(name) or getattr(keys, _KEY_ATTRIBUTES.get(name, name)) for name in self.keys]
+        return Call(self, tuple(found), args, decoder, keys.queue if subject is None else subject)
+
+    def for_job(
+        self, keys: QueueKeys, job_id: JobId, args: Sequence[Arg], decoder: Callable[[Reply], T], /, **given: bytes
+    ) -> "Call[T]":
+        """Like `for_queue`, for a call about one job, whose row is the key named `job`."""
+        return self.for_queue(keys, args, decoder, job_id, job=keys.job(job_id), **given)
 
     def accepts(self, keys: int, args: int) -> bool:
         """Return whether these numbers of keys and arguments are valid."""

@@ -213,7 +213,7 @@ def retry(
         keys.base,
         *((b"1",) if crashed else ()),
     )
-    return Call(RETRY, _retry_keys(keys, job_id), args, partial(_decode_retry, job_id), job_id)
+    return RETRY.for_job(keys, job_id, args, partial(_decode_retry, job_id))
 
 
 def bury(keys: QueueKeys, job_id: JobId, token: Token, *, error: str) -> Call[Dead | Gone | Stale]:
@@ -222,11 +222,7 @@ def bury(keys: QueueKeys, job_id: JobId, token: Token, *, error: str) -> Call[De
     Safe to retry: the second call returns `Stale`.
     """
     args = (job_id, check_token(token), 0, 0, truncate_utf8("error", error, MAX_ERROR_BYTES), keys.base)
-    return Call(RETRY, _retry_keys(keys, job_id), args, partial(_decode_bury, job_id), job_id)
-
-
-def _retry_keys(keys: QueueKeys, job_id: JobId) -> tuple[bytes, ...]:
-    return keys.active, keys.schedule, keys.dead, keys.job(job_id)
+    return RETRY.for_job(keys, job_id, args, partial(_decode_bury, job_id))
 
 
 def _decode_retry(job_id: JobId, reply: Reply) -> Scheduled | Dead | Stale:
@@ -269,12 +265,11 @@ def release(
     reports both to later attempts. Safe to retry: the second call returns `Stale`.
     """
     flags = [b"1" if unstarted else b"", b"1"] if crashed else [b"1"] if unstarted else []
-    return Call(
-        RELEASE,
-        (keys.active, keys.job(job_id), keys.base),
+    return RELEASE.for_job(
+        keys,
+        job_id,
         (job_id, check_token(token), *flags),
         status_decoder(job_id, {b"released": Released, b"stale": Stale, b"gone": Gone}),
-        job_id,
     )
 
 
@@ -320,7 +315,7 @@ def delay(
         )
     elif uncounted:
         args = (*args, b"1")
-    return Call(DELAY, (keys.job(job_id), keys.active, keys.schedule), args, partial(decode_delay, job_id), job_id)
+    return DELAY.for_job(keys, job_id, args, partial(decode_delay, job_id))
 
 
 def decode_delay(job_id: JobId, reply: Reply) -> Delayed | Gone | Stale:

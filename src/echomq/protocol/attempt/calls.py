@@ -59,13 +59,7 @@ EXTEND = Transition(
 def extend(keys: QueueKeys, job_id: JobId, token: Token, *, lease_ms: int) -> Call[Extended | Gone | Stale]:
     """Renew a lease so that it expires `lease_ms` from now. Safe to retry."""
     args = (job_id, check_token(token), check_lease(lease_ms))
-    return Call(
-        EXTEND,
-        (keys.active, keys.job(job_id)),
-        args,
-        status_decoder(job_id, {1: Extended, -1: Gone, "EMQSTALE": Stale}),
-        job_id,
-    )
+    return EXTEND.for_job(keys, job_id, args, status_decoder(job_id, {1: Extended, -1: Gone, "EMQSTALE": Stale}))
 
 
 EXTEND_MANY = Transition(
@@ -80,7 +74,7 @@ EXTEND_MANY = Transition(
 def extend_many(keys: QueueKeys, jobs: Sequence[tuple[JobId, Token]], *, lease_ms: int) -> Call[NotExtended]:
     """Renew several leases and return the ids that could not be renewed. Safe to retry."""
     args = (keys.base, check_lease(lease_ms), *_attempt_args(jobs))
-    return Call(EXTEND_MANY, (keys.active,), args, _decode_extend_many, keys.queue)
+    return EXTEND_MANY.for_queue(keys, args, _decode_extend_many)
 
 
 def _attempt_args(jobs: Sequence[tuple[JobId, Token]]) -> list[Arg]:
@@ -126,13 +120,7 @@ def get_attempt_info(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[tuple[At
     """
     check_batch("jobs", job_ids)
     parsed_ids = tuple([JobId.parse(job_id) for job_id in job_ids])
-    return Call(
-        GET_ATTEMPT_INFO,
-        (keys.base,),
-        parsed_ids,
-        partial(decode_per_job, _decode_attempt_entry, parsed_ids),
-        keys.queue,
-    )
+    return GET_ATTEMPT_INFO.for_queue(keys, parsed_ids, partial(decode_per_job, _decode_attempt_entry, parsed_ids))
 
 
 def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
@@ -178,12 +166,8 @@ def save_checkpoint(keys: QueueKeys, job_id: JobId, token: Token, checkpoint: by
     The checkpoint lasts until the job is deleted. Fails if the server is at `maxmemory`. Safe to retry.
     """
     args = (job_id, check_token(token), check_checkpoint(checkpoint))
-    return Call(
-        SAVE_CHECKPOINT,
-        (keys.active, keys.job(job_id), keys.base),
-        args,
-        status_decoder(job_id, {b"saved": Updated, b"gone": Gone, b"stale": Stale}),
-        job_id,
+    return SAVE_CHECKPOINT.for_job(
+        keys, job_id, args, status_decoder(job_id, {b"saved": Updated, b"gone": Gone, b"stale": Stale})
     )
 
 
@@ -206,7 +190,7 @@ def update_progress(
     args: tuple[Arg, ...] = (check_progress(progress), job_id, keys.base)
     if token is not None:
         args = (*args, check_token(token))
-    return Call(UPDATE_PROGRESS, (keys.job(job_id),), args, status_decoder(job_id, UPDATE_VERDICTS), job_id)
+    return UPDATE_PROGRESS.for_job(keys, job_id, args, status_decoder(job_id, UPDATE_VERDICTS))
 
 
 ADD_LOG = Transition(
@@ -232,7 +216,7 @@ def add_log(
     )
     if token is not None:
         args = (*args, check_token(token))
-    return Call(ADD_LOG, (keys.job(job_id), keys.job_logs(job_id)), args, partial(_decode_add_log, job_id), job_id)
+    return ADD_LOG.for_job(keys, job_id, args, partial(_decode_add_log, job_id), logs=keys.job_logs(job_id))
 
 
 def _decode_add_log(job_id: JobId, reply: Reply) -> Logged | Gone | Stale:

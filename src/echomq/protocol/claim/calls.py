@@ -61,13 +61,7 @@ def claim(keys: QueueKeys, *, lease_ms: int) -> Call[Claimed | Empty]:
     This ignores a queue pause, so call `is_paused` first. If the first row is corrupt, the call raises
     `WrongTypeError` and claims nothing. Not safe to retry.
     """
-    return Call(
-        CLAIM,
-        (keys.pending, keys.active, keys.base),
-        (check_lease(lease_ms),),
-        _decode_claim,
-        keys.queue,
-    )
+    return CLAIM.for_queue(keys, (check_lease(lease_ms),), _decode_claim)
 
 
 def _decode_claim(reply: Reply) -> Claimed | Empty:
@@ -90,12 +84,8 @@ CLAIM_MANY = Transition(
 
 def claim_many(keys: QueueKeys, *, lease_ms: int, size: int) -> Call[ClaimedMany | Paused]:
     """Lease up to `size` of the first jobs in the flat set. Not safe to retry."""
-    return Call(
-        CLAIM_MANY,
-        (keys.pending, keys.active, keys.meta, keys.dead, keys.base),
-        (check_lease(lease_ms), check_number("size", size, minimum=1, maximum=MAX_BATCH_SIZE)),
-        _decode_claim_many,
-        keys.queue,
+    return CLAIM_MANY.for_queue(
+        keys, (check_lease(lease_ms), check_number("size", size, minimum=1, maximum=MAX_BATCH_SIZE)), _decode_claim_many
     )
 
 
@@ -128,13 +118,7 @@ GCLAIM = Transition(
 
 def gclaim(keys: QueueKeys, *, lease_ms: int) -> Call[Claimed | Empty | Paused]:
     """Lease the first job of the next lane, ignoring the flat set. Not safe to retry."""
-    return Call(
-        GCLAIM,
-        (keys.ring, keys.active, keys.meta),
-        (keys.base, check_lease(lease_ms)),
-        _decode_gclaim,
-        keys.queue,
-    )
+    return GCLAIM.for_queue(keys, (keys.base, check_lease(lease_ms)), _decode_gclaim)
 
 
 def _decode_gclaim(reply: Reply) -> Claimed | Empty | Paused:
@@ -158,13 +142,7 @@ GWCLAIM = Transition(
 
 def gwclaim(keys: QueueKeys, *, lease_ms: int) -> Call[tuple[Claimed, ...] | Paused]:
     """Lease as many jobs from the next lane as its weight and limit allow. Not safe to retry."""
-    return Call(
-        GWCLAIM,
-        (keys.ring, keys.active, keys.meta),
-        (keys.base, check_lease(lease_ms)),
-        _decode_claims_or_paused,
-        keys.queue,
-    )
+    return GWCLAIM.for_queue(keys, (keys.base, check_lease(lease_ms)), _decode_claims_or_paused)
 
 
 GBCLAIM = Transition(
@@ -179,12 +157,10 @@ GBCLAIM = Transition(
 
 def gbclaim(keys: QueueKeys, *, lease_ms: int, size: int = 100) -> Call[tuple[Claimed, ...] | Paused]:
     """Lease up to `size` jobs from the next lane, within its limit. Not safe to retry."""
-    return Call(
-        GBCLAIM,
-        (keys.ring, keys.active, keys.meta),
+    return GBCLAIM.for_queue(
+        keys,
         (keys.base, check_lease(lease_ms), check_number("size", size, minimum=1, maximum=MAX_BATCH_SIZE)),
         _decode_claims_or_paused,
-        keys.queue,
     )
 
 
@@ -320,12 +296,10 @@ def wake(keys: QueueKeys, *, wakeups: int, watcher: str | None = None) -> Call[b
 
     The verdict is True if a token was pushed, and False if one is already queued or there is no work. Safe to retry.
     """
-    return Call(
-        WAKE,
-        (keys.wake, keys.ring, keys.pending, keys.base),
+    return WAKE.for_queue(
+        keys,
         (check_number("wakeups", wakeups, minimum=1, maximum=MAX_BATCH_SIZE), check_watcher(watcher)),
         fixed_decoder((0, False), (1, True)),
-        keys.queue,
     )
 
 

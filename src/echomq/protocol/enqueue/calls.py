@@ -354,7 +354,7 @@ def sweep_unique(keys: QueueKeys, *, recheck_ms: int, limit: int = 100) -> Call[
     The others are checked again after `recheck_ms`. Safe to retry.
     """
     args = (check_number("recheck_ms", recheck_ms, minimum=1, maximum=MAX_HOLD_MS), check_limit(limit))
-    return Call(SWEEP_UNIQUE, (keys.unique, keys.base), args, decode_count_reply, keys.queue)
+    return SWEEP_UNIQUE.for_queue(keys, args, decode_count_reply)
 
 
 def enqueue_flow(keys: QueueKeys, jobs: Sequence[FlowNode]) -> Call[tuple[Enqueued | Duplicate, ...]]:
@@ -376,13 +376,7 @@ def enqueue_flow(keys: QueueKeys, jobs: Sequence[FlowNode]) -> Call[tuple[Enqueu
             (job.parent_queue or "").encode(),
             b"id" if job.ignore_failure else b"fp",
         )
-    return Call(
-        ENQUEUE_FLOW,
-        (keys.pending, keys.base),
-        args,
-        partial(decode_enqueue_many, keys.queue, ids, transition=ENQUEUE_FLOW),
-        keys.queue,
-    )
+    return ENQUEUE_FLOW.for_queue(keys, args, partial(decode_enqueue_many, keys.queue, ids, transition=ENQUEUE_FLOW))
 
 
 GET_CHILDREN = Transition(name="get_children", keys=("job",), args=(), idempotent=True)
@@ -390,7 +384,7 @@ GET_CHILDREN = Transition(name="get_children", keys=("job",), args=(), idempoten
 
 def get_children(keys: QueueKeys, job_id: JobId) -> Call[Children | Gone]:
     """Read the results and errors that a flow parent has received. Read-only."""
-    return Call(GET_CHILDREN, (keys.job(job_id),), (), partial(_decode_get_children, job_id), job_id)
+    return GET_CHILDREN.for_job(keys, job_id, (), partial(_decode_get_children, job_id))
 
 
 def _decode_get_children(job_id: JobId, reply: Reply) -> Children | Gone:

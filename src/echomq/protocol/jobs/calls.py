@@ -82,9 +82,8 @@ def cancel(
 
     Safe to retry: the second call returns `Gone`, or publishes the request again.
     """
-    sets = (keys.pending, keys.active, keys.schedule, keys.dead)
     args = (job_id, truncate_utf8("reason", reason, MAX_REASON_BYTES))
-    return Call(CANCEL, (keys.job(job_id), *sets, keys.base), args, status_decoder(job_id, _CANCEL_VERDICTS), job_id)
+    return CANCEL.for_job(keys, job_id, args, status_decoder(job_id, _CANCEL_VERDICTS))
 
 
 REMOVE = Transition(
@@ -102,12 +101,12 @@ def remove(keys: QueueKeys, job_id: JobId, *, dedup_id: str | None = None) -> Ca
     if it refers to this job. Safe to retry: the second call returns `Gone`.
     """
     dedup_key = keys.base + b"de:" if dedup_id is None else keys.dedup(dedup_id)
-    return Call(
-        REMOVE,
-        (keys.job(job_id), keys.pending, keys.active, keys.schedule, keys.dead, dedup_key),
+    return REMOVE.for_job(
+        keys,
+        job_id,
         (job_id, b"" if dedup_id is None else dedup_id.encode()),
         status_decoder(job_id, {1: Removed, -1: Gone, "EMQLOCK": Locked}),
-        job_id,
+        dedup=dedup_key,
     )
 
 
@@ -127,12 +126,8 @@ def reprocess(keys: QueueKeys, job_id: JobId, *, reset_attempts: bool = False) -
     returns `NotDead`.
     """
     args = (job_id, b"1") if reset_attempts else (job_id,)
-    return Call(
-        REPROCESS,
-        (keys.job(job_id), keys.dead, keys.pending),
-        args,
-        status_decoder(job_id, {1: Reprocessed, -1: Gone, "EMQSTATE": NotDead}),
-        job_id,
+    return REPROCESS.for_job(
+        keys, job_id, args, status_decoder(job_id, {1: Reprocessed, -1: Gone, "EMQSTATE": NotDead})
     )
 
 
@@ -162,13 +157,7 @@ def reprocess_many(
     """
     args = (check_limit(limit), b"" if after is None else JobId.parse(after), b"1" if reset_attempts else b"")
     skip_args = (_encode_skip_reasons(skip_reasons),) if skip_reasons else ()
-    return Call(
-        REPROCESS_MANY,
-        (keys.dead, keys.base),
-        (*args, *skip_args),
-        _decode_reprocess_many,
-        keys.queue,
-    )
+    return REPROCESS_MANY.for_queue(keys, (*args, *skip_args), _decode_reprocess_many)
 
 
 def _encode_skip_reasons(reasons: Sequence[str]) -> bytes:
@@ -205,9 +194,7 @@ def reschedule(
     Not safe to retry with `delay_ms`, which would restart the delay.
     """
     args = (job_id, *check_due(delay_ms=delay_ms, at_ms=at_ms))
-    return Call(
-        RESCHEDULE, (keys.job(job_id), keys.schedule, keys.wake), args, partial(_decode_reschedule, job_id), job_id
-    )
+    return RESCHEDULE.for_job(keys, job_id, args, partial(_decode_reschedule, job_id))
 
 
 def _decode_reschedule(job_id: JobId, reply: Reply) -> Rescheduled | NotScheduled | Gone:
@@ -232,12 +219,11 @@ PROMOTE_NOW = Transition(
 
 def promote_now(keys: QueueKeys, job_id: JobId) -> Call[Promoted | NotScheduled | Gone]:
     """Make a scheduled job ready immediately. Safe to retry: the second call returns `NotScheduled`."""
-    return Call(
-        PROMOTE_NOW,
-        (keys.job(job_id), keys.schedule, keys.base),
+    return PROMOTE_NOW.for_job(
+        keys,
+        job_id,
         (job_id,),
         status_decoder(job_id, {b"promoted": Promoted, b"not_scheduled": NotScheduled, b"gone": Gone}),
-        job_id,
     )
 
 
@@ -260,4 +246,4 @@ def update_data(
     args: tuple[Arg, ...] = (check_bytes("payload", payload),)
     if token is not None:
         args = (*args, check_token(token))
-    return Call(UPDATE_DATA, (keys.job(job_id),), args, status_decoder(job_id, UPDATE_VERDICTS), job_id)
+    return UPDATE_DATA.for_job(keys, job_id, args, status_decoder(job_id, UPDATE_VERDICTS))

@@ -7,6 +7,7 @@ from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Arg, Call, Reply, Transition
 from echomq.protocol.decoding import (
     MalformedReplyError,
+    StatusTable,
     decode_bytes,
     decode_count_reply,
     decode_drain_reply,
@@ -15,6 +16,7 @@ from echomq.protocol.decoding import (
     decode_optional_int,
     decode_text,
     fixed_decoder,
+    status_decoder,
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane, lane_name
@@ -78,13 +80,13 @@ def lanes(keys: QueueKeys, *, cursor: str | None = None, limit: int = 100) -> Ca
     clients follow, and may repeat if they change between pages. A page can be empty; continue until its `cursor` is
     None. Read-only.
     """
-    return Call(LANES, (keys.base,), (_check_cursor(cursor), check_limit(limit)), _decode_lanes, keys.queue)
+    return LANES.for_queue(keys, (_check_cursor(cursor), check_limit(limit)), _decode_lanes)
 
 
 def get_lane(keys: QueueKeys, lane: LaneName) -> Call[LaneInfo]:
     """Read one lane's counts and settings. An unknown lane has zero counts and default settings. Read-only."""
     group = check_lane(lane)
-    return Call(LANES, (keys.base,), (b"", b"", group), partial(_decode_get_lane, lane_name(lane)), keys.queue)
+    return LANES.for_queue(keys, (b"", b"", group), partial(_decode_get_lane, lane_name(lane)))
 
 
 def _check_cursor(cursor: str | None) -> bytes:
@@ -160,7 +162,7 @@ def waiting(
             times are not read, which is faster.
     """
     args: tuple[Arg, ...] = (_check_after(after), check_limit(limit), *(() if top is None else (check_limit(top),)))
-    return Call(WAITING, (keys.base,), args, _decode_waiting, keys.queue)
+    return WAITING.for_queue(keys, args, _decode_waiting)
 
 
 def _check_after(after: bytes | None) -> bytes:
@@ -196,13 +198,7 @@ def gpause(keys: QueueKeys, lane: LaneName) -> Call[LaneUpdated]:
 
     Takes time linear in the number of serviceable lanes. Safe to retry.
     """
-    return Call(
-        GPAUSE,
-        (keys.paused, keys.ring),
-        (check_lane(lane),),
-        fixed_decoder((1, LaneUpdated(lane_name(lane)))),
-        keys.queue,
-    )
+    return GPAUSE.for_queue(keys, (check_lane(lane),), fixed_decoder((1, LaneUpdated(lane_name(lane)))))
 
 
 GRESUME = Transition(
@@ -215,13 +211,7 @@ GRESUME = Transition(
 
 def gresume(keys: QueueKeys, lane: LaneName) -> Call[LaneUpdated]:
     """Resume a paused lane and wake workers for its jobs. Safe to retry."""
-    return Call(
-        GRESUME,
-        (keys.paused, keys.ring, keys.group_limit, keys.group_active, keys.wake),
-        (keys.base, check_lane(lane)),
-        fixed_decoder((1, LaneUpdated(lane_name(lane)))),
-        keys.queue,
-    )
+    return GRESUME.for_queue(keys, (keys.base, check_lane(lane)), fixed_decoder((1, LaneUpdated(lane_name(lane)))))
 
 
 GLIMIT = Transition(
@@ -238,12 +228,10 @@ def glimit(keys: QueueKeys, lane: LaneName, limit: int | None) -> Call[LaneUpdat
 
     Jobs that are already active keep running. Safe to retry.
     """
-    return Call(
-        GLIMIT,
-        (keys.group_limit, keys.group_active, keys.ring, keys.paused, keys.wake),
+    return GLIMIT.for_queue(
+        keys,
         (keys.base, check_lane(lane), check_concurrency_limit("lane", limit)),
         fixed_decoder((1, LaneUpdated(lane_name(lane)))),
-        keys.queue,
     )
 
 
@@ -252,12 +240,8 @@ GWEIGHT = Transition(name="gweight", keys=("gweight",), args=("group", "weight")
 
 def gweight(keys: QueueKeys, lane: LaneName, weight: int | None) -> Call[LaneUpdated]:
     """Set how many jobs a lane serves per turn, from 1 to 1000. None restores the default of 1. Safe to retry."""
-    return Call(
-        GWEIGHT,
-        (keys.group_weight,),
-        (check_lane(lane), check_weight(weight)),
-        fixed_decoder((1, LaneUpdated(lane_name(lane)))),
-        keys.queue,
+    return GWEIGHT.for_queue(
+        keys, (check_lane(lane), check_weight(weight)), fixed_decoder((1, LaneUpdated(lane_name(lane))))
     )
 
 
@@ -274,35 +258,16 @@ def greassign(keys: QueueKeys, job_id: JobId, lane: LaneName) -> Call[Reassigned
 
     A job without a lane is reported as `Gone`. Safe to retry: the second call returns `AlreadyInLane`.
     """
-    return Call(
-        GREASSIGN,
-        (
-            keys.job(job_id),
-            keys.lane(lane),
-            keys.ring,
-            keys.paused,
-            keys.group_limit,
-            keys.group_active,
-            keys.wake,
-        ),
-        (job_id, check_lane(lane), keys.base),
-        partial(_decode_greassign, job_id, lane_name(lane)),
-        job_id,
+    name = lane_name(lane)
+    verdicts: StatusTable[Reassigned | AlreadyInLane | NotInLane | Gone] = {
+        1: partial(Reassigned, lane=name),
+        0: partial(AlreadyInLane, lane=name),
+        -1: Gone,
+        -2: NotInLane,
+    }
+    return GREASSIGN.for_job(
+        keys, job_id, (job_id, check_lane(lane), keys.base), status_decoder(job_id, verdicts), lane=keys.lane(lane)
     )
-
-
-def _decode_greassign(job_id: JobId, lane: str, reply: Reply) -> Reassigned | AlreadyInLane | NotInLane | Gone:
-    match reply:
-        case int(1):
-            return Reassigned(job_id, lane)
-        case int(0):
-            return AlreadyInLane(job_id, lane)
-        case -1:
-            return Gone(job_id)
-        case -2:
-            return NotInLane(job_id)
-        case _:
-            raise MalformedReplyError
 
 
 GDRAIN = Transition(
@@ -319,10 +284,6 @@ def gdrain(keys: QueueKeys, lane: LaneName, *, limit: int = 1000) -> Call[Draine
 
     Safe to retry, but each call deletes another batch.
     """
-    return Call(
-        GDRAIN,
-        (keys.base, keys.lane(lane), keys.ring),
-        (check_lane(lane), check_limit(limit)),
-        partial(decode_drain_reply, limit),
-        keys.queue,
+    return GDRAIN.for_queue(
+        keys, (check_lane(lane), check_limit(limit)), partial(decode_drain_reply, limit), lane=keys.lane(lane)
     )

@@ -86,7 +86,7 @@ def set_limits(
         _rate_arg("lane_rate", lane_rate),
         _count_arg("lane_concurrency", lane_concurrency),
     )
-    return Call(SET_LIMITS, (keys.meta, keys.base), args, _decode_updated, keys.queue)
+    return SET_LIMITS.for_queue(keys, args, _decode_updated)
 
 
 def _rate_arg(name: str, rate: object) -> bytes:
@@ -103,10 +103,7 @@ def _count_arg(name: str, count: int | Keep | None) -> Arg:
     return check_number(name, count, minimum=1, maximum=UNLIMITED_CONCURRENCY)
 
 
-def _decode_updated(reply: Reply) -> LimitsUpdated:
-    if reply in (0, 1):
-        return LimitsUpdated(needs_recheck=reply == 1)
-    raise MalformedReplyError
+_decode_updated = fixed_decoder((0, LimitsUpdated(needs_recheck=False)), (1, LimitsUpdated(needs_recheck=True)))
 
 
 RECHECK_LANES = Transition(name="recheck_lanes", keys=("base",), args=("limit",), idempotent=True)
@@ -117,7 +114,7 @@ def recheck_lanes(keys: QueueKeys, *, limit: int = 500) -> Call[LimitsUpdated]:
 
     The server stores the position, so any client can continue an interrupted pass.
     """
-    return Call(RECHECK_LANES, (keys.base,), (check_limit(limit),), _decode_updated, keys.queue)
+    return RECHECK_LANES.for_queue(keys, (check_limit(limit),), _decode_updated)
 
 
 SET_LANE_LIMITS = Transition(
@@ -147,7 +144,7 @@ def set_lane_limits(
         UNLIMITED_CONCURRENCY if concurrency == UNLIMITED else _count_arg("concurrency", concurrency),
     )
     decode = fixed_decoder((1, LaneUpdated(lane_name(lane))))
-    return Call(SET_LANE_LIMITS, (keys.base,), args, decode, keys.queue)
+    return SET_LANE_LIMITS.for_queue(keys, args, decode)
 
 
 PAUSE_FOR = Transition(
@@ -166,7 +163,7 @@ def pause_for(keys: QueueKeys, *, duration_ms: int, lane: LaneName | None = None
     place without using an attempt, call this first and then `ack.release`.
     """
     args = (check_number("duration_ms", duration_ms, maximum=MAX_PAUSE_MS), b"" if lane is None else check_lane(lane))
-    return Call(PAUSE_FOR, (keys.meta, keys.base), args, _decode_pause_for, keys.queue)
+    return PAUSE_FOR.for_queue(keys, args, _decode_pause_for)
 
 
 def _decode_pause_for(reply: Reply) -> PausedUntil:
@@ -187,7 +184,7 @@ def get_limits(keys: QueueKeys, lanes: Sequence[LaneName] = ()) -> Call[QueueLim
         raise InvalidOptionError("lanes", lanes, f"a sequence of at most {MAX_BATCH_SIZE} lane names")
     args = [check_lane(lane) for lane in lanes]
     decode = partial(_decode_get_limits, [lane_name(lane) for lane in lanes])
-    return Call(GET_LIMITS, (keys.meta, keys.base), args, decode, keys.queue)
+    return GET_LIMITS.for_queue(keys, args, decode)
 
 
 def _decode_get_limits(names: Sequence[str], reply: Reply) -> QueueLimits:
@@ -272,13 +269,7 @@ def set_max_backlog(
         option = "lane_max_backlog" if each_lane else "max_backlog"
         most = check_number(option, limit, minimum=1, maximum=_MAX_LIMIT)  # type: ignore[arg-type] # Rejects a string.
     args = (b"lane_max" if each_lane else b"max", most) if lane is None else (b"lane", most, check_lane(lane))
-    return Call(
-        SET_MAX_BACKLOG,
-        (keys.backlog, keys.group_backlog),
-        args,
-        fixed_decoder((1, None)),
-        keys.queue,
-    )
+    return SET_MAX_BACKLOG.for_queue(keys, args, fixed_decoder((1, None)))
 
 
 GET_MAX_BACKLOG = Transition(
@@ -292,13 +283,7 @@ def get_max_backlog(keys: QueueKeys, lanes: Sequence[LaneName] = ()) -> Call[Bac
         raise InvalidOptionError("lanes", lanes, f"a sequence of at most {MAX_BATCH_SIZE} lane names")
     names = [lane_name(lane) for lane in lanes]
     args = [name.encode() for name in names]
-    return Call(
-        GET_MAX_BACKLOG,
-        (keys.backlog, keys.group_backlog),
-        args,
-        partial(_decode_get_max_backlog, names),
-        keys.queue,
-    )
+    return GET_MAX_BACKLOG.for_queue(keys, args, partial(_decode_get_max_backlog, names))
 
 
 def _decode_get_max_backlog(names: Sequence[str], reply: Reply) -> BacklogLimits:

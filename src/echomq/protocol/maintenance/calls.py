@@ -51,13 +51,7 @@ PROMOTE = Transition(
 
 def promote(keys: QueueKeys, *, limit: int = 100) -> Call[PromotedMany]:
     """Make due jobs ready, earliest first. Corrupt jobs are dead-lettered. Safe to retry."""
-    return Call(
-        PROMOTE,
-        (keys.schedule, keys.pending),
-        (keys.base, check_limit(limit)),
-        partial(_decode_promote, limit),
-        keys.queue,
-    )
+    return PROMOTE.for_queue(keys, (keys.base, check_limit(limit)), partial(_decode_promote, limit))
 
 
 def _decode_promote(limit: int, reply: Reply) -> PromotedMany:
@@ -98,7 +92,7 @@ def reap(
     args: tuple[Arg, ...] = (keys.base, check_limit(limit), attempt_limit, b"ids")
     if max_crashes is not None:
         args = (*args, b"", check_number("max_crashes", max_crashes, minimum=1))
-    return Call(REAP, (keys.active, keys.pending), args, partial(_decode_reap, limit), keys.queue)
+    return REAP.for_queue(keys, args, partial(_decode_reap, limit))
 
 
 def _decode_reap(limit: int, reply: Reply) -> Reaped:
@@ -126,7 +120,7 @@ def greap_group(keys: QueueKeys, lane: LaneName, *, limit: int = 100, max_attemp
     args: tuple[Arg, ...] = (check_lane(lane), check_limit(limit))
     if max_attempts is not None:
         args = (*args, check_number("max_attempts", max_attempts, minimum=1))
-    return Call(GREAP_GROUP, (keys.active, keys.base), args, decode_count_reply, keys.queue)
+    return GREAP_GROUP.for_queue(keys, args, decode_count_reply)
 
 
 PURGE = Transition(
@@ -145,14 +139,14 @@ def purge(keys: QueueKeys, *, age_ms: int, limit: int = 100, after: JobId | None
     call until it is None. Safe to retry.
     """
     args = (check_number("age_ms", age_ms), check_limit(limit), b"" if after is None else JobId.parse(after))
-    return Call(PURGE, (keys.dead, keys.base), args, _decode_purge, keys.queue)
+    return PURGE.for_queue(keys, args, _decode_purge)
 
 
 def purge_jobs(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[Purged]:
     """Delete those of up to 1000 jobs that are dead. Safe to retry."""
     check_batch("jobs", job_ids)
     args: tuple[Arg, ...] = (0, MAX_BATCH_SIZE, b"", *map(JobId.parse, job_ids))
-    return Call(PURGE, (keys.dead, keys.base), args, _decode_purge, keys.queue)
+    return PURGE.for_queue(keys, args, _decode_purge)
 
 
 def _decode_purge(reply: Reply) -> Purged:
@@ -178,7 +172,7 @@ def repair(keys: QueueKeys, *, cursor: str | None = None, budget: int = 1000) ->
     the verdict's `cursor` to the next call until it is None. Safe to retry.
     """
     args = (check_cursor(cursor), check_number("budget", budget, minimum=1, maximum=MAX_BATCH_SIZE))
-    return Call(REPAIR, (keys.base,), args, _decode_repair, keys.queue)
+    return REPAIR.for_queue(keys, args, _decode_repair)
 
 
 def _decode_repair(reply: Reply) -> Repaired:
@@ -199,7 +193,7 @@ def index_lanes(keys: QueueKeys, *, cursor: bytes | None = None, limit: int = 50
     retry.
     """
     args = (cursor or b"", check_limit(limit))
-    return Call(INDEX_LANES, (keys.base,), args, _decode_index_lanes, keys.queue)
+    return INDEX_LANES.for_queue(keys, args, _decode_index_lanes)
 
 
 def _decode_index_lanes(reply: Reply) -> LanesIndexed:
@@ -226,7 +220,7 @@ def recount_lanes(
         dry_run: Only report the wrong counts.
     """
     args: tuple[Arg, ...] = (check_number("max_active", max_active, minimum=1), *((b"1",) if dry_run else ()))
-    return Call(RECOUNT_LANES, (keys.base,), args, _decode_recount_lanes, keys.queue)
+    return RECOUNT_LANES.for_queue(keys, args, _decode_recount_lanes)
 
 
 def _decode_recount_lanes(reply: Reply) -> tuple[MiscountedLane, ...] | None:

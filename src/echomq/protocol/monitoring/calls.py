@@ -209,7 +209,7 @@ def read_series(keys: QueueKeys, periods: Sequence[bytes], *, task: str | None) 
     maximum = MAX_PERIODS_WITH_ALL_TASKS if task is None else MAX_BATCH_SIZE
     check_number("the number of periods", len(periods), maximum=maximum)
     args = (b"all" if task is None else b"one", (task or "").encode(errors="replace"), *periods)
-    return Call(READ_SERIES, (keys.base,), args, partial(_decode_read_series, len(periods)), keys.queue)
+    return READ_SERIES.for_queue(keys, args, partial(_decode_read_series, len(periods)))
 
 
 def _decode_read_series(count: int, reply: Reply) -> list[dict[str, bytes]]:

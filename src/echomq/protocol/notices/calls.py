@@ -16,7 +16,7 @@ def take_notices(keys: QueueKeys, subscription: Subscription, *, limit: int) -> 
     """Renew a subscription, and take up to `limit` notices of each kind. Not safe to retry."""
     flags = [b"1" if is_wanted else b"" for is_wanted in (subscription.ticks, subscription.discards)]
     args: tuple[Arg, ...] = (check_number("limit", limit, maximum=MAX_BATCH_SIZE), *flags)
-    return Call(TAKE_NOTICES, (keys.base,), args, _decode_notices, keys.queue)
+    return TAKE_NOTICES.for_queue(keys, args, _decode_notices)
 
 
 def _decode_notices(reply: Reply) -> Notices:

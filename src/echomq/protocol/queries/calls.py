@@ -22,6 +22,7 @@ from echomq.protocol.decoding import (
     decode_score,
     decode_state,
     decode_text,
+    fixed_decoder,
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
@@ -176,7 +177,7 @@ _OVERVIEW_COUNTS: Final = 10
 
 def overview(keys: QueueKeys) -> Call[Overview]:
     """Read a queue's settings and sizes, and how much of its work is due. Read-only."""
-    return Call(OVERVIEW, (keys.base,), (), _decode_overview, keys.queue)
+    return OVERVIEW.for_queue(keys, (), _decode_overview)
 
 
 def _decode_overview(reply: Reply) -> Overview:
@@ -273,7 +274,7 @@ def get_job(keys: QueueKeys, job_id: JobId) -> Call[StoredJob | Absent]:
 
     The row's state can disagree with the set that holds the job; `get_state` checks the sets. Read-only.
     """
-    return Call(GET_JOB, (keys.job(job_id),), (), partial(_decode_get_job, job_id), job_id)
+    return GET_JOB.for_job(keys, job_id, (), partial(_decode_get_job, job_id))
 
 
 def _decode_get_job(job_id: JobId, reply: Reply) -> StoredJob | Absent:
@@ -324,7 +325,7 @@ GET_STATE = Transition(
 )
 
 
-_STATES: Final = {state.encode(): state for state in JobState if state is not JobState.COMPLETED}
+_decode_get_state = fixed_decoder(*[(state.encode(), state) for state in JobState if state is not JobState.COMPLETED])
 
 
 def get_state(keys: QueueKeys, job_id: JobId) -> Call[JobState]:
@@ -333,19 +334,7 @@ def get_state(keys: QueueKeys, job_id: JobId) -> Call[JobState]:
     `UNKNOWN` means that the row exists but is in no set, which `repair` fixes. `ABSENT` means that the job was
     completed, removed or never enqueued. Read-only.
     """
-    return Call(
-        GET_STATE,
-        (keys.pending, keys.active, keys.schedule, keys.dead, keys.job(job_id)),
-        (job_id,),
-        _decode_get_state,
-        job_id,
-    )
-
-
-def _decode_get_state(reply: Reply) -> JobState:
-    if isinstance(reply, bytes) and reply in _STATES:
-        return _STATES[reply]
-    raise MalformedReplyError
+    return GET_STATE.for_job(keys, job_id, (job_id,), _decode_get_state)
 
 
 GET_SUMMARIES = Transition(
@@ -370,13 +359,7 @@ def get_summaries(
     check_batch("jobs", job_ids)
     parsed_ids = tuple([JobId.parse(job_id) for job_id in job_ids])
     bounds = (check_number("error_bytes", error_bytes), check_number("payload_bytes", payload_bytes))
-    return Call(
-        GET_SUMMARIES,
-        (keys.base,),
-        (*bounds, *parsed_ids),
-        partial(decode_per_job, _decode_summary, parsed_ids),
-        keys.queue,
-    )
+    return GET_SUMMARIES.for_queue(keys, (*bounds, *parsed_ids), partial(decode_per_job, _decode_summary, parsed_ids))
 
 
 def _decode_summary(job_id: JobId, entry: Reply) -> _SummaryVerdict:
@@ -409,7 +392,7 @@ LOGS = Transition(
 def logs(keys: QueueKeys, job_id: JobId, *, start: int = 0, count: int = 1000) -> Call[Logs | Gone]:
     """Read up to `count` lines of a job's log. Line 0 is the oldest one still stored. Read-only."""
     args = (check_number("start", start), check_number("count", count, minimum=1, maximum=MAX_BATCH_SIZE))
-    return Call(LOGS, (keys.job(job_id), keys.job_logs(job_id)), args, partial(_decode_logs, job_id), job_id)
+    return LOGS.for_job(keys, job_id, args, partial(_decode_logs, job_id), logs=keys.job_logs(job_id))
 
 
 def _decode_logs(job_id: JobId, reply: Reply) -> Logs | Gone:

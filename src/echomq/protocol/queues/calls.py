@@ -45,7 +45,7 @@ PAUSE = Transition(name="pause", keys=("meta",), args=(), idempotent=True, regis
 
 def pause(keys: QueueKeys) -> Call[Paused]:
     """Pause the queue. Active jobs keep running and new jobs can be enqueued. Safe to retry."""
-    return Call(PAUSE, (keys.meta,), (), fixed_decoder((1, Paused())), keys.queue)
+    return PAUSE.for_queue(keys, (), fixed_decoder((1, Paused())))
 
 
 RESUME = Transition(name="resume", keys=("meta", "base"), args=(), optional_keys=1, idempotent=True)
@@ -53,7 +53,7 @@ RESUME = Transition(name="resume", keys=("meta", "base"), args=(), optional_keys
 
 def resume(keys: QueueKeys) -> Call[Resumed]:
     """Resume the queue and wake workers for its jobs. Safe to retry."""
-    return Call(RESUME, (keys.meta, keys.base), (), fixed_decoder((1, Resumed())), keys.queue)
+    return RESUME.for_queue(keys, (), fixed_decoder((1, Resumed())))
 
 
 IS_PAUSED = Transition(name="is_paused", keys=("meta",), args=(), idempotent=True)
@@ -61,7 +61,7 @@ IS_PAUSED = Transition(name="is_paused", keys=("meta",), args=(), idempotent=Tru
 
 def is_paused(keys: QueueKeys) -> Call[bool]:
     """Check whether the queue is paused. Only `claim` needs this; the other claims check atomically. Read-only."""
-    return Call(IS_PAUSED, (keys.meta,), (), _decode_is_paused, keys.queue)
+    return IS_PAUSED.for_queue(keys, (), _decode_is_paused)
 
 
 def _decode_is_paused(reply: Reply) -> bool:
@@ -86,12 +86,8 @@ def set_concurrency(keys: QueueKeys, limit: int | None) -> Call[ConcurrencyUpdat
 
     `take` and `claim_many` enforce it. Jobs that are already active keep running. Safe to retry.
     """
-    return Call(
-        SET_CONCURRENCY,
-        (keys.meta, keys.base),
-        (check_concurrency_limit("queue", limit),),
-        fixed_decoder((1, ConcurrencyUpdated(limit))),
-        keys.queue,
+    return SET_CONCURRENCY.for_queue(
+        keys, (check_concurrency_limit("queue", limit),), fixed_decoder((1, ConcurrencyUpdated(limit)))
     )
 
 
@@ -101,7 +97,7 @@ DECLARED_LIMITS = Transition(name="declared_limits", keys=("meta",), args=("decl
 def declared_limits(keys: QueueKeys, declaration: bytes = b"") -> Call[bytes]:
     """Return the declaration of limits last applied to a shard, after storing `declaration` if given. Safe to retry."""
     args = (check_bytes("declaration", declaration),)
-    return Call(DECLARED_LIMITS, (keys.meta,), args, decode_bytes, keys.queue)
+    return DECLARED_LIMITS.for_queue(keys, args, decode_bytes)
 
 
 SHARD_COUNTS = Transition(name="shard_counts", keys=("meta", "base"), args=("expected", "counts"), idempotent=True)
@@ -110,7 +106,7 @@ SHARD_COUNTS = Transition(name="shard_counts", keys=("meta", "base"), args=("exp
 def shard_counts(keys: QueueKeys, *, counts: Sequence[int] = (), expected: Sequence[int] = ()) -> Call[ShardCounts]:
     """Return the shard counts stored in one shard. If they equal `expected`, store `counts` first. Safe to retry."""
     args = (_encode_counts(expected), _encode_counts(counts))
-    return Call(SHARD_COUNTS, (keys.meta, keys.base), args, _decode_shard_counts, keys.queue)
+    return SHARD_COUNTS.for_queue(keys, args, _decode_shard_counts)
 
 
 def _encode_counts(counts: Sequence[int]) -> bytes:
@@ -180,7 +176,7 @@ def obliterate(
     )
     if cursor is not None:
         args = (*args, check_cursor(cursor))
-    return Call(OBLITERATE, (keys.meta, keys.base), args, _decode_obliterate, keys.queue)
+    return OBLITERATE.for_queue(keys, args, _decode_obliterate)
 
 
 def _decode_obliterate(reply: Reply) -> Obliterated | MoreToObliterate | NotPaused | HasActiveJobs:

@@ -164,7 +164,7 @@ def read_history(
     args: tuple[Arg, ...] = (check_limit(limit), b"" if before is None else check_number("before", before, minimum=1))
     if job_id is not None:
         args = (*args, JobId.parse(job_id))
-    return Call(READ_HISTORY, (keys.history,), args, _decode_read_history, keys.queue)
+    return READ_HISTORY.for_queue(keys, args, _decode_read_history)
 
 
 def _decode_read_history(reply: Reply) -> HistoryBatches:
@@ -190,7 +190,7 @@ def save_failures(keys: QueueKeys, job_id: JobId, token: Token, failures: bytes)
     """Replace the record of a job's failed attempts (at most 16 KiB) for `get_attempt_info`. Safe to retry."""
     check_size("failures", failures, MAX_FAILURES_BYTES)
     decode = status_decoder(job_id, UPDATE_VERDICTS)
-    return Call(SAVE_FAILURES, (keys.job(job_id),), (check_token(token), failures), decode, job_id)
+    return SAVE_FAILURES.for_job(keys, job_id, (check_token(token), failures), decode)
 
 
 def _decode_result(job_id: JobId, reply: Reply) -> Finished | Failed | Waiting | Gone:

@@ -5,10 +5,10 @@ tick, the verdict is `StaleReferenceTime`; call again with its `now_ms`.
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, assert_never
+from typing import Final, TypeVar, assert_never
 
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError, ValidationError
@@ -86,6 +86,7 @@ __all__ = [
     "run_schedule",
 ]
 
+T = TypeVar("T")
 
 SOURCE_PATTERN: Final = re.compile(r"[!-~]{1,128}")
 """Valid values of `NewSchedule.source`."""
@@ -158,6 +159,19 @@ def register_schedule(
     )
 
 
+def _schedule_call(
+    transition: Transition,
+    keys: QueueKeys,
+    name: str,
+    args: Sequence[Arg],
+    decoder: Callable[[Reply], T],
+    **given: bytes,
+) -> Call[T]:
+    """Return a call about one schedule, whose name is the first argument."""
+    subject, record = f"{name} of {keys.queue}", keys.schedule_record(name)
+    return transition.for_queue(keys, (check_schedule(name), *args), decoder, subject, record=record, **given)
+
+
 def _encode_source(source: str | None) -> bytes:
     if source is None:
         return b""
@@ -209,7 +223,7 @@ def confirm_schedules(keys: QueueKeys, versions: Mapping[str, str]) -> Call[list
     """Record that a live worker declares these versions, by name, and return the names to register. Safe to retry."""
     check_batch("schedules", list(versions))
     args = [arg for name, version in versions.items() for arg in (check_schedule(name), version.encode())]
-    return Call(CONFIRM_SCHEDULES, (keys.schedules,), args, partial(decode_list, decode_text), keys.queue)
+    return CONFIRM_SCHEDULES.for_queue(keys, args, partial(decode_list, decode_text))
 
 
 HAND_OVER_SCHEDULE = Transition(
@@ -219,12 +233,13 @@ HAND_OVER_SCHEDULE = Transition(
 
 def hand_over_schedule(keys: QueueKeys, name: str, *, epoch: int) -> Call[bytes]:
     """Delete a schedule that is now declared elsewhere, and return `ScheduleVersion.state`. Safe to retry."""
-    return Call(
+    return _schedule_call(
         HAND_OVER_SCHEDULE,
-        (keys.schedule_record(name), keys.schedules, keys.schedule_handover(name)),
-        (check_schedule(name), check_number("epoch", epoch)),
+        keys,
+        name,
+        (check_number("epoch", epoch),),
         decode_bytes,
-        f"{name} of {keys.queue}",
+        handover=keys.schedule_handover(name),
     )
 
 
@@ -236,12 +251,12 @@ def remove_schedule(keys: QueueKeys, name: str) -> Call[ScheduleRemoved | Schedu
 
     A schedule declared in code returns while a worker declares it, so pause it instead. Safe to retry.
     """
-    return Call(
+    return _schedule_call(
         REMOVE_SCHEDULE,
-        (keys.schedule_record(name), keys.schedules),
-        (check_schedule(name),),
+        keys,
+        name,
+        (),
         fixed_decoder(([b"removed"], ScheduleRemoved(name)), ([b"gone"], ScheduleGone(name))),
-        f"{name} of {keys.queue}",
     )
 
 
@@ -250,12 +265,12 @@ PAUSE_SCHEDULE = Transition(name="pause_schedule", keys=("record", "schedules"),
 
 def pause_schedule(keys: QueueKeys, name: str) -> Call[SchedulePaused | ScheduleGone]:
     """Pause a schedule. Ticks during the pause are not caught up. Safe to retry."""
-    return Call(
+    return _schedule_call(
         PAUSE_SCHEDULE,
-        (keys.schedule_record(name), keys.schedules),
-        (check_schedule(name),),
+        keys,
+        name,
+        (),
         fixed_decoder(([b"paused"], SchedulePaused(name)), ([b"gone"], ScheduleGone(name))),
-        f"{name} of {keys.queue}",
     )
 
 
@@ -271,12 +286,8 @@ def resume_schedule(
     keys: QueueKeys, name: str, *, trigger: Trigger | None = None, after_ms: int = 0
 ) -> Call[ScheduleResumed | StaleReferenceTime | ScheduleGone]:
     """Resume a schedule from its next tick. Cron schedules need `trigger` and `after_ms`. Safe to retry."""
-    return Call(
-        RESUME_SCHEDULE,
-        (keys.schedule_record(name), keys.schedules, keys.wake),
-        (check_schedule(name), *_encode_next_tick(trigger, after_ms)),
-        partial(_decode_resume_schedule, name),
-        f"{name} of {keys.queue}",
+    return _schedule_call(
+        RESUME_SCHEDULE, keys, name, _encode_next_tick(trigger, after_ms), partial(_decode_resume_schedule, name)
     )
 
 
@@ -310,19 +321,13 @@ def list_schedules(keys: QueueKeys, *, limit: int = 100, after: ScheduleCursor |
     if after is not None and not isinstance(after, ScheduleCursor):
         raise InvalidOptionError("after", after, "None or the `after` value of the previous page")
     cursor = (b"", b"") if after is None else (after.score, after.name)
-    return Call(
-        LIST_SCHEDULES,
-        (keys.schedules,),
-        (check_limit(limit), *cursor),
-        _decode_list_schedules,
-        keys.queue,
-    )
+    return LIST_SCHEDULES.for_queue(keys, (check_limit(limit), *cursor), _decode_list_schedules)
 
 
 def get_schedule(keys: QueueKeys, name: str) -> Call[StoredSchedule | ScheduleGone]:
     """Read one schedule. Read-only."""
     args, subject = (1, b"", b"", check_schedule(name)), f"{name} of {keys.queue}"
-    return Call(LIST_SCHEDULES, (keys.schedules,), args, partial(_decode_get_schedule, name), subject)
+    return LIST_SCHEDULES.for_queue(keys, args, partial(_decode_get_schedule, name), subject)
 
 
 def _decode_list_schedules(reply: Reply) -> SchedulePage:
@@ -372,7 +377,7 @@ def due_schedules(keys: QueueKeys, *, limit: int = 100, after: ScheduleCursor | 
     """
     cursor = () if after is None else (after.score, after.name)
     args = (check_limit(limit), *cursor)
-    return Call(DUE_SCHEDULES, (keys.schedules, keys.repeat), args, _decode_due_schedules, keys.queue)
+    return DUE_SCHEDULES.for_queue(keys, args, _decode_due_schedules)
 
 
 def _decode_due_schedules(reply: Reply) -> DueSchedules:
@@ -441,7 +446,7 @@ def fire_schedule(
     if len(jobs) > MAX_BATCH_SIZE or (plan is not None and len(jobs) != len(plan.ticks)):
         expected = f"at most {MAX_BATCH_SIZE}" if plan is None else f"{len(plan.ticks)} (one per tick)"
         raise InvalidOptionError("the number of jobs", len(jobs), expected)
-    args: list[Arg] = [check_schedule(name), check_number("due_ms", due_ms)]
+    args: list[Arg] = [check_number("due_ms", due_ms)]
     if plan is None:
         args += (b"", b"")
         ticks: Sequence[Arg] = (b"",) * len(jobs)
@@ -450,13 +455,7 @@ def fire_schedule(
         ticks = plan.ticks
     for job_id, tick in zip(jobs, ticks, strict=True):
         args += (JobId.parse(job_id), tick)
-    return Call(
-        FIRE_SCHEDULE,
-        (keys.schedule_record(name), keys.schedules, keys.pending, keys.base),
-        args,
-        partial(_decode_fire_schedule, name),
-        f"{name} of {keys.queue}",
-    )
+    return _schedule_call(FIRE_SCHEDULE, keys, name, args, partial(_decode_fire_schedule, name))
 
 
 def _decode_fire_schedule(name: str, reply: Reply) -> ScheduleFired | ScheduleMoved | ScheduleEarly | ScheduleGone:
@@ -505,12 +504,8 @@ def run_schedule(
     `tick_ms` is the time the occurrence represents, by default now. Safe to retry until the job completes.
     """
     tick = () if tick_ms is None else (check_number("tick_ms", tick_ms),)
-    return Call(
-        RUN_SCHEDULE,
-        (keys.schedule_record(name), keys.job(job_id), keys.pending, keys.base),
-        (check_schedule(name), job_id, *tick),
-        partial(_decode_run_schedule, name, job_id),
-        f"{name} of {keys.queue}",
+    return _schedule_call(
+        RUN_SCHEDULE, keys, name, (job_id, *tick), partial(_decode_run_schedule, name, job_id), job=keys.job(job_id)
     )
 
 
@@ -543,13 +538,7 @@ def fire_repeats(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[RepeatsFired
     Missed runs collapse into one occurrence. Safe to retry: ids that are already in use are skipped.
     """
     check_batch("jobs", job_ids)
-    return Call(
-        FIRE_REPEATS,
-        (keys.repeat, keys.pending, keys.base),
-        [JobId.parse(job_id) for job_id in job_ids],
-        _decode_fire_repeats,
-        keys.queue,
-    )
+    return FIRE_REPEATS.for_queue(keys, [JobId.parse(job_id) for job_id in job_ids], _decode_fire_repeats)
 
 
 def _decode_fire_repeats(reply: Reply) -> RepeatsFired:

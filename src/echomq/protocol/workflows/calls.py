@@ -144,7 +144,7 @@ def draft_workflow(
     for batch in split_batches(encoded, lambda parts: sum(map(len, parts))):
         args: list[Arg] = [workflow_id, token, first, *counts, *retentions, *(header if first == 0 else [b""] * 3)]
         args += [part for parts in batch for part in parts]
-        calls.append(Call(DRAFT_WORKFLOW, (keys.base,), args, _decode_submission, workflow_id))
+        calls.append(DRAFT_WORKFLOW.for_queue(keys, args, _decode_submission, workflow_id))
         first += len(batch)
     return calls
 
@@ -219,7 +219,7 @@ def commit_workflow(
     With `cancel_reason`, the workflow is cancelled in the same step.
     """
     reason = () if cancel_reason is None else (truncate_utf8("reason", cancel_reason, _MAX_REASON_BYTES),)
-    return Call(COMMIT_WORKFLOW, (keys.base,), (workflow_id, token, *reason), _decode_submission, workflow_id)
+    return COMMIT_WORKFLOW.for_queue(keys, (workflow_id, token, *reason), _decode_submission, workflow_id)
 
 
 AWAIT_WORKFLOW = Transition(
@@ -249,7 +249,7 @@ def await_workflow(
     """
     args = (job_id, check_token(token), JobId.parse(workflow_id), check_bytes("submission", submission))
     decode = partial(decode_delay, job_id)
-    return Call(AWAIT_WORKFLOW, (keys.job(job_id), keys.active, keys.base), args, decode, job_id)
+    return AWAIT_WORKFLOW.for_job(keys, job_id, args, decode)
 
 
 CANCEL_WORKFLOW = Transition(name="cancel_workflow", keys=("base",), args=("id", "reason"), idempotent=True)
@@ -293,7 +293,7 @@ SWEEP_WORKFLOWS = Transition(name="sweep_workflows", keys=("base",), args=("limi
 
 def sweep_workflows(keys: QueueKeys, *, limit: int = 100) -> Call[int]:
     """Delete expired workflows and schedule checks of running ones. The verdict is how many were due. Safe to retry."""
-    return Call(SWEEP_WORKFLOWS, (keys.base,), (check_limit(limit),), decode_count_reply, keys.queue)
+    return SWEEP_WORKFLOWS.for_queue(keys, (check_limit(limit),), decode_count_reply)
 
 
 PUMP = Transition(
@@ -347,7 +347,7 @@ DELIVER = Transition(
 def deliver(keys: QueueKeys, source: QueueKeys, batch: InstructionBatch) -> Call[int]:
     """Apply the instructions of `source` to their target. The verdict is the length of its outbox. Safe to retry."""
     args: tuple[Arg, ...] = (source.wire_name.encode(), batch.sequence, *batch.instructions)
-    return Call(DELIVER, (keys.base,), args, decode_count_reply, keys.queue)
+    return DELIVER.for_queue(keys, args, decode_count_reply)
 
 
 GET_WORKFLOW = Transition(name="get_workflow", keys=("base",), args=("id",), idempotent=True)
@@ -355,7 +355,7 @@ GET_WORKFLOW = Transition(name="get_workflow", keys=("base",), args=("id",), ide
 
 def get_workflow(keys: QueueKeys, workflow_id: JobId) -> Call[WorkflowInfo | None]:
     """Read the summary of a workflow, in constant time. Read-only."""
-    return Call(GET_WORKFLOW, (keys.base,), (workflow_id,), partial(_decode_workflow, keys, workflow_id), workflow_id)
+    return GET_WORKFLOW.for_queue(keys, (workflow_id,), partial(_decode_workflow, keys, workflow_id), workflow_id)
 
 
 def _decode_workflow(keys: QueueKeys, workflow_id: JobId, reply: Reply) -> WorkflowInfo | None:
@@ -392,7 +392,7 @@ def get_steps(keys: QueueKeys, workflow_id: JobId, indexes: Sequence[int]) -> Ca
     check_batch("steps", indexes)
     checked = [check_number("index", index) for index in indexes]
     decode = partial(_decode_steps, checked)
-    return Call(GET_STEPS, (keys.base,), (workflow_id, *checked), decode, workflow_id)
+    return GET_STEPS.for_queue(keys, (workflow_id, *checked), decode, workflow_id)
 
 
 def _decode_steps(indexes: Sequence[int], reply: Reply) -> tuple[StepInfo | None, ...]:
@@ -463,4 +463,4 @@ def list_workflows(
     if state not in tuple(WorkflowState):
         raise InvalidOptionError("state", state, f"one of {', '.join(WorkflowState)}")
     args = (state.encode(), cursor or b"", check_limit(limit))
-    return Call(LIST_WORKFLOWS, (keys.workflows,), args, decode_job_ids, keys.queue)
+    return LIST_WORKFLOWS.for_queue(keys, args, decode_job_ids)

@@ -309,8 +309,7 @@ class AsyncSchedules(AsyncQueueBase):
         for _ in range(MAX_COLLISION_RETRIES):
             if verdict != Duplicate(new_id):
                 break
-            self._node_lease().report_collision(new_id)
-            new_id = await self._jobs.mint()
+            new_id = await self._jobs.mint_after_collision(new_id)
             verdict = await self._runner.run(run_schedule(keys, name, new_id, tick_ms=tick_ms))
         return verdict
 

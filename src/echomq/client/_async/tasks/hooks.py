@@ -65,11 +65,7 @@ class AsyncHookedProducer:
 
     async def enqueue(self, message: Message[R]) -> JobHandle[R]:
         """Enqueue or defer one job."""
-
-        async def send_one(messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
-            return [await self._producer.enqueue(messages[0])]
-
-        return (await self._enqueue([message], send_one))[0]
+        return (await self._enqueue([message], None))[0]
 
     async def enqueue_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         """Enqueue or defer several jobs."""
@@ -121,7 +117,7 @@ class AsyncHookedProducer:
             await subscribe_to_discards(map(self._get_jobs, queues))
         return handles
 
-    async def _enqueue(self, originals: Sequence[Message[R]], send_all: _SendAll[R]) -> list[JobHandle[R]]:
+    async def _enqueue(self, originals: Sequence[Message[R]], send_all: _SendAll[R] | None) -> list[JobHandle[R]]:
         if not originals:
             return []
         unnamed = [message if message.options.job_id is None else None for message in originals]

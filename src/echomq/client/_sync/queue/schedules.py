@@ -309,8 +309,7 @@ class Schedules(SyncQueueBase):
         for _ in range(MAX_COLLISION_RETRIES):
             if verdict != Duplicate(new_id):
                 break
-            self._node_lease().report_collision(new_id)
-            new_id = self._jobs.mint()
+            new_id = self._jobs.mint_after_collision(new_id)
             verdict = self._runner.run(run_schedule(keys, name, new_id, tick_ms=tick_ms))
         return verdict
 

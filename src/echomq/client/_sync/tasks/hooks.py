@@ -66,11 +66,7 @@ class SyncHookedProducer:
 
     def enqueue(self, message: Message[R]) -> JobHandle[R]:
         """Enqueue or defer one job."""
-
-        def send_one(messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
-            return [self._producer.enqueue(messages[0])]
-
-        return (self._enqueue([message], send_one))[0]
+        return (self._enqueue([message], None))[0]
 
     def enqueue_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         """Enqueue or defer several jobs."""
@@ -122,7 +118,7 @@ class SyncHookedProducer:
             subscribe_to_discards(map(self._get_jobs, queues))
         return handles
 
-    def _enqueue(self, originals: Sequence[Message[R]], send_all: _SendAll[R]) -> list[JobHandle[R]]:
+    def _enqueue(self, originals: Sequence[Message[R]], send_all: _SendAll[R] | None) -> list[JobHandle[R]]:
         if not originals:
             return []
         unnamed = [message if message.options.job_id is None else None for message in originals]
