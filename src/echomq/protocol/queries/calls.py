@@ -99,14 +99,8 @@ def browse(
     """
     key, name = _set_key(keys, name, lane), SetName(name)
     backwards = name in _UNTIMED_SETS if newest_first is None else newest_first
-    cursor = _encode_browse_cursor(after)
-    return Call(
-        BROWSE,
-        (key,),
-        (check_limit(limit), b"1" if backwards else b"", *cursor),
-        partial(_decode_browse, name, limit),
-        keys.queue,
-    )
+    args = (check_limit(limit), b"1" if backwards else b"", *_encode_browse_cursor(after))
+    return BROWSE.for_queue(keys, args, partial(_decode_browse, name, limit), set=key)
 
 
 def _set_key(keys: QueueKeys, name: SetName, lane: LaneName | None) -> bytes:
@@ -211,15 +205,9 @@ def counts(keys: QueueKeys, names: Sequence[CountName | str] = COUNT_NAMES) -> C
     wanted = dict.fromkeys(check_count_name(name) for name in names)
     sets = [name for name in wanted if name not in _METRICS]
     metrics = [name for name in wanted if name in _METRICS]
-    set_keys = {
-        CountName.PENDING: keys.pending,
-        CountName.ACTIVE: keys.active,
-        CountName.SCHEDULE: keys.schedule,
-        CountName.DEAD: keys.dead,
-    }
     return Call(
         COUNTS,
-        (keys.base, *[set_keys[name] for name in sets]),
+        (keys.base, *[_set_key(keys, SetName(name), None) for name in sets]),
         [name.encode() for name in metrics],
         partial(_decode_counts, (*sets, *metrics)),
         keys.queue,
@@ -243,31 +231,6 @@ def _decode_counts(names: tuple[CountName, ...], reply: Reply) -> Counts:
 
 GET_JOB = Transition(name="get_job", keys=("job",), args=(), idempotent=True)
 
-_KNOWN_FIELDS: Final = frozenset(
-    (
-        b"state",
-        b"attempts",
-        b"payload",
-        b"group",
-        b"last_error",
-        b"progress",
-        b"max_attempts",
-        b"priority",
-        b"unspent",
-        b"unstarted_claims",
-        b"died_at",
-        b"ready_at",
-        b"schedule",
-        b"tick",
-        b"checkpoint",
-        b"cancel",
-        b"watchers",
-        b"unique",
-        b"unique_rule",
-        b"duplicates",
-    )
-)
-
 
 def get_job(keys: QueueKeys, job_id: JobId) -> Call[StoredJob | Absent]:
     """Read a job's row. A missing or partial row is `Absent`.
@@ -283,29 +246,30 @@ def _decode_get_job(job_id: JobId, reply: Reply) -> StoredJob | Absent:
 
 
 def _build_stored_job(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
+    """Take the known fields out of `fields`, which leaves the extra ones."""
     return StoredJob(
         job_id=job_id,
-        state=decode_state(fields.get(b"state", b"")),
-        attempts=decode_int(fields[b"attempts"]),
-        payload=fields.get(b"payload"),
-        lane=_optional_str(fields.get(b"group")),
-        last_error=_optional_str(fields.get(b"last_error")),
-        progress=fields.get(b"progress"),
-        max_attempts=_optional_int(fields.get(b"max_attempts")),
-        priority=decode_priority(fields.get(b"priority")),
-        uncounted=_optional_int(fields.get(b"unspent")) or 0,
-        unstarted_claims=_optional_int(fields.get(b"unstarted_claims")) or 0,
-        died_at_ms=_optional_int(fields.get(b"died_at")),
-        ready_at_ms=_optional_int(fields.get(b"ready_at")),
-        schedule=_optional_str(fields.get(b"schedule")),
-        tick_ms=_optional_int(fields.get(b"tick")),
-        checkpoint=fields.get(b"checkpoint"),
-        cancel_reason=_optional_str(fields.get(b"cancel")),
-        watchers=tuple((_optional_str(fields.get(b"watchers")) or "").split()),
-        dedup_id=_optional_str(fields.get(b"unique")),
-        unique_rule=_optional_str(fields.get(b"unique_rule")),
-        duplicates=_optional_int(fields.get(b"duplicates")) or 0,
-        extra={name: value for name, value in fields.items() if name not in _KNOWN_FIELDS},
+        state=decode_state(fields.pop(b"state", b"")),
+        attempts=decode_int(fields.pop(b"attempts")),
+        payload=fields.pop(b"payload", None),
+        lane=_optional_str(fields.pop(b"group", None)),
+        last_error=_optional_str(fields.pop(b"last_error", None)),
+        progress=fields.pop(b"progress", None),
+        max_attempts=_optional_int(fields.pop(b"max_attempts", None)),
+        priority=decode_priority(fields.pop(b"priority", None)),
+        uncounted=_optional_int(fields.pop(b"unspent", None)) or 0,
+        unstarted_claims=_optional_int(fields.pop(b"unstarted_claims", None)) or 0,
+        died_at_ms=_optional_int(fields.pop(b"died_at", None)),
+        ready_at_ms=_optional_int(fields.pop(b"ready_at", None)),
+        schedule=_optional_str(fields.pop(b"schedule", None)),
+        tick_ms=_optional_int(fields.pop(b"tick", None)),
+        checkpoint=fields.pop(b"checkpoint", None),
+        cancel_reason=_optional_str(fields.pop(b"cancel", None)),
+        watchers=tuple((_optional_str(fields.pop(b"watchers", None)) or "").split()),
+        dedup_id=_optional_str(fields.pop(b"unique", None)),
+        unique_rule=_optional_str(fields.pop(b"unique_rule", None)),
+        duplicates=_optional_int(fields.pop(b"duplicates", None)) or 0,
+        extra=fields,
     )
 
 
