@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -19,9 +19,13 @@ from echomq.errors import (
     QueueFullError,
 )
 from echomq.testing import MemoryApp, memory_app
+from echomq.worker import WorkerStats
+from echomq.worker.notices import NoticeReader
+from echomq.worker.scheduler import Scheduler
 from echomq.workflows import chain
 from tests.support.tracking import Tracking
 from tests.unit.tasks.test_enqueue_hooks import Enqueue, Hook, every_path
+from tests.unit.worker.helpers import make_resources
 
 Echo = Task[..., Any]
 
@@ -323,6 +327,22 @@ def test_run_now_waits_for_the_hooks_however_late_the_worker_is(test: MemoryApp,
     test.clock.advance(3600)
     test.drain()
     assert rows.events == {job_id: ["queued", "returned 'a'"]}
+
+
+async def test_ticks_are_held_again_after_an_outage_ends_the_subscription(
+    test: MemoryApp, rows: Tracking, echo: Echo
+) -> None:
+    await test.app.aschedule("beat", echo.message("a"), every=100)
+    shards, hooks = await test.app.ajobs("default").shards(), Mock(middleware=test.app.middleware)
+    readers = [NoticeReader(make_resources(shard), hooks) for shard in shards]
+    for _ in range(2):
+        test.clock.advance(100)
+        for index, reader in enumerate(readers):
+            scheduler = Scheduler(test.app.aschedules("default").shard(index), WorkerStats(), batch_size=10)
+            await reader.fire(scheduler.step, lambda: None)
+    subscription = test.app.middleware.subscription
+    notices = [await shard.take_notices(subscription, limit=10) for shard in shards]
+    assert sum(len(batch.ticks) for batch in notices) == 2
 
 
 def test_dropped_tick_has_no_row(test: MemoryApp, rows: Tracking, echo: Echo) -> None:

@@ -34,7 +34,6 @@ class NoticeReader:
         self._middleware = hooks.middleware
         self._hooks = hooks
         self._subscription = hooks.middleware.subscription
-        self._is_subscribed = False
         self.is_enabled = self._subscription.ticks or self._subscription.discards
         self._steps_owed = int(self.is_enabled)  # One at the start, and one for each `fire` that held jobs.
         self.expects_notices = self._subscription.discards
@@ -46,9 +45,8 @@ class NoticeReader:
 
     async def fire(self, fire: Callable[[], Awaitable[BatchResult]], on_held: Callable[[], None]) -> BatchResult:
         """Call `fire` once the server holds the jobs of schedules, and then `on_held` if `step` has work to do."""
-        if self._subscription.ticks and not self._is_subscribed:
+        if self._subscription.ticks:  # Every time, because an outage may have ended the subscription.
             await self._queue.jobs.subscribe_to_notices(self._subscription)
-            self._is_subscribed = True
         result = await fire()
         if result.moved and self._subscription.ticks:
             self._steps_owed += 1
@@ -62,7 +60,6 @@ class NoticeReader:
         settled = self._steps_owed
         try:
             notices = await self._queue.jobs.take_notices(self._subscription, limit=_BATCH_SIZE)
-            self._is_subscribed = True
             self.expects_notices = self._subscription.discards or notices.has_schedules
             if notices.more:
                 settled = 0
