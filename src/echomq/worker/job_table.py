@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, Self
 from echomq.protocol import Token
 from echomq.protocol.ids import JobId
 
-__all__ = ["NO_POSITION", "JobTable", "RecordState", "TableField", "TableRecord"]
+__all__ = ["NO_POSITION", "JobTable", "RecordState", "TableField", "TableRecord", "create_anonymous_file"]
 
 NO_POSITION: Final = -1
 
@@ -82,6 +82,14 @@ class TableRecord(NamedTuple):
         return 0 < self.hard_deadline_ms <= now_ms
 
 
+def create_anonymous_file(name: str) -> int:
+    """Return the descriptor of a new file that has no path. `name` only serves for debugging."""
+    if hasattr(os, "memfd_create"):  # Works on a read-only file system.
+        return os.memfd_create(name)
+    with tempfile.TemporaryFile() as file:
+        return os.dup(file.fileno())
+
+
 class JobTable:
     """One process's view of the table, which is stored in the file `fd`. Only the worker adds records."""
 
@@ -94,11 +102,7 @@ class JobTable:
     @classmethod
     def create(cls, capacity: int) -> Self:
         """Create an empty table. Memory is only allocated for the records that are used."""
-        if hasattr(os, "memfd_create"):  # Works on a read-only file system.
-            fd = os.memfd_create("echomq-jobs")
-        else:
-            with tempfile.TemporaryFile() as file:
-                fd = os.dup(file.fileno())
+        fd = create_anonymous_file("echomq-jobs")
         os.ftruncate(fd, _word(capacity) * _WORD_BYTES)
         table = cls(fd)
         table[TableField.BLOCKING_POSITION] = NO_POSITION

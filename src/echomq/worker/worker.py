@@ -31,6 +31,7 @@ from echomq.worker.execution.dependencies import enter_lifespans
 from echomq.worker.execution.executor import WorkerResources
 from echomq.worker.execution.hooks import ProcessHooks
 from echomq.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
+from echomq.worker.execution.isolation import Isolation, Replacement
 from echomq.worker.execution.process_main import is_task_process
 from echomq.worker.execution.process_pool import ProcessPool, available_cpus, check_process_tasks, locate_app
 from echomq.worker.execution.thread_pool import ThreadPool
@@ -69,12 +70,14 @@ class Supervision:
         app_target: The application's `module:attribute`, which task processes import.
         on_started: Awaited when the lifespans have been entered, before the first fetch.
         on_stuck: Called when a handler is still running in this process after its hard timeout.
+        replacement: Used when a job has to run alone for long. If None, the other jobs wait for it.
     """
 
     table: JobTable
     app_target: str
     on_started: Callable[[], Awaitable[None]]
     on_stuck: Callable[[], None]
+    replacement: Replacement | None = None
 
 
 class Worker:
@@ -426,6 +429,7 @@ class Worker:
             lifespan_resources=lifespan_resources,
             middleware=middleware,
             hook_threads=hook_threads,
+            isolation=Isolation(None if self._supervision is None else self._supervision.replacement),
             on_stuck=None if self._supervision is None else self._supervision.on_stuck,
             on_interrupt=self._handle_interrupt if ctrl_c_raises and is_main_thread else None,
         )

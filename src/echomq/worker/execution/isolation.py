@@ -4,17 +4,35 @@ See "What a crash costs" in docs/concepts/leases.md.
 """
 
 import asyncio
+import fcntl
 from collections.abc import Callable, Collection
-from typing import Final
+from typing import Final, NamedTuple
 
 from echomq.worker.attempt.state import Phase
 from echomq.worker.job import ActiveJob, ActiveJobSet
 
-__all__ = ["Isolation"]
+__all__ = ["Isolation", "Replacement"]
 
 _TURN_TIMEOUT_S: Final = 1.0
 """How long a suspect waits for other suspects."""
 _POLL_INTERVAL_S: Final = 0.01
+_MAX_BLOCKED_S: Final = 10.0
+"""How long a suspect keeps other jobs out before a supervised process is replaced."""
+_REPLACED_DRAIN_TIMEOUT_S: Final = 3600.0
+"""How long it then waits for the running jobs. Giving up sooner would only have the next process replaced too."""
+
+
+class Replacement(NamedTuple):
+    """Lets a supervised process leave the other jobs to a new one.
+
+    Attributes:
+        request: Drains this process and has another one started.
+        lock_fd: A file shared with the processes before and after this one, and locked by the one that has a suspect.
+            Suspects that ran out of memory together would do so again in separate processes.
+    """
+
+    request: Callable[[], None]
+    lock_fd: int
 
 
 class Isolation:
@@ -25,8 +43,10 @@ class Isolation:
             jobs may be fetched or started.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, replacement: Replacement | None = None) -> None:
         self.suspect: ActiveJob | None = None
+        self._replacement = replacement
+        self._replacement_timer: asyncio.TimerHandle | None = None
         self._lock = asyncio.Lock()
         self._in_line: set[ActiveJob] = set()
         self._running: list[Collection[ActiveJob]] = []
@@ -47,8 +67,13 @@ class Isolation:
         self._in_line.add(job)
         try:
             async with asyncio.timeout(_TURN_TIMEOUT_S):
-                await self._lock.acquire()
+                await self._wait_for_turn()
             self.suspect = job
+            if self._replacement is not None:
+                loop = asyncio.get_running_loop()
+                self._replacement_timer = loop.call_later(_MAX_BLOCKED_S, self._replacement.request)
+                if drain_timeout_s > _MAX_BLOCKED_S:
+                    drain_timeout_s = _REPLACED_DRAIN_TIMEOUT_S
             async with asyncio.timeout(drain_timeout_s):
                 while self._is_busy():  # noqa: ASYNC110 - rare, and an event would cost every other job a call
                     await asyncio.sleep(_POLL_INTERVAL_S)
@@ -62,12 +87,33 @@ class Isolation:
         """Let other jobs run again, if this job was keeping them out."""
         if self.suspect is job:
             self.suspect = None
+            if self._replacement is not None and self._replacement_timer is not None:
+                self._replacement_timer.cancel()
+                fcntl.lockf(self._replacement.lock_fd, fcntl.LOCK_UN)
             self._lock.release()
             for callback in self._listeners:
                 callback()
+
+    async def _wait_for_turn(self) -> None:
+        await self._lock.acquire()
+        try:
+            while self._replacement is not None and not _try_lock(self._replacement.lock_fd):  # noqa: ASYNC110 - a file
+                await asyncio.sleep(_POLL_INTERVAL_S)
+        except BaseException:
+            self._lock.release()
+            raise
 
     def _is_busy(self) -> bool:
         """Return whether a crash would make another job run again. Stuck jobs are ignored, as they may never end."""
         others = [job for running in self._running for job in running if job not in self._in_line]
         others += [job for leased in self._leased for job in leased.snapshot() if job.has_started]
         return any(job.phase not in (Phase.STUCK, Phase.ABANDONED) for job in others)
+
+
+def _try_lock(fd: int) -> bool:
+    """Lock a file unless another process has. The lock ends with this process, however it exits."""
+    try:
+        fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except (BlockingIOError, PermissionError):
+        return False
+    return True

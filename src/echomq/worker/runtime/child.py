@@ -90,6 +90,7 @@ class ChildProcess:
         config: RuntimeConfig,
         environ: Mapping[str, str],
         *,
+        lock_fd: int,
         on_ready: Callable[["ChildProcess"], None],
         on_metrics: Callable[["ChildProcess", MetricsReport], None],
     ) -> None:
@@ -109,10 +110,10 @@ class ChildProcess:
         concurrency = config.options.concurrency
         capacity = 2 * MAX_WORKER_SHARDS * (MAX_PENDING_ACKS + 2 * concurrency)
         self._table = JobTable.create(capacity + concurrency * MAX_BATCH_SIZE)  # A slot can hold a batch.
-        kwargs = {"table_fd": self._table.fd, "config_json": msgspec.json.encode(config).decode()}
+        kwargs = {"table_fd": self._table.fd, "lock_fd": lock_fd, "config_json": msgspec.json.encode(config).decode()}
         try:
             self._interpreter = ChildInterpreter(
-                process.main, "echomq-worker", kwargs, pass_fds=[self._table.fd], environ=environ
+                process.main, "echomq-worker", kwargs, pass_fds=[self._table.fd, lock_fd], environ=environ
             )
         except BaseException:
             self._table.close()

@@ -32,6 +32,7 @@ from echomq.connector.options import ConnectionOptions
 from echomq.errors import CredentialsError, EchoMQError, InvalidOptionError
 from echomq.protocol import Token
 from echomq.protocol.ids import JobId
+from echomq.worker.execution.isolation import Replacement
 from echomq.worker.job_table import NO_POSITION, JobTable, TableField
 from echomq.worker.programs import PROGRAMS
 from echomq.worker.runtime.config import RuntimeConfig
@@ -67,17 +68,19 @@ _METRICS_INTERVAL_S: Final = 1.0
 _GC_OBJECTS_PER_SLOT: Final = 20
 
 
-def main(socket_fd: int, liveness_fd: int, table_fd: int, config_json: str) -> int:
+def main(socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, config_json: str) -> int:
     """Run until shutdown, send the exit report and return the exit code.
 
     Args:
         socket_fd: The control channel.
         liveness_fd: The pipe for `exit_with_parent`.
         table_fd: The file that holds the `JobTable`.
+        lock_fd: The file for `Replacement`.
         config_json: The `RuntimeConfig`.
     """
     exit_with_parent(liveness_fd)
-    os.set_inheritable(table_fd, False)  # noqa: FBT003 - positional-only
+    for fd in (table_fd, lock_fd):
+        os.set_inheritable(fd, False)  # noqa: FBT003 - positional-only
     handle_signals(CONTROL_SIGNALS, ignore_signal)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # There is nothing to finish while the application is loading.
     unblock_signals()
@@ -87,7 +90,7 @@ def main(socket_fd: int, liveness_fd: int, table_fd: int, config_json: str) -> i
     timer.start()
     code: int = WorkerExitCode.FAILED
     try:
-        code = _WorkerProcess(config, timer, ControlChannel(socket_fd), JobTable(table_fd)).run()
+        code = _WorkerProcess(config, timer, ControlChannel(socket_fd), JobTable(table_fd), lock_fd).run()
     except (EchoMQError, OSError) as error:
         code = report_fatal_error(error)
     finally:
@@ -100,14 +103,20 @@ def main(socket_fd: int, liveness_fd: int, table_fd: int, config_json: str) -> i
 class _WorkerProcess:
     """Connects one `Worker` to signals, monitors and the supervisor."""
 
-    def __init__(self, config: RuntimeConfig, timer: ForceExitTimer, channel: ControlChannel, table: JobTable) -> None:
+    def __init__(
+        self, config: RuntimeConfig, timer: ForceExitTimer, channel: ControlChannel, table: JobTable, lock_fd: int
+    ) -> None:
         self._config = config
         self._timer = timer
         self._channel = channel
         self._table = table
         self._app = load_app(config.app)
         self._queues = select_queues(self._app, config.queues)
-        supervision = Supervision(table, config.app, on_started=self._report_ready, on_stuck=self._retire)
+        retire = partial(self._retire, "a job has to run alone")
+        replacement = Replacement(retire, lock_fd) if config.max_draining and not config.burst else None
+        supervision = Supervision(
+            table, config.app, on_started=self._report_ready, on_stuck=self._retire, replacement=replacement
+        )
         self._worker = create_worker(self._app, self._queues, config, supervision)
         self._health = HealthMonitor(
             self._app, self._worker, stall_ms=config.stall_ms(poll_scale(self._app, self._queues))
@@ -218,9 +227,9 @@ class _WorkerProcess:
         if phase is ShutdownPhase.DRAINING:
             self._table[TableField.IS_RETIRING] = True
 
-    def _retire(self) -> None:
-        """Drain and exit, because nothing else gets rid of a stuck task."""
-        self._reason.request_stop(REASON_STUCK, WorkerExitCode.LIMIT_REACHED)
+    def _retire(self, reason: str = REASON_STUCK) -> None:
+        """Drain and exit, because a job keeps this process from running others."""
+        self._reason.request_stop(reason, WorkerExitCode.LIMIT_REACHED)
 
     async def _tick(self) -> None:
         """Show the supervisor that the event loop is responsive."""

@@ -31,6 +31,7 @@ from echomq._utils.signals import (
     unblock_signals,
 )
 from echomq.errors import ValidationError
+from echomq.worker.job_table import create_anonymous_file
 from echomq.worker.runtime.child import ChildProcess, ProcessState
 from echomq.worker.runtime.config import RuntimeConfig
 from echomq.worker.runtime.control import Handover, TimedOutJob
@@ -123,11 +124,15 @@ class Supervisor:
         return self._exit_code or (WorkerExitCode.OK if self._total.is_clean else WorkerExitCode.FAILED)
 
     async def _run_processes(self) -> None:
-        await asyncio.gather(*(self._keep_running(number) for number in range(1, self._config.processes + 1)))
+        with contextlib.ExitStack() as stack:
+            lock_fds = [create_anonymous_file("echomq-isolation") for _ in range(self._config.processes)]
+            for fd in lock_fds:
+                stack.callback(os.close, fd)
+            await asyncio.gather(*(self._keep_running(index + 1, fd) for index, fd in enumerate(lock_fds)))
         if self._is_quiet:  # Exiting would make the process manager start the command again.
             await self._stopping.wait()
 
-    async def _keep_running(self, number: int) -> None:
+    async def _keep_running(self, number: int, lock_fd: int) -> None:
         """Keep one process serving until shutdown, while those that it has replaced drain."""
         backoff = ExponentialBackoff(SYSTEM_RANDOM, initial_ms=_INITIAL_RESTART_DELAY_MS, max_ms=_MAX_RESTART_DELAY_MS)
         retired: set[asyncio.Task[None]] = set()
@@ -135,7 +140,12 @@ class Supervisor:
             wakeup = self._wakeup  # Captured first, so that a change during a failing startup is not missed.
             try:
                 child = ChildProcess(
-                    number, self._config, self._environ, on_ready=self._handle_ready, on_metrics=self._metrics.update
+                    number,
+                    self._config,
+                    self._environ,
+                    lock_fd=lock_fd,
+                    on_ready=self._handle_ready,
+                    on_metrics=self._metrics.update,
                 )
             except OSError as error:
                 await self._delay_restart(f"Worker process {number} failed to start ({error})", backoff, wakeup)

@@ -19,6 +19,7 @@ from echomq.worker.attempt.outcome import (
 )
 from echomq.worker.execution.executor import Executor, WorkerResources
 from echomq.worker.execution.invoke import RawInvoker, TaskResolver
+from echomq.worker.execution.isolation import Isolation
 from echomq.worker.execution.process_pool import ProcessPool
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.job import ActiveJob
@@ -39,6 +40,7 @@ class ExecutorHarness:
         self.lifespan_resources: dict[type, object] = {}
         self.threads = ThreadPool(2, "harness")
         self.processes = ProcessPool(1)
+        self.isolation = Isolation()
         self.stats = WorkerStats()
         self.finished: list[tuple[ActiveJob, AckAction]] = []
         self.interrupts: list[KeyboardInterrupt] = []
@@ -57,6 +59,7 @@ class ExecutorHarness:
             rng=FixedRandom(0.5),
             lifespan_resources=self.lifespan_resources,
             middleware=self.app.middleware,
+            isolation=self.isolation,
             on_interrupt=self.interrupts.append,
         )
         queue = make_resources(self.app.ajobs("mail"))

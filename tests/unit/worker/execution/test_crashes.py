@@ -1,8 +1,12 @@
 """Tests for reporting the start of an attempt, and for running suspects alone."""
 
 import asyncio
-from collections.abc import Sequence
+import os
+import sys
+from collections.abc import Iterator, Sequence
+from subprocess import PIPE
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,6 +19,7 @@ from echomq.worker.attempt.outcome import DeferAction, ReleaseAction, RetryActio
 from echomq.worker.attempt.state import Event
 from echomq.worker.execution import executor, isolation, prepare
 from echomq.worker.job import ActiveJob
+from echomq.worker.job_table import create_anonymous_file
 from tests.unit.worker.execution import cpu_tasks
 from tests.unit.worker.execution.harness import ExecutorHarness, payload_for, stub_attempt_info
 from tests.unit.worker.helpers import ManualLoopTime, make_job_id, wait_until
@@ -223,3 +228,61 @@ class TestIsolation:
         assert harness.finished == [(holder, ReleaseAction()), (waiter, ReleaseAction())]
         claims.start()
         await claims.wait_for_running(1)
+
+
+class TestReplacement:
+    @pytest.fixture
+    def replacement(self, harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+        monkeypatch.setattr(isolation, "_MAX_BLOCKED_S", 200.0)
+        replacement = isolation.Replacement(Mock(), create_anonymous_file("test"))
+        harness.isolation = isolation.Isolation(replacement)
+        yield replacement
+        os.close(replacement.lock_fd)
+
+    @pytest.mark.parametrize("is_long", [True, False])
+    async def test_is_requested_for_a_long_suspect(
+        self, harness: ExecutorHarness, claims: Claims, replacement: Any, monkeypatch: pytest.MonkeyPatch, is_long: bool
+    ) -> None:
+        clock = ManualLoopTime(monkeypatch)
+        suspect = claims.start(9)
+        await claims.wait_for_running(1)
+        await clock.advance(201_000 if is_long else 1_000)
+        claims.running.pop().set()
+        assert isinstance(await harness.action_for(suspect), Completion)
+        await clock.advance(201_000)
+        assert replacement.request.call_count == is_long
+
+    async def test_suspect_stays_in_the_replaced_process_until_its_long_jobs_end(
+        self, harness: ExecutorHarness, claims: Claims, replacement: Any, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        clock = ManualLoopTime(monkeypatch)
+        claims.start(1)
+        await claims.wait_for_running(1)
+        suspect = claims.start(8)
+        await wait_until(lambda: harness.isolation.suspect is suspect)
+        await clock.advance(500_000)
+        assert (replacement.request.call_count, suspect.is_resolved) == (1, False)
+        claims.running.pop().set()
+        await clock.advance(1_000)
+        await wait_until(lambda: suspect.has_started)
+
+    @pytest.mark.slow
+    async def test_processes_take_turns_with_their_suspects(
+        self, harness: ExecutorHarness, claims: Claims, replacement: Any, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        fd = replacement.lock_fd
+        code = f"import fcntl; fcntl.lockf({fd}, fcntl.LOCK_EX | fcntl.LOCK_NB); print('locked', flush=True); input()"
+        for _ in range(2):  # The second round shows that a finished suspect has given up the lock.
+            other = await asyncio.create_subprocess_exec(
+                sys.executable, "-S", "-c", code, stdin=PIPE, stdout=PIPE, pass_fds=[fd]
+            )
+            assert other.stdout is not None
+            assert await other.stdout.readline() == b"locked\n"
+            with monkeypatch.context() as patch:
+                patch.setattr(isolation, "_TURN_TIMEOUT_S", 0.05)
+                assert isinstance(await harness.action_for(claims.start(9)), DeferAction)
+            await other.communicate(b"\n")
+            suspect = claims.start(9)
+            await claims.wait_for_running(1)
+            claims.running.pop().set()
+            assert isinstance(await harness.action_for(suspect), Completion)
