@@ -1,7 +1,8 @@
 # Every target installs what it needs into .venv. Requires Python 3.11 or later; choose one with PYTHON=/path/to/python.
 #
 #   make demo          process thousands of real files with two workers, killing one of them
-#   make test          lint, type-check and run the default tests against the built wheel
+#   make test          lint, type-check and run the fast tests against the built wheel
+#   make test-slow     run the tests that start processes or take long
 #   make test-servers  run the server-dependent tests on other Valkey and Redis versions
 #   make test-browser  run the dashboard tests in Chromium, which must be installed
 #   make test-postgres run the Django tests that need PostgreSQL, which must be installed
@@ -11,7 +12,7 @@
 #   make chaos         kill, freeze, partition and reshard real deployments under load (ARGS=--help)
 #   make soak          long property runs and repeated worker kills
 #   make fuzz          fuzz the native module under sanitizers (SECONDS=120)
-#   make coverage      measure the branch coverage of the default tests
+#   make coverage      measure the branch coverage of the fast and slow tests
 #   make docs          build the documentation site into site/
 #   make dist          build and check the sdist and the wheel in dist/
 #   make generate      regenerate the sync client and the generated documentation
@@ -33,13 +34,17 @@ unexport PYTHONDONTWRITEBYTECODE
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* `getconf _NPROCESSORS_ONLN`)
 
-.PHONY: demo test lint types pytest test-servers test-browser test-postgres test-prometheus test-django6 test-all chaos soak fuzz coverage docs dist generate bench bench-page clean
+.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-prometheus test-django6 test-all chaos soak fuzz coverage docs dist generate bench bench-page clean
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
 	$(BIN)/echomq demo
 
-test: lint types pytest
+test: lint types
+	$(BIN)/python $(PYTEST) -m "not slow or smoke" $(ARGS)
+
+test-slow: $(DEV)
+	$(BIN)/python $(PYTEST) -m "slow and not smoke" $(ARGS)
 
 lint: $(DEV)
 	$(BIN)/ruff format --check $(CODE)
@@ -73,7 +78,7 @@ test-django6:
 	build/django6/bin/python $(PYTEST) --postgres tests/integration/django -k "not outages" $(ARGS)
 
 test-all:
-	$(MAKE) test test-servers fuzz ARGS=--extended FLUSH_HZ=50
+	$(MAKE) test test-slow test-servers fuzz ARGS=--extended FLUSH_HZ=50
 
 chaos: $(DEV)
 	$(BIN)/python -m tests.chaos $(ARGS)

@@ -56,9 +56,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.import_plugin("tests.support.tiers")
     for marker in (
         "needs(feature): skip unless the server has the feature; see tests/support/features.py",
-        "slow: starts processes or waits for real time",
         "extended: run only with --extended",
         *(f"{marker}: run only with --{marker}" for marker in _PROGRAMS),
         "sample(count): without --extended, run only this many parameter sets per implementation",
