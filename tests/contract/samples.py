@@ -169,6 +169,7 @@ TOLERATES_CORRUPT_ROWS: Final = frozenset(
         "complete_many",
         "complete_recorded",
         "extend_many",
+        "mark_started",
         "reprocess_many",
         "purge",
         "drain",

@@ -213,9 +213,7 @@ class LockStep(CombinationRules, ScheduleRules):
     @rule(limit=limits, max_attempts=attempt_limits, span=hours, crashes=attempt_limits)
     def reap(self, limit: int, max_attempts: int | None, span: int, crashes: int | None) -> None:
         self.advance_time(span)
-        self.step(
-            reap(self.keys, limit=limit, max_attempts=max_attempts, max_crashes=crashes)
-        )
+        self.step(reap(self.keys, limit=limit, max_attempts=max_attempts, max_crashes=crashes))
 
     @rule(choice=holders)
     def mark_started(self, choice: tuple[int, int]) -> None:

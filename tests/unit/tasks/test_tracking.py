@@ -20,8 +20,8 @@ from echomq.errors import (
 )
 from echomq.testing import MemoryApp, memory_app
 from echomq.worker import WorkerStats
-from echomq.worker.notices import NoticeReader
-from echomq.worker.scheduler import Scheduler
+from echomq.worker.services.notices import NoticeReader
+from echomq.worker.services.scheduler import Scheduler
 from echomq.workflows import chain
 from tests.support.tracking import Tracking
 from tests.unit.tasks.test_enqueue_hooks import Enqueue, Hook, every_path

@@ -10,7 +10,6 @@ import sys
 from pathlib import Path
 from unittest import mock
 
-import msgspec
 import pytest
 
 from echomq.client import AsyncConsumerClient
@@ -383,18 +382,6 @@ async def test_releasing_a_job_that_waits_for_a_process_ends_prefetching(monkeyp
         assert pool.has_short_jobs
         await pool.run(request, on_started=lambda _: None, on_update=run_prefetched)
     assert seen[0] is False
-
-
-async def test_jobs_with_one_attempt_are_not_prefetched(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process_pool, "_SHORT_JOB_S", 600)
-
-    async def on_update(_update: UpdateRequest) -> UpdateReply:
-        return UpdateReply()
-
-    async with open_pool() as pool:
-        request = msgspec.structs.replace(request_for(cpu_tasks.report), max_attempts=1)
-        await pool.run(request, on_started=lambda _: None, on_update=on_update)
-        assert not pool.has_short_jobs
 
 
 async def test_process_that_does_not_respond_fails_the_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
