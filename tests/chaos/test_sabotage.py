@@ -7,6 +7,8 @@ import pytest
 from tests.chaos.sabotage import build_unfenced_module
 from tests.chaos.scenarios import run_scenario
 
+pytestmark = pytest.mark.slow
+
 
 def test_catches_lua_without_fencing(tmp_path: Path) -> None:
     report = run_scenario("black-hole", tmp_path, module=None, sabotage="fencing")

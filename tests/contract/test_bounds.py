@@ -55,6 +55,7 @@ BULK: list[tuple[str, str, Callable[[QueueKeys], Call[object]]]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "state", "build"), BULK, ids=[f"{name} {state}" for name, state, _ in BULK])
 @pytest.mark.sample(2)
 def test_bulk_transition_changes_at_most_1000_rows(

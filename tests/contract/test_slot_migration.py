@@ -109,6 +109,7 @@ def test_declared_keys_share_the_slot_of_the_queue(sample: Sample) -> None:
     assert len(call.transition.keys) > call.transition.optional_keys, "a call without keys cannot be routed"
 
 
+@pytest.mark.slow
 @all_samples
 def test_half_migrated_slot_rejects_transition_without_changes(peers: dict[Node, Peer], sample: Sample) -> None:
     """The declared keys decide which node runs a script, so move them both before and after the derived ones."""
@@ -151,6 +152,7 @@ def atomic_cluster(cluster: ClusterDeployment) -> ClusterDeployment:
     return cluster
 
 
+@pytest.mark.slow
 def test_atomic_migration_carries_the_effects_of_every_transition(
     atomic_cluster: ClusterDeployment, peers: dict[Node, Peer]
 ) -> None:

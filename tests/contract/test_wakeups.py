@@ -142,6 +142,7 @@ def test_remainder_token_absorbs_list_overflow(case: Case) -> None:
     assert sum(case.wake_tokens()) == 100
 
 
+@pytest.mark.slow
 def test_remainder_token_is_capped_at_1000(case: Case) -> None:
     lane = case.seed()
     for number in range(1, 1502):

@@ -4,11 +4,14 @@ import re
 import subprocess
 import sys
 
+import pytest
+
 from tests.docs.pages import ROOT, page
 
 FIGURE = re.compile(r"\d+(?:[,.]\d+)*")
 
 
+@pytest.mark.slow
 def test_generated_text_matches_saved_results() -> None:
     command = [sys.executable, "-m", "comparison.page", "--check"]
 

@@ -121,6 +121,7 @@ def status(port: int, probe: dict[str, Any]) -> int | None:
         return getattr(error, "code", None)
 
 
+@pytest.mark.slow
 async def test_only_readiness_depends_on_the_server(server: RealServer) -> None:
     port = free_port()
     environ = {variable["name"]: variable["value"] for variable in CONTAINER["env"] if "value" in variable}

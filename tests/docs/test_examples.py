@@ -11,6 +11,7 @@ from tests.docs.pages import PAGES, check_program, files_of, page, programs_of, 
 _WORKER_COMMAND = re.compile(r"<!-- test: worker -->\n```sh\n(echomq worker .*)")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [path for path in PAGES if "```python" in page(path)])
 def test_examples_print_documented_output(path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text, home = page(path), tmp_path / "home"

@@ -5,10 +5,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from echomq import Context
 from tests.docs.pages import environment, expected_output, files_of, page
 
 
+@pytest.mark.slow
 def test_subprocess_example_runs_as_script(tmp_path: Path) -> None:
     source = files_of(page("docs/how-to/timeouts.md"))["images.py"]
     path = tmp_path / "images.py"

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.docs.pages import ROOT, environment, running_worker
 
 CLIENT = """
@@ -20,6 +22,7 @@ with TestClient(api.api) as client:
 """
 
 
+@pytest.mark.slow
 def test_example_passes_its_tests_and_works_with_a_worker(tmp_path: Path) -> None:
     project = shutil.copytree(ROOT / "examples" / "fastapi_reports", tmp_path / "project")
     with running_worker("echomq worker tasks:app", project, tmp_path / "home"):

@@ -12,6 +12,8 @@ import pytest
 
 from tests.docs.pages import environment, files_of, page, running_worker
 
+pytestmark = pytest.mark.slow
+
 PAGE = page("docs/how-to/frameworks.md")
 FILES = files_of(PAGE)
 COMMANDS = re.findall(r"^(echomq .*)$", PAGE, re.MULTILINE)

@@ -26,6 +26,7 @@ def test_documented_extras_exist(texts: dict[Path, str]) -> None:
     assert {"all"} <= {name for names in lists for name in names.split(",")} <= set(project["optional-dependencies"])
 
 
+@pytest.mark.slow
 def test_extras_are_not_counted(texts: dict[Path, str]) -> None:
     count = re.compile(r"\b(?:\d+|two|three|four|five|six|seven|eight|nine|ten)\s+extras\b", re.IGNORECASE)
     assert [path for path, text in texts.items() if count.search(text)] == []

@@ -168,6 +168,7 @@ take            100 per call         10.69     3.86    0.36               10.94 
     }
 
 
+@pytest.mark.slow
 def test_locating_and_building_module(tmp_path: Path) -> None:
     path_block, build_block = blocks("shell", "Get the module")
     result = run(path_block.splitlines()[0].removeprefix("$ "), tmp_path)
@@ -258,6 +259,7 @@ def test_manual_claim_example(server: RealServer, connection: RawConnection) -> 
     assert [matches(*pair) for pair in zip(formatted, expected, strict=True)] == [True] * 3
 
 
+@pytest.mark.slow
 def test_verification_commands(server: RealServer, connection: RawConnection, keys: QueueKeys, tmp_path: Path) -> None:
     with SyncConnector(ConnectionOptions(url=server.url)) as client:
         client.run(enqueue(keys, J1, b"x"))

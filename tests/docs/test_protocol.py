@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from echomq import EchoMQ
 from echomq.tasks.serialization.envelope import Envelope, decode_envelope
 
@@ -12,6 +14,7 @@ ROOT = Path(__file__).parents[2]
 ENVELOPE_PAGE = (ROOT / "docs" / "protocol" / "envelope.md").read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_generated_pages_are_up_to_date() -> None:
     subprocess.run([sys.executable, ROOT / "tools" / "tables.py", "--check"], check=True)
 

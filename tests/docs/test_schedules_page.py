@@ -3,10 +3,13 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from echomq import Cron, EchoMQ
 from tests.docs.pages import page, run_echomq
 
 
+@pytest.mark.slow
 def test_schedule_next_output(tmp_path: Path) -> None:
     [(command, output)] = re.findall(r"\$ echomq (schedule next .*)\n([^`]+)", page("docs/how-to/schedules.md"))
     with EchoMQ(home=tmp_path, environ={}) as app:

@@ -42,11 +42,13 @@ def run_pytest(project: Path, tests: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.slow
 def test_sample_tests_pass(project: Path) -> None:
     result = run_pytest(project, ".")
     assert re.search(r"^9 passed", result.stdout, re.MULTILINE), result.stdout + result.stderr
 
 
+@pytest.mark.slow
 def test_usefixtures_setting_isolates_every_test(project: Path) -> None:
     (project / "pytest.ini").unlink()
     (settings,) = re.findall(r"^```toml\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)

@@ -7,12 +7,14 @@ import sys
 from pathlib import Path
 
 import psutil
+import pytest
 
 from tests.docs.pages import ROOT, environment, running_worker
 
 WORKER = "echomq worker tasks:app --lease 1"
 
 
+@pytest.mark.slow
 def test_counts_are_exact_after_a_worker_is_killed_in_the_middle_of_a_file(tmp_path: Path) -> None:
     project = shutil.copytree(ROOT / "examples" / "word_count", tmp_path / "project")
     texts, home = tmp_path / "texts", tmp_path / "home"

@@ -19,6 +19,8 @@ from tests.e2e.helpers import SampleTree
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 60.0
 
 # Restore the SIGINT handler: a test run started in the background inherits an ignored SIGINT.
@@ -127,6 +129,7 @@ def test_interrupt_cleans_up_processes_and_keys(
     assert demo_keys(real_server) == []
 
 
+@pytest.mark.smoke
 def test_workers_exit_when_demo_is_killed(real_server: RealServer, tree: SampleTree) -> None:
     with start_demo(real_server, str(tree.directory)) as process:
         match = re.search(r"pid (\d+), pid (\d+)", read_until(process, "Started 2 workers"))

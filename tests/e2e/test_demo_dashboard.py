@@ -17,6 +17,8 @@ from echomq import EchoMQ
 from echomq.workflows import WorkflowState
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @contextlib.contextmanager
 def start_demo(temporary: Path, *arguments: str) -> Iterator["subprocess.Popen[str]"]:

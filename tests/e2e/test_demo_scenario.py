@@ -63,6 +63,7 @@ def run_scenario(server: RealServer, tree: Path, display: RecordingDisplay, *pro
     return run_demo(server.url, DemoOptions(directory=tree, worker_command=command), display)
 
 
+@pytest.mark.slow
 def test_no_result_is_lost_when_busy_worker_is_killed(
     real_server: RealServer, tree: SampleTree, recorder: RecordingDisplay
 ) -> None:
@@ -105,6 +106,7 @@ def test_small_lanes_do_not_wait_for_large_lane(
     assert all(lane.start_p99_ms < large.start_p50_ms for lane in small if lane.start_p99_ms is not None)
 
 
+@pytest.mark.slow
 def test_equal_folders_get_equal_shares(real_server: RealServer, tmp_path: Path, recorder: RecordingDisplay) -> None:
     for folder in "abcd":
         (tmp_path / folder).mkdir()
@@ -131,6 +133,7 @@ def test_kills_worker_even_with_single_file(
     assert report.is_ok
 
 
+@pytest.mark.slow
 def test_detects_wrong_result(real_server: RealServer, tree: SampleTree, recorder: RecordingDisplay) -> None:
     report = run_scenario(real_server, tree.directory, recorder, "-c", MISCOUNTING_WORKER)
 
@@ -154,6 +157,7 @@ def test_detects_dead_job(real_server: RealServer, tree: SampleTree, recorder: R
     assert no_demo_keys(real_server)
 
 
+@pytest.mark.slow
 def test_startup_failure_includes_worker_stderr(
     real_server: RealServer, tree: SampleTree, recorder: RecordingDisplay
 ) -> None:
@@ -162,6 +166,7 @@ def test_startup_failure_includes_worker_stderr(
     assert no_demo_keys(real_server)
 
 
+@pytest.mark.slow
 def test_unexpected_worker_exit_aborts_demo(
     real_server: RealServer, tree: SampleTree, recorder: RecordingDisplay
 ) -> None:

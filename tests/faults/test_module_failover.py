@@ -74,6 +74,7 @@ def run_until_error(workload: Workload) -> None:
         workload.step()
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(2))
 def test_failover_completes_every_job_exactly_once(keys: QueueKeys, seed: int, module: str) -> None:

@@ -21,6 +21,8 @@ from tests.support.module_body import ModuleBody
 from tests.support.servers import RealServer, valkey_server
 from tests.support.state import HOUR
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def primary(module: str) -> Iterator[RealServer]:

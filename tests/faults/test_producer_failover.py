@@ -15,6 +15,8 @@ from tests.integration.client.test_enqueue_retry import PATIENT, both, call
 from tests.support.topologies import ClusterDeployment, cluster_deployment, sentinel_deployment
 from tests.support.workers import eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.extended  # The chaos suite runs a failover by default.
 @pytest.mark.parametrize("freeze", [False, True], ids=["kill", "freeze"])
@@ -109,6 +111,7 @@ async def test_enqueue_does_not_depend_on_the_node_that_leases_ids(cluster: Clus
 
 
 @both
+@pytest.mark.smoke
 async def test_durable_enqueues_follow_shards_and_moved_slots(cluster: ClusterDeployment, is_sync: bool) -> None:
     if not has_waitaof(cluster.servers[0]):
         pytest.skip("the server has no WAITAOF")

@@ -25,6 +25,7 @@ def _wait_for_replica(connection: RawConnection) -> None:
     assert connection.execute("WAIT", 1, 20_000) == 1
 
 
+@pytest.mark.slow
 def test_replica_and_aof_do_not_need_module(module: str, keys: QueueKeys) -> None:
     load_args = ("--loadmodule", module)
     with (
@@ -139,6 +140,7 @@ def _replicated_pair(module: str) -> Iterator[tuple[RealServer, RawConnection, R
         yield old, old_connection, new, new_connection
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["failover", "demotion"])
 def test_demotion_unblocks_clients(module: str, keys: QueueKeys, how: str) -> None:
     with _replicated_pair(module) as (old, old_connection, new, new_connection):
@@ -155,6 +157,7 @@ def test_demotion_unblocks_clients(module: str, keys: QueueKeys, how: str) -> No
             assert waiter.receive().ids == [J1]
 
 
+@pytest.mark.slow
 def test_job_enqueued_with_failover_is_taken_on_new_primary(module: str, keys: QueueKeys) -> None:
     with _replicated_pair(module) as (old, old_connection, new, new_connection):
         with blocked_takers(old, keys, TAKE_ONE) as (waiter,):

@@ -108,6 +108,7 @@ def test_node_without_rows_replies_tryagain(cluster: Cluster, node: str, name: s
     assert reply.code == "TRYAGAIN"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
 def test_commands_work_on_stable_slot(cluster: Cluster, name: str) -> None:
     assert not isinstance(cluster.source.execute(*CALLS[name]), ErrorReply)

@@ -17,6 +17,8 @@ from tests.support.module_body import native_commands
 from tests.support.servers import RealServer
 from tests.support.unloading import assert_server_survives, unload
 
+pytestmark = pytest.mark.slow
+
 _LUA_TRANSITIONS = ("enqueue", "claim", "gclaim", "complete", "retry", "reap", "promote")
 _AOF_ARGS = ("--save", "", "--appendonly", "yes", "--appendfsync", "always")
 

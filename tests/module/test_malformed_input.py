@@ -71,6 +71,7 @@ def test_rejects_long_key_id_or_number_in_any_position(body: ModuleBody, sample:
     assert digest(body.connection) == before
 
 
+@pytest.mark.slow
 def test_accepts_large_payload_error_and_result(body: ModuleBody) -> None:
     case, text = Case(body, KEYS), b"p" * (24 * MB)
     connection, row = body.connection, KEYS.job(J1)
@@ -149,6 +150,7 @@ def test_length_validation_is_not_quadratic(body: ModuleBody, name: str) -> None
     assert with_large < 20 * max(baseline, 1000)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("sample", ONE_PER_COMMAND, ids=str)
 def test_rejects_a_million_arguments(body: ModuleBody, sample: Sample) -> None:

@@ -44,5 +44,6 @@ def test_requires_ping_on_older_servers(module: str) -> None:
     assert loads_without(module, "PING") == has_feature("prefix_acl")
 
 
+@pytest.mark.slow
 def test_requires_exists_in_cluster(module: str) -> None:
     assert not loads_without(module, "EXISTS", "--cluster-enabled", "yes", "--cluster-port", str(free_port()))

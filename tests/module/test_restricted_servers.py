@@ -46,6 +46,7 @@ def test_respects_min_replicas_to_write(body: ModuleBody, sample: Sample) -> Non
     assert body.dump() == before
 
 
+@pytest.mark.slow
 def test_replica_rejects_commands(server: RealServer, body: ModuleBody, module: str) -> None:
     with (
         valkey_server("--loadmodule", module, "--replicaof", f"127.0.0.1 {server.port}") as replica_server,
@@ -63,6 +64,7 @@ def test_replica_rejects_commands(server: RealServer, body: ModuleBody, module: 
             assert replica.execute("DEBUG", "DIGEST") == before == body.connection.execute("DEBUG", "DIGEST")
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-random"])
 def test_replica_stays_consistent_under_eviction(module: str, policy: str) -> None:

@@ -53,6 +53,7 @@ def test_park_ms_limits_wait(server: RealServer, keys: QueueKeys) -> None:
     assert result.waited_ms >= 50
 
 
+@pytest.mark.slow
 def test_park_ms_defaults_to_one_second(server: RealServer, keys: QueueKeys) -> None:
     with closing(BlockingTaker(server.unix_path)) as waiter:
         assert 1000 <= waiter.take(keys, TakeRequest(park_ms=b"")).waited_ms < 20_000

@@ -111,6 +111,7 @@ def test_allowed_with_subscriber(server: RealServer, connection: RawConnection, 
     assert other.receive() == [b"message", b"x", b"still there"]
 
 
+@pytest.mark.slow
 def test_allowed_with_replication(module: str) -> None:
     with (
         valkey_server("--loadmodule", module, *_SERVER_ARGS, "--repl-diskless-sync-delay", "0", tcp=True) as first,

@@ -91,6 +91,7 @@ def test_publishes_only_to_permitted_channels(
     }
 
 
+@pytest.mark.slow
 @pytest.mark.sample(3)
 @for_each_call
 @for_each_mode

@@ -11,6 +11,8 @@ import pytest
 
 from tests.support.servers import built_module
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 SO = "echomq/_native/emq.so"
 BUILD_FAILURE_FILE = "echomq/_native/why_not.txt"

@@ -17,6 +17,7 @@ from tests.support.module_body import ModuleBody
 from tests.support.servers import RealServer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("body", "server"), [(LuaBody, "real_server"), (ModuleBody, "module_server")])
 def test_server_matches_memory(
     request: pytest.FixtureRequest, body: type[LuaBody], server: str, keys: QueueKeys

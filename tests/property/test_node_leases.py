@@ -87,7 +87,9 @@ class NodeLeases(RuleBasedStateMachine):
         self.body.advance(span)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("body", ["lua", "memory"], indirect=True)
+@pytest.mark.smoke
 def test_granted_time_ranges_never_overlap(body: Body) -> None:
     class StateMachine(NodeLeases):
         def __init__(self) -> None:

@@ -38,6 +38,7 @@ class FullModule(FullLua, ModuleBody):
     name = "full module"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("body", "server"), [(FullLua, "real_server"), (FullModule, "module_server")])
 def test_out_of_memory_server_matches_memory(
     request: pytest.FixtureRequest, body: type[LuaBody], server: str, keys: QueueKeys

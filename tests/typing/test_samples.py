@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 SAMPLES = sorted(path.relative_to(ROOT) for path in Path(__file__).resolve().parent.glob("*/*.py"))
 REPORTED = re.compile(r"^(.*?):(\d+): error: .*\[([\w-]+)\]$", re.MULTILINE)
@@ -33,7 +35,6 @@ def test_mypy_reports_exactly_the_expected_errors() -> None:
     assert sorted(REPORTED.findall(result.stdout)) == sorted(expected), result.stdout + result.stderr
 
 
-@pytest.mark.slow
 def test_pyright_accepts_injected_parameters() -> None:
     command = [sys.executable, "-m", "pyright", "--pythonpath", sys.executable, "--project", str(Path(__file__).parent)]
     environ = {**os.environ, "PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}  # Skips the online check for a newer version.

@@ -167,6 +167,7 @@ def test_sync_method_works_without_a_calling_frame() -> None:
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stderr == b""
 
 
+@pytest.mark.slow
 def test_signatures_and_help_show_no_environment_value(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ECHOMQ_URL", "valkey://user:hunter2@localhost")
     assert "hunter2" in repr(os.environ)

@@ -142,6 +142,7 @@ def test_invalid_uncounted_attempts_read_as_zero(case: Case) -> None:
     assert take_jobs(case, 4)[0] == J1
 
 
+@pytest.mark.slow
 @given(pattern=st.text("rf", min_size=1, max_size=14), size=st.integers(1, 5), weight=st.integers(1, 4))
 def test_each_job_is_served_once_and_retries_stay_ordered(case: Case, pattern: str, size: int, weight: int) -> None:
     case.given(waiting(case, RED, pattern).weight(RED, weight))

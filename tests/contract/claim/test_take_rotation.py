@@ -207,6 +207,7 @@ def test_invalid_weight_defaults_to_one(case: Case, invalid: bytes) -> None:
     assert lanes_served(case, 4) == "rbrb"
 
 
+@pytest.mark.slow
 def test_weight_and_partial_turn_are_clamped_to_1000(case: Case) -> None:
     seed = fill_lane(fill_lane(case.seed(), RED, 1, 1004), BLUE, 2001, 3)
     seed.fields(case.keys.group_weight, **{RED: b"900000000000000"})

@@ -45,6 +45,7 @@ def test_deletes_corrupt_rows(case: Case) -> None:
     case.assert_step(drain(case.keys), Drained(2, more=False), case.seed())
 
 
+@pytest.mark.slow
 def test_base_protocol_form_is_limited_to_1000(case: Case) -> None:
     seed = case.seed()
     for number in range(1, 1002):

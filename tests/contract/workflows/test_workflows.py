@@ -178,6 +178,7 @@ def test_triggers(driver: Driver, error: str | None, states: str) -> None:
     assert driver.states() == states
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("queue", [HOME, OTHER.queue])
 def test_always_step_waits_for_cancelled_jobs_and_runs_again_after_a_retry(driver: Driver, queue: str) -> None:
     cleanup = step(3, 0, 1, trigger=Trigger.ALWAYS)
@@ -331,6 +332,7 @@ def test_corrupt_lane_fails_only_its_step(driver: Driver) -> None:
     assert driver.states() == "failed enqueued"
 
 
+@pytest.mark.slow
 def test_failed_workflows_leave_no_keys_after_retention(case: Case) -> None:
     driver = Driver(case, limit=500)
     for n in range(10, 70, 3):

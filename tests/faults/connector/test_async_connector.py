@@ -107,6 +107,7 @@ async def test_timeout_fails_all_in_flight_calls() -> None:
             assert type(await outcome(slow[0])) is OutcomeUnknownError, "its own deadline had not passed"
 
 
+@pytest.mark.slow
 async def test_calls_held_by_backpressure_fail_as_not_sent() -> None:
     buffer_full, finished = threading.Event(), threading.Event()
 

@@ -149,6 +149,7 @@ class TestTimeouts:
                 assert caught.value.idempotent
                 assert await client.run(CALLS[0], reply_timeout_ms=10_000) == Enqueued(JOBS[0])
 
+    @pytest.mark.slow
     async def test_timeout_in_batch_keeps_earlier_verdicts(self, factory: ConnectorFactory) -> None:
         def stop_replying(conn: ScriptedConnection) -> None:
             conn.handshake()

@@ -59,6 +59,7 @@ class TestDiscovery:
             assert await client.command("SET", "key", "1") == b"OK"
             assert [node.port for node in await client.primaries()] == [sentinels.primary.port]
 
+    @pytest.mark.slow
     async def test_skips_a_frozen_sentinel(self, factory: ConnectorFactory, sentinels: SentinelDeployment) -> None:
         sentinels.sentinels[0].freeze()
         try:
@@ -97,6 +98,7 @@ class TestDiscovery:
                 await client.command("PING")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     ["freeze", pytest.param("kill", marks=pytest.mark.extended), pytest.param("manual", marks=pytest.mark.extended)],
@@ -133,6 +135,7 @@ async def test_every_connection_moves_to_the_promoted_replica(fault: str) -> Non
             assert new.call("GET", "writes") == b"2"
 
 
+@pytest.mark.slow
 async def test_last_known_primary_is_used_while_no_sentinel_responds(caplog: pytest.LogCaptureFixture) -> None:
     with sentinel_deployment() as deployment:
         first, second = open_both(deployment.url)

@@ -50,6 +50,7 @@ def job_ids_for(child: int) -> list[JobId]:
     return [JobId.from_snowflake(child * 1_000_000 + number) for number in range(CALLS)]
 
 
+@pytest.mark.slow
 def test_sync_connector_works_in_forked_children(server: RealServer) -> None:
     with SyncConnector(ConnectionOptions(url=server.url)) as client:
         parent_client_id = client.command("CLIENT", "ID")
@@ -78,6 +79,7 @@ def test_child_does_not_inherit_held_lock(server: RealServer) -> None:
             assert all_succeeded([child])
 
 
+@pytest.mark.slow
 def test_async_connector_works_in_forked_children(server: RealServer) -> None:
     async def parent() -> None:
         async with await AsyncConnector.connect(ConnectionOptions(url=server.url)) as client:

@@ -139,6 +139,7 @@ async def test_reconnects_after_server_restart() -> None:
             assert await waiting == b"1"
 
 
+@pytest.mark.slow
 async def test_reconnects_after_reply_timeout() -> None:
     blpop_received = threading.Event()
 
@@ -274,6 +275,7 @@ async def test_closed_with_connector(server: RealServer) -> None:
         client.long_poll(KEY)
 
 
+@pytest.mark.slow
 async def test_close_does_not_hang_on_frozen_server() -> None:
     with valkey_server() as server:
         async with AsyncConnector(ConnectionOptions(url=server.url)) as client:

@@ -161,6 +161,7 @@ async def test_unblock_is_retried_if_it_overtakes_the_call(
     assert (result.verdict, tries) == (None, 3)
 
 
+@pytest.mark.slow
 async def test_wake_never_loses_a_concurrently_claimed_job(client: AsyncConnector, server: RealServer) -> None:
     poller = client.long_poll(KEYS.wake)
     async with AsyncConnector(ConnectionOptions(url=server.url)) as producer:
@@ -311,6 +312,7 @@ async def test_unsupported_while_blpop_is_outstanding() -> None:
                 await asyncio.sleep(0.001)
 
 
+@pytest.mark.slow
 async def test_deadline_is_block_time_plus_reply_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(long_poll, "_SERVER_TIMER_RESOLUTION_MS", 0)
 

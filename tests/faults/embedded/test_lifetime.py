@@ -16,6 +16,7 @@ from echomq.errors import EmbeddedServerError
 from tests.faults.embedded.harness import StateDir
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [4, pytest.param(20, marks=pytest.mark.extended)])
 def test_concurrent_clients_share_one_server(state_dir: StateDir, tmp_path: Path, count: int) -> None:
     gate_path = tmp_path / "gate"
@@ -32,6 +33,7 @@ def test_concurrent_clients_share_one_server(state_dir: StateDir, tmp_path: Path
     state_dir.wait_until_stopped()
 
 
+@pytest.mark.slow
 def test_idle_server_stops_and_keeps_data(state_dir: StateDir) -> None:
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
         state_dir.call("SET", "job", "1")
@@ -62,6 +64,7 @@ def test_server_stops_after_last_client_is_killed(state_dir: StateDir) -> None:
         assert state_dir.call("GET", "job") == "1"
 
 
+@pytest.mark.slow
 def test_external_connection_keeps_server_running(state_dir: StateDir) -> None:
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
         external = ProbeConnection.open(state_dir.paths.socket)
@@ -83,6 +86,7 @@ def test_consecutive_clients_reuse_server(state_dir: StateDir) -> None:
     os.kill(state_dir.daemon_pid(), signal.SIGTERM)
 
 
+@pytest.mark.slow
 def test_sigterm_to_daemon_stops_server(state_dir: StateDir) -> None:
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
         state_dir.call("SET", "job", "1")
@@ -115,6 +119,7 @@ def test_acquire_times_out_during_slow_shutdown(state_dir: StateDir) -> None:
     shutdown_lock.release()
 
 
+@pytest.mark.slow
 def test_attach_replaces_killed_daemon(state_dir: StateDir) -> None:
     first = state_dir.start_client()
     run_id = first.wait_attached()["run_id"]
@@ -127,6 +132,7 @@ def test_attach_replaces_killed_daemon(state_dir: StateDir) -> None:
     state_dir.wait_until_stopped()
 
 
+@pytest.mark.slow
 def test_detach_replaces_killed_daemon(state_dir: StateDir) -> None:
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
         state_dir.kill_daemon()
@@ -146,6 +152,7 @@ def test_recovers_after_daemon_and_client_are_killed(state_dir: StateDir) -> Non
     state_dir.wait_until_stopped()
 
 
+@pytest.mark.slow
 def test_killed_server_restarts_with_its_data(state_dir: StateDir) -> None:
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
         with ProbeConnection.open(state_dir.paths.socket) as connection:
@@ -163,6 +170,7 @@ def test_killed_server_restarts_with_its_data(state_dir: StateDir) -> None:
     assert state_dir.log().count("server exited unexpectedly") == 1
 
 
+@pytest.mark.slow
 def test_daemon_reconnects_without_restarting_server(state_dir: StateDir) -> None:
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
         original_pid = state_dir.server_pid()
@@ -173,6 +181,7 @@ def test_daemon_reconnects_without_restarting_server(state_dir: StateDir) -> Non
     assert str(original_pid) in state_dir.log()
 
 
+@pytest.mark.slow
 def test_synced_data_survives_killing_all_processes(state_dir: StateDir) -> None:
     client = state_dir.start_client()
     client.wait_attached()
@@ -200,6 +209,7 @@ def test_forked_child_keeps_server_running(state_dir: StateDir) -> None:
     state_dir.wait_until_stopped()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")  # the child only closes a file and exits
 def test_close_in_forked_child_does_not_detach_parent(state_dir: StateDir) -> None:
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms) as embedded:
@@ -212,6 +222,7 @@ def test_close_in_forked_child_does_not_detach_parent(state_dir: StateDir) -> No
         assert state_dir.call("PING") == "PONG"
 
 
+@pytest.mark.slow
 def test_deleted_socket_is_recreated(state_dir: StateDir) -> None:
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
         state_dir.call("SET", "job", "1")
@@ -220,6 +231,7 @@ def test_deleted_socket_is_recreated(state_dir: StateDir) -> None:
         assert state_dir.call("GET", "job") == "1"
 
 
+@pytest.mark.slow
 def test_close_is_idempotent(state_dir: StateDir) -> None:
     embedded = acquire(state_dir.path, linger_ms=state_dir.linger_ms)
     embedded.close()
@@ -227,6 +239,7 @@ def test_close_is_idempotent(state_dir: StateDir) -> None:
     state_dir.wait_until_stopped()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["with spaces  and 'quotes\"", "größe-队列", "l" * 120 + "/" + "m" * 100])
 @pytest.mark.sample(1)
 def test_supports_unusual_state_dir_paths(make_state_dir: Callable[[str], StateDir], name: str) -> None:

@@ -16,6 +16,8 @@ from echomq.embedded.binaries import missing_module_reason, module_path
 from echomq.protocol import Claimed, Completed
 from tests.faults.embedded.harness import StateDir
 
+pytestmark = pytest.mark.slow
+
 Installer = Callable[[bytes | None], Path]
 
 
@@ -58,6 +60,7 @@ def can_process_job(url: str) -> bool:
         return isinstance(jobs.consumer.complete(claimed.job_id, claimed.token), Completed)
 
 
+@pytest.mark.smoke
 def test_loads_module(state_dir: StateDir) -> None:
     if module_path() is None:
         pytest.skip(missing_module_reason())

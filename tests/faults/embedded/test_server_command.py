@@ -64,6 +64,7 @@ def start_server() -> Iterator[Callable[..., ServerCommand]]:
         yield start
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.sample(1)
 def test_signal_triggers_graceful_shutdown(
@@ -79,6 +80,7 @@ def test_signal_triggers_graceful_shutdown(
         assert state_dir.call("GET", "job") == "1"
 
 
+@pytest.mark.slow
 def test_listens_on_port_and_socket(state_dir: StateDir, start_server: Callable[..., ServerCommand]) -> None:
     port = free_port()
     path = state_dir.path.parent / "own.sock"
@@ -93,6 +95,7 @@ def test_listens_on_port_and_socket(state_dir: StateDir, start_server: Callable[
     assert not path.exists()
 
 
+@pytest.mark.slow
 def test_clients_without_url_attach(state_dir: StateDir, start_server: Callable[..., ServerCommand]) -> None:
     server = start_server(home=state_dir.path)
     server.wait_ready()
@@ -103,6 +106,7 @@ def test_clients_without_url_attach(state_dir: StateDir, start_server: Callable[
     assert not state_dir.paths.daemon_log.exists(), "no daemon should start"
 
 
+@pytest.mark.slow
 def test_rejects_second_server_on_same_data_dir(
     state_dir: StateDir, start_server: Callable[..., ServerCommand]
 ) -> None:
@@ -114,6 +118,7 @@ def test_rejects_second_server_on_same_data_dir(
     assert first.stop(signal.SIGTERM)[0] == 0
 
 
+@pytest.mark.slow
 def test_fails_while_embedded_server_is_in_use(state_dir: StateDir) -> None:
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
         error = startup_error(state_dir)
@@ -121,6 +126,7 @@ def test_fails_while_embedded_server_is_in_use(state_dir: StateDir) -> None:
     assert "is in use" in error
 
 
+@pytest.mark.slow
 def test_replaces_idle_embedded_server(state_dir: StateDir, start_server: Callable[..., ServerCommand]) -> None:
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
         state_dir.call("SET", "job", "1")
@@ -132,6 +138,7 @@ def test_replaces_idle_embedded_server(state_dir: StateDir, start_server: Callab
     assert server.stop(signal.SIGTERM)[0] == 0
 
 
+@pytest.mark.slow
 def test_rejects_second_server_on_same_state_dir(
     state_dir: StateDir, start_server: Callable[..., ServerCommand], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,6 +149,7 @@ def test_rejects_second_server_on_same_state_dir(
     assert first.stop(signal.SIGTERM)[0] == 0
 
 
+@pytest.mark.slow
 def test_signal_interrupts_wait_for_other_server(
     state_dir: StateDir, start_server: Callable[..., ServerCommand]
 ) -> None:
@@ -181,6 +189,7 @@ def test_files_in_readable_data_dir_are_private(
     assert server.stop(signal.SIGTERM)[0] == 0
 
 
+@pytest.mark.slow
 def test_replaces_orphaned_server(state_dir: StateDir, start_server: Callable[..., ServerCommand]) -> None:
     first = start_server(home=state_dir.path)
     first.wait_ready()
@@ -195,6 +204,7 @@ def test_replaces_orphaned_server(state_dir: StateDir, start_server: Callable[..
     assert second.stop(signal.SIGTERM)[0] == 0
 
 
+@pytest.mark.slow
 def test_exits_with_1_if_server_dies(state_dir: StateDir, start_server: Callable[..., ServerCommand]) -> None:
     server = start_server(home=state_dir.path)
     server.wait_ready()
@@ -204,6 +214,7 @@ def test_exits_with_1_if_server_dies(state_dir: StateDir, start_server: Callable
     assert "exited unexpectedly" in err
 
 
+@pytest.mark.slow
 def test_reconnects_to_server(state_dir: StateDir, start_server: Callable[..., ServerCommand]) -> None:
     server = start_server(home=state_dir.path)
     server.wait_ready()
@@ -215,6 +226,7 @@ def test_reconnects_to_server(state_dir: StateDir, start_server: Callable[..., S
     assert server.stop(signal.SIGTERM)[0] == 0
 
 
+@pytest.mark.slow
 def test_runs_with_closed_standard_streams(state_dir: StateDir) -> None:
     process = subprocess.Popen(["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", *_command(home=state_dir.path)])
     state_dir.wait_until_ready()
@@ -223,6 +235,7 @@ def test_runs_with_closed_standard_streams(state_dir: StateDir) -> None:
     assert process.wait(TIMEOUT_S) == 0
 
 
+@pytest.mark.slow
 def test_ignores_broken_stdout_pipe(state_dir: StateDir) -> None:
     reader, writer = os.pipe()
     os.close(reader)
@@ -248,6 +261,7 @@ def test_does_not_overwrite_file_at_socket_path(state_dir: StateDir) -> None:
     assert existing.read_text() == "mine"
 
 
+@pytest.mark.slow
 def test_does_not_take_socket_of_another_server(state_dir: StateDir) -> None:
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
         data = state_dir.path.parent / "data"

@@ -8,6 +8,8 @@ import pytest
 from tests.faults.runtime.helpers import parse_report, start_worker
 from tests.support.servers import RealServer, built_module, valkey_server
 
+pytestmark = pytest.mark.slow
+
 JSON_LOGS = ("--log-format", "json")
 TWO_PROCESSES = ("--processes", "2", "--concurrency", "1", "--queues", "mail")
 
@@ -57,6 +59,7 @@ async def test_waits_for_jobs_that_limits_hold_back(server: RealServer, shop: Mo
 
 
 @pytest.mark.sample(1)
+@pytest.mark.smoke
 async def test_runs_jobs_enqueued_by_other_jobs(server: RealServer, shop: ModuleType) -> None:
     await shop.chain.aenqueue(40)
     await shop.noop.options(delay=0.3).aenqueue()  # May or may not become due before the burst ends.

@@ -11,6 +11,8 @@ from echomq.protocol.states import JobState
 from tests.faults.runtime.helpers import WorkerCommand, parse_report, start_worker
 from tests.support.servers import RealServer
 
+pytestmark = pytest.mark.slow
+
 APP = "tests.faults.runtime.stuck:app"
 JSON_LOGS = ("--log-format", "json")
 LONG_TIMEOUTS = ("--shutdown-timeout", "3600", "--lease", "300")

@@ -16,6 +16,8 @@ import pytest
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, WorkerCommand, children_of, start_worker
 from tests.support.servers import RealServer, valkey_server
 
+pytestmark = pytest.mark.slow
+
 HEALTH_FLAGS = ("--health-port", "0", "--shutdown-timeout", "0.1")
 
 
@@ -104,6 +106,7 @@ async def test_blocked_event_loop_fails_liveness(server: RealServer, shop: Modul
             os.kill(process["pid"], signal.SIGKILL)
 
 
+@pytest.mark.smoke
 async def test_survives_malformed_requests(server: RealServer, shop: ModuleType) -> None:
     async with start_worker(server.url, *HEALTH_FLAGS) as worker:
         port = await health_port(worker)

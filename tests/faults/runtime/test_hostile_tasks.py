@@ -21,6 +21,8 @@ from tests.support.server_probe import open_probe
 from tests.support.servers import RealServer
 from tests.unit.worker.execution.pool_helpers import is_running, wait_for_exit
 
+pytestmark = pytest.mark.slow
+
 MODULE = "tests.faults.runtime.hostile"
 
 
@@ -135,7 +137,6 @@ async def test_unstoppable_job_times_out_and_its_neighbor_is_released(
         assert await neighbor.aresult(timeout=WAIT_TIMEOUT_S) == 2  # Its only attempt was not used up.
 
 
-@pytest.mark.slow
 async def test_neighbor_of_a_stuck_coroutine_finishes_beyond_the_shutdown_timeout(
     server: RealServer, tasks: ModuleType, tmp_path: Path
 ) -> None:

@@ -12,6 +12,8 @@ from echomq import JobState
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, children_of, parse_report, start_signalled_worker, start_worker
 from tests.support.servers import RealServer
 
+pytestmark = pytest.mark.slow
+
 JSON_LOGS = ("--log-format", "json")
 
 
@@ -25,7 +27,6 @@ async def test_max_jobs_starts_exactly_that_many(server: RealServer, shop: Modul
     assert [report["counts"]["completed"] for report in reports] == [3, 3, 3, 10]
 
 
-@pytest.mark.slow
 async def test_job_that_exceeds_max_memory_finishes_beside_the_replacement(
     server: RealServer, signalled: ModuleType, gate: Path
 ) -> None:
@@ -40,7 +41,6 @@ async def test_job_that_exceeds_max_memory_finishes_beside_the_replacement(
     assert await hungry.aresult(timeout=0) == 1
 
 
-@pytest.mark.slow
 async def test_draining_processes_are_bounded_and_stop_with_the_supervisor(
     server: RealServer, signalled: ModuleType, tmp_path: Path
 ) -> None:
@@ -60,7 +60,6 @@ async def test_draining_processes_are_bounded_and_stop_with_the_supervisor(
     assert [(await job.astatus()).state for job in jobs[1:]] == [JobState.PENDING] * 2
 
 
-@pytest.mark.slow
 async def test_sigusr2_replaces_the_process_without_interrupting_its_job(
     server: RealServer, signalled: ModuleType, gate: Path
 ) -> None:
@@ -73,6 +72,7 @@ async def test_sigusr2_replaces_the_process_without_interrupting_its_job(
         assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 1
 
 
+@pytest.mark.smoke
 async def test_max_memory_replaces_task_process_without_stopping_worker(server: RealServer, shop: ModuleType) -> None:
     async with start_worker(server.url, *JSON_LOGS, "--max-memory", "400M", "--concurrency", "1") as worker:
         first_pid = await (await shop.compute_and_leak.aenqueue(500)).aresult(timeout=WAIT_TIMEOUT_S)

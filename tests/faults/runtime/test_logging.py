@@ -10,6 +10,8 @@ from echomq import EchoMQ
 from tests.faults.runtime.helpers import start_worker
 from tests.support.servers import RealServer
 
+pytestmark = pytest.mark.slow
+
 
 async def fail_jobs(
     server: RealServer, tasks: list[str], *arguments: str, **environ: str

@@ -13,6 +13,8 @@ from tests.faults.runtime.helpers import children_of, start_worker
 from tests.support.metrics import metrics_url, scrape, scrape_until
 from tests.support.servers import RealServer
 
+pytestmark = pytest.mark.slow
+
 METRICS = ("--metrics-port", "0", "--shutdown-timeout", "0.1")
 MEASURED = "tests.faults.runtime.measured:app"
 

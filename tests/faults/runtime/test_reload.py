@@ -10,6 +10,8 @@ import pytest
 from tests.faults.runtime.helpers import start_worker
 from tests.support.servers import RealServer
 
+pytestmark = pytest.mark.slow
+
 APP = """
 import os
 import settings
@@ -32,6 +34,7 @@ def settings(tmp_path: Path) -> Path:
     return tmp_path / "settings.py"
 
 
+@pytest.mark.smoke
 async def test_restarts_when_module_changes(server: RealServer, shop: ModuleType, settings: Path) -> None:
     await asyncio.to_thread(settings.write_text, "PREFIX = 'hello'\n")
     async with start_worker(

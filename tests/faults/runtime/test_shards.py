@@ -10,6 +10,8 @@ from tests.faults.runtime.helpers import parse_report, start_worker
 from tests.support.servers import RealServer
 from tests.support.workers import wait_for_counts
 
+pytestmark = pytest.mark.slow
+
 MODULE = "tests.faults.runtime.sharded"
 APP = f"{MODULE}:app"
 

@@ -13,6 +13,8 @@ from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, children_of, parse_repo
 from tests.support.server_probe import open_probe
 from tests.support.servers import RealServer
 
+pytestmark = pytest.mark.slow
+
 JSON_LOGS = ("--log-format", "json")
 LONG_TIMEOUTS = ("--shutdown-timeout", "3600", "--lease", "300")
 

@@ -13,6 +13,8 @@ from echomq.protocol.states import JobState
 from tests.faults.runtime.helpers import WorkerCommand, children_of, parse_report, start_worker
 from tests.support.servers import RealServer
 
+pytestmark = pytest.mark.slow
+
 JSON_LOGS = ("--log-format", "json")
 TWO_PROCESSES = ("--processes", "2", "--concurrency", "1", "--queues", "mail")
 NEW_PID_NAMESPACE = ("unshare", "--user", "--map-root-user", "--pid", "--fork", "--kill-child")
@@ -30,6 +32,7 @@ async def wait_for_two_jobs(worker: WorkerCommand) -> set[int]:
     return {int(line.split()[-1]) for line in worker.out if line.startswith("waiting")}
 
 
+@pytest.mark.smoke
 async def test_forwards_signal_and_combines_reports(server: RealServer, shop: ModuleType) -> None:
     jobs = [(await shop.wait.aenqueue()).job_id for _ in range(2)]
     async with start_worker(server.url, *JSON_LOGS, *TWO_PROCESSES, "--shutdown-timeout", "0.1") as worker:

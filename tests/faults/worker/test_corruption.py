@@ -35,6 +35,7 @@ async def test_expired_lease_with_non_utf8_id_does_not_block_recovery(
     assert len(ran) == 21
 
 
+@pytest.mark.slow
 async def test_corrupt_lanes_are_logged_and_resume_after_repair(
     app: EchoMQ, queue: str, probe: ServerProbe, caplog: pytest.LogCaptureFixture
 ) -> None:

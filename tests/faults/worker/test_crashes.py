@@ -12,6 +12,8 @@ from echomq.protocol.states import JobState
 from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker, wait_for_counts, worker_process
 
+pytestmark = pytest.mark.slow
+
 LEASE_MS = 4_000  # Renewal tolerates a stall of about 2 seconds.
 OPTIONS = {"lease": LEASE_MS / 1000, "reap_interval": 0.1, "promote_interval": 0.05, "poll_interval": 0.2}
 
@@ -89,6 +91,7 @@ async def test_job_delayed_beyond_lease_runs_once_with_three_workers(app: EchoMQ
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("kill_at", [1, 17])
+@pytest.mark.smoke
 async def test_all_jobs_complete_after_worker_is_killed(
     server: RealServer, app: EchoMQ, queue: str, kill_at: int
 ) -> None:

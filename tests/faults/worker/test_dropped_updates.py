@@ -59,6 +59,7 @@ async def coroutine(ctx: Context, directory: str) -> str:
     return "checkpoint saved"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["coroutine", "thread", "process"])
 @pytest.mark.parametrize("outage", ["out of memory", pytest.param("stopped", marks=pytest.mark.extended)])
 async def test_log_lines_and_progress_are_dropped_but_checkpoints_raise(kind: str, outage: str, tmp_path: Path) -> None:

@@ -17,6 +17,8 @@ from tests.integration.worker.helpers import poll_until
 from tests.support.topologies import ClusterDeployment, Node, cluster_deployment
 from tests.support.workers import eventually, wait_for_counts
 
+pytestmark = pytest.mark.slow
+
 SHARDS = 6
 # A worker that waits for a call to the failed node fails the test instead of just being slow.
 NO_TIMEOUTS = ConnectionOptions(reply_timeout=3600)

@@ -29,6 +29,7 @@ LEASE_MS = 4_000  # tolerates a machine stall of more than two seconds
 SHORT_LEASE_MS = 2_000
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("lease_lengths", [1.5, pytest.param(10, marks=pytest.mark.extended)])
 async def test_job_that_outlasts_its_lease_runs_once(app: EchoMQ, queue: str, lease_lengths: float) -> None:
@@ -53,6 +54,7 @@ async def test_job_that_outlasts_its_lease_runs_once(app: EchoMQ, queue: str, le
     assert (result.result, result.attempts) == (b"once", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("lease_lengths", [1.25, pytest.param(3, marks=pytest.mark.extended)])
 async def test_handler_blocking_event_loop_keeps_lease_and_is_logged(
@@ -87,6 +89,7 @@ async def test_handler_blocking_event_loop_keeps_lease_and_is_logged(
     assert re.findall(r'File "(.*?)"', first) == [__file__], "only application frames are shown"
 
 
+@pytest.mark.slow
 async def test_rejected_renewal_cancels_async_handler_and_discards_result(
     app: EchoMQ, queue: str, probe: ServerProbe, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -120,6 +123,7 @@ async def test_rejected_renewal_cancels_async_handler_and_discards_result(
     assert await _result(jobs, job_id) == b"second attempt"
 
 
+@pytest.mark.slow
 async def test_rejected_renewal_is_visible_to_sync_handler_and_discards_result(
     app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
@@ -169,6 +173,7 @@ async def test_rejected_progress_update_marks_lease_lost(app: EchoMQ, queue: str
     assert (worker.stats.lost, worker.stats.completed) == (1, 0)
 
 
+@pytest.mark.slow
 async def test_unresponsive_server_causes_lease_loss_and_rerun(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -56,6 +56,7 @@ async def load_jobs(jobs: AsyncJobs, name: str) -> list[StoredJob]:
 # Shutdown
 
 
+@pytest.mark.slow
 async def test_stopping_while_jobs_arrive_loses_no_job_or_attempt(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
@@ -104,6 +105,7 @@ async def test_stops_without_client_unblock_permission(server: RealServer, queue
 # Killed and suspended workers
 
 
+@pytest.mark.slow
 async def test_killed_worker_receives_no_jobs(server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     jobs = app.ajobs(queue)
     async with worker_process(server.url, queue, poll_interval=3600) as victim:
@@ -136,6 +138,7 @@ async def test_job_claimed_by_a_vanished_host_keeps_its_only_attempt(
     assert (row.attempts, row.uncounted) == (1, 1)
 
 
+@pytest.mark.slow
 async def test_worker_suspended_past_lease_does_not_run_delivered_job(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
@@ -162,6 +165,7 @@ async def test_worker_suspended_past_lease_does_not_run_delivered_job(
 # Fallback to parking
 
 
+@pytest.mark.slow
 async def test_worker_adapts_when_module_is_unloaded_and_reloaded(queue: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "echomq.connector")
     module, recorder = built_module(), RecordingHandler()
@@ -211,6 +215,7 @@ async def blocking_disabled(client: AsyncConnector) -> AsyncIterator[None]:
         await client.command("CONFIG", "SET", "echomq.blocking", "yes")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("paused", [False, True])
 async def test_disabled_blocking_costs_no_more_than_parking(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe, paused: bool
@@ -307,6 +312,7 @@ async def test_maintenance_runs_on_paused_queue(app: EchoMQ, queue: str, probe: 
         await recorder.wait_for_call()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("poll_interval", "promote_interval"), [(0.1, 3600), (3600, 0.05)], ids=["poll", "promote"])
 async def test_job_due_after_resume_is_run(
     app: EchoMQ, queue: str, probe: ServerProbe, poll_interval: float, promote_interval: float

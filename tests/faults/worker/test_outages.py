@@ -16,6 +16,8 @@ from tests.support.proxy import fault_proxy
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
+pytestmark = pytest.mark.slow
+
 # Longer than any test waits, so only a wake-up or a due time can start a job.
 NO_POLLING = {"poll_interval": 600, "promote_interval": 600, "reap_interval": 600}
 

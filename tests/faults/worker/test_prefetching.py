@@ -93,6 +93,7 @@ class Workload:
         await eventually(is_holding_jobs)
 
 
+@pytest.mark.slow
 async def test_releases_prefetched_jobs_when_jobs_become_slow(app: EchoMQ, queue: str) -> None:
     workload = Workload(app, queue)
     await workload.enqueue()
@@ -124,6 +125,7 @@ async def test_shutdown_releases_prefetched_jobs(app: EchoMQ, queue: str) -> Non
     await wait_for_counts(workload.jobs, completed=SHORT, active=0, pending=LONG, dead=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("max_attempts", "dead"), [(1, SLOTS), (2, 0)])
 async def test_kill_costs_no_attempt_of_job_that_never_started(
     server: RealServer, app: EchoMQ, queue: str, max_attempts: int, dead: int
@@ -148,6 +150,7 @@ async def test_kill_costs_no_attempt_of_job_that_never_started(
     assert sum(attempt > 1 for attempt in workload.attempts) > SLOTS - dead
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("never_stall")
 async def test_rate_limited_lane_starts_no_prefetched_jobs(app: EchoMQ, queue: str) -> None:
     calls: Counter[str | None] = Counter()
@@ -166,6 +169,7 @@ async def test_rate_limited_lane_starts_no_prefetched_jobs(app: EchoMQ, queue: s
     assert calls == {"limited": SHORT, "other": LONG}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("never_stall")
 async def test_jobs_of_all_shards_start_in_the_order_of_their_claims(
     server: RealServer, queue: str, monkeypatch: pytest.MonkeyPatch

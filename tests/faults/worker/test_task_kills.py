@@ -17,6 +17,8 @@ from tests.faults.worker import task_samples as samples
 from tests.support.servers import RealServer
 from tests.support.workers import WorkerProcess, repeated, task_worker_process, wait_for_counts
 
+pytestmark = pytest.mark.slow
+
 LEASE_MS = 3_000
 OPTIONS = {
     "lease": LEASE_MS / 1000,

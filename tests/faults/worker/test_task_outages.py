@@ -19,6 +19,8 @@ from tests.support.servers import RealServer, valkey_server
 from tests.support.topologies import cluster_deployment, sentinel_deployment
 from tests.support.workers import eventually, fast_options, repeated, running_worker, wait_for_counts
 
+pytestmark = pytest.mark.slow
+
 JOBS_PER_PHASE = 300
 
 
@@ -110,6 +112,7 @@ async def test_acknowledged_jobs_survive_server_restart(
 
 
 @pytest.mark.sample(1)
+@pytest.mark.smoke
 async def test_workers_follow_failover_without_losing_jobs(
     server_arguments: tuple[str, ...], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -20,6 +20,8 @@ from tests.support.servers import built_module
 from tests.support.topologies import ClusterDeployment, Node, cluster_deployment, sentinel_deployment, wait_until
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
+pytestmark = pytest.mark.slow
+
 LEASE_S = 2
 
 

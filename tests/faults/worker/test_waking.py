@@ -253,6 +253,7 @@ async def test_batch_that_fits_one_worker_causes_one_wakeup(app: EchoMQ, queue: 
 # Idle queues and due jobs
 
 
+@pytest.mark.slow
 async def test_idle_worker_sends_one_or_two_commands_per_poll_interval(
     queue: str, with_module: bool, server_arguments: tuple[str, ...]
 ) -> None:
@@ -308,6 +309,7 @@ async def test_queue_concurrency_limit_stays_saturated(app: EchoMQ, queue: str) 
         gate.set()
 
 
+@pytest.mark.slow
 async def test_only_one_worker_watches_for_delayed_job(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe, with_module: bool
 ) -> None:
@@ -335,6 +337,7 @@ async def test_only_one_worker_watches_for_delayed_job(
         assert sent.count("BLPOP") <= 4 + extra
 
 
+@pytest.mark.slow
 async def test_all_delayed_jobs_run_as_watcher_role_moves(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     total, started, all_started = 300, 0, asyncio.Event()
 
@@ -360,6 +363,7 @@ async def test_all_delayed_jobs_run_as_watcher_role_moves(app: EchoMQ, queue: st
     assert sum(worker.stats.promoted for worker in workers) == total
 
 
+@pytest.mark.slow
 async def test_first_due_job_starts_before_all_are_promoted(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     jobs, total = app.ajobs(queue), 2_000
     scheduled_at_first_start: list[int] = []
@@ -441,6 +445,7 @@ async def test_lane_appears_in_context_and_log(app: EchoMQ, queue: str, caplog: 
 # Failures
 
 
+@pytest.mark.slow
 async def test_job_runs_even_if_woken_worker_is_killed(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
@@ -462,6 +467,7 @@ async def test_job_runs_even_if_woken_worker_is_killed(
                 await ran.wait()
 
 
+@pytest.mark.slow
 async def test_wakeups_work_after_server_restart(queue: str) -> None:
     with valkey_server() as server:
         async with EchoMQ(server.url) as app, open_probe(server) as probe:
@@ -474,6 +480,7 @@ async def test_wakeups_work_after_server_restart(queue: str) -> None:
                 await fleet.wait_until_all_running()
 
 
+@pytest.mark.slow
 async def test_blocking_connection_is_reopened_after_being_killed(
     app: EchoMQ, queue: str, probe: ServerProbe, with_module: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -496,6 +503,7 @@ async def test_blocking_connection_is_reopened_after_being_killed(
     assert ("fetch reply lost" in caplog.text) == with_module
 
 
+@pytest.mark.slow
 async def test_stopping_idle_worker_loses_no_wakeup(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     jobs, ran = app.ajobs(queue), asyncio.Event()
 
@@ -527,6 +535,7 @@ async def test_stopping_idle_worker_loses_no_wakeup(app: EchoMQ, queue: str, pro
     assert await probe.client.command("EXISTS", jobs.keys.watch) == 0
 
 
+@pytest.mark.slow
 async def test_stopping_lingering_worker_strands_no_job(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     jobs, rounds, burst = app.ajobs(queue), 10, 60
 
@@ -549,6 +558,7 @@ async def test_stopping_lingering_worker_strands_no_job(app: EchoMQ, queue: str,
     await wait_for_counts(jobs, completed=burst * sum(1 + number % 3 for number in range(rounds)))
 
 
+@pytest.mark.slow
 async def test_stream_needs_less_than_one_fetch_command_per_job(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe, monkeypatch: pytest.MonkeyPatch
 ) -> None:

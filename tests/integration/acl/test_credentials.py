@@ -198,6 +198,7 @@ async def test_open_connection_survives_failures_and_adopts_new_credentials(
     assert provider.clients("successor") == connections
 
 
+@pytest.mark.slow
 async def test_long_poll_adopts_new_credentials_without_timing_out(
     provider: Provider, open_app: Callable[..., EchoMQ]
 ) -> None:
@@ -214,6 +215,7 @@ async def test_long_poll_adopts_new_credentials_without_timing_out(
     await long_poll.close()
 
 
+@pytest.mark.slow
 async def test_worker_outlasts_failures_and_its_supervisor_renews_leases(provider: Provider) -> None:
     provider.path.unlink()
     async with (
@@ -245,6 +247,7 @@ async def test_worker_outlasts_failures_and_its_supervisor_renews_leases(provide
     assert SECRET not in "".join(worker.out + worker.log)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["queue list", pytest.param("doctor", marks=pytest.mark.extended)])
 def test_commands_import_the_callback_from_the_current_directory(
     provider: Provider, tmp_path: Path, command: str
@@ -261,6 +264,7 @@ def test_commands_import_the_callback_from_the_current_directory(
     assert ('"permissions"' if command == "doctor" else '"queues"') in result.stdout, result.stderr
 
 
+@pytest.mark.slow
 def test_sentinels_use_their_own_user() -> None:
     with sentinel_deployment(replicas=0, password=SECRET, sentinel_password="other") as deployment:
         for sentinel in deployment.sentinels:

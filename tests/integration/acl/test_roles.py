@@ -133,6 +133,7 @@ def administer(url: str, dead_id: str) -> None:
     assert {tuple(command.split()[:2]) for command in commands} == expected
 
 
+@pytest.mark.slow
 async def test_roles_do_their_work_without_a_denial(site: Site) -> None:
     shards = 2 if "cluster" in site.base_url else 1
     async with asyncio.timeout(WAIT_TIMEOUT_S), create_app(site.url("producer"), shards) as app:

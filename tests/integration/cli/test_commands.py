@@ -21,6 +21,7 @@ def _default_url(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ECHOMQ_URL", server.url)
 
 
+@pytest.mark.slow
 def test_job_commands() -> None:
     job_id = json.loads(subprocess.check_output([*ECHOMQ, "job", "add", "mail", "-", "--json"], input=b"\xff\x00"))[
         "job_id"
@@ -123,6 +124,7 @@ def test_unreachable_server() -> None:
     assert result.stderr.startswith("echomq: ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("entry_point", ["echomq", "echomq.cli.main"])
 def test_version_flag(entry_point: str) -> None:
     result = subprocess.run(
@@ -131,6 +133,7 @@ def test_version_flag(entry_point: str) -> None:
     assert (result.stdout, result.stderr) == (f"echomq {metadata.version('echomq')}\n", "")
 
 
+@pytest.mark.slow
 def test_entry_point_and_demo_worker_import_no_extras() -> None:
     program = (
         "import sys, echomq.cli.main, echomq.cli.demo.worker;"
@@ -139,6 +142,7 @@ def test_entry_point_and_demo_worker_import_no_extras() -> None:
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+@pytest.mark.slow
 def test_broken_pipe_exits_silently() -> None:
     reader, writer = os.pipe()
     os.close(reader)
@@ -147,6 +151,7 @@ def test_broken_pipe_exits_silently() -> None:
     assert (result.returncode, result.stderr) == (141, b"")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="requires /dev/full")
 @pytest.mark.parametrize("arguments", [["version"], ["version", "--json"], ["--version"], ["--help"]])
 @pytest.mark.sample(2)
@@ -158,5 +163,6 @@ def test_full_disk_has_dedicated_exit_code(arguments: list[str]) -> None:
     assert message.endswith("could not be written: No space left on device")
 
 
+@pytest.mark.slow
 def test_runs_with_closed_output_streams() -> None:
     subprocess.run(["sh", "-c", 'exec "$@" >&- 2>&-', "sh", *ECHOMQ, "version"], check=True)

@@ -312,6 +312,7 @@ def test_incompatible_protocol_version_does_not_prevent_other_checks(healthy_ser
     assert findings["permissions"].level == Level.OK
 
 
+@pytest.mark.slow
 def test_single_node_cluster() -> None:
     with valkey_server(
         "--cluster-enabled", "yes", "--cluster-port", str(free_port()), tcp=True, persistent=True
@@ -322,6 +323,7 @@ def test_single_node_cluster() -> None:
         assert_finding(run_doctor(server.url)["cluster"], Level.NOTE, "1 primary", "three primaries")
 
 
+@pytest.mark.slow
 def test_self_signed_certificate(real_server: RealServer, tmp_path: Path) -> None:
     with tls_proxy(real_server.unix_path, make_certificates(tmp_path)) as port:
         unverified = run_doctor(f"valkeys://127.0.0.1:{port}?verify=none")["connection"]
@@ -381,6 +383,7 @@ def test_json_structure(real_server: RealServer) -> None:
         assert check["level"] in set(Level)
 
 
+@pytest.mark.slow
 def test_defaults_to_embedded_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("ECHOMQ_URL", raising=False)
     assert f"the embedded server in {tmp_path} over a Unix socket" in cli("doctor", ECHOMQ_HOME=str(tmp_path)).stdout

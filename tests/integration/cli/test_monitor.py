@@ -28,6 +28,7 @@ def app(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[EchoMQ]
         yield created
 
 
+@pytest.mark.slow
 async def test_top_and_workers_show_what_is_running(app: EchoMQ) -> None:
     release = asyncio.Event()
 
@@ -60,6 +61,7 @@ async def test_top_and_workers_show_what_is_running(app: EchoMQ) -> None:
     assert listed.words[1][1:4] == ["running", "1/1", "1"]
 
 
+@pytest.mark.slow
 def test_live_view_fits_the_screen_and_survives_an_outage(app: EchoMQ) -> None:
     for number in range(30):
         app.jobs(f"queue{number:02}").enqueue(b"x")

@@ -27,6 +27,7 @@ from tests.support.servers import RealServer
 from tests.support.subprocesses import run_python
 
 
+@pytest.mark.slow
 def test_successive_event_loops_leak_nothing(server: RealServer) -> None:
     """Sync-to-async bridges may run a new event loop for every call."""
     program = (
@@ -123,6 +124,7 @@ def test_concurrent_reopening_from_threads(server: RealServer) -> None:
     app.close()
 
 
+@pytest.mark.slow
 def test_reopening_reattaches_to_embedded_server(tmp_path: Path) -> None:
     app = EchoMQ(home=tmp_path, environ={})
     for _ in range(2):
@@ -172,6 +174,7 @@ def test_open_raises_if_unreachable(tmp_path: Path) -> None:
         EchoMQ(f"unix://{tmp_path}/nobody.sock").open()
 
 
+@pytest.mark.slow
 def test_failed_open_detaches_from_embedded_server(tmp_path: Path) -> None:
     with EchoMQ(home=tmp_path, environ={}) as app:
         assert app.jobs("q").counts()["pending"] == 0
@@ -181,6 +184,7 @@ def test_failed_open_detaches_from_embedded_server(tmp_path: Path) -> None:
     assert _is_detached(tmp_path)
 
 
+@pytest.mark.slow
 async def test_cancelled_open_detaches_from_embedded_server(tmp_path: Path) -> None:
     async with EchoMQ(home=tmp_path, environ={}) as app:  # Keep the server running so that attaching is fast.
         assert (await app.ajobs("q").counts())["pending"] == 0
@@ -193,6 +197,7 @@ async def test_cancelled_open_detaches_from_embedded_server(tmp_path: Path) -> N
     assert _is_detached(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_works_in_forked_children(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
@@ -231,6 +236,7 @@ def test_rejects_invalid_url(url: str) -> None:
         EchoMQ(url)
 
 
+@pytest.mark.slow
 def test_restarts_embedded_server_after_daemon_is_killed(tmp_path: Path) -> None:
     options = ConnectionOptions(reconnect_delay=60, max_reconnect_delay=60)  # Give up after one attempt.
     with EchoMQ(connection=options, home=tmp_path, environ={}) as app:

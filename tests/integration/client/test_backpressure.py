@@ -95,6 +95,7 @@ def test_unique_job_is_a_duplicate_even_if_full(app: EchoMQ, queue: str) -> None
         double.options(unique_key="b").enqueue(1)
 
 
+@pytest.mark.slow
 async def test_waiting_producers_proceed_at_the_pace_of_the_worker(app: EchoMQ, queue: str) -> None:
     double = define(app, queue).options(wait_for_capacity=120)
     app.jobs(queue).set_limits(max_backlog=10)
@@ -151,6 +152,7 @@ def test_idle_lanes_keep_their_limits_when_shards_are_added(app: EchoMQ, server:
                 sharded.jobs(queue).enqueue(b"x", lane=lane)
 
 
+@pytest.mark.slow
 def test_wait_takes_no_real_time_in_memory() -> None:
     app = EchoMQ()
     double = define(app, "q").options(wait_for_capacity=300)

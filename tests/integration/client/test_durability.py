@@ -199,6 +199,7 @@ async def test_unconfirmed_write_has_an_unknown_outcome(
         assert caught.value.job_id == str(job_id)
 
 
+@pytest.mark.slow
 @both
 async def test_enqueue_rides_out_a_missing_replica(pair: Pair, queue: str, is_sync: bool) -> None:
     async with EchoMQ(pair.primary.url, durability=IMPATIENT, enqueue_retry_timeout=PATIENT) as app:
@@ -244,6 +245,7 @@ async def test_unavailable_level_is_rejected_before_writing(
     assert (await app.ajobs(queue).counts())["pending"] == 0
 
 
+@pytest.mark.slow
 @both
 async def test_fsync_waits_for_the_disk(queue: str, is_sync: bool) -> None:
     with valkey_server("--appendfsync", "always", persistent=True) as server:
@@ -282,6 +284,7 @@ async def test_fsync_trusts_a_server_without_config(queue: str, is_sync: bool) -
             assert (await call(define_double(app, queue), "enqueue", 1, is_sync=is_sync)).is_new
 
 
+@pytest.mark.slow
 def test_embedded_server_supports_fsync(tmp_path: Path) -> None:
     with EchoMQ(embedded=True, home=tmp_path, environ={}, durability="fsync", enqueue_retry_timeout=PATIENT) as app:
         assert define_double(app, "q").enqueue(1).is_new
@@ -308,6 +311,7 @@ def test_invalid_settings_are_rejected() -> None:
             Durability(level, **options)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_rolled_back_claim_reissues_its_token_but_completes_once(pair: Pair, queue: str) -> None:
     with EchoMQ(pair.primary.url) as app:
         jobs, lanes = app.jobs(queue), app.lanes(queue)
@@ -332,6 +336,7 @@ def test_rolled_back_claim_reissues_its_token_but_completes_once(pair: Pair, que
         assert len(taken.jobs) == 1, "the lane's slot must be freed exactly once"  # type: ignore[union-attr]
 
 
+@pytest.mark.slow
 def test_rolled_back_completion_runs_again_after_the_lease(pair: Pair, queue: str) -> None:
     with EchoMQ(pair.primary.url) as app:
         jobs = app.jobs(queue)
@@ -349,6 +354,7 @@ def test_rolled_back_completion_runs_again_after_the_lease(pair: Pair, queue: st
         assert claim_one(app, queue).token == first.token + 1
 
 
+@pytest.mark.slow
 async def test_worker_that_claims_its_own_rolled_back_job_completes_it_once(pair: Pair, queue: str) -> None:
     attempts: list[int] = []
     finish = threading.Event()

@@ -8,6 +8,8 @@ import pytest
 
 from tests.support.servers import RealServer
 
+pytestmark = pytest.mark.slow
+
 APP = """
 import os, sys, threading
 from echomq import EchoMQ
@@ -28,6 +30,7 @@ def run(server: RealServer, *parts: str) -> set[str]:
     return set(subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=60).stdout.split())
 
 
+@pytest.mark.smoke
 def test_defining_tasks_imports_neither_client_nor_worker(server: RealServer) -> None:
     assert not run(server, APP) & {"echomq.client", "echomq.worker", "echomq.embedded", "asyncio", "ssl", "psutil"}
 

@@ -111,6 +111,7 @@ def test_pages_of_pending_jobs_cover_every_lane_once(app: EchoMQ, limit: int, ne
     assert len(found) == -(-17 // limit)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [1, 3])
 def test_lanes_are_listed_by_name_before_those_with_only_settings(app: EchoMQ, limit: int) -> None:
     inspector = app.inspector()
@@ -186,6 +187,7 @@ async def test_why_follows_a_job_through_its_obstacles(app: EchoMQ) -> None:
     assert (await codes(), await inspector.job(job_id, queue=QUEUE)) == (["not_found"], None)
 
 
+@pytest.mark.slow
 async def test_why_uses_what_workers_report(server: RealServer) -> None:
     app, release = EchoMQ(server.url, queue=QUEUE, namespace=next(_namespaces)), asyncio.Event()
     inspector = app.ainspector()

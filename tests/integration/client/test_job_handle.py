@@ -81,6 +81,7 @@ async def test_events_stream_until_completion(server: RealServer, queue: str) ->
         assert states == [(JobState.PENDING, 0), (JobState.ACTIVE, 1), (JobState.COMPLETED, 1)]
 
 
+@pytest.mark.slow
 async def test_events_survive_disconnect_and_report_failure(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
         handle = await define_double(app, queue).aenqueue(21)
@@ -165,6 +166,7 @@ async def test_raw_job_matches_any_task(app: EchoMQ, queue: str) -> None:
     assert isinstance(await double.handle(job_id).acancel(), Cancelled)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("disconnects", [False, True])
 def test_sync_events_stream_until_completion(server: RealServer, queue: str, disconnects: bool) -> None:
     with EchoMQ(server.url) as app:

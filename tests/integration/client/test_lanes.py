@@ -231,6 +231,7 @@ def test_drain_works_in_batches_and_keeps_settings(app: EchoMQ) -> None:
     assert list(lanes.list_all()) == []
 
 
+@pytest.mark.slow
 async def test_async_listing_spans_pages(server: RealServer, app: EchoMQ) -> None:
     async with EchoMQ(server.url) as async_app:
         mail, lanes = async_app.ajobs("mail"), async_app.alanes("mail")

@@ -53,6 +53,8 @@ def test_completed_jobs_leave_no_keys(server: RealServer) -> None:
         assert count_keys(server) == after_one
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_stored_results_expire(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
         jobs = app.jobs("q")
@@ -65,6 +67,7 @@ def test_stored_results_expire(server: RealServer) -> None:
             time.sleep(0.05)  # Key expiry can only be polled.
 
 
+@pytest.mark.slow
 def test_client_does_not_leak(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
         jobs = app.jobs("q")
@@ -94,6 +97,7 @@ async def measure_growth(run_round: Callable[[], Awaitable[None]]) -> int:
     return min(after - before for before, after in pairwise(counts))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [2_000, pytest.param(10_000, marks=pytest.mark.extended)])
 async def test_worker_does_not_leak(server: RealServer, size: int) -> None:
     done = 0

@@ -13,6 +13,8 @@ from echomq.protocol import Enqueued, Scheduled
 from echomq.protocol.ids import JobId
 from tests.support.servers import RealServer, valkey_server
 
+pytestmark = pytest.mark.slow
+
 MINT = """
 import sys
 from echomq import EchoMQ

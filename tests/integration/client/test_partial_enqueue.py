@@ -73,6 +73,7 @@ SCENARIOS: dict[str, tuple[Items, int, int]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_applied", [False, True], ids=["not-sent", "reply-lost"])
 @pytest.mark.parametrize("scenario", SCENARIOS)
 async def test_remaining_messages_can_be_enqueued_after_disconnect(
@@ -110,6 +111,7 @@ async def test_remaining_messages_can_be_enqueued_after_disconnect(
             assert counts["pending"] + counts["schedule"] + (await app.alanes(queue).depth("a")) == total
 
 
+@pytest.mark.slow
 def test_remaining_raw_jobs_can_be_enqueued_after_disconnect(server: RealServer, queue: str) -> None:
     with (
         scripted_server(proxy(server, cut_after=1), proxy(server)) as peer,

@@ -125,5 +125,6 @@ app.close()
 """
 
 
+@pytest.mark.slow
 def test_enqueue_from_real_signal_handler(server: RealServer) -> None:
     run_python("-W", "error", "-c", HANDLER, server.url)

@@ -70,6 +70,7 @@ def count_connections(server: RealServer, name: str) -> int:
     return reply.count(b" name=%b " % name.encode())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_recheck")
 @pytest.mark.parametrize("per_queue", [300, pytest.param(2_500, marks=pytest.mark.extended)])
 async def test_tasks_share_one_pubsub_connection(server: RealServer, queue: str, per_queue: int) -> None:
@@ -123,6 +124,7 @@ def test_threads_share_one_pubsub_connection(server: RealServer, queue: str, mon
         assert count_connections(server, queue) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_recheck")
 async def test_async_waiter_rechecks_after_reconnect(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
@@ -137,6 +139,7 @@ async def test_async_waiter_rechecks_after_reconnect(server: RealServer, queue: 
                 assert await waiting == 2 * number
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_recheck")
 def test_sync_waiter_rechecks_after_reconnect(server: RealServer, queue: str) -> None:
     with EchoMQ(server.url) as app:
@@ -190,6 +193,7 @@ async def test_large_result_notification_can_overtake_the_watch_reply(
         assert await asyncio.wait_for(waiting, TIMEOUT_S) == LARGE_RESULT
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_recheck")
 def test_large_result_notification_can_overtake_the_watch_reply_sync(
     server: RealServer, queue: str, monkeypatch: pytest.MonkeyPatch
@@ -266,6 +270,7 @@ def test_forked_child_uses_its_own_subscription(server: RealServer, queue: str) 
         assert second.result() == 4
 
 
+@pytest.mark.slow
 def test_successive_event_loops_leak_nothing(server: RealServer) -> None:
     program = (
         "import asyncio, gc, logging, os, sys\n"

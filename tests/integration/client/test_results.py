@@ -284,6 +284,7 @@ async def test_slow_async_wait_is_logged(
         assert await waiting == [2 * number for number in range(50)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sync", [False, True])
 async def test_slow_wait_for_workflow_is_logged_and_continues(
     server: RealServer, queue: str, log: WaitableLog, is_sync: bool

@@ -399,6 +399,7 @@ async def test_each_tick_fires_exactly_once_despite_clock_jumps(url: str, time: 
     assert sum(counts) == len(jobs)
 
 
+@pytest.mark.slow
 async def test_only_one_concurrent_client_fires_each_schedule(url: str, time: LuaBody) -> None:
     options = ConnectionOptions(url=url, reply_timeout=120)  # The clients compete for one server.
     apps = [await EchoMQ(connection=options).aopen() for _ in range(WORKERS)]

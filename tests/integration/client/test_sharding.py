@@ -135,6 +135,7 @@ def test_invalid_declaration_is_rejected(shards: object) -> None:
 # Enqueueing
 
 
+@pytest.mark.slow
 async def test_bulk_enqueue_keeps_order_and_uses_every_shard(app: EchoMQ, jobs: Jobs, queue: str) -> None:
     payloads = [b"%d" % number for number in range(7000)]
     verdicts = await app.ajobs(queue).enqueue_many(payloads)
@@ -236,6 +237,7 @@ def test_pages_list_every_job_once_in_order(jobs: Jobs, newest_first: bool) -> N
         assert [job.job_id for page in pages for job in page.jobs] == expected[:: -1 if newest_first else 1]
 
 
+@pytest.mark.slow
 def test_history_pages_merge_shards_in_the_test_helpers() -> None:
     app = EchoMQ(shards={"default": SHARDS})
     task = app.task(double)
@@ -393,6 +395,7 @@ def test_shards_cannot_be_removed(app: EchoMQ, jobs: Jobs, queue: str) -> None:
 # The command line
 
 
+@pytest.mark.slow
 def test_commands_use_the_stored_count(server: RealServer, jobs: Jobs, queue: str) -> None:
     def run(command: str) -> dict[str, Any]:
         return dict(cli(f"{command} --url {server.url} --json").data)

@@ -28,6 +28,7 @@ def double(number: int) -> int:
     return 2 * number
 
 
+@pytest.mark.slow
 def test_jobs_are_spread_over_the_primaries_and_found_again(cluster: ClusterDeployment) -> None:
     app = EchoMQ(queue="spread", shards={"spread": SHARDS})
     task = app.task(double)
@@ -43,6 +44,7 @@ def test_jobs_are_spread_over_the_primaries_and_found_again(cluster: ClusterDepl
         assert [task.handle(job_id).result(30) for job_id in ids] == [2 * number for number in range(12)]
 
 
+@pytest.mark.slow
 def test_lane_of_a_sharded_queue_runs_in_priority_order(cluster: ClusterDeployment) -> None:
     app, started = EchoMQ(queue="ranked", shards={"ranked": SHARDS}), list[int]()
 
@@ -67,6 +69,7 @@ async def test_waiters_are_notified_by_every_shard(cluster: ClusterDeployment) -
             assert await results == [2 * number for number in range(24)] * 2 + [10]
 
 
+@pytest.mark.slow
 def test_new_client_does_not_need_the_node_of_the_first_shard(cluster: ClusterDeployment) -> None:
     with EchoMQ(cluster.url, shards={"outage": SHARDS}) as first:
         first.jobs("outage").check_shards()

@@ -29,6 +29,7 @@ def test_next_call_gets_its_own_reply(server: RealServer) -> None:
             assert client.command("ECHO", str(point)) == str(point).encode()
 
 
+@pytest.mark.slow
 def test_app_works_after_interrupted_first_call(server: RealServer) -> None:
     apps = [EchoMQ(server.url)]
     for _ in interrupt_at_every_point(lambda: apps[-1].jobs("interrupted").enqueue(b"x")):
@@ -61,6 +62,7 @@ def test_interrupted_leader_wakes_a_follower(app: EchoMQ, queue: str, monkeypatc
     result_waiter.close()
 
 
+@pytest.mark.slow
 def test_notifications_work_after_interrupted_wait(app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sync_waiter, "RECHECK_INTERVAL_S", 3_600.0)
     double = define_double(app, queue)
@@ -101,5 +103,6 @@ for _ in range(3_000):
 """
 
 
+@pytest.mark.slow
 def test_interrupted_pack_does_not_crash() -> None:
     run_python("-c", PACKING)

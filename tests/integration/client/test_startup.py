@@ -60,6 +60,7 @@ def test_mistyped_embedded_variable_is_an_error() -> None:
         EchoMQ(environ={"ECHOMQ_EMBEDDED": "never"})
 
 
+@pytest.mark.slow
 def test_fallback_prints_one_line_without_logging_configuration(tmp_path: Path) -> None:
     script = "import echomq\nfor _ in range(2):\n    with echomq.EchoMQ(): pass"
     home = str(tmp_path / "home")
@@ -71,6 +72,7 @@ def test_fallback_prints_one_line_without_logging_configuration(tmp_path: Path) 
         shutil.rmtree(home)  # Stops the server.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "url"),
     [
@@ -85,6 +87,7 @@ def test_command_rejects_bad_url_without_showing_it(arguments: str, url: str) ->
     assert "TopSecret" not in result.stdout + result.stderr
 
 
+@pytest.mark.slow
 async def test_app_and_default_worker_start_while_server_is_down_and_survive_a_restart() -> None:
     with valkey_server(persistent=True) as server:
         server.stop()
@@ -152,6 +155,7 @@ def test_server_that_quotes_the_password_does_not_expose_it() -> None:
     assert "TopSecret" not in repr(caught.value)
 
 
+@pytest.mark.slow
 async def test_worker_warns_about_eviction_once_the_server_is_up(caplog: pytest.LogCaptureFixture) -> None:
     async def has_warned() -> bool:
         return "allkeys-lru" in caplog.text

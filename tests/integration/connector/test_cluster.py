@@ -125,6 +125,7 @@ async def test_command_follows_ask_without_changing_the_owner(client: Connector,
         move.finish()
 
 
+@pytest.mark.slow
 async def test_call_waits_for_a_migration_to_finish(client: Connector, cluster: ClusterDeployment) -> None:
     keys = QueueKeys("migrating")
     await enqueue_one(client, keys)
@@ -156,6 +157,7 @@ async def test_reap_does_not_wait_for_a_migration(client: Connector, cluster: Cl
     assert not (await client.run(reap(keys, limit=1))).recovered
 
 
+@pytest.mark.slow
 async def test_subscription_follows_its_slot(client: Connector, cluster: ClusterDeployment) -> None:
     channel = QueueKeys("events").events
     async with client.subscribe(channel.decode()) as subscriber:
@@ -178,6 +180,7 @@ async def test_long_poll_follows_its_slot(cluster: ClusterDeployment) -> None:
         assert token == b"token"
 
 
+@pytest.mark.slow
 async def test_frozen_node_does_not_block_the_others(factory: ConnectorFactory, cluster: ClusterDeployment) -> None:
     frozen = cluster.owner(VERSION_KEY)
     stuck_keys = keys_on(cluster, frozen)
@@ -197,6 +200,7 @@ async def test_frozen_node_does_not_block_the_others(factory: ConnectorFactory, 
         await stuck
 
 
+@pytest.mark.slow
 async def test_unassigned_slot_is_reported(client: Connector, cluster: ClusterDeployment) -> None:
     keys = QueueKeys("unassigned")
     owner, slot = cluster.owner(keys.base), key_slot(keys.base)
@@ -222,6 +226,7 @@ async def test_protocol_version_is_checked_whichever_node_is_used(
             await enqueue_one(client, keys_on(cluster, other))
 
 
+@pytest.mark.slow
 async def test_unreachable_seed_is_skipped(factory: ConnectorFactory, cluster: ClusterDeployment) -> None:
     async with open_connector(factory, cluster.url.replace("://", f"://127.0.0.1:{free_port()},")) as client:
         await enqueue_one(client, QueueKeys("q"))

@@ -21,6 +21,8 @@ from tests.support.connection import execute
 from tests.support.servers import RealServer
 from tests.support.web import Document, asgi_client
 
+pytestmark = pytest.mark.slow
+
 ROUTES = [route for route in routes if isinstance(route, Route)]
 JUNK = ("", "-1", "9" * 30, "nan", "²", "<x>\x00\n%ff\u202e", "1,2-3:4", "W" * 2000)
 

@@ -161,6 +161,7 @@ async def test_leads_to_failed_jobs_that_will_be_retried(app: EchoMQ, client: ht
     assert re.search(r'class="card stat *" href="/queues/mail\?state=scheduled"', overview.response.text)
 
 
+@pytest.mark.slow
 async def test_search_for_a_rare_job_continues_in_the_background(app: EchoMQ, client: httpx.AsyncClient) -> None:
     rare = await add(app, data=payload("rare"))
     await add(app, 1500)
@@ -226,6 +227,7 @@ async def test_ranks_and_searches_lanes(app: EchoMQ, client: httpx.AsyncClient) 
     assert (await visit(client, "/queues/mail/lanes", q="a/b:c=d+")).lanes == [LANE]
 
 
+@pytest.mark.slow
 async def test_lane_edits_show_although_the_ranking_is_cached(app: EchoMQ, client: httpx.AsyncClient) -> None:
     await add(app, 2, lane=LANE)
     await asyncio.gather(*(add(app, lane=f"t{number}") for number in range(1100)))
@@ -292,6 +294,7 @@ async def test_invalid_lane_setting_changes_nothing(app: EchoMQ, client: httpx.A
 # Jobs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["json", "msgpack"])
 async def test_redacts_arguments_headers_and_result(app: EchoMQ, encoding: Any) -> None:
     @app.task(name="login", queue="mail", result_ttl=60, encoding=encoding)
@@ -387,6 +390,7 @@ async def test_delete_keeps_a_job_that_was_retried_meanwhile(app: EchoMQ, client
 # Dead jobs
 
 
+@pytest.mark.slow
 async def test_retries_only_the_previewed_jobs_of_a_group(app: EchoMQ, client: httpx.AsyncClient) -> None:
     await add_dead(app, "KeyError: 'to'")
     timeouts = await add_dead(app, "TimeoutError: order {}", 3)
@@ -425,6 +429,7 @@ async def test_retries_cancelled_jobs_only_as_a_group_and_expired_ones_never(
     assert await counts(app) == (3, 4)
 
 
+@pytest.mark.slow
 async def test_counts_many_dead_jobs_in_the_background(app: EchoMQ, client: httpx.AsyncClient) -> None:
     await add_dead(app, "ValueError: {}", 1100)
     page = await visit(client, "/dead")
@@ -434,6 +439,7 @@ async def test_counts_many_dead_jobs_in_the_background(app: EchoMQ, client: http
     assert "No dead jobs" in page.text
 
 
+@pytest.mark.slow
 async def test_another_process_sees_and_stops_a_bulk_run(
     app: EchoMQ, client: httpx.AsyncClient, batches: asyncio.Semaphore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -464,6 +470,7 @@ async def test_another_process_sees_and_stops_a_bulk_run(
         assert not (await page.click("Stop")).had_effect
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_reports_a_bulk_run_whose_process_ended(
     app: EchoMQ, client: httpx.AsyncClient, server: RealServer, batches: asyncio.Semaphore, is_killed: bool
@@ -496,6 +503,7 @@ async def test_deletes_dead_jobs_when_the_server_is_out_of_memory(
     assert await counts(app) == (0, 0)
 
 
+@pytest.mark.slow
 async def test_manages_another_applications_sharded_queue_on_a_cluster() -> None:
     with cluster_deployment() as cluster:
         async with (
@@ -520,6 +528,7 @@ async def test_manages_another_applications_sharded_queue_on_a_cluster() -> None
             assert await counts(app) == (11, 0)
 
 
+@pytest.mark.slow
 async def test_group_deletion_spares_jobs_that_died_after_a_cached_count(
     app: EchoMQ, client: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -116,6 +116,7 @@ def sign_in(client: httpx.Client, username: str) -> None:
     assert client.post("/login/", data={**form.fields, "username": username, "password": "secret"}).status_code == 302
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["gunicorn", *(pytest.param(name, marks=pytest.mark.extended) for name in ("uvicorn", "runserver"))]
 )
@@ -146,6 +147,7 @@ def test_django_mount_uses_the_projects_login(app: EchoMQ, environ: dict[str, st
     assert is_schedule_paused(app)
 
 
+@pytest.mark.slow
 async def test_command_serves_behind_a_proxy_and_stops_on_sigterm(app: EchoMQ, server: RealServer) -> None:
     arguments = f"-m echomq dashboard --url {server.url} --port 0 --prefix /echomq --allowed-host ops.example"
     pipe = asyncio.subprocess.PIPE

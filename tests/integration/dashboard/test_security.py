@@ -205,6 +205,7 @@ async def test_action_never_redirects_to_another_site(client: httpx.AsyncClient,
         assert response.headers["location"].startswith("/schedules"), target
 
 
+@pytest.mark.slow
 async def test_every_response_has_the_security_headers(client: httpx.AsyncClient) -> None:
     for method, path in [*requests("GET"), ("GET", "/missing"), ("POST", "/"), ("GET", "/static/logo.svg")]:
         headers = (await client.request(method, path)).headers

@@ -82,6 +82,7 @@ def scratch_queue_of(response: httpx.Response) -> str:
 # Recordings
 
 
+@pytest.mark.slow
 async def test_every_step_has_its_verdict_and_key_changes_and_other_keys_are_untouched(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
         app.task_by_name("report", queue="tour").enqueue()
@@ -90,10 +91,12 @@ async def test_every_step_has_its_verdict_and_key_changes_and_other_keys_are_unt
     assert {key: (call(server, "DUMP", key), call(server, "PEXPIRETIME", key)) for key in queue_keys(server)} == before
 
 
+@pytest.mark.slow
 async def test_steps_are_the_same_with_the_module(module_server: RealServer) -> None:
     await assert_every_chapter_works(module_server.url)
 
 
+@pytest.mark.slow
 async def test_worker_role_is_enough_with_resp2_and_a_namespace(server: RealServer) -> None:
     call(server, "ACL", "SETUSER", "reader", *role_rules(Role.WORKER), "resetkeys", "~emq:{shop..*", "~{emq}:*")
     options = ConnectionOptions(url=server.tcp_url.replace("//", "//reader:secret@"), resp=2)
@@ -103,6 +106,7 @@ async def test_worker_role_is_enough_with_resp2_and_a_namespace(server: RealServ
     assert queue_keys(server) == []
 
 
+@pytest.mark.slow
 async def test_every_key_on_the_server_is_shown_and_expires(server: RealServer) -> None:
     """Fails if a script starts to write a key that the tour does not know, which it would also fail to delete."""
     for chapter in CHAPTERS:
@@ -286,6 +290,7 @@ async def test_other_sites_cannot_run_chapters_or_read_pages(client: httpx.Async
     assert (await client.get("/enqueue/1", headers={"Host": "attacker.example"})).status_code == 400
 
 
+@pytest.mark.slow
 async def test_chapter_that_failed_runs_again_when_the_server_is_back() -> None:
     with valkey_server() as server:
         server.stop()
@@ -318,6 +323,7 @@ async def tour_process(**environ: str) -> AsyncIterator[tuple[Subprocess, httpx.
         await process.exit_code()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.extended)])
 async def test_signal_during_a_chapter_leaves_no_keys(server: RealServer, number: signal.Signals) -> None:
     async def keep_running(client: httpx.AsyncClient) -> None:

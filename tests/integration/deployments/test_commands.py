@@ -36,6 +36,7 @@ def run_process(cluster: ClusterDeployment, *arguments: str) -> None:
     subprocess.run(command, cwd=Path(__file__).parents[3], env=environ, timeout=WAIT_TIMEOUT_S, check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "moves", [pytest.param(False, marks=pytest.mark.extended), True], ids=["stable", "moving slot"]
 )
@@ -141,6 +142,7 @@ def test_worker_runs_jobs(cluster: ClusterDeployment) -> None:
         assert handle.result(WAIT_TIMEOUT_S) == 42
 
 
+@pytest.mark.slow
 def test_dashboard_takes_and_audits_an_action(cluster: ClusterDeployment) -> None:
     with (
         EchoMQ(cluster.url, shards={"mail": 3}) as app,

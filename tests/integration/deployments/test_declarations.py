@@ -9,6 +9,7 @@ from tests.support.releases import Releases
 from tests.support.topologies import ClusterDeployment
 
 
+@pytest.mark.slow
 async def test_schedule_moves_to_a_sharded_queue_and_is_restored(
     cluster: ClusterDeployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,6 +6,8 @@ from echomq.cli.doctor.snapshot import Level
 from tests.integration.cli.test_doctor import run_doctor
 from tests.support.topologies import ClusterDeployment, sentinel_deployment, wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def test_checks_every_primary(cluster: ClusterDeployment) -> None:
     addresses = sorted(node.address for node in cluster.primaries)

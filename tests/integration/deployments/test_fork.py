@@ -12,6 +12,8 @@ from tests.integration.client.helpers import run_ready_jobs
 from tests.support.subprocesses import WAIT_TIMEOUT_S
 from tests.support.topologies import ClusterDeployment, sentinel_deployment
 
+pytestmark = pytest.mark.slow
+
 CHILDREN = 4
 JOBS = 1000
 

@@ -5,6 +5,7 @@ from tests.support.topologies import ClusterDeployment
 from tests.support.workers import eventually, fast_options, running_worker
 
 
+@pytest.mark.smoke
 async def test_worker_limits_and_pauses_every_shard(cluster: ClusterDeployment) -> None:
     async with EchoMQ(cluster.url, namespace="shop", shards={"default": 3}) as app:
         app.limits("default", rate="30/m", concurrency=6)

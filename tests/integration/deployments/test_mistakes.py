@@ -11,6 +11,7 @@ from echomq.errors import CredentialsError, HandshakeError
 from tests.support.topologies import ClusterDeployment
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # The loops are closed with their sockets open.
 def test_closing_a_loop_without_cancelling_its_tasks_logs_nothing(
     cluster: ClusterDeployment, caplog: pytest.LogCaptureFixture
@@ -30,6 +31,7 @@ def test_closing_a_loop_without_cancelling_its_tasks_logs_nothing(
     assert [record.getMessage() for record in caplog.records if record.name == "asyncio"] == []
 
 
+@pytest.mark.slow
 def test_failing_credentials_callback_is_not_reported_as_unreachable_nodes(cluster: ClusterDeployment) -> None:
     def get_token() -> str:
         raise KeyError("TOKEN")

@@ -5,6 +5,8 @@ import pytest
 from tests.support.topologies import ClusterDeployment, sentinel_deployment
 from tests.support.tour import assert_every_chapter_works
 
+pytestmark = pytest.mark.slow
+
 
 async def test_tour_runs_on_a_cluster_and_cleans_up(cluster: ClusterDeployment) -> None:
     await assert_every_chapter_works(cluster.url)

@@ -68,6 +68,7 @@ def test_calls_work_through_the_url_of_another_node(
     assert run_tour(cluster.node_url(seed), is_sync) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [40, pytest.param(1, marks=pytest.mark.extended)])
 def test_calls_follow_a_moving_slot(
     cluster: ClusterDeployment, is_sync: bool, expected: list[Outcome], every: int
@@ -75,6 +76,7 @@ def test_calls_follow_a_moving_slot(
     assert run_tour(cluster.url, is_sync, slot_mover(cluster.move_slot, every=every)) == expected
 
 
+@pytest.mark.slow
 def test_calls_survive_script_flush_on_every_node(
     cluster: ClusterDeployment, is_sync: bool, expected: list[Outcome]
 ) -> None:

@@ -23,6 +23,7 @@ async def wait_for_activity(app: EchoMQ, queue: str, *, completed: int) -> None:
     await eventually(is_reported)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "enqueue",
     ["app.jobs(queue).enqueue(b'x')", "asyncio.run(app.ajobs(queue).enqueue(b'x'))"],
@@ -38,6 +39,7 @@ def test_script_that_enqueues_once_registers_its_queue(cluster: ClusterDeploymen
     assert cluster.owner(QUEUES_KEY).call("ZRANGE", QUEUES_KEY, 0, -1) == [queue.encode()]
 
 
+@pytest.mark.slow
 def test_process_exits_while_a_daemon_thread_enqueues_and_the_registry_does_not_reply(
     cluster: ClusterDeployment,
 ) -> None:

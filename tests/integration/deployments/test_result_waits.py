@@ -132,6 +132,7 @@ async def test_status_counts_the_workers_of_a_queue_on_any_node(cluster: Cluster
             await eventually(is_counted)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "freeze"),
     [

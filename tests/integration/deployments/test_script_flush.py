@@ -41,6 +41,7 @@ async def test_pipeline_across_nodes_survives_a_flush_on_any_of_them(
         assert await run_all(calls) == [Enqueued(job_id) for job_id in job_ids]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3], ids=["call", "pipeline"])
 async def test_script_is_reloaded_after_an_ask_redirect(cluster: ClusterDeployment, run_all: RunAll, size: int) -> None:
     keys = QueueKeys("mail")

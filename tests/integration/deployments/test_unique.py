@@ -5,9 +5,13 @@ import subprocess
 import sys
 from collections import Counter
 
+import pytest
+
 from echomq import EchoMQ, Unique, Worker, WorkerOptions
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 from tests.support.topologies import ClusterDeployment
+
+pytestmark = pytest.mark.slow
 
 # Forks the producers, which is much cheaper than starting 20 interpreters.
 RACE = """

@@ -40,6 +40,7 @@ def run_ready_jobs(app: EchoMQ, queue: str) -> list[Claimed]:
     return ran
 
 
+@pytest.mark.slow
 def test_chord_across_nodes_runs_each_job_once_with_competing_pumps(app: EchoMQ) -> None:
     size = 1200
     members = [step(n, queue=WIDE, lane=f"t{n % 5}" if n % 2 else None) for n in range(size)]
@@ -115,6 +116,7 @@ def test_pump_does_not_carry_jobs_out_of_the_namespace(
     assert node.call("EXISTS", dispatch) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "steps",
     [[], [step(1, 0)], [step(1, 1), step(2)], [step(1), step(2, 0, 0)], [step(1), step(1)], [step(1, priority=101)]],

@@ -11,6 +11,8 @@ from tests.integration.django.harness import EXAMPLES, Project, kill_tree, wait_
 from tests.support.postgres import Postgres
 from tests.support.servers import RealServer
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def shop(tmp_path: Path, valkey: RealServer) -> Project:

@@ -10,6 +10,8 @@ from echomq import EchoMQ
 from tests.integration.django.harness import Project
 from tests.support.servers import RealServer
 
+pytestmark = pytest.mark.slow
+
 
 def connections_received(server: RealServer) -> int:
     match = re.search(rb"total_connections_received:(\d+)", server.execute("INFO", "stats"))
@@ -27,6 +29,7 @@ def connections_received(server: RealServer) -> int:
         "-m pytest --ds=settings -p no:randomly -p no:hypothesispytest cases/with_pytest.py",
     ],
 )
+@pytest.mark.smoke
 def test_project_tests_pass_without_contacting_the_server(project: Project, valkey: RealServer, command: str) -> None:
     before = connections_received(valkey)
     assert re.search(r"Ran [1-9]\d* tests|[1-9]\d* passed", project.python(*command.split()))
@@ -71,7 +74,6 @@ def test_worker_runs_orm_jobs_without_django_in_the_supervisor(project: Project)
         assert "manage.py" not in worker.cmdline()
 
 
-@pytest.mark.slow
 def test_single_process_worker_can_be_measured_by_coverage(project: Project, valkey: RealServer) -> None:
     valkey.execute("FLUSHALL")
     (project.path / "demo" / "tasks.py").write_text(

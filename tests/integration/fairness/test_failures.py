@@ -21,6 +21,7 @@ def split(jobs: tuple[Claimed, ...], rng: random.Random) -> tuple[list[Claimed],
     return [job for job in jobs if job.job_id not in failing], [job for job in jobs if job.job_id in failing]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [pytest.param(1, marks=pytest.mark.extended), 100])
 def test_lanes_stay_fair_with_retries(tenants: TenantQueue, size: int) -> None:
     rng = random.Random(3)
@@ -33,6 +34,7 @@ def test_lanes_stay_fair_with_retries(tenants: TenantQueue, size: int) -> None:
     assert worst_jain(tenants.starts[:STARTS], LANES, window=500) >= 0.99
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 100])
 def test_lanes_stay_fair_when_workers_die(tenants: TenantQueue, size: int) -> None:
     rng = random.Random(4)

@@ -16,6 +16,7 @@ LIMITS = {"one": 1, "two": 2, "five": 5}
 MINUTE_MS = 60_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("queue_limit", [None, 6])
 def test_limits_are_never_exceeded(

@@ -19,6 +19,7 @@ def enqueue_skewed_backlogs(tenants: TenantQueue, minimum: int) -> None:
         tenants.enqueue(lane, max(minimum, 30 * minimum // (number + 1)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "size", [pytest.param(1, marks=pytest.mark.extended), 3, pytest.param(100, marks=pytest.mark.extended)]
 )
@@ -39,6 +40,7 @@ def test_single_job_starts_within_three_turns_despite_huge_backlog(tenants: Tena
     assert position < before + 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [pytest.param(1, marks=pytest.mark.extended), 7, 100])
 def test_take_respects_lane_weights(tenants: TenantQueue, size: int) -> None:
     enqueue_weighted_lanes(tenants)
@@ -47,6 +49,7 @@ def test_take_respects_lane_weights(tenants: TenantQueue, size: int) -> None:
     assert_three_to_one(tenants)
 
 
+@pytest.mark.slow
 def test_gwclaim_respects_lane_weights(tenants: TenantQueue) -> None:
     enqueue_weighted_lanes(tenants)
     while len(tenants.starts) < 4_000:
@@ -71,6 +74,7 @@ def assert_three_to_one(tenants: TenantQueue) -> None:
     assert longest_wait(starts, "heavy") <= 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [pytest.param(1, marks=pytest.mark.extended), 100])
 def test_skewed_backlogs_get_equal_shares(tenants: TenantQueue, size: int) -> None:
     enqueue_skewed_backlogs(tenants, minimum=40)
@@ -79,6 +83,7 @@ def test_skewed_backlogs_get_equal_shares(tenants: TenantQueue, size: int) -> No
     assert worst_jain(tenants.starts[: 50 * 40], LANES, window=500) >= 0.99
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 7, 100])
 @pytest.mark.parametrize("flat", [200, 5_000])
 def test_jobs_without_lane_rotate_like_one_lane(tenants: TenantQueue, size: int, flat: int) -> None:
@@ -123,6 +128,7 @@ def simulate_worker(tenants: TenantQueue, size: int, starts: int, *, chained: bo
     tenants.complete(held)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 8])
 @pytest.mark.parametrize("size", [1, 8])
 def test_lanes_that_keep_emptying_do_not_starve_jobs_without_lane(tenants: TenantQueue, size: int, count: int) -> None:
@@ -134,6 +140,7 @@ def test_lanes_that_keep_emptying_do_not_starve_jobs_without_lane(tenants: Tenan
     assert_no_starvation(tenants, lanes, size)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 8])
 @pytest.mark.parametrize("size", [1, 8])
 def test_lanes_that_keep_hitting_limit_do_not_starve_jobs_without_lane(

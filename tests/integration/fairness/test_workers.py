@@ -38,6 +38,7 @@ def server(request: pytest.FixtureRequest) -> Iterator[RealServer]:
         yield started
 
 
+@pytest.mark.slow
 def test_killing_workers_preserves_jobs_limits_and_fairness(server: RealServer, keys: QueueKeys) -> None:
     ids = prepare_queue(server, keys.queue)
     with contextlib.ExitStack() as stack:

@@ -127,6 +127,7 @@ async def test_life_cycles_are_published_under_the_acl_roles(server: RealServer,
     assert execute(server, "ACL", "LOG") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_enabled", [False, True])
 async def test_server_gets_no_publish_unless_events_are_enabled(server: RealServer, is_enabled: bool) -> None:
     app, send = create_app(server.url, events=is_enabled)
@@ -209,6 +210,7 @@ async def test_subscription_skips_malformed_events_and_reports_a_reconnect(serve
         assert reader.subscription.is_connected
 
 
+@pytest.mark.slow
 async def test_slow_sync_subscriber_is_bounded_by_the_server_and_sees_the_gap() -> None:
     with valkey_server("--client-output-buffer-limit", "pubsub 256kb 0 0") as server:
         app, _ = create_app(server.url)
@@ -277,6 +279,7 @@ async def events_command(url: str, *arguments: str) -> AsyncIterator[Subprocess]
         await command.exit_code()
 
 
+@pytest.mark.slow
 async def test_command_prints_events_and_explains_silent_queues(server: RealServer) -> None:
     app, send = create_app(server.url)
     quiet = EchoMQ(server.url, queue="quiet", events=False)

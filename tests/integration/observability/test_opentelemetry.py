@@ -87,6 +87,7 @@ def test_job_enqueued_by_a_job_continues_the_trace(spans: Spans, kind: str) -> N
     assert chain[-1]["attributes"] == {"tenant": "acme"}
 
 
+@pytest.mark.slow
 def test_process_task_exports_its_own_spans(spans: Spans) -> None:
     assert ancestry(spans, "in process")[-1]["pid"] != ancestry(spans, "in thread")[-1]["pid"]
 

@@ -90,6 +90,7 @@ def test_reports_states_settings_and_totals(app: EchoMQ) -> None:
     assert app.inspector().queues() == ["mail"]
 
 
+@pytest.mark.slow
 def test_runnable_jobs_are_what_a_new_worker_would_act_on(app: EchoMQ) -> None:
     enqueue(app, "due", 2, delay=0.001)
     enqueue(app, "due", delay=3600)
@@ -252,6 +253,7 @@ async def test_embedded_workers_are_added_up_and_every_metric_is_documented(app:
     assert {name: (kind, set(re.findall(r"\w+", labels))) for name, kind, labels in rows} == exported
 
 
+@pytest.mark.slow
 async def test_exporter_starts_during_an_outage_and_recovers() -> None:
     with valkey_server() as server:
         server.stop()

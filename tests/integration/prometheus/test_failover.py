@@ -10,6 +10,8 @@ from echomq.observability.prometheus import QueueCollector
 from tests.support.metrics import Scrape, collect
 from tests.support.topologies import cluster_deployment, sentinel_deployment, wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def wait_for(collector: QueueCollector, name: str, expected: dict[str, int], *, registry_up: int = 1) -> Scrape:
     def matching() -> Scrape | None:

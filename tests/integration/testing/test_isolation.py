@@ -97,6 +97,7 @@ def test_memory_app_and_server_app_can_be_combined(real_server: RealServer, prod
             assert other_app.jobs(QUEUE).counts()["pending"] == 0
 
 
+@pytest.mark.slow
 async def test_any_application_can_use_the_private_server(private: PrivateServer) -> None:
     with server_app(private.url) as test:
 

@@ -90,6 +90,7 @@ def assert_same_replies(real: RawConnection, memory: MemoryDatabase, commands: S
         assert comparable(memory.eval(PCALL, *command), command) == comparable(expected, command), command
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_random_commands_give_the_same_replies_and_keys(real: RawConnection, seed: int) -> None:
     rng, memory = random.Random(seed), MemoryDatabase(real.now_ms())

@@ -118,6 +118,7 @@ def test_drain_reports_type_that_was_never_registered() -> None:
         test.drain()
 
 
+@pytest.mark.slow
 def test_private_server_stops_on_exit() -> None:
     threads = set(threading.enumerate())
     with private_server() as server:

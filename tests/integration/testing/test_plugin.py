@@ -46,6 +46,7 @@ def project(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> pytes
     return pytester
 
 
+@pytest.mark.slow
 def test_echomq_app_is_empty_for_each_test(project: pytest.Pytester) -> None:
     project.makepyfile(
         """
@@ -72,6 +73,7 @@ def test_echomq_app_is_empty_for_each_test(project: pytest.Pytester) -> None:
     project.runpytest_subprocess(*OPTIONS).assert_outcomes(passed=3)
 
 
+@pytest.mark.slow
 def test_tracebacks_show_only_user_code(project: pytest.Pytester) -> None:
     project.makepyfile(
         """
@@ -101,6 +103,7 @@ def test_tracebacks_show_only_user_code(project: pytest.Pytester) -> None:
         result.stdout.no_fnmatch_line(hidden)
 
 
+@pytest.mark.slow
 def test_private_server_is_shared_and_cleared_between_tests(project: pytest.Pytester) -> None:
     project.makepyfile(
         """
@@ -149,6 +152,7 @@ def test_private_server_is_shared_and_cleared_between_tests(project: pytest.Pyte
     project.runpytest_subprocess(*OPTIONS).assert_outcomes(passed=4)
 
 
+@pytest.mark.slow
 def test_default_application_fixture(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     pytester.makeini(INI)
@@ -167,6 +171,7 @@ def test_default_application_fixture(pytester: pytest.Pytester, monkeypatch: pyt
     pytester.runpytest_subprocess(*OPTIONS).assert_outcomes(passed=1)
 
 
+@pytest.mark.slow
 def test_fixtures_are_listed(project: pytest.Pytester) -> None:
     result = project.runpytest_subprocess(*OPTIONS, "--fixtures")
     for name in ("echomq_application", "echomq_app", "echomq_server *session*", "echomq_real_app"):
@@ -179,11 +184,13 @@ def test_plugin_has_an_entry_point() -> None:
     assert not any("pytest" in requirement for requirement in project["dependencies"])
 
 
+@pytest.mark.slow
 def test_loading_the_plugin_does_not_import_echomq() -> None:
     script = "import sys; import _echomq_pytest; assert 'echomq' not in sys.modules"
     subprocess.run([sys.executable, "-W", "error", "-c", script], check=True, timeout=60)
 
 
+@pytest.mark.slow
 def test_testing_package_imports_without_pytest_and_lupa() -> None:
     script = "import sys; sys.modules.update(pytest=None, lupa=None); import echomq.testing; echomq.testing.memory_app"
     subprocess.run([sys.executable, "-W", "error", "-c", script], check=True, timeout=60)

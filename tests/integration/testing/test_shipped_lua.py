@@ -28,6 +28,7 @@ with memory_app(app) as test:
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_bug_in_a_script_fails_a_test_that_uses_only_the_helpers(tmp_path: Path) -> None:
     def run() -> subprocess.CompletedProcess[str]:
         environ = {**os.environ, "PYTHONPATH": str(tmp_path)}

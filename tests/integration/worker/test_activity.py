@@ -184,6 +184,7 @@ async def is_registered(app: EchoMQ, queue: str) -> bool:
     return queue in await app.ainspector().queues()
 
 
+@pytest.mark.slow
 async def test_killed_worker_expires(app: EchoMQ, server: RealServer) -> None:
     async with worker_process(server.url, "mail", report_interval=0.05) as process:
         assert (await wait_for_worker(app)).pid == process.pid

@@ -65,6 +65,7 @@ async def test_partial_batch_runs_after_max_wait(app: EchoMQ, queue: str) -> Non
         assert await results_of([await echo.aenqueue("a"), await echo.aenqueue("b")]) == ["a", "b"]
 
 
+@pytest.mark.slow
 async def test_open_batch_takes_no_slot_and_keeps_its_leases(app: EchoMQ, queue: str) -> None:
     @app.batch_task(queue=queue, max_size=3, max_wait=NEVER)
     def attempts(items: list[BatchItem[int, int]]) -> None:
@@ -238,6 +239,7 @@ async def test_middleware_wraps_a_batch_once_and_sees_only_what_its_jobs_share(
     assert all(headers == {"shared": "x"} and thread in threads for _, headers, thread in seen)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_async", [False, True])
 async def test_timeout_fails_the_jobs_without_an_outcome(app: EchoMQ, queue: str, is_async: bool) -> None:
     def hang(items: list[BatchItem[int]]) -> None:

@@ -73,6 +73,7 @@ async def test_cancelling_timed_out_job_buries_it(app: EchoMQ, queue: str) -> No
             proceed.set()
 
 
+@pytest.mark.slow
 async def test_job_snoozed_just_before_cancellation_is_buried_without_delay(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

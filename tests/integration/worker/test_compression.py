@@ -54,6 +54,7 @@ async def test_jobs_steps_batches_and_schedules_run(
         await ticked.wait()
 
 
+@pytest.mark.slow
 async def test_process_task_runs_and_bomb_is_dead_lettered(app: EchoMQ, queue: str) -> None:
     app.registry.add(samples.measure)
     bomb = {"$compressed": {"$echomq": "$compressed", "value": zlib.compress(bytes(9 * 2**20), 1)}}

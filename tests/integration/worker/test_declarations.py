@@ -65,6 +65,7 @@ CHANGES: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 async def test_deployment_and_rollback_run_each_tick_once(releases: Releases, change: str) -> None:
     old, new = await releases.release("old"), await releases.release("new", **CHANGES[change])
@@ -83,6 +84,7 @@ async def test_deployment_and_rollback_run_each_tick_once(releases: Releases, ch
     releases.assert_one_run_per_tick()
 
 
+@pytest.mark.slow
 async def test_releases_that_start_together_run_no_tick_twice(releases: Releases) -> None:
     apps = [await releases.release(queue, queue) for queue in "ab"]
     await asyncio.gather(*map(releases.start, apps * 2))
@@ -90,6 +92,7 @@ async def test_releases_that_start_together_run_no_tick_twice(releases: Releases
     assert len(dict(releases.runs)) == len(releases.runs)
 
 
+@pytest.mark.slow
 async def test_changed_trigger_does_not_alternate(releases: Releases) -> None:
     await releases.start(await releases.release("old", every_ms=PERIOD_MS + 1))
     await releases.wait_for_runs("old")
@@ -115,6 +118,7 @@ async def test_pause_follows_a_schedule_to_another_queue_while_no_worker_overlap
     assert not await stored(old)
 
 
+@pytest.mark.slow
 async def test_deleted_decorator_stops_with_its_last_worker_and_returns_on_rollback(releases: Releases) -> None:
     old, new = await releases.release("old"), await releases.release("new", every_ms=None)
     await releases.start(new)
@@ -128,12 +132,14 @@ async def test_deleted_decorator_stops_with_its_last_worker_and_returns_on_rollb
     await releases.wait_for_runs("old")
 
 
+@pytest.mark.slow
 async def test_tick_fires_although_the_server_wakes_a_worker_without_the_schedule(releases: Releases) -> None:
     for every_ms in (None, None, PERIOD_MS):
         await releases.start(await releases.release("only", every_ms=every_ms), poll_interval=3600, lease=7200)
     await releases.wait_for_runs("only", 10)
 
 
+@pytest.mark.slow
 async def test_release_that_was_killed_is_replaced_when_it_expires(releases: Releases, server: RealServer) -> None:
     async def die(_: object) -> None: ...
 
@@ -147,6 +153,7 @@ async def test_release_that_was_killed_is_replaced_when_it_expires(releases: Rel
     await releases.wait_for_runs("old")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("shards", "loss"), [(1, "restart"), (3, "flush")])
 async def test_everything_is_restored_after_data_loss(
     releases: Releases, server: RealServer, shards: int, loss: str, caplog: pytest.LogCaptureFixture
@@ -164,6 +171,7 @@ async def test_everything_is_restored_after_data_loss(
         await until(lambda: server.execute("HGET", QueueKeys("a").meta.decode(), "shards") == b"$1\r\n3\r\n")
 
 
+@pytest.mark.slow
 async def test_data_loss_during_a_deployment_runs_no_tick_twice(releases: Releases, server: RealServer) -> None:
     for queue in "ab":
         await releases.start(await releases.release(queue, queue))
@@ -198,6 +206,7 @@ async def test_limits_do_not_alternate_and_follow_a_rollback(releases: Releases)
     await wait_for_concurrency(old, 5)
 
 
+@pytest.mark.slow
 async def test_change_at_run_time_lasts_until_the_code_changes(releases: Releases) -> None:
     old = await releases.release("old")
     async with await releases.start(old):
@@ -211,6 +220,7 @@ async def test_change_at_run_time_lasts_until_the_code_changes(releases: Release
     assert releases.labels == ["old", "manual", "new"]
 
 
+@pytest.mark.slow
 async def test_schedule_moves_without_access_to_its_previous_queue(releases: Releases, server: RealServer) -> None:
     old = await releases.release("old")
     await releases.start(old)

@@ -14,6 +14,8 @@ from tests.faults.worker import task_samples as samples
 from tests.integration.worker.helpers import wait_for_result
 from tests.support.workers import fast_options, running_worker
 
+pytestmark = pytest.mark.slow
+
 
 async def enqueue_expiring(app: EchoMQ, queue: str, task: str, at_ms: int, **args: str) -> JobId:
     payload = json.dumps({"task": task, "args": args, "expires_at": at_ms})
@@ -39,6 +41,7 @@ async def test_job_expires_while_waiting_for_subprocess(
 
 
 @pytest.mark.sample(1)
+@pytest.mark.smoke
 async def test_released_job_expires_only_if_it_never_started(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,6 +14,7 @@ from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 2])
 async def test_full_worker_leaves_the_jobs_of_its_other_queue_to_an_idle_one(
     server: RealServer, queue: str, shards: int
@@ -46,6 +47,7 @@ async def test_full_worker_leaves_the_jobs_of_its_other_queue_to_an_idle_one(
                 gate.set()
 
 
+@pytest.mark.slow
 async def test_full_worker_does_not_use_up_the_rate_limit_of_its_other_queue(app: EchoMQ, queue: str) -> None:
     other, gate = f"{queue}-other", asyncio.Event()
     app.limits(other, rate=Rate(1, per=3600))
@@ -86,6 +88,7 @@ async def test_job_that_waits_for_a_task_process_is_released_and_does_not_block_
     assert await jobs.get_state(waiting) is JobState.PENDING
 
 
+@pytest.mark.slow
 async def test_claims_that_never_started_are_not_reported_as_attempts(app: EchoMQ, queue: str) -> None:
     @app.task(queue=queue, max_attempts=1)
     async def fail() -> None:
@@ -101,6 +104,7 @@ async def test_claims_that_never_started_are_not_reported_as_attempts(app: EchoM
     assert raised.value.attempts == 1
 
 
+@pytest.mark.slow
 async def test_batch_without_a_slot_is_released_and_runs_before_newer_jobs(app: EchoMQ, queue: str) -> None:
     gate, runs = asyncio.Event(), list[str]()
 
@@ -125,6 +129,7 @@ async def test_batch_without_a_slot_is_released_and_runs_before_newer_jobs(app: 
     assert "batch attempt 1" in runs[:2]
 
 
+@pytest.mark.slow
 async def test_only_the_bad_item_of_a_batch_is_dead_lettered(app: EchoMQ, queue: str) -> None:
     attempts: list[int] = []
 

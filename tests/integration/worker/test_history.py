@@ -107,6 +107,7 @@ async def test_attempts_survive_retrying_a_dead_job(app: EchoMQ, queue: str) -> 
     assert ((await job.astatus()).state, (await job.astatus()).attempts) == (JobState.COMPLETED, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("history", "kept"), [(True, 10), (False, 0), (HistoryOptions(max_jobs=2), 2)], ids=["on", "off", "full"]
 )
@@ -138,6 +139,7 @@ async def test_lost_job_is_never_reported_as_completed(
     assert len((await app.ahistory().completed(queue)).jobs) == kept
 
 
+@pytest.mark.slow
 async def test_lookup_stays_within_the_namespace(make_app: Any, queue: str) -> None:
     app: EchoMQ = make_app(namespace="shop")
 
@@ -250,6 +252,7 @@ def test_arguments_keep_only_the_tags_of_registered_types(encoding: Literal["jso
     assert arguments == {"owners": {1: UUID(int=1)}, "part": {"$echomq": "Fraction", "value": "1/3"}}
 
 
+@pytest.mark.slow
 def test_only_the_most_recent_failures_are_kept() -> None:
     app = EchoMQ()
 
@@ -284,6 +287,7 @@ async def test_pages_of_completed_jobs_neither_skip_nor_repeat(app: EchoMQ, queu
     assert sorted(job.job_id for job in listed) == [job.job_id for job in jobs[::2]]
 
 
+@pytest.mark.slow
 def test_dead_jobs_are_listed_and_retried_by_task_lane_error_and_age() -> None:
     app = EchoMQ()
 

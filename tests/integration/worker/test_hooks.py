@@ -108,6 +108,7 @@ def run(app: EchoMQ, queue: str, worker: Worker) -> Run:
     return run_job
 
 
+@pytest.mark.slow
 @every_executor
 async def test_around_runs_where_the_task_runs(add_recorder: Any, run: Run, events: Any, kind: str) -> None:
     add_recorder()
@@ -121,6 +122,7 @@ async def test_around_runs_where_the_task_runs(add_recorder: Any, run: Run, even
     assert (attempt[0][1] != os.getpid()) == (kind == "process")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hangs", [False, pytest.param(True, marks=pytest.mark.extended)])
 async def test_process_hooks_run_once_per_process(
     add_recorder: Any, run: Run, events: Any, hangs: bool, monkeypatch: pytest.MonkeyPatch
@@ -139,6 +141,7 @@ async def test_process_hooks_run_once_per_process(
         os.kill(next(pid for _, pid, _ in events() if pid != os.getpid()), 0)
 
 
+@pytest.mark.slow
 async def test_process_task_does_not_run_without_the_workers_middleware(
     app: EchoMQ, run: Run, failures: Failures, events: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -154,6 +157,7 @@ async def test_process_task_does_not_run_without_the_workers_middleware(
     assert events() == []
 
 
+@pytest.mark.slow
 @every_executor
 async def test_failure_hooks_receive_the_exception(run: Run, failures: Failures, kind: str) -> None:
     assert isinstance(await run(kind, "raise"), Failed)
@@ -164,12 +168,14 @@ async def test_failure_hooks_receive_the_exception(run: Run, failures: Failures,
     assert traceback.extract_tb(error.__traceback__)[-1].line == "raise PaymentError(code=51)"
 
 
+@pytest.mark.slow
 @every_executor
 async def test_failure_hooks_receive_timeouts(run: Run, failures: Failures, kind: str) -> None:
     await run(kind, "hang", timeout=0.05)
     assert failures.calls == [("retry", 1, JobTimeoutError), ("failure", 2, JobTimeoutError)]
 
 
+@pytest.mark.slow
 @every_executor
 async def test_fail_skips_on_retry(run: Run, failures: Failures, kind: str) -> None:
     await run(kind, "fail")
@@ -177,6 +183,7 @@ async def test_fail_skips_on_retry(run: Run, failures: Failures, kind: str) -> N
     assert vars(failures.errors[0])["reason"] == "no such account"
 
 
+@pytest.mark.slow
 async def test_failure_hooks_receive_task_process_crash(run: Run, failures: Failures) -> None:
     await run("process", "crash")
     assert failures.calls == [("retry", 1, TaskProcessExitedError), ("failure", 2, TaskProcessExitedError)]
@@ -210,6 +217,7 @@ class Results(Middleware):
         self.values.append(result)
 
 
+@pytest.mark.slow
 @every_executor
 async def test_on_success_receives_the_return_value(app: EchoMQ, run: Run, kind: str) -> None:
     app.add_middleware(results := Results())
@@ -229,6 +237,7 @@ async def test_on_success_receives_what_a_process_task_does_not_store(app: EchoM
     assert not (isinstance(stored, Finished) and stored.result)
 
 
+@pytest.mark.slow
 async def test_competing_workers_run_the_enqueue_hooks_once_per_tick(app: EchoMQ, queue: str) -> None:
     app.add_middleware(rows := Tracking())
     app.every(0.02, name="beat")(app.task(name="beat", queue=queue)(noop))
@@ -243,6 +252,7 @@ async def test_competing_workers_run_the_enqueue_hooks_once_per_tick(app: EchoMQ
     assert rows.outcomes == ["returned None"] * schedule.fires
 
 
+@pytest.mark.slow
 async def test_idle_worker_reports_what_a_client_without_middleware_does(app: EchoMQ, queue: str) -> None:
     app.add_middleware(rows := Tracking())
     task = app.task(name="noop", queue=queue)(noop)

@@ -38,6 +38,7 @@ async def server_ms(app: EchoMQ, queue: str) -> float:
     return (await app.ainspector().queue_info(queue)).now.timestamp() * 1000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lane", [None, "acme"])
 async def test_ten_workers_never_exceed_a_rate(server: RealServer, app: EchoMQ, queue: str, lane: str | None) -> None:
     rate, count = Rate(200, burst=5), 100
@@ -92,6 +93,7 @@ async def test_worker_wakes_for_the_earlier_of_a_rate_and_a_delayed_job(app: Ech
     assert sorted(started) == [*["flat"] * 4, "slow", "soon"]
 
 
+@pytest.mark.slow
 async def test_limited_lane_is_skipped_without_polling(app: EchoMQ, queue: str) -> None:
     started: list[str] = []
     record = define(app, queue, started.append)
@@ -130,6 +132,7 @@ async def test_rate_limited_stops_the_following_jobs_until_resumed(app: EchoMQ, 
     assert started == ["a", "a", "b", "c"]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 async def test_process_task_can_raise_rate_limited(app: EchoMQ, queue: str) -> None:
     task_samples.register_tasks(app)

@@ -82,6 +82,7 @@ async def test_idle_queue_gets_a_share_while_another_fills_every_slot(app: EchoM
     assert "b" in workload.order[:10]
 
 
+@pytest.mark.slow
 async def test_backlogged_queues_start_jobs_by_weight(app: EchoMQ, queue: str) -> None:
     workload = Workload(app, queue)
     for kind in "abc":
@@ -95,6 +96,7 @@ async def test_backlogged_queues_start_jobs_by_weight(app: EchoMQ, queue: str) -
     assert 10 <= first["c"] <= 40, first
 
 
+@pytest.mark.slow
 async def test_concurrency_is_shared_across_queues(app: EchoMQ, queue: str) -> None:
     workload = Workload(app, queue)
     workload.gate.clear()
@@ -123,6 +125,7 @@ async def test_only_busy_queue_gets_all_slots(app: EchoMQ, queue: str) -> None:
         await workload.wait_for_starts(20)
 
 
+@pytest.mark.slow
 async def test_strict_priority_drains_first_queue_first(app: EchoMQ, queue: str) -> None:
     workload = Workload(app, queue)
     await workload.add("b", 100)
@@ -155,6 +158,7 @@ async def test_job_on_idle_queue_gets_next_free_slot(app: EchoMQ, queue: str) ->
     assert workload.peak_running == 2
 
 
+@pytest.mark.slow
 async def test_simultaneous_jobs_on_all_queues_all_start(app: EchoMQ, queue: str) -> None:
     queues = [f"{queue}-{number}" for number in range(8)]
     running: set[str] = set()
@@ -266,6 +270,7 @@ async def test_cancelling_run_stops_all_queues(app: EchoMQ, queue: str) -> None:
     await eventually(is_empty)
 
 
+@pytest.mark.slow
 async def test_queues_racing_for_slots_complete_all_jobs(app: EchoMQ, queue: str) -> None:
     """One queue may take slots just before another sends its fetch, or while that fetch is in flight."""
     queues = [f"{queue}-{kind}" for kind in "abcdef"]
@@ -291,6 +296,7 @@ async def test_queues_racing_for_slots_complete_all_jobs(app: EchoMQ, queue: str
     assert set(completed.values()) == {50}
 
 
+@pytest.mark.slow
 async def test_context_variables_do_not_leak_to_next_job_in_slot(app: EchoMQ, queue: str) -> None:
     tenant: ContextVar[str | None] = ContextVar("tenant", default=None)
     seen: list[str | None] = []
@@ -319,6 +325,7 @@ async def test_context_variables_do_not_leak_to_next_job_in_slot(app: EchoMQ, qu
     assert set(seen) == {None}
 
 
+@pytest.mark.slow
 async def test_idle_command_rate_does_not_grow_with_queue_count(
     queue: str, with_module: bool, server_arguments: tuple[str, ...]
 ) -> None:

@@ -107,6 +107,7 @@ async def test_outcomes_of_a_job_enqueued_by_name(app: EchoMQ, queue: str) -> No
         await reference.handle(JobId.from_snowflake(1)).aresult(WAIT_TIMEOUT_S)
 
 
+@pytest.mark.slow
 async def test_namespaces_do_not_see_each_other(server: RealServer, app: EchoMQ, queue: str) -> None:
     name = f"{queue}-staging"
     async with (

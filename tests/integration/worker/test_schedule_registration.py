@@ -154,6 +154,7 @@ async def test_alias_fires_run_time_schedules_but_not_the_superseded_one(app: Ec
     assert set(runs) == {"manual"}
 
 
+@pytest.mark.slow
 async def test_takeover_is_logged(app: EchoMQ, queue: str, caplog: pytest.LogCaptureFixture) -> None:
     register_tidy_task(app, queue)
     app.every(3600)(app.registry.get("tidy"))

@@ -57,6 +57,7 @@ async def load_schedule(app: EchoMQ, queue: str, name: str) -> StoredSchedule:
 # Firing on time
 
 
+@pytest.mark.slow
 async def test_idle_worker_fires_schedule_without_polling(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
@@ -118,6 +119,7 @@ async def test_fires_while_queue_is_paused(app: EchoMQ, queue: str) -> None:
 # Exactly once
 
 
+@pytest.mark.slow
 async def test_competing_workers_fire_each_tick_once(app: EchoMQ, queue: str) -> None:
     recorder = RecordingHandler(120)
     workers = [make_worker(app, queue, recorder, schedule_interval=(1 + index) / 1000) for index in range(4)]
@@ -136,6 +138,7 @@ async def test_competing_workers_fire_each_tick_once(app: EchoMQ, queue: str) ->
     assert schedule.dropped == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", [1, 2], ids=["before-firing", "after-firing"])
 async def test_tick_fires_once_if_worker_is_killed_while_firing(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe, moment: int
@@ -156,6 +159,7 @@ async def test_tick_fires_once_if_worker_is_killed_while_firing(
     assert (schedule.fires, schedule.dropped, schedule.next_at_ms) == (1, 0, registered.next_at_ms)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 async def test_repeated_worker_kills_lose_or_duplicate_no_tick(server: RealServer, app: EchoMQ, queue: str) -> None:
     period_ms, kills = 10, 4

@@ -77,6 +77,7 @@ def by_user(captured: Any) -> dict[str, Any]:
     return {event["exception"]["values"][-1]["value"]: event for event in captured["events"]}
 
 
+@pytest.mark.slow
 def test_failed_jobs_are_reported_but_expired_jobs_are_not(captured: Any) -> None:
     assert len(captured["events"]) == len(USERS)
     assert sorted(by_user(captured)) == USERS

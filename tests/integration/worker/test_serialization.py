@@ -41,6 +41,7 @@ async def test_unannotated_task_completes_although_its_result_cannot_be_stored(a
     assert worker.stats.completed == 1
 
 
+@pytest.mark.slow
 async def test_old_worker_leaves_a_new_argument_for_a_new_worker(app: EchoMQ, queue: str) -> None:
     def old(n: int) -> str:
         return f"old {n}"
@@ -58,6 +59,7 @@ async def test_old_worker_leaves_a_new_argument_for_a_new_worker(app: EchoMQ, qu
         assert await handle.aresult(timeout=WAIT_TIMEOUT_S) == "new 1 True"
 
 
+@pytest.mark.slow
 async def test_registered_type_works_in_a_task_process(app: EchoMQ, queue: str) -> None:
     app.registry.add(samples.scale)
     async with running_worker(Worker(app, queue, options=fast_options(lease=300, process_pool_size=1))):

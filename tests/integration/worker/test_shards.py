@@ -62,6 +62,7 @@ class Workload:
         await poll_until(lambda: len(self.order) >= count)
 
 
+@pytest.mark.slow
 async def test_shards_are_one_queue_to_tasks_and_operators(
     app: EchoMQ, queue: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -95,6 +96,7 @@ async def test_no_shard_starves_behind_a_backlog(
     assert set(workload.order[: 2 * SHARDS * concurrency]) == set(range(SHARDS))
 
 
+@pytest.mark.slow
 async def test_one_busy_shard_uses_all_slots(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     workload = Workload(app, queue)
     workload.gate.clear()
@@ -188,6 +190,7 @@ async def test_shard_that_cannot_acknowledge_does_not_block_the_others(
         await workload.wait_for_starts(40)
 
 
+@pytest.mark.slow
 async def test_maintenance_covers_every_shard(app: EchoMQ, queue: str) -> None:
     workload = Workload(app, queue)
     payload = workload.task.message(-1).payload()
@@ -200,6 +203,7 @@ async def test_maintenance_covers_every_shard(app: EchoMQ, queue: str) -> None:
     assert (worker.stats.recovered, worker.stats.promoted) == (SHARDS, SHARDS)
 
 
+@pytest.mark.slow
 async def test_worker_with_a_job_limit_reaps_without_waiting_at_startup(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -211,6 +215,7 @@ async def test_worker_with_a_job_limit_reaps_without_waiting_at_startup(
         await wait_for_counts(workload.jobs, completed=1)
 
 
+@pytest.mark.slow
 async def test_schedules_fire_on_every_shard(app: EchoMQ, queue: str) -> None:
     workload, names = Workload(app, queue), range(24)
     for number in names:
@@ -220,6 +225,7 @@ async def test_schedules_fire_on_every_shard(app: EchoMQ, queue: str) -> None:
     assert all([(await app.aschedules(queue).shard(shard).list()).schedules for shard in range(SHARDS)])
 
 
+@pytest.mark.slow
 async def test_results_checkpoints_and_cancellation_reach_the_right_shard(app: EchoMQ, queue: str) -> None:
     @app.task(backoff=0)
     def resume(ctx: Context) -> object:
@@ -291,6 +297,7 @@ async def test_worker_restores_the_count_after_the_server_loses_its_data(
         assert not run.done()
 
 
+@pytest.mark.slow
 async def test_rejects_more_shards_than_one_worker_can_serve(server: RealServer, queue: str) -> None:
     queues = [f"{queue}-{number}" for number in range(3)]
     async with EchoMQ(server.url, shards=dict.fromkeys(queues, 192)) as app:

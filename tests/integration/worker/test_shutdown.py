@@ -41,6 +41,7 @@ async def hang(ctx: Context) -> None:
     await asyncio.Event().wait()
 
 
+@pytest.mark.slow
 async def test_sigterm_releases_only_running_jobs_and_restart_completes_all(
     server: RealServer, app: EchoMQ, queue: str
 ) -> None:
@@ -64,6 +65,7 @@ async def test_sigterm_releases_only_running_jobs_and_restart_completes_all(
             await restarted.wait_for_line(f"end {job_id}")
 
 
+@pytest.mark.slow
 async def test_signal_storm_under_load_loses_no_jobs(server: RealServer, app: EchoMQ, queue: str) -> None:
     jobs = app.ajobs(queue)
     total = 6_000
@@ -83,6 +85,7 @@ async def test_signal_storm_under_load_loses_no_jobs(server: RealServer, app: Ec
     assert counts["claimed"] == counts["completed"] + counts["released"]
 
 
+@pytest.mark.slow
 async def test_keyboard_interrupt_fails_attempt_but_sigint_stops_worker(
     server: RealServer, app: EchoMQ, queue: str
 ) -> None:
@@ -102,6 +105,7 @@ async def test_keyboard_interrupt_fails_attempt_but_sigint_stops_worker(
     assert failure.error.startswith("KeyboardInterrupt")
 
 
+@pytest.mark.slow
 async def test_ctrl_c_without_signal_handler_releases_job(server: RealServer, app: EchoMQ, queue: str) -> None:
     jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(b"first-waits")).job_id
@@ -115,6 +119,7 @@ async def test_ctrl_c_without_signal_handler_releases_job(server: RealServer, ap
     assert stored.attempts == stored.uncounted > 0, "a long poll in flight may claim and release it once more"
 
 
+@pytest.mark.slow
 async def test_keyboard_interrupt_without_signal_handler_stops_worker_and_uses_attempt(
     server: RealServer, app: EchoMQ, queue: str
 ) -> None:
@@ -397,6 +402,7 @@ async def test_worker_can_run_again_but_not_concurrently(app: EchoMQ, queue: str
     assert worker.stats.completed == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cycles", [24, pytest.param(200, marks=pytest.mark.extended)])
 async def test_restarts_leak_no_tasks_threads_or_sockets(app: EchoMQ, queue: str, cycles: int) -> None:
     async def handler(ctx: Context) -> None:

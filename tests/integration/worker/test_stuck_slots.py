@@ -3,12 +3,17 @@
 import asyncio
 import threading
 
+import pytest
+
 from echomq import EchoMQ, JobState
 from echomq.worker import Worker
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
 from tests.unit.worker.helpers import wait_until
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.smoke
 async def test_timed_out_thread_keeps_its_lease_until_it_returns(app: EchoMQ, queue: str) -> None:
     proceed = threading.Event()
     events: list[str] = []

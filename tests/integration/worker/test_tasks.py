@@ -30,6 +30,7 @@ def worker(app: EchoMQ, queue: str) -> Worker:
     return Worker(app, queue, options=fast_options(lease=300, process_pool_size=1, cancel_timeout=120))
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 async def test_cpu_task_runs_in_subprocess_and_reports_through_worker(app: EchoMQ, queue: str, worker: Worker) -> None:
     async with running_worker(worker):
@@ -41,6 +42,7 @@ async def test_cpu_task_runs_in_subprocess_and_reports_through_worker(app: EchoM
     assert outcome.result != b'"done by %d"' % os.getpid()
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 async def test_subprocess_crash_fails_only_its_own_job(app: EchoMQ, queue: str, worker: Worker) -> None:
     async with running_worker(worker):
@@ -54,6 +56,7 @@ async def test_subprocess_crash_fails_only_its_own_job(app: EchoMQ, queue: str, 
     assert worker.stats.retried == 2
 
 
+@pytest.mark.slow
 async def test_subprocess_crashes_are_counted_separately_from_failures(app: EchoMQ, queue: str, worker: Worker) -> None:
     jobs = app.ajobs(queue)
     job_id = (await jobs.enqueue(samples.cpu_task.message("exit").payload(), max_attempts=25)).job_id
@@ -86,6 +89,7 @@ async def test_unknown_task_count_is_shared_between_workers(app: EchoMQ, queue: 
     assert f"deferred {MAX_UNKNOWN_TASK_ATTEMPTS - 1} times" in outcome.error
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 async def test_checkpoint_is_available_to_next_attempt(app: EchoMQ, queue: str, worker: Worker) -> None:
     async with running_worker(worker):
@@ -128,6 +132,7 @@ async def test_error_of_msgpack_task_is_stored_as_text(app: EchoMQ, queue: str) 
     assert "OddError: ('odd', <object object at" in failed.value.error.splitlines()[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [samples.async_task, samples.cpu_task], ids=["coroutine", "process"])
 async def test_cancelling_running_job_interrupts_and_buries_it(
     app: EchoMQ, queue: str, worker: Worker, task: Task[..., Any], caplog: pytest.LogCaptureFixture
@@ -217,6 +222,7 @@ async def test_retry_strategy_does_not_count_released_attempts(app: EchoMQ, queu
     assert attempts == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [samples.async_task, samples.cpu_task], ids=["coroutine", "process"])
 async def test_shutdown_releases_running_job_without_using_attempt(
     app: EchoMQ, queue: str, task: Task[..., Any]
@@ -236,6 +242,7 @@ async def test_shutdown_releases_running_job_without_using_attempt(
     assert stored.attempts == stored.uncounted > 0, "a long poll in flight may claim and release it once more"
 
 
+@pytest.mark.slow
 async def test_task_is_cancelled_when_server_rejects_its_update(app: EchoMQ, queue: str) -> None:
     cancelled = asyncio.Event()
 
@@ -255,6 +262,7 @@ async def test_task_is_cancelled_when_server_rejects_its_update(app: EchoMQ, que
     assert worker.stats.lost == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [samples.describe_in_thread, samples.describe_in_process], ids=["thread", "process"])
 async def test_claim_released_before_its_start_is_not_an_attempt(
     app: EchoMQ, queue: str, worker: Worker, task: Task[[], str]

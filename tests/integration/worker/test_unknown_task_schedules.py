@@ -11,6 +11,8 @@ from tests.support.server_probe import ServerProbe, record_commands
 from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker
 
+pytestmark = pytest.mark.slow
+
 HOUR_MS = 3_600_000
 
 

@@ -93,6 +93,7 @@ async def test_failure_policy_belongs_to_the_dependency(shop: Shop) -> None:
     assert sorted(shop.calls) == [1, 5]
 
 
+@pytest.mark.slow
 async def test_error_callback_and_exception_name_the_step_that_mattered(shop: Shop) -> None:
     shop.broken = {0, 1200}
     wide = group(shop.check.step(number) for number in range(1, 1300))

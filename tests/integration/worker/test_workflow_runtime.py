@@ -25,6 +25,7 @@ def define_add(app: EchoMQ, queue: str, **options: Any) -> Task[[int, int], int]
     return add
 
 
+@pytest.mark.slow
 async def test_steps_follow_each_other_without_the_periodic_pump(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -36,6 +37,7 @@ async def test_steps_follow_each_other_without_the_periodic_pump(
         assert await handle.aresult(WAIT_TIMEOUT_S) == 10
 
 
+@pytest.mark.slow
 async def test_steps_of_a_chain_are_fetched_without_a_wakeup_each(
     server_arguments: tuple[str, ...], queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -91,6 +93,7 @@ async def test_error_callback_learns_of_the_step_that_failed(app: EchoMQ, queue:
     assert [(failure.task, "no paper" in failure.error) for failure in failures] == [("broken", True)]
 
 
+@pytest.mark.slow
 async def test_flow_parent_runs_after_children_on_another_queue(app: EchoMQ, queue: str) -> None:
     async def handle(ctx: Context) -> bytes:
         children = await app.ajobs(ctx.queue).get_children(ctx.job_id)
@@ -106,6 +109,7 @@ async def test_flow_parent_runs_after_children_on_another_queue(app: EchoMQ, que
         assert getattr(await wait_for_result(app, queue, parent.job_id), "result", None) == b"parent 1 1"
 
 
+@pytest.mark.slow
 async def test_waiting_jobs_need_no_slot_and_no_attempts(app: EchoMQ, queue: str) -> None:
     add = define_add(app, queue)
 
@@ -119,6 +123,7 @@ async def test_waiting_jobs_need_no_slot_and_no_attempts(app: EchoMQ, queue: str
         assert await job.aresult(WAIT_TIMEOUT_S) == 8
 
 
+@pytest.mark.slow
 async def test_retry_of_the_dead_job_continues_its_failed_workflow(app: EchoMQ, queue: str) -> None:
     calls: list[str] = []
 
@@ -145,6 +150,7 @@ async def test_retry_of_the_dead_job_continues_its_failed_workflow(app: EchoMQ, 
     assert sorted(calls) == ["flaky", "flaky", "raised", "solid"]
 
 
+@pytest.mark.slow
 async def test_release_of_a_resumed_job_does_not_retry_its_failed_workflow(app: EchoMQ, queue: str) -> None:
     calls: list[str] = []
     jobs, other = app.ajobs(queue), f"{queue}-other"

@@ -3,11 +3,14 @@
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.module.helpers import POLICY_SOURCES, UBSAN_FLAGS, compile_c
 
 HARNESS = Path(__file__).parents[2] / "fuzz" / "policy.c"
 
 
+@pytest.mark.slow
 def test_invariants_hold_for_random_input(tmp_path: Path) -> None:
     program = compile_c(tmp_path / "policy", *UBSAN_FLAGS, "-g", "-fsanitize=address", HARNESS, *POLICY_SOURCES)
     for seed in range(3):

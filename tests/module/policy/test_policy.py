@@ -186,6 +186,7 @@ def _scenarios(draw: st.DrawFn) -> Scenario:
     )
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(scenario=_scenarios())
 @example(scenario=Scenario((("rrff", 1, 0, 0, False, False, False), ("ffr",)), (1,), 0, 0, 0, 4, 112))

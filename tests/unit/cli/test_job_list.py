@@ -18,6 +18,7 @@ def enqueue(jobs: Jobs, count: int, lane: str | None = None) -> list[str]:
     return [str(verdict.job_id) for verdict in jobs.enqueue_many([b"x"] * count, lane=lane)]
 
 
+@pytest.mark.slow
 def test_paginates_up_to_limit(jobs: Jobs) -> None:
     ids = enqueue(jobs, 2300)
     result = cli("job list mail --limit 2200 --json")

@@ -184,6 +184,7 @@ def test_setting_on_unknown_lane_warns_and_can_be_undone(change: str, undo: str)
     assert cli(undo).notices == [TYPO_WARNING, "nothing changed"]
 
 
+@pytest.mark.slow
 def test_lane_lookup_cost_is_bounded(app: FakeApp, jobs: Jobs) -> None:
     create_lanes(jobs, 7000)
 

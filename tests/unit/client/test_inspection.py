@@ -93,6 +93,7 @@ def test_backlog_is_scanned_in_batches_and_ranked_across_them(memory: MemoryApp,
     assert len(last.largest_lanes) == len(last.slowest_lanes) == 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["pending", "completed"])
 def test_filtered_page_examines_a_bounded_number_of_jobs(memory: MemoryApp, app: EchoMQ, state: str) -> None:
     @app.task(name="common")

@@ -67,6 +67,7 @@ def test_renews_at_half_duration_with_same_node_id(clock: FakeClock, database: M
     assert holder.mint().node == node
 
 
+@pytest.mark.slow
 def test_expired_node_id_is_reused_above_its_high_water_mark(clock: FakeClock, database: MemoryDatabase) -> None:
     holders = [NodeIdLease(clock=clock) for _ in range(1024)]
     for holder in holders:
@@ -107,6 +108,7 @@ def test_release_records_the_last_minted_timestamp(clock: FakeClock, database: M
     assert holder.release() is None
 
 
+@pytest.mark.slow
 def test_lease_follows_ids_that_run_ahead_of_the_clock(clock: FakeClock, database: MemoryDatabase) -> None:
     holder = NodeIdLease(clock=clock, lease_ms=10)
     acquire(holder, database)
@@ -222,6 +224,7 @@ def test_out_of_range_clock_raises_without_changing_state(clock: FakeClock, data
     assert fixed.mint().minted_at_ms == correct_ms
 
 
+@pytest.mark.slow
 def test_only_one_thread_gets_the_request() -> None:
     interval = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)

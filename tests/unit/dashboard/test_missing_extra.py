@@ -6,6 +6,7 @@ import sys
 import pytest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["echomq.dashboard", "echomq.contrib.django.dashboard"])
 def test_import_error_names_the_extra(module: str) -> None:
     code = f"import sys; sys.modules['starlette'] = None; import {module}"

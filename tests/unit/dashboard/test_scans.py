@@ -174,6 +174,7 @@ async def test_abandons_a_pass_that_no_page_asks_for(scans: Scans, clock: Clock)
     assert source.running == 0
 
 
+@pytest.mark.slow
 async def test_suspends_a_pass_until_its_page_asks_again(scans: Scans, clock: Clock) -> None:
     source = Source(5, allowed=1)
     await scans.latest("a", source)

@@ -268,6 +268,7 @@ def test_release_returns_the_last_timestamp() -> None:
         minter.mint()
 
 
+@pytest.mark.slow
 def test_minter_raises_in_forked_child() -> None:
     program = (
         "import os, sys\n"

@@ -90,6 +90,7 @@ def test_import_errors_are_reported(root: Path, arguments: str, text: str, expec
             load_app("mall.app:app")
 
 
+@pytest.mark.slow
 def test_running_script_is_not_imported_again(root: Path) -> None:
     script = TASK + "app.registry.load()\nprint(*sorted(app.registry.names))\n"
     write_project(root, "'mall'", {"tasks.py": script, "mail/tasks.py": TASK})

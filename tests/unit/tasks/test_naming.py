@@ -46,6 +46,7 @@ def test_name_omits_enclosing_functions_but_not_classes() -> None:
     assert app.registry.names == {f"{__name__}.local", f"{__name__}.Mail.send"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("directory", "arguments", "expected"),
     [

@@ -345,6 +345,7 @@ async def test_ticks_are_held_again_after_an_outage_ends_the_subscription(
     assert sum(len(batch.ticks) for batch in notices) == 2
 
 
+@pytest.mark.slow
 def test_dropped_tick_has_no_row(test: MemoryApp, rows: Tracking, echo: Echo) -> None:
     test.app.schedule("beat", echo.message("a"), every=60, overlaps=False)
     test.app.jobs("default").pause()
@@ -381,6 +382,7 @@ def test_middleware_can_skip_schedules(test: MemoryApp, rows: Tracking, echo: Ec
     assert (rows.outcomes, seen) == (["returned 'a'"], [])
 
 
+@pytest.mark.slow
 def test_expiry_counts_from_each_tick(test: MemoryApp, rows: Tracking, echo: Echo) -> None:
     test.app.every(100, args=("a",), expires_in=10)(echo)
     test.drain()

@@ -5,6 +5,8 @@ from functools import reduce
 from operator import or_
 from typing import Any
 
+import pytest
+
 from echomq.workflows import Workflow, chain, group
 from tests.unit.tasks.helpers import make_app
 
@@ -73,6 +75,7 @@ def test_repr_is_the_expression_that_builds_it() -> None:
         assert eval(repr(build())) == build()
 
 
+@pytest.mark.slow
 def test_large_workflows_are_compared_without_recursion_and_abbreviated() -> None:
     def long_chain() -> Workflow[Any]:
         return reduce(or_, [add.step(number, 1) for number in range(1500)])

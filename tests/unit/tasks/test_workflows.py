@@ -180,6 +180,7 @@ def test_error_callback_does_not_decide_the_outcome() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_deep_nesting_does_not_recurse() -> None:
     by_argument = by_chain = one()
     for _ in range(3000):

@@ -50,6 +50,7 @@ def test_enqueued_lists_jobs_oldest_first(test: MemoryApp) -> None:
     assert [job.task for job in test.enqueued(queue="other")] == []
 
 
+@pytest.mark.slow
 def test_enqueued_pages_through_a_large_queue(test: MemoryApp) -> None:
     welcome.enqueue_many([(number,) for number in range(2500)])
     assert [job.arguments["user_id"] for job in test.enqueued(welcome)] == list(range(2500))

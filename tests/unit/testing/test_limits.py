@@ -32,6 +32,7 @@ def redeclare(app: EchoMQ, **limits: Any) -> None:
     app.store_limits("default")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("text", "most"), [("3/m", 3), ("20/s", 20), ("70/s", 70), ("6/m burst 4", 9)])
 def test_no_period_exceeds_the_rate_and_nearly_all_of_it_is_used(text: str, most: int) -> None:
     rate = Rate.parse(text)

@@ -224,6 +224,7 @@ async def test_jobs_received_during_shutdown_are_released() -> None:
     assert not harness.runs
 
 
+@pytest.mark.slow
 async def test_undeliverable_ack_is_reported_as_abandoned(caplog: pytest.LogCaptureFixture) -> None:
     harness = WorkerHarness()
     task = await harness.start_with_running_job()
@@ -247,6 +248,7 @@ async def test_result_after_lease_deadline_is_discarded() -> None:
     assert harness.app.completed == []
 
 
+@pytest.mark.slow
 async def test_fatal_fetch_error_stops_worker_and_is_raised() -> None:
     harness = WorkerHarness()
     task = await harness.start_with_running_job()
@@ -258,6 +260,7 @@ async def test_fatal_fetch_error_stops_worker_and_is_raised() -> None:
     assert harness.worker.running == 0
 
 
+@pytest.mark.slow
 async def test_heartbeat_crash_releases_running_jobs_and_is_raised() -> None:
     harness = WorkerHarness()
     task = await harness.start_with_running_job()
@@ -299,6 +302,7 @@ async def test_crash_while_starting_batch_releases_remaining_jobs(monkeypatch: p
     assert set(harness.app.released) == {make_job_id(number) for number in range(1, 6)}
 
 
+@pytest.mark.slow
 async def test_fetching_resumes_after_ack_backlog_clears() -> None:
     """No handler is running by then, so the acker itself has to wake the fetcher."""
     harness = WorkerHarness()

@@ -144,6 +144,7 @@ class Simulation:
 STEPS = st.lists(st.tuples(st.integers(0, 999), st.integers(0, 9), st.booleans()), min_size=40, max_size=60)
 
 
+@pytest.mark.slow
 @settings(max_examples=5 * settings().max_examples)
 @given(st.integers(1, 9), st.lists(st.integers(1, 9), min_size=2, max_size=4), st.booleans(), STEPS)
 def test_no_slot_is_wasted_under_any_event_order(

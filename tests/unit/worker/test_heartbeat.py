@@ -106,6 +106,7 @@ def _assert_thread_exits() -> Iterator[None]:
             assert not thread.is_alive()
 
 
+@pytest.mark.slow
 async def test_renews_leases_from_dedicated_thread() -> None:
     harness = HeartbeatHarness()
     job = harness.add_job()
@@ -142,6 +143,7 @@ async def test_error_on_one_queue_does_not_affect_another(failing_jobs: int) -> 
     assert failing[0].lease.deadline_ms < healthy.lease.deadline_ms == harness.clock.now_ms + LEASE_MS
 
 
+@pytest.mark.slow
 async def test_frozen_node_does_not_delay_other_queues() -> None:
     harness = HeartbeatHarness()
     frozen_key = harness.connector.frozen_key = QueueKeys("a").active
@@ -155,6 +157,7 @@ async def test_frozen_node_does_not_delay_other_queues() -> None:
     assert harness.connector.renewals.count(frozen_key) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "grace_ms", "is_kept"),
     [
@@ -259,6 +262,7 @@ async def test_fatal_error_crashes_heartbeat() -> None:
         assert isinstance(await harness.heartbeat.wait_for_crash(), ClosedError)
 
 
+@pytest.mark.slow
 async def test_blocked_loop_is_logged_with_job_and_stack(caplog: pytest.LogCaptureFixture) -> None:
     harness = HeartbeatHarness()
     job = harness.add_job()

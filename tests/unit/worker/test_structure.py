@@ -5,7 +5,11 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 import echomq
+
+pytestmark = pytest.mark.slow
 
 SOURCE = Path(echomq.__file__).parent
 MAX_CALLBACKS = 20

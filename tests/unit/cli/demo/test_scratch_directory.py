@@ -25,6 +25,7 @@ def test_directory_is_private_and_removed_on_exit(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_removes_stale_directory_but_not_one_in_use(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", KILLED_DEMO, str(tmp_path)], check=False)
     (stale,) = tmp_path.iterdir()

@@ -46,6 +46,7 @@ EDGE_CASES = [
 ]
 
 
+@pytest.mark.slow
 @given(
     edge_case=st.sampled_from(EDGE_CASES),
     expression=expressions,
@@ -82,6 +83,7 @@ def test_runs_after_matches_oracle(
         assert all(tick > end_ms for tick in ticks[len(expected) :])
 
 
+@pytest.mark.slow
 @given(
     edge_case=st.sampled_from(EDGE_CASES),
     expression=expressions,

@@ -53,6 +53,7 @@ def test_tick_is_due_at_its_exact_time() -> None:
     assert plan_firing(Every.from_ms(5), MisfirePolicy(), due_ms=100, now_ms=105) == FiringPlan((105,), 1, 110)
 
 
+@pytest.mark.slow
 @given(
     trigger=st.one_of(
         st.integers(1, DAY).map(Every.from_ms),

@@ -243,6 +243,7 @@ def default_recursion_limit() -> Iterator[None]:
     sys.setrecursionlimit(before)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("default_recursion_limit")
 def test_deep_nesting_is_rejected_on_encode_and_decode() -> None:
     task = echo_task(Any)

@@ -80,6 +80,7 @@ def test_envelope_with_unreadable_key_is_displayed_as_it_is(encoding: Encoding) 
     assert decompress_payload(payload) == payload
 
 
+@pytest.mark.slow
 def test_bomb_is_rejected_with_bounded_memory(encoding: Encoding) -> None:
     app, _ = define(encoding)
     payload = wrap(encoding, zlib.compress(bytes(8 * MAX_BYTES), 1))

@@ -40,6 +40,7 @@ def single_argument_task(
     return make_task("value", {"value": case.hint}, encoding, app)
 
 
+@pytest.mark.slow
 @all_encodings
 @given(data=st.data())
 def test_valid_value_round_trips(encoding: Encoding, data: st.DataObject) -> None:
@@ -49,6 +50,7 @@ def test_valid_value_round_trips(encoding: Encoding, data: st.DataObject) -> Non
     assert is_same(round_trip(single_argument_task(case, encoding), value)["value"], value)
 
 
+@pytest.mark.slow
 @all_encodings
 @given(data=st.data())
 def test_invalid_value_is_rejected_with_parameter_name(encoding: Encoding, data: st.DataObject) -> None:
@@ -60,6 +62,7 @@ def test_invalid_value_is_rejected_with_parameter_name(encoding: Encoding, data:
     assert exc_info.value.parameter == "value"
 
 
+@pytest.mark.slow
 @all_encodings
 @given(data=st.data())
 def test_any_value_is_rejected_or_round_trips(encoding: Encoding, data: st.DataObject) -> None:
@@ -79,6 +82,7 @@ def test_any_value_is_rejected_or_round_trips(encoding: Encoding, data: st.DataO
         assert rejection.parameter == "value"
 
 
+@pytest.mark.slow
 @all_encodings
 @given(data=st.data())
 def test_batch_encoding_matches_individual_encoding(encoding: Encoding, data: st.DataObject) -> None:
@@ -134,6 +138,7 @@ def signatures(draw: st.DrawFn) -> tuple[str, dict[str, Any], dict[str, Case], d
     return ", ".join(parts), hints, chosen, dict(zip(names, kinds, strict=True))
 
 
+@pytest.mark.slow
 @given(signature=signatures(), data=st.data())
 def test_binding_matches_a_direct_call(
     signature: tuple[str, dict[str, Any], dict[str, Case], dict[str, str]], data: st.DataObject

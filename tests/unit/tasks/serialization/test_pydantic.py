@@ -240,6 +240,7 @@ def test_accepts_descriptive_field_metadata() -> None:
     check_hint("value", Annotated[User, pydantic.Field(title="who")], TypeRegistry())
 
 
+@pytest.mark.slow
 def test_pydantic_is_not_imported_by_tasks_without_models() -> None:
     program = """
 import sys

@@ -108,6 +108,7 @@ HASHABLE = st.none() | st.integers(-(2**63), 2**63) | st.uuids() | st.dates() | 
 LEAVES = HASHABLE | st.floats() | st.binary(max_size=5) | st.timedeltas() | st.booleans()
 
 
+@pytest.mark.slow
 @all_encodings
 @given(
     st.recursive(

@@ -28,6 +28,7 @@ def add_child(client: RawClient, child: bytes, parent: bytes, *, policy: bytes =
     client.database.execute("SET", counter, int(client.database.get(counter, bytearray) or 0) + 1)
 
 
+@pytest.mark.slow
 def test_node_leases_never_overlap(client: RawClient) -> None:
     keys = {"nodes": b"{emq}:nodes", "owners": b"{emq}:node_owners"}
 

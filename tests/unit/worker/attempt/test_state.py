@@ -70,6 +70,7 @@ def test_every_event(phase: Phase) -> None:
         assert state.stop_reason == (StopReason(event, "why") if event in STOPS and name != "." else None), event
 
 
+@pytest.mark.slow
 def test_every_sequence_of_events_is_safe() -> None:
     reached = set()
     for steps, state in histories():

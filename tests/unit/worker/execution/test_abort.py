@@ -234,6 +234,7 @@ async def test_async_task_is_buried_on_cancel_and_released_on_shutdown(harness: 
     assert_interrupted(await harness.action_for(job), cause)
 
 
+@pytest.mark.slow
 async def test_timeout_kills_subprocess_and_excludes_time_spent_waiting_for_it(
     harness: ExecutorHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

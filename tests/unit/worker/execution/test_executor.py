@@ -107,6 +107,7 @@ async def test_traceback_starts_at_task_and_keeps_deeper_frames(
     assert frame_names(action.error) == [kind, "body", "wrapper", "progress", "encode_progress"]
 
 
+@pytest.mark.slow
 async def test_subprocess_traceback_starts_at_task(harness: ExecutorHarness) -> None:
     action = await harness.run(harness.register(cpu_tasks.misbehave), "raise")
     assert isinstance(action, RetryAction)

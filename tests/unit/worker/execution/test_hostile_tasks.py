@@ -38,6 +38,7 @@ async def run_all(harness: ExecutorHarness, kind: str, cases: list[str]) -> dict
     return actions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_middleware", [False, True])
 @pytest.mark.parametrize("kind", ["coroutine", "coroutine_without_await", "generator", "thread", "process"])
 async def test_hostile_exceptions_fail_attempt(harness: ExecutorHarness, kind: str, with_middleware: bool) -> None:
@@ -58,6 +59,7 @@ async def test_hostile_exceptions_fail_attempt(harness: ExecutorHarness, kind: s
         assert action.delay_ms == 7_000, case
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["coroutine", "coroutine_without_await", "thread", "process"])
 async def test_unserializable_results_fail_job(harness: ExecutorHarness, kind: str) -> None:
     await run_all(harness, kind, list(hostile_tasks.RESULTS))

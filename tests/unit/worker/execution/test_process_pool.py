@@ -43,6 +43,7 @@ OUT_OF_FILES = OSError(errno.EMFILE, "Too many open files")
 
 
 class TestReuse:
+    @pytest.mark.slow
     async def test_process_is_reused(self) -> None:
         async with open_pool() as pool:
             pid = await get_pid(pool)
@@ -50,12 +51,14 @@ class TestReuse:
             assert await get_pid(pool) == pid
             assert pool.pids == [pid]
 
+    @pytest.mark.slow
     async def test_pool_size_is_limited(self) -> None:
         async with open_pool(2) as pool:
             pids = await asyncio.gather(*[get_pid(pool) for _ in range(6)])
             assert set(pids) == set(pool.pids)
             assert len(pool.pids) <= 2
 
+    @pytest.mark.slow
     async def test_process_over_memory_limit_is_replaced(self, caplog: pytest.LogCaptureFixture) -> None:
         async with open_pool(max_memory_bytes=200 * 1024**2) as pool:
             pid = await run(pool, request_for(cpu_tasks.leak, 1))
@@ -64,6 +67,7 @@ class TestReuse:
             assert await get_pid(pool) != pid
             assert len(pool.pids) == 1
 
+    @pytest.mark.slow
     async def test_timers_and_signal_handlers_are_reset_between_jobs(self) -> None:
         async with open_pool() as pool:
             pid = await get_pid(pool)
@@ -71,6 +75,7 @@ class TestReuse:
                 assert await run(pool, request_for(task)) is None
                 assert await run(pool, request_for(cpu_tasks.signal_state)) == {"timers": [], "ignored": [], "pid": pid}
 
+    @pytest.mark.slow
     @pytest.mark.sample(1)
     @pytest.mark.parametrize("fd", [0, 1, 2])
     async def test_process_with_closed_standard_stream_is_replaced(
@@ -83,6 +88,7 @@ class TestReuse:
 
 
 class TestOutcomes:
+    @pytest.mark.slow
     async def test_exception_is_returned_as_text_with_traceback(self) -> None:
         async with open_pool() as pool:
             for mode, expected in [("raise", "cpu_tasks.UnpicklableError: boom"), ("sys.exit", "SystemExit: 3")]:
@@ -92,6 +98,7 @@ class TestOutcomes:
                 assert "in misbehave" in action.error
                 assert (action.delay_ms, action.max_attempts) == (7_000, 3)
 
+    @pytest.mark.slow
     async def test_invalid_result_or_payload_buries_job(self) -> None:
         async with open_pool() as pool:
             action = await run(pool, request_for(cpu_tasks.misbehave, "invalid result"))
@@ -100,6 +107,7 @@ class TestOutcomes:
             action = await run(pool, request_for(cpu_tasks.pid, payload=b'{"task": "pid", "args": {"extra": 1}}'))
             assert isinstance(action, BuryAction)
 
+    @pytest.mark.slow
     async def test_missing_task_or_module_fails_attempt(self) -> None:
         async with open_pool() as pool:
             action = await run(pool, request_for(cpu_tasks.pid, task_name="missing", qualname="does.not_exist"))
@@ -109,10 +117,12 @@ class TestOutcomes:
             assert isinstance(action, RetryAction)
             assert "ModuleNotFoundError" in action.error
 
+    @pytest.mark.slow
     async def test_snooze_defers_job(self) -> None:
         async with open_pool() as pool:
             assert await run(pool, request_for(cpu_tasks.end_with, "snooze")) == DeferAction(5_000)
 
+    @pytest.mark.slow
     async def test_providers_run_in_subprocess_after_timeout_starts(self) -> None:
         events: list[bytes] = []
 
@@ -128,6 +138,7 @@ class TestOutcomes:
 
 
 class TestUpdates:
+    @pytest.mark.slow
     async def test_context_describes_job_and_sends_updates_through_worker(self) -> None:
         updates: list[UpdateRequest] = []
         async with open_pool() as pool:
@@ -139,6 +150,7 @@ class TestUpdates:
             ("checkpoint", b'{"row":7}'),
         ]
 
+    @pytest.mark.slow
     async def test_failed_checkpoint_raises_in_task(
         self, harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -150,12 +162,14 @@ class TestUpdates:
         assert isinstance(action, RetryAction)
         assert "connection lost" in action.error
 
+    @pytest.mark.slow
     async def test_updates_from_concurrent_threads_are_serialized(self) -> None:
         updates: list[UpdateRequest] = []
         async with open_pool() as pool:
             await run(pool, request_for(cpu_tasks.report_from_threads), updates)
         assert len(updates) == 400
 
+    @pytest.mark.slow
     async def test_leaked_thread_does_not_disturb_later_jobs(self) -> None:
         async with open_pool() as pool:
             pid = await get_pid(pool)
@@ -165,6 +179,7 @@ class TestUpdates:
 
 
 class TestForks:
+    @pytest.mark.slow
     @pytest.mark.parametrize("in_c", [False, True])
     async def test_result_of_fork_is_ignored(self, in_c: bool) -> None:
         async with open_pool() as pool:
@@ -173,12 +188,14 @@ class TestForks:
                 assert await run(pool, request_for(cpu_tasks.fork_and_return_twice, in_c)) == pid
                 assert await get_pid(pool) == pid
 
+    @pytest.mark.slow
     async def test_update_from_fork_is_rejected(self) -> None:
         updates: list[UpdateRequest] = []
         async with open_pool() as pool:
             assert "from a forked process" in await run(pool, request_for(cpu_tasks.report_from_fork), updates)
         assert {update.data for update in updates} == {b'{"fraction":0.5}'}
 
+    @pytest.mark.slow
     @pytest.mark.parametrize(
         ("in_c", "new_session", "has_waitid"),
         [
@@ -206,6 +223,7 @@ class TestForks:
 
 
 class TestCrashes:
+    @pytest.mark.slow
     async def test_crash_fails_attempt_and_process_is_replaced(self) -> None:
         crashes = {"exit": "code 137", "kill": "SIGKILL", "segfault": "SIGSEGV", "corrupt socket": "invalid data"}
         # Detecting a crash must not need a thread from the event loop's default executor.
@@ -216,12 +234,14 @@ class TestCrashes:
                     await run(pool, request_for(cpu_tasks.misbehave, mode))
                 assert await get_pid(pool) != pid
 
+    @pytest.mark.slow
     async def test_crash_in_provider_fails_attempt(self) -> None:
         async with open_pool() as pool:
             await get_pid(pool)
             with pytest.raises(TaskProcessExitedError, match="code 7"):
                 await run(pool, request_for(cpu_tasks.exit_in_provider))
 
+    @pytest.mark.slow
     async def test_death_of_idle_process_does_not_fail_next_job(self) -> None:
         async with open_pool() as pool:
             os.kill(await get_pid(pool), signal.SIGKILL)
@@ -236,6 +256,7 @@ class TestSpawnFailure:
     def _short_retry_delay(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(process_pool, "_SPAWN_RETRY_DELAY_S", 0.001)
 
+    @pytest.mark.slow
     async def test_jobs_are_deferred_and_logging_is_throttled(
         self, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
     ) -> None:
@@ -250,6 +271,7 @@ class TestSpawnFailure:
             assert [record.args for record in caplog.records] == [(OUT_OF_FILES,)] * 3  # Failures 1, 2 and 4.
             assert await get_pid(pool) in pool.pids
 
+    @pytest.mark.slow
     async def test_job_uses_process_that_became_idle_meanwhile(self, monkeypatch: pytest.MonkeyPatch) -> None:
         started, proceed = asyncio.Event(), asyncio.Event()
 
@@ -272,6 +294,7 @@ class TestSpawnFailure:
 
 
 class TestKilling:
+    @pytest.mark.slow
     @pytest.mark.parametrize("own_groups", [False, True])
     async def test_cancel_kills_process_and_its_children(self, tmp_path: Path, own_groups: bool) -> None:
         async with open_pool() as pool:
@@ -284,6 +307,7 @@ class TestKilling:
             await wait_for_exit(*pids)
             assert await get_pid(pool) not in pids
 
+    @pytest.mark.slow
     async def test_close_kills_process_and_its_children(self, tmp_path: Path) -> None:
         async with open_pool() as pool:
             job = asyncio.create_task(run(pool, request_for(cpu_tasks.hang, str(tmp_path / "pids"), 2, True)))
@@ -293,6 +317,7 @@ class TestKilling:
                 await job
             await wait_for_exit(*pids)
 
+    @pytest.mark.slow
     async def test_close_right_after_cancel_leaves_no_zombie(self, tmp_path: Path) -> None:
         async with open_pool() as pool:
             job = asyncio.create_task(run(pool, request_for(cpu_tasks.hang, str(tmp_path / "pids"))))
@@ -303,6 +328,7 @@ class TestKilling:
         with pytest.raises(ProcessLookupError):
             os.kill(pid, 0)
 
+    @pytest.mark.slow
     @pytest.mark.parametrize(
         "call",
         [
@@ -355,10 +381,12 @@ class TestMainScript:
         env = {**os.environ, "PYTHONPATH": str(ROOT)}
         return subprocess.check_output([sys.executable, path], env=env, text=True, timeout=120)
 
+    @pytest.mark.slow
     def test_task_is_imported_from_main_script_without_rerunning_it(self, tmp_path: Path) -> None:
         output = self.run_script(tmp_path, 'if __name__ == "__main__": asyncio.run(main(answer))')
         assert output.split() == ["42"] * 3
 
+    @pytest.mark.slow
     def test_starting_worker_at_import_time_explains_main_guard(self, tmp_path: Path) -> None:
         output = self.run_script(
             tmp_path, 'asyncio.run(main(answer) if __name__ == "__main__" else Worker(app).arun())'
@@ -366,6 +394,7 @@ class TestMainScript:
         assert 'under `if __name__ == "__main__":`' in output
 
 
+@pytest.mark.slow
 async def test_releasing_a_job_that_waits_for_a_process_ends_prefetching(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_pool, "_SHORT_JOB_S", 600)
     async with open_pool() as pool:
@@ -384,6 +413,7 @@ async def test_releasing_a_job_that_waits_for_a_process_ends_prefetching(monkeyp
     assert seen[0] is False
 
 
+@pytest.mark.slow
 async def test_process_that_does_not_respond_fails_the_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_pool, "_LIVENESS_INTERVAL_S", 0.01)
     async with open_pool() as pool:

@@ -109,6 +109,7 @@ async def test_failing_callback_does_not_hold_up_other_results() -> None:
     assert [type(error) for error in failures] == [ZeroDivisionError]
 
 
+@pytest.mark.slow
 def test_fork_runs_no_queued_call_and_open_pool_does_not_block_exit() -> None:
     script = """
 import asyncio, os, threading

@@ -115,6 +115,7 @@ async def test_does_not_start_when_batches_form_naturally(linger: Linger, time: 
     assert await start_stream(linger, time, found=3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chains", [1, 2, 3])
 async def test_job_chains_are_rarely_delayed(linger: Linger, time: ManualLoopTime, chains: int) -> None:
     """When each job enqueues the next, waiting longer does not produce a larger batch."""
