@@ -88,6 +88,7 @@ async def test_crash_spares_jobs_in_every_state_and_keeps_failures_final(
     assert {runs[job.job_id] for job in (*failed, collected)} == {1}
 
 
+@pytest.mark.smoke
 async def test_kill_of_the_whole_tree_charges_only_started_jobs(
     server: RealServer, tasks: ModuleType, hold: Path
 ) -> None:

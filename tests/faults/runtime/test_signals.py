@@ -53,6 +53,7 @@ async def test_no_signal_but_a_second_ctrl_c_cuts_jobs_off(
     assert [await job.aresult(timeout=0) for job in jobs] == [1, 1, 1]
 
 
+@pytest.mark.smoke
 async def test_worker_without_a_supervisor_follows_the_same_rules(
     server: RealServer, signalled: ModuleType, gate: Path
 ) -> None:

@@ -139,6 +139,7 @@ def test_concurrent_first_mints_lease_one_node_id() -> None:
         assert server.execute("ZCARD", "{emq}:nodes") == b":2\r\n"
 
 
+@pytest.mark.smoke
 def test_no_job_is_lost_when_server_loses_node_leases() -> None:
     with valkey_server() as server, EchoMQ(server.url) as first, EchoMQ(server.url) as second:
         first.jobs("q").mint()

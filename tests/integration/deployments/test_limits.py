@@ -1,5 +1,7 @@
 """Declared limits and `RateLimited` for a queue whose shards are on different nodes."""
 
+import pytest
+
 from echomq import EchoMQ, Rate, RateLimited, Worker
 from tests.support.topologies import ClusterDeployment
 from tests.support.workers import eventually, fast_options, running_worker

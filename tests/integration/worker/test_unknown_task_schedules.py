@@ -64,6 +64,7 @@ async def test_schedule_is_fired_only_by_worker_with_its_task(
             await eventually(has_fired)
 
 
+@pytest.mark.smoke
 async def test_many_skipped_schedules_do_not_block_others(app: EchoMQ, queue: str) -> None:
     schedules = app.aschedules(queue)
     for number in range(25):
