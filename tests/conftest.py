@@ -26,6 +26,7 @@ from tests.support.case import Case  # noqa: E402
 from tests.support.connection import RawConnection  # noqa: E402
 from tests.support.features import server_version, skip_reason  # noqa: E402
 from tests.support.servers import RealServer, built_module, valkey_server  # noqa: E402
+from tests.support.subprocesses import restore_default_signals  # noqa: E402
 
 hypothesis.settings.register_profile(
     "extended",
@@ -56,6 +57,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    restore_default_signals()
     config.pluginmanager.import_plugin("tests.support.tiers")
     for marker in (
         "needs(feature): skip unless the server has the feature; see tests/support/features.py",

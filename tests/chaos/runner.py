@@ -27,6 +27,7 @@ from tests.chaos.deploy.steps import STEPS, run_deploy
 from tests.chaos.sabotage import build_unfenced_module
 from tests.chaos.scenarios import SCENARIOS, run_scenario
 from tests.support.servers import built_module
+from tests.support.subprocesses import restore_default_signals
 
 _MODES = ("lua", "module")
 _DEPLOY = "deploy"
@@ -54,6 +55,7 @@ _HEADINGS = {
 def main() -> int:
     """Run the chosen scenarios and return the exit status."""
     args = _parse_arguments()
+    restore_default_signals()
     modes = [args.mode] if args.mode else _MODES
     reports: dict[tuple[str, str], list[Report]] = defaultdict(list)
     failed_seeds: list[int] = []

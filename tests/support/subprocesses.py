@@ -10,9 +10,16 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-__all__ = ["WAIT_TIMEOUT_S", "Subprocess", "run_python", "wait_until"]
+__all__ = ["WAIT_TIMEOUT_S", "Subprocess", "restore_default_signals", "run_python", "wait_until"]
 
 WAIT_TIMEOUT_S: Final = 120.0  # Only reached when a test fails.
+
+
+def restore_default_signals() -> None:
+    """Stop ignoring the signals that `nohup` and a shell's `&` ignore, since every subprocess would inherit that."""
+    for signum in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
+        if signal.getsignal(signum) is signal.SIG_IGN:
+            signal.signal(signum, signal.default_int_handler if signum is signal.SIGINT else signal.SIG_DFL)
 
 
 def wait_until(condition: Callable[[], object]) -> None:
