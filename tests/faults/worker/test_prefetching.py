@@ -94,10 +94,17 @@ class Workload:
 
 
 @pytest.mark.slow
-async def test_releases_prefetched_jobs_when_jobs_become_slow(app: EchoMQ, queue: str) -> None:
+async def test_releases_prefetched_jobs_when_jobs_become_slow(
+    app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     workload = Workload(app, queue)
     await workload.enqueue()
+    max_checks = run_queue._MAX_CHECKS
+    # On a busy machine the short jobs would be released too, and long ones could take their slots.
+    monkeypatch.setattr(run_queue, "_MAX_CHECKS", sys.maxsize)
     async with workload.worker() as worker:
+        await workload.wait_until_prefetched()
+        monkeypatch.setattr(run_queue, "_MAX_CHECKS", max_checks)
         await wait_for_counts(workload.jobs, completed=SHORT, active=SLOTS, pending=LONG - SLOTS)
         workload.gate.set()
         await wait_for_counts(workload.jobs, completed=SHORT + LONG, dead=0)
