@@ -104,6 +104,7 @@ class QueueConsumer:
         self._options = options
         self._clock = clock
         self._heartbeat = heartbeat
+        self._isolation = resources.isolation
         self._task_summary = task_summary
         self._draining = asyncio.Event()
         self._graceful = asyncio.Event()
@@ -224,6 +225,7 @@ class QueueConsumer:
             service.stop()
         self._draining.set()
         if phase is not ShutdownPhase.DRAINING:
+            self._isolation.close()
             self._graceful.set()
         if phase is ShutdownPhase.IMMEDIATE:
             self._immediate.set()

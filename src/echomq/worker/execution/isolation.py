@@ -41,10 +41,12 @@ class Isolation:
     Attributes:
         suspect: The job that is running alone, or is waiting for the running jobs to finish. While it is set, no
             jobs may be fetched or started.
+        is_closed: Whether the worker is shutting down, so that no more suspects may start.
     """
 
     def __init__(self, replacement: Replacement | None = None) -> None:
         self.suspect: ActiveJob | None = None
+        self.is_closed = False
         self._replacement = replacement
         self._replacement_timer: asyncio.TimerHandle | None = None
         self._lock = asyncio.Lock()
@@ -63,7 +65,11 @@ class Isolation:
         self._listeners.append(callback)
 
     async def acquire(self, job: ActiveJob, *, drain_timeout_s: float) -> bool:
-        """Wait until no other job is running, and return False if that takes too long. Always call `release` later."""
+        """Wait until no other job is running. Always call `release` later.
+
+        Returns:
+            False if that takes too long, or the isolation has been closed.
+        """
         self._in_line.add(job)
         try:
             async with asyncio.timeout(_TURN_TIMEOUT_S):
@@ -75,13 +81,17 @@ class Isolation:
                 if drain_timeout_s > _MAX_BLOCKED_S:
                     drain_timeout_s = _REPLACED_DRAIN_TIMEOUT_S
             async with asyncio.timeout(drain_timeout_s):
-                while self._is_busy():  # noqa: ASYNC110 - rare, and an event would cost every other job a call
+                while self._is_busy() and not self.is_closed:  # noqa: ASYNC110 - an event would slow every job
                     await asyncio.sleep(_POLL_INTERVAL_S)
         except TimeoutError:
             return False
         finally:
             self._in_line.remove(job)
-        return True
+        return not self.is_closed
+
+    def close(self) -> None:
+        """Turn away the suspects that have not started. Not for a draining worker, which may be draining for one."""
+        self.is_closed = True
 
     def release(self, job: ActiveJob) -> None:
         """Let other jobs run again, if this job was keeping them out."""

@@ -228,12 +228,14 @@ class JobPreparer:
         return is_unreported or info.crashes >= self._options.max_crashes
 
     async def _isolate(self, job: ActiveJob, info: AttemptInfo) -> None:
-        """Wait until the job is the only one in this worker, or defer it."""
+        """Wait until the job is the only one in this worker, or else defer or release it."""
         if self._isolation.suspect is job:
             return
         log_job_event(logging.INFO, "isolated", job, "Job may have crashed a worker and has to run alone")
         claims = max(1, job.token - info.started_token)
         if not await self._isolation.acquire(job, drain_timeout_s=2 ** min(claims, _MAX_DRAIN_DOUBLINGS)):
+            if self._isolation.is_closed:
+                raise EndAttempt(ReleaseAction())
             raise EndAttempt(DeferAction(_SUSPECT_BACKOFF.delay_ms(claims, self._rng)))
         job.is_suspect = True
 

@@ -210,6 +210,17 @@ class TestIsolation:
             assert isinstance(await harness.action_for(job), DeferAction)
         assert len(claims.running) == 1
 
+    async def test_shutdown_releases_waiting_suspects(self, harness: ExecutorHarness, claims: Claims) -> None:
+        claims.start(1)
+        await claims.wait_for_running(1)
+        suspects = [claims.start(9), claims.start(9)]
+        await wait_until(lambda: harness.isolation.suspect is not None)
+        harness.isolation.close()
+        claims.running.pop().set()
+        await wait_until(lambda: bool(claims.running) or all(job.is_resolved for job in suspects))
+        assert not claims.marked
+        assert [await harness.action_for(job) for job in suspects] == [ReleaseAction()] * 2
+
     async def test_suspect_interrupted_before_start_lets_others_run(
         self, harness: ExecutorHarness, claims: Claims, monkeypatch: pytest.MonkeyPatch
     ) -> None:
