@@ -259,6 +259,7 @@ def sample_keys(keys: QueueKeys) -> dict[str, bytes]:
         "g:<lane>:pending": keys.lane("x"),
         "bucket:<lane>": keys.lane_bucket("x"),
         "schedules:<name>": keys.schedule_record("x"),
+        "handover:<name>": keys.schedule_handover("x"),
         "workflow:<id>": keys.workflow(job_id),
         "series:<period>": keys.series(b"x"),
         "repeat:<name>": keys.repeatable(b"x"),
