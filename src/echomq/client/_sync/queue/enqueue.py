@@ -229,7 +229,8 @@ class SyncEnqueuer(SyncQueueBase):
 
     def mint_after_collision(self, job_id: JobId) -> JobId:
         """Return an id from another node id, because this new one belongs to another process's job. Internal."""
-        self._node_lease().report_collision(job_id)
+        parsed = JobId.parse(job_id)
+        self._node_lease().report_collision(parsed)
         return self.mint()
 
     def _check_job(self, payload: bytes, job_id: JobId | str | None) -> JobId | None:
