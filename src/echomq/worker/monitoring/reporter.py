@@ -48,7 +48,7 @@ from echomq.worker.options import WorkerOptions
 from echomq.worker.service import Service
 from echomq.worker.stats import WorkerStats, rss_bytes
 
-__all__ = ["Reporter", "SeriesWriter", "StatusReporter", "run_reporters"]
+__all__ = ["Consumers", "Reporter", "SeriesWriter", "StatusReporter", "run_reporters"]
 
 _MISSED_REPORTS: Final = 10
 _REPORTS_PER_REGISTRATION: Final = 10
