@@ -71,6 +71,7 @@ def _row(rng: Random, job: bytes) -> list[bytes]:
         (0.2, b"unspent", lambda: rng.choice([b"0", b"1", *NUMBERS])),
         (0.2, b"unstarted_claims", lambda: rng.choice([b"0", b"1", *NUMBERS])),
         (0.2, b"crashes", lambda: rng.choice([b"0", b"1", b"2", *NUMBERS])),
+        (0.2, b"started", lambda: rng.choice([b"0", b"1", b"2", *NUMBERS])),
         (0.2, b"prefetched", lambda: rng.choice([b"0", b"1", b"2", *NUMBERS])),
         (0.2, b"priority", lambda: rng.choice([b"1", b"-100", *NUMBERS])),
         (0.2, b"max_attempts", lambda: rng.choice([b"1", b"3", *NUMBERS])),

@@ -6,6 +6,7 @@ transaction so that both see the same clock. The fuzzer checks that:
 * the server does not crash and the sanitizers report nothing;
 * a call that returns an error changes nothing;
 * a well-formed call has the same reply and effects as in Lua;
+* a well-formed call is declined if, and only if, it needs a feature that the module does not implement;
 * users without access to the whole queue are rejected;
 * a replica without the module stays identical.
 
@@ -26,11 +27,11 @@ from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.scripts import load_script
 from tests.fuzz.calls import FuzzCall, random_call
-from tests.fuzz.databases import random_database
+from tests.fuzz.databases import BASE, random_database
 from tests.fuzz.server import fuzz_server, wait_for_replication
 from tests.fuzz.state import FuzzError, State, comparable, compare_replica, difference, dump, tokens
 from tests.support.connection import RawConnection
-from tests.support.module_body import native_commands
+from tests.support.module_body import is_declined, native_arg_count, native_commands
 from tests.support.servers import free_port
 
 __all__ = ["ALLOCATION_FAILED", "Fuzzer", "main"]
@@ -44,8 +45,8 @@ _MODULE_ONLY_ERRORS = (
     "must start with",
     "same queue",
     "base must be",
-    "EMQDECLINE the queue has",
 )
+_ENQUEUES = ("enqueue", "genqueue", "enqueue_many")
 ALLOCATION_FAILED = "memory allocation failed"
 _FAIL_ALLOC_ONE_IN = 60
 
@@ -53,6 +54,22 @@ _FAIL_ALLOC_ONE_IN = 60
 def _comparable_reply(reply: Reply) -> object:
     """Reduce an error to its code, because the messages may differ."""
     return ("error", reply.code) if isinstance(reply, ErrorReply) else reply
+
+
+def _has_lua_only_args(call: FuzzCall) -> bool:
+    """Return whether a well-formed call has arguments that only the script knows."""
+    transition = call.transition
+    return not transition.more_args and len(call.parts) > len(transition.keys) + native_arg_count(transition)
+
+
+def _check_decline(call: FuzzCall, reply: Reply, state: State) -> None:
+    """Check that the module declined a well-formed call exactly if it does not implement it."""
+    marks = [b"lua_only", b"backlog"] if call.transition.name in _ENQUEUES else [b"lua_only"]
+    needs_script = _has_lua_only_args(call) or any(BASE + mark in state for mark in marks)
+    if is_declined(reply) and not needs_script:
+        raise FuzzError(f"module declined a call that it implements: {reply}")
+    if needs_script and not isinstance(reply, ErrorReply):
+        raise FuzzError(f"module ran a call that requires the script: {reply!r:.300}")
 
 
 _USERS = {
@@ -159,7 +176,9 @@ class Fuzzer:
             expected = {key: entry for key, entry in before[0].items() if key in after[0] or cast("int", entry[2]) < 0}
             if expected != after[0]:
                 raise FuzzError(f"state changed despite an error ({reply}):{difference(expected, after[0])}")
-        if lua_replies and call.is_well_formed and self.has_transaction_clock:
+        if call.is_well_formed:
+            _check_decline(call, reply, before[0])
+        if lua_replies and call.is_well_formed and self.has_transaction_clock and not is_declined(reply):
             self.compared += 1
             self._compare(reply, lua_replies[0], after)
         return after

@@ -3,15 +3,17 @@
 from dataclasses import replace
 from typing import cast
 
-from echomq.protocol.call import Call, ErrorReply, Reply
+from echomq.protocol.call import Call, ErrorReply, Reply, Transition
 from echomq.protocol.catalog import TRANSITIONS
 from tests.support.connection import RawConnection
 from tests.support.lua_body import LuaBody
 from tests.support.state import State
 
-__all__ = ["ModuleBody", "documented_usage", "is_declined", "native_commands", "runs_natively"]
+__all__ = ["ModuleBody", "documented_usage", "is_declined", "native_arg_count", "native_commands", "runs_natively"]
 
 _CLAIMED_AT = b"claimed_at"
+# Trailing arguments that a script gained after the module was frozen.
+_FIRST_LUA_ONLY_ARG = {"release": "crashed"}
 
 
 def native_commands(connection: RawConnection) -> frozenset[str]:
@@ -21,6 +23,12 @@ def native_commands(connection: RawConnection) -> frozenset[str]:
     served = frozenset(name for name, info in zip(names, docs, strict=True) if info is not None)
     assert served, "the server has no EMQ.* commands"
     return served
+
+
+def native_arg_count(transition: Transition) -> int:
+    """Return how many of the transition's `args` its command implements. It declines calls that pass the others."""
+    first_unknown = _FIRST_LUA_ONLY_ARG.get(transition.name)
+    return transition.args.index(first_unknown) if first_unknown else len(transition.args)
 
 
 def documented_usage(connection: RawConnection, command: str) -> str:
