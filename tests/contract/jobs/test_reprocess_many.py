@@ -49,7 +49,7 @@ def test_skips_jobs_with_excluded_error_prefix(case: Case) -> None:
     case.given(seed)
     after = seed.copy().ready(J3).ready(J4).wake_tokens(2).without(case.keys.job(J3), b"last_error")
     case.assert_step(reprocess_many(case.keys, skip_reasons=("cancelled", "expired")), ReprocessedMany(2, None), after)
-    after.ready(J2).without(case.keys.job(J2), b"last_error")
+    after.ready(J2).row(J2, started=0).without(case.keys.job(J2), b"last_error")  # So that it does not expire again.
     case.assert_step(reprocess_many(case.keys, skip_reasons=["cancelled"]), ReprocessedMany(1, None), after)
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ
-from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.enqueue import SyncEnqueuer
 from echomq.client.connections import AsyncConnectionManager
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, OutcomeUnknownError, PayloadTooLargeError
 from echomq.protocol import StoredJob
@@ -180,7 +180,7 @@ def test_id_collision_does_not_lose_a_job(app: EchoMQ, queue: str, monkeypatch: 
     """A newly minted id that already exists must not be reported as a duplicate."""
     task = define_welcome(app, queue)
     first = task.enqueue(1)
-    cls, calls = Jobs, [[first.job_id, first.job_id]]
+    cls, calls = SyncEnqueuer, [[first.job_id, first.job_id]]
     original = cls.mint_many
     monkeypatch.setattr(cls, "mint_many", lambda jobs, count: calls.pop() if calls else original(jobs, count))
     handles = task.enqueue_many([task.message(2), task.options(delay=60).message(3)])

@@ -172,7 +172,8 @@ def test_script_defines_fragments_before_use_and_their_variables_once(transition
     for name in included_fragments(BODIES[transition.name]):
         definition, *copies = re.finditer(rf"^local (?:function )?{name}\b", script, re.MULTILINE)
         assert not (copies and re.search(r"^local (?!function )", FRAGMENTS[name], re.MULTILINE)), name
-        usage = re.compile(rf"\b{name}[(.[]")
+        # A table can also be passed whole, as in `ipairs(name)`.
+        usage = re.compile(rf"\b{name}[(.[]|\b(?:ipairs|unpack)\({name}\)")
         assert not usage.search(script[: definition.start()]), name
         assert usage.search(script[definition.end() :]), name
 
