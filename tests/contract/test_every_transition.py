@@ -23,6 +23,7 @@ def test_every_transition_has_a_sample() -> None:
 
 
 @all_samples
+@pytest.mark.slow
 def test_wrong_key_type_fails_atomically(case: Case, sample: Sample) -> None:
     """Give each key that the call may touch the wrong type, one at a time.
 
@@ -363,6 +364,7 @@ NEEDS_MEMORY = frozenset(
 
 @pytest.mark.parametrize("body", ["lua", "module"], indirect=True)
 @all_samples
+@pytest.mark.slow
 def test_queue_can_be_drained_when_out_of_memory(case: Case, sample: Sample) -> None:
     assert isinstance(case.body, LuaBody)
     seed, call = sample.build(case)

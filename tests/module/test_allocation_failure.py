@@ -45,6 +45,7 @@ def lua_body(real_server: RealServer) -> Iterator[LuaBody]:
 
 @pytest.mark.parametrize("sample", NATIVE_SAMPLES, ids=str)
 @pytest.mark.sample(12)
+@pytest.mark.slow
 def test_command_is_atomic_under_allocation_failure(
     failing_body: ModuleBody, lua_body: LuaBody, keys: QueueKeys, sample: Sample
 ) -> None:

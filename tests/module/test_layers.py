@@ -56,6 +56,7 @@ def dependencies(tmp_path_factory: pytest.TempPathFactory) -> Graph:
     return {unit: (used | symbols.get(unit, set())) - {unit} for unit, used in includes.items()}
 
 
+@pytest.mark.slow
 def test_no_unit_depends_on_higher_layer(dependencies: Graph) -> None:
     edges = [(unit, target) for unit, targets in dependencies.items() for target in targets]
     assert [(unit, target) for unit, target in edges if layer_of(target) > layer_of(unit)] == []

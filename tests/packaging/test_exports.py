@@ -47,6 +47,7 @@ def test_exceptions_share_a_base_class_and_suffix() -> None:
 
 
 @pytest.mark.parametrize("name", ["echomq", *PUBLIC_MODULES])
+@pytest.mark.slow
 def test_every_name_in_all_exists(name: str) -> None:
     module = importlib.import_module(name)
     exported = getattr(module, "__all__", [])

@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +30,16 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_runtest_setup() -> Iterator[None]:
     _started.clear()
     yield
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_fixture_setup(fixturedef: pytest.FixtureDef[object]) -> Generator[None, object, object]:
+    """Exempt shared fixtures: many tests divide their cost, and which one comes first is random."""
+    before = len(_started)
+    value = yield
+    if fixturedef.scope != "function":
+        del _started[before:]
+    return value
 
 
 @pytest.hookimpl(wrapper=True)

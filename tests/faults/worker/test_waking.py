@@ -220,6 +220,7 @@ ARRIVALS = [
 
 
 @pytest.mark.parametrize("arrival", ARRIVALS)
+@pytest.mark.slow
 async def test_k_jobs_start_concurrently_and_wake_at_most_k_workers(
     app: EchoMQ, queue: str, probe: ServerProbe, arrival: type[Arrival]
 ) -> None:

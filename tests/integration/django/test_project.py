@@ -22,14 +22,13 @@ def connections_received(server: RealServer) -> int:
 @pytest.mark.parametrize(
     "command",
     [
-        "manage.py test cases.runner --shuffle",
+        pytest.param("manage.py test cases.runner --shuffle", marks=pytest.mark.smoke),
         "manage.py test cases.runner --parallel=2",
         "manage.py test cases.backend --shuffle",
         "manage.py test cases.tracking",
         "-m pytest --ds=settings -p no:randomly -p no:hypothesispytest cases/with_pytest.py",
     ],
 )
-@pytest.mark.smoke
 def test_project_tests_pass_without_contacting_the_server(project: Project, valkey: RealServer, command: str) -> None:
     before = connections_received(valkey)
     assert re.search(r"Ran [1-9]\d* tests|[1-9]\d* passed", project.python(*command.split()))

@@ -72,6 +72,7 @@ def test_every_job_completes_exactly_once_despite_failures(tenants: TenantQueue,
 
 @pytest.mark.parametrize("lane", ["mail", None])
 @pytest.mark.parametrize("size", [1, 2, 5, 100])
+@pytest.mark.slow
 def test_failing_jobs_alternate_with_first_attempts(tenants: TenantQueue, size: int, lane: str | None) -> None:
     old = set(tenants.enqueue(lane, 120))
     tenants.fail(tenants.take(120))

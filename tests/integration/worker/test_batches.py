@@ -33,6 +33,7 @@ async def results_of(jobs: list[JobHandle[Any]]) -> list[Any]:
 
 @pytest.mark.parametrize("concurrency", [1, 10])
 @pytest.mark.parametrize("layout", ["own queue", "mixed queue", "two queues"])
+@pytest.mark.slow
 async def test_backlog_fills_batches_larger_than_the_concurrency(
     app: EchoMQ, queue: str, concurrency: int, layout: str
 ) -> None:

@@ -217,6 +217,7 @@ def test_cases_cover_every_transition() -> None:
 
 @pytest.mark.parametrize("reply", INVALID, ids=repr)
 @pytest.mark.parametrize("case", CASES, ids=str)
+@pytest.mark.slow
 def test_invalid_reply_raises_unexpected_reply(case: CallCase, reply: Reply) -> None:
     with pytest.raises(UnexpectedReplyError) as caught:
         case.call.decode(reply)

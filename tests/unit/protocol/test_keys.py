@@ -205,6 +205,7 @@ def test_empty_hash_tag_is_ignored() -> None:
 
 
 @given(st.from_regex(r"[A-Za-z0-9._-]{1,128}", fullmatch=True).filter(lambda name: name != "emq" and ".." not in name))
+@pytest.mark.slow
 def test_queue_keys_share_one_slot(name: str) -> None:
     keys = QueueKeys(name)
     all_keys = [getattr(keys, attribute) for attribute in FIXED_KEYS] + [

@@ -27,6 +27,7 @@ def test_script_is_hashed_and_cached(transition: Transition) -> None:
 
 
 @every_transition
+@pytest.mark.slow
 def test_every_script_line_maps_to_its_source_line(transition: Transition) -> None:
     lines = load_script(transition).text.decode().split("\n")
     for number, line in enumerate(lines, start=1):
