@@ -8,6 +8,7 @@ hangs is reported, and the run continues without it.
 
 import argparse
 import datetime
+import itertools
 import json
 import os
 import platform
@@ -16,6 +17,7 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
@@ -23,7 +25,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from comparison.measure import Bench
 from comparison.queues import QUEUES, Installation, UnavailableError, install
 from comparison.results import Results, Row, label, summarize
-from comparison.scenarios import SCENARIOS, TARGET_SCENARIOS
+from comparison.scenarios import GROUPS, SCENARIOS
 
 from tests.support.servers import server_binary
 
@@ -42,16 +44,24 @@ def main() -> None:
             results.versions[queue] = f"{found.version} on {found.runtime}"
         except UnavailableError as error:
             missing[queue] = f"not installed: {error}"
-    for name in options.only:
+    for group in options.only:
         started = time.monotonic()
-        setups = [setup for setup in SCENARIOS[name].setups if setup.queue in options.queues]
-        rows = [Row(setup, error=missing.get(setup.queue)) for setup in setups]
-        _run_scenario(name, rows, installations, options)
-        print(f"{name} ({time.monotonic() - started:.0f} s)")
-        for row in rows:
-            medians = "  ".join(f"{key} {row[key]:,.{0 if row[key] >= 100 else 2}f}" for key in row.samples)
-            print(f"  {label(row.setup):34} {row.error or medians}", flush=True)
-        results.merge(name, rows)
+        scenarios = {
+            name: [
+                Row(setup, error=missing.get(setup.queue))
+                for setup in SCENARIOS[name].setups
+                if setup.queue in options.queues and re.search(options.match, label(setup))
+            ]
+            for name in GROUPS.get(group, [group])
+        }
+        _run_scenarios(scenarios, installations, options)
+        for name, rows in scenarios.items():
+            print(name)
+            for row in rows:
+                medians = "  ".join(f"{key} {row[key]:,.{0 if row[key] >= 100 else 2}f}" for key in row.samples)
+                print(f"  {label(row.setup):50} {row.error or medians}")
+            results.merge(name, rows)
+        print(f"({time.monotonic() - started:.0f} s)", flush=True)
         if options.save:
             results.save(options.save)
     if options.json:
@@ -64,12 +74,13 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--only",
         nargs="+",
-        choices=[*SCENARIOS, "targets"],
-        default=[name for name in SCENARIOS if name != "worker-memory"],
-        help=f"the scenarios to run; `targets` stands for {', '.join(TARGET_SCENARIOS)}",
+        choices=[*SCENARIOS, *GROUPS],
+        default=["steady", *(name for name in SCENARIOS if name not in (*GROUPS["steady"], "worker-memory"))],
+        help="the scenarios to run; " + "; ".join(f"`{name}` stands for {', '.join(GROUPS[name])}" for name in GROUPS),
     )
     parser.add_argument("--memory", action="store_true", help="also run `worker-memory`, which drains a million jobs")
     parser.add_argument("--queues", nargs="+", choices=QUEUES, default=list(QUEUES), help="the queues to run")
+    parser.add_argument("--match", default="", help="run only the rows whose label matches this regular expression")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=0.8, help="the intended length of a timed run")
     parser.add_argument("--jobs", type=int, help="use this many jobs per run instead, to try the benchmark out")
@@ -77,24 +88,23 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--save", type=Path, help="merge the results into this file after each scenario")
     parser.add_argument("--peers", type=Path, default=Path(__file__).parent / ".peers", help="where they are installed")
     options = parser.parse_args()
-    names = [*options.only, *(["worker-memory"] if options.memory else [])]
-    expanded = (each for name in names for each in (TARGET_SCENARIOS if name == "targets" else [name]))
-    options.only = list(dict.fromkeys(expanded))
+    options.only += ["worker-memory"] if options.memory else []
     return options
 
 
-def _run_scenario(
-    name: str, rows: list[Row], installations: dict[str, Installation], options: argparse.Namespace
+def _run_scenarios(
+    scenarios: dict[str, list[Row]], installations: dict[str, Installation], options: argparse.Namespace
 ) -> None:
     """Fill in the rows. They alternate within each round, so that a change in the machine's speed affects all."""
-    scenario = SCENARIOS[name]
-    with Bench(scenario, installations, seconds=options.seconds, jobs=options.jobs, timeout=options.timeout) as bench:
-        for _ in range(min(options.rounds, scenario.max_rounds)):
-            for row in rows:
-                if row.error:
+    settings = {"seconds": options.seconds, "jobs": options.jobs, "timeout": options.timeout}
+    with ExitStack() as stack:
+        benches = {name: stack.enter_context(Bench(SCENARIOS[name], installations, **settings)) for name in scenarios}
+        for number, name in itertools.product(range(options.rounds), scenarios):
+            for row in scenarios[name]:
+                if row.error or number >= SCENARIOS[name].max_rounds:
                     continue
                 try:
-                    for metric, value in bench.measure(row.setup).items():
+                    for metric, value in benches[name].measure(row.setup).items():
                         row.samples.setdefault(metric, []).append(round(value, 3))
                 except Exception as error:  # One broken queue must not end the run.
                     row.error = str(error).partition("\n")[0] or type(error).__name__

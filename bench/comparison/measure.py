@@ -11,7 +11,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,6 +36,10 @@ MEMORY_JOBS = 3_000
 MAX_ENQUEUE_JOBS = 5_000
 BACKLOG_JOBS = 40_000
 REFILL_JOBS = 250
+STEADY_WARM_UP_S = 1.5
+STEADY_S = 5
+IDLE_S = 20
+QUIET_S = 0.25
 
 Sample = dict[str, float]
 
@@ -53,6 +58,10 @@ class _Server:
     def cpu_s(self) -> float:
         info = self.client.info("cpu")
         return info["used_cpu_sys"] + info["used_cpu_user"]
+
+    def commands(self) -> int:
+        """Count the commands so far, including those in scripts."""
+        return sum(row["calls"] for name, row in self.client.info("commandstats").items() if name != "cmdstat_info")
 
 
 @dataclass(frozen=True)
@@ -78,6 +87,14 @@ class _Worker:
             with suppress(psutil.NoSuchProcess):
                 total += sum(process.cpu_times()[:4])  # Includes children that have exited.
         return total
+
+    def error(self, problem: str) -> MeasurementError:
+        return MeasurementError(f"the worker {problem}\n{self.log.read_text(errors='replace')[-1500:]}")
+
+    def is_connected(self) -> bool:
+        with suppress(psutil.NoSuchProcess):
+            return any(each.raddr for process in self.tree() for each in process.net_connections("tcp"))
+        return False
 
 
 class Bench(ExitStack):
@@ -105,6 +122,7 @@ class Bench(ExitStack):
         self._installations = installations
         self._seconds = seconds
         self._jobs = jobs
+        self._queue_names = ["default", *(f"queue{number}" for number in range(1, scenario.queues))]
         self._timeout = timeout
         self._directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="emq-bench-")))
         self._servers: dict[tuple[str, int], _Server] = {}
@@ -117,6 +135,52 @@ class Bench(ExitStack):
         if key not in self._servers:
             self._servers[key] = self._start_server(setup.server)
         return getattr(self, f"_measure_{self._scenario.method}")(setup, self._servers[key])
+
+    def _measure_steady(self, setup: Setup, server: _Server) -> Sample:
+        """Measure the cost of jobs that arrive one at a time, including their enqueue and the workers' idle cost."""
+        rate = self._scenario.rate
+        jobs = self._jobs or rate * STEADY_S
+        skipped = min(jobs, int(rate * STEADY_WARM_UP_S))
+        times = self._reset_times(skipped + jobs)
+        with self._idle_workers(setup, server) as workers, ThreadPoolExecutor(1) as pool:
+            producer = pool.submit(self._produce, setup, server, "steady", len(times))
+
+            def sample_at(job: int) -> tuple[int, float, int, float]:
+                # Frequent polling would compete with the workers.
+                self._wait(
+                    workers[0], lambda: times[job] or (producer.done() and not producer.result()), "keep up", 0.05
+                )
+                worker_s = sum(worker.cpu_s() for worker in workers)
+                return time.monotonic_ns(), server.cpu_s(), server.commands(), worker_s
+
+            first, last = sample_at(skipped), sample_at(-1)
+            sent = producer.result()
+            self._wait(workers[0], lambda: all(times), "run every job")
+            self._wait(workers[0], lambda: not QUEUES[setup.queue].unfinished(server.client), "acknowledge every job")
+        done = max(1, sum(first[0] < ran <= last[0] for ran in times))
+        elapsed_ns, server_s, commands, worker_s = (end - start for start, end in zip(first, last, strict=True))
+        return {
+            "server_us": server_s * 1e6 / done,
+            "commands": commands / done,
+            "worker_us": worker_s * 1e6 / done,
+            **_latencies(sent[skipped:], times[skipped:]),
+            "rate": done * 1e9 / elapsed_ns,
+        }
+
+    def _measure_idle(self, setup: Setup, server: _Server) -> Sample:
+        """Measure what each idle worker adds to the cost of a server without clients."""
+        seconds = 1 if self._jobs else IDLE_S
+
+        def cost_per_second(duration: float) -> tuple[float, float]:
+            server_s, commands = server.cpu_s(), server.commands()
+            time.sleep(duration)
+            return (server.cpu_s() - server_s) / duration, (server.commands() - commands) / duration
+
+        unused_s, _ = cost_per_second(seconds / 10)
+        with self._idle_workers(setup, server):
+            time.sleep(seconds / 10)
+            server_s, commands = cost_per_second(seconds)
+        return {"server_us": (server_s - unused_s) * 1e6 / setup.workers, "commands": commands / setup.workers}
 
     def _measure_drain(self, setup: Setup, server: _Server) -> Sample:
         """Time a worker on a backlog. The first round also chooses the job count and the tuning."""
@@ -195,8 +259,7 @@ class Bench(ExitStack):
             sent = self._produce(setup, server, "trickle", LATENCY_JOBS)
             self._wait(worker, lambda: all(times), "run every job")
             self._wait(worker, lambda: not QUEUES[setup.queue].unfinished(server.client), "acknowledge every job")
-        ms = [(ran - start) / 1e6 for start, ran in zip(sent, times, strict=True)][LATENCY_WARM_UP_JOBS:]
-        return {"p50_ms": statistics.median(ms), "p99_ms": statistics.quantiles(ms, n=100, method="inclusive")[-1]}
+        return _latencies(sent[LATENCY_WARM_UP_JOBS:], times[LATENCY_WARM_UP_JOBS:])
 
     def _measure_memory(self, setup: Setup, server: _Server) -> Sample:
         """Measure what deleting the jobs frees, which excludes cached scripts and connection buffers."""
@@ -277,12 +340,15 @@ class Bench(ExitStack):
             "RQ_REDIS_URL": url,
             "BENCH_URL": url,
             "BENCH_TASK": setup.task,
+            "BENCH_LANES": str(setup.lanes),
+            "BENCH_QUEUES": " ".join(self._queue_names),
             "BENCH_SETTINGS": setup.settings,
             "BENCH_TIMES": str(self._directory / "times"),
         }
 
     def _produce(self, setup: Setup, server: _Server, role: str, jobs: int) -> Any:
-        command = [*self._installations[setup.queue].producer, role, str(jobs), str(self._scenario.payload_bytes)]
+        numbers = (jobs, self._scenario.payload_bytes, self._scenario.rate)
+        command = [*self._installations[setup.queue].producer, role, *map(str, numbers)]
         environ = self._environ(setup, server.url)
         try:
             result = subprocess.run(
@@ -295,10 +361,32 @@ class Bench(ExitStack):
         return json.loads(result.stdout.splitlines()[-1])
 
     @contextmanager
-    def _worker(self, setup: Setup, server: _Server) -> Iterator[_Worker]:
+    def _idle_workers(self, setup: Setup, server: _Server) -> Iterator[list[_Worker]]:
+        """Run workers on an empty server, and wait until they have connected and their CPU use has settled."""
+        server.client.flushall()
+        with ExitStack() as stack:
+            workers = [stack.enter_context(self._worker(setup, server, number)) for number in range(setup.workers)]
+            for worker in workers:
+                self._wait(worker, worker.is_connected, "connect", QUIET_S)
+
+            def is_quiet() -> bool:
+                before = sum(worker.cpu_s() for worker in workers)
+                time.sleep(QUIET_S)
+                return sum(worker.cpu_s() for worker in workers) - before < QUIET_S / 5
+
+            self._wait(workers[0], is_quiet, "become idle")
+            yield workers
+            for worker in workers:
+                if worker.process.poll() is not None:
+                    raise worker.error("exited")
+
+    @contextmanager
+    def _worker(self, setup: Setup, server: _Server, number: int = 0) -> Iterator[_Worker]:
         """Run a worker by its own command, with its output going to a file."""
-        queue, log = QUEUES[setup.queue], self._directory / "worker.log"
+        queue, log = QUEUES[setup.queue], self._directory / f"worker-{number}.log"
         tuning = queue.tuning[setup.task][self._tunings.get(setup, 0)] if setup.settings == "tuned" else ""
+        if setup.task == "steady":
+            tuning = queue.steady.format(number=number, queues=",".join(self._queue_names))
         command = shlex.split(f"{queue.command} {tuning}")
         environ = self._environ(setup, server.worker_url)
         with log.open("wb") as file:
@@ -318,14 +406,13 @@ class Bench(ExitStack):
                 os.killpg(process.pid, signal.SIGKILL)  # Reaches the children of a worker that has crashed.
             process.wait()
 
-    def _wait(self, worker: _Worker, condition: Callable[[], object], goal: str) -> None:
+    def _wait(self, worker: _Worker, condition: Callable[[], object], goal: str, poll_s: float = POLL_S) -> None:
         deadline = time.monotonic() + self._timeout
         while not condition():
             has_exited = worker.process.poll() is not None
             if has_exited or time.monotonic() > deadline:
-                problem = "exited" if has_exited else f"did not {goal} in {self._timeout:g} s"
-                raise MeasurementError(f"the worker {problem}\n{worker.log.read_text(errors='replace')[-1500:]}")
-            time.sleep(POLL_S)
+                raise worker.error("exited" if has_exited else f"did not {goal} in {self._timeout:g} s")
+            time.sleep(poll_s)
 
 
 def _guess_speed(setup: Setup, scenario: Scenario) -> float:
@@ -333,6 +420,11 @@ def _guess_speed(setup: Setup, scenario: Scenario) -> float:
     # Without much concurrency or batching, waiting rather than CPU time sets the limit.
     is_waiting = setup.task == "io" or setup.server == "distant"
     return speed / 8 if is_waiting and (setup.settings == "default" or speed < 10_000) else speed
+
+
+def _latencies(sent_ns: Iterable[int], started_ns: Iterable[int]) -> Sample:
+    ms = [(started - sent) / 1e6 for sent, started in zip(sent_ns, started_ns, strict=True)]
+    return {"p50_ms": statistics.median(ms), "p99_ms": statistics.quantiles(ms, n=100, method="inclusive")[-1]}
 
 
 def _ping_ms(url: str) -> float:

@@ -36,6 +36,8 @@ class Queue:
         speed: Rough jobs per second with default and with tuned settings, for the first guess of a job count.
         pythons: The interpreters to look for, if the queue needs another one than the benchmark's.
         tuned_environ: Environment variables that tune the worker.
+        steady: The arguments that make a worker a single process, in the steady state. `{number}` stands for the
+            worker's number and `{queues}` for the queues to serve.
     """
 
     name: str
@@ -50,6 +52,7 @@ class Queue:
     guarantee: str = AT_LEAST_ONCE
     pythons: tuple[str, ...] = ()
     tuned_environ: Mapping[str, str] = field(default_factory=dict)
+    steady: str = ""
 
 
 @dataclass(frozen=True)
@@ -108,6 +111,7 @@ _QUEUES = (
         guarantee="Acknowledged before the task runs: a crash loses the running jobs",
         unfinished=_sizes("celery", "unacked"),
         speed=(1_000, 1_500),
+        steady="--pool threads --concurrency 10 --hostname {number}@bench",
     ),
     Queue(
         "rq",
@@ -135,6 +139,7 @@ _QUEUES = (
         tuned_environ={"dramatiq_queue_prefetch": "1000"},
         unfinished=_sizes("dramatiq:default.msgs", "dramatiq:default.XQ"),
         speed=(2_500, 6_000),
+        steady="--processes 1",
     ),
     Queue(
         "huey",
@@ -228,6 +233,7 @@ _QUEUES = (
         tuned_application="no results",
         unfinished=_sizes("cauli:q:default", "cauli:dlq:default"),
         speed=(20_000, 50_000),
+        steady="--queues {queues}",
     ),
     Queue(
         "mayu",

@@ -80,12 +80,19 @@ def summarize(results: Results) -> dict[str, Any]:
     value = results.value
 
     def best(name: str, metric: str, without: str = "") -> float | None:
-        pick = min if metric.endswith("_ms") else max
+        pick = min if metric.endswith(("_ms", "_us")) else max
         return pick(results.peer_values(name, metric, without=without), default=None)
 
     def server_us(server: str) -> float | None:
         rows = results.rows("async", queue="echomq", server=server)
         return rows[0]["enqueue_server_us"] + rows[0]["server_us"] if rows else None
+
+    def steady(metric: str, server: str = "plain", lanes: int = 0) -> float | None:
+        return _ratio(value("steady-200", metric, server=server, lanes=lanes), best("steady-200", metric))
+
+    def net_server_us(name: str, workers: int) -> float | None:
+        total, idle = value(name, "server_us", server="plain", lanes=0), value("idle", "server_us", workers=workers)
+        return total - idle * workers / SCENARIOS[name].rate if total and idle is not None else None
 
     module, lua = value("async", "rate", server="module"), value("async", "rate", server="plain")
     python = max(filter(None, (best("async", "rate", "bullmq"), best("sync", "rate"))), default=None)
@@ -122,13 +129,22 @@ def summarize(results: Results) -> dict[str, Any]:
             for row in rows
             if row.error
         },
+        "idle_server_us": value("idle", "server_us", workers=16),
+        "idle_commands": value("idle", "commands", workers=16),
+        "steady_16_vs_4_workers": _ratio(net_server_us("steady-16", 16), net_server_us("steady-200", 4)),
+        "steady_server": steady("server_us"),
+        "steady_server_lanes": steady("server_us", lanes=100),
+        "steady_server_module": steady("server_us", server="module"),
+        "steady_worker": steady("worker_us"),
+        "steady_latency": steady("p50_ms"),
     }
     return json.loads(json.dumps(summary), parse_float=lambda text: round(float(text), 3))
 
 
 def label(setup: Setup) -> str:
     """Describe a configuration in full, for the terminal."""
-    return " ".join(str(value) for value in asdict(setup).values() if value not in ("plain", 0))
+    counts = (f"{name}={count}" for name in ("waiting", "lanes", "workers") if (count := getattr(setup, name)) > 1)
+    return " ".join((setup.queue, setup.task, setup.settings, setup.server, *counts))
 
 
 def _figures(results: Results, queue: str, **fields: object) -> dict[str, float | None]:

@@ -19,11 +19,13 @@ class Setup:
 
     Attributes:
         queue: A key of `QUEUES`.
-        task: `sync`, `async`, `process`, `io` or `lanes`.
+        task: `sync`, `async`, `process`, `io`, `result` or `steady`.
         settings: `default` or `tuned`.
         server: `plain`, `module` (has the native module), `recommended` (has `RECOMMENDED_SERVER`) or `distant`
             (behind a proxy that adds latency).
         waiting: The number of waiting jobs to maintain, in the `backlog` scenario.
+        lanes: The number of lanes to spread the jobs over.
+        workers: The number of workers.
     """
 
     queue: str
@@ -31,6 +33,8 @@ class Setup:
     settings: str = "default"
     server: str = "plain"
     waiting: int = 0
+    lanes: int = 0
+    workers: int = 1
 
 
 @dataclass(frozen=True)
@@ -45,6 +49,8 @@ class Scenario:
         max_jobs: The largest job count.
         payload_bytes: The size of the task's only argument.
         max_rounds: The number of rounds after which more add nothing.
+        rate: The jobs per second that arrive in the steady state.
+        queues: The number of queues that the jobs are spread over. Each worker serves all of them.
     """
 
     title: str
@@ -54,6 +60,8 @@ class Scenario:
     max_jobs: int = 1_000_000
     payload_bytes: int = PAYLOAD_BYTES
     max_rounds: int = 1_000
+    rate: int = 200
+    queues: int = 1
 
 
 def _each(task: str, *settings: str, among: Iterable[str] = QUEUES) -> tuple[Setup, ...]:
@@ -74,14 +82,30 @@ def _on(server: str, setups: Iterable[Setup]) -> tuple[Setup, ...]:
     return tuple(replace(setup, server=server) for setup in setups)
 
 
+def _steady(workers: int) -> tuple[Setup, ...]:
+    return tuple(Setup(name, "steady", workers=workers) for name in ("echomq", "celery", "dramatiq", "cauli"))
+
+
+_STEADY = _steady(4)[0]
 _JOB_QUEUES = [name for name in QUEUES if name != "bare"]
 _MEMORY_SETUPS = _async_or_sync("default", _JOB_QUEUES)
 
 SCENARIOS = {
+    "steady-200": Scenario(
+        "200 jobs per second, 4 workers",
+        "steady",
+        (replace(_STEADY, server="module"), replace(_STEADY, lanes=100), *_steady(4)),
+    ),
+    "steady-1000": Scenario("1,000 jobs per second, 4 workers", "steady", _steady(4), max_rounds=3, rate=1000),
+    "steady-16": Scenario("200 jobs per second, 16 workers", "steady", _steady(16), max_rounds=3),
+    "steady-queues": Scenario("200 jobs per second, 4 workers, 5 queues", "steady", _steady(4), max_rounds=3, queues=5),
+    "idle": Scenario("Idle workers", "idle", (_STEADY, *_steady(16)), max_rounds=1),
     "defaults": Scenario("Sync tasks, default settings", "drain", _each("sync", "default", among=_JOB_QUEUES)),
     "sync": Scenario("Sync tasks, tuned", "drain", (_module("sync"), *_each("sync", "tuned"))),
     "async": Scenario("Async tasks, tuned", "drain", (_module("async"), *_each("async", "tuned"))),
-    "lanes": Scenario("Results and 1,000 lanes", "drain", (Setup("echomq", "lanes"), Setup("dramatiq")), 12_000),
+    "lanes": Scenario(
+        "Results and 1,000 lanes", "drain", (Setup("echomq", "result", lanes=1000), Setup("dramatiq")), 12_000
+    ),
     "latency": Scenario("Idle latency", "latency", (Setup("echomq"), _module("async"), *_async_or_sync("tuned"))),
     "memory": Scenario("Server memory", "memory", (*_MEMORY_SETUPS, *_on("recommended", _MEMORY_SETUPS)), max_rounds=1),
     "async-defaults": Scenario("Async tasks, default settings", "drain", _each("async", "default")),
@@ -102,4 +126,8 @@ SCENARIOS = {
     "backlog": Scenario("Large backlogs", "backlog", tuple(Setup("echomq", waiting=size) for size in BACKLOGS)),
     "worker-memory": Scenario("Worker memory", "worker_memory", (_module("async"),), max_rounds=1),
 }
-TARGET_SCENARIOS = ("defaults", "sync", "async", "lanes", "latency", "memory")
+# The scenarios of a group alternate within each round, so that they can be compared with each other.
+GROUPS = {
+    "steady": ("steady-200", "steady-16", "steady-1000", "steady-queues", "idle"),
+    "targets": ("defaults", "sync", "async", "lanes", "latency", "memory"),
+}

@@ -1,18 +1,19 @@
 """echomq. Tuning happens on the command line only."""
 
 from echomq import EchoMQ
-from peers.workload import DIGITS, FUNCTION, TASK, URL
-
-LANES = 1000
+from peers.workload import DIGITS, FUNCTION, LANES, QUEUE_NAMES, TASK, URL
 
 app = EchoMQ(URL)
 work = app.task(name="work", **({"executor": "process"} if TASK == "process" else {}))(FUNCTION)
 send = work.enqueue
+senders = [app.task(name=name, queue=name)(FUNCTION).enqueue for name in QUEUE_NAMES[1:]] + [send]
+if LANES:
+    senders = [work.options(lane=lane).enqueue for lane in range(LANES)]
 
 
 def send_many(payloads: list[str]) -> None:
     """Enqueue in bulk."""
-    if TASK == "lanes":
+    if LANES:
         work.enqueue_many([work.options(lane=int(item[:DIGITS]) % LANES).message(item) for item in payloads])
     else:
         work.enqueue_many([(item,) for item in payloads])

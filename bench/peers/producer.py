@@ -1,10 +1,11 @@
 """Enqueue jobs through one of the applications, and print the result as JSON.
 
-    python -m peers.producer APPLICATION ROLE COUNT PAYLOAD_BYTES
+    python -m peers.producer APPLICATION ROLE COUNT PAYLOAD_BYTES [JOBS_PER_SECOND]
 
 - `fill` enqueues COUNT jobs with the fastest API.
 - `rates` reports jobs per second, for COUNT jobs one at a time and for `BULK_FACTOR` times as many in bulk.
 - `trickle` waits for the worker, enqueues with pauses, and reports the time before each call.
+- `steady` enqueues with exponential gaps to random queues or lanes, and reports the time before each call.
 """
 
 import asyncio
@@ -12,6 +13,7 @@ import base64
 import importlib
 import json
 import os
+import random
 import sys
 import time
 from contextlib import nullcontext
@@ -89,9 +91,22 @@ async def trickle() -> object:
     return sent
 
 
+async def steady() -> object:
+    """Run the `steady` role. Every queue gets the same schedule, and a late call does not shift the later ones."""
+    gaps, targets = random.Random(0), random.Random(1)
+    sent, due = [], time.monotonic()
+    for item in payloads(count):
+        due += gaps.expovariate(float(sys.argv[5]))
+        send = targets.choice(application.senders)
+        time.sleep(max(0, due - time.monotonic()))  # noqa: ASYNC251
+        sent.append(time.monotonic_ns())
+        send(item)
+    return sent
+
+
 async def main() -> None:
     """Run the requested role."""
-    run = {"fill": fill, "rates": rates, "trickle": trickle}[role]
+    run = {"fill": fill, "rates": rates, "trickle": trickle, "steady": steady}[role]
     async with application.connect() if is_async else nullcontext():
         print(json.dumps(await run()), flush=True)
         os._exit(0)  # Some clients take long to shut down.

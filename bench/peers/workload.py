@@ -11,9 +11,12 @@ from pathlib import Path
 
 URL = os.environ["BENCH_URL"]
 TASK = os.environ["BENCH_TASK"]
+LANES = int(os.environ["BENCH_LANES"])
 IS_TUNED = os.environ["BENCH_SETTINGS"] == "tuned"
+QUEUE_NAMES = os.environ["BENCH_QUEUES"].split()
 DIGITS = 8
 IO_S = 0.01
+STEADY_S = 0.02
 
 with Path(os.environ["BENCH_TIMES"]).open("r+b") as file:
     times = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
@@ -35,10 +38,23 @@ def run_io(payload: str) -> None:
     run(payload)
 
 
+def run_steady(payload: str) -> None:
+    """Record the start, and wait as if for a few queries."""
+    run(payload)
+    time.sleep(STEADY_S)
+
+
 def run_with_result(payload: str) -> int:
     """Record the call and return a value to store."""
     run(payload)
     return len(payload)
 
 
-FUNCTION = {"sync": run, "process": run, "async": run_async, "io": run_io, "lanes": run_with_result}[TASK]
+FUNCTION = {
+    "sync": run,
+    "process": run,
+    "async": run_async,
+    "io": run_io,
+    "result": run_with_result,
+    "steady": run_steady,
+}[TASK]
