@@ -55,12 +55,14 @@ class EarlierAttempts(NamedTuple):
         uncounted: The claims that do not count toward `max_attempts`, including `unstarted_claims`.
         crashes: The attempts that count toward `max_crashes`.
         failures: The encoded failures, for the history. None on the first attempt and until they have been loaded.
+        is_unbatched: Whether the job must run in a batch of its own, because one that it shared has failed.
     """
 
     unstarted_claims: int = 0
     uncounted: int = 0
     crashes: int = 0
     failures: bytes | None = None
+    is_unbatched: bool = False
 
 
 _FIRST_ATTEMPT: Final = EarlierAttempts()
@@ -283,6 +285,15 @@ class ActiveBatch(ActiveJob):
         """Add a prepared job."""
         self.jobs[job] = None
         job.batch = self
+
+    def split(self) -> Self:
+        """Move the second half of the jobs to a new batch, and return that."""
+        moved = list(self.jobs)[len(self.jobs) // 2 :]
+        other = self.of(moved[0])
+        for job in moved:
+            del self.jobs[job]
+            other.add(job)
+        return other
 
     def seal(self) -> None:
         """Take the batch's identity from the jobs that it starts with."""

@@ -266,6 +266,8 @@ def log_ack(job: ActiveJob, action: AckAction, verdict: Completed | Scheduled | 
     elif isinstance(action, DeferAction) and action.pauses_lane:
         scope, delay = "queue" if job.lane is None else "lane", action.delay_ms / 1000
         log_job_event(logging.INFO, "deferred", job, "Job is rate limited, pausing its %s for %gs", scope, delay)
+    elif isinstance(action, DeferAction) and action.unbatched:
+        log_job_event(logging.WARNING, "deferred", job, "Job's batch failed, so it runs once more on its own")
     elif isinstance(action, DeferAction):
         log_job_event(logging.INFO, "deferred", job, "Job deferred for %gs", action.delay_ms / 1000)
     elif isinstance(verdict, Released):

@@ -47,6 +47,15 @@ def test_unknown_task_count_is_written_only_when_given(case: Case) -> None:
     case.assert_step(delay(case.keys, J2, Token(2), delay_ms=HOUR), Delayed(J2), seed.copy().scheduled(J2, due=1))
 
 
+def test_records_that_the_job_did_not_start_or_must_run_alone(case: Case) -> None:
+    seed = case.seed().active(J1, 2, expires=1, unspent=1, unstarted_claims=1).active(J2, 1, expires=1)
+    case.given(seed)
+    seed = seed.copy().scheduled(J1, due=1, unspent=2, unstarted_claims=2)
+    case.assert_step(delay(case.keys, J1, Token(2), delay_ms=HOUR, uncounted=True, unstarted=True), Delayed(J1), seed)
+    seed = seed.copy().scheduled(J2, due=1, unbatched=1)
+    case.assert_step(delay(case.keys, J2, Token(1), delay_ms=HOUR, unbatched=True), Delayed(J2), seed)
+
+
 def test_base_protocol_form(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1))
     call = delay(case.keys, J1, Token(1), delay_ms=HOUR)

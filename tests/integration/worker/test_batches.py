@@ -177,7 +177,8 @@ async def test_each_job_gets_its_own_outcome(app: EchoMQ, queue: str) -> None:
 @pytest.mark.parametrize("is_async", [False, True])
 async def test_exception_fails_only_the_jobs_without_an_outcome(app: EchoMQ, queue: str, is_async: bool) -> None:
     def handle(items: list[BatchItem[int, str]]) -> None:
-        items[0].complete("done")
+        if items[0].value == 1:
+            items[0].complete("done")
         raise ValueError("boom")
 
     async def handle_async(items: list[BatchItem[int, str]]) -> None:
@@ -244,12 +245,14 @@ async def test_middleware_wraps_a_batch_once_and_sees_only_what_its_jobs_share(
 @pytest.mark.parametrize("is_async", [False, True])
 async def test_timeout_fails_the_jobs_without_an_outcome(app: EchoMQ, queue: str, is_async: bool) -> None:
     def hang(items: list[BatchItem[int]]) -> None:
-        items[0].complete()
-        while not items[1].context.cancelled:
+        if items[0].value == 1:
+            items[0].complete()
+        while not items[-1].context.cancelled:
             threading.Event().wait(0.005)
 
     async def hang_async(items: list[BatchItem[int]]) -> None:
-        items[0].complete()
+        if items[0].value == 1:
+            items[0].complete()
         await asyncio.sleep(NEVER)
 
     function: Any = hang_async if is_async else hang
@@ -258,6 +261,7 @@ async def test_timeout_fails_the_jobs_without_an_outcome(app: EchoMQ, queue: str
     async with running_worker(Worker(app, options=fast_options())):
         await first.aresult(timeout=WAIT_TIMEOUT_S)
         assert ["timed out" in (await error_of(job)).error for job in others] == [True, True]
+        assert [(await job.astatus()).attempts for job in others] == [2, 2]  # The shared call, and one of its own.
 
 
 async def test_job_that_is_cancelled_or_expires_while_it_waits_is_left_out(app: EchoMQ, queue: str) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, InvalidArgumentsError, RateLimited
+from echomq import Context, EchoMQ, Fail, InvalidArgumentsError, JobState, RateLimited, Retry
 from echomq.errors import InvalidOptionError, InvalidTaskError, UnknownOptionError
 from echomq.tasks import BatchItem
 from echomq.testing import AttemptOutcome, MemoryApp, memory_app
@@ -159,3 +159,46 @@ def test_rate_limited_batch_returns_its_jobs_without_using_an_attempt(test: Memo
     assert calls == [[1, 2, 3]]
     test.run_for(31)
     assert calls == [[1, 2, 3], [2, 3]]
+
+
+def run_numbers(test: MemoryApp, count: int, errors: dict[int, Exception], **options: Any) -> list[list[int]]:
+    """Run `count` jobs of a task that raises the error of any number in its batch, and return the calls."""
+    calls = []
+
+    @test.app.batch_task(name="save", backoff=0, **options)
+    def save(items: list[BatchItem[int]]) -> None:
+        calls.append([item.value for item in items])
+        for item in items:
+            if item.value in errors:
+                raise errors[item.value]
+
+    jobs = save.enqueue_many([(number,) for number in range(count)])
+    test.run_for(60, raise_errors=False)
+    expected = [JobState.DEAD if number in errors else JobState.COMPLETED for number in range(count)]
+    assert [job.status().state for job in jobs] == expected
+    return calls
+
+
+@pytest.mark.parametrize("options", [{"max_attempts": 1}, {"max_attempts": 2}, {"never_retry": KeyError}])
+def test_bad_item_is_dead_only_after_failing_alone(test: MemoryApp, options: dict[str, Any]) -> None:
+    assert run_numbers(test, 3, {1: KeyError()}, **options) == [[0, 1, 2], [0], [1], [2]]
+
+
+def test_retries_halve_a_batch_that_was_not_full(test: MemoryApp) -> None:
+    calls = run_numbers(test, 8, {5: KeyError()}, max_size=100, max_attempts=5)
+    assert [len(call) for call in calls if 5 in call] == [8, 4, 2, 1, 1]
+
+
+@pytest.mark.parametrize(("error", "runs"), [(OSError(), 2), (Fail("no"), 1), (Retry(), 1)])
+def test_outage_adds_one_run_unless_the_task_decides(test: MemoryApp, error: Exception, runs: int) -> None:
+    calls = run_numbers(test, 4, dict.fromkeys(range(4), error), max_attempts=1)
+    assert sorted(number for call in calls for number in call) == sorted([0, 1, 2, 3] * runs)
+
+
+def test_retried_dead_jobs_share_a_batch_again(test: MemoryApp) -> None:
+    errors: dict[int, Exception] = {0: OSError(), 1: OSError()}
+    calls = run_numbers(test, 2, errors, max_attempts=1)
+    errors.clear()
+    test.app.history().retry_dead("default", reset_attempts=True)
+    test.drain()
+    assert calls[-1] == [0, 1]

@@ -276,8 +276,8 @@ def release(
 DELAY = Transition(
     name="delay",
     keys=("job", "active", "schedule"),
-    args=("id", "token", "mode", "value", "unspent", "unknown"),
-    optional_args=2,
+    args=("id", "token", "mode", "value", "unspent", "unknown", "unstarted", "unbatched"),
+    optional_args=4,
     idempotent=True,
 )
 
@@ -291,6 +291,8 @@ def delay(
     at_ms: int | None = None,
     uncounted: bool = False,
     unknown_deferrals: int | None = None,
+    unstarted: bool = False,
+    unbatched: bool = False,
 ) -> Call[Delayed | Gone | Stale]:
     """End an attempt and schedule the job to run again later.
 
@@ -304,18 +306,18 @@ def delay(
         at_ms: Unix time at which the job is due.
         uncounted: Exclude this attempt from the attempt limit.
         unknown_deferrals: Consecutive deferrals because the task is unknown, including this one.
+        unstarted: The handler never started, so the attempt is not numbered either. Ignored unless `uncounted`.
+        unbatched: The job must run in a batch of its own from now on.
     """
     mode, value = check_due(delay_ms=delay_ms, at_ms=at_ms)
-    args: tuple[Arg, ...] = (job_id, check_token(token), mode, value)
+    unknown: Arg = b""
     if unknown_deferrals is not None:
-        args = (
-            *args,
-            b"1" if uncounted else b"",
-            check_number("unknown_deferrals", unknown_deferrals, minimum=1, maximum=MAX_ATTEMPTS_LIMIT),
-        )
-    elif uncounted:
-        args = (*args, b"1")
-    return DELAY.for_job(keys, job_id, args, partial(decode_delay, job_id))
+        unknown = check_number("unknown_deferrals", unknown_deferrals, minimum=1, maximum=MAX_ATTEMPTS_LIMIT)
+    args: list[Arg] = [job_id, check_token(token), mode, value]
+    args += b"1" if uncounted else b"", unknown, b"1" if unstarted else b"", b"1" if unbatched else b""
+    while args[-1] == b"":
+        args.pop()
+    return DELAY.for_job(keys, job_id, tuple(args), partial(decode_delay, job_id))
 
 
 def decode_delay(job_id: JobId, reply: Reply) -> Delayed | Gone | Stale:

@@ -1,16 +1,18 @@
 -- delay: End an attempt and schedule the job to run again later.
 --
 -- Keys:
---   job        job row (hash)
---   active     active jobs by lease deadline (zset)
---   schedule   scheduled jobs by due time (zset)
+--   job          job row (hash)
+--   active       active jobs by lease deadline (zset)
+--   schedule     scheduled jobs by due time (zset)
 -- Args:
---   id         job id
---   token      fencing token from the claim
---   mode       `in` for a delay, `at` for a timestamp
---   value      delay in ms, or Unix time in ms
---   [unspent]  1 to exclude this attempt from the attempt limit
---   [unknown]  consecutive deferrals for an unknown task, including this one
+--   id           job id
+--   token        fencing token from the claim
+--   mode         `in` for a delay, `at` for a timestamp
+--   value        delay in ms, or Unix time in ms
+--   [unspent]    1 to exclude this attempt from the attempt limit
+--   [unknown]    consecutive deferrals for an unknown task, including this one
+--   [unstarted]  1 if the handler never started; requires `unspent`
+--   [unbatched]  1 if the job must not share a batch again
 -- Reply:
 --   `1`: scheduled
 --   `EMQSTALE job gone`: the job does not exist
@@ -35,7 +37,7 @@
 if string.sub(id, 1, 3) ~= 'JOB' then
   return redis.error_reply('EMQKIND ' .. id .. ' does not begin with JOB')
 end
-local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'unspent')
+local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'unspent', 'unstarted_claims')
 if row.err and is_wrong_type(row) then
   return corrupt_row_error(id)
 end
@@ -64,11 +66,17 @@ if not end_lease(active_key, base, id, group, lane) then
 end
 if unspent == '1' then
   redis.call('HSET', job_key, 'state', 'scheduled', 'unspent', uncounted + 1)
+  if unstarted == '1' then
+    redis.call('HSET', job_key, 'unstarted_claims', string.format('%.0f', (parse_counter(row[4] or '0') or 0) + 1))
+  end
 else
   redis.call('HSET', job_key, 'state', 'scheduled')
 end
 if deferrals then
   redis.call('HSET', job_key, 'unknown', string.format('%.0f %s', deferrals, token))
+end
+if unbatched == '1' then
+  redis.call('HSET', job_key, 'unbatched', 1)
 end
 redis.call('ZADD', schedule_key, due, id)
 flush_lanes(base)

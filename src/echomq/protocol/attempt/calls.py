@@ -130,7 +130,7 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
         case b"broken":
             return Corrupt(job_id)
         case [uncounted, checkpoint, cancel, unknown, started, unstarted_claims, crashes, failures, *optional]:
-            limit, awaited, *_ = *optional, None, None
+            limit, awaited, unbatched, *_ = *optional, None, None, None
             awaited_token, *workflows = decode_bytes(awaited or b"0").split(b" ")
             reason = None if cancel is None else decode_bytes(cancel).decode("utf-8", "replace")
             checkpoint_data = None if checkpoint is None else decode_bytes(checkpoint)
@@ -147,6 +147,7 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
                 None if limit is None else decode_int(limit),
                 tuple(map(JobId.from_server, workflows)),
                 bool(workflows) and decode_int(awaited_token) == 0,
+                unbatched is not None,
             )
         case _:
             raise MalformedReplyError

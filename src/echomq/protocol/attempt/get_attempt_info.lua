@@ -10,8 +10,7 @@
 -- The status is "gone" or "broken". `checkpoint`, `cancel` and `failures` may be null; missing counters are "0".
 -- `unknown` is also "0" unless the previous attempt was deferred for an unknown task.
 --
--- If the job has its own attempt limit, the entry ends with one more element, `max_attempts`. If it has called
--- `await_workflow`, that element may be null and is followed by the `awaited` field.
+-- The fields `max_attempts`, `awaited` and `unbatched` follow, up to the last one that the job has.
 --
 -- The reply stops after 4 MiB of checkpoints and failures, with at least one entry; request the rest again.
 --@use parse_counter
@@ -29,15 +28,15 @@ end
 
 local fields = {
   'attempts', 'unspent', 'checkpoint', 'cancel', 'unknown', 'started', 'unstarted_claims', 'crashes', 'failures',
-  'max_attempts', 'awaited',
+  'max_attempts', 'awaited', 'unbatched',
 }
 
 return map_rows('get_attempt_info', base_key, more_args_at, fields, function(row)
   local deferrals = unknown_deferrals(row[1], row[5])
   local entry = { count(row[2]), row[3], row[4], deferrals, count(row[6]), count(row[7]), count(row[8]), row[9] }
-  entry[9] = row[10] and count(row[10]) or nil
-  if row[11] then
-    entry[9], entry[10] = entry[9] or false, row[11]
+  entry[9], entry[10], entry[11] = row[10] and count(row[10]), row[11], row[12]
+  while #entry > 8 and not entry[#entry] do
+    entry[#entry] = nil
   end
   return entry, #(row[3] or '') + #(row[9] or '')
 end)

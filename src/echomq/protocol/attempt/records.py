@@ -34,6 +34,7 @@ class AttemptInfo(Struct, frozen=True):
         max_attempts: The job's own attempt limit, if it has one.
         workflows: The workflows that the job has started with `await_workflow`, in order.
         is_revived: Whether the job has been dead and was retried since it last waited for one of those workflows.
+        is_unbatched: Whether the job must run in a batch of its own.
     """
 
     job_id: JobId
@@ -48,6 +49,7 @@ class AttemptInfo(Struct, frozen=True):
     max_attempts: int | None = None
     workflows: tuple[JobId, ...] = ()
     is_revived: bool = False
+    is_unbatched: bool = False
 
 
 class Logged(Struct, frozen=True):

@@ -370,7 +370,15 @@ async def _send_action(jobs: AsyncConsumerClient, ack: PendingAck, history: Hist
         case DeferAction(delay_ms, pauses_lane=True):
             return await jobs.pause_and_release(job_id, token, lane=ack.job.lane, duration_ms=delay_ms)
         case DeferAction(delay_ms, deferrals):
-            return await jobs.delay(job_id, token, delay_ms=delay_ms, uncounted=True, unknown_deferrals=deferrals)
+            return await jobs.delay(
+                job_id,
+                token,
+                delay_ms=delay_ms,
+                uncounted=True,
+                unknown_deferrals=deferrals,
+                unstarted=not ack.job.has_started,
+                unbatched=action.unbatched,
+            )
         case BuryAction(error):
             return await jobs.bury(job_id, token, error=error)
         case _:

@@ -77,6 +77,8 @@ class DeferAction(Struct, frozen=True, tag=True):
     """The token that starts that workflow, if it is new."""
     pauses_lane: bool = False
     """Whether the job keeps its place, and its lane (or else its queue) is paused for the delay instead."""
+    unbatched: bool = False
+    """Whether the job runs in a batch of its own from now on."""
 
 
 class BuryAction(Struct, frozen=True, tag=True):

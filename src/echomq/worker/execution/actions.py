@@ -11,8 +11,10 @@ from echomq.tasks.retry import Retry, RetryPolicy
 from echomq.worker.attempt.outcome import (
     AckAction,
     BuryAction,
+    DeferAction,
     EndAttempt,
     ReleaseAction,
+    RetryAction,
     RetryDefaults,
     action_for_crash,
     action_for_error,
@@ -92,7 +94,19 @@ class ActionChooser:
     def for_item(
         self, job: ActiveJob, item: BatchItem[Any, Any], batch: ActiveBatch, invoker: BatchInvoker, action: AckAction
     ) -> AckAction:
-        """Return the action for one job of a batch, given the action for the call as a whole."""
+        """Return the action for one job of a batch, given the action for the call as a whole.
+
+        A failure of the call may be the fault of another job, so it dead-letters only a job that was alone in it.
+        """
+        action = self._for_item(job, item, batch, invoker, action)
+        if item.error is not None or job.error is None or len(batch.jobs) == 1 or dictates_action(job.error):
+            return action
+        is_fatal = type(action) is BuryAction or (type(action) is RetryAction and job.is_last_attempt)
+        return DeferAction(0, unbatched=True) if is_fatal and job.stopped_by in (None, Event.TIME_OUT) else action
+
+    def _for_item(
+        self, job: ActiveJob, item: BatchItem[Any, Any], batch: ActiveBatch, invoker: BatchInvoker, action: AckAction
+    ) -> AckAction:
         job.has_seen_stop |= batch.has_seen_stop
         if item.error is not None:
             return self.for_error(job, item.error)

@@ -4,8 +4,9 @@ A job of a batch task never occupies a slot. It is prepared like any other job a
 task. A batch closes when it is full or its first job has waited for `max_wait`, and only then competes for a slot.
 Open batches therefore cannot use up the slots that the fetcher needs in order to fill them.
 
-One bad item can make a whole call fail. Each failed attempt therefore halves the size of the batches that a job joins,
-and its last retry runs alone, so that only the bad item uses up its attempts.
+One bad item can make a whole call fail. Retries are therefore collected apart from other jobs, and each such batch is
+split in two, which halves the batch that failed however full it was. A job's last retry runs alone, and so does the
+extra run that `ActionChooser.for_item` grants instead of dead-lettering it.
 """
 
 import asyncio
@@ -25,8 +26,8 @@ __all__ = ["Batcher"]
 
 _MAX_OPEN_JOBS: Final = 10_000
 
-_Key = tuple[str, str | None, int | None, int]
-"""What the jobs of a batch have in common: the task, the lane if it batches per lane, the timeout and the size."""
+_Key = tuple[str, str | None, int | None, bool, int]
+"""What the jobs of a batch share: the task, the lane if it matters, the timeout, being retries, and the size."""
 
 
 class Batcher:
@@ -164,7 +165,11 @@ class Batcher:
             self.flush_oldest()  # With many lanes, the worker would otherwise claim the whole backlog.
 
     def _close(self, key: _Key) -> None:
-        self._on_ready(self._pop(key))
+        batches = [batch := self._pop(key)]
+        if key[-2] and len(batch.jobs) > 1:
+            batches.append(batch.split())
+        for batch in batches:
+            self._on_ready(batch)
 
     def _pop(self, key: _Key) -> ActiveBatch:
         if (timer := self._timers.pop(key, None)) is not None:
@@ -183,5 +188,6 @@ def _policy(job: ActiveJob) -> BatchPolicy:
 
 def _key(job: ActiveJob) -> _Key:
     policy = _policy(job)
-    max_size = 1 if job.retries and job.is_last_attempt else max(1, policy.max_size >> job.retries)
-    return job.task_name, job.lane if policy.per_lane else None, job.timeout_ms, max_size
+    is_alone = job.earlier.is_unbatched or (job.retries and job.is_last_attempt)
+    max_size = 1 if is_alone else max(1, policy.max_size >> max(0, job.retries - 1))
+    return job.task_name, job.lane if policy.per_lane else None, job.timeout_ms, job.retries > 0, max_size

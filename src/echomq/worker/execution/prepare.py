@@ -179,7 +179,9 @@ class JobPreparer:
         if info is not None:
             if info.cancel_reason is not None:
                 raise EndAttempt(action_for_cancellation(info.cancel_reason))
-            job.earlier = EarlierAttempts(info.unstarted_claims, info.uncounted, info.crashes, info.failures or b"")
+            job.earlier = EarlierAttempts(
+                info.unstarted_claims, info.uncounted, info.crashes, info.failures or b"", info.is_unbatched
+            )
             job.max_attempts = info.max_attempts
             job.checkpoint_data = info.checkpoint
             if info.workflows:
@@ -223,7 +225,7 @@ class JobPreparer:
 
     def _may_crash_while_decoding(self, job: ActiveJob, info: AttemptInfo) -> bool:
         """Return whether crashes continue although the job's handler runs alone, or is never reached."""
-        unexplained = job.token - info.started_token - info.unstarted_claims - info.unknown_deferrals
+        unexplained = job.token - info.started_token - info.unstarted_claims
         is_unreported = job.lease.is_provisional and unexplained > _MAX_UNSTARTED_CLAIMS
         return is_unreported or info.crashes >= self._options.max_crashes
 

@@ -175,7 +175,6 @@ class TestIsolation:
             ({"crashes": 0, "max_attempts": 2}, 2, False),
             ({"uncounted": 11}, 12, True),
             ({"uncounted": 11, "unstarted_claims": 11}, 12, False),
-            ({"uncounted": 11, "unknown_deferrals": 11}, 12, False),
             ({"uncounted": 11, "started_token": 11}, 12, False),
         ],
     )

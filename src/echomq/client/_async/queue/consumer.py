@@ -262,6 +262,8 @@ class AsyncConsumerClient(AsyncQueueBase):
         at_ms: int | None = None,
         uncounted: bool = False,
         unknown_deferrals: int | None = None,
+        unstarted: bool = False,
+        unbatched: bool = False,
     ) -> Delayed | Gone | Stale:
         """Defer an active job. Pass either `delay_ms` or `at_ms`.
 
@@ -273,6 +275,8 @@ class AsyncConsumerClient(AsyncQueueBase):
             uncounted: Do not count this attempt toward the maximum.
             unknown_deferrals: The number of consecutive deferrals, including this one, by workers that lack the job's
                 task.
+            unstarted: The handler never started, so the attempt is not numbered either. Ignored unless `uncounted`.
+            unbatched: The job must run in a batch of its own from now on.
         """
         return await self._run_for_job(
             delay,
@@ -282,6 +286,8 @@ class AsyncConsumerClient(AsyncQueueBase):
             at_ms=at_ms,
             uncounted=uncounted,
             unknown_deferrals=unknown_deferrals,
+            unstarted=unstarted,
+            unbatched=unbatched,
         )
 
     # During an attempt

@@ -263,6 +263,8 @@ class ConsumerClient(SyncQueueBase):
         at_ms: int | None = None,
         uncounted: bool = False,
         unknown_deferrals: int | None = None,
+        unstarted: bool = False,
+        unbatched: bool = False,
     ) -> Delayed | Gone | Stale:
         """Defer an active job. Pass either `delay_ms` or `at_ms`.
 
@@ -274,6 +276,8 @@ class ConsumerClient(SyncQueueBase):
             uncounted: Do not count this attempt toward the maximum.
             unknown_deferrals: The number of consecutive deferrals, including this one, by workers that lack the job's
                 task.
+            unstarted: The handler never started, so the attempt is not numbered either. Ignored unless `uncounted`.
+            unbatched: The job must run in a batch of its own from now on.
         """
         return self._run_for_job(
             delay,
@@ -283,6 +287,8 @@ class ConsumerClient(SyncQueueBase):
             at_ms=at_ms,
             uncounted=uncounted,
             unknown_deferrals=unknown_deferrals,
+            unstarted=unstarted,
+            unbatched=unbatched,
         )
 
     # During an attempt

@@ -8,10 +8,10 @@
 local function revive(base, id, job_key, attempts, group, lane, fresh)
   local has_expired = string.find(redis.call('HGET', job_key, 'last_error') or '', '^expired:')
   if fresh == '1' then
-    redis.call('HDEL', job_key, 'last_error', 'died_at', 'cancel', 'crashes', 'stalled')
+    redis.call('HDEL', job_key, 'last_error', 'died_at', 'cancel', 'crashes', 'unbatched', 'stalled')
     redis.call('HSET', job_key, 'unspent', attempts)
   else
-    redis.call('HDEL', job_key, 'last_error', 'died_at', 'cancel', 'crashes')
+    redis.call('HDEL', job_key, 'last_error', 'died_at', 'cancel', 'crashes', 'unbatched')
   end
   if has_expired then
     redis.call('HSET', job_key, 'started', attempts)
