@@ -16,7 +16,7 @@ __all__ = ["Isolation", "Replacement"]
 _TURN_TIMEOUT_S: Final = 1.0
 """How long a suspect waits for other suspects."""
 _POLL_INTERVAL_S: Final = 0.01
-_MAX_BLOCKED_S: Final = 10.0
+_MAX_BLOCKED_S: Final = 1.0
 """How long a suspect keeps other jobs out before a supervised process is replaced."""
 _REPLACED_DRAIN_TIMEOUT_S: Final = 3600.0
 """How long it then waits for the running jobs. Giving up sooner would only have the next process replaced too."""
