@@ -52,6 +52,7 @@ from echomq.protocol.limits.calls import (
     get_max_backlog,
     pause_for,
     recheck_lanes,
+    reserve_start,
     set_lane_limits,
     set_limits,
     set_max_backlog,
@@ -157,6 +158,7 @@ UNCHECKED_KEYS: Final[dict[str, frozenset[str]]] = {
     "obliterate": frozenset({"*"}),  # Deletes keys of any type.
     "remove_schedule": frozenset({"*"}),  # Deletes a record of any type.
     "get_max_backlog": frozenset({"backlog", "gbacklog"}),
+    "reserve_start": frozenset({"*"}),  # Like a claim, it replaces a bucket of any type.
     "repair": frozenset({"job"}),  # Skips rows of the wrong type.
 }
 """Keys whose type a transition does not check."""
@@ -520,6 +522,10 @@ SAMPLES: Final = (
     ),
     Sample("pause_for", lambda c: (_lanes(c), pause_for(c.keys, duration_ms=HOUR))),
     Sample("pause_for lane", lambda c: (_lanes(c), pause_for(c.keys, duration_ms=HOUR, lane=RED))),
+    Sample(
+        "reserve_start",
+        lambda c: (_child(c).fields(c.keys.meta, rate=_HOURLY.encode()), reserve_start(c.keys, J1, _ONE, held_ms=HOUR)),
+    ),
     Sample("get_limits", lambda c: (_throttled(c), get_limits(c.keys, [RED, BLUE]))),
     Sample("greassign", lambda c: (_lanes(c), greassign(c.keys, J3, RED))),
     Sample("gdrain", lambda c: (_with_subkeys(_lanes(c)), gdrain(c.keys, RED))),

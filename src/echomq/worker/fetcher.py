@@ -24,6 +24,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
+from time import monotonic
 from typing import Final
 
 from echomq._utils.backoff import ExponentialBackoff
@@ -441,7 +442,7 @@ class Fetcher(Service):
         # The local deadline must not be later than the server's, and `waited_ms` may have been rounded up.
         deadline_ms = request.sent_ms + (waited_ms - 1 if waited_ms else 0) + self._lease_ms
         queue, is_prefetch = self._jobs.queue, request.is_prefetch
-        grace_ms = failover_grace_ms(self._options, self._session)
+        grace_ms, now = failover_grace_ms(self._options, self._session), monotonic()
         self._run_queue.add(
             [
                 ActiveJob(
@@ -450,7 +451,7 @@ class Fetcher(Service):
                     job.payload,
                     job.lane,
                     queue,
-                    Lease(deadline_ms, grace_ms, is_provisional=True),
+                    Lease(deadline_ms, grace_ms, is_provisional=True, received_at=now),
                     is_prefetch,
                 )
                 for job in verdict.jobs

@@ -4,14 +4,14 @@ from collections.abc import Callable
 
 import pytest
 
-from echomq.protocol import NewJob, Token
+from echomq.protocol import Claimed, NewJob, Taken, Token
 from echomq.protocol.ack.calls import complete, release
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
 from echomq.protocol.enqueue.calls import enqueue_many, genqueue
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import gdrain, gpause, gresume
-from echomq.protocol.limits.calls import pause_for, set_lane_limits, set_limits
+from echomq.protocol.limits.calls import pause_for, reserve_start, set_lane_limits, set_limits
 from echomq.protocol.limits.records import RateLimit
 from echomq.protocol.queues.calls import pause, resume
 from tests.contract.claim.helpers import mark_leased, run_take, take_jobs
@@ -82,6 +82,52 @@ def test_every_claim_honors_timed_pause(
     assert active_after_claims(case, build) == 0
     case.body.advance(1)
     assert active_after_claims(case, build) == 4
+
+
+@pytest.mark.parametrize(("lane", "is_lane_rate"), [(None, False), (RED, False), (RED, True)])
+class TestTokensOfUnstartedJobs:
+    @pytest.fixture
+    def held(self, case: Case, lane: str | None, is_lane_rate: bool) -> Claimed:
+        """A job that has taken the only token."""
+        case.given(backlog(case, lane))
+        case.body.run(set_limits(case.keys, lane_rate=HOURLY) if is_lane_rate else set_limits(case.keys, rate=HOURLY))
+        taken = case.body.run(take(case.keys, lease_ms=9 * HOUR, size=5))
+        assert isinstance(taken, Taken)
+        return taken.jobs[0]
+
+    def test_release_returns_the_token_once(self, case: Case, held: Claimed) -> None:
+        call = release(case.keys, held.job_id, held.token, unstarted=True, held_ms=0)
+        case.body.run(call)
+        assert take_jobs(case, 5) == [J1]
+        case.body.run(call)
+        assert take_jobs(case, 5) == []
+
+    def test_started_job_keeps_its_token(self, case: Case, held: Claimed) -> None:
+        case.body.run(release(case.keys, held.job_id, held.token, held_ms=0))
+        assert take_jobs(case, 5) == []
+
+    def test_token_that_has_been_replaced_is_not_returned(self, case: Case, held: Claimed) -> None:
+        case.body.advance(1)
+        assert take_jobs(case, 5) == [J2]
+        case.body.run(release(case.keys, held.job_id, held.token, unstarted=True, held_ms=HOUR))
+        assert take_jobs(case, 5) == []
+
+    def test_late_start_postpones_the_next_claim(self, case: Case, held: Claimed) -> None:
+        case.body.advance(1)
+        assert case.body.run(reserve_start(case.keys, held.job_id, held.token, held_ms=HOUR)) == 0
+        assert take_jobs(case, 5) == []
+        case.body.advance(1)
+        assert take_jobs(case, 5) == [J2]
+
+    def test_late_start_waits_if_another_job_has_the_token(self, case: Case, held: Claimed) -> None:
+        case.body.advance(1)
+        assert take_jobs(case, 5) == [J2]
+        assert case.body.run(reserve_start(case.keys, held.job_id, Token(9), held_ms=HOUR)) == 0
+        assert HOUR / 2 < case.body.run(reserve_start(case.keys, held.job_id, held.token, held_ms=HOUR)) <= HOUR
+        case.body.advance(1)
+        assert take_jobs(case, 5) == []
+        case.body.advance(1)
+        assert take_jobs(case, 5) == [J3]
 
 
 def test_limited_lane_leaves_ring_and_its_jobs_are_untouched(case: Case) -> None:

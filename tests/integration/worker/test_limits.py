@@ -4,13 +4,18 @@ A busy machine can only delay jobs, so these tests assert on order and on upper 
 how much of a rate is reached.
 """
 
+import asyncio
 import contextlib
 import logging
+import time
 from collections.abc import Callable
 
 import pytest
 
 from echomq import EchoMQ, Rate, RateLimited, Task, Worker, WorkerOptions
+from echomq.worker.execution.invoke import Invoker
+from echomq.worker.execution.prepare import JobPreparer
+from echomq.worker.job import ActiveJob
 from echomq.worker.services import declarations
 from tests.faults.worker import task_samples
 from tests.integration.worker.helpers import enqueue, poll_until
@@ -60,6 +65,34 @@ async def test_ten_workers_never_exceed_a_rate(server: RealServer, app: EchoMQ, 
     assert len(starts) == count
     for number, at_ms in enumerate(sorted(starts), 1):
         assert number <= 5 + (at_ms - before_ms + 1) * rate.count / 1000
+
+
+@pytest.mark.parametrize("lane", [None, "acme"])
+async def test_jobs_that_waited_in_the_worker_do_not_start_together(
+    app: EchoMQ, queue: str, lane: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    starts: list[float] = []
+    record = define(app, queue, lambda _: starts.append(time.time()))
+    rate, period_s, count = "1/40ms burst 1", 0.04, 5
+    app.limits(queue, rate=None if lane else rate, lane_rate=rate if lane else None)
+    may_start, prepare = asyncio.Event(), JobPreparer.prepare
+
+    async def prepare_slowly(preparer: JobPreparer, job: ActiveJob) -> Invoker:
+        await may_start.wait()
+        return await prepare(preparer, job)
+
+    monkeypatch.setattr(JobPreparer, "try_prepare", lambda *_: None)
+    monkeypatch.setattr(JobPreparer, "prepare", prepare_slowly)
+    await record.options(lane=lane).aenqueue_many([("",)] * count)
+    worker = Worker(app, queue, options=without_polling(count))
+    async with running_worker(worker):
+        await poll_until(lambda: worker.stats.claimed == count)
+        await asyncio.sleep(0.06)  # The token of the last claim expires too.
+        opened_at = time.time()
+        may_start.set()
+        await wait_for_counts(app.ajobs(queue), completed=count)
+    for number, at in enumerate(starts):
+        assert number <= (at - opened_at + 0.005) / period_s
 
 
 async def test_limited_and_returned_jobs_keep_their_priority_and_place(app: EchoMQ, queue: str) -> None:

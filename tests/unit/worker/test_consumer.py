@@ -149,11 +149,14 @@ class FakeApp:
         self.completed += [item.job_id for item in items]
         return [Completed(item.job_id) for item in items]
 
-    async def release(self, job: JobId, token: Token, *, unstarted: bool) -> Released:
+    async def release(self, job: JobId, token: Token, *, unstarted: bool, held_ms: int | None) -> Released:
         if self.error is not None:
             raise self.error
         self.released.append(job)
         return Released(job)
+
+    async def reserve_start(self, job: JobId, token: Token, *, held_ms: int) -> int:
+        return 0
 
     async def mark_started(self, jobs: Sequence[tuple[JobId, Token]]) -> list[JobId]:
         return []

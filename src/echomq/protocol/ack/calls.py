@@ -250,21 +250,32 @@ def _decode_bury(job_id: JobId, reply: Reply) -> Dead | Gone | Stale:
 RELEASE = Transition(
     name="release",
     keys=("active", "job", "base"),
-    args=("id", "token", "unstarted", "crashed"),
-    optional_args=2,
+    args=("id", "token", "unstarted", "crashed", "held_ms"),
+    optional_args=3,
     idempotent=True,
 )
 
 
 def release(
-    keys: QueueKeys, job_id: JobId, token: Token, *, unstarted: bool = False, crashed: bool = False
+    keys: QueueKeys,
+    job_id: JobId,
+    token: Token,
+    *,
+    unstarted: bool = False,
+    crashed: bool = False,
+    held_ms: int | None = None,
 ) -> Call[Released | Stale | Gone]:
     """Make an active job ready again without counting the attempt.
 
     Set `unstarted` if the handler never ran, or `crashed` if it may have crashed its process. `get_attempt_info`
-    reports both to later attempts. Safe to retry: the second call returns `Stale`.
+    reports both to later attempts. With `held_ms`, the time since the claim, an unstarted job returns its rate limit
+    tokens. Safe to retry: the second call returns `Stale`.
     """
-    flags = [b"1" if unstarted else b"", b"1"] if crashed else [b"1"] if unstarted else []
+    flags: list[Arg] = [b"1" if unstarted else b"", b"1" if crashed else b""]
+    if unstarted and held_ms is not None:
+        flags.append(check_number("held_ms", held_ms))
+    while flags and flags[-1] == b"":  # The native command declines a call with arguments that it does not know.
+        flags.pop()
     return RELEASE.for_job(
         keys,
         job_id,

@@ -9,6 +9,7 @@
 --   token        fencing token from the claim
 --   [unstarted]  1 if the handler never started
 --   [crashed]    1 if it was one of several jobs that were running when their process crashed; increments `crashes`
+--   [held_ms]    time since the claim, to return the rate limit tokens of a job that never started
 -- Reply:
 --   `["released"]`: the job is ready
 --   `["stale"]`: wrong token, or the job is not active
@@ -26,6 +27,10 @@
 --@use adjust_in_flight
 --@use make_ready
 --@use flush_lanes
+--@use parse_int
+--@use try_read
+--@use load_queue_throttle
+--@use return_token
 
 local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'unspent', 'unstarted_claims', 'crashes')
 if row.err and is_wrong_type(row) then
@@ -43,6 +48,8 @@ if not uncounted then
   return redis.error_reply(bad_counter_message(job_key, 'unspent'))
 end
 local lane = load_destination(base_key, group)
+local held = held_ms and parse_int('held_ms', held_ms, 0)
+local throttle = held and load_queue_throttle(base_key, try_read('HGET', base_key .. 'meta', 'rate'))
 or_raise(nil, load_concurrency(base_key, active_key))
 
 -- ZREM is both the last check and the first write, and is allowed at maxmemory.
@@ -59,6 +66,13 @@ if unstarted == '1' then
 end
 if crashed == '1' then
   redis.call('HSET', job_key, 'crashes', (parse_counter(row[5] or '0') or 0) + 1)
+end
+if throttle then
+  return_token(throttle, held)
+  throttle.save()
+end
+if held and lane then
+  return_token(lane.throttle, held)
 end
 make_ready(base_key, id, job_key, group, lane)
 flush_lanes(base_key)

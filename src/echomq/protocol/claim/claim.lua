@@ -70,7 +70,7 @@ local function lease_served()
   redis.call('HSET', row_prefix .. served[1], 'attempts', served[3], 'state', 'active')
   redis.call('ZADD', active_key, now_ms() + lease, served[1])
   if throttle then
-    throttle.started = 1
+    throttle.spend(1)
     throttle.save()
   end
   return served

@@ -68,7 +68,7 @@ local function write_served()
     lease_jobs(base, active_key, served, now_ms() + lease)
   end
   if throttle then
-    throttle.started = #served
+    throttle.spend(#served)
     throttle.save()
   end
 end

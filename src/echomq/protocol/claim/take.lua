@@ -194,14 +194,14 @@ end
 
 -- Update the bucket, the wake-up tokens and the watcher.
 if throttle then
-  throttle.started = #jobs
+  throttle.spend(#jobs)
   throttle.save()
 end
 local hands_over = false
 if not more and (throttle or has_lane_limits) then
   -- Find when a limit next admits a job. Lanes are no reason to wake while the whole queue has no capacity.
   local opening_ms = math.huge
-  if throttle and #jobs == throttle.left then
+  if throttle and throttle.left == 0 then
     opening_ms = call('EXISTS', pending_key, ring_key, throttled_key) > 0 and throttle.opens_at() or math.huge
   elseif has_lane_limits and has_room then
     opening_ms = tonumber(call('ZRANGE', throttled_key, 0, 0, 'WITHSCORES')[2] or 'inf')

@@ -10,7 +10,8 @@ from typing import Final
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Arg, Call, Reply, Transition
-from echomq.protocol.decoding import MalformedReplyError, decode_optional_int, fixed_decoder
+from echomq.protocol.decoding import MalformedReplyError, decode_count_reply, decode_optional_int, fixed_decoder
+from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane, lane_name
 from echomq.protocol.lanes.records import LaneUpdated
 from echomq.protocol.limits.records import (
@@ -25,8 +26,9 @@ from echomq.protocol.limits.records import (
     RateLimit,
     Unlimited,
 )
+from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.validation import check_limit
+from echomq.protocol.validation import check_limit, check_token
 
 __all__ = [
     "GET_LIMITS",
@@ -34,6 +36,7 @@ __all__ = [
     "MAX_PAUSE_MS",
     "PAUSE_FOR",
     "RECHECK_LANES",
+    "RESERVE_START",
     "SET_LANE_LIMITS",
     "SET_LIMITS",
     "SET_MAX_BACKLOG",
@@ -42,6 +45,7 @@ __all__ = [
     "get_max_backlog",
     "pause_for",
     "recheck_lanes",
+    "reserve_start",
     "set_lane_limits",
     "set_limits",
     "set_max_backlog",
@@ -170,6 +174,21 @@ def _decode_pause_for(reply: Reply) -> PausedUntil:
     if isinstance(reply, int) and reply >= 0:
         return PausedUntil(reply or None)
     raise MalformedReplyError
+
+
+RESERVE_START = Transition(
+    name="reserve_start", keys=("job", "meta", "base"), args=("token", "held_ms"), idempotent=False
+)
+
+
+def reserve_start(keys: QueueKeys, job_id: JobId, token: Token, *, held_ms: int) -> Call[int]:
+    """Count a job that was claimed `held_ms` ago against the rate limits as of now instead.
+
+    The verdict is how many milliseconds the job must wait before it starts. Not safe to retry: a second call may take
+    another token.
+    """
+    args = (check_token(token), check_number("held_ms", held_ms))
+    return RESERVE_START.for_job(keys, job_id, args, decode_count_reply)
 
 
 GET_LIMITS = Transition(name="get_limits", keys=("meta", "base"), args=(), more_args=("group",), idempotent=True)

@@ -364,7 +364,7 @@ async def _send_action(jobs: AsyncConsumerClient, ack: PendingAck, history: Hist
                 job_id, token, delay_ms=delay_ms, max_attempts=max_attempts, error=error, crashed=crashed
             )
         case ReleaseAction():
-            return await jobs.release(job_id, token, unstarted=not ack.job.has_started)
+            return await jobs.release(job_id, token, unstarted=not ack.job.has_started, held_ms=ack.job.lease.held_ms())
         case DeferAction(workflow_id=str(workflow_id)):
             return await jobs.await_workflow(job_id, token, workflow_id, action.submission)
         case DeferAction(delay_ms, pauses_lane=True):

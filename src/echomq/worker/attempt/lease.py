@@ -1,6 +1,8 @@
 """The worker's view of a job's lease."""
 
+import math
 from dataclasses import dataclass
+from time import monotonic
 from typing import Final
 
 from echomq.client.session import Session
@@ -28,6 +30,7 @@ class Lease:
             later than the server's.
         grace_ms: How long the job may continue after `deadline_ms`, in case the server is failing over.
         is_provisional: Whether the server has yet to be told of the start. Until then, an expiry costs the job nothing.
+        received_at: When the claim's reply arrived, in `time.monotonic` seconds. None if another process claimed it.
         migrating_until_ms: Extends `deadline_ms` while a slot migration prevents both renewing and reaping.
         lost_reason: Why this worker no longer holds the lease. Any thread may set it, and the heartbeat then stops
             the job.
@@ -38,6 +41,7 @@ class Lease:
     deadline_ms: int = 0
     grace_ms: int = 0
     is_provisional: bool = False
+    received_at: float | None = None
     migrating_until_ms: int = 0
     lost_reason: str | None = None
     table: JobTable | None = None
@@ -49,6 +53,10 @@ class Lease:
         if now_ms < self.deadline_ms or now_ms < self.migrating_until_ms:
             return True
         return (table := self.table) is not None and now_ms < table.lease_deadline_ms(self.position)
+
+    def held_ms(self) -> int | None:
+        """Return the time since the claim, if it is known."""
+        return None if self.received_at is None else math.ceil((monotonic() - self.received_at) * 1000)
 
     def record_renewal(self, deadline_ms: int) -> None:
         """Set the new deadline."""

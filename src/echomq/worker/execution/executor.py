@@ -424,6 +424,7 @@ class Executor:
                     self._process_middleware,
                     needs_result=self.hooks.needs_results,
                     reports_start=self.preparer.must_report_start(job),
+                    late_at=self.preparer.late_at(job),
                 ),
                 on_acquired=partial(self.awaiting_process.discard, job),
                 on_started=on_started,

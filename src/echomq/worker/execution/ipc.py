@@ -71,6 +71,8 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Whether a hook receives the return value, even if it is not stored."""
     reports_start: bool = False
     """Whether the process must send a "start" update and wait for the reply before it calls the task."""
+    late_at: float | None = None
+    """The monotonic time after which it must do so in any case."""
     run_id: int = 0
     """Assigned when the request is sent, counting from 1 for each process."""
 
@@ -84,6 +86,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         *,
         needs_result: bool = False,
         reports_start: bool = False,
+        late_at: float | None = None,
     ) -> Self:
         """Build the request for a prepared job. `middleware` comes from `MiddlewareStack.origins`."""
         assert job.request is not None
@@ -107,6 +110,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
             middleware=middleware,
             needs_result=needs_result,
             reports_start=reports_start,
+            late_at=late_at,
         )
 
 

@@ -10,7 +10,9 @@ import contextvars
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
 from threading import get_ident
+from time import monotonic
 from typing import Final, Generic, TypeVar
 
 from echomq._utils.clock import RandomSource
@@ -43,6 +45,8 @@ __all__ = ["JobPreparer"]
 T = TypeVar("T")
 
 _RETRY_DELAY_S: Final = 0.2
+_MAX_START_DELAY_S: Final = 0.05
+"""How long the rate limit token of a claim is valid. Prefetched jobs normally start well within this time."""
 _SUSPECT_BACKOFF: Final = Backoff(initial=0.5, maximum=120)
 _MAX_DRAIN_DOUBLINGS: Final = 12
 """A suspect waits for the running jobs twice as long with each claim, up to about an hour."""
@@ -99,7 +103,7 @@ class JobPreparer:
         info = None if job.token == 1 else await self._load_attempt_info(job)
         if info is not None and self._may_crash_while_decoding(job, info):
             await self._isolate(job, info)
-            await self.report_start(job)
+            await self._mark_started(job)
         if job.step is not None:
             try:
                 await self._bind_inputs(job, job.step)
@@ -115,7 +119,32 @@ class JobPreparer:
         return invoker
 
     def must_report_start(self, job: ActiveJob) -> bool:
-        """Return whether the server has to know of the start before the handler of a prepared job is called.
+        """Return whether the server has to know of the start before the handler of a prepared job is called."""
+        return self._is_late(job) or self._must_mark_started(job)
+
+    def late_at(self, job: ActiveJob) -> float | None:
+        """Return the monotonic time from which the job needs a new rate limit token. Joining a batch is a start."""
+        received_at = job.lease.received_at
+        return None if received_at is None or job.batch is not None else received_at + _MAX_START_DELAY_S
+
+    async def report_start(self, job: ActiveJob) -> None:
+        """Report the start of a job, or of all jobs of a batch, and wait for the rate limits. Call this last.
+
+        Raises:
+            EndAttempt: The worker no longer holds one of the jobs.
+        """
+        if self._is_late(job):
+            reserve = partial(self._jobs.consumer.reserve_start, job.job_id, job.token)
+            wait_ms = await _retry(job, "check the rate limits", lambda: reserve(held_ms=job.lease.held_ms() or 0))
+            await asyncio.sleep(wait_ms / 1000)
+        if any(map(self._must_mark_started, job.members)):
+            await self._mark_started(job)
+
+    def _is_late(self, job: ActiveJob) -> bool:
+        return (late_at := self.late_at(job)) is not None and monotonic() > late_at
+
+    def _must_mark_started(self, job: ActiveJob) -> bool:
+        """Return whether the claim must not stay provisional.
 
         Only a first claim can do without, and only if an uncounted run neither exceeds a limit nor lets the job expire.
         The limit of a raw job is unknown.
@@ -126,12 +155,7 @@ class JobPreparer:
             return True
         return (job.max_attempts or self._options.max_attempts) == 1 or self._options.max_crashes == 1
 
-    async def report_start(self, job: ActiveJob) -> None:
-        """Report the start of a job, or of all jobs of a batch. Call this after all waiting.
-
-        Raises:
-            EndAttempt: The worker no longer holds one of the jobs.
-        """
+    async def _mark_started(self, job: ActiveJob) -> None:
         jobs = [member for member in job.members if member.lease.is_provisional]
         if not all(await _retry(job, "record the start", lambda: asyncio.gather(*map(self._start_reporter.add, jobs)))):
             raise EndAttempt(ReleaseAction())  # The server rejects this too, and the acker logs why.

@@ -341,7 +341,8 @@ class _WorkerChannel:
         return request
 
     def send_started(self, request: RunRequest) -> None:
-        if request.reports_start:  # Only now, because starting this process and importing the task can take seconds.
+        # Only now, because starting this process and importing the task can take seconds.
+        if request.reports_start or (request.late_at is not None and monotonic() > request.late_at):
             self.send_update(UpdateRequest(request.run_id, "start", b""))
         self._socket.sendall(encode_frame(RunStarted(request.run_id)))
 

@@ -6,11 +6,12 @@ from echomq.protocol.limits.calls import (
     get_limits,
     pause_for,
     recheck_lanes,
+    reserve_start,
     set_lane_limits,
     set_limits,
 )
 from echomq.protocol.limits.records import UNLIMITED, LaneLimits, LimitsUpdated, PausedUntil, QueueLimits, RateLimit
-from tests.unit.protocol.cases.base import KEYS, CallCase, call_case
+from tests.unit.protocol.cases.base import JOB, KEYS, TOKEN, CallCase, call_case
 
 __all__ = ["CASES"]
 
@@ -29,6 +30,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         pause_for(KEYS, duration_ms=5, lane="red"), "meta .", (5, b"red"), (9, PausedUntil(9)), (0, PausedUntil(None))
     ),
+    call_case(reserve_start(KEYS, JOB, TOKEN, held_ms=70), "$ meta .", (TOKEN, 70), (9, 9)),
     call_case(
         get_limits(KEYS, ["red"]),
         "meta .",

@@ -69,7 +69,7 @@ class FakeQueue:
         self._maybe_raise(job_id)
         return Dead(job_id)
 
-    async def release(self, job_id: JobId, token: Token, *, unstarted: bool) -> Released:
+    async def release(self, job_id: JobId, token: Token, *, unstarted: bool, held_ms: int | None) -> Released:
         self.single_calls.append("release")
         self._maybe_raise(job_id)
         return Released(job_id)

@@ -48,7 +48,7 @@ from echomq.protocol.attempt.calls import (
 from echomq.protocol.claim.calls import claim, take, wake
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name
-from echomq.protocol.limits.calls import pause_for
+from echomq.protocol.limits.calls import pause_for, reserve_start
 from echomq.protocol.queues.calls import is_paused
 from echomq.protocol.results.calls import save_failures
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, split_batches
@@ -212,15 +212,22 @@ class ConsumerClient(SyncQueueBase):
         """
         return self._run_for_job(bury, job_id, token, error=error)
 
-    def release(self, job_id: JobId | str, token: Token, *, unstarted: bool = False) -> Released | Stale | Gone:
+    def release(
+        self, job_id: JobId | str, token: Token, *, unstarted: bool = False, held_ms: int | None = None
+    ) -> Released | Stale | Gone:
         """Return an active job to the queue without counting the attempt.
 
         Args:
             job_id: The job to release.
             token: The fencing token from the claim.
             unstarted: The handler never ran, so the job can still expire.
+            held_ms: The time since the claim. If given, an unstarted job returns its rate limit tokens.
         """
-        return self._run_for_job(release, job_id, token, unstarted=unstarted)
+        return self._run_for_job(release, job_id, token, unstarted=unstarted, held_ms=held_ms)
+
+    def reserve_start(self, job_id: JobId | str, token: Token, *, held_ms: int) -> int:
+        """Apply the rate limits again to a job that starts `held_ms` after its claim. Return the ms it must wait."""
+        return self._run_for_job(reserve_start, job_id, token, held_ms=held_ms)
 
     def await_workflow(
         self, job_id: JobId | str, token: Token, workflow_id: JobId | str, submission: bytes = b""

@@ -74,7 +74,7 @@ local function claim_turn(base, ring_key, active_key, lease, share_of)
     lease_jobs(base, active_key, plan.jobs, now_ms() + lease)
   end
   if throttle then
-    throttle.started = #plan.jobs
+    throttle.spend(#plan.jobs)
     throttle.save()
   end
   if apply_cleanup then

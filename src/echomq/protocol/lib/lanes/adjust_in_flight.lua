@@ -8,6 +8,6 @@ local function adjust_in_flight(lane, n)
     lane.in_flight, lane.dirty = (n > 0 or count > 0) and count or 0, true
   end
   if lane.throttle and n > 0 then
-    lane.throttle.left, lane.throttle.started = lane.throttle.left - n, lane.throttle.started + n
+    lane.throttle.spend(n)
   end
 end

@@ -3,6 +3,5 @@ local function count_startable(throttle)
   if throttle.paused_until then
     return 1
   end
-  local count, period = string.match(throttle.rate, '^(%d+) (%d+)')
-  return throttle.left + math.ceil(count * 1000 / period)
+  return throttle.left + math.ceil(throttle.count * 1000 / throttle.period)
 end

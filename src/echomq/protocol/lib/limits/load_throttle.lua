@@ -1,15 +1,19 @@
 -- Load the rate limit and timed pause of a queue or lane as a throttle, or return nil if it has neither.
 --
---   left, started   jobs that may start at `now`, and jobs that this script started; the caller updates both
---   rate            the stored rate, or nil if it is missing or invalid
+--   key             the key of the bucket
+--   left            jobs that may start at `now`
+--   rate            the stored rate, or nil if it is missing or invalid; `count` and `period` are its parts
 --   paused_until    the end of the timed pause, or nil if there is none at `now`
+--   spend(n)        takes the tokens for n jobs
+--   add_debt(d)     takes d units, or returns them if d is negative
 --   refill_at()     when the bucket next has a token, or nil if it has one
 --   opens_at()      when the next job may start, given that `left` is 0
---   save()          writes the bucket if jobs were started
+--   save()          writes the bucket if it has changed
 --
 -- The bucket is measured in units of 1/period tokens, so that all arithmetic is exact: a job adds `period` to the debt
 -- and each millisecond removes `count`. See docs/protocol/limits.md.
 --@use parse_counter
+--@use try_read
 local function load_throttle(bucket_key, rate, paused_until, now)
   local function split_rate(text)
     local count, period, burst = string.match(text or '', '^([1-9]%d*) ([1-9]%d*) ([1-9]%d*)$')
@@ -19,23 +23,22 @@ local function load_throttle(bucket_key, rate, paused_until, now)
     return nil
   end
   local count, period, burst = split_rate(rate)
-  local throttle = {
-    left = 0,
-    started = 0,
-    rate = count and rate or nil,
-    paused_until = paused_until and paused_until > now and paused_until or nil,
-  }
-  if not throttle.rate and not throttle.paused_until then
+  paused_until = paused_until and paused_until > now and paused_until or nil
+  if not count and not paused_until then
     return nil
   end
+  local throttle = {
+    key = bucket_key, left = 0, rate = count and rate, count = count, period = period, paused_until = paused_until,
+  }
 
   local debt = 0
-  if throttle.rate then
-    local stored = redis.pcall('GET', bucket_key) -- Not try_read, which the fast path of `take` would have to create.
-    if type(stored) == 'table' then
-      stored = string.sub(stored.err, 1, 9) ~= 'WRONGTYPE' and error(stored)
-    end
-    local stored_rate, rest, full_at = string.match(stored or '', '^(.*) (%d+) (%d+)$')
+  function throttle.add_debt(units)
+    debt = math.max(debt + units, 0)
+    throttle.left = paused_until and 0 or math.max(burst - math.ceil(debt / period), 0)
+  end
+
+  if count then
+    local stored_rate, rest, full_at = string.match(try_read('GET', bucket_key) or '', '^(.*) (%d+) (%d+)$')
     local stored_count, stored_period = split_rate(stored_rate)
     if stored_count and parse_counter(rest) and parse_counter(full_at) then
       debt = math.max((full_at - now) * stored_count + rest, 0)
@@ -44,23 +47,29 @@ local function load_throttle(bucket_key, rate, paused_until, now)
         debt = math.min(math.ceil(debt / stored_period), burst - 1) * period
       end
     end
-    throttle.left = throttle.paused_until and 0 or math.max(burst - math.ceil(debt / period), 0)
+    throttle.add_debt(0)
+  end
+  local loaded_debt = debt
+
+  function throttle.spend(jobs)
+    if count then
+      throttle.add_debt(jobs * period)
+    end
   end
 
   function throttle.refill_at()
-    local excess = throttle.rate and debt + (throttle.started + 1 - burst) * period or 0
+    local excess = count and debt + (1 - burst) * period or 0
     return excess > 0 and now + math.ceil(excess / count) or nil
   end
 
   function throttle.opens_at()
-    return math.max(throttle.refill_at() or now, throttle.paused_until or now)
+    return math.max(throttle.refill_at() or now, paused_until or now)
   end
 
   function throttle.save()
-    if throttle.started > 0 then
-      local total = debt + throttle.started * period
-      local full_at = now + math.floor(total / count)
-      local text = string.format('%s %.0f %.0f', rate, total % count, full_at)
+    if debt ~= loaded_debt then
+      local full_at = now + math.floor(debt / count)
+      local text = string.format('%s %.0f %.0f', rate, debt % count, full_at)
       redis.call('SET', bucket_key, text, 'PXAT', string.format('%.0f', full_at + 1000))
     end
   end

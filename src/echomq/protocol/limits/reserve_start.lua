@@ -1,0 +1,43 @@
+-- reserve_start: Exchange the rate limit tokens of a job that is starting late for current ones.
+--
+-- Keys:
+--   job      job row (hash)
+--   meta     queue settings (hash)
+--   base     the queue's key prefix
+-- Args:
+--   token    fencing token from the claim
+--   held_ms  time since the claim
+-- Reply:
+--   `wait_ms`: how long the job must wait before it starts; 0 without a rate limit, or if the token is stale
+--   `WRONGTYPE`: a key has the wrong type
+--
+-- An empty bucket is overdrawn, so the job goes ahead of those that have not been claimed yet.
+--@use parse_int
+--@use now_ms
+--@use read_row
+--@use load_throttle
+--@use load_lane_limits
+--@use return_token
+
+local held, now = parse_int('held_ms', held_ms, 0), now_ms()
+local row, rejection = read_row(job_key, 'attempts', 'group')
+if not row or row[1] ~= token then
+  return rejection or 0
+end
+local lane = { group = row[2] }
+if lane.group and load_lane_limits(base_key, now) then
+  lane_limits.apply(lane)
+end
+local queue_throttle = load_throttle(base_key .. 'bucket', redis.call('HGET', meta_key, 'rate'), nil, now)
+
+local wait_ms = 0
+for _, throttle in pairs({ queue_throttle, lane.throttle }) do
+  if throttle.rate then
+    return_token(throttle, held)
+    wait_ms = math.max(wait_ms, (throttle.refill_at() or now) - now)
+    throttle.spend(1)
+    redis.call('DEL', throttle.key) -- It is allowed at maxmemory, and so is every write after the first.
+    throttle.save()
+  end
+end
+return wait_ms
