@@ -30,7 +30,7 @@ from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.attempt.lease import Lease
 from echomq.worker.attempt.outcome import AckAction, BuryAction, DropAction, ReleaseAction, RetryAction
-from echomq.worker.attempt.state import AttemptState, Event, Phase
+from echomq.worker.attempt.state import AttemptState, Event
 from echomq.worker.job_table import JobTable, RecordState
 from echomq.worker.stats import FetchStatus
 
@@ -170,7 +170,7 @@ class ActiveJob(AttemptState):
     @property
     def is_decoding(self) -> bool:
         """Whether the event loop is decoding the payload, which may run user code outside of any asyncio task."""
-        return bool(self.thread_id) and self.phase in (Phase.WAITING, Phase.PREPARING)
+        return bool(self.thread_id) and not self.has_started
 
     @property
     def duration(self) -> float | None:
@@ -299,7 +299,7 @@ class ActiveBatch(ActiveJob):
         """Take the batch's identity from the jobs that it starts with."""
         first = next(iter(self.jobs))
         self.job_id, self.token = first.job_id, first.token
-        self.earlier = first.earlier
+        self.earlier, self.max_attempts = first.earlier, first.max_attempts
         self.lane = first.lane if all(job.lane == first.lane for job in self.jobs) else None
 
     def start(self, state: RecordState = RecordState.RUNNING) -> None:

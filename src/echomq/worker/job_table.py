@@ -60,7 +60,7 @@ class TableField(IntEnum):
     """Set when the process suspends itself along with the supervisor, which clears it and resumes the process."""
 
 
-_HEADER_WORDS: Final = len(TableField)
+_HEADER_BYTES: Final = len(TableField) * _WORD_BYTES
 
 
 class TableRecord(NamedTuple):
@@ -91,26 +91,37 @@ def create_anonymous_file(name: str) -> int:
 
 
 class JobTable:
-    """One process's view of the table, which is stored in the file `fd`. Only the worker adds records."""
+    """One process's view of the table, which is stored in the file `fd`. Only the worker adds records.
+
+    Attributes:
+        states: The `RecordState` of each record, by position. Writable.
+    """
 
     def __init__(self, fd: int) -> None:
         self.fd = fd
         self._memory = mmap.mmap(fd, 0)
         self._words = memoryview(self._memory).cast("q")
+        self.states = memoryview(self._memory)[_HEADER_BYTES + _STATE_OFFSET :: _RECORD.size]
+        self._needs_loop = memoryview(self._memory)[_HEADER_BYTES + _NEEDS_LOOP_OFFSET :: _RECORD.size]
+        self._tokens, self._lease_deadlines, self._hard_deadlines = (
+            self._words[len(TableField) + word :: _RECORD_WORDS] for word in (_TOKEN, _LEASE_DEADLINE, _HARD_DEADLINE)
+        )
         self._unused: list[int] = []
 
     @classmethod
     def create(cls, capacity: int) -> Self:
         """Create an empty table. Memory is only allocated for the records that are used."""
         fd = create_anonymous_file("echomq-jobs")
-        os.ftruncate(fd, _word(capacity) * _WORD_BYTES)
+        os.ftruncate(fd, _HEADER_BYTES + capacity * _RECORD.size)
         table = cls(fd)
         table[TableField.BLOCKING_POSITION] = NO_POSITION
         return table
 
     def close(self) -> None:
         """Unmap the table and close its file."""
-        self._words.release()
+        for view in vars(self).values():
+            if isinstance(view, memoryview):
+                view.release()
         self._memory.close()
         os.close(self.fd)
 
@@ -127,35 +138,31 @@ class JobTable:
         else:
             position = self._words[TableField.SIZE]
             self._words[TableField.SIZE] = position + 1
-        offset = _word(position) * _WORD_BYTES
+        offset = _HEADER_BYTES + position * _RECORD.size
         _RECORD.pack_into(self._memory, offset, job_id.encode(), 0, 0, queue_number, token, lease_deadline_ms, 0)
         return position
 
     def remove(self, position: int) -> None:
         """Delete a record."""
-        self._words[_word(position) + _TOKEN] = 0
+        self._tokens[position] = 0
         self._unused.append(position)
-
-    def set_state(self, position: int, state: RecordState) -> None:
-        """Record what a job is doing."""
-        self._memory[_word(position) * _WORD_BYTES + _STATE_OFFSET] = state
 
     def lease_deadline_ms(self, position: int) -> int:
         """Return when a job's lease expires, taking the renewals of both processes into account."""
-        return self._words[_word(position) + _LEASE_DEADLINE]
+        return self._lease_deadlines[position]
 
     def set_lease_deadline(self, position: int, deadline_ms: int) -> None:
         """Record that a lease was renewed."""
-        self._words[_word(position) + _LEASE_DEADLINE] = deadline_ms
+        self._lease_deadlines[position] = deadline_ms
 
     def set_hard_deadline(self, position: int, deadline_ms: int, *, needs_loop: bool) -> None:
         """Record when a job has to be stopped, or 0 for never."""
-        self._memory[_word(position) * _WORD_BYTES + _NEEDS_LOOP_OFFSET] = needs_loop
-        self._words[_word(position) + _HARD_DEADLINE] = deadline_ms
+        self._needs_loop[position] = needs_loop
+        self._hard_deadlines[position] = deadline_ms
 
     def records(self) -> list[TableRecord]:
         """Return a snapshot of the recorded jobs."""
-        data = self._memory[_word(0) * _WORD_BYTES : _word(self[TableField.SIZE]) * _WORD_BYTES]
+        data = self._memory[_HEADER_BYTES : _HEADER_BYTES + self[TableField.SIZE] * _RECORD.size]
         return [
             TableRecord(position, JobId.from_server(job_id), number, needs_loop, token, lease, hard, RecordState(state))
             for position, (job_id, state, needs_loop, number, token, lease, hard) in enumerate(
@@ -163,8 +170,3 @@ class JobTable:
             )
             if token
         ]
-
-
-def _word(position: int) -> int:
-    """Return the offset of a record, in words."""
-    return _HEADER_WORDS + position * _RECORD_WORDS

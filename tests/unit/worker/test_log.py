@@ -49,7 +49,7 @@ def test_outcome_is_logged_with_job_details_in_text_and_fields(
 ) -> None:
     caplog.set_level(logging.DEBUG, "echomq.worker")
     job = ActiveJob(JOB_ID, Token(2), b"", "acme", "mail", task_name="send", started_at=1.0, finished_at=1.25)
-    job.apply(Event.PREPARED)
+    job.apply(Event.ASSIGN_SLOT)
     job.start()
     log_ack(job, action, verdict(JOB_ID))
     (record,) = caplog.records
@@ -66,7 +66,7 @@ def test_release_of_prefetched_job_is_quiet_unless_it_ran(
     caplog.set_level(logging.DEBUG, "echomq.worker")
     job = make_active_job()
     if is_started:
-        job.apply(Event.PREPARED)
+        job.apply(Event.ASSIGN_SLOT)
         job.start()
     log_ack(job, ReleaseAction(), Released(JOB_ID))
     assert [record.levelname for record in caplog.records] == [level]

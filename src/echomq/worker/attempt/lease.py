@@ -67,7 +67,7 @@ class Lease:
     def record_state(self, state: RecordState) -> None:
         """Record what the job is doing, in case the process crashes."""
         if (table := self.table) is not None:
-            table.set_state(self.position, state)
+            table.states[self.position] = state
 
     def record_migration(self, until_ms: int) -> None:
         """Record that a renewal was rejected by a slot migration, whose duration does not count against the grace."""

@@ -1,8 +1,8 @@
 """The state machine of an attempt. This is the only module that assigns a phase.
 
-    WAITING -> PREPARING -> STARTING -> RUNNING -> STOPPING -> STUCK -> ABANDONED
-       |           |           |           |          |          |          |
-       +-----------+-----------+-----------+----------+----------+----------+---> FINISHED
+    WAITING -> STARTING -> RUNNING -> STOPPING -> STUCK -> ABANDONED
+       |           |          |          |          |          |
+       +-----------+----------+----------+----------+----------+---> FINISHED
 
 `TRANSITIONS` maps a phase and an event to the next phase and to effects, which the executor carries out. An event that
 is not listed for a phase is ignored. Two rules shape the table:
@@ -29,10 +29,8 @@ class Phase(StrEnum):
 
     WAITING = auto()
     """Claimed, and waiting in the run queue for a slot or for its batch."""
-    PREPARING = auto()
-    """Has a slot. Its payload is being decoded, and its earlier attempts loaded."""
     STARTING = auto()
-    """Prepared, and waiting for a thread or a task process."""
+    """Has a slot, or its batch does. It is being decoded, or is waiting for a thread or a task process."""
     RUNNING = auto()
     """The handler has been called."""
     STOPPING = auto()
@@ -49,7 +47,6 @@ class Event(StrEnum):
     """Something that happens to an attempt."""
 
     ASSIGN_SLOT = auto()
-    PREPARED = auto()
     START = auto()
     """The handler is about to be called."""
     EXIT = auto()
@@ -106,15 +103,9 @@ _LOSE: Final = Phase.ABANDONED, (Effect.INTERRUPT, Effect.ACKNOWLEDGE)  # The ac
 
 TRANSITIONS: Final[dict[Phase, dict[Event, _Transition]]] = {
     Phase.WAITING: {
-        Event.ASSIGN_SLOT: (Phase.PREPARING, ()),
-        Event.PREPARED: (Phase.STARTING, ()),  # A job in a batch uses the slot of the batch.
+        Event.ASSIGN_SLOT: (Phase.STARTING, ()),
         Event.EXIT: _DROP,
         **dict.fromkeys(_PRECEDENCE, _DROP),
-    },
-    Phase.PREPARING: {
-        Event.PREPARED: (Phase.STARTING, ()),
-        Event.EXIT: _FINISH,
-        **dict.fromkeys(_PRECEDENCE, _ABORT),
     },
     Phase.STARTING: {
         Event.START: (Phase.RUNNING, ()),

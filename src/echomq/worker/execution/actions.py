@@ -84,7 +84,7 @@ class ActionChooser:
         if job.phase is not Phase.ABANDONED:
             job.error = error
         # An error during preparation did not come from the task, so the task's rules do not apply.
-        request = None if job.phase in (Phase.WAITING, Phase.PREPARING) else job.request
+        request = None if job.phase in (Phase.WAITING, Phase.STARTING) else job.request
         policy = _DEFAULT_POLICY if request is None else request.definition.policy
         action = action_for_error(error, policy, self.retry_defaults, attempt=job.counted_attempts, rng=self._rng)
         if issubclass(type(error), TaskProcessExitedError):

@@ -135,7 +135,6 @@ class Batcher:
                 self._executor.fail(job, error)
             return
         self._end_preparation(job)
-        job.max_attempts = job.max_attempts or self._options.max_attempts
         if job.is_suspect:  # If it crashes the worker again, it must not take a batch along.
             self._on_ready(ActiveBatch.of(job))
         else:

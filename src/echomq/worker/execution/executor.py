@@ -158,16 +158,11 @@ class Executor:
 
     def start(self, job: ActiveJob) -> None:
         """Run a job or batch for which the caller has acquired a slot. No user code runs before this returns."""
-        self._apply(job, Event.ASSIGN_SLOT)
+        job.apply(Event.ASSIGN_SLOT)
         self.running[job] = None
         self._preparing.add(job)
-        if self._late_report_timer is None:
-            self._report_late_starts(set())
-        if len(self.running) == 1 and self._resources.isolation.suspect is None:
-            self._context_vars.copy().run(self._start_alone, job)
-            return
-        # The rest of a fetch starts one loop iteration later. That lets the connection flush the next fetch first,
-        # so the server processes it while these jobs run.
+        # Jobs start one loop iteration later. That lets the connection flush the next fetch first, so the server
+        # processes it while they run.
         if not self._new_jobs:
             self._loop.call_soon(self._start_new_jobs, context=self._context_vars)
         self._new_jobs.append(job)
@@ -217,15 +212,12 @@ class Executor:
 
     # From the slot to the handler
 
-    def _start_alone(self, job: ActiveJob) -> None:
-        CURRENT_JOB.set(job)
-        job.asyncio_task = create_lazy_task(self._loop, self._run(job, None), _TASK_NAME)
-        self._watch_unstarted([job])
-
     def _start_new_jobs(self) -> None:
         jobs, self._new_jobs = self._new_jobs[:_STARTS_PER_ITERATION], self._new_jobs[_STARTS_PER_ITERATION:]
         if self._new_jobs:
             self._loop.call_soon(self._start_new_jobs, context=self._context_vars)
+        if self._late_report_timer is None:
+            self._report_late_starts(set())
         time_slice_end = monotonic() + _TIME_SLICE_S  # Decoding can be slow, and may run user code.
         for job in jobs:
             if (suspect := self._resources.isolation.suspect) is not None and suspect.batch is not job:
@@ -272,7 +264,7 @@ class Executor:
                 if self.preparer.must_report_start(job) and (invoker.is_async or invoker.kind in self._thread_kinds):
                     await self.preparer.report_start(job)
             if invoker.is_async:
-                self._mark_prepared(job)
+                self._end_preparation(job)
                 self._start_timer(job)
                 job.start()
                 context = Context(job, self._backend)
@@ -337,7 +329,7 @@ class Executor:
                 self._exit(job, BuryAction(f"{EXPIRED}: its batch did not start in time"))
                 continue
             assert job.request is not None
-            self._apply(job, Event.PREPARED)
+            job.apply(Event.ASSIGN_SLOT)
             job.started_at = monotonic()
             batch.jobs[job] = BatchItem(getattr(job.request.arguments, ITEM_PARAMETER), Context(job, self._backend))
         if not batch.jobs:
@@ -345,14 +337,9 @@ class Executor:
         batch.seal()
         return self._resources.resolver.batch_invokers[batch.task_name]
 
-    def _mark_prepared(self, job: ActiveJob) -> None:
-        self._apply(job, Event.PREPARED)
-        job.max_attempts = job.max_attempts or self._resources.options.max_attempts
-        self._jobs_since_process_job += 1
-        self._end_preparation(job)
-
     def _end_preparation(self, job: ActiveJob) -> None:
         self._preparing.discard(job)
+        self._jobs_since_process_job += 1
         if self._on_prepared is not None:
             self._on_prepared()
 
@@ -367,7 +354,7 @@ class Executor:
                 self._events.record_started(member)
 
     def _submit_to_thread(self, job: ActiveJob, invoker: Invoker) -> None:
-        self._mark_prepared(job)
+        self._end_preparation(job)
         self._start_timer(job, needs_loop=False)
         self._resources.threads.submit(partial(self._run_in_thread, invoker), job, self._on_thread_done)
 
@@ -411,7 +398,7 @@ class Executor:
             await self.preparer.report_start(job)
             return UpdateReply()
 
-        self._mark_prepared(job)
+        self._end_preparation(job)
         self._jobs_since_process_job = 0
         self.awaiting_process.add(job)
         assert self._resources.processes is not None

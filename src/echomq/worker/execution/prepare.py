@@ -153,7 +153,7 @@ class JobPreparer:
             return False
         if job.token > 1 or job.request is None or job.start_deadline is not None:
             return True
-        return (job.max_attempts or self._options.max_attempts) == 1 or self._options.max_crashes == 1
+        return job.max_attempts == 1 or self._options.max_crashes == 1
 
     async def _mark_started(self, job: ActiveJob) -> None:
         jobs = [member for member in job.members if member.lease.is_provisional]
@@ -191,12 +191,14 @@ class JobPreparer:
         job.thread_id = get_ident()
         job.lease.record_state(RecordState.RUNNING)
         try:
-            return self._resolver.resolve(job)
+            invoker = self._resolver.resolve(job)
         except (UnknownTaskError, DecodeError) as error:
             raise self._reject(job, error, info) from None
         finally:
             job.thread_id = 0
             job.lease.record_state(RecordState.WAITING)
+        job.max_attempts = job.max_attempts or self._options.max_attempts
+        return invoker
 
     async def _load_attempt_info(self, job: ActiveJob) -> AttemptInfo | None:
         info = await _retry(job, "load earlier attempts", lambda: self._info_loader.add(job))

@@ -20,23 +20,22 @@ EFFECTS = {
 
 # The next phase and the effects, in order. A dot means that the event is ignored.
 TABLE = """
-               WAITING      PREPARING     STARTING      RUNNING      STOPPING     STUCK        ABANDONED   FINISHED
-ASSIGN_SLOT    PREPARING    .             .             .            .            .            .           .
-PREPARED       STARTING     STARTING      .             .            .            .            .           .
-START          .            .             RUNNING       .            .            .            .           .
-EXIT           FINISHED:dca FINISHED:caf  FINISHED:caf  FINISHED:caf FINISHED:caf FINISHED:caf FINISHED:cf .
-TIME_OUT       FINISHED:dca FINISHED:icaf FINISHED:icaf STOPPING:i   .            .            .           .
-RELEASE        FINISHED:dca FINISHED:icaf FINISHED:icaf STOPPING:i   STOPPING:i   .            .           .
-CANCEL         FINISHED:dca FINISHED:icaf FINISHED:icaf STOPPING:it  STOPPING:t   STUCK        .           .
-LOSE_LEASE     FINISHED:dca FINISHED:icaf FINISHED:icaf ABANDONED:ia ABANDONED:ia ABANDONED:ia .           .
-CANCEL_TIMEOUT .            .             .             .            STUCK:k      .            .           .
-HARD_TIMEOUT   .            .             .             .            STUCK:K      STUCK:K      ABANDONED:K .
-ABANDON        .            .             .             ABANDONED    ABANDONED    ABANDONED    .           .
+               WAITING      STARTING      RUNNING      STOPPING     STUCK        ABANDONED   FINISHED
+ASSIGN_SLOT    STARTING     .             .            .            .            .           .
+START          .            RUNNING       .            .            .            .           .
+EXIT           FINISHED:dca FINISHED:caf  FINISHED:caf FINISHED:caf FINISHED:caf FINISHED:cf .
+TIME_OUT       FINISHED:dca FINISHED:icaf STOPPING:i   .            .            .           .
+RELEASE        FINISHED:dca FINISHED:icaf STOPPING:i   STOPPING:i   .            .           .
+CANCEL         FINISHED:dca FINISHED:icaf STOPPING:it  STOPPING:t   STUCK        .           .
+LOSE_LEASE     FINISHED:dca FINISHED:icaf ABANDONED:ia ABANDONED:ia ABANDONED:ia .           .
+CANCEL_TIMEOUT .            .             .            STUCK:k      .            .           .
+HARD_TIMEOUT   .            .             .            STUCK:K      STUCK:K      ABANDONED:K .
+ABANDON        .            .             ABANDONED    ABANDONED    ABANDONED    .           .
 """
 HEADER, *ROWS = (line.split() for line in TABLE.strip().splitlines())
 EXPECTED = {(Phase[phase], Event[row[0]]): cell for row in ROWS for phase, cell in zip(HEADER, row[1:], strict=True)}
 
-TO_RUNNING = (Event.ASSIGN_SLOT, Event.PREPARED, Event.START)
+TO_RUNNING = (Event.ASSIGN_SLOT, Event.START)
 STOPS = (Event.TIME_OUT, Event.RELEASE, Event.CANCEL, Event.LOSE_LEASE)
 
 Step = tuple[Event, tuple[Effect, ...]]

@@ -18,7 +18,7 @@ from echomq.worker.attempt.outcome import (
     ReleaseAction,
     RetryAction,
 )
-from echomq.worker.attempt.state import Event, Phase
+from echomq.worker.attempt.state import Event
 from echomq.worker.job import ActiveJob
 from tests.unit.worker.execution import cpu_tasks
 from tests.unit.worker.execution.harness import (
@@ -282,7 +282,7 @@ async def test_job_interrupted_while_waiting_for_thread_never_runs(harness: Exec
     calls: list[Context] = []
     with harness.busy_threads():
         job = harness.start(payload_for(harness.task("thread", calls.append)))
-        await wait_until(lambda: job.phase is Phase.STARTING)
+        await wait_until(lambda: job.started_at is not None)
         interrupt(harness, job, cause)
         assert_interrupted(await harness.action_for(job), cause)
     await harness.threads.run(lambda: None)  # The queue is served in order.
@@ -306,7 +306,7 @@ async def test_job_cancelled_just_as_its_thread_starts_never_runs(
         harness.app.add_middleware(Recorder())
     with harness.busy_threads():
         job = harness.start(payload_for(harness.task("thread", calls.append)))
-        await wait_until(lambda: job.phase is Phase.STARTING)
+        await wait_until(lambda: job.started_at is not None)
         job.thread_id = 1  # Simulates a thread that has taken the job but not yet started it.
         interrupt(harness, job, "cancel")
     assert await harness.action_for(job) == CANCELLED
