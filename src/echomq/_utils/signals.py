@@ -1,6 +1,7 @@
 """The signals that control a worker, and how its processes start without being killed by an early one."""
 
 import contextlib
+import math
 import signal
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -26,19 +27,19 @@ _FORWARDING_DELAY_S: Final = 0.5  # `uv run` waits 0.2 seconds before it forward
 
 
 class InterruptCounter:
-    """Tells a second Ctrl-C from the copy of the first that a launcher forwards."""
+    """Counts how often Ctrl-C was pressed, leaving out the copies that a launcher forwards."""
 
     def __init__(self) -> None:
-        self._first_at: float | None = None
+        self._count = 0
+        self._pressed_at = -math.inf
 
-    def is_second_interrupt(self, signum: int) -> bool:
-        """Record a stop signal, and return whether it asks to skip the graceful wait."""
+    def record(self, signum: int) -> int:
+        """Record a signal. Return the number of presses so far, or 0 if it is not SIGINT."""
         if signum != signal.SIGINT:
-            return False
-        if self._first_at is None:
-            self._first_at = time.monotonic()
-            return False
-        return time.monotonic() - self._first_at > _FORWARDING_DELAY_S
+            return 0
+        if (now := time.monotonic()) - self._pressed_at > _FORWARDING_DELAY_S:
+            self._count, self._pressed_at = self._count + 1, now
+        return self._count
 
 
 @contextlib.contextmanager

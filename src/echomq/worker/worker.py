@@ -574,7 +574,7 @@ async def arun_until_signal(worker: Worker, *, signals: Sequence[signal.Signals]
     def stop(signum: int) -> None:
         PROGRAMS.record_signal()
         PROGRAMS.record_stop()
-        worker.shut_down(ShutdownPhase.IMMEDIATE if interrupts.is_second_interrupt(signum) else ShutdownPhase.GRACEFUL)
+        worker.shut_down(ShutdownPhase.IMMEDIATE if interrupts.record(signum) > 1 else ShutdownPhase.GRACEFUL)
 
     handlers: dict[int, Callable[[], None]] = {signum: partial(stop, signum) for signum in respect_nohup(signals)}
     if signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:

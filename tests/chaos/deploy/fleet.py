@@ -10,8 +10,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-import psutil
-
 from echomq.protocol import JobState, StoredJob
 from echomq.workflows import chain, group
 from tests.chaos.clients import Worker
@@ -112,14 +110,13 @@ class Fleet:
         log = worker.log.read_text() if worker.log.exists() else ""
         return {int(pid) for pid in re.findall(r"\(pid (\d+)\) started", log)}
 
-    def wait_for_workers(self, gone: Iterable[psutil.Process] = ()) -> None:
-        """Wait until these processes have exited, and each command has one worker process, which has started."""
+    def wait_for_workers(self) -> None:
+        """Wait until each command has one worker process, which has started."""
 
         def is_steady(worker: Worker) -> bool:
             processes = worker.processes()[1:]
             return len(processes) == 1 and processes[0].pid in self.started_pids(worker)
 
-        self.wait(lambda: not any(process.is_running() for process in gone), "the old processes to exit")
         self.wait(lambda: all(map(is_steady, self.workers)), "the workers to start")
 
     def remove_worker(self, worker: Worker) -> None:

@@ -82,13 +82,12 @@ def stop(fleet: Fleet, rng: random.Random) -> None:
     worker = next(iter(jobs.values()))
     if rng.random() < 0.6:
         _replace(fleet, rng, worker)
+        _finish(fleet, list(jobs))
     else:
         fleet.history.append(Step(f"SIGTERM to the worker process of {worker.name}"))
-        with fleet.fault("stop", [worker]):
-            process = worker.processes()[1]
-            process.terminate()
-            fleet.wait_for_workers(gone=[process])
-    _finish(fleet, list(jobs))
+        pids = fleet.started_pids(worker)
+        worker.processes()[1].terminate()
+        _outlast_recycling(fleet, worker, pids, list(jobs))
 
 
 def exceed_memory(fleet: Fleet, rng: random.Random) -> None:

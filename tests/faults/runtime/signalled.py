@@ -2,7 +2,9 @@
 
 import asyncio
 import os
+import signal
 import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -49,6 +51,29 @@ async def on_loop(ctx: Context, gate: str) -> int:
 def in_process(ctx: Context, gate: str) -> int:
     announce(ctx)
     wait_for_gate(gate)
+    return ctx.attempt
+
+
+@app.task
+async def stop_own_process(ctx: Context, gate: str, how: str) -> int:
+    async def exit_in_background() -> None:
+        sys.exit(3)
+
+    announce(ctx)
+    if how == "signal":
+        os.kill(os.getpid(), signal.SIGTERM)
+    elif how == "stop_loop":
+        asyncio.get_running_loop().stop()
+    else:
+        await asyncio.wait([asyncio.create_task(exit_in_background())])
+    await await_gate(gate)
+    return ctx.attempt
+
+
+@app.task
+def exit_once(ctx: Context, code: int) -> int:
+    if ctx.attempt == 1:
+        os._exit(code)
     return ctx.attempt
 
 

@@ -47,14 +47,6 @@ async def block(ctx: Context) -> None:
     time.sleep(3600)  # noqa: ASYNC251 - deliberate
 
 
-@app.task(name="exit_in_background", queue="stuck")
-async def exit_in_background(ctx: Context) -> None:
-    """Raise SystemExit in a background task."""
-    emit(f"runs {ctx.job_id}")
-    REFERENCES.append(asyncio.ensure_future(_exit()))
-    await asyncio.Event().wait()
-
-
 @app.task(name="leak", queue="stuck")
 async def leak(ctx: Context) -> None:
     """Return while something that keeps the process alive is still running."""
@@ -77,10 +69,6 @@ async def leak(ctx: Context) -> None:
         case _:
             atexit.register(emit, "atexit hook ran")
     emit(f"runs {ctx.job_id}")
-
-
-async def _exit() -> None:
-    raise SystemExit(3)
 
 
 async def _ignore_cancellation() -> None:

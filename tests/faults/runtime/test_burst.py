@@ -5,7 +5,7 @@ from types import ModuleType
 
 import pytest
 
-from tests.faults.runtime.helpers import parse_report, start_worker
+from tests.faults.runtime.helpers import parse_report, start_signalled_worker, start_worker
 from tests.support.servers import RealServer, built_module, valkey_server
 
 pytestmark = pytest.mark.slow
@@ -72,6 +72,15 @@ async def test_runs_jobs_enqueued_by_other_jobs(server: RealServer, shop: Module
     assert report["reason"] == "no jobs left"
     assert report["counts"]["completed"] in (61, 62)
     assert (await shop.app.ajobs("mail").counts(("schedule",)))["schedule"] == 1
+
+
+@pytest.mark.parametrize("code", [0, 1])
+@pytest.mark.sample(2)
+async def test_continues_after_a_task_exits_its_process(server: RealServer, signalled: ModuleType, code: int) -> None:
+    jobs = [await signalled.exit_once.options(max_attempts=2).aenqueue(code), await signalled.on_loop.aenqueue("/")]
+    async with start_signalled_worker(server, "--burst", "--concurrency", "1") as worker:
+        assert await worker.exit_code() == 0
+    assert [await job.aresult(timeout=0) for job in jobs] == [2, 1]
 
 
 @pytest.mark.sample(1)

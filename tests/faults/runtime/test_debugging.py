@@ -19,13 +19,13 @@ from tests.support.servers import RealServer
 async def test_debugger_reads_stdin_and_coverage_is_collected(
     server: RealServer, signalled: ModuleType, tmp_path: Path
 ) -> None:
-    await signalled.debug.aenqueue(21)
     job = await signalled.process_id.aenqueue()
+    await signalled.debug.aenqueue(21)  # Last, because the debugger replaces its thread's trace function.
     data = coverage.CoverageData(tmp_path / "coverage")
     measure = ("coverage", "run", f"--rcfile={os.devnull}", f"--data-file={data.data_filename()}")
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", *measure, f"--include={signalled.__file__}"),
-        *("-m", "echomq", "worker", SIGNALLED, "--single-process", "--burst"),
+        *("-m", "echomq", "worker", SIGNALLED, "--single-process", "--burst", "--concurrency", "1"),
         cwd=ROOT,
         env={**os.environ, "ECHOMQ_URL": server.url, "PYTHONBREAKPOINT": ""},
         stdin=asyncio.subprocess.PIPE,

@@ -93,15 +93,6 @@ async def test_background_work_leaked_by_task(server: RealServer, app: EchoMQ, m
     assert report["jobs"]["still_running"] == []
 
 
-async def test_system_exit_in_background_task_releases_jobs(server: RealServer, app: EchoMQ) -> None:
-    job_id = await enqueue(app, "exit_in_background")
-    async with start_worker(server.url, *LONG_TIMEOUTS, app=APP) as worker:
-        await worker.wait_for_output("runs")
-        await worker.wait_for_log("exited with code 3")
-        await worker.wait_for_job_log("Job released", job_id)
-        await worker.wait_for_output("runs", times=2)  # Long before its lease would have expired.
-
-
 @pytest.mark.parametrize("times", [1, 2])
 @pytest.mark.sample(1)
 async def test_idle_threads_and_atexit_hooks_do_not_force_exit(server: RealServer, app: EchoMQ, times: int) -> None:

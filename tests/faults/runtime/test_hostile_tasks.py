@@ -166,7 +166,7 @@ async def test_programs_of_an_unfinished_job_do_not_outlive_its_process(
     await tasks.hang_in_program.options(timeout=3600).aenqueue()
     async with run_worker(server, "--shutdown-timeout", "0.1") as worker:
         pid = pid_in(await worker.wait_for_output("program"))
-        os.kill(psutil.Process(pid).ppid(), signum)
+        os.kill(worker.pid if signum is signal.SIGTERM else psutil.Process(pid).ppid(), signum)
         await wait_for_exit(pid)
 
 

@@ -8,7 +8,7 @@ from types import ModuleType
 
 import pytest
 
-from echomq import JobState
+from echomq import JobFailedError, JobState
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, children_of, parse_report, start_signalled_worker, start_worker
 from tests.support.servers import RealServer
 
@@ -58,6 +58,30 @@ async def test_draining_processes_are_bounded_and_stop_with_the_supervisor(
         assert await worker.exit_code() == 0
     assert await jobs[0].aresult(timeout=0) == 1
     assert [(await job.astatus()).state for job in jobs[1:]] == [JobState.PENDING] * 2
+
+
+@pytest.mark.parametrize("how", ["signal", "sys_exit", pytest.param("stop_loop", marks=pytest.mark.extended)])
+async def test_job_that_stops_its_own_process_is_not_restarted(
+    server: RealServer, signalled: ModuleType, gate: Path, how: str
+) -> None:
+    job = await signalled.stop_own_process.aenqueue(str(gate), how)
+    async with start_signalled_worker(server, "--shutdown-timeout", "0") as worker:
+        await worker.wait_for_log(") started", times=2)
+        await asyncio.to_thread(gate.touch)
+        assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 1
+
+
+async def test_endless_jobs_time_out_when_they_keep_a_replacement_waiting(
+    server: RealServer, signalled: ModuleType, gate: Path
+) -> None:
+    endless = [await task.aenqueue(str(gate)) for task in (signalled.in_thread, signalled.on_loop)]
+    behind = await signalled.on_loop.aenqueue("/")
+    limits = ("--max-jobs", "1", "--max-draining", "1", "--drain-timeout", "0.1")
+    async with start_signalled_worker(server, *limits):
+        for job in endless:
+            with pytest.raises(JobFailedError, match="--drain-timeout"):
+                await job.aresult(timeout=WAIT_TIMEOUT_S)
+        assert await behind.aresult(timeout=WAIT_TIMEOUT_S) == 1
 
 
 async def test_sigusr2_replaces_the_process_without_interrupting_its_job(

@@ -1,6 +1,7 @@
 """Signals to the supervisor, to one process and to the whole tree, and the deadline of a shutdown."""
 
 import asyncio
+import contextlib
 import os
 import signal
 import sys
@@ -68,6 +69,21 @@ async def test_worker_without_a_supervisor_follows_the_same_rules(
         await asyncio.to_thread(gate.touch)
         assert await worker.exit_code() == 0
     assert await job.aresult(timeout=0) == 1
+
+
+async def test_third_ctrl_c_ends_a_single_process_that_waits_for_a_thread(
+    server: RealServer, signalled: ModuleType, gate: Path
+) -> None:
+    await signalled.in_thread.aenqueue(str(gate))
+    async with start_signalled_worker(server, *NO_DEADLINE, "--single-process") as worker:
+        await worker.wait_for_output("started")
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            while worker.process.returncode is None:
+                with contextlib.suppress(ProcessLookupError):
+                    worker.signal(signal.SIGINT)
+                await asyncio.sleep(0.1)
+        assert await worker.exit_code() == 1
+    assert not any("KeyboardInterrupt" in line for line in worker.log)
 
 
 async def test_sighup_is_ignored_under_nohup(server: RealServer, signalled: ModuleType, gate: Path) -> None:

@@ -99,6 +99,14 @@ def worker(
             help="Maximum replaced processes that may still be finishing their jobs beside each worker process.",
         ),
     ] = 2,
+    drain_timeout: Annotated[
+        float,
+        typer.Option(
+            envvar="ECHOMQ_DRAIN_TIMEOUT",
+            metavar="SECONDS",
+            help="How long a replacement waits at --max-draining before the jobs of the old processes time out.",
+        ),
+    ] = 900.0,
     reload: Annotated[
         bool,
         typer.Option(
@@ -228,6 +236,7 @@ def worker(
         max_jobs=max_jobs,
         max_memory_bytes=None if max_memory is None else parse_size("--max-memory", max_memory),
         max_draining=max_draining,
+        drain_timeout=drain_timeout,
         health_port=health_port,
         health_host=health_host,
         health_stall=health_stall,

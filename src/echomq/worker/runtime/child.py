@@ -31,6 +31,7 @@ from echomq.worker.runtime.control import (
     HealthRequest,
     ShutdownRequest,
     SupervisorMessage,
+    WorkerFailed,
     WorkerMessage,
     WorkerReady,
 )
@@ -59,7 +60,7 @@ class ProcessState(IntEnum):
     SERVING = auto()
     """It fetches jobs."""
     DRAINING = auto()
-    """It finishes its running jobs. The supervisor sets no deadline."""
+    """It finishes its running jobs. There is no deadline unless its replacement has to wait for it."""
     STOPPING = auto()
     """Its running jobs have `shutdown_timeout` to finish."""
     ABORTING = auto()
@@ -103,6 +104,7 @@ class ChildProcess:
         self._state = self._last_live_state = ProcessState.STARTING
         self._reached = {state: asyncio.Event() for state in ProcessState}
         self._ready_at = 0.0
+        self._has_failed = False
         self._credentials: Credentials | None = None
         self._health_reply: asyncio.Future[HealthReport] | None = None
         self._writer: asyncio.StreamWriter | None = None
@@ -160,12 +162,13 @@ class ChildProcess:
     @property
     def has_finished_burst(self) -> bool:
         """Whether the exited process must not be replaced. A burst ends at an error, which could repeat forever."""
-        has_finished = self.exit_code in (WorkerExitCode.OK, WorkerExitCode.FAILED)
+        has_finished = self._has_failed or (self.report is not None and self.exit_code != WorkerExitCode.LIMIT_REACHED)
         return self._config.burst and has_finished and self._last_live_state is ProcessState.SERVING
 
     @property
     def _has_exited_cleanly(self) -> bool:
-        return self.exit_code in (WorkerExitCode.OK, WorkerExitCode.LIMIT_REACHED)
+        """Whether the process shut down without a problem. The code alone is no proof: a task can exit with any."""
+        return self.report is not None and self.exit_code in (WorkerExitCode.OK, WorkerExitCode.LIMIT_REACHED)
 
     def was_healthy(self) -> bool:
         """Whether the exited process can be replaced without a delay."""
@@ -185,6 +188,13 @@ class ChildProcess:
             self._popen.send_signal(signal.SIGTERM)
         if phase is not ShutdownPhase.DRAINING:
             asyncio.get_running_loop().call_later(self._config.kill_timeout(phase), self._kill, "did not exit in time")
+
+    def end_draining(self) -> None:
+        """Kill the process if it is draining. Its running jobs time out, so that they cannot do this without bound."""
+        if self._state is ProcessState.DRAINING:
+            if self.watchdog is not None:
+                self.watchdog.time_out_running_jobs()
+            self._kill("exceeded --drain-timeout")
 
     def log_stacks(self) -> None:
         """Have the process log the stack of each running job."""
@@ -215,15 +225,13 @@ class ChildProcess:
         reading = asyncio.create_task(self._read_messages(reader))
         async with in_background(self._follow_table()), in_background(self._watch_jobs()):
             await self.wait_until(ProcessState.EXITED)
-        if not self._has_exited_cleanly:
-            self._signal_group(signal.SIGKILL)  # Programs that an unfinished job started must not run beside its retry.
 
         # Do not wait indefinitely for EOF: a process forked by a task may still hold the socket open.
         await asyncio.wait({reading}, timeout=1)
         reading.cancel()
         self._writer.close()
-        if self.report is not None and self.report.jobs.get("released"):  # A cancelled task may leave its program.
-            self._signal_group(signal.SIGKILL)
+        if not self._has_exited_cleanly or (self.report and self.report.jobs.get("released")):
+            self._signal_group(signal.SIGKILL)  # Programs that an unfinished job started must not run beside its retry.
 
     async def get_health(self) -> HealthReport:
         """Request a health report. A serving process that does not reply in time fails the liveness check."""
@@ -312,6 +320,8 @@ class ChildProcess:
                 self._credentials = credentials
             case MetricsReport() as metrics:
                 self._on_metrics(self, metrics)
+            case WorkerFailed():
+                self._has_failed = True
             case ExitReport() as report:
                 self.report = report
             case HealthReport() as health if self._health_reply is not None and not self._health_reply.done():

@@ -43,6 +43,7 @@ class RuntimeConfig:
     max_jobs: int | None = None
     max_memory_bytes: int | None = None
     max_draining: int = 2
+    drain_timeout: float = 900.0
     health_port: int | None = None
     health_host: str = "127.0.0.1"
     health_stall: float = 30.0
@@ -55,6 +56,7 @@ class RuntimeConfig:
     def __post_init__(self) -> None:
         check_number("--processes", self.processes, minimum=1, maximum=_MAX_PROCESSES)
         check_number("--max-draining", self.max_draining, maximum=_MAX_PROCESSES)
+        to_ms("--drain-timeout", self.drain_timeout, minimum=1)
         to_ms("--health-stall", self.health_stall, minimum=_MIN_STALL_MS_PER_QUEUE)
         for flag, port in (("--health-port", self.health_port), ("--metrics-port", self.metrics_port)):
             if port is not None:

@@ -8,7 +8,7 @@
     HealthRequest ----------->
                 <-------------  HealthReport
                 <-------------  MetricsReport   every second and before exiting, with --metrics-port
-                <-------------  ExitReport
+                <-------------  ExitReport      or WorkerFailed; after a crash, neither
 
 The channel is a socket pair with the framing of `echomq.worker.execution.ipc`. Anything that the supervisor must know
 about a process that can no longer send messages is in the `JobTable` instead.
@@ -39,6 +39,7 @@ __all__ = [
     "ShutdownRequest",
     "SupervisorMessage",
     "TimedOutJob",
+    "WorkerFailed",
     "WorkerMessage",
     "WorkerReady",
 ]
@@ -83,6 +84,10 @@ class WorkerReady(msgspec.Struct, frozen=True, tag=True):
     has_credentials_callback: bool = False
 
 
+class WorkerFailed(msgspec.Struct, frozen=True, tag=True):
+    """Reports that the process is exiting because of an error of its own, such as a rejected password."""
+
+
 class CredentialsUpdate(msgspec.Struct, frozen=True, tag=True):
     """Passes on the result of the credentials callback, which the supervisor cannot call because it is user code."""
 
@@ -90,7 +95,7 @@ class CredentialsUpdate(msgspec.Struct, frozen=True, tag=True):
 
 
 SupervisorMessage: TypeAlias = HealthRequest | Handover | ShutdownRequest
-WorkerMessage: TypeAlias = WorkerReady | CredentialsUpdate | HealthReport | MetricsReport | ExitReport
+WorkerMessage: TypeAlias = WorkerReady | CredentialsUpdate | HealthReport | MetricsReport | ExitReport | WorkerFailed
 
 
 class ControlChannel:

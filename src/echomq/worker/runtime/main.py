@@ -11,8 +11,9 @@ from typing import Final, NoReturn
 
 import msgspec
 
-from echomq._utils.signals import handle_signals, unblock_signals
+from echomq._utils.signals import STOP_SIGNALS, InterruptCounter, handle_signals, unblock_signals
 from echomq.errors import EchoMQError
+from echomq.worker.programs import PROGRAMS
 from echomq.worker.runtime.config import RuntimeConfig
 from echomq.worker.runtime.exit import ExitReason, ExitReport, WorkerExitCode, format_exit_report, report_fatal_error
 from echomq.worker.runtime.loader import load_app, select_queues
@@ -21,13 +22,15 @@ from echomq.worker.runtime.metrics import MetricsRenderer
 from echomq.worker.runtime.monitors import run_monitors, stop_when_idle
 from echomq.worker.runtime.process import create_worker, run_event_loop
 from echomq.worker.runtime.supervisor import Supervisor
+from echomq.worker.shutdown import ShutdownPhase
 from echomq.worker.subprocesses import exec_interpreter
-from echomq.worker.worker import arun_until_signal
+from echomq.worker.worker import Worker
 
 __all__ = ["main", "run_single_process", "run_supervisor"]
 
 # These end a process by default. Not every system has all of them.
 _STRAY_SIGNALS: Final = ("USR2", "ALRM", "VTALRM", "PROF", "IO", "PWR", "STKFLT", "XCPU")
+_PRESSES_TO_CANCEL: Final = 2  # Of Ctrl-C. One more ends the process.
 
 
 def run_supervisor(config: RuntimeConfig, entry_point: Callable[[str], int] | None = None) -> NoReturn:
@@ -64,15 +67,33 @@ def run_single_process(config: RuntimeConfig) -> int:
     _survive_stray_signals()
     worker = create_worker(app, select_queues(app, config.queues), config, None)
     reason = ExitReason(worker)
+    _stop_on_signals(worker)
 
     async def serve() -> None:
-        async with app, run_monitors(reason, [stop_when_idle(app, worker, reason)] if config.burst else []):
-            await arun_until_signal(worker)
+        monitors = [stop_when_idle(app, worker, reason)] if config.burst else []
+        async with app, PROGRAMS.watch(), run_monitors(reason, monitors):
+            await worker.arun(ctrl_c_raises=False)
 
-    run_event_loop(serve())
+    run_event_loop(serve(), reason)
     report = reason.build_report()
     _print_report(report, config)
     return WorkerExitCode.OK if report.is_clean and reason.code != WorkerExitCode.FAILED else WorkerExitCode.FAILED
+
+
+def _stop_on_signals(worker: Worker) -> None:
+    """Handle signals until the process exits, which may be long after the worker has stopped if a thread still runs."""
+    interrupts = InterruptCounter()
+
+    def stop(signum: int) -> None:
+        if (presses := interrupts.record(signum)) > _PRESSES_TO_CANCEL:
+            os._exit(WorkerExitCode.FAILED)
+        PROGRAMS.record_signal()
+        PROGRAMS.record_stop()
+        worker.shut_down(ShutdownPhase.IMMEDIATE if presses == _PRESSES_TO_CANCEL else ShutdownPhase.GRACEFUL)
+
+    handle_signals(STOP_SIGNALS, stop)
+    if signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
+        handle_signals([signal.SIGUSR1], lambda _: worker.log_stacks())
 
 
 def _survive_stray_signals() -> None:

@@ -43,12 +43,13 @@ from echomq.worker.runtime.control import (
     HealthRequest,
     ShutdownRequest,
     SupervisorMessage,
+    WorkerFailed,
     WorkerReady,
 )
 from echomq.worker.runtime.exit import REASON_STUCK, ExitReason, ForceExitTimer, WorkerExitCode, report_fatal_error
 from echomq.worker.runtime.health import HealthMonitor
 from echomq.worker.runtime.loader import load_app, select_queues, wrap_lifespan
-from echomq.worker.runtime.log_config import configure_logging
+from echomq.worker.runtime.log_config import LOG, configure_logging
 from echomq.worker.runtime.metrics_report import MetricsReport
 from echomq.worker.runtime.monitors import Monitor, enforce_memory_limit, run_monitors, stop_when_idle
 from echomq.worker.runtime.watchdog import is_suspended
@@ -88,10 +89,14 @@ def main(socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, config_j
     configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
     timer = ForceExitTimer()
     timer.start()
+    channel = ControlChannel(socket_fd)
     code: int = WorkerExitCode.FAILED
     try:
-        code = _WorkerProcess(config, timer, ControlChannel(socket_fd), JobTable(table_fd), lock_fd).run()
-    except (EchoMQError, OSError) as error:
+        code = _WorkerProcess(config, timer, channel, JobTable(table_fd), lock_fd).run()
+    except BaseException as error:
+        channel.send(WorkerFailed())
+        if not isinstance(error, EchoMQError | OSError):
+            raise
         code = report_fatal_error(error)
     finally:
         for signum in CONTROL_SIGNALS:
@@ -130,13 +135,12 @@ class _WorkerProcess:
         self._timer.limit_worker_shutdown(self._worker, self._config)
         self._timer.on_timeout = self._send_report
         self._worker.add_shutdown_callback(self._request_replacement)
-        handle_signals(STOP_SIGNALS, self._handle_stop_signal)
+        handle_signals([*STOP_SIGNALS, signal.SIGUSR2], self._handle_signal)
         handle_signals(STACK_SIGNALS, lambda _: self._worker.log_stacks())
-        handle_signals([signal.SIGUSR2], lambda _: self._worker.shut_down(ShutdownPhase.DRAINING))
         self._channel.listen(self._receive)
 
         with _tune_garbage_collector(self._config.options.concurrency):
-            blockers = run_event_loop(self._serve())
+            blockers = run_event_loop(self._serve(), self._reason)
 
         self._send_report()
         blockers += [f"job {job_id}" for job_id in self._worker.current_report().still_running]
@@ -217,11 +221,11 @@ class _WorkerProcess:
                 )
             self._handed_over.set()
 
-    def _handle_stop_signal(self, _signum: int) -> None:
-        """Stop gracefully, however often it arrives. Only the supervisor makes a shutdown immediate."""
-        PROGRAMS.record_signal()
-        self._table[TableField.IS_RETIRING] = True
-        self._worker.shut_down(ShutdownPhase.GRACEFUL)
+    def _handle_signal(self, signum: int) -> None:
+        """Drain. Only the supervisor sets a deadline: a job that signals its own process would restart forever."""
+        if signum in STOP_SIGNALS:
+            PROGRAMS.record_signal()
+        self._worker.shut_down(ShutdownPhase.DRAINING)
 
     def _request_replacement(self, phase: ShutdownPhase) -> None:
         if phase is ShutdownPhase.DRAINING:
@@ -297,28 +301,34 @@ def _tune_garbage_collector(concurrency: int) -> Iterator[None]:
         gc.unfreeze()  # Frozen objects would not be finalized at exit.
 
 
-def run_event_loop(main: Coroutine[Any, Any, None]) -> list[str]:
-    """Like `asyncio.run`, but return the names of coroutines that ignore cancellation instead of waiting for them."""
+def run_event_loop(main: Coroutine[Any, Any, None], reason: ExitReason) -> list[str]:
+    """Like `asyncio.run`, but return the names of coroutines that ignore cancellation instead of waiting for them.
+
+    If other code ends the loop, as `sys.exit` in a background task does, the loop resumes and the worker drains.
+    """
     loop_module = importlib.import_module("uvloop" if find_spec("uvloop") else "asyncio")
     loop: asyncio.AbstractEventLoop = loop_module.new_event_loop()
     executor = ThreadPoolExecutor(thread_name_prefix="asyncio")
     loop.set_default_executor(executor)
     main_task = loop.create_task(main)
     try:
-        loop.run_until_complete(main_task)
+        while not main_task.done():
+            try:
+                loop.run_until_complete(main_task)
+            except (SystemExit, KeyboardInterrupt, RuntimeError) as error:  # RuntimeError follows `loop.stop()`.
+                if not main_task.done():
+                    LOG.error("The event loop was interrupted by %r; exiting after the running jobs", error)
+                    reason.request_stop("event loop interrupted", WorkerExitCode.LIMIT_REACHED)
+        main_task.result()
     finally:
-        stuck = loop.run_until_complete(_cancel_remaining_tasks(main_task))
+        stuck = loop.run_until_complete(_cancel_remaining_tasks())
         executor.shutdown(wait=False, cancel_futures=True)
         if not stuck:
             loop.close()
     return stuck
 
 
-async def _cancel_remaining_tasks(main_task: asyncio.Task[None]) -> list[str]:
-    if not main_task.done():
-        # Another task raised SystemExit. Stop the worker first, while it can still release its jobs.
-        main_task.cancel()
-        await asyncio.wait({main_task})
+async def _cancel_remaining_tasks() -> list[str]:
     tasks = asyncio.all_tasks() - {asyncio.current_task()}
     for task in tasks:
         task.cancel()

@@ -164,7 +164,8 @@ class Supervisor:
             if not (child.has_finished_burst or self._stopping.is_set()):
                 await self._handle_exit(child, backoff, wakeup)
             elif has_predecessors:  # They may leave jobs behind, which need another process.
-                await self._wait_for_draining(number, 0)
+                for predecessor in self._draining(number):
+                    await predecessor.wait_until(ProcessState.EXITED)
             else:
                 break
         await asyncio.gather(*retired)
@@ -174,12 +175,19 @@ class Supervisor:
         return [child for child in children if child.is_retired and child.state is not ProcessState.EXITED]
 
     async def _wait_for_draining(self, number: int, limit: int) -> None:
-        """Wait until at most `limit` earlier processes are still draining, which bounds the memory used."""
+        """Wait until at most `limit` earlier processes are still draining, which bounds the memory used.
+
+        After `drain_timeout`, all of them are ended. Their jobs are then retried in one process, instead of one each.
+        """
+        timeout_s = self._config.drain_timeout
         while len(draining := self._draining(number)) > limit:
             if limit and not (self._stopping.is_set() or self._is_quiet):
                 pids = ", ".join(str(child.pid) for child in draining)
                 LOG.warning("Reached --max-draining: process %d is replaced when one of pids %s exits", number, pids)
-            await wait_for_any(*(child.wait_until(ProcessState.EXITED) for child in draining))
+            await wait_for_any(*(child.wait_until(ProcessState.EXITED) for child in draining), timeout_s=timeout_s)
+            if len(self._draining(number)) == len(draining) and not self._is_quiet:
+                for child in draining:
+                    child.end_draining()
 
     async def _supervise(self, child: ChildProcess) -> None:
         """Follow a process until it has exited and its jobs are recovered."""
@@ -314,7 +322,7 @@ class Supervisor:
             action = "logging the stacks of running jobs"
             for child in self._children:
                 child.log_stacks()
-        elif self._interrupts.is_second_interrupt(signum):
+        elif self._interrupts.record(signum) > 1:
             action = "cancelling running jobs"
             self._stop(REASON_SIGNAL, ShutdownPhase.IMMEDIATE)
         elif self._stopping.is_set():

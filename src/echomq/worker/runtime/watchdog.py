@@ -34,6 +34,7 @@ _MAX_LOGGED_JOBS: Final = 10
 _UNRESPONSIVE_MS: Final = 2_000
 """How long the event loop must be silent before an overdue job gets the process killed instead of drained."""
 _BLOCKED_OTHERS: Final = "Job blocked the event loop beyond the timeout of another job"
+_BLOCKED_REPLACEMENT: Final = "Job kept its process from exiting beyond --drain-timeout"
 _ERROR_LOST: Final = "The attempt failed, but its worker process exited before it could record the error"
 
 
@@ -60,6 +61,7 @@ class Watchdog:
         self._tick_ms = min(lease_ms // 10, _MAX_TICK_MS)
         self._log_throttles = [LogThrottle() for _ in self._keys]
         self._timed_out: list[TableRecord] | None = None
+        self._blame = _BLOCKED_OTHERS  # The error of a job that is timed out before its own deadline.
 
     async def aclose(self) -> None:
         """Disconnect from the server."""
@@ -93,6 +95,12 @@ class Watchdog:
                 self._timed_out = timed_out
                 return timed_out
 
+    def time_out_running_jobs(self) -> None:
+        """Have `recover_jobs` treat every job that is running now as timed out."""
+        running = (RecordState.RUNNING, RecordState.INACTIVE)
+        self._timed_out = [record for record in self._table.records() if record.state in running]
+        self._blame = _BLOCKED_REPLACEMENT
+
     async def recover_jobs(self) -> list[TimedOutJob]:
         """After any exit but a crash, release the jobs that are left. Return the timed-out ones instead."""
         now_ms = SYSTEM_CLOCK.monotonic_ms()
@@ -107,7 +115,7 @@ class Watchdog:
                 self._keys[record.queue_number].queue,
                 str(record.job_id),
                 record.token,
-                None if record.is_overdue(now_ms) else _BLOCKED_OTHERS,
+                None if record.is_overdue(now_ms) else self._blame,
                 self._keys[record.queue_number].shard,
             )
             for record in timed_out
