@@ -7,13 +7,15 @@ that such text cannot forge a log line or control a terminal.
 import contextlib
 import importlib
 import logging
+import os
 import re
 import select
 import sys
+import time
 import traceback
 from collections.abc import Iterable, Sequence
 from types import TracebackType
-from typing import Final
+from typing import Any, Final
 
 from echomq.errors import CANCELLED, parse_dead_reason
 from echomq.protocol import Completed, Dead, Delayed, Released, Scheduled
@@ -30,9 +32,11 @@ __all__ = [
     "LOG",
     "DefaultHandler",
     "JobLogFilter",
+    "TextLogFormatter",
     "describe_shard",
     "enable_loggers",
     "finish_logging_setup",
+    "is_job_event",
     "log_ack",
     "log_completed_jobs",
     "log_job_event",
@@ -79,6 +83,32 @@ class JobLogFilter(logging.Filter):
         return True
 
 
+def is_job_event(fields: dict[str, Any]) -> bool:
+    """Return whether a record comes from `log_job_event`, which appends the job fields to the message."""
+    return "event" in fields and fields["name"].startswith("echomq.")
+
+
+class TextLogFormatter(logging.Formatter):
+    """Formats a record as `time level [pid] logger message [job fields]`."""
+
+    def __init__(self, *, with_pid: bool = False) -> None:
+        super().__init__()
+        self._with_pid = with_pid
+
+    def format_prefix(self, created: float, level: str, pid: int | None, logger: str) -> str:
+        """Return the part of a line that precedes the message."""
+        timestamp = f"{time.strftime(self.default_time_format, self.converter(created))},{int(created % 1 * 1000):03d}"
+        return f"{timestamp} {level} {pid} {logger} " if self._with_pid else f"{timestamp} {level} {logger} "
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - overrides logging.Formatter
+        """Append the job fields, except to the worker's job events, which already contain them."""
+        line = self.format_prefix(record.created, record.levelname, record.process, record.name) + record.message
+        if is_job_event(record.__dict__) or not getattr(record, "job_id", ""):
+            return line
+        details = " ".join(f"{name}={value}" for name in JOB_FIELDS if (value := getattr(record, name, "")))
+        return f"{line} [{details}]"
+
+
 class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
     """Writes the records that none of the application's handlers receive to stderr.
 
@@ -94,35 +124,37 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
         super().__init__()
         self.requested_level = level
         self.log_completed = log_completed
-        self._batch: list[logging.LogRecord] | None = None
 
     def handle(self, record: logging.LogRecord) -> bool:
-        """Write a record, or keep it for `finish_batch` if it is about a completed job."""
-        if record.name == COMPLETED_LOG.name and (batch := self._batch) is not None:
-            batch.append(record)
-            return True
+        """Write a record, unless another handler receives it."""
         if self._has_other_handler(logging.getLogger(record.name)):
             return False
         _add_job_fields(record)
         return super().handle(record)
 
-    def start_batch(self) -> None:
-        """Collect the records of completed jobs, so that they can share a write. Others are never held back."""
-        self._batch = []
+    def write_completed(self, jobs: Sequence[ActiveJob]) -> bool:
+        """Write the `completed` lines of jobs without creating records, unless anything else would see those.
 
-    def finish_batch(self) -> None:
-        """Write the collected records."""
-        records, self._batch = self._batch, None
-        if not records or self._has_other_handler(COMPLETED_LOG):
-            return
-        if self.filters:
-            for record in records:
-                super().handle(record)
-            return
+        Returns:
+            Whether the lines were written.
+        """
+        if (
+            type(self.formatter) is not TextLogFormatter
+            or not self.log_completed
+            or self.level > logging.INFO
+            or self.filters
+            or COMPLETED_LOG.filters
+            or self._has_other_handler(COMPLETED_LOG)
+            or logging.getLogRecordFactory() is not logging.LogRecord
+            or logging.Logger.callHandlers.__module__ != "logging"  # Sentry replaces it.
+        ):
+            return False
+        prefix = self.formatter.format_prefix(time.time(), "INFO", os.getpid(), COMPLETED_LOG.name)
         try:
-            self._write_lines(map(self.formatter.format if self.formatter else self.format, records))
+            self._write_lines([f"{prefix}Job completed [{_describe_job(job)}]" for job in jobs])
         except Exception:
-            self.handleError(records[0])
+            self.handleError(logging.makeLogRecord({"msg": "Job completed"}))
+        return True
 
     def _write_lines(self, lines: Iterable[str]) -> None:
         """Write at most `PIPE_BUF` bytes at a time, because a pipe may interleave larger writes of other processes."""
@@ -194,12 +226,10 @@ def log_job_event(
         enable_loggers()
     if not logger.isEnabledFor(level):
         return
-    fields: dict[str, object] = {"event": event}
-    suffix = _describe_job(job, fields)
-    args = (*(_escape_argument(arg, _UNSAFE_IN_LINE) for arg in args), suffix)
+    args = (*(_escape_argument(arg, _UNSAFE_IN_LINE) for arg in args), _describe_job(job))
     file, line, function, _ = logger.findCaller(stacklevel=2)
     record = logger.makeRecord(logger.name, level, file, line, f"{message} [%s]", args, None, function)
-    vars(record).update(fields)
+    vars(record).update(_job_fields(job), event=event)
     record.exc_text = _escape_block(details) or None
     if error is not None:
         with contextlib.suppress(BaseException):  # If the exception is too broken to format, spare the handlers too.
@@ -218,15 +248,10 @@ def log_completed_jobs(jobs: Sequence[ActiveJob]) -> None:
     if not jobs or not COMPLETED_LOG.isEnabledFor(logging.DEBUG):
         return
     default = logging.lastResort if isinstance(logging.lastResort, DefaultHandler) else None
-    level = logging.INFO if default is not None and default.log_completed else logging.DEBUG
-    if default is not None:
-        default.start_batch()
-    try:
+    if default is None or not default.write_completed(jobs):
+        level = logging.INFO if default is not None and default.log_completed else logging.DEBUG
         for record in _create_completed_records(jobs, level):
             COMPLETED_LOG.handle(record)
-    finally:
-        if default is not None:
-            default.finish_batch()
 
 
 def _create_completed_records(jobs: Sequence[ActiveJob], level: int) -> list[logging.LogRecord]:
@@ -235,17 +260,16 @@ def _create_completed_records(jobs: Sequence[ActiveJob], level: int) -> list[log
     can_copy = logging.getLogRecordFactory() is logging.LogRecord
     records: list[logging.LogRecord] = []
     for job in jobs:
+        message, args = "Job completed [%s]", (_describe_job(job),)
         if can_copy and records:
             record = object.__new__(logging.LogRecord)
-            fields = record.__dict__ = records[0].__dict__.copy()
-            record.args = (_describe_job(job, fields),)
+            record.__dict__ = records[0].__dict__.copy()
+            record.args = args
         else:
-            fields = {"event": "completed"}
-            message, args = "Job completed [%s]", (_describe_job(job, fields),)
             record = logger.makeRecord(
                 logger.name, level, code.co_filename, code.co_firstlineno, message, args, None, code.co_name
             )
-            record.__dict__.update(fields)
+        vars(record).update(_job_fields(job), event="completed")
         records.append(record)
     return records
 
@@ -360,28 +384,31 @@ def _format_traceback(error: BaseException, trace: TracebackType | None) -> str:
     return _escape_block("".join(traceback.format_exception(type(error), error, trace, limit=-_MAX_FRAMES)))
 
 
-def _describe_job(job: ActiveJob, fields: dict[str, object]) -> str:
-    """Store the `JOB_FIELDS` and the duration in `fields`, and return the known ones as `name=value` pairs."""
-    task = fields["task"] = _escape(job.task_name)
-    job_id = fields["job_id"] = _escape(str(job.job_id))
-    queue = fields["queue"] = job.queue
-    lane = fields["lane"] = _escape(job.lane) if job.lane else ""
-    attempt = fields["attempt"] = job.attempt
-    duration = job.duration
-    if duration is not None:
-        duration = round(duration * 1e6) / 1e6  # Several times faster than `round(duration, 6)`.
-    fields["duration"] = duration
-    return (
-        f"{f'task={task} ' if task else ''}job_id={job_id}{f' queue={queue}' if queue else ''}"
+def _describe_job(job: ActiveJob) -> str:
+    """Return those of the `JOB_FIELDS` and the duration that are known, as `name=value` pairs."""
+    task, queue, lane, attempt, duration = job.task_name, job.queue, job.lane, job.attempt, job.duration
+    return _escape(
+        f"{f'task={task} ' if task else ''}job_id={job.job_id!s}{f' queue={queue}' if queue else ''}"
         f"{f' lane={lane}' if lane else ''}{f' attempt={attempt}' if attempt else ''}"
         f"{'' if duration is None else f' duration={duration:.3f}s'}"
     )
 
 
+def _job_fields(job: ActiveJob) -> dict[str, object]:
+    duration = job.duration
+    return {
+        "task": _escape(job.task_name),
+        "job_id": _escape(str(job.job_id)),
+        "queue": job.queue,
+        "lane": _escape(job.lane or ""),
+        "attempt": job.attempt,
+        "duration": None if duration is None else round(duration * 1e6) / 1e6,
+    }
+
+
 def _add_job_fields(record: logging.LogRecord) -> None:
-    fields: dict[str, object] = {}
-    if (job := CURRENT_JOB.get() or _find_job_argument(record)) is not None:
-        _describe_job(job, fields)
+    job = CURRENT_JOB.get() or _find_job_argument(record)
+    fields = {} if job is None else _job_fields(job)
     for name in JOB_FIELDS:
         vars(record).setdefault(name, fields.get(name, ""))
 

@@ -21,11 +21,11 @@ from echomq.worker.log import (
     JOB_FIELDS,
     LOG,
     DefaultHandler,
+    TextLogFormatter,
     log_ack,
     log_completed_jobs,
     log_job_event,
 )
-from echomq.worker.runtime.log_config import TextLogFormatter
 from tests.unit.worker.helpers import make_active_job, make_job_id
 
 JOB_ID = make_job_id()
@@ -204,6 +204,19 @@ def test_completed_jobs_share_atomic_writes(caplog: pytest.LogCaptureFixture) ->
     assert len(writes) < len(jobs) / 2
     assert all(text.endswith("\n") and len(text.encode()) <= select.PIPE_BUF for text in writes)
     assert re.findall(r"job_id=(\w+)", "".join(writes)) == [str(job.job_id) for job in jobs]
+
+
+def test_completed_lines_are_the_same_with_and_without_records(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG, "echomq.worker")
+    jobs = make_jobs(3)
+    jobs[1].task_name, jobs[1].started_at, jobs[1].finished_at = FORGED, 1.0, 1.5
+    with only_default_handler() as handler:
+        log_completed_jobs(jobs)
+        handler.addFilter(lambda _: True)
+        log_completed_jobs(jobs)
+    assert len(handler.stream.writes) == 1 + len(jobs)
+    lines = re.sub(r"(?m)^[\d-]{10} [\d:]{8},\d{3} ", "", handler.stream.getvalue()).splitlines()
+    assert lines[:3] == lines[3:]
 
 
 def test_default_handler_applies_its_filters_to_completed_jobs(caplog: pytest.LogCaptureFixture) -> None:

@@ -12,14 +12,13 @@ from pythonjsonlogger.msgspec import MsgspecFormatter
 
 from echomq.errors import InvalidOptionError
 from echomq.worker.execution.process_main import SETUP_HOOK_VARIABLE
-from echomq.worker.log import JOB_FIELDS, DefaultHandler
+from echomq.worker.log import JOB_FIELDS, DefaultHandler, TextLogFormatter, is_job_event
 
 __all__ = [
     "LEVELS",
     "LOG",
     "JsonLogFormatter",
     "LogFormat",
-    "TextLogFormatter",
     "configure_logging",
     "configure_task_process_logging",
 ]
@@ -79,42 +78,6 @@ def configure_task_process_logging() -> None:
     configure_logging(LogFormat(log_format), level, log_completed=True, with_pid=True)
 
 
-def _is_job_event(fields: dict[str, Any]) -> bool:
-    """Return whether a record comes from `log_job_event`, which appends the job fields to the message."""
-    return "event" in fields and fields["name"].startswith("echomq.")
-
-
-class TextLogFormatter(logging.Formatter):
-    """Formats a record as `time level [pid] logger message [job fields]`."""
-
-    def __init__(self, *, with_pid: bool = False) -> None:
-        super().__init__()
-        self._with_pid = with_pid
-        self._last_prefix: tuple[object, str] = (None, "")
-
-    def format(self, record: logging.LogRecord) -> str:
-        """Return the line, followed by any traceback."""
-        if record.exc_info or record.exc_text or record.stack_info:
-            return super().format(record)
-        record.message = record.getMessage()
-        return self.formatMessage(record)
-
-    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - overrides logging.Formatter
-        """Append the job fields, except to the worker's job events, which already contain them."""
-        # The records of a batch of completed jobs have the same prefix.
-        key = (record.created, record.levelname, record.process, record.name)
-        last_key, prefix = self._last_prefix
-        if key != last_key:
-            pid = f"{record.process} " if self._with_pid else ""
-            prefix = f"{self.formatTime(record)} {record.levelname} {pid}{record.name} "
-            self._last_prefix = (key, prefix)
-        line = prefix + record.message
-        if _is_job_event(record.__dict__) or not getattr(record, "job_id", ""):
-            return line
-        details = " ".join(f"{name}={value}" for name in JOB_FIELDS if (value := getattr(record, name, "")))
-        return f"{line} [{details}]"
-
-
 class JsonLogFormatter(MsgspecFormatter):
     """Formats a record as one line of JSON, using python-json-logger's standard field names."""
 
@@ -129,7 +92,7 @@ class JsonLogFormatter(MsgspecFormatter):
 
     def process_log_record(self, log_data: dict[str, Any]) -> dict[str, Any]:
         """Drop empty and duplicated job fields, and convert the values passed in `extra`."""
-        if _is_job_event(log_data):
+        if is_job_event(log_data):
             log_data["message"] = log_data["message"].rsplit(" [", 1)[0]
         for name, value in list(log_data.items()):
             if name in JOB_FIELDS and value == "":

@@ -5,9 +5,9 @@ import logging
 
 from echomq import ConnectionOptions
 from echomq.protocol.ids import JobId
-from echomq.worker.log import JobLogFilter
+from echomq.worker.log import JobLogFilter, TextLogFormatter
 from echomq.worker.runtime.exit import ExitReport, format_exit_report
-from echomq.worker.runtime.log_config import JsonLogFormatter, TextLogFormatter
+from echomq.worker.runtime.log_config import JsonLogFormatter
 from echomq.worker.shutdown import ShutdownReport
 from echomq.worker.stats import WorkerStats
 
