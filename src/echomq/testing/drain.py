@@ -332,7 +332,7 @@ class Drain:
                 queue.events.record_ack(job, action, verdict)
             await queue.workflows.pump()  # Even if the drain stops here, workflows reflect the outcome.
             if isinstance(verdict, Completed):
-                queue.executor.hooks.dispatch_success(job)
+                queue.executor.hooks.dispatch_success([job])
             elif isinstance(verdict, Scheduled | Dead):
                 queue.executor.hooks.dispatch_failure(job, action, is_dead=isinstance(verdict, Dead))
             await queue.executor.hooks.wait_idle()

@@ -251,9 +251,9 @@ class QueueConsumer:
         self.queue.recently_scheduled.append(job_id)
         self._fetcher.job_scheduled(delay_ms)
 
-    def job_completed(self, job: ActiveJob) -> None:
-        """Run the job's hooks."""
-        if (hooks := self.executor.hooks.dispatch_success(job)) is not None:
+    def jobs_completed(self, jobs: Sequence[ActiveJob]) -> None:
+        """Run the jobs' hooks."""
+        for hooks in self.executor.hooks.dispatch_success(jobs):
             hooks.add_done_callback(lambda _: self.run_queue.wake_fetcher())
 
     def job_failed(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> None:

@@ -99,8 +99,8 @@ class AckListener(Protocol):
     def job_scheduled(self, job_id: JobId, delay_ms: int) -> None:
         """A job has been retried or deferred."""
 
-    def job_completed(self, job: ActiveJob) -> None:
-        """A job has been completed."""
+    def jobs_completed(self, jobs: Sequence[ActiveJob]) -> None:
+        """Jobs have been completed."""
 
     def job_failed(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> None:
         """A job has been retried or dead-lettered."""
@@ -437,11 +437,11 @@ class AckRecorder:
         if self._metrics is not None:
             self._metrics.record_completed(jobs)
         log_completed_jobs(jobs)
+        self._listener.jobs_completed(jobs)
         for ack in acks:
             ack.is_recorded = True
             if self._events is not None:
                 self._events.record_ack(ack.job, ack.action, Completed(ack.job.job_id))
-            self._listener.job_completed(ack.job)
             if self._shutdown_report.is_started:
                 self._shutdown_report.record_ack(ack.job.job_id, Completed(ack.job.job_id))
 
@@ -538,7 +538,7 @@ class AckRecorder:
                 is_dead = isinstance(ack.action, BuryAction) or job.is_last_attempt
                 self._report(ack, Dead(job.job_id) if is_dead else Scheduled(job.job_id))
             elif isinstance(ack.action, Completion) and isinstance(verdict, Gone):
-                self._listener.job_completed(job)
+                self._listener.jobs_completed([job])
         else:
             self._stats.stale += 1
             reason = (
@@ -553,7 +553,7 @@ class AckRecorder:
         if isinstance(verdict, Scheduled | Dead):
             self._record_failed(ack.job, ack.action, is_dead=isinstance(verdict, Dead))
         elif isinstance(verdict, Completed):
-            self._listener.job_completed(ack.job)
+            self._listener.jobs_completed([ack.job])
 
     def _record_failed(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> None:
         if self._metrics is not None:

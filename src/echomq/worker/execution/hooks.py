@@ -56,11 +56,11 @@ class OutcomeHooks:
         self._threads = threads
         self._context_vars = copy_context()
 
-    def dispatch_success(self, job: ActiveJob) -> asyncio.Task[None] | None:
-        """Start the hooks for a job whose completion the server has accepted, if there are any."""
-        if not self._on_success:
-            return None
-        return self._start(self._run(self._on_success, job, Context(job, self._backend), _result_of(job)))
+    def dispatch_success(self, jobs: Sequence[ActiveJob]) -> list[asyncio.Task[None]]:
+        """Start the hooks for jobs whose completion the server has accepted, if there are any."""
+        if not (hooks := self._on_success):
+            return []
+        return [self._start(self._run(hooks, job, Context(job, self._backend), _result_of(job))) for job in jobs]
 
     def dispatch_failure(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> asyncio.Task[None] | None:
         """Start the hooks for a job that the server has retried or dead-lettered, if there are any."""

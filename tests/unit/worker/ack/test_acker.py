@@ -92,7 +92,7 @@ class AckerHarness:
         self.acked: list[tuple[JobId, AckVerdict | None]] = []
         self.scheduled: list[int] = []
         self.completed: list[ActiveJob] = []
-        listener = Mock(job_scheduled=lambda _, ms: self.scheduled.append(ms), job_completed=self.completed.append)
+        listener = Mock(job_scheduled=lambda _, ms: self.scheduled.append(ms), jobs_completed=self.completed.extend)
         report = Mock(record_ack=lambda job_id, verdict, **_: self.acked.append((job_id, verdict)))
         recorder = AckRecorder("q", self.active, self.stats, listener, report=report)
         self.acker = Acker(
