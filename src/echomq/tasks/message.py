@@ -132,12 +132,13 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         unique.check_parameters(definition.name, codec.names)
         return unique.build_key(definition.name, options.lane, codec.canonicalize(self.arguments, unique.by))
 
-    def to_job(self, job_id: JobId, payload: bytes) -> NewJob:
-        """Return the job to send to the server, given its id and the result of `payload()`."""
+    def to_job(self, job_id: JobId, payload: bytes, expires_at: int | None = None) -> NewJob:
+        """Return the job to send to the server, given its id and the results of `payload()` and `expires_at()`."""
         options = self.options
         delay_ms, key = options.delay_ms, None
         if options.unique is not None:
             delay_ms, key = options.effective_delay_ms, self.unique_key()
+            key = key and msgspec.structs.replace(key, expires_at_ms=expires_at)
         return NewJob(
             job_id, payload, options.max_attempts, options.lane, options.priority, delay_ms, options.at_ms, key
         )

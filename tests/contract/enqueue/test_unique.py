@@ -15,7 +15,7 @@ from echomq.protocol import (
     UniqueKey,
     UniqueRule,
 )
-from echomq.protocol.ack.calls import complete, release
+from echomq.protocol.ack.calls import bury, complete, release
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import enqueue_unique, sweep_unique
 from echomq.protocol.ids import JobId
@@ -194,6 +194,19 @@ def test_debounced_job_waits_for_the_running_one_and_replaces_its_next_attempt(
     after = case.body.dump()
     assert run(get_state(keys, J2)) is JobState.PENDING
     assert not {keys.job(J1), keys.lua_only} & after.keys()
+
+
+def test_job_that_is_being_cancelled_is_followed_instead_of_absorbing_a_duplicate(case: Case) -> None:
+    run, keys = case.body.run, case.keys
+    case.given(with_key(case.seed().active(J1, 1, expires=9, cancel=b""), J1))
+    assert run(enqueue_unique(keys, J2, b"x", FINISHED)) == Enqueued(J2)
+    assert run(enqueue_unique(keys, J3, b"x", FINISHED)) == Duplicate(J2)
+    run(promote(keys))
+    assert run(get_state(keys, J2)) is JobState.SCHEDULED
+    run(bury(keys, J1, Token(1), error="cancelled"))
+    case.body.advance(1)
+    run(promote(keys))
+    assert [run(get_state(keys, job)) for job in (J1, J2)] == [JobState.DEAD, JobState.PENDING]
 
 
 def test_cancelling_a_following_job_lets_the_module_serve_the_queue_again(case: Case) -> None:

@@ -285,3 +285,28 @@ def test_invalid_options_are_rejected_before_anything_is_enqueued(app: EchoMQ, t
         with pytest.raises(InvalidOptionError):
             mistake()
     assert test.enqueued() == []
+
+
+@pytest.mark.parametrize("in_bulk", [False, True])
+def test_expired_job_does_not_absorb_a_duplicate(app: EchoMQ, test: MemoryApp, in_bulk: bool) -> None:
+    @app.task(unique=True, expires_in=60)
+    def refresh() -> None: ...
+
+    first = refresh.enqueue_many([()])[0] if in_bulk else refresh.enqueue()
+    test.clock.advance(59)
+    assert refresh.enqueue() == first
+    test.clock.advance(2)
+    second = refresh.enqueue()
+    test.drain()
+    assert [job.status().reasons[0].code for job in (first, second)] == ["expired", "completed"]
+
+
+def test_job_that_started_before_its_deadline_keeps_blocking(app: EchoMQ, test: MemoryApp) -> None:
+    @app.task(unique=True, expires_in=60, backoff=3600)
+    def refresh() -> None:
+        raise OSError
+
+    first = refresh.enqueue()
+    test.drain(raise_errors=False)
+    test.clock.advance(61)
+    assert refresh.enqueue() == first

@@ -124,7 +124,9 @@ ENQUEUE_UNIQUE = _creating(
         "period_ms",
         "max_delay_ms",
         "priority",
+        "expires_at",
     ),
+    optional_args=1,
 )
 
 ENQUEUE_MANY = _creating(
@@ -159,7 +161,8 @@ def enqueue_job(keys: QueueKeys, job: NewJob) -> Call[Enqueued | Scheduled | Dup
     if (key := job.unique) is not None:
         transition = ENQUEUE_UNIQUE
         call_keys = (row, keys.dedup(key.dedup_id), keys.unique, keys.schedule, keys.base)
-        args = (job_id, payload, max_attempts, group, *due, *_encode_unique(key), priority or 0)
+        expiry = b"" if key.expires_at_ms is None else check_number("expires_at_ms", key.expires_at_ms)
+        args = (job_id, payload, max_attempts, group, *due, *_encode_unique(key), priority or 0, expiry)
     elif not is_ready:
         transition, call_keys = SCHEDULE, (row, keys.schedule, keys.wake)
         args = (job_id, payload, *due, max_attempts, group, priority)

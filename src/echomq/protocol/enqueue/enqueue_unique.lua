@@ -18,6 +18,7 @@
 --   period_ms     minimum time for which the key is held, or 0
 --   max_delay_ms  how long `debounce` may postpone the job in total, or empty
 --   priority      -100 to 100, or empty for 0
+--   [expires_at]  Unix time in ms after which the job will not start
 -- Reply:
 --   `1`: enqueued
 --   `0`: a job with this id exists
@@ -28,6 +29,9 @@
 --
 -- The holder gets the higher of the two priorities and, until it has been claimed, the earlier due time. With
 -- `debounce`, it gets the new payload, attempt limit and due time instead, and a new job `follows` an unfinished one.
+--
+-- A holder that is being cancelled, or has expired without starting, does not count. The new job `follows` it if it
+-- may be running.
 --@use now_ms
 --@use due_time
 --@use format_int
@@ -47,6 +51,7 @@ end
 local due = mode .. value ~= '' and due_time(mode, value)
 local period = parse_int('period_ms', period_ms, 0, 1e12)
 local deadline = max_delay_ms ~= '' and now + parse_int('max_delay_ms', max_delay_ms, 0, 1e12)
+local expiry = expires_at and expires_at ~= '' and format_int(parse_int('expires_at', expires_at, 0))
 local reply, fields, attempt_limit, job_priority, may_be_limited =
   check_new_job(job_key, id, max_attempts, priority, base .. 'backlog')
 if reply then
@@ -58,6 +63,16 @@ call('ZCARD', schedule_key) -- type check
 local wake_length = or_raise(load_wake_length(base))
 
 local holder, is_fresh = find_holder(base, did, rule)
+local predecessor
+if holder and not (rule == 'debounce' and is_fresh) then
+  local row = call('HMGET', base .. 'job:' .. holder, 'cancel', 'expires_at', 'state', 'started', 'attempts', 'unspent')
+  local is_active = row[3] == 'active'
+  local counted = (parse_counter(row[5] or '') or 0) - (parse_counter(row[6] or '') or 0)
+  local has_run = row[4] or counted > (is_active and 1 or 0)
+  if row[1] or (not has_run and (parse_counter(row[2] or '') or math.huge) <= now) then
+    holder, predecessor = nil, (row[1] or is_active) and holder
+  end
+end
 if holder then
   local holder_key = base .. 'job:' .. holder
   local row = call('HMGET', holder_key, 'attempts', 'duplicates', 'debounce_until', 'priority', 'group')
@@ -76,6 +91,11 @@ if holder then
       call('HSET', holder_key, 'max_attempts', attempt_limit)
     else
       call('HDEL', holder_key, 'max_attempts')
+    end
+    if expiry then
+      call('HSET', holder_key, 'expires_at', expiry)
+    else
+      call('HDEL', holder_key, 'expires_at')
     end
     local old_due = call('ZSCORE', schedule_key, holder)
     if old_due then
@@ -96,7 +116,7 @@ end
 --@use make_ready
 --@use flush_lanes
 
-local predecessor = rule == 'debounce' and find_holder(base, did, 'finished')
+predecessor = predecessor or rule == 'debounce' and find_holder(base, did, 'finished')
 if predecessor then
   call('HLEN', base .. 'lua_only') -- type check
   due = due or now -- Only `promote` keeps the two apart.
@@ -123,6 +143,9 @@ else
 end
 if deadline then
   call('HSET', job_key, 'debounce_until', format_int(deadline))
+end
+if expiry then
+  call('HSET', job_key, 'expires_at', expiry)
 end
 if predecessor then
   call('HSET', job_key, 'follows', predecessor)

@@ -40,12 +40,14 @@ class UniqueKey(Struct, frozen=True, gc=False):
         rule: How long a job holds the key.
         period_ms: The key is also held for this long after the enqueue, unless its job is dead or was deleted.
         max_delay_ms: How long debouncing may postpone the job in total.
+        expires_at_ms: The Unix time at which the job stops blocking duplicates unless it has started.
     """
 
     dedup_id: str
     rule: UniqueRule = UniqueRule.FINISHED
     period_ms: int = 0
     max_delay_ms: int | None = None
+    expires_at_ms: int | None = None
 
 
 class JobOptions(TypedDict, total=False):

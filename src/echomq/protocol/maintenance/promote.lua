@@ -9,7 +9,7 @@
 -- Reply:
 --   `count`: due ids; call again if it equals the limit
 --
--- Ghosts are dropped. Jobs with a corrupt row or lane are dead-lettered. A debounced job that `follows` a running
+-- Ghosts are dropped. Jobs with a corrupt row or lane are dead-lettered. A unique job that `follows` a running
 -- one stays scheduled for another 500 ms. If that one is waiting instead, for example for a retry, it is deleted.
 --@use is_wrong_type
 --@use parse_limit

@@ -54,7 +54,7 @@ class SyncProducer:
         if len(payload) > self._max_payload_bytes:
             raise PayloadTooLargeError("payload", len(payload), self._max_payload_bytes)
         jobs = self._get_jobs(message.definition.queue)
-        job = message.to_job(options.job_id or jobs.try_mint() or jobs.mint(), payload)
+        job = message.to_job(options.job_id or jobs.try_mint() or jobs.mint(), payload, expires_at)
         verdict = jobs.send(job, is_minted=options.job_id is None)
         shard = None if jobs.declared_shards == 1 else shard_of(jobs, job, verdict.job_id)
         return JobHandle(verdict.job_id, message.definition, type(verdict) is not Duplicate, self._backend, shard)
@@ -133,7 +133,7 @@ class SyncProducer:
         missing_ids = sum(message.options.job_id is None for message in messages)
         minted = iter(self._get_jobs(messages[0].definition.queue).mint_many(missing_ids))
         return [
-            message.to_job(message.options.job_id or next(minted), payload)
+            message.to_job(message.options.job_id or next(minted), payload, message.expires_at(now_ms))
             for message, payload in zip(messages, payloads, strict=True)
         ]
 
