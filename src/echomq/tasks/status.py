@@ -86,6 +86,7 @@ class JobStatus:
         server: The server address, for display.
         progress: The last progress report, undecoded. See `fraction` and `message`.
         error: The error of the last failed attempt.
+        cancel_reason: Set, possibly to an empty string, if the job has been asked to stop and has not ended yet.
         unknown_task_count: How many times in a row a worker deferred the job for an unknown task or argument.
         unique_rule: For a unique job, how long it blocks duplicates: `finished`, `started` or `debounce`.
         duplicates: How many enqueues have returned this job instead of creating one.
@@ -125,6 +126,7 @@ class JobStatus:
     server: str | None = None
     progress: bytes | None = None
     error: str | None = None
+    cancel_reason: str | None = None
     unknown_task_count: int = 0
     unique_rule: str | None = None
     duplicates: int = 0
@@ -155,6 +157,7 @@ class JobStatus:
     def reasons(self) -> tuple[WaitReason, ...]:
         """Why the job is or is not running, most important first. Never empty."""
         return (
+            *_cancellation(self),
             *_obstacles(self),
             *_worker_problems(self),
             _describe_state(self),
@@ -163,7 +166,8 @@ class JobStatus:
         )
 
     def __str__(self) -> str:
-        clauses = [reason.message for reason in (_describe_state(self), *_obstacles(self), *_last_attempt(self))]
+        reasons = _describe_state(self), *_cancellation(self), *_obstacles(self), *_last_attempt(self)
+        clauses = [reason.message for reason in reasons]
         clauses += (f"{reason.message} ({reason.hint})" for reason in _worker_problems(self))
         return "; ".join(clauses)
 
@@ -298,6 +302,16 @@ def _describe_dead(status: JobStatus) -> WaitReason:
         return WaitReason(reason.kind, f"{reason.kind} ({_first_line(reason.detail)})")
     message = f"dead after {pluralize(status.attempts, 'attempt')} ({_first_line(status.error or '')})"
     return WaitReason("dead", message, f"run it again with `echomq job retry {status.job_id}`")
+
+
+def _cancellation(status: JobStatus) -> Iterator[WaitReason]:
+    if status.cancel_reason is None:
+        return
+    detail = f" ({_first_line(status.cancel_reason)})" if status.cancel_reason.strip() else ""
+    hint = "the next worker to claim it dead-letters it"
+    if status.state is JobState.ACTIVE:
+        hint = "it stays active until its function returns; a sync task has to check `ctx.cancelled` to stop early"
+    yield WaitReason("cancelling", f"cancellation requested{detail}", hint)
 
 
 def _obstacles(status: JobStatus) -> Iterator[WaitReason]:

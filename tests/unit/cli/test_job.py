@@ -230,3 +230,17 @@ def test_retry_all_spans_batches(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) ->
     result = cli("job retry mail --all --yes --json")
 
     assert result.data == {"queue": "mail", "retried": 22, "skipped_cancelled": 3, "skipped_expired": 0}
+
+
+@pytest.mark.parametrize("reason", ["", "wrong customer"])
+def test_pending_cancellation_is_shown_until_the_job_ends(jobs: Jobs, reason: str) -> None:
+    def shown() -> tuple[bool, str | None, str]:
+        record, why = cli(f"job show mail {job_id} --json").data, cli(f"job why mail {job_id} --json").data
+        return record["cancel_requested"], record["cancel_reason"], why["reasons"][0]["code"]
+
+    job_id = active_job(jobs)
+    assert shown() == (False, None, "running")
+    jobs.cancel(job_id, reason=reason)
+    assert shown() == (True, reason or None, "cancelling")
+    jobs.consumer.bury(job_id, Token(1), error="failed")
+    assert shown() == (False, None, "dead")

@@ -8,7 +8,7 @@ from echomq import EchoMQ
 from echomq.client import BulkProgress
 from echomq.client.records.inspection import DeadGrouper
 from echomq.errors import InvalidOptionError
-from echomq.protocol import Taken
+from echomq.protocol import Taken, Token
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 from echomq.protocol.timing import Every
@@ -177,3 +177,15 @@ def test_frequent_error_is_counted_exactly_among_many_distinct_ones() -> None:
         grouper.add([dead("frequent"), dead("frequent"), *(dead("rare", f"{batch}-{n}") for n in range(250))])
     groups = grouper.groups()
     assert (len(groups), groups[0].message, groups[0].count) == (100, "frequent", 24)
+
+
+@pytest.mark.parametrize("result_ttl", [None, 60])
+def test_completed_job_does_not_count_released_claims(memory: MemoryApp, app: EchoMQ, result_ttl: int | None) -> None:
+    @app.task(result_ttl=result_ttl)
+    def send() -> None: ...
+
+    handle, consumer = send.enqueue(), app.jobs(QUEUE).consumer
+    consumer.claim(lease_ms=1000)
+    consumer.release(handle.job_id, Token(1), unstarted=True)
+    memory.drain()
+    assert (handle.status().state, handle.status().attempts) == (JobState.COMPLETED, 1)

@@ -165,6 +165,7 @@ def show(
                 record["due_at"] = format_datetime(details.due_at)
             elif found.state is JobState.ACTIVE:
                 record["lease_expires_at"] = format_datetime(details.lease_expires_at)
+            is_cancelling = details.status.cancel_reason is not None
             record |= {
                 "attempts": job.started_attempts,
                 "max_attempts": job.max_attempts,
@@ -174,6 +175,8 @@ def show(
                 "unique": job.unique_rule,
                 "dedup_id": job.dedup_id,
                 "duplicates": job.duplicates if job.dedup_id else None,
+                "cancel_requested": is_cancelling if json else is_cancelling or None,
+                "cancel_reason": details.status.cancel_reason or None,
                 "last_error": job.last_error,
                 "died_at": format_timestamp(job.died_at_ms),
                 **bytes_fields("progress", job.progress),

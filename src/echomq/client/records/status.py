@@ -58,6 +58,7 @@ def status_from_row(queue: str, row: StoredJob, state: JobState) -> JobStatus:
         started_at_ms=int(claimed_at) if state is JobState.ACTIVE and claimed_at.isdigit() else None,
         progress=row.progress,
         error=row.last_error,
+        cancel_reason=None if state.is_terminal else row.cancel_reason,
         unknown_task_count=_unknown_task_count(row),
         unique_rule=row.unique_rule,
         duplicates=row.duplicates,

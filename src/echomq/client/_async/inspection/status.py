@@ -65,6 +65,9 @@ class AsyncStatusReader:
     async def _terminal_status(self, jobs: AsyncJobs, job_id: JobId) -> JobStatus:
         match await jobs.get_result(job_id):
             case Finished(attempts=attempts):
+                # A result counts every claim. Only the history knows how many of them started.
+                if attempts > 1 and (record := await find_completed(jobs, job_id)) is not None:
+                    attempts = record.attempt_count
                 return JobStatus(job_id=job_id, state=JobState.COMPLETED, attempts=attempts)
             case Failed(error=error, attempts=attempts):
                 return JobStatus(job_id=job_id, state=JobState.DEAD, attempts=attempts, error=error)
