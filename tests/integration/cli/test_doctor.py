@@ -19,7 +19,9 @@ from echomq.connector.dispatch import NATIVE_COMMANDS
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.embedded.binaries import module_path
+from echomq.protocol import NewSchedule
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.timing import Every
 from tests.support.acl import role_rules
 from tests.support.cli import cli
 from tests.support.connection import execute
@@ -387,3 +389,15 @@ def test_json_structure(real_server: RealServer) -> None:
 def test_defaults_to_embedded_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("ECHOMQ_URL", raising=False)
     assert f"the embedded server in {tmp_path} over a Unix socket" in cli("doctor", ECHOMQ_HOME=str(tmp_path)).stdout
+
+
+def test_notes_schedules_that_no_live_worker_declares(server: RealServer) -> None:
+    with EchoMQ(server.url) as app:
+        app.schedules("mail").register_many(
+            NewSchedule(name=name, trigger=Every(3600), payload=b"", source=source)
+            for name, source in {"manual": None, "kept": "shop.tasks", "removed": "shop.tasks"}.items()
+        )
+    server.execute("HSET", QueueKeys("mail").schedule_record("removed").decode(), "declared_at", "1")
+    server.execute("HSET", QueueKeys("mail").schedule_record("kept").decode(), "declared_at", str(2**50))
+    finding = run_doctor(server.url, "--queue mail")["schedules"]
+    assert (finding.level, finding.facts["schedules"]) == (Level.NOTE, ["removed"])

@@ -1,12 +1,17 @@
 """Checks of the data in queues."""
 
 from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Final
 
 from echomq._utils.text import pluralize
 from echomq.app import EchoMQ
-from echomq.cli.doctor.snapshot import Finding, Level, Permission, problem
+from echomq.cli.doctor.snapshot import Finding, Level, Permission, note, problem
 
-__all__ = ["can_read_queues", "check_lane_counts"]
+__all__ = ["can_read_queues", "check_lane_counts", "check_schedules"]
+
+_MAX_SCHEDULES: Final = 10_000
+"""How many schedules are read per queue. Those that do not fire are overdue, and so come first."""
 
 
 def can_read_queues(findings: Sequence[Finding]) -> bool:
@@ -32,4 +37,21 @@ def check_lane_counts(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
                 f"Start a worker, which corrects the counts, or call app.jobs({name!r}).repair()",
                 queue=name,
                 lanes=[lane.lane for lane in wrong],
+            )
+
+
+def check_schedules(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
+    """Report the schedules from code that no live worker declares, in one queue or in every registered queue."""
+    now_ms = app.session_manager.now_ms()
+    for name in app.inspector().queues() if queue is None else [queue]:
+        schedules = islice(app.schedules(name).list_all(), _MAX_SCHEDULES)
+        if names := sorted(schedule.name for schedule in schedules if schedule.state(now_ms) == "undeclared"):
+            yield note(
+                "schedules",
+                f"Queue {name} has {pluralize(len(names), 'schedule')} from code that no live worker declares, such as"
+                f" {names[0]}. Such schedules do not fire.",
+                "Start a worker that imports their tasks",
+                f"Or remove the obsolete ones: echomq schedule remove {name} NAME",
+                queue=name,
+                schedules=names,
             )
