@@ -71,8 +71,9 @@ if TYPE_CHECKING:
     )
     from echomq.client._async.clients import AsyncClients
     from echomq.client.backend import ClientBackend
+    from echomq.client.deferred import DeferredSends
     from echomq.client.session import Session, SessionManager
-    from echomq.tasks import HistoryOptions
+    from echomq.tasks import HistoryOptions, JobStatus
     from echomq.tasks.workflows.handle import WorkflowBackend, WorkflowHandle
 
 __all__ = ["EchoMQ", "Lifespan"]
@@ -519,6 +520,11 @@ class EchoMQ:
     def workflow_backend(self) -> WorkflowBackend:
         """Performs the I/O for workflows. Internal: used by workers."""
         return self._backend.workflow_backend
+
+    @property
+    def deferred_jobs(self) -> DeferredSends[JobStatus]:
+        """The jobs that wait for a commit. Internal: used by the `django.tasks` backend."""
+        return self._backend.deferred_jobs
 
     def with_stored_shards(self) -> Self:
         """Return a view that can manage any queue, by following the server's shard counts. Internal: for the dashboard.

@@ -30,6 +30,7 @@ class Unsent(Generic[T]):
     Attributes:
         name: The name of its task or workflow.
         status: What its handle reports.
+        payload: The payload of a job.
         cancel_reason: Set if it has been cancelled. It does not change once the send has begun.
         owner: The thread that enqueued it.
         sender: The thread that is sending it.
@@ -37,6 +38,7 @@ class Unsent(Generic[T]):
 
     name: str
     status: T
+    payload: bytes | None = None
     cancel_reason: str | None = None
     owner: int = field(default_factory=threading.get_ident)
     sender: int | None = None

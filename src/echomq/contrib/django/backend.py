@@ -90,13 +90,14 @@ class EchoMQBackend(BaseTaskBackend):
         return _enqueued_result(task, call, handle.job_id)
 
     def get_result(self, result_id: str) -> "base.TaskResult[Any]":
-        """Return the current state of a task.
+        """Return the current state of a task. One that waits for a commit in this process is `READY`.
 
         Raises:
             TaskResultDoesNotExist: The id is unknown, or the job or its return value has left the history.
         """
         try:
-            record = get_app().history().get(result_id, queues=sorted(self.queues) or None)
+            job_id = JobId.parse(result_id)
+            record = _find_unsent(job_id) or get_app().history().get(job_id, queues=sorted(self.queues) or None)
         except InvalidIdError:
             record = None
         if record is not None and record.task not in _REGISTRATIONS:
@@ -129,6 +130,25 @@ def prepare_worker() -> None:
         for value in list(vars(module).values()) if inspect.ismodule(module) else ():
             if issubclass(type(value), base.Task):  # `isinstance` would evaluate lazy objects.
                 _register(value, own[0].options)
+
+
+def _find_unsent(job_id: JobId) -> JobRecord | None:
+    """Describe a job whose send is waiting for a commit."""
+    entry = get_app().deferred_jobs.find(job_id)
+    if entry is None or entry.cancel_reason is not None:
+        return None
+    return JobRecord(
+        job_id=job_id,
+        queue=entry.status.queue or "",
+        state=entry.status.state,
+        task=entry.name,
+        payload=entry.payload,
+        enqueued_at=_minted_at(job_id),
+    )
+
+
+def _minted_at(job_id: JobId) -> datetime:
+    return datetime.fromtimestamp(job_id.minted_at_ms / 1000, UTC)
 
 
 def _register(declared: "base.Task[..., Any]", options: Mapping[str, Any]) -> None:
@@ -224,8 +244,7 @@ def _add_middleware() -> None:
 
 
 def _enqueued_result(task: "base.Task[..., Any]", call: Mapping[str, Any], job_id: JobId) -> "base.TaskResult[Any]":
-    enqueued_at = datetime.fromtimestamp(job_id.minted_at_ms / 1000, UTC)
-    return _build_result(task, call, job_id, _Status.READY, enqueued_at=enqueued_at)
+    return _build_result(task, call, job_id, _Status.READY, enqueued_at=_minted_at(job_id))
 
 
 def _result_from_context(

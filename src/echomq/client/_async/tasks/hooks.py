@@ -137,9 +137,13 @@ class AsyncHookedProducer:
     ) -> list[JobHandle[R]]:
         """Do everything that can fail before the send, then give the hook a function that sends the jobs."""
         with self._middleware.reporting_unsent(messages):
-            check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
+            payloads = [message.payload() for message in messages]
+            check_sizes("payload", payloads, self._max_payload_bytes)
             handles = [await self._deferred_handle(message) for message in messages]
-        entries = {id_of(message): _describe_unsent(message) for message in messages}
+        entries = {
+            id_of(message): _describe_unsent(message, payload)
+            for message, payload in zip(messages, payloads, strict=True)
+        }
         is_first_try, is_sent = True, False
 
         def send() -> None:
@@ -166,7 +170,7 @@ class AsyncHookedProducer:
         )
 
 
-def _describe_unsent(message: Message[Any]) -> Unsent[JobStatus]:
+def _describe_unsent(message: Message[Any], payload: bytes) -> Unsent[JobStatus]:
     definition, options = message.definition, message.options
     status = JobStatus(
         job_id=id_of(message),
@@ -177,7 +181,7 @@ def _describe_unsent(message: Message[Any]) -> Unsent[JobStatus]:
         priority=options.priority,
         awaits_commit=True,
     )
-    return Unsent(definition.name, status)
+    return Unsent(definition.name, status, payload)
 
 
 async def subscribe_to_discards(queues: Iterable[AsyncJobs]) -> None:

@@ -108,6 +108,21 @@ class BackendTests(TestCase):
             assert self.signals(result) == []
         assert self.signals(result) == ["READY"]
 
+    def test_result_is_ready_before_the_commit(self):
+        with transaction.atomic():
+            result = add.using(priority=3).enqueue(1, b=2)
+            result.refresh()
+            found = add.get_result(result.id)
+            assert (found.status, found.args, found.kwargs) == (TaskResultStatus.READY, [1], {"b": 2})
+            assert (found.task.priority, found.enqueued_at, found.attempts) == (3, result.enqueued_at, 0)
+
+    def test_result_does_not_exist_after_a_rollback(self):
+        with transaction.atomic():
+            result = add.enqueue(1)
+            transaction.set_rollback(True)
+        with self.assertRaises(exceptions.TaskResultDoesNotExist):
+            result.refresh()
+
     def test_unknown_ids_do_not_exist(self):
         for result_id in ("", "nonsense", "JOB0JZGkP8smrw", str(write.enqueue("a").job_id)):
             with self.assertRaises(exceptions.TaskResultDoesNotExist):
