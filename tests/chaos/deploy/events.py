@@ -156,7 +156,7 @@ class TimedOut(_Event, frozen=True):
 
 
 class Step(_Event, frozen=True):
-    """What the driver does next, for whoever reads the history."""
+    """The driver's next action. It only makes the history easier to read."""
 
     description: str
 

@@ -29,7 +29,7 @@ def request(number):
     handles = [double.enqueue(3 * number + offset) for offset in range(3)]
     return sum(handle.result(100) for handle in handles)
 
-def wait_in_vain(number):
+def wait_until_timeout(number):
     try:
         double.options(queue="unserved").enqueue(number).result(0.1)
     except ResultTimeoutError:
@@ -37,7 +37,7 @@ def wait_in_vain(number):
 
 with app:
     print(sum(Pool(100).imap(request, range(100))))
-    print(sum(Pool(5).imap(wait_in_vain, range(5))))
+    print(sum(Pool(5).imap(wait_until_timeout, range(5))))
     try:
         app.session.sync.command("BLPOP", "missing", 0, reply_timeout_ms=100)
     except ReplyTimeoutError:
