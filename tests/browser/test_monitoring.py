@@ -130,6 +130,19 @@ def test_schedules_can_be_paused_resumed_and_run(page: Page, deployment: Deploym
     check_page(page)
 
 
+def test_undeclared_schedule_is_flagged(page: Page, server: RealServer, app: EchoMQ, dashboard: Serve) -> None:
+    app.schedules("mail").register_many(
+        NewSchedule(name=name, trigger=Every(3600), payload=b"", source=source)
+        for name, source in {"shop.tasks.send_digest": "shop.tasks", "tenant-report": None}.items()
+    )
+    record = app.jobs("mail").keys.schedule_record("shop.tasks.send_digest")
+    server.execute("HSET", record.decode(), "declared_at", "1")
+    page.goto(f"{dashboard(app)}/schedules?queue=mail")
+    expect(row(page, "send_digest")).to_contain_text("Undeclared")
+    expect(row(page, "tenant-report")).to_contain_text("Enabled")
+    check_page(page)
+
+
 def test_schedules_are_paginated_and_can_disappear(
     new_page: Callable[..., Page], app: EchoMQ, dashboard: Serve
 ) -> None:
