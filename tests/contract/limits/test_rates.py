@@ -123,11 +123,20 @@ class TestTokensOfUnstartedJobs:
         case.body.advance(1)
         assert take_jobs(case, 5) == [J2]
         assert case.body.run(reserve_start(case.keys, held.job_id, Token(9), held_ms=HOUR)) == 0
-        assert HOUR / 2 < case.body.run(reserve_start(case.keys, held.job_id, held.token, held_ms=HOUR)) <= HOUR
+        assert HOUR / 2 < (case.body.run(reserve_start(case.keys, held.job_id, held.token, held_ms=HOUR)) or 0) <= HOUR
         case.body.advance(1)
         assert take_jobs(case, 5) == []
         case.body.advance(1)
         assert take_jobs(case, 5) == [J3]
+
+
+def test_late_start_reports_whether_any_rate_limit_exists(case: Case) -> None:
+    case.given(case.seed().active(J1, 1, expires=1))
+    call = reserve_start(case.keys, J1, Token(1), held_ms=HOUR)
+    case.body.run(set_limits(case.keys, lane_concurrency=5))
+    assert case.body.run(call) is None
+    case.body.run(set_lane_limits(case.keys, RED, rate=HOURLY))
+    assert case.body.run(call) == 0
 
 
 def test_limited_lane_leaves_ring_and_its_jobs_are_untouched(case: Case) -> None:

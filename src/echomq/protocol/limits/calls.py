@@ -181,14 +181,18 @@ RESERVE_START = Transition(
 )
 
 
-def reserve_start(keys: QueueKeys, job_id: JobId, token: Token, *, held_ms: int) -> Call[int]:
+def reserve_start(keys: QueueKeys, job_id: JobId, token: Token, *, held_ms: int) -> Call[int | None]:
     """Count a job that was claimed `held_ms` ago against the rate limits as of now instead.
 
-    The verdict is how many milliseconds the job must wait before it starts. Not safe to retry: a second call may take
-    another token.
+    The verdict is how many milliseconds the job must wait before it starts, or None if neither the queue nor any lane
+    has a rate limit. Not safe to retry: a second call may take another token.
     """
     args = (check_token(token), check_number("held_ms", held_ms))
-    return RESERVE_START.for_job(keys, job_id, args, decode_count_reply)
+    return RESERVE_START.for_job(keys, job_id, args, _decode_reserve_start)
+
+
+def _decode_reserve_start(reply: Reply) -> int | None:
+    return None if reply is None else decode_count_reply(reply)
 
 
 GET_LIMITS = Transition(name="get_limits", keys=("meta", "base"), args=(), more_args=("group",), idempotent=True)

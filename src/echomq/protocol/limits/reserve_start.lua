@@ -8,7 +8,8 @@
 --   token    fencing token from the claim
 --   held_ms  time since the claim
 -- Reply:
---   `wait_ms`: how long the job must wait before it starts; 0 without a rate limit, or if the token is stale
+--   `wait_ms`: how long the job must wait before it starts; 0 if the token is stale
+--   `nil`: neither the queue nor any of its lanes has a rate limit
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- An empty bucket is overdrawn, so the job goes ahead of those that have not been claimed yet.
@@ -25,10 +26,13 @@ if not row or row[1] ~= token then
   return rejection or 0
 end
 local lane = { group = row[2] }
-if lane.group and load_lane_limits(base_key, now) then
+if load_lane_limits(base_key, now) and lane.group then
   lane_limits.apply(lane)
 end
 local queue_throttle = load_throttle(base_key .. 'bucket', redis.call('HGET', meta_key, 'rate'), nil, now)
+if not queue_throttle and not (lane_limits and (lane_limits.rate or redis.call('EXISTS', base_key .. 'grate') > 0)) then
+  return false
+end
 
 local wait_ms = 0
 for _, throttle in pairs({ queue_throttle, lane.throttle }) do

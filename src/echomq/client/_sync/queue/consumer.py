@@ -225,8 +225,12 @@ class ConsumerClient(SyncQueueBase):
         """
         return self._run_for_job(release, job_id, token, unstarted=unstarted, held_ms=held_ms)
 
-    def reserve_start(self, job_id: JobId | str, token: Token, *, held_ms: int) -> int:
-        """Apply the rate limits again to a job that starts `held_ms` after its claim. Return the ms it must wait."""
+    def reserve_start(self, job_id: JobId | str, token: Token, *, held_ms: int) -> int | None:
+        """Apply the rate limits again to a job that starts `held_ms` after its claim.
+
+        Returns:
+            How many milliseconds the job must wait, or None if neither the queue nor any lane has a rate limit.
+        """
         return self._run_for_job(reserve_start, job_id, token, held_ms=held_ms)
 
     def await_workflow(
