@@ -189,3 +189,9 @@ def test_completed_job_does_not_count_released_claims(memory: MemoryApp, app: Ec
     consumer.release(handle.job_id, Token(1), unstarted=True)
     memory.drain()
     assert (handle.status().state, handle.status().attempts) == (JobState.COMPLETED, 1)
+
+
+def test_deferral_before_the_start_is_not_an_attempt(memory: MemoryApp, app: EchoMQ) -> None:
+    handle = app.task_by_name("added_later").enqueue()
+    memory.drain(QUEUE, raise_errors=False)
+    assert (handle.status().unknown_task_count, handle.status().attempts) == (1, 0)
