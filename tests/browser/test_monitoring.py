@@ -7,7 +7,7 @@ from playwright.sync_api import Locator, Page, Route, expect
 
 from echomq import EchoMQ, Every, Worker
 from echomq.protocol import NewSchedule, StoredSchedule
-from tests.browser.checks import HOSTILE, PageMonitor, check_page
+from tests.browser.checks import HOSTILE, PHONE, PageMonitor, check_page
 from tests.browser.deployment import Deployment, running
 from tests.support.servers import RealServer
 from tests.support.subprocesses import wait_until
@@ -141,6 +141,8 @@ def test_undeclared_schedule_is_flagged(page: Page, server: RealServer, app: Ech
     expect(row(page, "send_digest")).to_contain_text("Undeclared")
     expect(row(page, "tenant-report")).to_contain_text("Enabled")
     check_page(page)
+    page.set_viewport_size(PHONE)
+    expect(page.get_by_text("Undeclared", exact=True)).to_be_in_viewport(ratio=1)
 
 
 def test_schedules_are_paginated_and_can_disappear(
