@@ -355,6 +355,14 @@ async def test_explains_why_a_job_is_waiting(app: EchoMQ, client: httpx.AsyncCli
     assert "echomq lane resume mail acme" in (await visit(client, f"/jobs/{job_id}")).text
 
 
+async def test_active_job_shows_its_pending_cancellation(app: EchoMQ, client: httpx.AsyncClient) -> None:
+    jobs = app.ajobs("mail")
+    job_id = (await jobs.enqueue(b"x")).job_id
+    await jobs.consumer.claim(lease_ms=3_600_000)
+    await jobs.cancel(job_id, reason="sold out")
+    assert "Cancellation requested (sold out)" in (await visit(client, f"/jobs/{job_id}?queue=mail")).text
+
+
 @pytest.mark.parametrize(
     ("state", "label", "expected"),
     [
