@@ -6,21 +6,22 @@ Each iteration waits for free slots and claims a batch of jobs. The reply determ
     maintenance is due           run one batch of it, then fetch again
     empty, but jobs stream in    linger, then fetch again
     empty, but within a chain    linger, and fetch again if the step is acknowledged meanwhile
-    empty or paused              long poll; without the native module, park and then fetch
+    empty or paused              long poll, or else park and then fetch
     error or no progress         back off, then fetch again
 
 A wake-up token reaches only one worker, so it must never be dropped. Its count is sent with the next fetch, and the
 server wakes other workers for the jobs that remain. A worker that has no free slots or is shutting down returns the
 token instead. If a token is lost anyway, for example in a crash, `poll_interval` bounds the delay.
 
-A shard always parks, because that needs no slot and claims nothing. It waits for its turn only after it is woken.
+A long poll reserves no slots. Queues and shards that share slots therefore park unless there are enough for all of
+them, and release at once what a long poll returns after the slots have run out.
 """
 
 import asyncio
 import logging
 import secrets
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
@@ -34,8 +35,8 @@ from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client._async.queue.limits import AsyncLimitDeclarer
 from echomq.client.session import Session
 from echomq.errors import EchoMQError, OutcomeUnknownError
-from echomq.protocol import Paused, Taken
-from echomq.protocol.claim.calls import MAX_PARK_MS, take_blocking
+from echomq.protocol import LongPollResult, Paused, Taken
+from echomq.protocol.claim.calls import MAX_PARK_MS, TAKE, TAKE_BLOCKING, take, take_blocking
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.attempt.lease import Lease, failover_grace_ms
 from echomq.worker.fetch.batching import Linger
@@ -79,13 +80,14 @@ class _State(Enum):
     BACKING_OFF = auto()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _FetchRequest:
     size: int
     wakeups: bytes
     park_ms: int  # how long the worker intends to wait if the queue is empty
     sent_ms: int
     is_prefetch: bool
+    is_long_poll: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,23 +186,14 @@ class Fetcher(Service):
 
     async def _serve(self) -> None:
         try:
-            while (free := await self._wait_for_slots()) > 0:
-                is_prefetch = self._slots.is_prefetching()
-                size = min(free, MAX_BATCH_SIZE if is_prefetch else self._capacity.max_batch)
+            while not self.is_stopping:
                 wait, self._next_wait = self._next_wait, None
                 try:
-                    if self._slots.is_full():
-                        await self._wait_without_claiming(wait)
-                    elif wait is None or is_prefetch:
-                        await self._fetch(size, is_prefetch=is_prefetch)
-                    else:
-                        await self._wait_for_jobs(size, wait)
+                    await (self._fetch_when_free() if wait is None else self._wait_for_jobs(wait))
                 except EchoMQError as error:
                     if error.is_fatal:
                         raise
                     await self._handle_error(error)
-                if self._slots.takes_turns:
-                    await self._park_between_turns()
         finally:
             self._due_timer.cancel()
             self._wakeups = await self._waiter.close() or self._wakeups
@@ -243,12 +236,9 @@ class Fetcher(Service):
         capacity = self._capacity
         needed = 1 if self._skip_batching else capacity.min_batch
         self._skip_batching = False
-        if self.is_stopping:
-            return 0
         self._request_turn()
         if (free := capacity.free()) >= needed:
             return free
-        self._next_wait = None  # the last reply will be outdated by the time a slot is free
         with self._in_state(_State.WAITING_FOR_SLOTS):
             return await self._collect_slots()
 
@@ -288,22 +278,15 @@ class Fetcher(Service):
         if self._slots.takes_turns and not self._run_queue.is_blocked:
             self._slots.request_turn()
 
-    async def _wait_for_jobs(self, size: int, wait: _IdleWait) -> None:
+    async def _wait_for_jobs(self, wait: _IdleWait) -> None:
+        slots = self._slots
+        free = self._run_queue.free_for_queue() if slots.takes_turns else self._capacity.free()
+        if free <= 0 and not slots.takes_turns:
+            return  # The last reply will be outdated by the time a slot is free, so a fetch has to follow.
+        size = 0 if wait.park_only else min(free, self._capacity.max_batch, slots.max_long_poll_size())
         deadline_ms = self._clock.monotonic_ms() + wait.timeout_ms
-        if wait.park_only or not await self._long_poll(size, wait.timeout_ms):
+        if size <= 0 or not await self._long_poll(size, wait.timeout_ms):
             await self._park(max(0, deadline_ms - self._clock.monotonic_ms()))
-
-    async def _wait_without_claiming(self, wait: _IdleWait | None) -> None:
-        """While other queues use every slot, park until there may be jobs, and then ask for a share of the slots."""
-        if wait is None:
-            self._slots.fetch_finished(is_backlogged=True)
-        else:
-            await self._park(wait.timeout_ms)
-
-    async def _park_between_turns(self) -> None:
-        wait, self._next_wait = self._next_wait, None
-        if wait is not None and not self.is_stopping:
-            await self._park(wait.timeout_ms)
 
     async def _park(self, timeout_ms: float) -> None:
         with self._in_state(_State.PARKED):
@@ -329,6 +312,17 @@ class Fetcher(Service):
             await self._sleep(delay_ms)
 
     # Requests
+
+    async def _fetch_when_free(self) -> None:
+        if (free := await self._wait_for_slots()) <= 0:
+            return
+        if self._slots.is_full():  # Other queues use every slot, so ask for a share of them.
+            self._slots.fetch_finished(is_backlogged=True)
+            return
+        is_prefetch = self._slots.is_prefetching()
+        await self._fetch(
+            min(free, MAX_BATCH_SIZE if is_prefetch else self._capacity.max_batch), is_prefetch=is_prefetch
+        )
 
     async def _fetch(self, size: int, *, is_prefetch: bool) -> None:
         slots, expiry = self._slots, None
@@ -362,31 +356,58 @@ class Fetcher(Service):
         self._slots.fetch_finished(is_backlogged=False)
 
     async def _long_poll(self, size: int, connect_timeout_ms: float) -> bool:
-        """Send a blocking fetch and handle its reply. Return False if long polling is unavailable."""
+        """Send a fetch that waits for jobs, and handle its reply. Return False if the worker has to park instead."""
+        waiter = self._waiter
         with self._in_state(_State.CONNECTING):
-            if not await self._waiter.prepare_long_poll(self._due_timer.cap(connect_timeout_ms)):
+            if not await waiter.prepare_long_poll(TAKE, self._due_timer.cap(connect_timeout_ms)):
                 return False
+            is_native = await waiter.prepare_long_poll(TAKE_BLOCKING, 0)
+            if not is_native and self._due_timer.remaining_ms is not None:
+                return False  # No token marks the time when a rate limit admits a job, and a BLPOP would end too late.
             self._state = _State.LONG_POLLING
             park_ms = min(self._poll_interval_ms + _SERVER_TIMER_RESOLUTION_MS, MAX_PARK_MS)
             block_ms = park_ms - _SERVER_TIMER_RESOLUTION_MS
-            request = self._new_request(min(size, self._slots.max_unreserved_size), park_ms)
-            call = take_blocking(
+            request = self._new_request(size, park_ms, is_long_poll=True)
+            call = (partial(take_blocking, block_ms=block_ms) if is_native else take)(
                 self._jobs.keys,
                 lease_ms=self._lease_ms,
-                size=request.size,
+                size=size,
                 wakeups=request.wakeups,
                 watcher=self._watcher_id,
                 park_ms=park_ms,
                 prefetch=True,
-                block_ms=block_ms,
             )
-            result = await self._waiter.long_poll(call, block_ms)
-        if result is None:
-            return False
-        await self._handle_reply(result.verdict, request, result.waited_ms)
-        return True
+            result = await waiter.long_poll(call, block_ms)
+        if isinstance(result, LongPollResult):
+            await self._handle_reply(result.verdict, request, result.waited_ms)
+        elif isinstance(result, Taken | Paused):
+            await self._handle_pipelined_reply(result, request)
+        return result is not None
 
-    def _new_request(self, size: int, park_ms: int, *, is_prefetch: bool = False) -> _FetchRequest:
+    async def _handle_pipelined_reply(self, verdict: Taken | Paused, request: _FetchRequest) -> None:
+        """Handle a fetch that ran behind a BLPOP, and so was told neither of the token nor of the time it waited."""
+        request.wakeups = self._waiter.take_buffered_wakeup() or NOT_WOKEN
+        if (
+            isinstance(verdict, Taken)
+            and verdict.jobs
+            and self._clock.monotonic_ms() - request.sent_ms > self._lease_ms // 3
+        ):
+            await self._renew_leases(verdict, request)
+        await self._handle_reply(verdict, request, waited_ms=None)
+        if isinstance(verdict, Taken) and verdict.more and verdict.jobs:
+            unused = parse_wakeup_count(request.wakeups) - len(verdict.jobs)
+            self._wakeups = b"%d" % unused if unused > 0 else NOT_WOKEN if request.wakeups == NOT_WOKEN else b""
+
+    async def _renew_leases(self, verdict: Taken, request: _FetchRequest) -> None:
+        """Restart leases that would otherwise have to be counted from the beginning of a long wait."""
+        sent_ms, leases = self._clock.monotonic_ms(), [(job.job_id, job.token) for job in verdict.jobs]
+        with suppress(EchoMQError):  # The earlier deadline then applies, and the jobs are released if it has passed.
+            if not (await self._jobs.extend_many(leases, lease_ms=self._lease_ms)).job_ids:
+                request.sent_ms = sent_ms
+
+    def _new_request(
+        self, size: int, park_ms: int, *, is_prefetch: bool = False, is_long_poll: bool = False
+    ) -> _FetchRequest:
         self._due_timer.fetch_started()
         now_ms = self.status.last_fetch_ms = self._clock.monotonic_ms()
         buffered = self._waiter.take_buffered_wakeup()
@@ -396,17 +417,20 @@ class Fetcher(Service):
             # If a worker finds a backlog without having been woken, the server wakes the parked workers.
             self._wakeups = NOT_WOKEN
             self._backlog_since_ms = now_ms
-        return _FetchRequest(size, self._wakeups, park_ms, now_ms, is_prefetch)
+        return _FetchRequest(size, self._wakeups, park_ms, now_ms, is_prefetch, is_long_poll)
 
     async def _forward_wakeups(self, wakeups: bytes, *, watcher: str | None = None) -> None:
-        """Push a token for another worker. A failure delays jobs by at most one poll interval."""
+        """Push tokens for other workers. A failure delays jobs by at most one poll interval."""
+        count = parse_wakeup_count(wakeups)
         try:
             async with asyncio.timeout(_FORWARD_TIMEOUT_S):
-                await self._jobs.wake(wakeups=parse_wakeup_count(wakeups), watcher=watcher)
+                await self._jobs.wake(wakeups=count if watcher else count - count // 2, watcher=watcher)
+                if count > 1 and not watcher:  # With two tokens, the number of woken workers grows exponentially.
+                    await self._jobs.wake(wakeups=count // 2, watcher=None)
         except (EchoMQError, TimeoutError) as error:
             LOG.debug("Queue %s: failed to forward a wake-up: %r", self._queue, error)
 
-    # Replies. `waited_ms` is how long a long poll blocked on the server, and None for a non-blocking fetch.
+    # Replies. `waited_ms` is how long a native long poll blocked on the server, and None for any other fetch.
 
     async def _handle_reply(
         self, verdict: Taken | Paused | None, request: _FetchRequest, waited_ms: int | None
@@ -426,7 +450,7 @@ class Fetcher(Service):
             return
 
         self._update_stats(verdict, request, waited_ms)
-        self._update_pacing(verdict, waited_ms)
+        self._update_pacing(verdict, request, waited_ms)
         if verdict.jobs:
             self._deliver(verdict, request, waited_ms)
         self.status.is_idle = len(verdict.jobs) < request.size and not verdict.more
@@ -443,20 +467,21 @@ class Fetcher(Service):
         deadline_ms = request.sent_ms + (waited_ms - 1 if waited_ms else 0) + self._lease_ms
         queue, is_prefetch = self._jobs.queue, request.is_prefetch
         grace_ms, now = failover_grace_ms(self._options, self._session), monotonic()
-        self._run_queue.add(
-            [
-                ActiveJob(
-                    job.job_id,
-                    job.token,
-                    job.payload,
-                    job.lane,
-                    queue,
-                    Lease(deadline_ms, grace_ms, is_provisional=True, received_at=now),
-                    is_prefetch,
-                )
-                for job in verdict.jobs
-            ]
-        )
+        jobs = [
+            ActiveJob(
+                job.job_id,
+                job.token,
+                job.payload,
+                job.lane,
+                queue,
+                Lease(deadline_ms, grace_ms, is_provisional=True, received_at=now),
+                is_prefetch,
+            )
+            for job in verdict.jobs
+        ]
+        self._run_queue.add(jobs)
+        if request.is_long_poll and self._slots.is_shared:
+            self._run_queue.release(job for job in jobs if job in self._run_queue.waiting)
 
     async def _handle_caught_up(self, verdict: Taken, request: _FetchRequest, waited_ms: int | None) -> None:
         """Run due maintenance or prepare to wait, after a fetch that left no claimable jobs."""
@@ -538,9 +563,9 @@ class Fetcher(Service):
             self._stats.corrupt += len(verdict.corrupt)
             LOG.error("Queue %s: dead-lettered corrupt jobs: %s", self._queue, ", ".join(map(str, verdict.corrupt)))
 
-    def _update_pacing(self, verdict: Taken, waited_ms: int | None) -> None:
+    def _update_pacing(self, verdict: Taken, request: _FetchRequest, waited_ms: int | None) -> None:
         """Update the arrival rate estimate and reset the backoffs whose cause has gone away."""
-        if waited_ms is None:
+        if not request.is_long_poll:
             self._linger.record_fetch(len(verdict.jobs))
         elif verdict.jobs or waited_ms:
             self._linger.record_wakeup(len(verdict.jobs))

@@ -450,7 +450,7 @@ async def test_lane_appears_in_context_and_log(app: EchoMQ, queue: str, caplog: 
 async def test_job_runs_even_if_woken_worker_is_killed(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
-    """A lost token is covered by the next poll. With the module, the job itself is lost until its lease expires."""
+    """The long poll of the killed worker claims the job, which runs when its lease has expired."""
     ran = asyncio.Event()
 
     async def handler(ctx: Context) -> None:
@@ -483,7 +483,7 @@ async def test_wakeups_work_after_server_restart(queue: str) -> None:
 
 @pytest.mark.slow
 async def test_blocking_connection_is_reopened_after_being_killed(
-    app: EchoMQ, queue: str, probe: ServerProbe, with_module: bool, caplog: pytest.LogCaptureFixture
+    app: EchoMQ, queue: str, probe: ServerProbe, caplog: pytest.LogCaptureFixture
 ) -> None:
     fleet = Fleet(app, queue, size=1, expected=1)
     async with running_workers(fleet.workers):
@@ -499,9 +499,9 @@ async def test_blocking_connection_is_reopened_after_being_killed(
         assert len(client_ids) == kills
         await app.ajobs(queue).enqueue(b"")
         await fleet.wait_until_all_running()
-    # A lost long poll may have claimed jobs, so it counts as an error. A lost BLPOP is harmless.
-    assert fleet.workers[0].stats.errors == (kills if with_module else 0)
-    assert ("fetch reply lost" in caplog.text) == with_module
+    # A lost long poll may have claimed jobs, so it counts as an error.
+    assert fleet.workers[0].stats.errors == kills
+    assert "fetch reply lost" in caplog.text
 
 
 @pytest.mark.slow

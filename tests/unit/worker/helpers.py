@@ -12,7 +12,6 @@ from echomq.client._sync.queue.jobs import Jobs
 from echomq.errors import EchoMQError
 from echomq.protocol import Claimed, LongPollResult, Paused, Taken, Token
 from echomq.protocol.call import Call, Transition
-from echomq.protocol.claim.calls import TAKE_BLOCKING
 from echomq.protocol.ids import JobId
 from echomq.worker.job import ActiveJob, QueueResources
 
@@ -43,12 +42,16 @@ class ManualLoopTime:
 
 
 class FakeLongPoll:
-    """A `LongPollConnection` that blocks until the test supplies a result. Set `can_block` to simulate the module."""
+    """A `LongPollConnection` that blocks until the test supplies a result.
+
+    It only parks, unless `can_block` (the native module) or `can_pipeline` (a fetch behind BLPOP) is set.
+    """
 
     def __init__(self) -> None:
         self.can_block = False
+        self.can_pipeline = False
         self.calls: list[Call[LongPollResult]] = []
-        self._poll_result: asyncio.Future[LongPollResult | None] | None = None
+        self._poll_result: asyncio.Future[object] | None = None
         self.waits_ms: list[float] = []
         self.last_token: bytes | None = None
         self.is_closed = False
@@ -82,6 +85,12 @@ class FakeLongPoll:
         else:
             self._poll_result.set_result(LongPollResult(verdict, waited_ms, can_block))
 
+    def reply_after_blpop(self, verdict: Taken | Paused, token: bytes | None) -> None:
+        """End the current pipelined long poll."""
+        assert self._poll_result is not None
+        self._token = token
+        self._poll_result.set_result(verdict)
+
     def reject(self) -> None:
         """Reject the current long poll as an unsupported command."""
         assert self._poll_result is not None
@@ -114,11 +123,10 @@ class FakeLongPoll:
             self._park_result = None
 
     async def wait_until_supported(self, transition: Transition, wait_ms: float) -> bool:
-        assert transition is TAKE_BLOCKING
-        return self.can_block
+        return self.can_block or (self.can_pipeline and not transition.blocking and self._token is None)
 
-    async def run_blocking(self, call: Call[LongPollResult], block_ms: int) -> LongPollResult | None:
-        assert call.args[-1] == block_ms
+    async def run_blocking(self, call: Call[LongPollResult], block_ms: int) -> object:
+        assert call.args[-1] == block_ms or not call.transition.blocking
         self.calls.append(call)
         self._poll_result = asyncio.get_running_loop().create_future()
         try:

@@ -197,7 +197,7 @@ class AsyncConnection(asyncio.Protocol):
             self.protocol.send(pending, pack(call.args))
         else:
             command = self._dispatcher.encode(call)
-            load = self._prepare(call.transition)
+            load = self._prepare(pending)
             if load is None:
                 self.protocol.send(pending, command)
             else:
@@ -215,7 +215,7 @@ class AsyncConnection(asyncio.Protocol):
             return
         encode = self._dispatcher.encode
         commands = [encode(pending.call) for pending in batch]
-        loads = [load for pending in batch if (load := self._prepare(pending.call.transition)) is not None]
+        loads = [load for pending in batch if (load := self._prepare(pending)) is not None]
         self.protocol.send_all(batch, commands, before=loads)
         if batch[0].deadline < self._timer_at:
             self._set_timer(batch[0].deadline)
@@ -236,7 +236,8 @@ class AsyncConnection(asyncio.Protocol):
     def send_command(self, command: bytes, *, deadline: float, callback: Callable[[Reply], None]) -> None:
         """Queue an encoded command. `callback` receives the reply, and is not called if the connection is lost."""
         self.protocol.send(PendingInternal(deadline, callback), command)
-        self._set_timer(min(deadline, self._timer_at))
+        if deadline < self._timer_at:
+            self._set_timer(deadline)
         self._flush_soon()
 
     def close(self) -> None:
@@ -325,7 +326,7 @@ class AsyncConnection(asyncio.Protocol):
 
     def _submit_separately(self, pending: PendingBatchItem) -> None:
         call = pending.call
-        if not pending.is_raw and (load := self._prepare(call.transition)) is not None:
+        if not pending.is_raw and (load := self._prepare(pending)) is not None:
             self.protocol.send_internal(*load)
         self._send_call(pending, pack(call.args) if pending.is_raw else self._dispatcher.encode(call))
         if pending.deadline < self._timer_at:
@@ -369,11 +370,12 @@ class AsyncConnection(asyncio.Protocol):
                 # Nothing was written. A partial write would have been buffered and would fail later.
                 protocol.mark_unsent()
 
-    def _prepare(self, transition: Transition) -> tuple[Pending, bytes] | None:
+    def _prepare(self, pending: PendingCall | PendingBatchItem) -> tuple[Pending, bytes] | None:
+        transition = pending.call.transition
         command = self._dispatcher.prepare(transition)
         if command is None:
             return None
-        return PendingInternal(self._loop.time() + self._reply_timeout, partial(self._on_prepared, transition)), command
+        return PendingInternal(pending.deadline, partial(self._on_prepared, transition)), command
 
     def _on_prepared(self, transition: Transition, reply: Reply) -> None:
         try:

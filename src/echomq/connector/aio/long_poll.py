@@ -5,8 +5,9 @@ There are two ways to wait:
 - `park` waits for a wake-up token with BLPOP. The server checks blocking timeouts only about ten times per second, so
   the timeout is enforced locally and the BLPOP may outlive it. The next `park` reuses that BLPOP. A token that arrives
   in between is buffered and reported through a callback.
-- `run_blocking` sends a blocking call such as `EMQ.TAKE ... BLOCK`. Its reply may contain claimed jobs, so the wait is
-  never abandoned. `wake` uses CLIENT UNBLOCK to make the server reply early.
+- `run_blocking` has the server run a call at the end of the wait. The call either blocks by itself, like
+  `EMQ.TAKE ... BLOCK`, or is pipelined behind a BLPOP. Its reply may contain claimed jobs, so the wait is never
+  abandoned. `wake` uses CLIENT UNBLOCK to make the server reply early.
 """
 
 import asyncio
@@ -14,7 +15,6 @@ import math
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from typing import Final, TypeAlias, TypeVar
 
 from echomq.connector.address import Address
@@ -65,6 +65,7 @@ class LongPollConnection:
         self._token: bytes | None = None
         self._error: EchoMQError | None = None
         self._blpop_connection: AsyncConnection | None = None
+        self._blpop_deadline_s = 0.0
         self._timeout: asyncio.Timeout | None = None
         self._changed = asyncio.Event()
         self._pid = os.getpid()
@@ -108,7 +109,8 @@ class LongPollConnection:
     async def wait_until_supported(self, transition: Transition, wait_ms: float) -> bool:
         """Wait up to `wait_ms` for a connection, and return whether `run_blocking` can run the transition on it.
 
-        Returns False while an earlier BLPOP is outstanding, or if `wake` interrupts the wait.
+        Returns False if `wake` interrupts the wait, or if `park` has a token or an error to return. A blocking
+        transition is also unsupported while an earlier BLPOP is outstanding.
         """
         self._check_open()
         connection = self._node.connection
@@ -120,14 +122,14 @@ class LongPollConnection:
                 return False
             finally:
                 self._timeout = None
-        return (
-            self._blpop_connection is None
-            and connection is not self._blpop_only_connection
-            and connection.supports(transition)
-        )
+        if transition.blocking and connection in (self._blpop_only_connection, self._blpop_connection):
+            return False
+        return self._token is None and self._error is None and connection.supports(transition)
 
     async def run_blocking(self, call: Call[T], block_ms: int) -> T | None:
         """Run a call that may block on the server for up to `block_ms`.
+
+        A call that cannot block by itself runs when a BLPOP has ended. `take_token` then returns the token, if any.
 
         Returns:
             The verdict, or None if the command is unavailable on this connection or the node is not serving the queue.
@@ -142,6 +144,10 @@ class LongPollConnection:
             raise DisconnectedError(f"{call.description} was not sent: not connected")
         future: asyncio.Future[Reply] = loop.create_future()
         deadline_s = loop.time() + (block_ms + _SERVER_TIMER_RESOLUTION_MS) / 1000 + self._reply_timeout
+        if not call.transition.blocking:
+            if self._blpop_connection is None:
+                self._send_blpop(connection, block_ms, deadline_s)
+            deadline_s = max(deadline_s, self._blpop_deadline_s)
         connection.submit(PendingCall(call, future, deadline_s, is_raw=False))
         self._blocked_call = (self._node.address, connection, future)
         try:
@@ -156,7 +162,7 @@ class LongPollConnection:
         return call.decode(reply)
 
     def disable_blocking_calls(self) -> None:
-        """Make `wait_until_supported` return False until the next reconnect."""
+        """Make `wait_until_supported` return False for blocking transitions until the next reconnect."""
         self._blpop_only_connection = self._node.connection
 
     def wake(self) -> None:
@@ -211,7 +217,9 @@ class LongPollConnection:
             connection = await self._node.wait_connected(None)
             self._changed.clear()
             if self._blpop_connection is None:
-                self._send_blpop(connection, until_s)
+                now_s = self._node.loop.time()
+                wait_ms = max(0, math.ceil((until_s - now_s) * 1000)) + _SLACK_MS  # 0 would block forever.
+                self._send_blpop(connection, wait_ms, now_s + wait_ms / 1000 + self._reply_timeout)
             await self._changed.wait()
             if self._blpop_connection is None and self._node.connection is not connection:
                 return  # Disconnected.
@@ -220,15 +228,12 @@ class LongPollConnection:
                 await asyncio.sleep(_REDIRECT_PAUSE_S)
                 return
 
-    def _send_blpop(self, connection: AsyncConnection, until_s: float) -> None:
-        now_s = self._node.loop.time()
-        wait_ms = max(0, math.ceil((until_s - now_s) * 1000)) + _SLACK_MS  # 0 would block forever.
-        call = command_call((b"BLPOP", self._key, b"%d.%03d" % divmod(wait_ms, 1000)))
-        deadline_s = now_s + wait_ms / 1000 + self._reply_timeout
-        connection.send_command(pack(call.args), deadline=deadline_s, callback=partial(self._handle_blpop_reply, call))
-        self._blpop_connection, self._is_redirected = connection, False
+    def _send_blpop(self, connection: AsyncConnection, wait_ms: int, deadline_s: float) -> None:
+        command = pack((b"BLPOP", self._key, b"%d.%03d" % divmod(wait_ms, 1000)))
+        connection.send_command(command, deadline=deadline_s, callback=self._handle_blpop_reply)
+        self._blpop_connection, self._blpop_deadline_s, self._is_redirected = connection, deadline_s, False
 
-    def _handle_blpop_reply(self, call: Call[Reply], reply: Reply) -> None:
+    def _handle_blpop_reply(self, reply: Reply) -> None:
         self._blpop_connection = None
         self._changed.set()
         match reply:
@@ -241,7 +246,7 @@ class LongPollConnection:
                 if self._timeout is None and self._on_token is not None:
                     self._on_token()
             case _:
-                self._error = _reply_error(call, reply)
+                self._error = _reply_error(command_call((b"BLPOP", self._key)), reply)
 
     def _handle_disconnect(self) -> None:
         self._blpop_connection = None

@@ -2,9 +2,12 @@
 
 An idle worker blocks on the server, using a dedicated connection, in one of two ways:
 
-- **Long polling** requires the native module. `EMQ.TAKE ... BLOCK` returns jobs as soon as there are any.
-- **Parking** is the fallback. `BLPOP` waits for a wake-up token, which is pushed when jobs become claimable, and the
-  worker then fetches. The token's value is its *wake-up count*: the number of jobs it stands for.
+- **Long polling** claims jobs as soon as there are any, so a job costs one round trip. With the native module it is
+  `EMQ.TAKE ... BLOCK`. Otherwise it is a `take` that is pipelined behind a `BLPOP`.
+- **Parking** is only the `BLPOP`, after which the worker fetches. It needs no slot, and can end at an exact time.
+
+`BLPOP` waits for a wake-up token, which is pushed when jobs become claimable. The token's value is its *wake-up count*:
+the number of jobs it stands for.
 
 The server sends no wake-up when a delayed job becomes due or a lease expires. `DueTimer` tracks those times.
 """
@@ -12,7 +15,7 @@ The server sends no wake-up when a delayed job becomes due or a lease expires. `
 import asyncio
 from collections.abc import Callable
 from math import inf
-from typing import Final
+from typing import Final, TypeVar
 
 from echomq._utils.aio import wait_event
 from echomq._utils.log_throttle import LogThrottle
@@ -20,8 +23,7 @@ from echomq.client.session import Session
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol import LongPollResult
-from echomq.protocol.call import Call
-from echomq.protocol.claim.calls import TAKE_BLOCKING
+from echomq.protocol.call import Call, Transition
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.fetch.batching import Capacity
@@ -29,6 +31,8 @@ from echomq.worker.log import LOG, describe_shard
 from echomq.worker.stats import WorkerStats
 
 __all__ = ["NOT_WOKEN", "DueTimer", "IdleWaiter", "parse_wakeup_count"]
+
+T = TypeVar("T")
 
 NOT_WOKEN: Final = b"beat"
 """Sent in place of a wake-up count after a wait that ended without a token."""
@@ -73,18 +77,20 @@ class IdleWaiter:
         if self._connection is not None:
             self._connection.wake()
 
-    async def prepare_long_poll(self, timeout_ms: float) -> bool:
+    async def prepare_long_poll(self, transition: Transition, timeout_ms: float) -> bool:
         """Wait for a connection and return whether `long_poll` may be called. If not, the caller must `park`."""
         try:
             connection = await self._open()
-            if self._interrupted.is_set() or not await connection.wait_until_supported(TAKE_BLOCKING, timeout_ms):
+            if self._interrupted.is_set() or not await connection.wait_until_supported(transition, timeout_ms):
                 return False
         except EchoMQError:
             return False  # `park` runs into the same error and logs it
         return not self._interrupted.is_set()
 
-    async def long_poll(self, call: Call[LongPollResult], block_ms: int) -> LongPollResult | None:
-        """Send a blocking fetch. Must directly follow `prepare_long_poll`, or an interrupt could be missed.
+    async def long_poll(self, call: Call[T], block_ms: int) -> T | None:
+        """Fetch as soon as there are jobs. Must directly follow `prepare_long_poll`, or an interrupt could be missed.
+
+        A call that is pipelined behind a `BLPOP` leaves the token for `take_buffered_wakeup`.
 
         Returns:
             None if the call could not be sent or is not supported. The caller must then `park`.
@@ -101,8 +107,7 @@ class IdleWaiter:
         except DisconnectedError:
             return None
         self._interrupted.clear()
-        self._log_throttle.reset()
-        if result is not None and not result.can_block:
+        if isinstance(result, LongPollResult) and not result.can_block:
             connection.disable_blocking_calls()
         return result
 

@@ -5,9 +5,9 @@ weighted fair queueing: starting a job advances a queue's *virtual time* by `1 /
 queue that is furthest behind. With weights 6, 3 and 1, ten job starts are split 6:3:1, however long the jobs run. A
 queue earns no credit while it is empty. With strict priority, the first backlogged queue gets every slot.
 
-A queue that is not backlogged may fetch one job even if it has no share, which keeps its long poll open. If that job
-arrives when no slot is free, it waits in the run queue. Once all are taken, the queue counts as backlogged instead,
-so that it claims nothing until it is given one.
+A queue that is not backlogged may fetch one job even if it has no share. If that job arrives when no slot is free, it
+waits in the run queue. Once all are taken, the queue counts as backlogged instead, so that it claims nothing until it
+is given one.
 
 While jobs are short, the backlogged queues also divide the `PrefetchLimit` among them, in the same way as free slots.
 
@@ -48,6 +48,8 @@ MAX_WORKER_SHARDS: Final = 512
 """The limit on the shards of all queues together. An idle worker has a connection for each."""
 
 _TURN_MS: Final = 20
+# A reply with fewer jobs than requested reports the next due time, so asking for two saves a fetch after a single job.
+_SHARED_LONG_POLL_SIZE: Final = 2
 
 
 def check_weights(weights: Mapping[str, int]) -> dict[str, int]:
@@ -103,6 +105,7 @@ class SlotPool:
         self._waiting = 0
         self.concurrency = concurrency
         self.running = 0
+        self.long_poll_slots = 0  # how many slots have to be free for the consumers to long poll
 
     @property
     def free(self) -> int:
@@ -245,7 +248,7 @@ class SlotAllocation(ABC):
     """Whether `free` is 0 except between `request_turn` and the end of that turn."""
 
     max_unreserved_size: ClassVar[int]
-    """The maximum size of a fetch that reserves no slots, such as a long poll."""
+    """The maximum size of a fetch that reserves no slots."""
 
     @abstractmethod
     def free(self) -> int:
@@ -258,6 +261,10 @@ class SlotAllocation(ABC):
     def free_for_queue(self) -> int:
         """Like `free`, but regardless of whose turn it is."""
         return self.free()
+
+    def max_long_poll_size(self) -> int:
+        """Return how many jobs a long poll may request, or 0 if other consumers are likely to need the slots."""
+        return MAX_BATCH_SIZE
 
     def is_full(self) -> bool:
         """Return whether a claimed job would have no slot, because the queue has no share and all slots are taken."""
@@ -354,6 +361,7 @@ class SharedSlots(SlotAllocation):
         self._pool = pool
         self.prefetch = pool.prefetch
         self._queue = queue
+        pool.long_poll_slots += 1
 
     def free(self) -> int:
         """Return the queue's current fetch limit."""
@@ -362,6 +370,12 @@ class SharedSlots(SlotAllocation):
     def is_prefetching(self) -> bool:
         """Return whether the queue's share includes prefetched jobs."""
         return self._pool.is_prefetching(self._queue)
+
+    def max_long_poll_size(self) -> int:
+        """Allow a small long poll while every consumer could have a slot and none is working off a backlog."""
+        pool = self._pool
+        is_contended = pool.concurrency - pool.running < pool.long_poll_slots or (pool.running and pool.shares())
+        return 0 if is_contended else _SHARED_LONG_POLL_SIZE
 
     def is_full(self) -> bool:
         """Return whether the pool is full and the queue is not backlogged."""
@@ -443,6 +457,7 @@ class ShardSlots(SharedSlots):
         super().__init__(pool, queue)
         self._rotation = rotation
         self._shard = shard
+        pool.long_poll_slots += _SHARED_LONG_POLL_SIZE - 1  # A bulk enqueue fills the long polls of all shards at once.
 
     def free(self) -> int:
         """Return the queue's share during this shard's turn, and otherwise 0."""

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.errors import EchoMQError
-from echomq.protocol import Claimed, LongPollResult, Paused, Taken
+from echomq.protocol import Claimed, LongPollResult, NotExtended, Paused, Taken, Token
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -42,6 +42,8 @@ class FakeQueue:
         self.park_ms = 0
         self.wake_calls: list[tuple[int, str | None]] = []
         self.scripted: list[EchoMQError | Paused | Taken] = []
+        self.extended: list[JobId] = []
+        self.extend_reply: NotExtended | EchoMQError = NotExtended(())
         self.gate = asyncio.Event()
         self.gate.set()
 
@@ -61,6 +63,12 @@ class FakeQueue:
         count = min(self.ready, size)
         self.ready -= count
         return taken(*[make_claimed(self.ready + n) for n in range(count)], more=self.ready > 0, wait_ms=park_ms)
+
+    async def extend_many(self, jobs: Sequence[tuple[JobId, Token]], *, lease_ms: int) -> NotExtended:
+        self.extended += [job_id for job_id, _ in jobs]
+        if isinstance(self.extend_reply, EchoMQError):
+            raise self.extend_reply
+        return self.extend_reply
 
     async def wake(self, *, wakeups: int, watcher: str | None) -> bool:
         self.wake_calls.append((wakeups, watcher))

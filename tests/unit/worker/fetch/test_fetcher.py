@@ -324,7 +324,7 @@ async def test_forwards_wakeup_when_all_slots_are_busy() -> None:
     await wait_until(lambda: harness.running == 1)
     await harness.run_pending()
     harness.connection.deliver_wakeup(b"6")
-    await wait_until(lambda: harness.queue.wake_calls == [(6, None)])
+    await wait_until(lambda: harness.queue.wake_calls == [(3, None), (3, None)])
     harness.free(1)
     await wait_until(lambda: len(harness.queue.wakeups) == 3)
     assert harness.queue.wakeups[2] == b""

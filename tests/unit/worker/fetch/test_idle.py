@@ -15,7 +15,7 @@ from echomq.errors import (
     OutcomeUnknownError,
 )
 from echomq.protocol import LongPollResult, Paused
-from echomq.protocol.claim.calls import take_blocking
+from echomq.protocol.claim.calls import TAKE_BLOCKING, take_blocking
 from echomq.protocol.keys import QueueKeys
 from echomq.worker.fetch.idle import NOT_WOKEN, IdleWaiter, parse_wakeup_count
 from echomq.worker.stats import WorkerStats
@@ -156,7 +156,7 @@ class LongPollHarness(ParkHarness):
 
     async def start_long_poll(self) -> "asyncio.Task[LongPollResult | None]":
         call = take_blocking(QueueKeys("q"), lease_ms=1_000, size=1, block_ms=HOUR_MS)
-        assert await self.waiter.prepare_long_poll(HOUR_MS)
+        assert await self.waiter.prepare_long_poll(TAKE_BLOCKING, HOUR_MS)
         poll = asyncio.ensure_future(self.waiter.long_poll(call, HOUR_MS))
         await wait_until(lambda: bool(self.connections) and self.connections[-1].is_polling)
         return poll
@@ -172,10 +172,10 @@ async def test_long_poll_blocks_until_reply() -> None:
 
 async def test_long_poll_is_unavailable_without_module_or_connection() -> None:
     harness = ParkHarness()
-    assert not await harness.waiter.prepare_long_poll(HOUR_MS)
+    assert not await harness.waiter.prepare_long_poll(TAKE_BLOCKING, HOUR_MS)
     harness.connect_error = AuthenticationError("WRONGPASS")
     await harness.waiter.close()
-    assert not await harness.waiter.prepare_long_poll(HOUR_MS)
+    assert not await harness.waiter.prepare_long_poll(TAKE_BLOCKING, HOUR_MS)
     assert harness.stats.errors == 0, "the following park reports the error"
 
 
@@ -185,7 +185,7 @@ async def test_interrupt_ends_current_or_next_long_poll() -> None:
     harness.waiter.interrupt()
     assert await poll == LongPollResult(None, 1)
     harness.waiter.interrupt()
-    assert not await harness.waiter.prepare_long_poll(HOUR_MS)
+    assert not await harness.waiter.prepare_long_poll(TAKE_BLOCKING, HOUR_MS)
     assert await harness.waiter.park(HOUR_MS) == NOT_WOKEN
     poll = await harness.start_long_poll()
     harness.waiter.interrupt()
@@ -197,7 +197,7 @@ async def test_long_poll_is_disabled_if_server_cannot_block() -> None:
     poll = await harness.start_long_poll()
     harness.connections[0].reply(Paused(), 0, can_block=False)
     await poll
-    assert not await harness.waiter.prepare_long_poll(HOUR_MS)
+    assert not await harness.waiter.prepare_long_poll(TAKE_BLOCKING, HOUR_MS)
 
 
 async def test_long_poll_raises_only_if_call_was_sent() -> None:

@@ -1,11 +1,11 @@
-"""Tests for the fetch loop when the server supports long polling."""
+"""Tests for the fetch loop with long polls, both native ones and those pipelined behind BLPOP."""
 
 import logging
 
 import pytest
 
 from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError
-from echomq.protocol import LongPollResult, Paused, Taken
+from echomq.protocol import LongPollResult, NotExtended, Paused, Taken
 from echomq.protocol.call import Call
 from tests.unit.worker.fetch.harness import FetchHarness, taken
 from tests.unit.worker.helpers import ManualLoopTime, make_claimed, make_job_id, wait_until
@@ -131,6 +131,63 @@ async def test_parks_when_maintenance_makes_no_progress() -> None:
         await harness.run_pending()
     assert harness.connection.waits_ms[:3] == [20, 40, 80]
     assert harness.connection.calls == []
+    await harness.stop()
+
+
+# Without the module
+
+
+async def start_pipelined(*, slots: int) -> FetchHarness:
+    harness = FetchHarness(ready=0, slots=slots, batch_window_ms=0)
+    harness.connection.can_pipeline = True
+    harness.fetcher.start()
+    await harness.wait_for_long_poll()
+    return harness
+
+
+async def test_pipelined_long_poll_is_the_only_request_per_job() -> None:
+    harness = await start_pipelined(slots=10)
+    for number in range(6):
+        harness.connection.reply_after_blpop(taken(make_claimed(number), wait_ms=PARK_MS), b"1")
+        await harness.run_pending()
+        assert size_and_wakeups(await harness.wait_for_long_poll()) == (9 - number, b"")
+    assert (harness.queue.sizes, harness.queue.extended, harness.connection.waits_ms) == ([10], [], [])
+    assert (harness.stats.claimed, harness.stats.woken) == (6, 6)
+    await harness.stop()
+
+
+@pytest.mark.parametrize(
+    ("token", "more", "forwarded"), [(b"7", True, [3, 2]), (b"3", True, [1]), (b"2", True, []), (b"7", False, [])]
+)
+async def test_full_worker_forwards_unused_wakeups(token: bytes, more: bool, forwarded: list[int]) -> None:
+    harness = await start_pipelined(slots=2)
+    harness.connection.reply_after_blpop(taken(make_claimed(1), make_claimed(2), more=more), token)
+    await harness.run_pending()
+    assert [count for count, _ in harness.queue.wake_calls] == forwarded
+    await harness.stop()
+
+
+@pytest.mark.parametrize(
+    ("renewal", "deadline_ms"),
+    [(NotExtended(()), 16_000), (NotExtended((make_job_id(1),)), 6_000), (EchoMQError("boom"), 6_000)],
+    ids=["renewed", "rejected", "failed"],
+)
+async def test_lease_is_confirmed_after_a_long_wait(renewal: NotExtended | EchoMQError, deadline_ms: int) -> None:
+    """The job may have been claimed at any time since the request was sent."""
+    harness = await start_pipelined(slots=2)
+    harness.clock.now_ms += 10_000
+    harness.queue.extend_reply = renewal
+    harness.connection.reply_after_blpop(taken(make_claimed(1), wait_ms=PARK_MS), b"1")
+    await wait_until(lambda: bool(harness.claimed))
+    assert [job.lease.deadline_ms for job in harness.claimed] == [deadline_ms]
+    await harness.stop()
+
+
+async def test_watcher_parks_so_that_it_can_fetch_on_time() -> None:
+    harness = await start_pipelined(slots=2)
+    harness.connection.reply_after_blpop(taken(wait_ms=1_500), b"1")
+    await harness.wait_until_parked()
+    assert harness.connection.waits_ms[0] <= 1_500
     await harness.stop()
 
 
