@@ -1,15 +1,20 @@
 """Per-task counters and histograms, recorded once per job for both the stored series and the exporters."""
 
-from bisect import bisect_left
-from collections.abc import Iterable
+import threading
+from bisect import bisect_right
+from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from time import monotonic, time
+from typing import Final
 
 from echomq.protocol.ids import approximate_mint_time
 from echomq.protocol.series import BUCKET_BOUNDS, MAX_TASKS, OTHER_TASKS
 from echomq.worker.job import ActiveJob
 
 __all__ = ["BUCKET_BOUNDS", "Histogram", "MetricsRecorder", "QueueMetrics", "TaskMetrics"]
+
+_MAX_SAMPLES: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,12 +60,24 @@ class TaskMetrics:
 
 
 class _Distribution:
-    __slots__ = ("counts", "peak", "sum")
+    """Collects samples, and sorts them into the buckets many at a time."""
+
+    __slots__ = ("counts", "peak", "samples", "sum")
 
     def __init__(self) -> None:
+        self.samples: list[float] = []
         self.counts = [0] * (len(BUCKET_BOUNDS) + 1)
         self.sum = 0.0
         self.peak = 0.0
+
+    def aggregate(self) -> None:
+        """Move the samples into the totals. Another thread may be appending more."""
+        if samples := sorted(self.samples):
+            del self.samples[: len(samples)]
+            ends = [0, *(bisect_right(samples, bound) for bound in BUCKET_BOUNDS), len(samples)]
+            self.counts = [count + end - start for count, (start, end) in zip(self.counts, pairwise(ends), strict=True)]
+            self.sum += sum(samples)
+            self.peak = max(self.peak, samples[-1])
 
     def snapshot(self) -> Histogram:
         return Histogram(tuple(self.counts), self.sum)
@@ -81,8 +98,10 @@ class QueueMetrics:
     def __init__(self, queue: str) -> None:
         self._queue = queue
         self._tasks: dict[str, _Counters] = {}
+        self._sample_count = 0
+        self._lock = threading.Lock()
 
-    def record_completed(self, jobs: Iterable[ActiveJob]) -> None:
+    def record_completed(self, jobs: Sequence[ActiveJob]) -> None:
         """Record attempts that the server has accepted as completed."""
         self._record(jobs, completed=1)
 
@@ -95,6 +114,7 @@ class QueueMetrics:
 
     def snapshot(self) -> list[TaskMetrics]:
         """Return the totals of each task."""
+        self._aggregate()
         return [
             TaskMetrics(
                 queue=self._queue,
@@ -109,7 +129,7 @@ class QueueMetrics:
         ]
 
     def take_peaks(self, task: str) -> tuple[float, float]:
-        """Return a task's longest wait and run time in seconds since the previous call."""
+        """Return a task's longest wait and run time in seconds between the previous call and the last snapshot."""
         counters = self._tasks[task]
         peaks = counters.wait.peak, counters.run.peak
         counters.wait.peak = counters.run.peak = 0.0
@@ -120,20 +140,22 @@ class QueueMetrics:
             task = OTHER_TASKS
         return self._tasks.get(task) or self._tasks.setdefault(task, _Counters())
 
-    def _record(self, jobs: Iterable[ActiveJob], *, completed: int) -> None:
-        # This loop runs for every job, so the two histogram updates are inlined.
-        tasks, bounds, now = self._tasks, BUCKET_BOUNDS, monotonic()
+    def _aggregate(self) -> None:
+        with self._lock:
+            self._sample_count = 0
+            for counters in self._tasks.copy().values():
+                counters.wait.aggregate()
+                counters.run.aggregate()
+
+    def _record(self, jobs: Sequence[ActiveJob], *, completed: int) -> None:
+        now = monotonic()
         origin = time() - now
         for job in jobs:
-            counters = tasks.get(job.task_name) or self._counters(job.task_name)
+            counters = self._tasks.get(job.task_name) or self._counters(job.task_name)
             counters.completed += completed
             if (started_at := job.started_at) is None:
                 continue
-            seconds, values = (job.finished_at or now) - started_at, counters.run
-            values.counts[bisect_left(bounds, seconds)] += 1
-            values.sum += seconds
-            if seconds > values.peak:
-                values.peak = seconds
+            counters.run.samples.append((job.finished_at or now) - started_at)
 
             # The server does not keep the due time of a retry, and a raw payload does not tell whether it was delayed.
             if job.attempt != 1 or (request := job.request) is None:
@@ -145,13 +167,11 @@ class QueueMetrics:
                 due_at += envelope.delay_ms / 1000
             elif envelope.due_at:
                 due_at = max(due_at, envelope.due_at / 1000)
-            seconds, values = origin + started_at - due_at, counters.wait
-            if seconds < 0:  # promoted early, or the producer's clock is ahead
-                seconds = 0.0
-            values.counts[bisect_left(bounds, seconds)] += 1
-            values.sum += seconds
-            if seconds > values.peak:
-                values.peak = seconds
+            wait = origin + started_at - due_at  # Negative if promoted early, or if the producer's clock is ahead.
+            counters.wait.samples.append(wait if wait > 0 else 0.0)
+        self._sample_count += len(jobs)
+        if self._sample_count >= _MAX_SAMPLES:
+            self._aggregate()
 
 
 class MetricsRecorder:
