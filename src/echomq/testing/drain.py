@@ -29,7 +29,7 @@ from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.testing.errors import DrainLimitError
 from echomq.worker.ack.acker import AckVerdict, PendingAck, send_ack
 from echomq.worker.ack.history import HistoryWriter
-from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, DropAction, RetryAction
+from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, RetryAction
 from echomq.worker.attempt.state import Event
 from echomq.worker.execution.batches import Batcher
 from echomq.worker.execution.dependencies import enter_lifespans
@@ -322,11 +322,10 @@ class Drain:
         while self._unacked:
             await self._ack(*self._unacked.pop(0))
 
-    async def _ack(self, queue: "_DrainedQueue", job: ActiveJob, requested: AckAction) -> None:
+    async def _ack(self, queue: "_DrainedQueue", job: ActiveJob, action: AckAction) -> None:
         queue.resources.active.discard([job])
-        action = job.final_action(requested, now_ms=self._clock.monotonic_ms())
         verdict = None
-        if not isinstance(action, DropAction):
+        if job.lease.lost_reason is None:
             verdict = await send_ack(queue.jobs.consumer, PendingAck(job, action), self._history)
             if queue.events is not None:
                 queue.events.record_ack(job, action, verdict)
@@ -442,7 +441,7 @@ class _DrainedQueue:
 
 
 def _describe_attempt(
-    job: ActiveJob, action: AckAction | DropAction, verdict: AckVerdict | None, error: BaseException | None
+    job: ActiveJob, action: AckAction, verdict: AckVerdict | None, error: BaseException | None
 ) -> DrainedAttempt:
     outcome = _OUTCOME_BY_VERDICT.get(type(verdict), AttemptOutcome.LOST)
     if outcome is AttemptOutcome.RELEASED and isinstance(action, DeferAction):  # The task raised RateLimited.

@@ -29,7 +29,7 @@ from echomq.tasks.serialization.envelope import StepLink, decode_envelope
 from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.attempt.lease import Lease
-from echomq.worker.attempt.outcome import AckAction, BuryAction, DropAction, ReleaseAction, RetryAction
+from echomq.worker.attempt.outcome import AckAction, BuryAction, RetryAction
 from echomq.worker.attempt.state import AttemptState, Event
 from echomq.worker.job_table import JobTable, RecordState
 from echomq.worker.stats import FetchStatus
@@ -45,6 +45,7 @@ __all__ = [
 ]
 
 _MAX_RECENTLY_SCHEDULED: Final = 1_000
+_START, _INACTIVE = Event.START, RecordState.INACTIVE  # Looking up an enum member is slow in Python 3.11.
 
 
 class EarlierAttempts(NamedTuple):
@@ -213,19 +214,22 @@ class ActiveJob(AttemptState):
         Raises:
             asyncio.CancelledError: The job has been stopped, so the handler must not be called.
         """
-        self.apply(Event.START)
+        self.apply(_START)
         if not self.has_started:
             raise asyncio.CancelledError
         self.lease.record_state(state)
 
     def record_exit(self, action: AckAction) -> None:
-        """Record that the handler has exited, so that a failure stands if the process crashes now. Thread-safe."""
-        if type(action) is BuryAction:
+        """Record that the handler has exited, so that a failure stands if the process ends now. Thread-safe.
+
+        A cancelled job is not recorded as failed. It is released, and the next claim finds the stored cancellation.
+        """
+        if type(action) is BuryAction and self.stopped_by is not Event.CANCEL:
             self.lease.record_state(RecordState.DEAD)
-        elif type(action) is RetryAction and self.stopped_by is not Event.RELEASE:
+        elif type(action) is RetryAction and self.stopped_by not in (Event.RELEASE, Event.CANCEL):
             self.lease.record_state(RecordState.FAILED)
         else:
-            self.lease.record_state(RecordState.INACTIVE)
+            self.lease.record_state(_INACTIVE)
 
     def set_hard_deadline(self, deadline_ms: int, *, needs_loop: bool = False) -> None:
         """Record when a supervisor has to stop the job, on the monotonic clock. 0 clears the deadline."""
@@ -244,20 +248,6 @@ class ActiveJob(AttemptState):
             if (batch := self.batch) is not None:
                 batch.observe_abort()
         return message
-
-    def final_action(self, action: AckAction, *, now_ms: int) -> AckAction | DropAction:
-        """Apply the lost-lease and shutdown overrides to an action.
-
-        A lost lease overrides everything, because the job may belong to another worker by now. A job that fails after
-        a shutdown has interrupted it is released, because the shutdown is the likely cause.
-        """
-        if self.lease.lost_reason is not None:
-            return DropAction(self.lease.lost_reason)
-        if not self.lease.is_valid(now_ms):
-            return DropAction("the lease expired before it could be renewed")
-        if type(action) is RetryAction and self.stopped_by is Event.RELEASE:
-            return ReleaseAction()
-        return action
 
 
 @dataclass(slots=True, eq=False, repr=False)

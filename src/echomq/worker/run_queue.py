@@ -191,13 +191,15 @@ class RunQueue:
         """Give a slot to the next waiting job, or else offer it to the fetchers."""
         slots = self.slots
         slots.prefetch.finished += 1
-        if self.waiting and not slots.is_shared:
+        if slots.is_shared:
+            slots.release()  # This starts a job of any queue, or wakes the right fetchers.
+            return
+        if self.waiting:
             slots.discard_waiting()
             self.start_next()
         else:
             slots.release()
-        if not slots.is_shared:  # Otherwise `release` has woken the right ones.
-            self._wake_fetcher_soon()
+        self._wake_fetcher_soon()
 
     # Capacity
 

@@ -37,7 +37,7 @@ from echomq.protocol import Completed, Completion, Corrupt, Dead, Delayed, Gone,
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.ack.history import HistoryWriter
-from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, DropAction, ReleaseAction, RetryAction
+from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.worker.job import ActiveJob, ActiveJobSet
 from echomq.worker.log import LOG, log_ack, log_completed_jobs, log_job_event
 from echomq.worker.monitoring.events import EventPublisher
@@ -171,11 +171,10 @@ class Acker(Service):
 
     def acknowledge(self, job: ActiveJob, action: AckAction, *, is_last: bool) -> None:
         """Queue the ack for a job's action, unless the job has lost its lease."""
-        final = job.final_action(action, now_ms=self._clock.monotonic_ms())
-        if isinstance(final, DropAction):
-            self.recorder.record_lost(job, final.reason)
+        if job.lease.lost_reason is not None:
+            self.recorder.record_lost(job, job.lease.lost_reason)
         else:
-            self.add(PendingAck(job, final), is_last=is_last)
+            self.add(PendingAck(job, action), is_last=is_last)
 
     def add(self, ack: PendingAck, *, is_last: bool = False) -> None:
         """Queue an ack. `is_last` means that no job is running, so waiting would not make the batch larger."""

@@ -32,7 +32,6 @@ __all__ = [
     "AckAction",
     "BuryAction",
     "DeferAction",
-    "DropAction",
     "EndAttempt",
     "ReleaseAction",
     "RetryAction",
@@ -89,12 +88,6 @@ class BuryAction(Struct, frozen=True, tag=True):
 
 class ReleaseAction(Struct, frozen=True):
     """Return the job to the queue without counting the attempt."""
-
-
-class DropAction(Struct, frozen=True):
-    """Send no acknowledgement, because this worker no longer holds the lease."""
-
-    reason: str
 
 
 AckAction = Completion | RetryAction | DeferAction | BuryAction | ReleaseAction

@@ -32,7 +32,14 @@ from echomq.tasks.batch import ITEM_PARAMETER, BatchItem
 from echomq.tasks.context import Context
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.middleware import MiddlewareStack
-from echomq.worker.attempt.outcome import AckAction, BuryAction, EndAttempt, ReleaseAction, describe_timeout
+from echomq.worker.attempt.outcome import (
+    AckAction,
+    BuryAction,
+    EndAttempt,
+    ReleaseAction,
+    RetryAction,
+    describe_timeout,
+)
 from echomq.worker.attempt.state import Effect, Event, Phase
 from echomq.worker.execution.actions import ActionChooser
 from echomq.worker.execution.context import LocalContextBackend
@@ -55,6 +62,7 @@ from echomq.worker.tracebacks import format_thread_stack
 
 __all__ = ["Executor", "JobOwner", "WorkerResources"]
 
+_ASSIGN_SLOT, _EXIT = Event.ASSIGN_SLOT, Event.EXIT  # Looking up an enum member is slow in Python 3.11.
 _TASK_NAME: Final = "echomq-job"  # Cheaper than the numbered default.
 _TIME_SLICE_S: Final = 0.05
 # Short jobs then finish while their objects are still in the processor's cache, and replies are read in between.
@@ -158,7 +166,7 @@ class Executor:
 
     def start(self, job: ActiveJob) -> None:
         """Run a job or batch for which the caller has acquired a slot. No user code runs before this returns."""
-        job.apply(Event.ASSIGN_SLOT)
+        job.apply(_ASSIGN_SLOT)
         self.running[job] = None
         self._preparing.add(job)
         # Jobs start one loop iteration later. That lets the connection flush the next fetch first, so the server
@@ -329,7 +337,7 @@ class Executor:
                 self._exit(job, BuryAction(f"{EXPIRED}: its batch did not start in time"))
                 continue
             assert job.request is not None
-            job.apply(Event.ASSIGN_SLOT)
+            job.apply(_ASSIGN_SLOT)
             job.started_at = monotonic()
             batch.jobs[job] = BatchItem(getattr(job.request.arguments, ITEM_PARAMETER), Context(job, self._backend))
         if not batch.jobs:
@@ -453,12 +461,14 @@ class Executor:
             if job in self.running and job.stopped_by is not Event.CANCEL:  # A cancellation has its own log line.
                 log_job_event(logging.WARNING, "unstuck", job, "Stuck job returned; its result is discarded")
             action = self.actions.for_stop(job)
+        elif type(action) is RetryAction and job.stopped_by is Event.RELEASE:
+            action = ReleaseAction()  # The shutdown is the likely cause of the failure.
         if type(job) is ActiveBatch:
             self._exit_members(job, action)
         if job.has_started:
             job.record_exit(action)
         job.action = action
-        self._apply(job, Event.EXIT)
+        self._apply(job, _EXIT)
 
     def _exit_members(self, batch: ActiveBatch, action: AckAction) -> None:
         invoker = self._resources.resolver.batch_invokers[batch.task_name]

@@ -45,6 +45,7 @@ __all__ = ["JobPreparer"]
 
 T = TypeVar("T")
 
+_RUNNING, _WAITING = RecordState.RUNNING, RecordState.WAITING  # Looking up an enum member is slow in Python 3.11.
 _RETRY_DELAY_S: Final = 0.2
 _MAX_START_DELAY_S: Final = 0.05
 """How long the rate limit token of a claim is valid. Prefetched jobs normally start well within this time."""
@@ -196,14 +197,14 @@ class JobPreparer:
     def _decode(self, job: ActiveJob, info: AttemptInfo | None) -> Invoker:
         """Decode the payload, which may run user code."""
         job.thread_id = get_ident()
-        job.lease.record_state(RecordState.RUNNING)
+        job.lease.record_state(_RUNNING)
         try:
             invoker = self._resolver.resolve(job)
         except (UnknownTaskError, DecodeError) as error:
             raise self._reject(job, error, info) from None
         finally:
             job.thread_id = 0
-            job.lease.record_state(RecordState.WAITING)
+            job.lease.record_state(_WAITING)
         job.max_attempts = job.max_attempts or self._options.max_attempts
         return invoker
 

@@ -443,3 +443,10 @@ async def test_cancelled_and_expired_jobs_are_not_logged_as_failures(
     record = caplog.records[-1]
     assert (vars(record)["event"], vars(record)["job_id"], record.levelno) == (event, str(ack.job.job_id), level)
     assert error.partition(": ")[2] in record.getMessage()
+
+
+async def test_job_that_has_lost_its_lease_is_not_acknowledged() -> None:
+    harness, job = AckerHarness(), make_active_job()
+    job.lease.lost_reason = "claimed again"
+    harness.acker.acknowledge(job, RETRY, is_last=True)
+    assert (harness.acker.pending_count, harness.stats.lost) == (0, 1)

@@ -18,8 +18,9 @@ from echomq.worker.attempt.outcome import (
     ReleaseAction,
     RetryAction,
 )
-from echomq.worker.attempt.state import Event
-from echomq.worker.job import ActiveJob
+from echomq.worker.attempt.state import Event, Phase
+from echomq.worker.job import ActiveJob, ActiveJobSet
+from echomq.worker.job_table import JobTable, RecordState
 from tests.unit.worker.execution import cpu_tasks
 from tests.unit.worker.execution.harness import (
     ExecutorHarness,
@@ -359,3 +360,49 @@ class TestResponseToInterruption:
         action = await self.run(harness, kind, "shutdown", respond)
         assert isinstance(action, BuryAction)
         assert "no such user" in action.error
+
+
+@pytest.mark.parametrize(
+    ("stop", "error", "state"),
+    [
+        (None, ValueError(), RecordState.FAILED),
+        (None, Fail("no such user"), RecordState.DEAD),
+        (Event.RELEASE, ValueError(), RecordState.INACTIVE),
+        (Event.RELEASE, Fail("no such user"), RecordState.DEAD),
+        (Event.CANCEL, ValueError(), RecordState.INACTIVE),
+        (Event.CANCEL, Fail("no such user"), RecordState.INACTIVE),
+    ],
+)
+async def test_error_of_abandoned_thread_stands_unless_a_stop_explains_it(
+    harness: ExecutorHarness, stop: Event | None, error: Exception, state: RecordState
+) -> None:
+    may_raise = threading.Event()
+
+    def handler() -> None:
+        may_raise.wait()
+        raise error
+
+    with contextlib.closing(JobTable.create(1)) as table:
+        job = harness.start(payload_for(harness.app.task(handler)))
+        ActiveJobSet(table).add([job])
+        await wait_until(lambda: job.has_started)
+        for event in filter(None, (stop, Event.ABANDON)):
+            harness.executor.stop(job, event, "why")
+        may_raise.set()
+        await wait_until(lambda: job.phase is Phase.FINISHED)
+        assert [record.state for record in table.records()] == [state]
+    assert harness.finished == []
+
+
+async def test_thread_that_fails_without_noticing_the_shutdown_is_released(harness: ExecutorHarness) -> None:
+    may_raise = threading.Event()
+
+    def handler() -> None:
+        may_raise.wait()
+        raise ValueError
+
+    job = harness.start(payload_for(harness.app.task(handler)))
+    await wait_until(lambda: job.has_started)
+    interrupt(harness, job, "shutdown")
+    may_raise.set()
+    assert await harness.action_for(job) == ReleaseAction()
