@@ -108,17 +108,14 @@ def _prologue(transition: Transition) -> list[str]:
 
 
 def _permission_check(body: str) -> str | None:
-    """Return a line that rejects a user who cannot run one of the body's worker commands, if it has any."""
-    allowed = " and ".join(
-        f"redis.acl_check_cmd('{name}', {', '.join(['KEYS[1]', *map(repr, arguments)])})"
-        for name, arguments in WORKER_COMMANDS.items()
-        if f"'{name}'" in body
-    )
-    if not allowed:
+    """Return a line that rejects a producer user, if the body has a worker command. Checking one is enough."""
+    name = next((name for name in WORKER_COMMANDS if f"'{name}'" in body), None)
+    if name is None:
         return None
+    arguments = ", ".join([repr(name), "KEYS[1]", *map(repr, WORKER_COMMANDS[name])])
     # The pcall lets a server without acl_check_cmd pass.
     return (
-        f"if select(2, pcall(function() return {allowed} end)) == false then"
+        f"if select(2, pcall(function() return redis.acl_check_cmd({arguments}) end)) == false then"
         " return redis.error_reply('NOPERM this user lacks the permissions of `echomq acl worker`') end"
     )
 
