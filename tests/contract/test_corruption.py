@@ -131,6 +131,13 @@ def test_complete_many_isolates_corrupt_lane(case: Case, corruption: Corruption)
     case.assert_step(complete_many(case.keys, items), (Corrupt(J1), Completed(J2), Completed(J3)), after)
 
 
+def test_corrupt_flat_set_only_affects_late_completions(case: Case) -> None:
+    seed = case.seed().active(J1, 1, expires=1).row(J2, state=b"pending", attempts=b"1")
+    case.given(seed.string(case.keys.pending, FOREIGN))
+    call = complete_many(case.keys, [Completion(job, Token(1)) for job in (J1, J2)])
+    case.assert_step(call, (Completed(J1), Corrupt(J2)), seed.copy().delete_job(J1).completed(1))
+
+
 @parent_corruptions
 def test_complete_many_isolates_corrupt_parent(case: Case, corruption: Corruption) -> None:
     seed = corruption.apply(
@@ -258,7 +265,7 @@ def test_purge_treats_invalid_died_at_as_missing(case: Case) -> None:
 
 
 def test_invalid_metric_does_not_fail_batch(case: Case) -> None:
-    for value in (HUGE, INT64_MIN, b"abc"):
+    for value in (HUGE, b"%d" % (2**63 - 1), b"abc"):
         seed = case.seed().active(J1, 1, expires=1).active(J2, 3, expires=-1)
         seed.fields(case.keys.metrics_completed, count=value).fields(case.keys.metrics_failed, count=value)
         case.given(seed)

@@ -3,6 +3,8 @@
  * The fencing token must match, and the job must be either leased, or reaped but not yet claimed again. */
 #include "commands/complete.h"
 
+#include <limits.h>
+
 #include "core/context.h"
 #include "core/reply.h"
 #include "core/string_cache.h"
@@ -118,12 +120,6 @@ static bool was_completed(const struct batch *batch, uint32_t pos) {
     return false;
 }
 
-static bool is_ready(struct emq_cmd *cmd, const struct completion *completion) {
-    double score;
-    return emq_zscore(completion->lane != NULL ? completion->lane->set : emq_queue_key(cmd, EMQ_KEY_PENDING),
-                      *completion->args, &score);
-}
-
 static enum verdict check_completion(struct emq_cmd *cmd, struct batch *batch, uint32_t pos) {
     struct completion *completion = &batch->jobs[pos];
     struct emq_key *row = completion->row;
@@ -140,7 +136,11 @@ static enum verdict check_completion(struct emq_cmd *cmd, struct batch *batch, u
     completion->lane = group != NULL ? emq_load_lane(cmd, group) : NULL;
     if (completion->lane != NULL && completion->lane->state.corrupt) return CORRUPT;
     completion->leased = emq_zscore(batch->active, *completion->args, &score);
-    if (!completion->leased && !is_ready(cmd, completion)) return STALE;
+    if (!completion->leased) {
+        struct emq_key *ready = completion->lane != NULL ? completion->lane->set : emq_queue_key(cmd, EMQ_KEY_PENDING);
+        if (ready->wrong_type) return CORRUPT;
+        if (!emq_zscore(ready, *completion->args, &score)) return STALE;
+    }
     if (parent_id == NULL) return COMPLETED;
     completion->parent = &batch->parents[batch->parent_count++];
     RedisModuleString *queue = emq_hget(cmd, row, emq_interned[EMQ_PARENT_QUEUE]);
@@ -220,17 +220,10 @@ static int reply_verdicts(struct emq_cmd *cmd, const struct batch *batch) {
 
 /* Replies and returns false if the call is rejected. */
 static bool complete_batch(struct emq_cmd *cmd, struct batch *batch, int first_arg) {
-    long long counter;
     batch->first_arg = first_arg;
     batch->parent_count = batch->leased = batch->completed = 0;
     if (!emq_batch_count(cmd, first_arg, ARGS_PER_JOB, &batch->count)) return false;
     struct emq_key *active = batch->active = emq_open_arg(cmd, ACTIVE, EMQ_ZSET, true);
-    struct emq_key *metrics = emq_queue_key(cmd, EMQ_KEY_COMPLETED), *pending = emq_queue_key(cmd, EMQ_KEY_PENDING);
-    struct emq_error counter_error = emq_load_counter(cmd, metrics, emq_interned[EMQ_COUNT], &counter);
-    if (pending->wrong_type) {
-        emq_reply_error(cmd, emq_type_error(pending));
-        return false;
-    }
     /* A corrupt wake list does not fail the batch, but a corrupt active set does. */
     struct emq_error limit_error = emq_load_free_slots(cmd, active);
     if (active->wrong_type && (batch->count > 0 || limit_error.code != EMQ_OK)) {
@@ -238,11 +231,18 @@ static bool complete_batch(struct emq_cmd *cmd, struct batch *batch, int first_a
         return false;
     }
     if (!plan_batch(cmd, batch)) return false;
+    /* The counter is left unchanged where HINCRBY would fail. */
+    struct emq_key *metrics = emq_queue_key(cmd, EMQ_KEY_COMPLETED);
+    RedisModuleString *stored = emq_hget(cmd, metrics, emq_interned[EMQ_COUNT]);
+    long long counter = 0;
+    bool can_count = !metrics->wrong_type &&
+                     (stored == NULL || RedisModule_StringToLongLong(stored, &counter) == REDISMODULE_OK) &&
+                     counter <= LLONG_MAX - batch->completed;
     if (!emq_begin_writes(cmd, 8 * (size_t)batch->parent_count + 2 * (size_t)batch->completed + 8)) return false;
     if (batch->completed == 0) return true;
 
     write_batch(cmd, batch);
-    if (counter_error.code == EMQ_OK) emq_hincr(cmd, metrics, emq_interned[EMQ_COUNT], counter, batch->completed);
+    if (can_count) emq_hincr(cmd, metrics, emq_interned[EMQ_COUNT], counter, batch->completed);
     emq_flush_lanes(cmd);
     return true;
 }

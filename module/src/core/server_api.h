@@ -244,6 +244,7 @@ typedef struct {
     X(int, ACLCheckKeyPermissions, (RedisModuleUser * user, RedisModuleString * key, int flags))                       \
     X(int, ACLCheckChannelPermissions, (RedisModuleUser * user, RedisModuleString * channel, int flags))               \
     X(int, ReplyWithError, (RedisModuleCtx * ctx, const char *err))                                                    \
+    X(int, StringToLongLong, (const RedisModuleString *text, long long *number))                                       \
     X(int, ReplyWithLongLong, (RedisModuleCtx * ctx, long long number))                                                \
     X(int, ReplyWithArray, (RedisModuleCtx * ctx, long len))                                                           \
     X(int, ReplyWithNull, (RedisModuleCtx * ctx))                                                                      \

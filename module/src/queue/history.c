@@ -14,6 +14,7 @@ enum {
     BATCH_OVERHEAD_BYTES = 200,
     MAX_DROPPED_BATCHES = 1000,
     MAX_DIGITS = 15,
+    STEPS_PER_LIMIT = 64,
 };
 
 /* The numbers at the start of an entry of the `history` list. The totals include this batch and all earlier ones. */
@@ -111,23 +112,26 @@ static enum lookup read_entry(struct emq_cmd *cmd, RedisModuleString *index, lon
     return result;
 }
 
-static void drop_old_batches(struct emq_cmd *cmd, RedisModuleString *index, struct entry newest,
-                             struct emq_history_limits limits) {
-    for (int dropped = 0; dropped < MAX_DROPPED_BATCHES; dropped++) {
+/* Round a running total up to a step of its limit. Trimming makes room for the whole step. */
+static long long end_of_step(long long total, long long limit) {
+    long long step = (limit + STEPS_PER_LIMIT - 1) / STEPS_PER_LIMIT;
+    return (total + step - 1) / step * step;
+}
+
+static void drop_old_batches(struct emq_cmd *cmd, RedisModuleString *index, long long min_jobs, long long min_bytes) {
+    long long dropped = 0;
+    for (bool is_kept = false; !is_kept && dropped < MAX_DROPPED_BATCHES; dropped += !is_kept) {
         struct entry oldest = {0};
-        enum lookup result = read_entry(cmd, index, 0, &oldest);
-        if (result == MISSING) return;
+        enum lookup result = read_entry(cmd, index, dropped, &oldest);
+        if (result == MISSING) break;
         RedisModuleString *key = result == FOUND ? batch_key(cmd, oldest.number) : NULL;
-        if (key != NULL) {
-            bool is_kept = newest.total_jobs - oldest.total_jobs + oldest.jobs <= limits.max_jobs &&
-                           newest.total_bytes - oldest.total_bytes + oldest.bytes <= limits.max_bytes &&
-                           RedisModule_KeyExists(cmd->ctx, key);
-            if (!is_kept) consume(RedisModule_Call(cmd->ctx, "DEL", "!s", key));
-            RedisModule_FreeString(NULL, key);
-            if (is_kept) return;
-        }
-        consume(RedisModule_Call(cmd->ctx, "LPOP", "!s", index));
+        if (key == NULL) continue;
+        is_kept = oldest.total_jobs - oldest.jobs >= min_jobs && oldest.total_bytes - oldest.bytes >= min_bytes &&
+                  RedisModule_KeyExists(cmd->ctx, key);
+        if (!is_kept) consume(RedisModule_Call(cmd->ctx, "DEL", "!s", key));
+        RedisModule_FreeString(NULL, key);
     }
+    if (dropped > 0) consume(RedisModule_Call(cmd->ctx, "LTRIM", "!sll", index, dropped, -1LL));
 }
 
 static RedisModuleString *format_entry(struct entry entry, const struct emq_completed_job *jobs) {
@@ -147,7 +151,7 @@ void emq_append_history(struct emq_cmd *cmd, const struct emq_completed_job *job
     RedisModuleString *index = key_name(cmd, "history", EMQ_EMPTY_SPAN);
     if (index == NULL) return;
     struct entry last = {0};
-    read_entry(cmd, index, -1, &last);
+    bool is_first = read_entry(cmd, index, -1, &last) != FOUND;
     long long bytes = (long long)emq_span_of(records).len + (count - 1) + BATCH_OVERHEAD_BYTES;
     for (uint32_t i = 0; i < count; i++) bytes += (long long)jobs[i].id.len;
     struct entry entry = {last.number + 1, last.total_jobs + count, last.total_bytes + bytes, count, bytes};
@@ -156,7 +160,12 @@ void emq_append_history(struct emq_cmd *cmd, const struct emq_completed_job *job
     if (key != NULL && consume(RedisModule_Call(cmd->ctx, "RPUSH", "!ss", index, text)) > 0) {
         expire(cmd, index, limits.max_age_ms);
         consume(RedisModule_Call(cmd->ctx, "SET", "!sscl", key, records, "PXAT", emq_now(cmd) + limits.max_age_ms));
-        drop_old_batches(cmd, index, entry, limits);
+        long long jobs_end = end_of_step(entry.total_jobs, limits.max_jobs);
+        long long bytes_end = end_of_step(entry.total_bytes, limits.max_bytes);
+        if (is_first || jobs_end != end_of_step(last.total_jobs, limits.max_jobs) ||
+            bytes_end != end_of_step(last.total_bytes, limits.max_bytes)) {
+            drop_old_batches(cmd, index, jobs_end - limits.max_jobs, bytes_end - limits.max_bytes);
+        }
     }
     if (key != NULL) RedisModule_FreeString(NULL, key);
     RedisModule_FreeString(NULL, text);

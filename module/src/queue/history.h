@@ -18,7 +18,7 @@ struct emq_history_limits {
 
 void emq_add_receipts(struct emq_cmd *cmd, const struct emq_completed_job *jobs, uint32_t count, long long ttl_ms);
 
-/* Add a batch, then drop the oldest ones that have expired or exceed a limit. */
+/* Add a batch. From time to time, drop the oldest ones that have expired or would soon exceed a limit. */
 void emq_append_history(struct emq_cmd *cmd, const struct emq_completed_job *jobs, uint32_t count,
                         RedisModuleString *records, struct emq_history_limits limits);
 

@@ -114,8 +114,8 @@ def test_row_takes_precedence_over_receipt(case: Case) -> None:
         ({"max_jobs": 4}, [3, 2]),
         ({"max_jobs": 2}, [3]),
         ({"max_jobs": 1}, []),
-        ({"max_bytes": 445}, [3, 2]),
-        ({"max_bytes": 444}, [3]),
+        ({"max_bytes": 450}, [3, 2]),  # 445 bytes, and 5 until the end of the step
+        ({"max_bytes": 449}, [3]),
     ],
     ids=str,
 )
@@ -127,6 +127,16 @@ def test_oldest_batches_are_dropped_beyond_a_limit(case: Case, limits: dict[str,
     assert stored_batches(case) == kept
 
 
+@pytest.mark.parametrize("limit", [{"max_jobs": 66}, {"max_bytes": 66 * 215}], ids=str)
+def test_limits_hold_between_trims(case: Case, limit: dict[str, int]) -> None:
+    job_ids = [make_job_id(1000 + n) for n in range(70)]
+    given_active(case, *job_ids)
+    for count, job_id in enumerate(job_ids, start=1):
+        complete(case, [job_id], **limit)  # One job is 215 bytes.
+        if count > 64:
+            assert 64 <= len(stored_batches(case)) <= 66
+
+
 def test_batches_expire_without_further_writes(case: Case) -> None:
     given_active(case, J1, J2, J3)
     complete(case, [J1], b"secret")
@@ -135,7 +145,7 @@ def test_batches_expire_without_further_writes(case: Case) -> None:
     case.body.advance(3)
     assert [batch.job_ids for batch in case.body.run(read_history(case.keys)).batches] == [(J2,)]
     assert b"secret" not in [entry.value for entry in case.body.dump().values()]
-    complete(case, [J3])
+    complete(case, [J3], max_jobs=64)  # Every job begins a step, so the index is trimmed.
     assert stored_batches(case) == [3, 2]
     case.body.advance(6)
     case.assert_state(case.seed().completed(3))

@@ -25,7 +25,11 @@
 --@use load_counter
 --@use load_concurrency
 --@use ack_error
+--@use or_raise
+--@use load_lane
+--@use end_lease
 --@use delete_flow_keys
+--@use flush_lanes
 
 local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'parent', 'parent_queue', 'watchers')
 if row.err and is_wrong_type(row) then
@@ -45,37 +49,6 @@ end
 local metrics_key = base .. 'metrics:completed'
 local _, corruption = load_counter(metrics_key, 'count')
 corruption = corruption or load_concurrency(base, active_key)
-
-local function finish_job()
-  redis.call('DEL', job_key, job_key .. ':logs', job_key .. ':lock', job_key .. ':failed')
-  delete_flow_keys(job_key)
-  if ttl_ms > 0 then
-    local result_key = job_key .. ':result'
-    redis.call('DEL', result_key)
-    redis.call('HSET', result_key, 'result', result or '', 'attempts', attempts, 'completed_at', now_ms())
-    redis.call('PEXPIRE', result_key, ttl_ms)
-  end
-  redis.call('HINCRBY', metrics_key, 'count', 1)
-end
-
--- Fast path: no lane, flow parent, watchers or concurrency limit. It returns before the fragments below are created.
-if not group and not row[3] and not row[5] and not changes.capacity then
-  if corruption then
-    return ack_error(corruption, active_key, base, id)
-  end
-  -- ZREM is both the last check and the first write, and is allowed at maxmemory.
-  if redis.call('ZREM', active_key, id) == 0 and redis.call('ZREM', base .. 'pending', id) == 0 then
-    return stale_error()
-  end
-  finish_job()
-  return 1
-end
-
---@use or_raise
---@use load_lane
---@use end_lease
---@use flush_lanes
-
 local lane = group and or_raise(load_lane(base, group))
 local parent, notify_parent
 if row[3] and not corruption then
@@ -93,7 +66,15 @@ end
 if not end_lease(active_key, base, id, group, lane) then
   return stale_error()
 end
-finish_job()
+redis.call('DEL', job_key, job_key .. ':logs', job_key .. ':lock', job_key .. ':failed')
+delete_flow_keys(job_key)
+if ttl_ms > 0 then
+  local result_key = job_key .. ':result'
+  redis.call('DEL', result_key)
+  redis.call('HSET', result_key, 'result', result or '', 'attempts', attempts, 'completed_at', now_ms())
+  redis.call('PEXPIRE', result_key, ttl_ms)
+end
+redis.call('HINCRBY', metrics_key, 'count', 1)
 if parent then
   notify_parent()
 end

@@ -19,18 +19,18 @@
 -- Only completed jobs are indexed. An error while writing the history or a receipt does not affect the completions.
 --@use parse_int
 --@use complete_jobs
---@use add_receipts
---@use append_history
 
 local receipt_ttl = parse_int('receipt_ttl_ms', receipt_ttl_ms, 0)
 local job_limit, byte_limit = parse_int('max_jobs', max_jobs, 1), parse_int('max_bytes', max_bytes, 1)
 local max_age = parse_int('max_age_ms', max_age_ms, 1)
 
-local replies, completed, result_ttls = complete_jobs('complete_recorded', base_key, active_key, more_args_at)
-if #completed > 0 and receipt_ttl > 0 then
-  add_receipts(base_key, more_args_at, replies, result_ttls, receipt_ttl)
+local replies, completed, without_result = complete_jobs('complete_recorded', base_key, active_key, more_args_at)
+if #completed > 0 and #without_result > 0 and receipt_ttl > 0 then
+  --@use add_receipts
+  add_receipts(base_key, without_result, receipt_ttl)
 end
 if #completed > 0 and records ~= '' then
+  --@use append_history
   append_history(base_key, completed, records, job_limit, byte_limit, max_age)
 end
 return replies

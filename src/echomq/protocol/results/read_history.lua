@@ -12,19 +12,18 @@
 -- Expired batches are skipped. A call examines at most 1000 batches and stops after reading 4 MiB.
 --@use parse_int
 --@use parse_limit
---@use format_int
 --@use parse_batch
 
 local jobs_left, bytes_left = parse_limit('limit', limit, 100), 4194304
 local end_number = before ~= '' and parse_int('before', before, 1)
 local needle = id and id ~= '' and ' ' .. id .. ' '
 local stop = redis.call('LLEN', history_key) - 1
-local newest = stop >= 0 and parse_batch(redis.call('LRANGE', history_key, -1, -1)[1])
-if not newest then
+local newest_number = stop >= 0 and parse_batch(redis.call('LRANGE', history_key, -1, -1)[1])
+if not newest_number then
   return { 0, {} }
 end
 -- Batch numbers are consecutive, so the entry at `index` has the number `index + offset`.
-local offset, batches = newest.number - stop, {}
+local offset, batches = newest_number - stop, {}
 if end_number then
   stop = math.min(stop, end_number - offset - 1)
 end
@@ -36,12 +35,13 @@ for _ = 1, 20 do
   local entries = redis.call('LRANGE', history_key, math.max(stop - 49, 0), stop)
   for i = #entries, 1, -1 do
     local entry = entries[i]
-    local batch = (not needle or string.find(entry, needle, 1, true)) and parse_batch(entry)
-    local records = batch and redis.pcall('GET', history_key .. ':' .. format_int(batch.number))
+    local is_wanted = not needle or string.find(entry, needle, 1, true)
+    local number, _, _, jobs, _, ids_at = parse_batch(is_wanted and entry or '')
+    local records = number and redis.pcall('GET', history_key .. ':' .. number)
     stop, bytes_left = stop - 1, bytes_left - #entry
     if type(records) == 'string' then
-      batches[#batches + 1] = { batch.number, string.sub(entry, batch.ids_at), records }
-      jobs_left, bytes_left = jobs_left - batch.jobs, bytes_left - #records
+      batches[#batches + 1] = { number + 0, string.sub(entry, ids_at), records }
+      jobs_left, bytes_left = jobs_left - jobs, bytes_left - #records
     end
     if jobs_left <= 0 or bytes_left <= 0 then
       break

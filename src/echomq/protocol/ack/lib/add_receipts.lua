@@ -1,14 +1,14 @@
--- Write a receipt for each completed job that stores no result. `first` is the index in ARGV of the first job.
+-- Write a receipt for each of the completed jobs at these positions in ARGV.
 --
 -- Jobs whose ids differ only in the last five digits share a key. A key above 1 MiB keeps its expiry time, so that
 -- hand-made ids cannot make it grow forever.
 --@use format_int
-local function add_receipts(base, first, replies, result_ttls, ttl_ms)
+local function add_receipts(base, positions, ttl_ms)
   local args, sub, by_prefix, prefixes = ARGV, string.sub, {}, {}
-  for i = 1, #replies do
-    local pos = first + (i - 1) * 4
+  for i = 1, #positions do
+    local pos = positions[i]
     local id = args[pos]
-    if replies[i] == 'completed' and #id == 14 and not result_ttls[i] then
+    if #id == 14 then
       local prefix = sub(id, 1, 9)
       local receipts = by_prefix[prefix]
       if not receipts then
@@ -18,7 +18,7 @@ local function add_receipts(base, first, replies, result_ttls, ttl_ms)
       receipts[#receipts + 1] = sub(id, 10) .. ':' .. args[pos + 1] .. ','
     end
   end
-  local ttl = #prefixes > 0 and format_int(ttl_ms)
+  local ttl = format_int(ttl_ms)
   for _, prefix in ipairs(prefixes) do
     local key = base .. 'receipts:' .. prefix
     local length = redis.pcall('APPEND', key, table.concat(by_prefix[prefix]))

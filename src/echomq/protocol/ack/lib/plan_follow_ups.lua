@@ -2,21 +2,28 @@
 --
 -- Returns two functions. `check` takes a job whose token is valid, with its row from complete_jobs, and returns its
 -- status without writing. `apply` performs the writes for the completed jobs, after their rows have been deleted.
+--@use list_groups
+--@use load_concurrency
+--@use try_read
 --@use load_lane
 --@use load_parent
 --@use adjust_in_flight
 --@use changes
 --@use flush_lanes
-local function plan_follow_ups(base, groups)
-  preload_lanes(base, groups)
+local function plan_follow_ups(base, active_key, rows)
+  load_concurrency(base, active_key)
+  preload_lanes(base, list_groups(rows))
   local late_jobs, children = {}, {}
   local function check(id, job_key, row, is_leased, result)
     local group, lane, parent, corruption = row[2], nil, nil, nil
     if group then
       lane, corruption = load_lane(base, group)
     end
-    if not corruption and not is_leased and not redis.call('ZSCORE', lane and lane.key or base .. 'pending', id) then
-      return 'stale'
+    if not corruption and not is_leased then
+      local is_ready, ready_err = try_read('ZSCORE', lane and lane.key or base .. 'pending', id)
+      if not is_ready then
+        return ready_err and 'broken' or 'stale'
+      end
     end
     if not corruption and row[3] then
       parent, corruption = load_parent(base, row[3], redis.call('HGET', job_key, 'parent_queue'))

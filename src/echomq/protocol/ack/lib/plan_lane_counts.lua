@@ -4,8 +4,9 @@
 -- statuses and updates the in-flight counts and the `lanes` registry. Returns nil if any lane has a limit, is paused or
 -- is interleaving retries, or if a key is corrupt.
 --@use parse_counter
-local function plan_lane_counts(base, rows, groups)
-  local call, pcall = redis.call, redis.pcall
+--@use list_groups
+local function plan_lane_counts(base, rows)
+  local call, pcall, groups = redis.call, redis.pcall, list_groups(rows)
   if call('EXISTS', base .. 'glimit', base .. 'paused', base .. 'fresh_next') > 0
     or type(pcall('LLEN', base .. 'ring')) ~= 'number' or type(pcall('LLEN', base .. 'wake')) ~= 'number'
     or type(pcall('ZCARD', base .. 'lanes')) ~= 'number' then
