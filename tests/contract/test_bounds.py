@@ -8,7 +8,7 @@ from echomq.protocol import Token
 from echomq.protocol.ack.calls import complete, retry
 from echomq.protocol.attempt.calls import mark_started, save_checkpoint
 from echomq.protocol.call import Call
-from echomq.protocol.claim.calls import claim, claim_many
+from echomq.protocol.claim.calls import claim, claim_many, take
 from echomq.protocol.jobs.calls import cancel, remove, reprocess_many
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import promote, purge, reap, repair
@@ -142,3 +142,45 @@ def test_sweep_cost_depends_only_on_due_jobs(case: Case, commands: Callable[[Cal
         case.body.load(seed.state())
         costs.append([commands(reap(case.keys)), commands(promote(case.keys))])
     assert costs[0] == costs[1]
+
+
+def spread_over_lanes(case: Case, lanes: int, jobs_each: int) -> Seed:
+    seed = case.seed()
+    for number in range(lanes * jobs_each):
+        seed.pending(make_job_id(number + 1), group=b"lane-%d" % (number % lanes))
+    return seed
+
+
+@lua_only
+@pytest.mark.parametrize(("state", "budget"), [("empty", 4), ("flat", 9), ("lane", 15)])
+def test_take_from_an_almost_empty_queue_runs_few_commands(
+    case: Case, commands: Callable[[Call[object]], int], state: str, budget: int
+) -> None:
+    seeds = {"empty": case.seed(), "flat": case.seed().pending(make_job_id(1)), "lane": spread_over_lanes(case, 1, 1)}
+    case.given(seeds[state])
+    assert commands(take(case.keys, lease_ms=HOUR, size=10, wakeups=b"1", watcher="me", prefetch=True)) <= budget
+
+
+UNREACHED: dict[str, Callable[[Seed], object]] = {
+    "queue concurrency": lambda seed: seed.concurrency(1000),
+    "own limits": lambda seed: [seed.limit(f"lane-{number}", 5) for number in range(50)],
+    "default limit": lambda seed: seed.fields(seed.keys.group_defaults, concurrency=5),
+    "another lane's limit": lambda seed: seed.limit("other", 1),
+    "another lane's weight": lambda seed: seed.weight("other", 3),
+    "another lane's pause": lambda seed: seed.paused_lanes("other"),
+}
+
+
+@lua_only
+@pytest.mark.parametrize("setting", UNREACHED)
+def test_limit_that_is_not_reached_adds_no_commands_per_lane(
+    case: Case, commands: Callable[[Call[object]], int], setting: str
+) -> None:
+    plain, limited = spread_over_lanes(case, 50, 2), spread_over_lanes(case, 50, 2)
+    UNREACHED[setting](limited)
+    costs = []
+    for seed in (plain, limited):
+        case.body.flush()
+        case.body.load(seed.state())
+        costs.append(commands(take(case.keys, lease_ms=HOUR, size=50)))
+    assert costs[1] <= costs[0] + 15

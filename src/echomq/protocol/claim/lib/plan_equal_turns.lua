@@ -1,62 +1,76 @@
--- plan_equal_turns is the fast path of plan_rotation, for a queue in which each turn is one job. It writes nothing.
+-- plan_equal_turns does the work of plan_any_turns for a queue whose flat set is empty, as long as each turn is one
+-- job. `groups` is the front of the ring.
 --
--- The ring must not be empty, and the queue must have no flat jobs, lane settings or saved rotation. Returns the jobs,
--- the new length of the ring, and a function that removes the jobs from their lanes and rotates the ring. Returns nil
--- if it finds a retry or any inconsistency, which plan_rotation must handle.
+-- Returns nil if it finds a retry or any inconsistency, or if a limit or weight makes a difference to a lane that it
+-- serves. The settings of other lanes do not matter.
 --@use parse_counter
 --@use load_candidate
-local function plan_equal_turns(base, ring_key, length, capacity)
-  local call, pcall = redis.call, redis.pcall
-  local groups = call('LRANGE', ring_key, '0', capacity - 1)
+local function plan_equal_turns(base, ring_key, groups, capacity, is_plain)
+  local call, is_ring_longer = redis.call, #groups > capacity
+  groups[capacity + 1] = nil
   local count = #groups
-  local in_flights = pcall('HMGET', base .. 'gactive', unpack(groups))
-  local registered = pcall('ZMSCORE', base .. 'lanes', unpack(groups))
-  if in_flights.err or registered.err then
-    return nil
-  end
-
-  -- Read one id beyond a lane's share, which tells whether it stays on the ring. The state of the lanes is kept in
-  -- arrays, by position on the ring, because a table for each lane would cost as much as a command.
-  local share = math.ceil(capacity / count)
-  local keys, heads, served, turns, seen, last_rank = {}, {}, {}, {}, {}, share .. ''
-  for i = 1, count do
-    local group = groups[i]
-    local key, in_flight = base .. 'g:' .. group .. ':pending', not in_flights[i] and 0 or parse_counter(in_flights[i])
-    local ids = pcall('ZRANGE', key, '0', last_rank)
-    if not (ids[1] and registered[i] and in_flight and in_flight >= 0) or seen[group] then
-      return nil
-    end
-    keys[i], heads[i], served[i], in_flights[i], turns[i], seen[group] = key, ids, 0, in_flight, i, true
-  end
+  local in_flights = redis.pcall('HMGET', base .. 'gactive', unpack(groups))
+  local registered = redis.pcall('ZMSCORE', base .. 'lanes', unpack(groups))
 
   -- `turns` is the rotation: job n comes from entry n, and a lane with more jobs is appended again.
-  local jobs, invalid, taken, total = {}, {}, 0, count
+  local turns, seen = {}, {}
+  for i = 1, count do
+    local group, in_flight = groups[i], parse_counter(in_flights[i] or '0')
+    if in_flights.err or not registered[i] or not in_flight or in_flight < 0 or seen[group] then
+      return nil
+    end
+    seen[group] = true
+    turns[i] = {
+      group = group, key = base .. 'g:' .. group .. ':pending', in_flight = in_flight, room = math.huge, served = 0,
+      ids = false,
+    }
+  end
+  if not is_plain and call('EXISTS', base .. 'glimit', base .. 'gweight', base .. 'paused') > 0 then
+    --@use load_lane_room
+    if not load_lane_room(base, groups, turns) then
+      return nil
+    end
+  end
+
+  local jobs, invalid, share, taken, total = {}, {}, math.ceil(capacity / count), 0, count
   while taken < capacity and taken < total do
     taken = taken + 1
-    local i = turns[taken]
-    local ids, rank = heads[i], served[i] + 1
-    local job, fresh = load_candidate(base, ids[rank], groups[i], groups[i], invalid)
+    local lane = turns[taken]
+    local ids, served = lane.ids, lane.served
+    -- Read one id beyond the lane's share, which tells whether it stays on the ring.
+    if served == 0 then
+      ids = redis.pcall('ZRANGE', lane.key, '0', share)
+    elseif served % share == 0 then
+      for offset, id in ipairs(call('ZRANGE', lane.key, served, served + share)) do
+        ids[served + offset] = id
+      end
+    end
+    served = served + 1
+    if not ids[served] or (ids[served + 1] and (served == lane.room or lane.has_weight)) then
+      return nil
+    end
+    local job, fresh = load_candidate(base, ids[served], lane.group, lane.group, invalid)
     if not fresh then
       return nil
     end
-    jobs[taken], served[i] = job, rank
-    if rank % (share + 1) == 0 then
-      for offset, id in ipairs(call('ZRANGE', keys[i], rank, rank + share)) do
-        ids[rank + offset] = id
-      end
-    end
-    if ids[rank + 1] then
+    jobs[taken], lane.ids, lane.served = job, ids, served
+    if ids[served + 1] then
       total = total + 1
-      turns[total] = i
+      turns[total] = lane
     end
   end
 
-  return jobs, length - count + total - taken, function()
+  local has_backlog = is_ring_longer or total > taken
+  return jobs, has_backlog, function()
     local counts, tail = {}, {}
     for i = 1, count do
-      call('ZREM', keys[i], unpack(heads[i], 1, served[i]))
-      local in_flight = in_flights[i] + served[i]
-      counts[2 * i - 1], counts[2 * i] = groups[i], in_flight == 1 and '1' or in_flight
+      local lane = turns[i]
+      call('ZREM', lane.key, unpack(lane.ids, 1, lane.served))
+      counts[2 * i - 1], counts[2 * i] = lane.group, lane.in_flight + lane.served
+      if lane.throttle then
+        lane.throttle.spend(lane.served)
+        lane.throttle.save()
+      end
     end
     if count < 16 then
       call('HSET', base .. 'gactive', unpack(counts))
@@ -67,11 +81,19 @@ local function plan_equal_turns(base, ring_key, length, capacity)
       call('HSET', base .. 'gactive', groups[1], string.rep('0000000000000000', 65), unpack(counts))
     end
     call('LPOP', ring_key, count)
-    for n = taken + 1, total do
-      tail[n - taken] = groups[turns[n]]
+    if total == taken then
+      return has_backlog
     end
-    if total > taken then
-      call('RPUSH', ring_key, unpack(tail))
+    for n = taken + 1, total do
+      tail[n - taken] = turns[n].group
+    end
+    call('RPUSH', ring_key, unpack(tail))
+    return has_backlog, function()
+      local sum = 0
+      for n = taken + 1, total do
+        sum = sum + math.min(call('ZCARD', turns[n].key), turns[n].room - turns[n].served) - 1
+      end
+      return sum
     end
   end
 end

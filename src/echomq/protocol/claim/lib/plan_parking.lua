@@ -4,18 +4,17 @@
 -- watcher, wakes early for the next due time; if that is the caller, this also returns the time and the `watch` value.
 --
 -- Schedules overdue by more than a minute are ignored, so one that cannot be fired does not make every worker spin. So
--- are schedule keys of the wrong type.
-local function plan_parking(base, active_key, deadline, watcher, now, max_park_ms)
+-- are schedule keys of the wrong type. `is_plain` means that there are no such keys.
+local function plan_parking(base, active_key, deadline, watcher, now, max_park_ms, is_plain)
   local call = redis.call
   local due, expiry = math.huge, tonumber(call('ZRANGE', active_key, '0', '0', 'WITHSCORES')[2] or 'inf')
-  if call('EXISTS', base .. 'schedule', base .. 'schedules', base .. 'repeat') > 0 then
+  if not is_plain and call('EXISTS', base .. 'schedule', base .. 'schedules', base .. 'repeat') > 0 then
     due = tonumber(call('ZRANGE', base .. 'schedule', '0', '0', 'WITHSCORES')[2] or 'inf')
     for _, name in ipairs({ 'schedules', 'repeat' }) do
       local found = redis.pcall('ZRANGE', base .. name, now - 60000, 'inf', 'BYSCORE', 'LIMIT', '0', '1', 'WITHSCORES')
       due = math.min(due, tonumber(found[2] or 'inf'))
     end
   end
-  local watching = watcher and call('GET', base .. 'watch')
   local next_ms = math.ceil(math.min(due, expiry, deadline or due))
   if next_ms <= now then
     return 1, 0
@@ -25,7 +24,7 @@ local function plan_parking(base, active_key, deadline, watcher, now, max_park_m
     return 0, next_ms - now
   end
   -- A malformed or expired value means there is no watcher.
-  local name, until_text = string.match(watching or '', '^(%S+) (%d+)$')
+  local name, until_text = string.match(call('GET', base .. 'watch') or '', '^(%S+) (%d+)$')
   local until_ms = tonumber(until_text)
   if name and name ~= watcher and until_ms > now and until_ms <= next_ms then
     return 0, max_park_ms

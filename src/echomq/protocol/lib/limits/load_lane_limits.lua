@@ -16,12 +16,12 @@ local function load_lane_limits(base, now)
     return lane_limits
   end
   local throttled_key = base .. 'throttled'
-  lane_limits = try_read('HEXISTS', base .. 'glimit', '') == 1
-    and redis.call('EXISTS', base .. 'gdefaults', base .. 'grate', base .. 'gpauses', throttled_key) > 0
-    and try_read('ZCARD', throttled_key) ~= nil
-  if not lane_limits then
+  local throttled_count = try_read('HEXISTS', base .. 'glimit', '') == 1 and try_read('ZCARD', throttled_key)
+  if not throttled_count then
+    lane_limits = false
     return false
   end
+  local has_own_limits = redis.call('EXISTS', base .. 'grate', base .. 'gpauses') > 0
   --@use parse_counter
   --@use now_ms
   --@use load_throttle
@@ -41,12 +41,12 @@ local function load_lane_limits(base, now)
 
   function limits.apply(lane)
     local group = lane.group
-    local rate = try_read('HGET', base .. 'grate', group) or limits.rate
-    local paused_until = score_in(base .. 'gpauses', group)
+    local rate = has_own_limits and try_read('HGET', base .. 'grate', group) or limits.rate
+    local paused_until = has_own_limits and score_in(base .. 'gpauses', group)
     paused_until = paused_until and paused_until < 1e15 and math.floor(paused_until) or nil
     lane.default_limit = limits.concurrency
-    lane.throttle = load_throttle(base .. 'bucket:' .. group, rate, paused_until, limits.now)
-    lane.throttled = not limits.reopened[group] and score_in(throttled_key, group) or nil
+    lane.throttle = (rate or paused_until) and load_throttle(base .. 'bucket:' .. group, rate, paused_until, limits.now)
+    lane.throttled = throttled_count > 0 and not limits.reopened[group] and score_in(throttled_key, group) or nil
   end
 
   function limits.flush(lane, claimable)
