@@ -61,6 +61,7 @@ from echomq.protocol.limits.records import RateLimit
 from echomq.protocol.maintenance.calls import (
     greap_group,
     index_lanes,
+    list_features,
     promote,
     purge,
     purge_jobs,
@@ -468,6 +469,7 @@ SAMPLES: Final = (
     Sample("purge", lambda c: (_with_subkeys(_dead_child(c)), purge(c.keys, age_ms=HOUR))),
     Sample("repair", lambda c: (c.seed().row(J1, state=b"active", attempts=1).row(J2, state=b"dead"), repair(c.keys))),
     Sample("index_lanes", lambda c: (_lanes(c).live_lanes(RED, "emptied"), index_lanes(c.keys))),
+    Sample("list_features", lambda c: (_lanes(c), list_features(c.keys))),
     Sample("recount_lanes", lambda c: (_lanes(c).in_flight(BLUE, 3), recount_lanes(c.keys, max_active=10))),
     Sample("counts", lambda c: (c.seed().pending(J1).completed(1).failed(1), counts(c.keys))),
     Sample("purge ids", lambda c: (_with_subkeys(_dead_child(c)), purge_jobs(c.keys, [J1, J2]))),

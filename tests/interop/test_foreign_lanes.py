@@ -171,7 +171,7 @@ async def test_new_worker_runs_a_blocked_lane(
     async def audit() -> str:
         return "done"
 
-    monkeypatch.setattr(maintenance, "_RECOUNT_INTERVAL_MS", 1000 * HOUR)
+    monkeypatch.setattr(maintenance, "_SWEEP_INTERVAL_MS", 1000 * HOUR)
     block_lane(foreign)
     async with app:
         handle = await audit.options(lane=RED).aenqueue()
@@ -186,7 +186,7 @@ async def test_idle_worker_corrects_a_count_that_goes_wrong_later(
     async def audit() -> str:
         return "done"
 
-    monkeypatch.setattr(maintenance, "_RECOUNT_INTERVAL_MS", 50)
+    monkeypatch.setattr(maintenance, "_SWEEP_INTERVAL_MS", 50)
     async with app, running_worker(Worker(app)):
         await asyncio.to_thread(wait_for_blocked, connection, 1)
         await app.alanes(QUEUE).set_limits(RED, concurrency=1)

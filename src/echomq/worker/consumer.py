@@ -39,7 +39,7 @@ from echomq.worker.service import OutageLogger, Service, wait_for_first_crash
 from echomq.worker.services.cancellation import CancellationTracker
 from echomq.worker.services.heartbeat import Heartbeat
 from echomq.worker.services.lease_keeper import LeaseKeeper
-from echomq.worker.services.maintenance import LaneReconciler, Maintenance, RecoveryWindow
+from echomq.worker.services.maintenance import Maintenance, RecoveryWindow
 from echomq.worker.services.notices import NoticeReader
 from echomq.worker.services.recovery import JobRecovery
 from echomq.worker.services.scheduler import ScheduleFilter, Scheduler
@@ -137,6 +137,7 @@ class QueueConsumer:
         )
         self._maintenance = Maintenance(
             jobs,
+            app.session,
             options,
             stats,
             rng=rng,
@@ -151,7 +152,7 @@ class QueueConsumer:
             notices=self._notices,
             outage=outage,
             reaped_jobs=self.recovery,
-            lanes=LaneReconciler(app.session, jobs.keys),
+            workflows=self._pump.services,
         )
         self._fetcher = Fetcher(
             jobs.consumer,

@@ -73,8 +73,8 @@ class WorkerOptions:
         loop_lag_threshold: Log a warning if the event loop is blocked for this long. None uses a third of the lease,
             up to one second.
         record_metrics: Whether to count and time jobs per task, for `Worker.metrics` and the per-minute series.
-        report_interval: How often the worker reports its state and adds to the series, up to 5 minutes. A worker that
-            misses ten reports is no longer listed.
+        report_interval: How often the worker reports its state and adds to the series, up to 5 minutes. An idle
+            worker skips three of four reports. A worker that is silent for ten intervals is no longer listed.
 
     Raises:
         InvalidOptionError: A value has the wrong type or is out of range.

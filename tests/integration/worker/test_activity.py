@@ -180,6 +180,21 @@ async def test_worker_registers_again_after_the_server_lost_its_data(app: EchoMQ
         await eventually(lambda: is_registered(app, "mail"))
 
 
+async def test_idle_worker_sends_every_fourth_report(app: EchoMQ, monkeypatch: pytest.MonkeyPatch) -> None:
+    sent_in: list[int] = []
+
+    async def store(self: reporter.StatusReporter, _report: object) -> None:
+        sent_in.append(self._intervals)
+
+    async def has_sent_three() -> bool:
+        return len(sent_in) >= 3
+
+    monkeypatch.setattr(reporter.StatusReporter, "_store", store)
+    async with running_worker(Worker.raw(app, "mail", lambda _: None, options=fast_options(report_interval=0.01))):
+        await eventually(has_sent_three)
+        assert sent_in[:3] == [1, 5, 9]
+
+
 async def is_registered(app: EchoMQ, queue: str) -> bool:
     return queue in await app.ainspector().queues()
 

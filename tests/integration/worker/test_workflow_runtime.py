@@ -56,6 +56,23 @@ async def test_steps_of_a_chain_are_fetched_without_a_wakeup_each(
     assert worker.stats.woken < 10
 
 
+async def test_idle_worker_pumps_an_outbox_that_nobody_else_does(
+    app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("echomq.worker.services.workflows._BUSY_INTERVAL_MS", 10**7)
+    monkeypatch.setattr("echomq.worker.services.maintenance._SWEEP_INTERVAL_MS", 20)
+    define_add(app, queue)
+    outbox = app.ajobs(queue).keys.flow_outbox
+
+    async def is_empty() -> bool:
+        return await app.session.aio.command("EXISTS", outbox, key=outbox) == 0
+
+    async with running_worker(Worker(app, queue, options=fast_options(poll_interval=600))):
+        for _ in range(3):  # The pumps at startup may deliver the first ones.
+            await app.session.aio.command("RPUSH", outbox, "malformed", key=outbox)
+            await eventually(is_empty)
+
+
 def test_first_step_is_enqueued_when_the_commit_script_is_reloaded(
     server_arguments: tuple[str, ...], queue: str
 ) -> None:

@@ -12,7 +12,7 @@ from echomq._utils.clock import RandomSource
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client.session import Session
 from echomq.errors import ClosedError, DisconnectedError, ReadOnlyError, WrongTypeError
-from echomq.protocol import PromotedMany, Purged, Reaped
+from echomq.protocol import LanesIndexed, PromotedMany, Purged, Reaped
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -41,6 +41,14 @@ class FakeQueue:
         self.sweeps: list[int] = []
         self.fires: list[BatchResult] = []
         self.calls: list[tuple[object, ...]] = []
+        self.features = ["schedules"]
+        self.recounts = 0
+
+    async def run(self, call: Call[object]) -> object:
+        """Stand in for the session's connector."""
+        self.recounts += call.transition.name == "recount_lanes"
+        replies = {"list_features": self.features, "recount_lanes": (), "index_lanes": LanesIndexed(0, None)}
+        return replies[call.transition.name]
 
     async def reap(self, *, limit: int, max_attempts: int, max_crashes: int) -> Reaped:
         self.calls.append(("reap", limit, max_attempts))
@@ -85,6 +93,7 @@ class MaintenanceHarness:
         intervals = dict.fromkeys(["reap_interval", "promote_interval", "schedule_interval", "purge_interval"], 3600)
         self.maintenance = Maintenance(
             cast("AsyncJobs", self.queue),
+            cast("Session", SimpleNamespace(aio=self.queue)),
             WorkerOptions(**{**intervals, **options}),  # type: ignore[arg-type]
             self.stats,
             rng=FixedRandom(0.0),
@@ -185,27 +194,27 @@ async def test_trigger_runs_suspended_services() -> None:
     await harness.stop()
 
 
-@pytest.mark.parametrize(("poll_interval", "sweep_s"), [(2, 15), (20, 20)])
-async def test_idle_worker_sweeps_schedules_at_startup_and_periodically(
-    monkeypatch: pytest.MonkeyPatch, poll_interval: int, sweep_s: int
-) -> None:
+async def test_idle_worker_sweeps_the_features_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
     time = ManualLoopTime(monkeypatch)
-    harness = MaintenanceHarness(schedule_interval=1, poll_interval=poll_interval, purge_dead_after=None)
-    harness.fetch.is_idle = True
+    harness = MaintenanceHarness(schedule_interval=1, purge_dead_after=None)
+    queue, harness.fetch.is_idle = harness.queue, True
     harness.start()
     await time.advance(0)
-    assert harness.queue.calls == [("fire",)], "schedules may have become due while no worker was running"
-    for _ in range(sweep_s - 1):
+    assert queue.calls == [("fire",)], "schedules may have become due while no worker was running"
+    for features, fires, recounts in ((["schedules"], 1, 0), ([], 0, 0), (["lanes"], 0, 1)):
+        queue.features, queue.calls, queue.recounts = features, [], 0
+        for _ in range(14):
+            await time.advance(1_000)
+        assert (queue.calls, queue.recounts) == ([], 0)
         await time.advance(1_000)
-    assert len(harness.queue.calls) == 1
-    await time.advance(1_000)
-    assert harness.queue.calls == [("fire",)] * 2
+        assert (queue.calls, queue.recounts) == ([("fire",)] * fires, recounts)
     await harness.stop()
 
 
 async def test_busy_worker_fires_at_reported_due_time(monkeypatch: pytest.MonkeyPatch) -> None:
     time = ManualLoopTime(monkeypatch)
     harness = MaintenanceHarness(schedule_interval=1)
+    harness.queue.features = []
     harness.queue.fires = [
         BatchResult(moved=True, more=False, next_ms=120),
         BatchResult(moved=True, more=False, next_ms=5_000),
@@ -263,7 +272,7 @@ async def test_unique_keys_are_swept_until_a_batch_is_short() -> None:
 async def test_purge_can_be_disabled_and_resumes_from_cursor() -> None:
     harness = MaintenanceHarness(purge_dead_after=None)
     names = [service.name for service in harness.maintenance.services]
-    assert names == ["reap", "promote", "scheduler", "unique key sweep"]
+    assert "purge" not in names
     harness = MaintenanceHarness(purge_dead_after=60, maintenance_batch_size=5)
     harness.queue.purges = [Purged(5, make_job_id(8)), Purged(1, None)]
     harness.start()

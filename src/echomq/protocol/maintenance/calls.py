@@ -24,6 +24,7 @@ from echomq.protocol.validation import check_batch, check_cursor, check_limit
 __all__ = [
     "GREAP_GROUP",
     "INDEX_LANES",
+    "LIST_FEATURES",
     "PROMOTE",
     "PURGE",
     "REAP",
@@ -31,6 +32,7 @@ __all__ = [
     "REPAIR",
     "greap_group",
     "index_lanes",
+    "list_features",
     "promote",
     "purge",
     "purge_jobs",
@@ -239,3 +241,20 @@ def _decode_miscounted_lane(reply: Reply) -> MiscountedLane:
             return MiscountedLane(decode_text(name), stored, actual)
         case _:
             raise MalformedReplyError
+
+
+LIST_FEATURES = Transition(name="list_features", keys=("base",), args=(), idempotent=True)
+
+
+def list_features(keys: QueueKeys) -> Call[tuple[str, ...]]:
+    """Return which of `lanes`, `schedules` and `workflows` the queue has keys of. Safe to retry.
+
+    The periodic checks of any other feature would find nothing.
+    """
+    return LIST_FEATURES.for_queue(keys, (), _decode_features)
+
+
+def _decode_features(reply: Reply) -> tuple[str, ...]:
+    if not isinstance(reply, list):
+        raise MalformedReplyError
+    return tuple(map(decode_text, reply))

@@ -1,4 +1,4 @@
--- report_worker: Store a worker's report, and drop up to 100 expired workers.
+-- report_worker: Store a worker's report.
 --
 -- Keys:
 --   workers      worker ids by expiry (zset)
@@ -13,7 +13,7 @@
 --   `1`: stored
 --   `0`: stored, but the task list is missing; call again with it
 --
--- Beyond 10000 workers, those that expire first are dropped.
+-- A worker's first report drops up to 100 expired ones. Beyond 10000 workers, those that expire first are dropped.
 --@use parse_int
 --@use now_ms
 --@use format_int
@@ -22,18 +22,23 @@
 local call, hour = redis.call, '3600000'
 local ttl = parse_int('ttl_ms', ttl_ms, 1, 3600000)
 local now = now_ms()
-local expired = call('ZRANGE', workers_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
+local has_task_list = task_list and task_list ~= ''
 call('GET', worker_key) -- type check
-call('GET', tasks_key) -- type check
-
-call('SET', worker_key, report, 'PX', format_int(ttl))
-if #expired > 0 then
-  call('ZREM', workers_key, unpack(expired))
+if has_task_list then
+  call('GET', tasks_key) -- type check
 end
-call('ZADD', workers_key, now + ttl, id)
-trim_lowest(workers_key, 10000)
+
+-- ZADD is both the last check and the first write.
+if call('ZADD', workers_key, now + ttl, id) == 1 then
+  local expired = call('ZRANGE', workers_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
+  if #expired > 0 then
+    call('ZREM', workers_key, unpack(expired))
+  end
+  trim_lowest(workers_key, 10000)
+end
+call('SET', worker_key, report, 'PX', format_int(ttl))
 call('PEXPIRE', workers_key, hour)
-if task_list and task_list ~= '' then
+if has_task_list then
   call('SET', tasks_key, task_list)
 end
 return call('PEXPIRE', tasks_key, hour)

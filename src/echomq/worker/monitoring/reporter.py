@@ -51,7 +51,8 @@ from echomq.worker.stats import WorkerStats, rss_bytes
 __all__ = ["Consumers", "Reporter", "SeriesWriter", "StatusReporter", "run_reporters"]
 
 _MISSED_REPORTS: Final = 10
-_REPORTS_PER_REGISTRATION: Final = 10
+_INTERVALS_PER_REGISTRATION: Final = 10
+_INTERVALS_PER_UNCHANGED_REPORT: Final = 4
 _MAX_REPORTED_JOBS: Final = 100
 _STOP_TIMEOUT_MS: Final = 1_000
 
@@ -103,6 +104,8 @@ class Consumers(Protocol):
 class StatusReporter(Reporter):
     """Keeps a worker and its queues registered, and removes the worker when it stops.
 
+    An idle worker has nothing new to report, so it only sends enough reports to stay listed.
+
     Args:
         session: Provides the connection.
         options: The worker's options.
@@ -137,28 +140,36 @@ class StatusReporter(Reporter):
         self._id = f"{self._host}:{os.getpid()}:{secrets.token_hex(3)}"
         self._started_at_ms = int(time.time() * 1000)
         self._ttl_ms = options.report_interval_ms * _MISSED_REPORTS
-        self._reports_until_registration = 0
+        self._intervals = self._next_registration = self._next_repeat = 0
+        self._last_activity: object = None
         self._task_list = msgspec.json.encode([sorted(tasks or ()), sorted(aliases)])
         self._digest = hashlib.sha256(self._task_list).hexdigest()[:24]
 
     async def _send(self) -> None:
-        run = self._session.aio.run
         if self.is_stopping:
-            await run(remove_worker(self._namespace, self._id))
+            await self._session.aio.run(remove_worker(self._namespace, self._id))
             return
-        report = msgspec.json.encode(self._build_report())
-        build_call = partial(report_worker, self._namespace, self._id, report, ttl_ms=self._ttl_ms, digest=self._digest)
-        await self._register_queues()
-        self._reports_until_registration -= 1
-        if not await run(build_call()):
-            await run(build_call(task_list=self._task_list))
-            self._reports_until_registration = 0  # The server may have lost its data.
+        self._intervals += 1
+        if self._intervals >= self._next_registration and not self._consumers.is_stopping:
+            await self._register_queues()
+        report = self._build_report()
+        activity = (report.state, report.completed, report.failed, report.jobs)
+        if report.jobs or activity != self._last_activity or self._intervals >= self._next_repeat:
+            self._last_activity = None  # The server may store this report even if the call fails.
+            await self._store(report)
+            self._last_activity, self._next_repeat = activity, self._intervals + _INTERVALS_PER_UNCHANGED_REPORT
 
     async def _register_queues(self) -> None:
-        if self._reports_until_registration <= 0 and not self._consumers.is_stopping:
-            for start in range(0, len(self._queues), MAX_BATCH_SIZE):
-                await self._session.aio.run(register_queues(self._queues[start : start + MAX_BATCH_SIZE]))
-            self._reports_until_registration = _REPORTS_PER_REGISTRATION
+        for start in range(0, len(self._queues), MAX_BATCH_SIZE):
+            await self._session.aio.run(register_queues(self._queues[start : start + MAX_BATCH_SIZE]))
+        self._next_registration = self._intervals + _INTERVALS_PER_REGISTRATION
+
+    async def _store(self, report: WorkerReport) -> None:
+        encoded, run = msgspec.json.encode(report), self._session.aio.run
+        call = partial(report_worker, self._namespace, self._id, encoded, ttl_ms=self._ttl_ms, digest=self._digest)
+        if not await run(call()):
+            await run(call(task_list=self._task_list))
+            self._next_registration = 0  # The server may have lost its data.
 
     def _build_report(self) -> WorkerReport:
         running, now = self._consumers.running_jobs(), time.monotonic()

@@ -4,12 +4,13 @@ Each operation has its own loop, independent of fetching, so a queue that is nev
 runs maintenance. No coordination is needed, because each step is atomic on the server.
 
 An idle worker suspends the periodic runs. Fetch replies report when the next job, lease or schedule is due, and the
-fetcher triggers maintenance at that time.
+fetcher triggers maintenance at that time. What they do not report, such as a schedule that is long overdue, is left to
+a slow sweep, which first asks which features the queue uses and only checks those.
 """
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -23,7 +24,7 @@ from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError, O
 from echomq.protocol.enqueue.calls import MAX_HOLD_MS
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.maintenance.calls import index_lanes, recount_lanes
+from echomq.protocol.maintenance.calls import index_lanes, list_features, recount_lanes
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
@@ -34,14 +35,12 @@ from echomq.worker.stats import FetchStatus, WorkerStats
 
 __all__ = ["LaneReconciler", "Maintenance", "RecoveryWindow", "warn_about_eviction"]
 
-# Fetch replies do not report schedules that are long overdue, so an idle worker checks for them at this interval.
-_SCHEDULE_SWEEP_MS: Final = 15_000
+_SWEEP_INTERVAL_MS: Final = 15_000
 
 # Unique keys that are still held are checked less often, which keeps the cost of a large backlog low.
 _KEY_RECHECK_INTERVALS: Final = 10
 
 _NOTICE_INTERVAL_MS: Final = 1_000
-_RECOUNT_INTERVAL_MS: Final = 15_000
 _INDEX_INTERVAL_MS: Final = 60_000
 
 # A recount blocks the server for a few ms per 1,000 active jobs, so a queue with more is recounted less often.
@@ -137,6 +136,7 @@ class Maintenance:
 
     Args:
         jobs: The client for the queue.
+        session: Provides the connection.
         options: The worker's options.
         stats: The worker's counters.
         rng: Source of jitter.
@@ -146,12 +146,13 @@ class Maintenance:
         notices: Runs the hooks of the jobs that schedules create, and of discarded jobs.
         outage: Logs connection failures.
         reaped_jobs: Reports the jobs whose leases expired.
-        lanes: Corrects the queue's lane data.
+        workflows: The services that the sweep triggers if the queue has workflows.
     """
 
     def __init__(
         self,
         jobs: AsyncJobs,
+        session: Session,
         options: WorkerOptions,
         stats: WorkerStats,
         *,
@@ -162,16 +163,16 @@ class Maintenance:
         outage: OutageLogger,
         notices: NoticeReader | None = None,
         reaped_jobs: JobRecovery | None = None,
-        lanes: LaneReconciler | None = None,
+        workflows: Sequence[PeriodicService] = (),
     ) -> None:
         self._jobs = jobs
+        self._session = session
         self._options = options
         self._stats = stats
         self._recovery = recovery
         self._reaped_jobs = reaped_jobs
         self._batch_size = options.maintenance_batch_size
         self._purge_cursor: JobId | None = None
-        sweep_ms = max(_SCHEDULE_SWEEP_MS, options.poll_interval_ms)
         periodic = partial(PeriodicService, queue=describe_shard(jobs.keys), stats=stats, rng=rng, outage=outage)
 
         def is_idle() -> bool:
@@ -191,30 +192,33 @@ class Maintenance:
                 notices.step,
                 interval_ms=min(_NOTICE_INTERVAL_MS, options.poll_interval_ms),
                 is_suspended=lambda: is_idle() and not notices.expects_notices,
-                sweep_ms=_SCHEDULE_SWEEP_MS,
+                sweep_ms=_SWEEP_INTERVAL_MS,
             )
             reader.trigger()
             self.services.append(reader)
             fire = partial(notices.fire, fire, reader.trigger)
-        self._due_services = [
-            self._reaper,
-            periodic("promote", self._promote, interval_ms=options.promote_interval_ms, is_suspended=is_idle),
-            periodic(
-                "scheduler",
-                fire,
-                interval_ms=options.schedule_interval_ms,
-                is_suspended=lambda: is_idle() and not scheduler.is_tick_late(),
-                sweep_ms=sweep_ms,
-            ),
+        promoter = periodic("promote", self._promote, interval_ms=options.promote_interval_ms, is_suspended=is_idle)
+        firing = periodic(
+            "scheduler",
+            fire,
+            interval_ms=options.schedule_interval_ms,
+            is_suspended=lambda: is_idle() and not scheduler.is_tick_late(),
+        )
+        self._due_services = [self._reaper, promoter, firing]
+
+        lanes = LaneReconciler(session, jobs.keys)
+        recount = periodic("lane recount", lanes.recount, interval_ms=_SWEEP_INTERVAL_MS, is_suspended=lambda: True)
+        self._checks = {"lanes": [recount], "schedules": [firing], "workflows": workflows}
+        # These run at once, because a burst worker may exit before their first periodic run.
+        prompt_services = [
+            recount,
+            periodic("sweep", self._sweep, interval_ms=_SWEEP_INTERVAL_MS),
+            periodic("unique key sweep", self._sweep_unique, interval_ms=options.purge_interval_ms),
         ]
-        self.services += self._due_services
-        key_sweeper = periodic("unique key sweep", self._sweep_unique, interval_ms=options.purge_interval_ms)
-        key_sweeper.trigger()  # A burst worker may exit before the first periodic run.
-        self.services.append(key_sweeper)
-        if lanes is not None:
-            recount = periodic("lane recount", lanes.recount, interval_ms=_RECOUNT_INTERVAL_MS)
-            recount.trigger()
-            self.services += (recount, periodic("lane index", lanes.index, interval_ms=_INDEX_INTERVAL_MS))
+        for service in prompt_services:
+            service.trigger()
+        indexer = periodic("lane index", lanes.index, interval_ms=_INDEX_INTERVAL_MS)
+        self.services += (*self._due_services, *prompt_services, indexer)
         if options.purge_dead_after_ms is not None:
             purge = partial(self._purge, options.purge_dead_after_ms)
             self.services.append(periodic("purge", purge, interval_ms=options.purge_interval_ms))
@@ -235,6 +239,12 @@ class Maintenance:
     def record_contact(self) -> None:
         """Record a successful fetch, which shows that the queue is available."""
         self._recovery.record_contact()
+
+    async def _sweep(self) -> BatchResult:
+        for feature in await self._session.aio.run(list_features(self._jobs.keys)):
+            for service in self._checks[feature]:
+                service.trigger()
+        return BatchResult(moved=False, more=False)
 
     async def _reap_after_recovery(self) -> BatchResult:
         recovery = self._recovery

@@ -2,7 +2,8 @@
 
 A finished step only leaves an entry in its queue's outbox. The steps that follow are enqueued when a client pumps that
 outbox, so a worker pumps as soon as it has acknowledged a step. It also pumps periodically, which covers the children
-of flows, jobs that were deleted, and workers that died between the two calls.
+of flows, jobs that were deleted, and workers that died between the two calls. In an idle worker, that is
+left to the sweep of `Maintenance`.
 """
 
 import asyncio
@@ -24,7 +25,6 @@ from echomq.worker.stats import FetchStatus, WorkerStats
 __all__ = ["WorkflowPump"]
 
 _BUSY_INTERVAL_MS: Final = 1_000
-_IDLE_INTERVAL_MS: Final = 15_000
 _BACKLOG_DELAY_S: Final = 0.05
 """While jobs are waiting anyway, outcomes are collected for this long, so that one pump delivers many."""
 _ACTIVITY_WINDOW_S: Final = 60
@@ -74,7 +74,6 @@ class WorkflowPump:
             rng=rng,
             outage=outage,
             interval_ms=min(_BUSY_INTERVAL_MS, options.poll_interval_ms),
-            sweep_ms=max(_IDLE_INTERVAL_MS, options.poll_interval_ms),
         )
         self._pump_service = periodic("pump", self._pump, is_suspended=lambda: is_quiet() and not self._is_due)
         self.services = [self._pump_service, periodic("workflow sweep", self._sweep, is_suspended=is_quiet)]

@@ -23,7 +23,7 @@ from echomq.protocol import (
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reprocess_many, reschedule
-from echomq.protocol.maintenance.calls import index_lanes, promote, purge, reap, recount_lanes, repair
+from echomq.protocol.maintenance.calls import index_lanes, list_features, promote, purge, reap, recount_lanes, repair
 from tests.unit.protocol.cases.base import BASE, JOB, KEYS, OTHER_JOB, CallCase, call_case
 
 __all__ = ["CASES"]
@@ -95,6 +95,7 @@ CASES: tuple[CallCase, ...] = (
         ([b"recounted", [[b"red", 2, 0]]], (MiscountedLane("red", 2, 0),)),
         ([b"skipped"], None),
     ),
+    call_case(list_features(KEYS), ".", (), ([], ()), ([b"lanes", b"workflows"], ("lanes", "workflows"))),
     call_case(recount_lanes(KEYS, max_active=7, dry_run=True), ".", (7, b"1")),
     call_case(repair(KEYS, cursor="17", budget=5), ".", (b"17", 5)),
     call_case(

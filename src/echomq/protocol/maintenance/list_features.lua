@@ -1,0 +1,27 @@
+-- list_features: Tell which features that need periodic checks a queue has keys of.
+--
+-- Keys:
+--   base  the queue's key prefix
+-- Reply:
+--   `[name, ...]`: any of "lanes", "schedules" and "workflows", which includes the outbox of flows
+--
+-- For a queue that uses none of them, this replaces the checks with one command.
+
+local base = base_key
+local FEATURES = {
+  lanes = { base .. 'gactive', base .. 'lanes', base .. 'ring', base .. 'glimit', base .. 'paused' },
+  schedules = { base .. 'schedules', base .. 'repeat' },
+  workflows = { base .. 'flow:outbox', base .. 'workflows:busy', base .. 'workflows:targets', base .. 'workflows:due' },
+}
+local all_keys, names = {}, {}
+for _, keys in pairs(FEATURES) do
+  for _, key in ipairs(keys) do
+    all_keys[#all_keys + 1] = key
+  end
+end
+if redis.call('EXISTS', unpack(all_keys)) > 0 then
+  for _, name in ipairs({ 'lanes', 'schedules', 'workflows' }) do
+    names[#names + 1] = redis.call('EXISTS', unpack(FEATURES[name])) > 0 and name or nil
+  end
+end
+return names
