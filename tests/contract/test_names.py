@@ -43,6 +43,7 @@ VALID_ARGUMENTS: dict[str, object] = {
     "workflow_id": "JOB0KHTOWnGLuC",
     "lane": "acme",
     "duration_ms": 1000,
+    "held_ms": 1000,
 }
 
 
