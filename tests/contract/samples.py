@@ -14,6 +14,7 @@ from echomq.protocol.attempt.calls import (
     extend,
     extend_many,
     get_attempt_info,
+    has_dependents,
     mark_started,
     save_checkpoint,
     update_progress,
@@ -160,6 +161,7 @@ UNCHECKED_KEYS: Final[dict[str, frozenset[str]]] = {
     "remove_schedule": frozenset({"*"}),  # Deletes a record of any type.
     "get_max_backlog": frozenset({"backlog", "gbacklog"}),
     "reserve_start": frozenset({"*"}),  # Like a claim, it replaces a bucket of any type.
+    "has_dependents": frozenset({"*"}),  # A key of the wrong type counts as a dependent.
     "repair": frozenset({"job"}),  # Skips rows of the wrong type.
 }
 """Keys whose type a transition does not check."""
@@ -179,6 +181,7 @@ TOLERATES_CORRUPT_ROWS: Final = frozenset(
         "remove",
         "repair",
         "get_attempt_info",
+        "has_dependents",
         "get_summaries",
         "watch_many",
         "gclaim",
@@ -395,6 +398,7 @@ SAMPLES: Final = (
         "save_checkpoint",
         lambda c: (_child(c, checkpoint=b"a"), save_checkpoint(c.keys, J1, _ONE, b"b")),
     ),
+    Sample("has_dependents", lambda c: (_child(c), has_dependents(c.keys, [J2, J1]))),
     Sample("mark_started", lambda c: (_child(c, 3, prefetched=b"3"), mark_started(c.keys, [(J1, Token(3))]))),
     Sample("save_checkpoint late", lambda c: (c.seed().pending(J1, 1), save_checkpoint(c.keys, J1, _ONE, b"b"))),
     Sample(

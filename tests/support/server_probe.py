@@ -16,6 +16,7 @@ __all__ = ["ServerProbe", "open_probe", "record_commands"]
 _PERIODIC = {"purge", "shard_counts", "register_queues", "report_worker", "remove_worker", "record_series", "TIME"}
 _PERIODIC |= {"declared_limits", "index_lanes", "recount_lanes", "list_features"}
 _PERIODIC |= {"declare", "confirm_schedules"}
+_PERIODIC |= {"has_dependents"}  # Sent about once per second while jobs complete.
 _PERIODIC |= {"reserve_start"}  # Sent if a busy machine delays a start.
 
 

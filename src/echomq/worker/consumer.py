@@ -23,6 +23,7 @@ from echomq.protocol import Completion
 from echomq.protocol.ids import JobId
 from echomq.tasks.definition import TaskDefinition
 from echomq.worker.ack.acker import Acker, AckRecorder, PendingAck, involves_workflow
+from echomq.worker.ack.delay import AckDelay
 from echomq.worker.ack.history import HistoryWriter
 from echomq.worker.attempt.lease import failover_grace_ms
 from echomq.worker.attempt.outcome import AckAction
@@ -117,7 +118,8 @@ class QueueConsumer:
         events = self._events = EventPublisher.for_app(app, jobs.keys)
         recorder = AckRecorder(name, queue.active, stats, self, report=self._report, events=events, metrics=metrics)
         history = HistoryWriter(app.history_options, clock)
-        self._acker = Acker(jobs.consumer, recorder, options, self, history=history, clock=clock, rng=rng)
+        delay = AckDelay(app.session, jobs.keys, queue.fetch, clock)
+        self._acker = Acker(jobs.consumer, recorder, options, self, history=history, clock=clock, rng=rng, delay=delay)
         self.run_queue = RunQueue(
             resources, queue, self._acker, slots, clock=clock, tasks=tasks, job_limit=job_limit, events=events
         )

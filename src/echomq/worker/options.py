@@ -69,7 +69,8 @@ class WorkerOptions:
         purge_dead_after: Delete jobs that have been dead for this long, by default 90 days. None keeps them.
         purge_interval: How often to check for dead jobs and unused unique keys to delete.
         maintenance_batch_size: Maximum number of jobs or schedules per maintenance call, from 1 to 1,000.
-        batch_window: How long acknowledgements and fetches may be delayed to form a larger batch. 0 disables the delay.
+        batch_window: How long acknowledgements and fetches may be delayed to form a larger batch. 0 disables the delay,
+            and also that of up to 0.1 seconds for successful jobs that nothing is waiting for.
         loop_lag_threshold: Log a warning if the event loop is blocked for this long. None uses a third of the lease,
             up to one second.
         record_metrics: Whether to count and time jobs per task, for `Worker.metrics` and the per-minute series.

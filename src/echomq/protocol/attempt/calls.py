@@ -16,6 +16,7 @@ from echomq.protocol.decoding import (
     decode_int,
     decode_job_ids,
     decode_per_job,
+    fixed_decoder,
     status_decoder,
 )
 from echomq.protocol.ids import JobId
@@ -35,6 +36,7 @@ __all__ = [
     "EXTEND",
     "EXTEND_MANY",
     "GET_ATTEMPT_INFO",
+    "HAS_DEPENDENTS",
     "MARK_STARTED",
     "SAVE_CHECKPOINT",
     "UPDATE_PROGRESS",
@@ -42,6 +44,7 @@ __all__ = [
     "extend",
     "extend_many",
     "get_attempt_info",
+    "has_dependents",
     "mark_started",
     "save_checkpoint",
     "update_progress",
@@ -105,6 +108,16 @@ def mark_started(keys: QueueKeys, jobs: Sequence[tuple[JobId, Token]]) -> Call[t
     """
     args = (keys.base, *_attempt_args(jobs))
     return Call(MARK_STARTED, (keys.active,), args, decode_job_ids, keys.queue)
+
+
+HAS_DEPENDENTS = Transition(name="has_dependents", keys=("base",), args=(), more_args=("id",), idempotent=True)
+
+
+def has_dependents(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[bool]:
+    """Return whether a client, a parent, a limit or a unique key may be waiting for the jobs to complete. Read-only."""
+    check_batch("jobs", job_ids)
+    parsed_ids = tuple([JobId.parse(job_id) for job_id in job_ids])
+    return HAS_DEPENDENTS.for_queue(keys, parsed_ids, fixed_decoder((0, False), (1, True)))
 
 
 GET_ATTEMPT_INFO = Transition(name="get_attempt_info", keys=("base",), args=(), more_args=("id",), idempotent=True)

@@ -1,7 +1,8 @@
 """Acknowledges finished attempts in batches.
 
 Completions that arrive within `batch_window` share one `complete_recorded` call, which also adds them to the history.
-Other acks are pipelined with it. The next batch accumulates while one is in flight.
+Other acks are pipelined with it. The next batch accumulates while one is in flight. `AckDelay` lengthens the window for
+completions that nothing waits for.
 
 After a connection or server-wide error, a batch is retried with backoff for as long as its leases are valid. Fencing
 tokens make this safe. If a reply was lost and the retry is then rejected, the first try probably succeeded, and the ack
@@ -14,12 +15,12 @@ separately.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
+from math import inf
 from typing import Final, Protocol, assert_never
 
 from msgspec import Struct
 
-from echomq._utils.aio import wait_event
 from echomq._utils.backoff import ExponentialBackoff, backoff_delay_ms
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.log_throttle import LogThrottle
@@ -36,6 +37,7 @@ from echomq.errors import (
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Delayed, Gone, Released, Scheduled, Stale
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.worker.ack.delay import MAX_ACK_DELAY_S, AckDelay
 from echomq.worker.ack.history import HistoryWriter
 from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.worker.job import ActiveJob, ActiveJobSet
@@ -125,6 +127,7 @@ class Acker(Service):
         history: Encodes the history records.
         clock: Source of monotonic time.
         rng: Source of jitter.
+        delay: Selects the completions that may wait longer than `batch_window`. By default, none may.
     """
 
     def __init__(
@@ -137,12 +140,15 @@ class Acker(Service):
         history: HistoryWriter,
         clock: Clock,
         rng: RandomSource,
+        delay: AckDelay | None = None,
     ) -> None:
         super().__init__("acker")
         self._jobs = jobs
         self.recorder = recorder
         self._history = history
         self._batch_window_s = options.batch_window_ms / 1000
+        self._delay = delay if options.batch_window_ms else None
+        self._loop = asyncio.get_running_loop()
         self._clock = clock
         self._rng = rng
         self._listener = listener
@@ -150,8 +156,9 @@ class Acker(Service):
         self._retry_timers: dict[PendingAck, asyncio.TimerHandle] = {}
         self._in_flight = 0
         self._unsent_pauses: set[PendingAck] = set()
-        self._not_empty = asyncio.Event()
-        self._flush_now = asyncio.Event()
+        self._flush_due = asyncio.Event()
+        self._flush_timer: asyncio.TimerHandle | None = None
+        self._flush_at_s = inf
         self._backoff = ExponentialBackoff(rng, initial_ms=_INITIAL_BACKOFF_MS, max_ms=MAX_OUTAGE_BACKOFF_MS)
 
     @property
@@ -179,40 +186,49 @@ class Acker(Service):
     def add(self, ack: PendingAck, *, is_last: bool = False) -> None:
         """Queue an ack. `is_last` means that no job is running, so waiting would not make the batch larger."""
         self._queued.append(ack)
-        if (count := len(self._queued)) == 1:
-            self._not_empty.set()
         if type(ack.action) is DeferAction and ack.action.pauses_lane and not ack.rejections:
             self._unsent_pauses.add(ack)
-        if count >= MAX_BATCH_SIZE or self._unsent_pauses or is_last:
-            self._flush_now.set()
+        if len(self._queued) >= MAX_BATCH_SIZE or self._unsent_pauses or self.is_stopping:
+            self._flush_within(0)
+        elif self._delay is not None and not ack.rejections and self._delay.admit(ack.job, ack.action):
+            self._flush_within(MAX_ACK_DELAY_S)
+        else:
+            self._flush_within(0 if is_last else self._batch_window_s)
 
     def stop(self) -> None:
         """Send the remaining acks and then exit."""
         super().stop()
-        self._not_empty.set()
-        self._flush_now.set()
+        self._flush_due.set()
+
+    def _flush_within(self, delay_s: float) -> None:
+        if not delay_s:
+            self._flush_due.set()
+        elif (at_s := self._loop.time() + delay_s) < self._flush_at_s:
+            self._cancel_flush_timer()
+            self._flush_at_s, self._flush_timer = at_s, self._loop.call_at(at_s, self._flush_due.set)
+
+    def _cancel_flush_timer(self) -> None:
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
+        self._flush_at_s, self._flush_timer = inf, None
 
     async def _serve(self) -> None:
         try:
             while self._queued or self._retry_timers or not self.is_stopping:
-                await self._wait_for_batch()
-                await self._flush()
+                await self._flush_due.wait()
+                self._flush_due.clear()
+                self._cancel_flush_timer()
+                if self._queued:
+                    await self._flush()
         finally:
+            self._cancel_flush_timer()
             for timer in self._retry_timers.values():
                 timer.cancel()
 
-    async def _wait_for_batch(self) -> None:
-        if not self._queued:
-            self._not_empty.clear()
-            self._flush_now.clear()
-            await self._not_empty.wait()
-        if self._batch_window_s:
-            await wait_event(self._flush_now, self._batch_window_s)
-        if not self.is_stopping:
-            self._flush_now.clear()
-
     async def _flush(self) -> None:
         batch = self._take_batch()
+        if self._queued:
+            self._flush_due.set()
         self._in_flight = len(batch)
         self._listener.acks_sending(batch)
         try:
@@ -227,6 +243,8 @@ class Acker(Service):
         if self._unsent_pauses:
             self._unsent_pauses.intersection_update(self._queued)
         self._queued.extendleft(reversed(failed))
+        if failed:
+            self._flush_due.set()
         self._listener.acks_flushed(batch)
         if failed:
             await asyncio.sleep(self._backoff.next_delay_ms() / 1000)
@@ -258,12 +276,16 @@ class Acker(Service):
 
     async def _send_batch(self, batch: list[PendingAck]) -> list[PendingAck]:
         completions = [ack for ack in batch if type(ack.action) is Completion and not ack.rejections]
-        if len(completions) == len(batch):
-            return await self._send_completions(batch) if batch else []
         # The connection coalesces calls made in the same event loop iteration into one write.
-        calls = [self._send_completions(completions)] if completions else []
+        calls: list[Awaitable[list[PendingAck] | None]] = []
+        if completions:
+            if self._delay is not None and self._delay.start_check():
+                calls.append(self._delay.check([ack.job.job_id for ack in completions]))
+            elif len(completions) == len(batch):
+                return await self._send_completions(batch)
+            calls.append(self._send_completions(completions))
         calls += [self._send_one(ack) for ack in batch if not isinstance(ack.action, Completion) or ack.rejections]
-        return [ack for failed in await asyncio.gather(*calls) for ack in failed]
+        return [ack for failed in await asyncio.gather(*calls) for ack in failed or ()]
 
     async def _send_completions(self, batch: list[PendingAck]) -> list[PendingAck]:
         calls = [self._complete(acks, records) for acks, records in self._history.pack(batch)]
@@ -326,7 +348,7 @@ class Acker(Service):
         ack.rejections += 1
         self._in_flight -= 1
         self.recorder.record_rejection(ack, error, retry_in_ms=delay_ms)
-        self._retry_timers[ack] = asyncio.get_running_loop().call_later(delay_ms / 1000, self._requeue, ack)
+        self._retry_timers[ack] = self._loop.call_later(delay_ms / 1000, self._requeue, ack)
 
     def _requeue(self, ack: PendingAck) -> None:
         del self._retry_timers[ack]

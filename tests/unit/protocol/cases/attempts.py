@@ -23,7 +23,14 @@ from echomq.protocol import (
     Updated,
 )
 from echomq.protocol.ack.calls import bury, complete, complete_many, delay, release, retry
-from echomq.protocol.attempt.calls import extend, extend_many, get_attempt_info, mark_started, save_checkpoint
+from echomq.protocol.attempt.calls import (
+    extend,
+    extend_many,
+    get_attempt_info,
+    has_dependents,
+    mark_started,
+    save_checkpoint,
+)
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.claim.calls import claim, claim_many, take, take_blocking, wake
 from tests.unit.protocol.cases.base import BASE, JOB, JOB_GONE, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case
@@ -181,6 +188,7 @@ CASES: tuple[CallCase, ...] = (
         ([], ()),
         ([JOB.encode()], (JOB,)),
     ),
+    call_case(has_dependents(KEYS, [JOB]), ".", (JOB,), (0, False), (1, True)),
     call_case(
         get_attempt_info(KEYS, [JOB, OTHER_JOB]),
         ".",

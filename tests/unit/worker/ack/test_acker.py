@@ -3,7 +3,7 @@
 import asyncio
 import json
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import cast
 from unittest.mock import Mock
 
@@ -22,6 +22,7 @@ from echomq.errors import (
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Released, Scheduled, Stale, Token
 from echomq.protocol.ids import JobId
 from echomq.worker.ack.acker import MAX_ACK_BATCH_BYTES, Acker, AckRecorder, AckVerdict, PendingAck
+from echomq.worker.ack.delay import AckDelay
 from echomq.worker.ack.history import HistoryWriter
 from echomq.worker.attempt.outcome import BuryAction, ReleaseAction, RetryAction
 from echomq.worker.job import ActiveJob, ActiveJobSet
@@ -83,7 +84,7 @@ class FakeQueue:
 
 
 class AckerHarness:
-    def __init__(self, *, batch_window_ms: int = 0) -> None:
+    def __init__(self, *, batch_window_ms: int = 0, delay: Callable[[FakeClock], AckDelay] | None = None) -> None:
         self.queue = FakeQueue()
         self.stats = WorkerStats()
         self.clock = FakeClock()
@@ -103,6 +104,7 @@ class AckerHarness:
             history=HistoryWriter(None, self.clock),
             clock=self.clock,
             rng=FixedRandom(0.0),
+            delay=None if delay is None else delay(self.clock),
         )
 
     def add(
