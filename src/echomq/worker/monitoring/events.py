@@ -35,8 +35,8 @@ class EventPublisher:
     Recording an event never waits or fails. Must be used from the event loop.
     """
 
-    def __init__(self, executor: AsyncCallRunner, keys: QueueKeys) -> None:
-        self._executor = executor
+    def __init__(self, runner: AsyncCallRunner, keys: QueueKeys) -> None:
+        self._runner = runner
         self._keys = keys
         self._pending: list[bytes] = []
         self._sender: asyncio.Task[None] | None = None
@@ -109,4 +109,4 @@ class EventPublisher:
     async def _send(self) -> None:
         while batch := self._pending[:MAX_BATCH_SIZE]:
             del self._pending[:MAX_BATCH_SIZE]
-            await publish(self._executor, {self._keys: batch})
+            await publish(self._runner, {self._keys: batch})
