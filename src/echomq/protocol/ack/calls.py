@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from echomq._utils.validation import MAX_SAFE_INTEGER, check_number
+from echomq._utils.validation import check_number
 from echomq.protocol.ack.records import Completed, Completion, Dead, Delayed, Released, Retention
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
 from echomq.protocol.decoding import MalformedReplyError, status_decoder
@@ -94,8 +94,6 @@ COMPLETE_MANY = Transition(
     idempotent=True,
 )
 
-_NO_RESULT: Final[tuple[Arg, Arg]] = (b"", b"")
-
 _CompleteVerdict = Completed | Gone | Stale | Corrupt
 _COMPLETE_VERDICTS: dict[object, Callable[[JobId], _CompleteVerdict]] = {
     b"completed": Completed,
@@ -149,13 +147,9 @@ def _complete_batch(
     check_batch("completions", items)
     job_ids: list[JobId] = []
     for item in items:
-        token, result, ttl_ms = item.token, item.result, item.result_ttl_ms
-        job_id = item.job_id if type(item.job_id) is JobId else JobId.parse(item.job_id)
-        if type(token) is not int or not 0 < token <= MAX_SAFE_INTEGER:  # inlined check_token, for speed
-            token = check_token(token)
+        job_id = JobId.parse(item.job_id)
         job_ids.append(job_id)
-        result_args = _NO_RESULT if result is None and ttl_ms is None else _encode_result(result, ttl_ms)
-        args += (job_id, token, *result_args)
+        args += (job_id, check_token(item.token), *_encode_result(item.result, item.result_ttl_ms))
     return Call(
         transition,
         (keys.active, keys.base),
@@ -166,8 +160,6 @@ def _complete_batch(
 
 
 def _decode_complete_batch(job_ids: tuple[JobId, ...], reply: Reply) -> tuple[_CompleteVerdict, ...]:
-    if reply == [b"completed"] * len(job_ids):
-        return tuple(map(Completed, job_ids))
     if isinstance(reply, list) and len(reply) == len(job_ids):
         with suppress(KeyError, TypeError):  # unknown or unhashable status
             return tuple([_COMPLETE_VERDICTS[status](job_id) for job_id, status in zip(job_ids, reply, strict=True)])

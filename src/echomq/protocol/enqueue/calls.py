@@ -150,10 +150,6 @@ def enqueue_job(keys: QueueKeys, job: NewJob) -> Call[Enqueued | Scheduled | Dup
     For a unique job, `Duplicate` names the holder of the key, or the job itself if its id exists.
     """
     row = keys.job(job.job_id)
-    if job == NewJob(job.job_id, job.payload):  # Most jobs have no options. Skipping them saves 3% of an enqueue.
-        decode = partial(_decode_enqueue, ENQUEUE, keys.queue, job.job_id, Enqueued)
-        plain_args = job.job_id, check_bytes("payload", job.payload)
-        return Call(ENQUEUE, (row, keys.pending, keys.wake), plain_args, decode, job.job_id)
     job_id, payload, max_attempts, group, priority = _encode_job(job)
     is_ready = job.delay_ms is None and job.at_ms is None
     due = (b"", b"") if is_ready else check_due(delay_ms=job.delay_ms, at_ms=job.at_ms)
@@ -300,8 +296,6 @@ def decode_enqueue_many(
     queue: str, job_ids: tuple[JobId, ...], reply: Reply, transition: Transition = ENQUEUE_MANY
 ) -> tuple[Enqueued | Duplicate, ...]:
     """Convert the reply of a batch transition to one verdict per job."""
-    if reply == [1] * len(job_ids):
-        return tuple([Enqueued(job_id) for job_id in job_ids])
     if not isinstance(reply, list) or len(reply) != len(job_ids):
         raise MalformedReplyError
     verdicts = [

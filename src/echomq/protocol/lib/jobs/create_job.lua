@@ -32,17 +32,15 @@ local function create_job(job_key, fields, state, payload, attempt_limit, group,
   if fields > 0 then
     redis.call('DEL', job_key)
   end
-  if not attempt_limit and not group then
-    redis.call('HSET', job_key, 'state', state, 'attempts', '0', 'payload', payload)
-  elseif not attempt_limit then
-    redis.call('HSET', job_key, 'state', state, 'attempts', '0', 'payload', payload, 'group', group)
-  elseif not group then
-    redis.call('HSET', job_key, 'state', state, 'attempts', '0', 'payload', payload, 'max_attempts', attempt_limit)
-  else
-    redis.call('HSET', job_key, 'state', state, 'attempts', '0', 'payload', payload, 'group', group, 'max_attempts',
-      attempt_limit)
+  local optional = {}
+  if group then
+    optional[1], optional[2] = 'group', group
+  end
+  if attempt_limit then
+    optional[#optional + 1], optional[#optional + 2] = 'max_attempts', attempt_limit
   end
   if priority and priority ~= 0 then
-    redis.call('HSET', job_key, 'priority', priority)
+    optional[#optional + 1], optional[#optional + 2] = 'priority', priority
   end
+  redis.call('HSET', job_key, 'state', state, 'attempts', '0', 'payload', payload, unpack(optional))
 end
