@@ -50,7 +50,7 @@ def main() -> None:
             name: [
                 Row(setup, error=missing.get(setup.queue))
                 for setup in SCENARIOS[name].setups
-                if setup.queue in options.queues and re.search(options.match, label(setup))
+                if setup.queue in options.queues and re.search(options.match, f"{name} {label(setup)}")
             ]
             for name in GROUPS.get(group, [group])
         }
@@ -80,8 +80,8 @@ def _parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("--memory", action="store_true", help="also run `worker-memory`, which drains a million jobs")
     parser.add_argument("--queues", nargs="+", choices=QUEUES, default=list(QUEUES), help="the queues to run")
-    parser.add_argument("--match", default="", help="run only the rows whose label matches this regular expression")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--match", default="", help="a regular expression that selects rows by scenario and label")
+    parser.add_argument("--rounds", type=int, help="the number of rounds, instead of each scenario's own")
     parser.add_argument("--seconds", type=float, default=0.8, help="the intended length of a timed run")
     parser.add_argument("--jobs", type=int, help="use this many jobs per run instead, to try the benchmark out")
     parser.add_argument("--timeout", type=float, default=30.0, help="seconds until a queue counts as hanging")
@@ -99,9 +99,11 @@ def _run_scenarios(
     settings = {"seconds": options.seconds, "jobs": options.jobs, "timeout": options.timeout}
     with ExitStack() as stack:
         benches = {name: stack.enter_context(Bench(SCENARIOS[name], installations, **settings)) for name in scenarios}
-        for number, name in itertools.product(range(options.rounds), scenarios):
+        rounds = {name: SCENARIOS[name].rounds for name in scenarios}
+        rounds |= {name: options.rounds for name, count in rounds.items() if options.rounds and count > 1}
+        for number, name in itertools.product(range(max(rounds.values())), scenarios):
             for row in scenarios[name]:
-                if row.error or number >= SCENARIOS[name].max_rounds:
+                if row.error or number >= rounds[name]:
                     continue
                 try:
                     for metric, value in benches[name].measure(row.setup).items():

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +23,9 @@ from redis import Redis
 
 from comparison.queues import QUEUES, Installation
 from comparison.scenarios import RECOMMENDED_SERVER, Scenario, Setup
-from echomq import EchoMQ
+from echomq import EchoMQ, HistoryOptions
 from tests.support.servers import built_module, valkey_server
+from tests.support.topologies import wait_until
 
 BENCH = Path(__file__).resolve().parent.parent
 WARM_UP = 0.2  # The share of a run's jobs that is not timed.
@@ -36,9 +37,11 @@ MEMORY_JOBS = 3_000
 MAX_ENQUEUE_JOBS = 5_000
 BACKLOG_JOBS = 40_000
 REFILL_JOBS = 250
-STEADY_WARM_UP_S = 1.5
-STEADY_S = 5
+STEADY_WARM_UP_S = 1
+STEADY_S = 4
+STEADY_POLL_S = 0.05  # Frequent polling would compete with the workers.
 IDLE_S = 20
+MONTH_S = 30 * 86_400
 QUIET_S = 0.25
 
 Sample = dict[str, float]
@@ -56,12 +59,18 @@ class _Server:
     directory: Path
 
     def cpu_s(self) -> float:
-        info = self.client.info("cpu")
-        return info["used_cpu_sys"] + info["used_cpu_user"]
+        return self.counters()["server_us"] / 1e6
 
-    def commands(self) -> int:
-        """Count the commands so far, including those in scripts."""
-        return sum(row["calls"] for name, row in self.client.info("commandstats").items() if name != "cmdstat_info")
+    def counters(self) -> Sample:
+        """Return the totals so far. Commands include those in scripts."""
+        info = self.client.info("cpu", "stats", "replication")
+        client_output = info["total_net_output_bytes"] - info["total_net_repl_output_bytes"]
+        return {
+            "server_us": (info["used_cpu_sys"] + info["used_cpu_user"]) * 1e6,
+            "commands": info["total_commands_processed"],
+            "client_bytes": info["total_net_input_bytes"] + client_output,
+            "replication_bytes": info["master_repl_offset"],
+        }
 
 
 @dataclass(frozen=True)
@@ -141,46 +150,61 @@ class Bench(ExitStack):
         rate = self._scenario.rate
         jobs = self._jobs or rate * STEADY_S
         skipped = min(jobs, int(rate * STEADY_WARM_UP_S))
+        server.client.flushall()
+        if self._scenario.is_production:
+            self._fill_history(replace(setup, task="sync"), server)
         times = self._reset_times(skipped + jobs)
         with self._idle_workers(setup, server) as workers, ThreadPoolExecutor(1) as pool:
             producer = pool.submit(self._produce, setup, server, "steady", len(times))
 
-            def sample_at(job: int) -> tuple[int, float, int, float]:
-                # Frequent polling would compete with the workers.
-                self._wait(
-                    workers[0], lambda: times[job] or (producer.done() and not producer.result()), "keep up", 0.05
-                )
-                worker_s = sum(worker.cpu_s() for worker in workers)
-                return time.monotonic_ns(), server.cpu_s(), server.commands(), worker_s
+            def sample_at(job: int) -> tuple[int, Sample]:
+                def has_started() -> object:
+                    if producer.done():
+                        producer.result()  # Raises if the producer failed.
+                    return times[job]
 
-            first, last = sample_at(skipped), sample_at(-1)
+                self._wait(workers[0], has_started, "keep up", STEADY_POLL_S)
+                worker_us = sum(worker.cpu_s() for worker in workers) * 1e6
+                return time.monotonic_ns(), {**server.counters(), "worker_us": worker_us}
+
+            (started, before), (ended, after) = sample_at(skipped), sample_at(-1)
             sent = producer.result()
-            self._wait(workers[0], lambda: all(times), "run every job")
-            self._wait(workers[0], lambda: not QUEUES[setup.queue].unfinished(server.client), "acknowledge every job")
-        done = max(1, sum(first[0] < ran <= last[0] for ran in times))
-        elapsed_ns, server_s, commands, worker_s = (end - start for start, end in zip(first, last, strict=True))
+            self._wait_for_jobs(workers[0], setup, server, times)
+        done = max(1, sum(started < ran <= ended for ran in times))
         return {
-            "server_us": server_s * 1e6 / done,
-            "commands": commands / done,
-            "worker_us": worker_s * 1e6 / done,
+            **{key: (after[key] - before[key]) / done for key in after},
             **_latencies(sent[skipped:], times[skipped:]),
-            "rate": done * 1e9 / elapsed_ns,
+            "rate": done * 1e9 / (ended - started),
         }
 
+    def _fill_history(self, setup: Setup, server: _Server) -> None:
+        times = self._reset_times(HistoryOptions().max_jobs)
+        self._produce(setup, server, "fill", len(times))
+        with self._worker(setup, server) as worker:
+            self._wait_for_jobs(worker, setup, server, times)
+            worker.process.terminate()  # Leaves no registration or lease behind.
+            worker.process.wait(self._timeout)
+
     def _measure_idle(self, setup: Setup, server: _Server) -> Sample:
-        """Measure what each idle worker adds to the cost of a server without clients."""
+        """Measure what each idle worker adds per second to the cost of a server without clients."""
         seconds = 1 if self._jobs else IDLE_S
 
-        def cost_per_second(duration: float) -> tuple[float, float]:
-            server_s, commands = server.cpu_s(), server.commands()
+        def cost_per_second(duration: float) -> Sample:
+            before = server.counters()
             time.sleep(duration)
-            return (server.cpu_s() - server_s) / duration, (server.commands() - commands) / duration
+            return {key: (value - before[key]) / duration for key, value in server.counters().items()}
 
-        unused_s, _ = cost_per_second(seconds / 10)
+        server.client.flushall()
+        unused = cost_per_second(seconds / 10)
         with self._idle_workers(setup, server):
-            time.sleep(seconds / 10)
-            server_s, commands = cost_per_second(seconds)
-        return {"server_us": (server_s - unused_s) * 1e6 / setup.workers, "commands": commands / setup.workers}
+            time.sleep(seconds / 20)  # Celery looks for other workers first.
+            used = cost_per_second(seconds)
+        commands = used["commands"] / setup.workers
+        return {
+            "server_us": (used["server_us"] - unused["server_us"]) / setup.workers,
+            "commands": commands,
+            "monthly_millions": commands * MONTH_S / 1e6,
+        }
 
     def _measure_drain(self, setup: Setup, server: _Server) -> Sample:
         """Time a worker on a backlog. The first round also chooses the job count and the tuning."""
@@ -224,8 +248,7 @@ class Bench(ExitStack):
         with self._worker(setup, server) as worker:
             self._wait(worker, lambda: times[skipped], "start")
             worker_s, server_s, sampled = worker.cpu_s(), server.cpu_s(), time.monotonic_ns()
-            self._wait(worker, lambda: times[-1] and all(times), "run every job")
-            self._wait(worker, lambda: not unfinished(server.client), "acknowledge every job")
+            self._wait_for_jobs(worker, setup, server, times)
             ended = time.monotonic_ns()
             worker_s, server_s = worker.cpu_s() - worker_s, server.cpu_s() - server_s
             resident = max(process.memory_info().rss for process in worker.tree()) if setup.queue == "echomq" else 0
@@ -257,8 +280,7 @@ class Bench(ExitStack):
         times = self._reset_times(LATENCY_JOBS)
         with self._worker(setup, server) as worker:
             sent = self._produce(setup, server, "trickle", LATENCY_JOBS)
-            self._wait(worker, lambda: all(times), "run every job")
-            self._wait(worker, lambda: not QUEUES[setup.queue].unfinished(server.client), "acknowledge every job")
+            self._wait_for_jobs(worker, setup, server, times)
         return _latencies(sent[LATENCY_WARM_UP_JOBS:], times[LATENCY_WARM_UP_JOBS:])
 
     def _measure_memory(self, setup: Setup, server: _Server) -> Sample:
@@ -310,7 +332,11 @@ class Bench(ExitStack):
             if (module := built_module()) is None:
                 raise MeasurementError("building the native module requires a C compiler")
             arguments = ("--loadmodule", module)
-        server = self.enter_context(valkey_server(*arguments, "--rdbcompression", "no", tcp=True))
+        arguments += ("--rdbcompression", "no", "--repl-diskless-sync-delay", "0")
+        server = self.enter_context(valkey_server(*arguments, tcp=True, persistent=self._scenario.is_production))
+        if self._scenario.is_production:
+            self.enter_context(valkey_server("--replicaof", "127.0.0.1", str(server.port), tcp=True))
+            wait_until(lambda: b"state=online" in server.execute("INFO", "replication"), "the replica")
         url = worker_url = f"redis://127.0.0.1:{server.port}"
         if kind == "distant":
             command = [sys.executable, "-m", "comparison.proxy", str(server.port), str(PROXY_DELAY_MS)]
@@ -362,8 +388,7 @@ class Bench(ExitStack):
 
     @contextmanager
     def _idle_workers(self, setup: Setup, server: _Server) -> Iterator[list[_Worker]]:
-        """Run workers on an empty server, and wait until they have connected and their CPU use has settled."""
-        server.client.flushall()
+        """Run workers, and wait until they have connected and their CPU use has settled."""
         with ExitStack() as stack:
             workers = [stack.enter_context(self._worker(setup, server, number)) for number in range(setup.workers)]
             for worker in workers:
@@ -405,6 +430,10 @@ class Bench(ExitStack):
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)  # Reaches the children of a worker that has crashed.
             process.wait()
+
+    def _wait_for_jobs(self, worker: _Worker, setup: Setup, server: _Server, times: memoryview) -> None:
+        self._wait(worker, lambda: times[-1] and all(times), "run every job")
+        self._wait(worker, lambda: not QUEUES[setup.queue].unfinished(server.client), "acknowledge every job")
 
     def _wait(self, worker: _Worker, condition: Callable[[], object], goal: str, poll_s: float = POLL_S) -> None:
         deadline = time.monotonic() + self._timeout

@@ -1,4 +1,4 @@
-"""Generate the charts and tables of docs/benchmarks.md, and the README's figures, from bench/results.json.
+"""Generate the charts and tables of docs/benchmarks.md, the README's figures and the capacity plan from results.json.
 
     cd bench && python -m comparison.page [--check]
 
@@ -8,20 +8,25 @@ Replaces the text between `<!-- generated: NAME -->` and `<!-- end -->`. `--chec
 import re
 import statistics
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
+from comparison.capacity import capacity_blocks
+from comparison.markdown import number, table
 from comparison.queues import QUEUES
 from comparison.results import Results, Row, summarize
 from comparison.scenarios import SCENARIOS
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "bench" / "results.json"
-PAGES = (ROOT / "docs" / "benchmarks.md", ROOT / "README.md")
+PAGES = (ROOT / "docs" / "benchmarks.md", ROOT / "README.md", ROOT / "docs" / "how-to" / "deployment.md")
 CHARTS = "images/benchmarks"
 BLOCK = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 MIN_ROUNDS = 3
+MIN_LEAD = 1.2  # Smaller leads often vanish in another run, even if the ranges of this one do not overlap.
+MIN_RATE_SHARE = 0.9
 OWN_COLOR, PEER_COLOR, TEXT_COLOR = "#2563eb", "#9ca3af", "#1f2937"
 
 
@@ -38,6 +43,17 @@ class Metric:
 _CPU = (Metric("worker_us", "Worker CPU per job, µs"), Metric("server_us", "Server CPU per job, µs"))
 # The first metric of each method of measurement orders the table and is drawn.
 METRICS = {
+    "steady": (
+        Metric("server_us", "Server CPU per job, µs", is_ranked=True),
+        Metric("commands", "Commands per job"),
+        Metric("worker_us", "Worker CPU per job, µs", is_ranked=True),
+        Metric("p50_ms", "Enqueue to start, ms", is_ranked=True),
+    ),
+    "idle": (
+        Metric("server_us", "Server CPU per worker, µs per second"),
+        Metric("commands", "Commands per worker per second", is_ranked=True),
+        Metric("monthly_millions", "Millions per 30 days"),
+    ),
     "drain": (
         Metric("rate", "Jobs per second", is_rate=True, is_ranked=True),
         *_CPU,
@@ -51,8 +67,8 @@ METRICS = {
     ),
     "backlog": (Metric("cpu_us", "CPU per job, µs"), *_CPU),
 }
-TABLE_ONLY = ("lanes", "backlog")
-PUBLISHED = [name for name, scenario in SCENARIOS.items() if scenario.method in METRICS]
+TABLE_ONLY = ("steady-1000", "steady-16", "steady-queues", "idle", "lanes", "backlog")
+PUBLISHED = [name for name, scenario in SCENARIOS.items() if scenario.method in METRICS and name != "capacity"]
 
 
 def main() -> None:
@@ -60,11 +76,12 @@ def main() -> None:
     results, is_check = Results.load(RESULTS), "--check" in sys.argv
     blocks = {
         "summary": _summary(results),
-        "losses": _table(("Scenario", "Configuration", "echomq", "Ahead of it"), _losses(results)),
+        "losses": table(("Scenario", "Configuration", "echomq", "Ahead of it"), _losses(results)),
         "machine": "Measured on {date} on {system} with {cpu} and {server}.".format(**results.machine),
         "queues": _queues(results),
-        "commands": _table(("Queue", "Worker command", "Added when tuned"), _commands()),
+        "commands": table(("Queue", "Worker command", "Added when tuned, or in the steady state"), _commands()),
         **{name: _scenario(results, name) for name in PUBLISHED},
+        **capacity_blocks(results),
     }
     for path in PAGES:
         old = path.read_text("utf-8")
@@ -79,31 +96,62 @@ def main() -> None:
 
 
 def _summary(results: Results) -> str:
-    peers = sorted((row for row in results.rows("defaults") if row.is_peer), key=lambda row: -row["rate"])
-    quoted = [row for row in peers if row is peers[0] or row.setup.queue in ("dramatiq", "celery", "rq")]
-    others = ", ".join(f"{_number(row['rate'])} for {QUEUES[row.setup.queue].title}" for row in quoted)
-    others = " and ".join(others.rsplit(", ", 1))
-    ours = {name: _number(results.value(name, "rate", server="plain")) for name in ("defaults", "sync", "async")}
-    best = {name: _fastest_peer(results, name) for name in ("sync", "async")}
-    text = (
-        f"With default settings and no server module, an echomq worker ran **{ours['defaults']} no-op sync jobs per "
-        f"second** on {results.machine['cpu'].partition(' (')[0]}.\n"
-        f"The same test gave {others}.\n"
-        f"Tuned, one echomq process ran {ours['sync']} sync or {ours['async']} async jobs per second.\n"
-        f"The fastest of the others ran {best['sync']} and {best['async']}."
+    """Compare default settings in the steady state and on a backlog, without the module."""
+    columns = [("steady-200", metric) for metric in METRICS["steady"] if metric.is_ranked]
+    columns.append(("defaults", Metric("rate", "Draining a backlog, jobs per second", is_rate=True)))
+    queues = [row.setup.queue for row in results.rows("steady-200", server="plain", lanes=0)]
+    cells = {queue: [f"**{queue}**" if queue == "echomq" else QUEUES[queue].title] for queue in queues}
+    verdicts = []
+    for name, metric in columns:
+        rows = {queue: results.rows(name, queue=queue, server="plain", lanes=0)[0] for queue in queues}
+        for queue, row in rows.items():
+            cells[queue].append(f"{number(row[metric.key])} ({_range(row, metric)})")
+        ours = rows.pop("echomq")
+        verdicts.append(f"- {metric.heading.partition(',')[0]}: echomq is {_verdict(ours, [*rows.values()], metric)}.")
+    introduction = (
+        f"Default settings, no server module, {results.machine['cpu'].partition(' (')[0]}. "
+        "The first three figures show the **steady state**: four workers, and 200 jobs\n"
+        "per second that arrive one at a time and take 20 ms. For the last, one worker drains a backlog of no-op "
+        "sync jobs.\nValues are medians, with the range of the rounds. cauli has a Rust core."
     )
+    figures = table(("Queue", *(metric.heading for _, metric in columns)), cells.values(), is_numeric=True)
+    text = "\n\n".join((introduction, figures, "\n".join(verdicts)))
     is_provisional = any(
-        len(samples) < min(MIN_ROUNDS, SCENARIOS[name].max_rounds)
+        len(samples) < min(MIN_ROUNDS, SCENARIOS[name].rounds)
         for name in PUBLISHED
         for row in results.rows(name)
         for samples in row.samples.values()
     )
-    return f"{text}\n**These figures are provisional: they come from a trial run.**" if is_provisional else text
+    return f"{text}\n\n**These figures are provisional: they come from a trial run.**" if is_provisional else text
 
 
-def _fastest_peer(results: Results, name: str) -> str:
-    row = max((row for row in results.rows(name) if row.is_peer), key=lambda row: row["rate"])
-    return f"{_number(row['rate'])} ({QUEUES[row.setup.queue].title})"
+def _verdict(ours: Row, peers: list[Row], metric: Metric) -> str:
+    """Report every loss, but claim only leads that are large and held in all rounds."""
+    groups: dict[str, list[str]] = {"behind": [], "not clearly ahead of": [], "ahead of": []}
+    for peer in peers:
+        lead = _lead(ours, peer, metric)
+        if lead < 1:
+            groups["behind"].append(_describe_lead(peer, ours, metric))
+        elif lead < MIN_LEAD or _ranges_overlap(ours, peer, metric):
+            groups["not clearly ahead of"].append(QUEUES[peer.setup.queue].title)
+        else:
+            groups["ahead of"].append(_describe_lead(peer, ours, metric))
+    return "; ".join(f"{word} {', '.join(names)}" for word, names in groups.items() if names)
+
+
+def _describe_lead(peer: Row, ours: Row, metric: Metric) -> str:
+    factor = max(_lead(peer, ours, metric), _lead(ours, peer, metric))
+    remark = ", ranges overlap" if _ranges_overlap(peer, ours, metric) else ""
+    return f"{QUEUES[peer.setup.queue].title} ({factor:.{2 if factor < 2 else 1}f}×{remark})"
+
+
+def _ranges_overlap(one: Row, other: Row, metric: Metric) -> bool:
+    samples = one.samples[metric.key], other.samples[metric.key]
+    return max(map(min, samples)) <= min(map(max, samples))
+
+
+def _range(row: Row, metric: Metric) -> str:
+    return " to ".join(number(end(row.samples[metric.key])) for end in (min, max))
 
 
 def _losses(results: Results) -> Iterator[tuple[str, ...]]:
@@ -111,20 +159,21 @@ def _losses(results: Results) -> Iterator[tuple[str, ...]]:
         rows = results.rows(name)
         for metric in METRICS[SCENARIOS[name].method]:
             for ours in results.rows(name, queue="echomq") if metric.is_ranked else ():
-                leads = {row.setup.queue: _lead(row, ours, metric) for row in rows if _is_rival(row, ours)}
-                ahead = [queue for queue in sorted(leads, key=leads.get, reverse=True) if leads[queue] > 1]
+                ahead = [row for row in rows if _is_rival(row, ours) and _lead(row, ours, metric) > 1]
+                ahead.sort(key=lambda row: row[metric.key], reverse=metric.is_rate)
                 if ahead:
                     yield (
                         SCENARIOS[name].title,
                         _label(ours, rows).partition(", ")[2] or ours.setup.settings,
-                        f"{metric.heading}: {_number(ours[metric.key])}",
-                        ", ".join(f"{QUEUES[queue].title} by {leads[queue]:.2f}×" for queue in ahead),
+                        f"{metric.heading}: {number(ours[metric.key])}",
+                        ", ".join(_describe_lead(row, ours, metric) for row in ahead),
                     )
 
 
 def _is_rival(row: Row, ours: Row) -> bool:
     server = "plain" if ours.setup.server == "module" else ours.setup.server
-    return row.is_peer and (row.setup.settings, row.setup.server) == (ours.setup.settings, server)
+    is_alike = (row.setup.settings, row.setup.workers) == (ours.setup.settings, ours.setup.workers)
+    return row.is_peer and is_alike and row.setup.server == server
 
 
 def _lead(row: Row, ours: Row, metric: Metric) -> float:
@@ -133,7 +182,7 @@ def _lead(row: Row, ours: Row, metric: Metric) -> float:
 
 
 def _queues(results: Results) -> str:
-    return _table(
+    return table(
         ("Queue", "Version", "Default settings", "Delivery"),
         (
             (
@@ -153,6 +202,7 @@ def _commands() -> Iterator[tuple[str, ...]]:
         for task, candidates in queue.tuning.items():
             tasks.setdefault("` or `".join(candidates), []).append(task)
         changes = [f"{', '.join(names)}: `{arguments}`" for arguments, names in tasks.items() if arguments]
+        changes += [f"steady state: `{queue.steady}`"] if queue.steady else []
         changes += [f"`{variable}={value}`" for variable, value in queue.tuned_environ.items()]
         yield queue.title, f"`{queue.command}`", "<br>".join(filter(None, (*changes, queue.tuned_application)))
 
@@ -162,28 +212,34 @@ def _scenario(results: Results, name: str) -> str:
     parts = [] if rows else ["Not measured."]
     if rows:
         main, *others = [metric for metric in METRICS[SCENARIOS[name].method] if metric.key in rows[0].samples]
-        has_range = SCENARIOS[name].max_rounds > 1
+        has_range = SCENARIOS[name].rounds > 1
         headings = (main.heading, *(["Range"] if has_range else []), *(metric.heading for metric in others))
         cells = (
             (
                 f"**{_label(row, everyone)}**" if row.setup.queue == "echomq" else _label(row, everyone),
-                _number(row[main.key]),
-                *([" to ".join(_number(end(row.samples[main.key])) for end in (min, max))] if has_range else []),
-                *(_number(row[metric.key]) for metric in others),
+                number(row[main.key]),
+                *([_range(row, main)] if has_range else []),
+                *(number(row[metric.key]) for metric in others),
             )
             for row in rows
         )
         if name not in TABLE_ONLY:
             parts.append(f"![Bar chart of the table below: {SCENARIOS[name].title}]({CHARTS}/{name}.svg)")
-        parts.append(_table((SCENARIOS[name].title, *headings), cells, is_numeric=True))
+        parts.append(table((SCENARIOS[name].title, *headings), cells, is_numeric=True))
     if name == "backlog" and (growth := summarize(results)["backlog_growth"]):
         parts.append(f"The highest cost is {growth:.2f} times the cost with the smallest backlog.")
+    if name == "steady-16" and (growth := summarize(results)["steady_16_vs_4_workers"]):
+        parts.append(f"Without the idle cost, echomq's server CPU is {growth:.2f} times that with 4 workers.")
+    required = MIN_RATE_SHARE * SCENARIOS[name].rate if SCENARIOS[name].method == "steady" else None
+    if slow := [row for row in rows if required and row["rate"] < required]:
+        rates = "; ".join(f"{_label(row, everyone)} reached {number(row['rate'])} jobs per second" for row in slow)
+        parts.append(f"The machine was too slow to run some queues at the full rate: {rates}.")
     parts += [f"No result for {_label(row, everyone)}: {row.error}." for row in everyone if row.error]
     return "\n\n".join(parts)
 
 
 def _ranked(results: Results, name: str) -> list[Row]:
-    """Return the rows from best to worst, except for backlogs, which stay ordered by size."""
+    """Return the rows from best to worst, or in their own order if the main metric is not ranked."""
     main = METRICS[SCENARIOS[name].method][0]
     rows = results.rows(name)
     return sorted(rows, key=lambda row: row[main.key], reverse=main.is_rate) if main.is_ranked else rows
@@ -201,6 +257,10 @@ def _label(row: Row, rows: list[Row]) -> str:
         words.append("module" if setup.server == "module" else "Lua")
     if any(other.setup.server == "recommended" for other in rows):
         words.append("recommended server" if setup.server == "recommended" else "default server")
+    if setup.lanes and any(not other.setup.lanes for other in rows if other.setup.queue == setup.queue):
+        words.append(f"{setup.lanes:,} lanes")
+    if len({other.setup.workers for other in rows}) > 1:
+        words.append(f"{setup.workers} workers")
     if setup.waiting:
         words.append(f"{setup.waiting:,} waiting")
     return ", ".join(words)
@@ -210,28 +270,19 @@ def _draw(results: Results, name: str) -> None:
     import matplotlib.pyplot as plt  # noqa: PLC0415 - `--check` works without it
 
     scenario = SCENARIOS[name]
-    metric = METRICS[scenario.method][0]
+    metrics = METRICS[scenario.method]
+    metrics = [metric for metric in metrics if metric.is_ranked] if scenario.method == "steady" else metrics[:1]
     rows = [row for row in _ranked(results, name) if row.setup.queue != "bare"]
     if scenario.method == "memory":  # The table has the other rows.
         rows = [row for row in rows if row.setup.server == "recommended" or row.setup.queue == "echomq"]
-    values = [row[metric.key] for row in rows]
-    # One very slow queue would make the other bars too short to compare.
-    limit = max(values) if metric.is_rate else min(max(values), 6 * statistics.median(values))
+    labels = [_label(row, results.scenarios[name]) for row in rows]
     plt.switch_backend("svg")
     plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "echomq", "text.color": TEXT_COLOR})
-    figure, axes = plt.subplots(figsize=(7.5, 0.9 + 0.27 * len(rows)), layout="constrained")
+    size = (7.5, len(metrics) * (0.55 + 0.27 * len(rows)) + 0.35)
+    figure, panels = plt.subplots(len(metrics), figsize=size, layout="constrained", squeeze=False)
     figure.get_layout_engine().set(w_pad=0.12, h_pad=0.08)
-    bars = axes.barh(
-        [_label(row, results.scenarios[name]) for row in rows],
-        [min(value, limit) for value in values],
-        color=[PEER_COLOR if row.is_peer else OWN_COLOR for row in rows],
-        height=0.7,
-    )
-    axes.bar_label(bars, [_number(value) + (" (cut off)" if value > limit else "") for value in values], padding=4)
-    axes.set(xlim=(0, limit * 1.25), ylim=(len(rows) - 0.4, -0.6), xticks=[])
-    axes.tick_params(length=0, labelcolor=TEXT_COLOR)
-    axes.spines[:].set_visible(False)
-    axes.set_title(f"{metric.heading} ({'higher' if metric.is_rate else 'lower'} is better)", loc="left", fontsize=10)
+    for axes, metric in zip(panels.flat, metrics, strict=True):
+        _draw_bars(axes, labels, rows, metric)
     figure.suptitle(scenario.title, fontweight="bold", x=0.015, ha="left")
     path = ROOT / "docs" / CHARTS / f"{name}.svg"
     path.parent.mkdir(exist_ok=True)
@@ -240,16 +291,23 @@ def _draw(results: Results, name: str) -> None:
     plt.close(figure)
 
 
-def _table(headings: tuple[str, ...], rows: Iterable[tuple[str, ...]], *, is_numeric: bool = False) -> str:
-    rule = ("---", *["---:" if is_numeric else "---"] * (len(headings) - 1))
-    return "\n".join(f"| {' | '.join(cells)} |" for cells in (headings, rule, *rows))
-
-
-def _number(value: float | None) -> str:
-    """Format with three significant digits."""
-    if value is None:
-        return "an unmeasured number of"
-    return f"{float(f'{value:.3g}'):,.{0 if value >= 99.95 else 1 if value >= 9.995 else 2}f}"
+def _draw_bars(axes: Any, labels: list[str], rows: list[Row], metric: Metric) -> None:
+    """Draw the medians as bars, and the ranges as lines."""
+    values = [row[metric.key] for row in rows]
+    limit = max(max(row.samples[metric.key]) for row in rows)
+    if not metric.is_rate:  # One very slow queue would make the other bars too short to compare.
+        limit = min(limit, 6 * statistics.median(values))
+    colors = [PEER_COLOR if row.is_peer else OWN_COLOR for row in rows]
+    axes.barh(labels, [min(value, limit) for value in values], color=colors, height=0.7)
+    for position, (row, value) in enumerate(zip(rows, values, strict=True)):
+        low, high = (min(end(row.samples[metric.key]), limit) for end in (min, max))
+        axes.hlines(position, low, high, color=TEXT_COLOR, linewidth=1.2)
+        text = number(value) + (" (cut off)" if value > limit else "")
+        axes.annotate(text, (high, position), xytext=(4, 0), textcoords="offset points", va="center")
+    axes.set(xlim=(0, limit * 1.25), ylim=(len(rows) - 0.4, -0.6), xticks=[])
+    axes.tick_params(length=0, labelcolor=TEXT_COLOR)
+    axes.spines[:].set_visible(False)
+    axes.set_title(f"{metric.heading} ({'higher' if metric.is_rate else 'lower'} is better)", loc="left", fontsize=10)
 
 
 if __name__ == "__main__":

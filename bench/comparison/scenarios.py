@@ -48,9 +48,10 @@ class Scenario:
         max_speed: A rough upper bound of jobs per second, for the first guess of a job count.
         max_jobs: The largest job count.
         payload_bytes: The size of the task's only argument.
-        max_rounds: The number of rounds after which more add nothing.
+        rounds: The default number of rounds. If it is 1, more would add nothing and `--rounds` does not apply.
         rate: The jobs per second that arrive in the steady state.
         queues: The number of queues that the jobs are spread over. Each worker serves all of them.
+        is_production: Whether the server has an append-only file, a replica and a full job history.
     """
 
     title: str
@@ -59,9 +60,10 @@ class Scenario:
     max_speed: int = 1_000_000
     max_jobs: int = 1_000_000
     payload_bytes: int = PAYLOAD_BYTES
-    max_rounds: int = 1_000
+    rounds: int = 3
     rate: int = 200
     queues: int = 1
+    is_production: bool = False
 
 
 def _each(task: str, *settings: str, among: Iterable[str] = QUEUES) -> tuple[Setup, ...]:
@@ -95,11 +97,18 @@ SCENARIOS = {
         "200 jobs per second, 4 workers",
         "steady",
         (replace(_STEADY, server="module"), replace(_STEADY, lanes=100), *_steady(4)),
+        rounds=5,
     ),
-    "steady-1000": Scenario("1,000 jobs per second, 4 workers", "steady", _steady(4), max_rounds=3, rate=1000),
-    "steady-16": Scenario("200 jobs per second, 16 workers", "steady", _steady(16), max_rounds=3),
-    "steady-queues": Scenario("200 jobs per second, 4 workers, 5 queues", "steady", _steady(4), max_rounds=3, queues=5),
-    "idle": Scenario("Idle workers", "idle", (_STEADY, *_steady(16)), max_rounds=1),
+    "steady-1000": Scenario("1,000 jobs per second, 4 workers", "steady", _steady(4), rate=1000),
+    "steady-16": Scenario("200 jobs per second, 16 workers", "steady", _steady(16)),
+    "steady-queues": Scenario("200 jobs per second, 4 workers, 5 queues", "steady", _steady(4), queues=5),
+    "capacity": Scenario(
+        "Cost per job",
+        "steady",
+        (_STEADY, replace(_STEADY, lanes=100), replace(_STEADY, lanes=100, server="module")),
+        is_production=True,
+    ),
+    "idle": Scenario("Idle workers", "idle", (_STEADY, *_steady(16)), rounds=1),
     "defaults": Scenario("Sync tasks, default settings", "drain", _each("sync", "default", among=_JOB_QUEUES)),
     "sync": Scenario("Sync tasks, tuned", "drain", (_module("sync"), *_each("sync", "tuned"))),
     "async": Scenario("Async tasks, tuned", "drain", (_module("async"), *_each("async", "tuned"))),
@@ -107,7 +116,7 @@ SCENARIOS = {
         "Results and 1,000 lanes", "drain", (Setup("echomq", "result", lanes=1000), Setup("dramatiq")), 12_000
     ),
     "latency": Scenario("Idle latency", "latency", (Setup("echomq"), _module("async"), *_async_or_sync("tuned"))),
-    "memory": Scenario("Server memory", "memory", (*_MEMORY_SETUPS, *_on("recommended", _MEMORY_SETUPS)), max_rounds=1),
+    "memory": Scenario("Server memory", "memory", (*_MEMORY_SETUPS, *_on("recommended", _MEMORY_SETUPS)), rounds=1),
     "async-defaults": Scenario("Async tasks, default settings", "drain", _each("async", "default")),
     "process": Scenario("Tasks in child processes", "drain", _each("process", "default", "tuned"), 10_000),
     "io": Scenario("Tasks that wait for 10 ms", "drain", _each("io", "default", "tuned"), 15_000),
@@ -124,7 +133,7 @@ SCENARIOS = {
     ),
     "enqueue": Scenario("Enqueueing", "enqueue", (_module("async"), *_async_or_sync("tuned"))),
     "backlog": Scenario("Large backlogs", "backlog", tuple(Setup("echomq", waiting=size) for size in BACKLOGS)),
-    "worker-memory": Scenario("Worker memory", "worker_memory", (_module("async"),), max_rounds=1),
+    "worker-memory": Scenario("Worker memory", "worker_memory", (_module("async"),), rounds=1),
 }
 # The scenarios of a group alternate within each round, so that they can be compared with each other.
 GROUPS = {
