@@ -64,7 +64,16 @@ def main() -> None:
         for _ in range(options.rounds):
             for executor in options.executors:
                 for python in options.python:
-                    command = [python, "-m", "echomq", "worker", "tasks:app", "--queues", executor, "--no-log-completed"]
+                    command = [
+                        python,
+                        "-m",
+                        "echomq",
+                        "worker",
+                        "tasks:app",
+                        "--queues",
+                        executor,
+                        "--no-log-completed",
+                    ]
                     cost = _measure([*command, *options.worker_options], environ, app, executor, options.jobs)
                     samples.setdefault(f"{executor} {python}" if options.python[1:] else executor, []).append(cost)
     results = {name: Cost(*map(statistics.median, zip(*costs, strict=True))) for name, costs in samples.items()}

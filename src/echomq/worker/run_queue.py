@@ -83,6 +83,7 @@ class RunQueue:
         self._is_wake_scheduled = False
         self._kinds = {task.kind for task in tasks}
         self._uses_processes = TaskKind.PROCESS in self._kinds and resources.processes is not None
+        self._is_short_of_processes = False
         self._only_batches = {task.batch is not None for task in tasks} == {True}
         self.slots = slots
         self.waiting: OrderedDict[ActiveJob, None] = OrderedDict()  # A dict is slow to drain from the front.
@@ -199,7 +200,8 @@ class RunQueue:
             self.start_next()
         else:
             slots.release()
-        self._wake_fetcher_soon()
+        if slots.free():
+            self._wake_fetcher_soon()
 
     # Capacity
 
@@ -244,11 +246,14 @@ class RunQueue:
             has_backlog=not self._queue.fetch.is_idle,
             is_prefetching=self.slots.is_prefetching(),
         )
+        self._is_short_of_processes |= limit < free
         return min(free, limit)
 
     def _on_process_limit_changed(self) -> None:
-        # If the pool is what limits the fetch, waiting for more free slots would not make the batch larger.
-        self.capacity.slot_freed(is_last=0 < self.free() < self.slots.free())
+        if self._is_short_of_processes:
+            self._is_short_of_processes = False  # Until `free` finds that it still is.
+            # If the pool is what limits the fetch, waiting for more free slots would not make the batch larger.
+            self.capacity.slot_freed(is_last=0 < self.free() < self.slots.free())
 
     def _wake_fetcher_soon(self) -> None:
         """Wake the fetcher once for all jobs that finish in this event loop iteration, and at once for the last job."""

@@ -83,7 +83,6 @@ class LocalContextBackend:
 
     async def forward_update(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
         """Send an update on behalf of a task process."""
-        assert request.kind != "start"
         try:
             await self.aupdate(job, request.kind, request.data)
         except EchoMQError as error:

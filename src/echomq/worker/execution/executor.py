@@ -45,7 +45,7 @@ from echomq.worker.execution.actions import ActionChooser
 from echomq.worker.execution.context import LocalContextBackend
 from echomq.worker.execution.hooks import EncodedResult, OutcomeHooks
 from echomq.worker.execution.invoke import Invoker, MiddlewareChain, Resolver
-from echomq.worker.execution.ipc import TASK_PROCESS_HOOKS, RunRequest, UpdateReply, UpdateRequest
+from echomq.worker.execution.ipc import TASK_PROCESS_HOOKS, RunRequest
 from echomq.worker.execution.isolation import Isolation
 from echomq.worker.execution.prepare import JobPreparer
 from echomq.worker.execution.process_pool import ProcessPool
@@ -263,7 +263,7 @@ class Executor:
     async def _run(self, job: ActiveJob, invoker: Invoker | None) -> None:
         """The body of a job's asyncio task. `invoker` is None if the job has yet to be prepared."""
         try:
-            while self._should_yield():  # noqa: ASYNC110 - waits for the next iteration
+            while (invoker is None or invoker.is_async) and self._should_yield():  # noqa: ASYNC110 - one iteration
                 await asyncio.sleep(0)
             if type(job) is ActiveBatch:
                 invoker = await self._prepare_batch(job)
@@ -395,16 +395,12 @@ class Executor:
             self._exit_or_hold(job, result)
 
     async def _run_in_subprocess(self, job: ActiveJob) -> bytes | None:
-        def on_started(interrupt: Callable[[], None]) -> None:
+        async def on_started(interrupt: Callable[[], None]) -> None:
+            if self.preparer.must_report_start(job):
+                await self.preparer.report_start(job)
             job.start(RecordState.INACTIVE)
             job.interrupt_process = interrupt
             self._start_timer(job)  # Waiting for a subprocess does not count toward the timeout.
-
-        async def on_update(update: UpdateRequest) -> UpdateReply:
-            if update.kind != "start":
-                return await self._backend.forward_update(job, update)
-            await self.preparer.report_start(job)
-            return UpdateReply()
 
         self._end_preparation(job)
         self._jobs_since_process_job = 0
@@ -418,12 +414,10 @@ class Executor:
                     self.actions.retry_defaults,
                     self._process_middleware,
                     needs_result=self.hooks.needs_results,
-                    reports_start=self.preparer.must_report_start(job),
-                    late_at=self.preparer.late_at(job),
                 ),
                 on_acquired=partial(self.awaiting_process.discard, job),
                 on_started=on_started,
-                on_update=on_update,
+                on_update=partial(self._backend.forward_update, job),
                 start_deadline=job.start_deadline,
             )
         finally:

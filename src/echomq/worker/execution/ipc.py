@@ -1,10 +1,9 @@
 """Messages between a worker and its task processes, and the framing that the supervisor also uses.
 
     worker                      task process
-    RunRequest  ------------->
-                <-------------  UpdateRequest   "start", if the server has to know before the task is called
-    UpdateReply ------------->
-                <-------------  RunStarted      the task is imported and its timeout starts
+    RunRequest  ------------->                  with `preload`, before the process's first job of each task
+                <-------------  RunResult       the task is imported
+    RunRequest  ------------->                  the attempt and its timeout start
                 <-------------  UpdateRequest   progress, log or checkpoint; any number of times
     UpdateReply ------------->
                 <-------------  WaitReport      the task is waiting for a result; any number of times
@@ -15,9 +14,10 @@ A frame is a 4-byte big-endian length followed by a MessagePack body. Nothing is
 process carries the `run_id` of its request, so a late message cannot be attributed to the next job.
 """
 
-import asyncio
+import mmap
+import os
 import socket
-from typing import Final, Literal, Self
+from typing import Final, Self
 
 import msgspec
 
@@ -28,30 +28,42 @@ from echomq.worker.execution.remote_errors import ExceptionInfo
 from echomq.worker.job import ActiveJob
 
 __all__ = [
+    "RECV_BYTES",
     "TASK_PROCESS_HOOKS",
+    "FrameBuffer",
+    "Preload",
     "ProcessMessage",
     "RunRequest",
     "RunResult",
-    "RunStarted",
+    "SharedState",
     "UpdateReply",
     "UpdateRequest",
     "WaitReport",
     "encode_frame",
-    "read_frame",
-    "recv_frame",
 ]
 
 MAX_FRAME_BYTES: Final = 256 * 1024 * 1024
 TASK_PROCESS_HOOKS: Final = ("on_enqueue", "around_send", "around", "on_process_start", "on_process_stop")
+RECV_BYTES: Final = 64 * 1024
 _HEADER_BYTES: Final = 4
-_MAX_RECV_BYTES: Final = 1024 * 1024
+
+_encode: Final = msgspec.msgpack.Encoder().encode
 
 
-class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Asks a task process to run one attempt. `module` and `qualname` locate the task."""
+class Preload(msgspec.Struct, frozen=True):
+    """What a task process needs to know once per task. `module` and `qualname` locate the task."""
 
     module: str
     qualname: str
+    retry_defaults: RetryDefaults
+    middleware: dict[str, str] = {}
+    """The worker's middleware that has hooks for task processes: class name to the module that adds it."""
+
+
+class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """Asks a task process to run one attempt, or only to import its task if `preload` is set."""
+
+    preload: Preload | None
     task_name: str
     queue: str
     job_id: str
@@ -60,19 +72,12 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     counted_attempts: int
     payload: bytes | None
     checkpoint: bytes | None
-    retry_defaults: RetryDefaults
     unstarted_claims: int = 0
     max_attempts: int | None = None
     shard: int = 0
     children: ChildWorkflows | None = None
-    middleware: dict[str, str] = {}
-    """The worker's middleware that has hooks for task processes: class name to the module that adds it."""
     needs_result: bool = False
     """Whether a hook receives the return value, even if it is not stored."""
-    reports_start: bool = False
-    """Whether the process must send a "start" update and wait for the reply before it calls the task."""
-    late_at: float | None = None
-    """The monotonic time after which it must do so in any case."""
     run_id: int = 0
     """Assigned when the request is sent, counting from 1 for each process."""
 
@@ -85,15 +90,12 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         middleware: dict[str, str],
         *,
         needs_result: bool = False,
-        reports_start: bool = False,
-        late_at: float | None = None,
     ) -> Self:
         """Build the request for a prepared job. `middleware` comes from `MiddlewareStack.origins`."""
         assert job.request is not None
         function = job.request.definition.function
         return cls(
-            module=function.__module__,
-            qualname=function.__qualname__,
+            preload=Preload(function.__module__, function.__qualname__, retry_defaults, middleware),
             task_name=job.task_name,
             queue=job.queue,
             job_id=str(job.job_id),
@@ -102,29 +104,19 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
             counted_attempts=job.counted_attempts,
             payload=job.payload,
             checkpoint=job.checkpoint_data,
-            retry_defaults=retry_defaults,
             unstarted_claims=job.earlier.unstarted_claims,
             max_attempts=job.max_attempts,
             shard=shard,
             children=job.children,
-            middleware=middleware,
             needs_result=needs_result,
-            reports_start=reports_start,
-            late_at=late_at,
         )
 
 
-class RunStarted(msgspec.Struct, frozen=True, tag=True):
-    """Reports that the task is imported and is about to be called."""
-
-    run_id: int
-
-
 class UpdateRequest(msgspec.Struct, frozen=True, tag=True):
-    """Asks the worker to send progress, a log line, a checkpoint or the start of the attempt to the server."""
+    """Asks the worker to send progress, a log line or a checkpoint to the server."""
 
     run_id: int
-    kind: UpdateKind | Literal["start"]
+    kind: UpdateKind
     data: bytes
 
 
@@ -145,7 +137,7 @@ class UpdateReply(msgspec.Struct, frozen=True, tag=True):
     """Set if a `WaitReport` revealed a deadlock."""
 
 
-class RunResult(msgspec.Struct, tag=True):
+class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
     """Reports the outcome of an attempt, and the state that the process was left in."""
 
     run_id: int
@@ -161,46 +153,72 @@ class RunResult(msgspec.Struct, tag=True):
     """Whether a program of the task process ended during a failed attempt."""
 
 
-ProcessMessage = RunStarted | UpdateRequest | WaitReport | RunResult
+ProcessMessage = UpdateRequest | WaitReport | RunResult
+
+
+class SharedState:
+    """What a worker and a task process tell each other through the file `fd`, which costs no message or wake-up."""
+
+    def __init__(self, fd: int) -> None:
+        os.ftruncate(fd, mmap.PAGESIZE)
+        self._words = memoryview(mmap.mmap(fd, 0)).cast("q")
+
+    @property
+    def received_run_id(self) -> int:
+        """The latest request that the process has read. After a crash, this shows whether the job can be the cause."""
+        return self._words[0]
+
+    @received_run_id.setter
+    def received_run_id(self, run_id: int) -> None:
+        self._words[0] = run_id
+
+    @property
+    def has_timed_out(self) -> bool:
+        """Whether the job has timed out. The signal that says so may arrive before the process can handle it."""
+        return bool(self._words[1])
+
+    @has_timed_out.setter
+    def has_timed_out(self, value: bool) -> None:
+        self._words[1] = value
 
 
 def encode_frame(message: object) -> bytes:
     """Encode a message as a frame. Raises `ValueError` if it is too large."""
-    body = msgspec.msgpack.encode(message)
-    return _check_length(len(body)).to_bytes(_HEADER_BYTES, "big") + body
+    body = _encode(message)
+    return _check_length(len(body)).to_bytes(_HEADER_BYTES) + body
 
 
-async def read_frame(reader: asyncio.StreamReader) -> bytes:
-    """Read one frame and return its body.
+class FrameBuffer:
+    """Splits the bytes from a socket into frames. An invalid length raises `ValueError`."""
 
-    Raises:
-        EOFError: The peer closed the connection.
-        ValueError: The length is invalid, so something else has written to the socket.
-    """
-    header = await reader.readexactly(_HEADER_BYTES)
-    return await reader.readexactly(_check_length(int.from_bytes(header, "big")))
+    def __init__(self) -> None:
+        self._data = bytearray()
 
+    def feed(self, data: bytes) -> None:
+        """Append received bytes."""
+        self._data += data
 
-def recv_frame(sock: socket.socket) -> bytes:
-    """Synchronous version of `read_frame`, for a blocking socket."""
-    header = _recv_exactly(sock, _HEADER_BYTES)
-    return _recv_exactly(sock, _check_length(int.from_bytes(header, "big")))
+    def pop(self) -> bytearray | None:
+        """Remove the next frame and return its body, or return None if it is incomplete."""
+        data = self._data
+        if len(data) < _HEADER_BYTES:
+            return None
+        if len(data) < (end := _HEADER_BYTES + _check_length(int.from_bytes(data[:_HEADER_BYTES]))):
+            return None
+        body = data[_HEADER_BYTES:end]
+        del data[:end]
+        return body
+
+    def recv(self, sock: socket.socket) -> bytearray:
+        """Return the next body, reading from a blocking socket as needed. Raises `EOFError` if the peer closes it."""
+        while not self._data or (body := self.pop()) is None:
+            if not (data := sock.recv(RECV_BYTES)):
+                raise EOFError
+            self._data += data
+        return body
 
 
 def _check_length(length: int) -> int:
     if length > MAX_FRAME_BYTES:
         raise ValueError(f"a message of {length} bytes exceeds the IPC limit of {MAX_FRAME_BYTES} bytes")
     return length
-
-
-def _recv_exactly(sock: socket.socket, size: int) -> bytes:
-    first = sock.recv(min(size, _MAX_RECV_BYTES))
-    if len(first) == size:
-        return first
-    data = bytearray(first)
-    while len(data) < size:
-        chunk = sock.recv(min(size - len(data), _MAX_RECV_BYTES))
-        if not chunk:
-            raise EOFError
-        data += chunk
-    return bytes(data)

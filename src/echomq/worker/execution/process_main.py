@@ -35,21 +35,22 @@ from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.retry import RetryPolicy
 from echomq.tasks.task import Task
-from echomq.worker.attempt.outcome import BuryAction, action_for_error, describe_timeout
+from echomq.worker.attempt.outcome import BuryAction, RetryDefaults, action_for_error, describe_timeout
 from echomq.worker.attempt.state import Event
 from echomq.worker.execution.context import IpcContextBackend
 from echomq.worker.execution.hooks import ProcessHooks
 from echomq.worker.execution.invoke import MiddlewareChain, TaskResolver
 from echomq.worker.execution.ipc import (
     TASK_PROCESS_HOOKS,
+    FrameBuffer,
+    Preload,
     RunRequest,
     RunResult,
-    RunStarted,
+    SharedState,
     UpdateReply,
     UpdateRequest,
     WaitReport,
     encode_frame,
-    recv_frame,
 )
 from echomq.worker.execution.remote_errors import capture_exception
 from echomq.worker.job import CURRENT_JOB, ActiveJob, EarlierAttempts
@@ -83,7 +84,7 @@ TIMEOUT_SIGNAL: Final = signal.SIGURG
 """Sent by the worker to raise `JobTimeoutError` in the running task. Operators have no reason to send it."""
 
 _CPU_TIMERS: Final = {signal.SIGVTALRM: signal.ITIMER_VIRTUAL, signal.SIGPROF: signal.ITIMER_PROF}
-_RESTORED_SIGNALS: Final = (TIMEOUT_SIGNAL, *_CPU_TIMERS, *CONTROL_SIGNALS, signal.SIGALRM, signal.SIGCHLD)
+_RESTORED_SIGNALS: Final = (*_CPU_TIMERS, TIMEOUT_SIGNAL, *CONTROL_SIGNALS, signal.SIGALRM, signal.SIGCHLD)
 _DEFAULT_POLICY: Final = RetryPolicy()
 
 _decode_request: Final = msgspec.msgpack.Decoder(RunRequest).decode
@@ -94,10 +95,11 @@ _get_signal_handler: Final[Any] = getattr(sys.modules.get("_signal"), "getsignal
 def main(
     socket_fd: int,
     liveness_fd: int,
+    *,
+    state_fd: int,
     app_target: str | None,
     main_file: str | None,
     main_package: str | None,
-    *,
     reports_memory: bool,
 ) -> None:
     """Serve run requests until the worker closes the socket.
@@ -105,6 +107,7 @@ def main(
     Args:
         socket_fd: The socket connected to the worker.
         liveness_fd: The read end of a pipe that the worker keeps open and never writes to.
+        state_fd: The file of the `SharedState`.
         app_target: The application to import before any task, as `module:attribute`.
         main_file: The path of the worker's main script.
         main_package: The package of the worker's main script.
@@ -119,7 +122,8 @@ def main(
     _run_setup_hook()
     keep_sessions_open()  # A task that uses `with app:` must not close the app for the next task.
     with socket.socket(fileno=socket_fd) as sock, default_signals_in_forks():
-        channel = _WorkerChannel(sock, reports_memory=reports_memory)
+        channel = _WorkerChannel(sock, SharedState(state_fd), reports_memory=reports_memory)
+        os.close(state_fd)
         DEADLOCK_CHECK.set(channel)
         tasks = _TaskCache(ModuleLoader(main_file, main_package, app_target))
         while (request := channel.receive_request()) is not None:
@@ -163,33 +167,32 @@ class _LoadedTask(NamedTuple):
 
 
 class _TaskCache:
-    """Sets up each task on first use.
+    """The tasks that the worker has had this process import.
 
     Attributes:
+        loaded: The tasks, by name.
         hooks: The process hooks that have been started.
+        retry_defaults: The worker's retry settings. Set by the first `load`, even if it fails.
     """
 
+    retry_defaults: RetryDefaults
+
     def __init__(self, loader: "ModuleLoader") -> None:
+        self.loaded: dict[str, _LoadedTask] = {}
         self.hooks: dict[MiddlewareStack, ProcessHooks] = {}
         self._loader = loader
-        self._tasks: dict[tuple[str, ...], _LoadedTask] = {}
 
-    def get(self, request: RunRequest) -> _LoadedTask:
-        key = (request.module, request.task_name, *request.middleware)
-        if key not in self._tasks:
-            self._tasks[key] = self._load(request)
-        return self._tasks[key]
-
-    def _load(self, request: RunRequest) -> _LoadedTask:
-        task = self._loader.load_task(request)
-        _load_middleware(task, request.middleware, self._loader)
+    def load(self, name: str, preload: Preload) -> None:
+        self.retry_defaults = preload.retry_defaults
+        task = self._loader.load_task(name, preload)
+        _load_middleware(task, preload.middleware, self._loader)
         if task.middleware not in self.hooks:
             self.hooks[task.middleware] = ProcessHooks(task.middleware)
             self.hooks[task.middleware].start()
             finish_logging_setup()
         registry = TaskRegistry()
         registry.add(task)
-        return _LoadedTask(task, TaskResolver(registry, {}), MiddlewareChain(task.middleware))
+        self.loaded[name] = _LoadedTask(task, TaskResolver(registry, {}), MiddlewareChain(task.middleware))
 
 
 def _log_stack(_signum: int) -> None:
@@ -198,16 +201,19 @@ def _log_stack(_signum: int) -> None:
 
 
 def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> RunResult:
+    # Later jobs see the context variables that the imports have set, but not those of this job.
     policy, variables, usage = _DEFAULT_POLICY, copy_context(), reaped_usage()
     try:
-        loaded = tasks.get(request)
-        # Later jobs see the context variables that the imports have set, but not those of this job.
-        policy, variables = loaded.task.definition.policy, copy_context()
+        if request.preload is not None:
+            tasks.load(request.task_name, request.preload)
+            return RunResult(request.run_id)
+        loaded = tasks.loaded[request.task_name]
+        policy = loaded.task.definition.policy
         return RunResult(request.run_id, variables.run(_call_task, loaded, request, channel))
     except BaseException as error:
         attempt = request.counted_attempts
         action = variables.run(
-            action_for_error, error, policy, request.retry_defaults, attempt=attempt, rng=SYSTEM_RANDOM
+            action_for_error, error, policy, tasks.retry_defaults, attempt=attempt, rng=SYSTEM_RANDOM
         )
         has_ended_program = reaped_usage() != usage or has_zombie()
         return RunResult(
@@ -231,7 +237,7 @@ def _load_middleware(task: Task[..., object], expected: dict[str, str], loader: 
 def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChannel") -> bytes | None:
     task, resolver, middleware = loaded
     job = ActiveJob(
-        JobId.parse(request.job_id),
+        JobId.from_server(request.job_id.encode()),
         Token(request.token),
         request.payload,
         request.lane,
@@ -246,7 +252,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
     invoker = resolver.resolve(job)
     context = Context(job, IpcContextBackend(request.run_id, channel.send_update, task.workflow_backend, request.shard))
 
-    def on_timeout(_signum: int, _frame: object) -> None:
+    def on_timeout(*_args: object) -> None:
         job.record_stop(Event.TIME_OUT, describe_timeout(job.timeout_ms))
         raise JobTimeoutError(job.observe_abort())
 
@@ -262,8 +268,8 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
     with _SignalStateGuard():
         if job.timeout_ms is not None:
             signal.signal(TIMEOUT_SIGNAL, on_timeout)
-        if not channel.is_fork:  # This starts the timeout, whose signal would be lost without the handler.
-            channel.send_started(request)
+            if channel.shared.has_timed_out:
+                on_timeout()
         return middleware.call_sync(invoker, job, context, encode_result)
 
 
@@ -276,16 +282,16 @@ class ModuleLoader:
         self._main_package = main_package
         self._main_module: ModuleType | None = None
 
-    def load_task(self, request: RunRequest) -> Task[..., object]:
+    def load_task(self, name: str, preload: Preload) -> Task[..., object]:
         """Import the application, which may set up what the task's module needs, and return the task."""
         if self._app_target is not None:
             module, _, attribute = self._app_target.partition(":")
             app_module = self.load(module)
             # A script may create its application, or import the task, under `if __name__ == "__main__":`.
             with contextlib.suppress(AttributeError, UnknownTaskError):
-                task: Task[..., object] = operator.attrgetter(attribute)(app_module).registry.get(request.task_name)
+                task: Task[..., object] = operator.attrgetter(attribute)(app_module).registry.get(name)
                 return task
-        return find_task(self.load(request.module), request.qualname, request.task_name)
+        return find_task(self.load(preload.module), preload.qualname, name)
 
     def load(self, name: str) -> ModuleType:
         """Import and return a module."""
@@ -319,8 +325,13 @@ class ModuleLoader:
 class _WorkerChannel:
     """The task process's end of the socket. A task's threads may use it, but its forks must not."""
 
-    def __init__(self, sock: socket.socket, *, reports_memory: bool) -> None:
+    def __init__(self, sock: socket.socket, shared: SharedState, *, reports_memory: bool) -> None:
+        self.shared = shared
         self._socket = sock
+        self._frames = FrameBuffer()
+        self._standard_streams = select.poll()
+        for fd in range(3):
+            self._standard_streams.register(fd, 0)
         self._reports_memory = reports_memory
         self._pid = os.getpid()
         self._run_id: int | None = None
@@ -334,17 +345,11 @@ class _WorkerChannel:
     def receive_request(self) -> RunRequest | None:
         """Wait for the next request. Returns None when the worker closes the socket."""
         try:
-            request = _decode_request(recv_frame(self._socket))
+            request = _decode_request(self._frames.recv(self._socket))
         except EOFError:
             return None
-        self._run_id = request.run_id
+        self._run_id = self.shared.received_run_id = request.run_id
         return request
-
-    def send_started(self, request: RunRequest) -> None:
-        # Only now, because starting this process and importing the task can take seconds.
-        if request.reports_start or (request.late_at is not None and monotonic() > request.late_at):
-            self.send_update(UpdateRequest(request.run_id, "start", b""))
-        self._socket.sendall(encode_frame(RunStarted(request.run_id)))
 
     async def acheck(self, queue: str, job_id: JobId) -> None:
         self.check(queue, job_id)
@@ -364,7 +369,7 @@ class _WorkerChannel:
                 return UpdateReply(error="Cannot update a job after its task has returned.")
             self._socket.sendall(encode_frame(request))
             try:
-                return msgspec.msgpack.decode(recv_frame(self._socket), type=UpdateReply)
+                return msgspec.msgpack.decode(self._frames.recv(self._socket), type=UpdateReply)
             except EOFError:
                 kill_own_group()
                 raise
@@ -372,7 +377,8 @@ class _WorkerChannel:
     def send_result(self, result: RunResult) -> None:
         """Send the result after any update in progress. Raises `ValueError` if it is too large."""
         result.rss_bytes = rss_bytes() if self._reports_memory else 0
-        result.has_standard_streams = _has_standard_streams()
+        # If a standard stream is closed, the next file to be opened would receive the printed output.
+        result.has_standard_streams = all(not event & select.POLLNVAL for _, event in self._standard_streams.poll(0))
         frame = encode_frame(result)
         self._run_id = None  # Set before locking, or a thread that sends updates in a loop could starve this one.
         with self._lock:
@@ -392,20 +398,14 @@ class _SignalStateGuard:
 
     def __exit__(self, *_exc_info: object) -> None:
         signal.setitimer(signal.ITIMER_REAL, 0)  # This also cancels `signal.alarm`.
-        for signum, saved in zip(_RESTORED_SIGNALS, self._saved, strict=True):
-            current = _get_signal_handler(signum)
-            if signum in _CPU_TIMERS and (current is not saved or current == signal.SIG_DFL):
-                signal.setitimer(_CPU_TIMERS[signum], 0)
-            if current != saved and saved is not None:  # None is a C handler, which Python cannot restore.
-                signal.signal(signum, saved)
-
-
-def _has_standard_streams() -> bool:
-    """Return whether descriptors 0 to 2 are open. If not, the next file opened would receive printed output."""
-    poll = select.poll()
-    for fd in range(3):
-        poll.register(fd, 0)
-    return not any(event & select.POLLNVAL for _, event in poll.poll(0))
+        handlers = list(map(_get_signal_handler, _RESTORED_SIGNALS))
+        for timer, current, saved in zip(_CPU_TIMERS.values(), handlers, self._saved, strict=False):
+            if current is not saved or current == signal.SIG_DFL:
+                signal.setitimer(timer, 0)
+        if handlers != self._saved:
+            for signum, current, saved in zip(_RESTORED_SIGNALS, handlers, self._saved, strict=True):
+                if current != saved and saved is not None:  # None is a C handler, which Python cannot restore.
+                    signal.signal(signum, saved)
 
 
 def _run_setup_hook() -> None:

@@ -12,9 +12,10 @@ import signal
 import subprocess
 import sys
 import time
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context
-from typing import Any, BinaryIO, Final, Self
+from typing import Any, Final, Self, cast
 
 import msgspec
 import psutil
@@ -25,27 +26,29 @@ from echomq.errors import EXPIRED, DeadlockError, TaskProcessExitedError
 from echomq.protocol.ids import JobId
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.registry import TaskRegistry
-from echomq.worker.attempt.outcome import BuryAction, DeferAction, EndAttempt
+from echomq.worker.attempt.outcome import BuryAction, DeferAction, EndAttempt, ReleaseAction
 from echomq.worker.execution.ipc import (
+    FrameBuffer,
+    Preload,
     ProcessMessage,
     RunRequest,
     RunResult,
-    RunStarted,
+    SharedState,
     UpdateReply,
     UpdateRequest,
     WaitReport,
     encode_frame,
-    read_frame,
 )
 from echomq.worker.execution.process_main import PROCESS_MARKER, TIMEOUT_SIGNAL, find_task, main
 from echomq.worker.execution.remote_errors import rebuild_exception
+from echomq.worker.job_table import create_anonymous_file
 from echomq.worker.log import LOG
 from echomq.worker.programs import PROGRAMS
 from echomq.worker.subprocesses import ChildInterpreter, describe_exit
 
 __all__ = ["ProcessPool", "TaskProcess", "available_cpus", "check_process_tasks", "locate_app"]
 
-_StartHandler = Callable[[Callable[[], None]], None]
+_StartHandler = Callable[[Callable[[], None]], Awaitable[None]]
 _UpdateHandler = Callable[[UpdateRequest], Awaitable[UpdateReply]]
 
 _STARTUP_TIMEOUT_S: Final = 60.0
@@ -66,10 +69,6 @@ _SHORT_JOB_S: Final = 0.02
 """Process jobs are only prefetched while the latest one took less than this."""
 
 _decode_message: Final = msgspec.msgpack.Decoder(ProcessMessage).decode
-
-
-class _NotStartedError(TaskProcessExitedError):
-    """The process failed before it started the task."""
 
 
 def available_cpus() -> int:
@@ -120,7 +119,7 @@ class ProcessPool:
         self._loop = asyncio.get_running_loop()
         self._fetch_pause: asyncio.TimerHandle | None = None
         self._listeners: list[Callable[[], None]] = []
-        self._capacity = asyncio.Semaphore(size)
+        self._line: OrderedDict[asyncio.Future[None], None] = OrderedDict()  # Each resolves when it is a job's turn.
         self._processes: set[TaskProcess] = set()
         self._idle: list[TaskProcess] = []
         self._exiting: dict[asyncio.Task[None], TaskProcess] = {}
@@ -161,28 +160,52 @@ class ProcessPool:
 
         Args:
             request: The attempt to run.
-            on_started: Called when the process is about to call the task, with a function that raises
-                `JobTimeoutError` in it.
+            on_started: Awaited once a process has imported the task, just before it is told to call it. Receives a
+                function that raises `JobTimeoutError` in the task.
             on_update: Handles the task's progress, log lines and checkpoints.
             start_deadline: The event loop time at which the job expires if it is still waiting for a process.
             on_acquired: Called when the job no longer has to wait for other jobs.
 
         Raises:
-            EndAttempt: The task raised an exception, the job expired, or no process could be started.
+            EndAttempt: The task raised an exception, the job expired, or no process could run it.
             TaskProcessExitedError: The process died or corrupted its socket.
         """
+        turn = process = None
         self._demand += 1
         try:
-            await self._acquire(start_deadline)
-            try:
-                if on_acquired is not None:
-                    on_acquired()
-                return await self._run_in_any(request, on_started, on_update)
-            finally:
-                self._capacity.release()
+            if self._demand > self.size:
+                self._line[turn := self._loop.create_future()] = None
+                await (turn if start_deadline is None else _wait_or_expire(turn, start_deadline))
+            if on_acquired is not None:
+                on_acquired()
+            idle = self._pop_idle()
+            if idle is None or request.task_name not in idle.loaded_tasks:
+                idle = await self._load(request, idle, on_update)
+            process = idle
+            await on_started(process.interrupt)
+            process.job_count += 1
+            sent_at = time.monotonic()
+            result = await process.exchange(request, None, on_update)
+            self.has_short_jobs = time.monotonic() - sent_at < _SHORT_JOB_S
+        except BaseException:
+            if process is not None:
+                self._discard(process)
+            raise
         finally:
-            self._demand -= 1
-            self._notify_listeners()
+            self._leave(turn)
+        self._put_back(process, request, result)
+        return result.value
+
+    def _leave(self, turn: asyncio.Future[None] | None) -> None:
+        """Take a job out of the line, or pass its turn to the next one."""
+        self._demand -= 1
+        if turn is not None and turn in self._line:  # Usually it has waited too long, and is being released.
+            del self._line[turn]
+            self.has_short_jobs = False
+            self._fetch_pause = self._fetch_pause or self._loop.call_later(_FETCH_PAUSE_S, self._resume_fetching)
+        elif self._line and not (following := self._line.popitem(last=False)[0]).cancelled():
+            following.set_result(None)  # If it was cancelled, it is about to pass the turn on itself.
+        self._notify_listeners()
 
     def _resume_fetching(self) -> None:
         self._fetch_pause = None
@@ -191,28 +214,6 @@ class ProcessPool:
     def _notify_listeners(self) -> None:
         for callback in self._listeners:
             callback()
-
-    async def _acquire(self, expires_at: float | None) -> None:
-        try:
-            async with contextlib.nullcontext() if expires_at is None else asyncio.timeout_at(expires_at):
-                await self._capacity.acquire()
-        except TimeoutError:
-            raise EndAttempt(BuryAction(f"{EXPIRED}: no task process became available in time")) from None
-        except asyncio.CancelledError:  # Usually because the job has waited too long, and is being released.
-            self.has_short_jobs = False
-            self._fetch_pause = self._fetch_pause or self._loop.call_later(_FETCH_PAUSE_S, self._resume_fetching)
-            raise
-
-    async def _run_in_any(
-        self, request: RunRequest, on_started: _StartHandler, on_update: _UpdateHandler
-    ) -> bytes | None:
-        if (process := self._pop_idle()) is not None:
-            with contextlib.suppress(_NotStartedError):  # It broke while idle, which is not this job's fault.
-                return await self._run_in(process, request, on_started, on_update)
-        process = await self._spawn() or self._pop_idle()
-        if process is None:  # Another worker may have the resources to run the job.
-            raise EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS))
-        return await self._run_in(process, request, on_started, on_update)
 
     async def stop_idle(self) -> None:
         """Let the idle processes exit gracefully, and wait a bounded time for them."""
@@ -233,17 +234,26 @@ class ProcessPool:
         self._processes.clear()
         self._idle.clear()
 
-    async def _run_in(
-        self, process: "TaskProcess", request: RunRequest, on_started: _StartHandler, on_update: _UpdateHandler
-    ) -> bytes | None:
-        sent_at = time.monotonic()
+    async def _load(self, request: RunRequest, idle: "TaskProcess | None", on_update: _UpdateHandler) -> "TaskProcess":
+        """Have an idle process import the task, or else a new one, and return it."""
+        process = idle or await self._spawn() or self._pop_idle()
+        if process is None:  # Another worker may have the resources to run the job.
+            raise EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS))
         try:
-            result = await process.run(request, on_started, on_update)
-        except BaseException:
+            result = await process.exchange(request, request.preload, on_update)
+        except BaseException as error:
             self._discard(process)
-            raise
-        self.has_short_jobs = time.monotonic() - sent_at < _SHORT_JOB_S
-        if process.was_interrupted:  # The exception may have left anything half done, including running programs.
+            if idle is None or not isinstance(error, TaskProcessExitedError):
+                raise
+            return await self._load(request, None, on_update)  # An earlier job may have broken it.
+        if result.failure is not None:
+            self._put_back(process, request, result)
+        process.loaded_tasks.add(request.task_name)
+        return process
+
+    def _put_back(self, process: "TaskProcess", request: RunRequest, result: RunResult) -> None:
+        """Keep a process for the next job, or replace it. Then raise `EndAttempt` if the result is a failure."""
+        if process.shared.has_timed_out:  # The exception may have left anything half done, including running programs.
             self._discard(process)
         elif process.job_count == self._max_jobs:
             self._retire(process)
@@ -252,11 +262,10 @@ class ProcessPool:
         else:
             LOG.warning("Replacing task process %d after job %s: %s", process.pid, request.job_id, problem)
             self._retire(process)
-        if result.failure is None:
-            return result.value
-        if result.has_ended_program:
-            PROGRAMS.record_end()
-        raise EndAttempt(result.failure, None if result.error is None else rebuild_exception(result.error))
+        if result.failure is not None:
+            if result.has_ended_program:
+                PROGRAMS.record_end()
+            raise EndAttempt(result.failure, None if result.error is None else rebuild_exception(result.error))
 
     def _reason_to_replace(self, result: RunResult) -> str | None:
         if not result.has_standard_streams:
@@ -268,7 +277,7 @@ class ProcessPool:
     def _pop_idle(self) -> "TaskProcess | None":
         while self._idle:
             process = self._idle.pop()
-            if process.is_alive:
+            if process.is_connected:
                 return process
             self._discard(process)
         return None
@@ -308,25 +317,28 @@ class ProcessPool:
         waiter.add_done_callback(self._exiting.pop)
 
 
-class TaskProcess:
-    """One subprocess and the worker's end of its socket."""
+class TaskProcess(asyncio.Protocol):
+    """One subprocess and the worker's end of its socket.
 
-    def __init__(
-        self,
-        popen: subprocess.Popen[bytes],
-        liveness_pipe: BinaryIO,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-    ) -> None:
-        self._popen = popen
-        self._liveness_pipe = liveness_pipe
-        self._reader = reader
-        self._writer = writer
-        self._run_id = 0
-        self._startup_deadline: float | None = None  # Set until the process has responded to a request.
+    Attributes:
+        shared: The memory shared with the process.
+        loaded_tasks: The names of the tasks that it has imported.
+        job_count: The number of jobs that it has been given.
+    """
+
+    def __init__(self, child: ChildInterpreter, shared: SharedState) -> None:
+        self.shared = shared
+        self.loaded_tasks: set[str] = set()
+        self.job_count = 0
+        self._popen = child.popen
+        self._liveness_pipe = child.liveness_pipe
         self._loop = asyncio.get_running_loop()
-        self._monitor = self._loop.call_later(_LIVENESS_INTERVAL_S, self._check_liveness, context=Context())
-        self.was_interrupted = False
+        self._frames = FrameBuffer()
+        self._waiter: asyncio.Future[None] | None = None
+        self._error: Exception | None = None  # Why no more messages will arrive.
+        self._run_id = 0
+        self._startup_deadline = 0.0
+        self._is_importing = False
 
     @classmethod
     async def start(cls, app_target: str | None, *, reports_memory: bool) -> Self:
@@ -338,20 +350,46 @@ class TaskProcess:
             "main_file": getattr(main_module, "__file__", None),
             "main_package": getattr(main_module, "__package__", None),
         }
-        child = ChildInterpreter(main, PROCESS_MARKER, kwargs)
+        with contextlib.ExitStack() as stack:
+            state_fd = create_anonymous_file("echomq-task-process")
+            stack.callback(os.close, state_fd)
+            shared = SharedState(state_fd)
+            child = ChildInterpreter(main, PROCESS_MARKER, {**kwargs, "state_fd": state_fd}, pass_fds=[state_fd])
         with contextlib.ExitStack() as on_failure:
             on_failure.enter_context(child.socket)
             on_failure.enter_context(child.liveness_pipe)
             on_failure.callback(child.popen.wait, _EXIT_TIMEOUT_S)
             on_failure.callback(child.popen.kill)
-            reader, writer = await asyncio.open_connection(sock=child.socket)
+            _, process = await asyncio.get_running_loop().create_connection(
+                lambda: cls(child, shared), sock=child.socket
+            )
             on_failure.pop_all()
-        return cls(child.popen, child.liveness_pipe, reader, writer)
+        return process
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Start monitoring the process."""
+        self._transport = cast("asyncio.Transport", transport)
+        self._monitor = self._loop.call_later(_LIVENESS_INTERVAL_S, self._check_liveness, context=Context())
+
+    def data_received(self, data: bytes) -> None:
+        """Pass the data to `exchange`."""
+        self._frames.feed(data)
+        self._wake()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Make `exchange` fail once it has read the remaining messages."""
+        self._error = self._error or exc or EOFError()
+        self._wake()
 
     @property
-    def job_count(self) -> int:
-        """The number of jobs that the process has been given."""
-        return self._run_id
+    def is_connected(self) -> bool:
+        """Whether the socket is still open."""
+        return not self._transport.is_closing()
+
+    @property
+    def _has_received_request(self) -> bool:
+        """Whether the process has read the latest request."""
+        return self.shared.received_run_id != self._run_id - 1
 
     @property
     def pid(self) -> int:
@@ -366,31 +404,26 @@ class TaskProcess:
                 return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
         return self._popen.poll() is None
 
-    async def run(self, request: RunRequest, on_started: _StartHandler, on_update: _UpdateHandler) -> RunResult:
-        """Run one attempt. If this raises, the process must not be reused."""
-        error_type: type[TaskProcessExitedError] = _NotStartedError
+    async def exchange(self, request: RunRequest, preload: Preload | None, on_update: _UpdateHandler) -> RunResult:
+        """Send a request, and answer messages until the result arrives. If this raises, discard the process."""
         self._run_id += 1
+        self._is_importing = preload is not None
         self._startup_deadline = time.monotonic() + _STARTUP_TIMEOUT_S
         try:
-            self._send(msgspec.structs.replace(request, run_id=self._run_id))
-            message = await self._receive()
-            self._startup_deadline = None
-            while not isinstance(message, RunResult):
-                if isinstance(message, RunStarted):
-                    error_type = TaskProcessExitedError
-                    on_started(self._interrupt)
-                elif isinstance(message, WaitReport):
-                    self._send(await _check_deadlock(message))
-                else:
-                    self._send(await on_update(message))
-                message = await self._receive()
-        except TimeoutError as error:
-            raise TaskProcessExitedError(f"it did not import the task within {_STARTUP_TIMEOUT_S:g}s") from error
-        except (OSError, EOFError) as error:
-            raise error_type(await self._explain_disconnect()) from error
-        except (ValueError, msgspec.DecodeError) as error:
-            raise error_type("it wrote invalid data to the worker's IPC socket") from error
-        return message
+            self._send(msgspec.structs.replace(request, preload=preload, run_id=self._run_id))
+            while True:
+                while (message := self._pop_message()) is None:
+                    self._waiter = self._loop.create_future()
+                    await self._waiter
+                if isinstance(message, RunResult):
+                    self._is_importing = False
+                    return message
+                self._send(await (_check_deadlock(message) if isinstance(message, WaitReport) else on_update(message)))
+        except (OSError, EOFError, ValueError, msgspec.DecodeError) as error:
+            problem = await self._explain(error)
+            if preload is None and self.job_count > 1 and not self._has_received_request:
+                raise EndAttempt(ReleaseAction()) from None  # It broke while idle, which is not this job's fault.
+            raise TaskProcessExitedError(problem) from error
 
     def close(self) -> None:
         """Kill the session and close the socket."""
@@ -398,14 +431,14 @@ class TaskProcess:
         self._kill()
         self._liveness_pipe.close()
         with contextlib.suppress(RuntimeError):  # The event loop is already closed.
-            self._writer.close()
+            self._transport.close()
 
     async def stop(self) -> None:
         """Ask an idle process to exit, kill whatever is left of its session after a timeout, and reap it."""
         deadline = time.monotonic() + _GRACEFUL_EXIT_TIMEOUT_S
         try:
             with contextlib.suppress(OSError, RuntimeError):  # The socket is already closed.
-                self._writer.write_eof()
+                self._transport.write_eof()
             while self.is_alive and time.monotonic() < deadline:  # noqa: ASYNC110 - see `wait`
                 await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
         finally:
@@ -424,8 +457,9 @@ class TaskProcess:
         while self._popen.poll() is None:  # noqa: ASYNC110 - there is no portable exit notification
             await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
 
-    def _interrupt(self) -> None:
-        self.was_interrupted = True
+    def interrupt(self) -> None:
+        """Raise `JobTimeoutError` in the task."""
+        self.shared.has_timed_out = True
         if self._popen.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, TIMEOUT_SIGNAL)
@@ -435,27 +469,41 @@ class TaskProcess:
             _kill_session(self.pid)
 
     def _send(self, message: RunRequest | UpdateReply) -> None:
-        self._writer.write(encode_frame(message))  # Needs no flow control, because each message has to be answered.
+        if not self._transport.is_closing():
+            self._transport.write(encode_frame(message))  # Needs no flow control, because the two sides take turns.
 
-    async def _receive(self) -> ProcessMessage:
-        message: ProcessMessage = _decode_message(await read_frame(self._reader))
+    def _pop_message(self) -> ProcessMessage | None:
+        """Return the next message if it has arrived. Raise if it is invalid or never will."""
+        if (body := self._frames.pop()) is None:
+            if self._error is not None:
+                raise self._error
+            return None
+        message: ProcessMessage = _decode_message(body)
         if message.run_id != self._run_id:
             raise ValueError(f"expected a message for run {self._run_id}, got run {message.run_id}")
         return message
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
 
     def _check_liveness(self) -> None:
         """Make sure that reads end if the process hangs on startup, or exits while a fork keeps the socket open."""
         if not self.is_alive:
             self._kill()  # Killing the forks closes the socket without losing buffered messages.
             # A fork that has left the session survives that, so also close this end.
-            self._monitor = self._loop.call_later(_LIVENESS_INTERVAL_S, self._writer.transport.abort)
-        elif self._startup_deadline is not None and time.monotonic() > self._startup_deadline:
-            self._reader.set_exception(TimeoutError())
+            self._monitor = self._loop.call_later(_LIVENESS_INTERVAL_S, self._transport.abort)
+        elif (self._is_importing or not self._has_received_request) and time.monotonic() > self._startup_deadline:
+            self.connection_lost(TimeoutError())
         else:
             self._monitor = self._loop.call_later(_LIVENESS_INTERVAL_S, self._check_liveness)
 
-    async def _explain_disconnect(self) -> str:
-        """Wait for the process to exit, kill the rest of its session and describe the exit status."""
+    async def _explain(self, error: Exception) -> str:
+        """Describe why an exchange failed. After a disconnect, wait for the exit and kill the rest of the session."""
+        if isinstance(error, TimeoutError):
+            return f"it did not start the task within {_STARTUP_TIMEOUT_S:g}s"
+        if not isinstance(error, OSError | EOFError):
+            return "it wrote invalid data to the worker's IPC socket"
         deadline = time.monotonic() + _EXIT_TIMEOUT_S
         while self.is_alive:
             if time.monotonic() > deadline:
@@ -465,6 +513,14 @@ class TaskProcess:
         returncode = self._popen.wait()
         hint = " (possibly out of memory)" if returncode == -signal.SIGKILL else ""
         return f"it {describe_exit(returncode)}{hint}"
+
+
+async def _wait_or_expire(turn: asyncio.Future[None], expires_at: float) -> None:
+    try:
+        async with asyncio.timeout_at(expires_at):
+            await turn
+    except TimeoutError:
+        raise EndAttempt(BuryAction(f"{EXPIRED}: no task process became available in time")) from None
 
 
 async def _check_deadlock(report: WaitReport) -> UpdateReply:

@@ -20,7 +20,7 @@ import msgspec
 from echomq._utils.aio import in_background
 from echomq.connector.credentials import Credentials
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.worker.execution.ipc import encode_frame, read_frame
+from echomq.worker.execution.ipc import RECV_BYTES, FrameBuffer, encode_frame
 from echomq.worker.fetch.slots import MAX_WORKER_SHARDS
 from echomq.worker.job_table import JobTable, TableField
 from echomq.worker.run_queue import MAX_PENDING_ACKS
@@ -292,10 +292,13 @@ class ChildProcess:
         return self._credentials.as_result()
 
     async def _read_messages(self, reader: asyncio.StreamReader) -> None:
+        frames = FrameBuffer()
         try:
-            while True:
-                self._handle_message(_DECODER.decode(await read_frame(reader)))
-        except (OSError, EOFError):
+            while data := await reader.read(RECV_BYTES):
+                frames.feed(data)
+                while (body := frames.pop()) is not None:
+                    self._handle_message(_DECODER.decode(body))
+        except OSError:
             pass
         except (ValueError, msgspec.DecodeError) as error:
             LOG.warning("%s sent an invalid control message: %s", self, error)

@@ -25,7 +25,7 @@ import msgspec
 
 from echomq.connector.credentials import Credentials
 from echomq.connector.options import ConnectionOptions
-from echomq.worker.execution.ipc import encode_frame, recv_frame
+from echomq.worker.execution.ipc import FrameBuffer, encode_frame
 from echomq.worker.runtime.exit import ExitReport
 from echomq.worker.runtime.health import HealthReport
 from echomq.worker.runtime.metrics_report import MetricsReport
@@ -115,11 +115,11 @@ class ControlChannel:
 
     def listen(self, on_message: Callable[[SupervisorMessage], None]) -> None:
         """Start a thread that passes the supervisor's messages to a callback."""
-        decode = msgspec.msgpack.Decoder(SupervisorMessage).decode
+        frames, decode = FrameBuffer(), msgspec.msgpack.Decoder(SupervisorMessage).decode
 
         def read_messages() -> None:
             with contextlib.suppress(OSError, EOFError):
                 while True:
-                    on_message(decode(recv_frame(self._socket)))
+                    on_message(decode(frames.recv(self._socket)))
 
         threading.Thread(target=read_messages, name="echomq-control", daemon=True).start()

@@ -15,7 +15,7 @@ from echomq.worker.attempt.outcome import (
     EndAttempt,
     RetryDefaults,
 )
-from echomq.worker.execution.ipc import RunRequest, UpdateReply, UpdateRequest
+from echomq.worker.execution.ipc import Preload, RunRequest, UpdateReply, UpdateRequest
 from echomq.worker.execution.process_pool import ProcessPool
 from tests.unit.worker.execution import cpu_tasks
 
@@ -32,9 +32,9 @@ async def open_pool(size: int = 1, *, max_memory_bytes: int | None = None) -> As
 
 def request_for(task: Task[..., Any], *args: object, **overrides: Any) -> RunRequest:
     function = task.definition.function
+    module, qualname = overrides.pop("module", function.__module__), overrides.pop("qualname", function.__qualname__)
     request = RunRequest(
-        module=function.__module__,
-        qualname=function.__qualname__,
+        preload=Preload(module, qualname, RetryDefaults(9, Backoff.fixed(7))),
         task_name=task.name,
         queue="q",
         job_id=JOB_ID,
@@ -43,9 +43,12 @@ def request_for(task: Task[..., Any], *args: object, **overrides: Any) -> RunReq
         counted_attempts=1,
         payload=task.message(*args).payload(),
         checkpoint=None,
-        retry_defaults=RetryDefaults(9, Backoff.fixed(7)),
     )
     return msgspec.structs.replace(request, **overrides)
+
+
+async def start_at_once(_interrupt: Callable[[], None]) -> None:
+    """An `on_started` that does nothing."""
 
 
 async def run(pool: ProcessPool, request: RunRequest, updates: list[UpdateRequest] | None = None) -> Any:
@@ -57,7 +60,7 @@ async def run(pool: ProcessPool, request: RunRequest, updates: list[UpdateReques
         return UpdateReply()
 
     try:
-        result = await pool.run(request, on_started=lambda _: None, on_update=on_update)
+        result = await pool.run(request, on_started=start_at_once, on_update=on_update)
     except EndAttempt as error:
         return error.action
     return None if result is None else json.loads(result)

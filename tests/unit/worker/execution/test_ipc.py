@@ -1,6 +1,5 @@
 """Tests for the IPC framing shared by task processes and the supervisor."""
 
-import asyncio
 import socket
 
 import msgspec
@@ -12,20 +11,29 @@ from echomq.worker.subprocesses import describe_exit
 
 def test_frames_round_trip_until_connection_closes() -> None:
     sender, receiver = socket.socketpair()
+    frames = ipc.FrameBuffer()
     with receiver:
         with sender:
             sender.sendall(ipc.encode_frame("one") + ipc.encode_frame([2]) + ipc.encode_frame("truncated")[:-1])
-        assert [msgspec.msgpack.decode(ipc.recv_frame(receiver)) for _ in range(2)] == ["one", [2]]
+        assert [msgspec.msgpack.decode(frames.recv(receiver)) for _ in range(2)] == ["one", [2]]
         with pytest.raises(EOFError):
-            ipc.recv_frame(receiver)
+            frames.recv(receiver)
 
 
-async def test_oversized_frame_is_rejected_on_both_sides(monkeypatch: pytest.MonkeyPatch) -> None:
-    reader = asyncio.StreamReader()
-    reader.feed_data(ipc.encode_frame("x" * 20))
+def test_frame_may_arrive_in_pieces() -> None:
+    frames, frame = ipc.FrameBuffer(), ipc.encode_frame("one")
+    for byte in frame:
+        assert frames.pop() is None
+        frames.feed(bytes([byte]))
+    assert frames.pop() == bytearray(msgspec.msgpack.encode("one"))
+
+
+def test_oversized_frame_is_rejected_on_both_sides(monkeypatch: pytest.MonkeyPatch) -> None:
+    frames = ipc.FrameBuffer()
+    frames.feed(ipc.encode_frame("x" * 20))
     monkeypatch.setattr(ipc, "MAX_FRAME_BYTES", 10)
     with pytest.raises(ValueError, match="IPC limit"):
-        await ipc.read_frame(reader)
+        frames.pop()
     with pytest.raises(ValueError, match="IPC limit"):
         ipc.encode_frame("x" * 20)
 

@@ -13,10 +13,12 @@ from unittest import mock
 import pytest
 
 from echomq.client import AsyncConsumerClient
-from echomq.errors import DisconnectedError, TaskProcessExitedError
+from echomq.errors import DisconnectedError, JobTimeoutError, TaskProcessExitedError
 from echomq.worker.attempt.outcome import (
     BuryAction,
     DeferAction,
+    EndAttempt,
+    ReleaseAction,
     RetryAction,
 )
 from echomq.worker.execution import process_pool
@@ -33,6 +35,7 @@ from tests.unit.worker.execution.pool_helpers import (
     open_pool,
     request_for,
     run,
+    start_at_once,
     wait_for_exit,
     wait_for_pids,
 )
@@ -132,7 +135,8 @@ class TestOutcomes:
 
         async with open_pool() as pool:
             request = request_for(cpu_tasks.depend_on_provider)
-            result = await pool.run(request, on_started=lambda _: events.append(b"started"), on_update=on_update)
+            on_started = mock.AsyncMock(side_effect=lambda _: events.append(b"started"))
+            result = await pool.run(request, on_started=on_started, on_update=on_update)
             assert result == b"%d" % pool.pids[0]
         assert events == [b"started", b"provider called"]
 
@@ -244,11 +248,24 @@ class TestCrashes:
     @pytest.mark.slow
     async def test_death_of_idle_process_does_not_fail_next_job(self) -> None:
         async with open_pool() as pool:
+            # The event loop does not run in between, so the pool cannot know of the death yet.
             os.kill(await get_pid(pool), signal.SIGKILL)
-            pid = await get_pid(pool)  # The old process probably still appears to be alive.
-            os.kill(pid, signal.SIGKILL)
+            assert await run(pool, request_for(cpu_tasks.pid)) == ReleaseAction()
+            os.kill(await get_pid(pool), signal.SIGKILL)
+            assert await run(pool, request_for(cpu_tasks.misbehave, "not at all")) == "not at all"  # Not imported yet.
+            os.kill(pid := await get_pid(pool), signal.SIGKILL)
             await wait_for_exit(pid)
+            await asyncio.sleep(0.001)  # Lets the event loop see the closed socket.
             assert await get_pid(pool) != pid
+
+    @pytest.mark.slow
+    async def test_timeout_that_precedes_the_request_is_not_lost(self) -> None:
+        request = request_for(cpu_tasks.pid, payload=cpu_tasks.pid.options(timeout=3600).message().payload())
+        on_started = mock.AsyncMock(side_effect=lambda interrupt: interrupt())
+        async with open_pool() as pool:
+            with pytest.raises(EndAttempt) as raised:
+                await pool.run(request, on_started=on_started, on_update=mock.AsyncMock())
+        assert isinstance(raised.value.error, JobTimeoutError)
 
 
 class TestSpawnFailure:
@@ -285,9 +302,8 @@ class TestSpawnFailure:
             raise OUT_OF_FILES
 
         async with open_pool(2) as pool:
-            first = asyncio.create_task(
-                pool.run(request_for(cpu_tasks.report), on_started=lambda _: started.set(), on_update=block)
-            )
+            on_started = mock.AsyncMock(side_effect=lambda _: started.set())
+            first = asyncio.create_task(pool.run(request_for(cpu_tasks.report), on_started=on_started, on_update=block))
             await started.wait()
             monkeypatch.setattr(TaskProcess, "start", fail_after_first_job)
             assert [await get_pid(pool)] == pool.pids
@@ -401,7 +417,7 @@ async def test_releasing_a_job_that_waits_for_a_process_ends_prefetching(monkeyp
 
         async def run_prefetched(_update: UpdateRequest) -> UpdateReply:
             with pytest.raises(TimeoutError):
-                await asyncio.wait_for(pool.run(request, on_started=lambda _: None, on_update=run_prefetched), 0.001)
+                await asyncio.wait_for(pool.run(request, on_started=start_at_once, on_update=run_prefetched), 0.001)
             seen.append(pool.has_short_jobs)
             return UpdateReply()
 
@@ -409,33 +425,48 @@ async def test_releasing_a_job_that_waits_for_a_process_ends_prefetching(monkeyp
         request = request_for(cpu_tasks.report)
         await get_pid(pool)
         assert pool.has_short_jobs
-        await pool.run(request, on_started=lambda _: None, on_update=run_prefetched)
+        await pool.run(request, on_started=start_at_once, on_update=run_prefetched)
     assert seen[0] is False
 
 
 @pytest.mark.slow
-async def test_process_that_does_not_respond_fails_the_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_process_that_does_not_respond_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_pool, "_LIVENESS_INTERVAL_S", 0.01)
     async with open_pool() as pool:
         os.kill(await get_pid(pool), signal.SIGSTOP)
         monkeypatch.setattr(process_pool, "_STARTUP_TIMEOUT_S", 0)
-        with pytest.raises(TaskProcessExitedError):
-            await get_pid(pool)
+        assert await run(pool, request_for(cpu_tasks.pid)) == ReleaseAction()
+        assert not pool.pids
+
+
+@pytest.mark.slow
+async def test_import_that_hangs_fails_the_attempt(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    (tmp_path / "hanging.py").write_text("import time\ntime.sleep(3600)\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(process_pool, "_STARTUP_TIMEOUT_S", 0)
+    async with open_pool() as pool:
+        with pytest.raises(TaskProcessExitedError, match="did not start"):
+            await run(pool, request_for(cpu_tasks.pid, module="hanging"))
         assert not pool.pids
 
 
 async def test_fetch_limit_leaves_process_jobs_to_other_workers(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def exchange(*_args: object) -> object:
+        await finish.wait()
+        return mock.Mock()
+
     clock, finish = ManualLoopTime(monkeypatch), asyncio.Event()
     pool, changes = ProcessPool(2), mock.Mock()
     pool.add_listener(changes)
-    monkeypatch.setattr(pool, "_run_in_any", lambda *_: finish.wait())
+    monkeypatch.setattr(pool, "_load", mock.AsyncMock(return_value=mock.Mock(exchange=exchange, job_count=0)))
+    monkeypatch.setattr(pool, "_put_back", mock.Mock())
 
     def limits(unidentified: int = 0) -> list[int]:
         return [pool.fetch_limit(unidentified, only_processes=only) for only in (True, False)]
 
     assert (limits(), limits(1), limits(2)) == ([2, 2], [1, 1], [0, 0])
-    runs = asyncio.gather(*(pool.run(mock.Mock(), on_started=mock.Mock(), on_update=mock.Mock()) for _ in range(2)))
-    released = asyncio.create_task(pool.run(mock.Mock(), on_started=mock.Mock(), on_update=mock.Mock()))
+    runs = asyncio.gather(*(pool.run(mock.Mock(), on_started=start_at_once, on_update=mock.Mock()) for _ in range(2)))
+    released = asyncio.create_task(pool.run(mock.Mock(), on_started=start_at_once, on_update=mock.Mock()))
     await clock.advance(0)
     assert limits() == [0, 1]
     released.cancel()
