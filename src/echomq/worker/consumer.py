@@ -8,8 +8,14 @@
 `Heartbeat` renews each job's lease from the claim until the acknowledgement, and `Maintenance` and the
 `WorkflowPump` run alongside. What happens to a single job is decided by its state machine, in `attempt/state.py`.
 
-The heartbeat and the `CancellationListener` belong to the worker, and keep running until every consumer has shut down.
-A cancellation is also stored with the job, so if this worker releases it instead, the next one dead-letters it.
+A shutdown (`QueueConsumer._shut_down`) stops fetching, releases the waiting jobs, lets the running ones finish for
+`shutdown_timeout`, interrupts the rest, and abandons those that still run `cancel_timeout` later. `ShutdownPhase`
+modifies this: `DRAINING` waits without a deadline, and `IMMEDIATE` goes straight to the interruption.
+
+A client's cancellation reaches `Executor.stop` through the `CancellationTracker`, also during a shutdown: its listener
+and the heartbeat belong to the worker, and run until every consumer has shut down. The server also stores the
+cancellation with the job. If this worker releases or abandons the job, the next claim therefore dead-letters it
+without running it.
 """
 
 import asyncio
@@ -294,7 +300,8 @@ class QueueConsumer:
         deadline_ms = self._clock.monotonic_ms() + options.shutdown_timeout_ms
         await self._wait_for_running_jobs(options.shutdown_timeout_ms)
 
-        # 3. Interrupt the rest. Each is released when its handler exits, or dead-lettered if a client has cancelled it.
+        # 3. Interrupt the rest. When its handler exits without a result, a job is released, or dead-lettered if a
+        # client has cancelled it before or since.
         for job in list(executor.running):
             executor.stop(job, Event.RELEASE, "the worker is shutting down")
         # A fetch in flight may still deliver jobs, so the acker has to outlive the fetcher to release them.

@@ -12,8 +12,8 @@ is not listed for a phase is ignored. Two rules shape the table:
   run beside it. The exception is a lost lease, when there is nothing left to acknowledge.
 
 A result that the handler returns completes the job even after a stop, unless the job is stuck or abandoned. Otherwise
-the stop reason with the highest precedence decides: a timeout fails the attempt, a release requeues the job, and a
-cancellation dead-letters it. `execution/actions.py` has the details.
+the stop reason with the highest precedence decides, whichever came first: a cancellation dead-letters the job, or else
+a release requeues it, or else a timeout fails the attempt. `execution/executor.py` has the table.
 """
 
 import threading
@@ -38,7 +38,7 @@ class Phase(StrEnum):
     STUCK = auto()
     """The handler has not stopped in time. The job keeps its slot and its lease, and its result will be discarded."""
     ABANDONED = auto()
-    """The handler is still running, but this worker will not acknowledge the job."""
+    """The handler is still running, but its outcome is ignored: the lease is lost, or the shutdown has given up."""
     FINISHED = auto()
     """The handler has exited or will never be called."""
 
@@ -54,15 +54,19 @@ class Event(StrEnum):
 
     # The reasons to stop, in increasing order of precedence.
     TIME_OUT = auto()
+    """The job has run for longer than its `timeout`."""
     RELEASE = auto()
     """The worker wants to return the job: it is shutting down or being recycled, or the job has waited too long."""
     CANCEL = auto()
     """A client has cancelled the job."""
     LOSE_LEASE = auto()
+    """The job may belong to another worker by now."""
 
     # The deadlines for stopping.
     CANCEL_TIMEOUT = auto()
+    """The worker's `cancel_timeout` has passed since `CANCEL`."""
     HARD_TIMEOUT = auto()
+    """The task's `hard_timeout` has passed, which is by default `cancel_timeout` after `TIME_OUT`."""
     ABANDON = auto()
     """The shutdown cannot wait any longer."""
 
@@ -75,6 +79,7 @@ class Effect(StrEnum):
     INTERRUPT = auto()
     """Cancel a coroutine, or signal or kill a task process. A thread can only notice `Context.cancelled`."""
     START_CANCEL_TIMER = auto()
+    """Schedule `CANCEL_TIMEOUT`."""
     FORCE_CANCEL = auto()
     """Kill a task process, or report a handler in this process as stuck."""
     FORCE_TIMEOUT = auto()
@@ -82,7 +87,9 @@ class Effect(StrEnum):
     CLEAN_UP = auto()
     """Stop the job's timers, and stop counting it as running."""
     ACKNOWLEDGE = auto()
+    """Send the job's outcome to the server. If the lease is lost, only log and count that."""
     FREE_SLOT = auto()
+    """Let another job start."""
 
 
 class StopReason(NamedTuple):
@@ -99,7 +106,7 @@ _Transition = tuple[Phase, tuple[Effect, ...]]
 _DROP: Final = Phase.FINISHED, (Effect.DEQUEUE, Effect.CLEAN_UP, Effect.ACKNOWLEDGE)
 _FINISH: Final = Phase.FINISHED, (Effect.CLEAN_UP, Effect.ACKNOWLEDGE, Effect.FREE_SLOT)
 _ABORT: Final = Phase.FINISHED, (Effect.INTERRUPT, Effect.CLEAN_UP, Effect.ACKNOWLEDGE, Effect.FREE_SLOT)
-_LOSE: Final = Phase.ABANDONED, (Effect.INTERRUPT, Effect.ACKNOWLEDGE)  # The acknowledgement is only recorded.
+_LOSE: Final = Phase.ABANDONED, (Effect.INTERRUPT, Effect.ACKNOWLEDGE)
 
 TRANSITIONS: Final[dict[Phase, dict[Event, _Transition]]] = {
     Phase.WAITING: {
@@ -131,7 +138,7 @@ TRANSITIONS: Final[dict[Phase, dict[Event, _Transition]]] = {
     },
     Phase.STUCK: {
         Event.EXIT: _FINISH,
-        Event.CANCEL: (Phase.STUCK, ()),
+        Event.CANCEL: (Phase.STUCK, ()),  # Only changes the stop reason.
         Event.LOSE_LEASE: _LOSE,
         Event.HARD_TIMEOUT: (Phase.STUCK, (Effect.FORCE_TIMEOUT,)),
         Event.ABANDON: (Phase.ABANDONED, ()),

@@ -1,12 +1,22 @@
 """Runs jobs, and carries out the effects of their state machine (`attempt/state.py`).
 
-    start -> prepare -> middleware -> handler (event loop, thread or subprocess) -> AckAction
+    start -> prepare -> middleware -> handler (event loop, thread or subprocess) -> _exit -> acknowledge
 
 Each job has its own context variables. An async or process job also has its own asyncio task. A sync job needs one
 only if its preparation has to wait, and the thread pool reports its end with a callback.
 
 A timeout, a cancellation, a lost lease, a shutdown and recycling all go through `Executor.stop`. It records the reason
-and interrupts the handler. When the handler exits, `ActionChooser` turns its result and that reason into an action.
+and interrupts the handler: a coroutine gets `CancelledError`, a task process is killed (or signalled, for a timeout),
+and a thread runs on unless it checks `Context.cancelled`. When the handler exits, `ActionChooser` decides from how it
+ended and from the stop reason with the highest precedence:
+
+                                              no reason   TIME_OUT   RELEASE    CANCEL
+    returned a result                         complete    complete   complete   complete
+    raised an exception                       fail        fail       release*   dead-letter
+    obeyed the stop, was stuck or never ran               fail       release    dead-letter
+
+To fail is to apply the retry policy. To release is to requeue the job without using an attempt. A handler obeys a stop
+by raising `CancelledError`, or by returning None after it has seen the stop. (*) An explicit `Fail` or `Snooze` stands.
 
 An `ActiveBatch` is started and timed like a job. Its jobs are stopped individually, and the batch is interrupted once
 all of them have been.
@@ -423,7 +433,7 @@ class Executor:
         finally:
             self.awaiting_process.discard(job)
 
-    # Events
+    # From the handler to the acknowledgement
 
     def _apply(self, job: ActiveJob, event: Event, message: str = "") -> None:
         for effect in job.apply(event, message):
@@ -451,6 +461,7 @@ class Executor:
         job.asyncio_task.add_done_callback(end_hold)
 
     def _exit(self, job: ActiveJob, action: AckAction) -> None:
+        """Finish a job whose handler has exited with `action`, or whose preparation has failed."""
         if job in self.stuck:
             if job in self.running and job.stopped_by is not Event.CANCEL:  # A cancellation has its own log line.
                 log_job_event(logging.WARNING, "unstuck", job, "Stuck job returned; its result is discarded")
@@ -482,7 +493,7 @@ class Executor:
         grace_ms = None if job.request is None else job.request.definition.grace_ms
         return self._resources.options.cancel_timeout_ms if grace_ms is None else grace_ms
 
-    # Effects
+    # The effects, which `Effect` describes
 
     def _interrupt(self, job: ActiveJob) -> None:
         assert job.stop_reason is not None
@@ -494,7 +505,7 @@ class Executor:
                 self._apply(batch, event, message)
         elif event is Event.TIME_OUT and job.interrupt_process is not None:
             job.interrupt_process()
-        elif job.asyncio_task is not None:
+        elif job.asyncio_task is not None:  # A thread has no task, and cannot be interrupted.
             job.has_seen_stop = True
             job.asyncio_task.cancel(message)  # This also kills a task process.
 
@@ -503,6 +514,7 @@ class Executor:
             self._cancel_timeouts.add(job, self._resources.options.cancel_timeout_ms)
 
     def _force(self, job: ActiveJob, *, may_replace_process: bool) -> None:
+        """Deal with a handler that has not stopped in time. Only a task process can really be forced to."""
         if job.interrupt_process is not None and job.asyncio_task is not None:
             job.asyncio_task.cancel()  # This kills the task process, so the job is about to exit.
             return
@@ -544,7 +556,7 @@ class Executor:
             self._may_be_idle.set()
 
     def _acknowledge(self, job: ActiveJob) -> None:
-        if type(job) is not ActiveBatch:
+        if type(job) is not ActiveBatch:  # A job has no action yet if it was stopped before its handler was called.
             self._owner.acknowledge(job, self.actions.for_stop(job) if job.action is None else job.action)
 
     def _free_slot(self, job: ActiveJob) -> None:
