@@ -1,9 +1,10 @@
 """The worker's view of a job's lease."""
 
 import math
-from dataclasses import dataclass
 from time import monotonic
 from typing import Final
+
+from msgspec import Struct
 
 from echomq.client.session import Session
 from echomq.worker.job_table import NO_POSITION, JobTable, RecordState
@@ -21,8 +22,7 @@ def failover_grace_ms(options: WorkerOptions, session: Session) -> int:
     return _DEFAULT_FAILOVER_GRACE_MS if session.has_discovery else 0
 
 
-@dataclass(slots=True, eq=False)
-class Lease:
+class Lease(Struct, eq=False, gc=False):
     """The part of an attempt that is shared with the heartbeat thread and with a supervisor.
 
     Attributes:

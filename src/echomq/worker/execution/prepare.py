@@ -88,12 +88,15 @@ class JobPreparer:
         if job.token != 1 or (step is not None and step.inputs):
             return None
         invoker = self._decode(job, None)
-        if job.request is not None and job.request.envelope.expires_in_ms is not None:
+        if job.request is None:
+            return invoker
+        envelope = job.request.envelope
+        if envelope.expires_in_ms is not None:
             return None
-        if job.request is not None and (expires_at_ms := job.request.envelope.expires_at) is not None:
+        if envelope.expires_at is not None:
             if (now_ms := self._server_clock.cached_ms()) is None:
                 return None
-            _check_expiry(job, expires_at_ms - now_ms)
+            _check_expiry(job, envelope.expires_at - now_ms)
         return invoker
 
     async def prepare(self, job: ActiveJob) -> Invoker:
