@@ -209,7 +209,7 @@ class ActiveJob(AttemptState):
         return (self,)
 
     def start(self, state: RecordState = RecordState.RUNNING) -> None:
-        """Record that the handler is about to be called. Thread-safe.
+        """Record that the handler is about to be called.
 
         Raises:
             asyncio.CancelledError: The job has been stopped, so the handler must not be called.

@@ -16,7 +16,6 @@ the stop reason with the highest precedence decides, whichever came first: a can
 a release requeues it, or else a timeout fails the attempt. `execution/executor.py` has the table.
 """
 
-import threading
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
 from typing import Final, NamedTuple
@@ -153,13 +152,13 @@ TRANSITIONS: Final[dict[Phase, dict[Event, _Transition]]] = {
 _RESOLVED: Final = frozenset({Phase.ABANDONED, Phase.FINISHED})
 _RUNNING: Final = Phase.RUNNING
 
-# A pool thread applies `START` while the event loop may be applying a stop, and exactly one of them must come first.
-_LOCK: Final = threading.Lock()
-
 
 @dataclass(slots=True, eq=False, repr=False)
 class AttemptState:
     """The phase of one attempt, and why it should stop. Only the methods of this class write these fields.
+
+    Events are applied on the event loop, except that a thread applies the `START` of a sync job. The executor
+    serializes that with the stops.
 
     Attributes:
         phase: The current phase.
@@ -183,14 +182,13 @@ class AttemptState:
 
     def apply(self, event: Event, message: str = "") -> tuple[Effect, ...]:
         """Make the transition for an event and return its effects. `message` describes a reason to stop."""
-        with _LOCK:
-            if (transition := TRANSITIONS[self.phase].get(event)) is None:
-                return ()
-            if event in _PRECEDENCE:
-                self.record_stop(event, message)
-            self.phase, effects = transition
-            if self.phase is _RUNNING:
-                self.has_started = True
+        if (transition := TRANSITIONS[self.phase].get(event)) is None:
+            return ()
+        if event in _PRECEDENCE:
+            self.record_stop(event, message)
+        self.phase, effects = transition
+        if self.phase is _RUNNING:
+            self.has_started = True
         return effects
 
     def record_stop(self, event: Event, message: str) -> None:

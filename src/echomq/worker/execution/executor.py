@@ -29,7 +29,7 @@ from collections.abc import Callable, Mapping
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
-from threading import get_ident
+from threading import Lock, get_ident
 from time import monotonic
 from typing import Final, Protocol, cast
 
@@ -150,6 +150,7 @@ class Executor:
         self._loop = asyncio.get_running_loop()
         self._context_vars = copy_context()
         self._may_be_idle = asyncio.Event()
+        self._start_lock = Lock()  # A thread may start a job while the event loop stops it. One must come first.
         self._preparing: set[ActiveJob] = set()
         self._jobs_since_process_job = 0
         self._on_prepared: Callable[[], None] | None = None
@@ -380,7 +381,8 @@ class Executor:
         """Call a sync handler and encode its result or error."""
         job.thread_id = get_ident()
         try:
-            job.start()
+            with self._start_lock:
+                job.start()
             context = Context(job, self._backend)
             if self._middleware.has_sync_hooks:
                 encode = partial(self.actions.for_result, job, invoker)
@@ -436,7 +438,9 @@ class Executor:
     # From the handler to the acknowledgement
 
     def _apply(self, job: ActiveJob, event: Event, message: str = "") -> None:
-        for effect in job.apply(event, message):
+        with self._start_lock:
+            effects = job.apply(event, message)
+        for effect in effects:
             self._effects[effect](job)
 
     def _exit_or_hold(self, job: ActiveJob, action: AckAction) -> None:
@@ -473,7 +477,8 @@ class Executor:
         if job.has_started:
             job.record_exit(action)
         job.action = action
-        self._apply(job, _EXIT)
+        for effect in job.apply(_EXIT):  # No thread can be about to start the job.
+            self._effects[effect](job)
 
     def _exit_members(self, batch: ActiveBatch, action: AckAction) -> None:
         invoker = self._resources.resolver.batch_invokers[batch.task_name]

@@ -7,7 +7,6 @@ way: one callback delivers all that have accumulated.
 """
 
 import asyncio
-import contextlib
 import os
 import threading
 import weakref
@@ -127,8 +126,10 @@ class ThreadPool:
         self._call_on_loop(self._deliver_results)
 
     def _call_on_loop(self, callback: Callable[..., object], *args: object) -> None:
-        with contextlib.suppress(RuntimeError):  # A stuck function can outlive the event loop.
+        try:
             self._loop.call_soon_threadsafe(callback, *args, context=self._context_vars)
+        except RuntimeError:  # A stuck function can outlive the event loop.
+            return
 
     # The methods below run in the pool's threads.
 
