@@ -390,6 +390,9 @@ class _DrainedQueue:
             schedule_filter=ScheduleFilter(name, declared, app.registry.names),
         )
 
+    def limit_wait(self) -> None:
+        """Do nothing, since no other worker could start the job."""
+
     def dequeue(self, job: ActiveJob) -> None:
         """Take a stopped job out of its batch."""
         self.batcher.remove(job)

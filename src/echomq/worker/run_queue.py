@@ -150,8 +150,7 @@ class RunQueue:
             self.executor.start(job)
         else:
             self.waiting[job] = None
-        if self._check_timer is None:
-            self._schedule_check({})
+            self.limit_wait()
 
     def _schedule_check(self, checks: dict[ActiveJob, int]) -> None:
         self._check_timer = self._loop.call_later(_CHECK_INTERVAL_S, self._check, checks, context=self._context_vars)
@@ -168,10 +167,15 @@ class RunQueue:
                 LOG.debug("Queue %s: releasing %s that this worker cannot start now", overdue[0].queue, jobs)
             self.release(job for job in overdue if job in self.waiting or job in self.executor.awaiting_process)
         self._check_timer = None
-        if self.waiting or self.executor.running:
+        if self.waiting or self.executor.awaiting_process:
             self._schedule_check(checks)
 
     # `JobOwner`
+
+    def limit_wait(self) -> None:
+        """Run the periodic checks until no job is waiting."""
+        if self._check_timer is None:
+            self._schedule_check({})
 
     def dequeue(self, job: ActiveJob) -> None:
         """Forget a job or batch that was stopped while it waited."""

@@ -107,6 +107,9 @@ class WorkerResources:
 class JobOwner(Protocol):
     """Supplies an executor with jobs, and carries out the effects that concern more than one job."""
 
+    def limit_wait(self) -> None:
+        """Make sure that a job which has joined `Executor.awaiting_process` does not stay there for long."""
+
     def dequeue(self, job: ActiveJob) -> None:
         """Forget a job or batch that was stopped while it waited."""
 
@@ -417,6 +420,7 @@ class Executor:
         self._end_preparation(job)
         self._jobs_since_process_job = 0
         self.awaiting_process.add(job)
+        self._owner.limit_wait()
         assert self._resources.processes is not None
         try:
             return await self._resources.processes.run(
