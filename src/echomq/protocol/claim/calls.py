@@ -313,21 +313,7 @@ def _decode_claimed(reply: Reply) -> Claimed:
 
 
 def _decode_claims(reply: list[Reply]) -> tuple[Claimed, ...]:
-    """Decode a list of claims.
-
-    This runs for every job, so it inlines the common case of `_decode_claimed`, which is three times faster.
-    """
-    claims: list[Claimed] = []
-    new, id_type, claimed = str.__new__, JobId, Claimed
-    for item in reply:
-        if type(item) is list and len(item) == 4:
-            job_id, payload, token, group = item
-            if type(job_id) is type(payload) is type(group) is bytes and type(token) is int and job_id.isascii():
-                name = group.decode("utf-8", "replace") if group else None
-                claims.append(claimed(new(id_type, job_id.decode()), payload, token, name))  # type: ignore[arg-type]  # a `Token` is an int
-                continue
-        claims.append(_decode_claimed(item))
-    return tuple(claims)
+    return tuple(map(_decode_claimed, reply))
 
 
 def _decode_claims_or_paused(reply: Reply) -> tuple[Claimed, ...] | Paused:

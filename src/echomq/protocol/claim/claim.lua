@@ -22,6 +22,7 @@
 --@use call_in_chunks
 --@use try_read
 --@use load_queue_throttle
+--@use lease_jobs
 
 local lease = parse_int('lease_ms', lease_ms, 1)
 local settings = try_read('HMGET', base_key .. 'meta', 'rate', 'paused_until') or {}
@@ -62,36 +63,34 @@ while from < 1000 and not served do
 end
 redis.call('ZCARD', active_key) -- type check
 
+local move_misplaced
+if #misplaced > 0 then
+  --@use or_raise
+  --@use load_lane
+  --@use make_ready
+  --@use flush_lanes
+  for _, job in ipairs(misplaced) do
+    job.lane = or_raise(load_lane(base_key, job.group))
+  end
+  move_misplaced = function()
+    for _, job in ipairs(misplaced) do
+      make_ready(base_key, job.id, job.key, job.group, job.lane)
+    end
+    flush_lanes(base_key)
+  end
+end
+
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
-local function lease_served()
-  if not served then
-    return {}
-  end
-  redis.call('HSET', row_prefix .. served[1], 'attempts', served[3], 'state', 'active')
-  redis.call('ZADD', active_key, now_ms() + lease, served[1])
-  if throttle then
-    throttle.spend(1)
-    throttle.save()
-  end
-  return served
-end
-
-if #misplaced == 0 then
-  call_in_chunks('ZREM', pending_key, consumed)
-  return lease_served()
-end
-
---@use or_raise
---@use load_lane
---@use make_ready
---@use flush_lanes
-for i = 1, #misplaced do
-  misplaced[i].lane = or_raise(load_lane(base_key, misplaced[i].group))
-end
 call_in_chunks('ZREM', pending_key, consumed)
-for i = 1, #misplaced do
-  local job = misplaced[i]
-  make_ready(base_key, job.id, job.key, job.group, job.lane)
+if move_misplaced then
+  move_misplaced()
 end
-flush_lanes(base_key)
-return lease_served()
+if not served then
+  return {}
+end
+lease_jobs(base_key, active_key, { served }, now_ms() + lease)
+if throttle then
+  throttle.spend(1)
+  throttle.save()
+end
+return served

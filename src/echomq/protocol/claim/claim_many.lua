@@ -61,31 +61,27 @@ while #served < capacity and #consumed < max_reads do
   end
 end
 
+local corrupt, clean_up = {}, nil
+if #invalid > 0 then
+  --@use plan_cleanup
+  --@use flush_lanes
+  local dead, _, apply_cleanup = plan_cleanup(base, invalid)
+  corrupt, clean_up = dead, function()
+    apply_cleanup()
+    flush_lanes(base)
+  end
+end
+
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
-local function write_served()
-  call_in_chunks('ZREM', pending_key, consumed)
-  if #served > 0 then
-    lease_jobs(base, active_key, served, now_ms() + lease)
-  end
-  if throttle then
-    throttle.spend(#served)
-    throttle.save()
-  end
+call_in_chunks('ZREM', pending_key, consumed)
+if #served > 0 then
+  lease_jobs(base, active_key, served, now_ms() + lease)
 end
-
-local function build_reply(corrupt)
-  return { #served > 0 and 'claimed' or 'empty', call('ZCARD', pending_key), corrupt, served }
+if throttle then
+  throttle.spend(#served)
+  throttle.save()
 end
-
-if #invalid == 0 then
-  write_served()
-  return build_reply({})
+if clean_up then
+  clean_up()
 end
-
---@use plan_cleanup
---@use flush_lanes
-local corrupt, _, apply_cleanup = plan_cleanup(base, invalid)
-write_served()
-apply_cleanup()
-flush_lanes(base)
-return build_reply(corrupt)
+return { #served > 0 and 'claimed' or 'empty', call('ZCARD', pending_key), corrupt, served }

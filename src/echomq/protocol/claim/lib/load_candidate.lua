@@ -8,8 +8,7 @@ local function load_candidate(base, id, group, name, invalid)
   local attempts, row_group, uncounted = row[1], row[3], row[4]
   local attempt_count = attempts and row_group == group and parse_counter(attempts)
   if attempt_count then
-    row[1], row[3], row[4] = id, attempt_count + 1, name -- Cheaper than a new table.
-    return row, attempt_count <= (uncounted and parse_counter(uncounted) or 0)
+    return { id, row[2], attempt_count + 1, name }, attempt_count <= (uncounted and parse_counter(uncounted) or 0)
   elseif attempts then
     invalid[#invalid + 1] = { id = id, key = base .. 'job:' .. id, group = row_group,
       is_misplaced = row_group ~= group }

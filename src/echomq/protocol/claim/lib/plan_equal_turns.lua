@@ -72,12 +72,12 @@ local function plan_equal_turns(base, ring_key, groups, capacity, is_plain)
         lane.throttle.save()
       end
     end
-    if count < 16 then
+    if count < 64 then
       call('HSET', base .. 'gactive', unpack(counts))
     else
       -- A small hash is searched from its start for every field. A value above the recommended
       -- hash-max-listpack-value, which the same command overwrites, makes the server convert it to a hash table.
-      -- This saves 2% (32 lanes) to 14% (256) of the server's instructions per job.
+      -- This saves 8% (128 lanes) to 14% (256) of the server's instructions for claiming and completing a job.
       call('HSET', base .. 'gactive', groups[1], string.rep('0000000000000000', 65), unpack(counts))
     end
     call('LPOP', ring_key, count)

@@ -52,9 +52,7 @@ local function take_turn(rotation, entry, plan)
   if rotation.walk.passed == rotation.length and not rotation.back[rotation.back_from] and not rotation.flat_at then
     max_count = rotation.capacity
   end
-  if entry.limit or entry.default_limit or entry.throttle then
-    max_count = math.min(max_count, claimable_count(entry))
-  end
+  max_count = math.min(max_count, claimable_count(entry))
   if entry.served == 0 then
     entry.width = math.min(max_count, 500)
   end

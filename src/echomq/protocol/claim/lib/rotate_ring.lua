@@ -1,6 +1,4 @@
 -- Move the reopened lanes to the ring, pop the entries that the walk passed, and push the groups in `tail`.
---
--- A ring of one lane needs no rotation.
 --@use call_in_chunks
 local function rotate_ring(walk, tail)
   local ring_key, passed, reopened = walk.key, walk.passed, walk.reopened
@@ -8,9 +6,8 @@ local function rotate_ring(walk, tail)
     redis.call('ZREM', walk.base .. 'throttled', unpack(reopened))
     redis.call('RPUSH', ring_key, unpack(reopened))
   end
-  if passed == 0 or (walk.stored + #reopened == 1 and #tail == 1) then
-    return
+  if passed > 0 then
+    redis.call('LPOP', ring_key, passed)
+    call_in_chunks('RPUSH', ring_key, tail)
   end
-  redis.call('LPOP', ring_key, passed)
-  call_in_chunks('RPUSH', ring_key, tail)
 end

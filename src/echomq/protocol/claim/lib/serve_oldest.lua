@@ -20,10 +20,6 @@ local function id_at(lane, i)
   if not ids[i] then
     local found = redis.call('ZRANGE', lane.key, i - 1, i + lane.width - 2)
     lane.width = math.min(lane.width * 2, 500)
-    if i == 1 then
-      lane.ids = found
-      return found[1]
-    end
     for pos = 1, #found do
       ids[i + pos - 1] = found[pos]
     end
@@ -32,33 +28,19 @@ local function id_at(lane, i)
 end
 
 local function serve_oldest(base, lane, max_count, plan)
-  local jobs, invalid, interleave, group, name = plan.jobs, plan.invalid, plan.interleave, lane.group, lane.name
-  local first, stop, fresh_next, served = lane.oldest, lane.run_start or lane.size + 1, lane.fresh_next, 0
-  local last = first + plan.reads
-  if last > stop then
-    last = stop
-  end
-  local i, ids = first, lane.ids
-  while served < max_count and i < last do
-    local id = ids[i]
-    if not id then
-      id = id_at(lane, i)
-      ids = lane.ids
-    end
-    local job, fresh = load_candidate(base, id, group, name, invalid)
-    if job and not fresh and interleave and fresh_next then
+  local served, stop = 0, lane.run_start or lane.size + 1
+  while served < max_count and lane.oldest < stop and plan.reads > 0 do
+    local job, fresh = load_candidate(base, id_at(lane, lane.oldest), lane.group, lane.name, plan.invalid)
+    plan.reads = plan.reads - 1
+    if job and not fresh and plan.interleave and lane.fresh_next then
       lane.deferred = job
-      plan.reads = plan.reads - 1
       break
     end
-    i = i + 1
+    lane.oldest, lane.depth = lane.oldest + 1, lane.depth - 1
     if job then
-      served = served + 1
-      jobs[#jobs + 1] = job
-      fresh_next = not fresh
+      served, lane.fresh_next = served + 1, not fresh
+      plan.jobs[#plan.jobs + 1] = job
     end
   end
-  lane.fresh_next, lane.oldest = fresh_next, i
-  lane.depth, plan.reads = lane.depth - (i - first), plan.reads - (i - first)
   return served
 end

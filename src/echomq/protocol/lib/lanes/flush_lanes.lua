@@ -15,23 +15,14 @@ local function flush_lanes(base, base_only)
   if #loaded_lanes == 0 and changes.flat == 0 and not changes.capacity then
     return
   end
-  local ring_key, wakeups, single_lane = base .. 'ring', changes.flat, #loaded_lanes == 1
-  -- Allocated on demand: most scripts need at most one of these lists.
-  local counts, idle, entering, to_register, to_unregister
+  local ring_key, wakeups = base .. 'ring', changes.flat
+  local counts, idle, entering, to_register, to_unregister = {}, {}, {}, {}, {}
   for i = 1, #loaded_lanes do
     local lane = loaded_lanes[i]
     local group, depth, in_flight = lane.group, lane.depth, lane.in_flight
-    if lane.dirty and single_lane then
-      if in_flight > 0 then
-        redis.call('HSET', base .. 'gactive', group, in_flight)
-      else
-        redis.call('HDEL', base .. 'gactive', group)
-      end
-    elseif lane.dirty and in_flight > 0 then
-      counts = counts or {}
+    if lane.dirty and in_flight > 0 then
       counts[#counts + 1], counts[#counts + 2] = group, in_flight
     elseif lane.dirty then
-      idle = idle or {}
       idle[#idle + 1] = group
     end
     if lane.corruption then
@@ -44,7 +35,6 @@ local function flush_lanes(base, base_only)
         wakeups = wakeups + claimable - lane.was_claimable
       end
       if claimable > 0 and not lane.on_ring then
-        entering = entering or {}
         entering[#entering + 1] = group
       elseif claimable == 0 and lane.on_ring then
         redis.call('LREM', ring_key, -1, group)
@@ -57,36 +47,23 @@ local function flush_lanes(base, base_only)
     local has_jobs = depth > 0 or (in_flight or 0) > 0
     if has_jobs ~= lane.registered and in_flight and not lane.set_corrupt and not registry_err then
       if has_jobs then
-        to_register = to_register or {}
         to_register[#to_register + 1], to_register[#to_register + 2] = '0', group
       else
-        to_unregister = to_unregister or {}
         to_unregister[#to_unregister + 1] = group
       end
     end
   end
-  if idle then
-    call_in_chunks('HDEL', base .. 'gactive', idle)
-  end
-  if counts then
-    call_in_chunks('HSET', base .. 'gactive', counts)
-  end
-  if entering then
-    call_in_chunks('RPUSH', ring_key, entering)
-  end
-  local entered = entering and #entering or 0
+  call_in_chunks('HDEL', base .. 'gactive', idle)
+  call_in_chunks('HSET', base .. 'gactive', counts)
+  call_in_chunks('RPUSH', ring_key, entering)
   if base_only then
-    push_wakeups(base, entered, entered)
+    push_wakeups(base, #entering, #entering)
     return
   end
-  if to_register then
-    call_in_chunks('ZADD', base .. 'lanes', to_register)
-  end
-  if to_unregister then
-    call_in_chunks('ZREM', base .. 'lanes', to_unregister)
-    if (try_read('SCARD', base .. 'fresh_next') or 0) > 0 then
-      call_in_chunks('SREM', base .. 'fresh_next', to_unregister)
-    end
+  call_in_chunks('ZADD', base .. 'lanes', to_register)
+  call_in_chunks('ZREM', base .. 'lanes', to_unregister)
+  if #to_unregister > 0 and (try_read('SCARD', base .. 'fresh_next') or 0) > 0 then
+    call_in_chunks('SREM', base .. 'fresh_next', to_unregister)
   end
   -- Wake workers for slots freed under the queue's concurrency limit, if any jobs are waiting.
   local free_slots = changes.capacity and math.min(changes.ended, changes.capacity + changes.ended) or 0
@@ -94,7 +71,5 @@ local function flush_lanes(base, base_only)
     or (try_read('ZCARD', base .. 'throttled') or 0) > 0) then
     wakeups = free_slots
   end
-  if entered > 0 or wakeups > 0 then
-    push_wakeups(base, entered, wakeups)
-  end
+  push_wakeups(base, #entering, wakeups)
 end
