@@ -20,8 +20,7 @@ them, and release at once what a long poll returns after the slots have run out.
 import asyncio
 import logging
 import secrets
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
@@ -73,7 +72,6 @@ class _State(Enum):
 
     FETCHING = auto()
     WAITING_FOR_SLOTS = auto()
-    CONNECTING = auto()
     LONG_POLLING = auto()
     PARKED = auto()
     LINGERING = auto()
@@ -203,24 +201,18 @@ class Fetcher(Service):
 
     # States and the due timer
 
-    @contextmanager
-    def _in_state(self, state: _State) -> Iterator[None]:
+    def _enter(self, state: _State) -> None:
         self._state = state
         self.status.is_waiting_for_slots = state is _State.WAITING_FOR_SLOTS
         if self._is_due and state in (_State.WAITING_FOR_SLOTS, _State.BACKING_OFF):
             self._on_due()  # the timer fired during a fetch, and no other fetch is about to follow
-        try:
-            yield
-        finally:
-            self._state = _State.FETCHING
-            self.status.is_waiting_for_slots = False
 
     def _on_due(self) -> None:
         self._is_due = True
         match self._state:
             case _State.FETCHING:
                 pass  # the reply reports what is due
-            case _State.CONNECTING | _State.PARKED:
+            case _State.PARKED:
                 self._waiter.interrupt()
             case _State.LINGERING:
                 self._linger.interrupt()
@@ -239,8 +231,8 @@ class Fetcher(Service):
         self._request_turn()
         if (free := capacity.free()) >= needed:
             return free
-        with self._in_state(_State.WAITING_FOR_SLOTS):
-            return await self._collect_slots()
+        self._enter(_State.WAITING_FOR_SLOTS)
+        return await self._collect_slots()
 
     async def _collect_slots(self) -> int:
         while not self.is_stopping:
@@ -289,9 +281,9 @@ class Fetcher(Service):
             await self._park(max(0, deadline_ms - self._clock.monotonic_ms()))
 
     async def _park(self, timeout_ms: float) -> None:
-        with self._in_state(_State.PARKED):
-            self._wakeups = await self._waiter.park(self._due_timer.cap(timeout_ms))
-        self._skip_batching = True
+        self._state = _State.PARKED
+        self._wakeups = await self._waiter.park(self._due_timer.cap(timeout_ms))
+        self._state, self._skip_batching = _State.FETCHING, True
         if self._wakeups == NOT_WOKEN:
             self._linger.reset()
             return
@@ -304,17 +296,20 @@ class Fetcher(Service):
 
     async def _linger_for(self, max_ms: float) -> None:
         if not self._is_due and not self.is_stopping:
-            with self._in_state(_State.LINGERING):
-                await self._linger.wait(max_ms)
+            self._state = _State.LINGERING
+            await self._linger.wait(max_ms)
+            self._state = _State.FETCHING
 
     async def _back_off(self, delay_ms: float) -> None:
-        with self._in_state(_State.BACKING_OFF):
-            await self._sleep(delay_ms)
+        self._enter(_State.BACKING_OFF)
+        await self._sleep(delay_ms)
 
     # Requests
 
     async def _fetch_when_free(self) -> None:
-        if (free := await self._wait_for_slots()) <= 0:
+        free = await self._wait_for_slots()
+        self._enter(_State.FETCHING)
+        if free <= 0:
             return
         if self._slots.is_full():  # Other queues use every slot, so ask for a share of them.
             self._slots.fetch_finished(is_backlogged=True)
@@ -358,26 +353,26 @@ class Fetcher(Service):
     async def _long_poll(self, size: int, connect_timeout_ms: float) -> bool:
         """Send a fetch that waits for jobs, and handle its reply. Return False if the worker has to park instead."""
         waiter = self._waiter
-        with self._in_state(_State.CONNECTING):
-            if not await waiter.prepare_long_poll(TAKE, self._due_timer.cap(connect_timeout_ms)):
-                return False
-            is_native = await waiter.prepare_long_poll(TAKE_BLOCKING, 0)
-            if not is_native and self._due_timer.remaining_ms is not None:
-                return False  # No token marks the time when a rate limit admits a job, and a BLPOP would end too late.
-            self._state = _State.LONG_POLLING
-            park_ms = min(self._poll_interval_ms + _SERVER_TIMER_RESOLUTION_MS, MAX_PARK_MS)
-            block_ms = park_ms - _SERVER_TIMER_RESOLUTION_MS
-            request = self._new_request(size, park_ms, is_long_poll=True)
-            call = (partial(take_blocking, block_ms=block_ms) if is_native else take)(
-                self._jobs.keys,
-                lease_ms=self._lease_ms,
-                size=size,
-                wakeups=request.wakeups,
-                watcher=self._watcher_id,
-                park_ms=park_ms,
-                prefetch=True,
-            )
-            result = await waiter.long_poll(call, block_ms)
+        self._state = _State.PARKED  # until it is connected
+        if not await waiter.prepare_long_poll(TAKE, self._due_timer.cap(connect_timeout_ms)):
+            return False
+        is_native = await waiter.prepare_long_poll(TAKE_BLOCKING, 0)
+        if not is_native and self._due_timer.remaining_ms is not None:
+            return False  # No token marks the time when a rate limit admits a job, and a BLPOP would end too late.
+        self._state = _State.LONG_POLLING
+        park_ms = min(self._poll_interval_ms + _SERVER_TIMER_RESOLUTION_MS, MAX_PARK_MS)
+        block_ms = park_ms - _SERVER_TIMER_RESOLUTION_MS
+        request = self._new_request(size, park_ms, is_long_poll=True)
+        call = (partial(take_blocking, block_ms=block_ms) if is_native else take)(
+            self._jobs.keys,
+            lease_ms=self._lease_ms,
+            size=size,
+            wakeups=request.wakeups,
+            watcher=self._watcher_id,
+            park_ms=park_ms,
+            prefetch=True,
+        )
+        result = await waiter.long_poll(call, block_ms)
         if isinstance(result, LongPollResult):
             await self._handle_reply(result.verdict, request, result.waited_ms)
         elif isinstance(result, Taken | Paused):
@@ -435,6 +430,7 @@ class Fetcher(Service):
     async def _handle_reply(
         self, verdict: Taken | Paused | None, request: _FetchRequest, waited_ms: int | None
     ) -> None:
+        self._state = _State.FETCHING
         self._record_success(has_backlog=isinstance(verdict, Taken) and verdict.more)
         self.status.is_queue_empty = not isinstance(verdict, Taken)
         if verdict is None:  # the long poll timed out
