@@ -158,7 +158,7 @@ class Acker(Service):
         self._unsent_pauses: set[PendingAck] = set()
         self._flush_due = asyncio.Event()
         self._flush_timer: asyncio.TimerHandle | None = None
-        self._flush_at_s = inf
+        self._window_s = inf
         self._backoff = ExponentialBackoff(rng, initial_ms=_INITIAL_BACKOFF_MS, max_ms=MAX_OUTAGE_BACKOFF_MS)
 
     @property
@@ -188,29 +188,31 @@ class Acker(Service):
         self._queued.append(ack)
         if type(ack.action) is DeferAction and ack.action.pauses_lane and not ack.rejections:
             self._unsent_pauses.add(ack)
-        if len(self._queued) >= MAX_BATCH_SIZE or self._unsent_pauses or self.is_stopping:
+        if len(self._queued) >= MAX_BATCH_SIZE or self._unsent_pauses:
             self._flush_within(0)
-        elif self._delay is not None and not ack.rejections and self._delay.admit(ack.job, ack.action):
-            self._flush_within(MAX_ACK_DELAY_S)
-        else:
-            self._flush_within(0 if is_last else self._batch_window_s)
+        elif is_last or self._window_s > self._batch_window_s:
+            may_wait = self._delay is not None and not ack.rejections and self._delay.admit(ack.job, ack.action)
+            self._flush_within(MAX_ACK_DELAY_S if may_wait else 0 if is_last else self._batch_window_s)
 
     def stop(self) -> None:
         """Send the remaining acks and then exit."""
         super().stop()
         self._flush_due.set()
 
-    def _flush_within(self, delay_s: float) -> None:
-        if not delay_s:
-            self._flush_due.set()
-        elif (at_s := self._loop.time() + delay_s) < self._flush_at_s:
+    def _flush_within(self, window_s: float) -> None:
+        """Shorten the window of the current batch."""
+        if window_s < self._window_s:
             self._cancel_flush_timer()
-            self._flush_at_s, self._flush_timer = at_s, self._loop.call_at(at_s, self._flush_due.set)
+            self._window_s = window_s
+            if window_s and not self.is_stopping:
+                self._flush_timer = self._loop.call_later(window_s, self._flush_due.set)
+            else:
+                self._flush_due.set()
 
     def _cancel_flush_timer(self) -> None:
         if self._flush_timer is not None:
             self._flush_timer.cancel()
-        self._flush_at_s, self._flush_timer = inf, None
+        self._window_s, self._flush_timer = inf, None
 
     async def _serve(self) -> None:
         try:

@@ -48,7 +48,7 @@ class AckDelay:
         """Count an acknowledgement, and return whether it may be delayed."""
         if not (self._fetch.is_idle and type(action) is Completion and job.lease.is_provisional):
             return False
-        if action.result_ttl_ms is not None or job.step is not None:
+        if (action.result is not None and job.result is not None) or job.step is not None:
             return False
         self._candidates += 1
         return self._clock.monotonic_ms() < self._allowed_until_ms

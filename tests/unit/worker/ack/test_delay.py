@@ -29,10 +29,10 @@ class Stream:
         )
         self.acker = self.harness.acker
 
-    def new_ack(self, *, result_ttl_ms: int | None = None) -> PendingAck:
+    def new_ack(self, *, result: int | None = None) -> PendingAck:
         job = make_active_job()
-        job.lease.is_provisional = True
-        return PendingAck(job, Completion(job.job_id, job.token, None, result_ttl_ms))
+        job.lease.is_provisional, job.result = True, result
+        return PendingAck(job, Completion(job.job_id, job.token, repr(result).encode(), 1_000))
 
     async def finish(self, count: int, *, gap_ms: int = 30) -> list[int]:
         """Return the sizes of the batches that were sent meanwhile."""
@@ -82,7 +82,7 @@ async def test_dependents_suspend_the_delay(stream: Stream, reply: object) -> No
 @pytest.mark.parametrize("reason", ["result", "step", "counted", "release", "backlog"])
 async def test_other_acks_are_sent_at_once_and_take_the_delayed_ones_along(stream: Stream, reason: str) -> None:
     await stream.start_delaying()
-    ack = stream.new_ack(result_ttl_ms=1 if reason == "result" else None)
+    ack = stream.new_ack(result=1 if reason == "result" else None)
     ack.job.step = Mock() if reason == "step" else None
     ack.job.lease.is_provisional = reason != "counted"
     ack.action = ReleaseAction() if reason == "release" else ack.action
