@@ -10,8 +10,15 @@
 -- A running workflow is cancelled if its row, or the job that waits for it, has been removed. A finished one is kept
 -- for as long as the job that started it exists.
 --@use parse_limit
---@use try_read
 --@use now_ms
+
+local max_count, now, due_key = parse_limit('limit', limit, 100), now_ms(), base_key .. 'workflows:due'
+local ids = redis.call('ZRANGE', due_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
+if #ids == 0 then
+  return 0
+end
+
+--@use try_read
 --@use load_workflow
 --@use check_workflow_keys
 --@use schedule_check
@@ -19,11 +26,6 @@
 --@use discard_workflow
 --@use close_workflow_row
 
-local max_count, now, due_key = parse_limit('limit', limit, 100), now_ms(), base_key .. 'workflows:due'
-local ids = redis.call('ZRANGE', due_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
-if #ids == 0 then
-  return 0
-end
 check_workflow_keys(base_key)
 redis.call('LLEN', base_key .. 'flow:outbox') -- type check
 
