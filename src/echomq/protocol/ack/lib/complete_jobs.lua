@@ -17,6 +17,7 @@ local function complete_jobs(name, base, active_key, jobs_at)
     rows[i], has_lanes, has_parents = row, has_lanes or row[2], has_parents or row[3]
   end
   local leases = count > 0 and call('ZMSCORE', active_key, unpack(ids))
+  -- The jobs are simple if all are leased, none has a parent, and the queue has no concurrency limit.
   local is_simple = not has_parents and not redis.pcall('HGET', base .. 'meta', 'concurrency')
   for i = 1, count do
     is_simple = is_simple and leases[i]
@@ -25,13 +26,14 @@ local function complete_jobs(name, base, active_key, jobs_at)
   if is_simple and has_lanes then
     --@use plan_lane_counts
     apply_follow_ups = plan_lane_counts(base, rows)
-    is_simple = apply_follow_ups
+    is_simple = apply_follow_ups ~= nil
   end
   if not is_simple then
     --@use plan_follow_ups
     check_follow_ups, apply_follow_ups = plan_follow_ups(base, active_key, rows)
   end
 
+  -- `ttls` maps each completed id to the TTL of its result, or to false.
   local replies, ttls, completed, to_delete, counters, ttl_text, ttl = {}, {}, {}, {}, {}, '', false
   for i = 1, count do
     local pos = jobs_at + (i - 1) * 4
