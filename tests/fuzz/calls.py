@@ -18,6 +18,7 @@ _TYPICAL_VALUES: dict[str, list[bytes]] = {
     "naming": [b"", b"ids", b"id", b"x"],
     "unstarted": [b"", b"1", b"0"],
     "crashed": [b"", b"1", b"0"],
+    "held_ms": [b"0", b"60", b"900000"],
     "max_crashes": [b"", b"1", b"2", b"3"],
     "unused": [b""],
     "lease_ms": [b"1", b"1000", b"900000"],
