@@ -101,6 +101,8 @@ def running_workers(app: EchoMQ, url: str, count: int) -> Iterator[None]:
         for worker in workers:
             worker.start()
         while len(app.inspector().workers()) < count:
+            if not all(worker.is_alive() for worker in workers):
+                sys.exit("A worker failed to start.")
             time.sleep(0.1)
         yield
     finally:
