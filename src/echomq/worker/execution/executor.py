@@ -248,6 +248,8 @@ class Executor:
                 self._context_vars.copy().run(self._start_job, job, monotonic() < time_slice_end)
         if with_tasks := [job for job in jobs if job.asyncio_task is not None]:
             self._loop.call_soon(self._watch_unstarted, with_tasks)
+        elif len(jobs) == 1 and self._queue.fetch.is_idle:  # Without a backlog, the job is more urgent than a fetch.
+            self._resources.threads.hand_over()
 
     def _start_job(self, job: ActiveJob, may_decode: bool) -> None:  # noqa: FBT001 - a callback
         """Pass a sync job to a thread if it can be prepared without waiting. Create a task for any other job.

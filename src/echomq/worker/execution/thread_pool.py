@@ -13,6 +13,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context, copy_context
+from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar
 
 from echomq._utils.log_throttle import LogThrottle
@@ -24,6 +25,7 @@ A = TypeVar("A")
 T = TypeVar("T")
 
 _RETRY_DELAY_S: Final = 1.0
+_MAX_HANDOVER_S: Final = 0.001
 
 _OnDone = Callable[[Any, Any], None]
 
@@ -50,6 +52,7 @@ class ThreadPool:
         self._thread_count = 0
         self._is_waking = False  # Whether a thread is about to check the queue.
         self._is_retry_scheduled = False
+        self._handover: SimpleQueue[None] | None = None  # The event loop is waiting on it for a thread to wake up.
         _POOLS.add(self)
 
     def submit(self, function: Callable[[A], T], argument: A, on_done: Callable[[A, T | BaseException], None]) -> None:
@@ -60,6 +63,20 @@ class ThreadPool:
         self._calls.append((copy_context(), function, argument, on_done))
         if not self._is_waking:
             self._wake_thread()
+
+    def hand_over(self) -> None:
+        """Block for up to a millisecond, until a thread that is waking up has the GIL.
+
+        The thread would otherwise wait until the event loop has nothing left to do.
+        """
+        self._handover = handover = SimpleQueue()
+        try:
+            if self._is_waking:
+                handover.get(timeout=_MAX_HANDOVER_S)
+        except Empty:
+            return
+        finally:
+            self._handover = None
 
     async def run(self, function: Callable[[], T]) -> T:
         """Call a function in a thread and return its result.
@@ -136,7 +153,7 @@ class ThreadPool:
     def _serve(self) -> None:
         wakeup = threading.Lock()
         wakeup.acquire()
-        self._is_waking = False
+        self._finish_waking()
         while True:
             self._run_queued_calls()
             with self._lock:
@@ -146,7 +163,12 @@ class ThreadPool:
                     continue
                 self._idle.append(wakeup)
             wakeup.acquire()
-            self._is_waking = False
+            self._finish_waking()
+
+    def _finish_waking(self) -> None:
+        self._is_waking = False
+        if (handover := self._handover) is not None:
+            handover.put(None)
 
     def _run_queued_calls(self) -> None:
         calls, results = self._calls, self._results

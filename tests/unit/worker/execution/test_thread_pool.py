@@ -134,3 +134,18 @@ async def main():
 asyncio.run(main())
 """
     assert subprocess.run([sys.executable, "-c", script], capture_output=True, check=True, timeout=60).stdout == b"ran"
+
+
+async def test_hand_over_waits_for_the_thread_to_wake_up_but_not_for_the_call(
+    pool: ThreadPool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(thread_pool, "_MAX_HANDOVER_S", 3600)
+    pool.hand_over()
+    await pool.run(lambda: None)
+    await wait_until(lambda: pool._idle)
+    may_return = threading.Event()
+    pool.submit(may_return.wait, None, lambda _timeout, _result: None)
+    pool.hand_over()
+    is_waking = pool._is_waking
+    may_return.set()
+    assert not is_waking
