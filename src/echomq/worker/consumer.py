@@ -348,6 +348,8 @@ class QueueConsumer:
         members = [member for job in jobs for member in job.members if member.phase is Phase.ABANDONED]
         active = self.queue.active
         for job in members:
+            # The report calls a job abandoned if this process will not release it. A `LeaseKeeper` releases all jobs
+            # but those that timed out, whose attempt has to count.
             if job.lease.lost_reason is None and (active.is_supervised or job.stopped_by is Event.TIME_OUT):
                 self._report.record("abandoned", job.job_id)
         if members and not active.is_supervised:

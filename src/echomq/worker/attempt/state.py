@@ -5,15 +5,15 @@
        +-----------+----------+----------+----------+----------+---> FINISHED
 
 `TRANSITIONS` maps a phase and an event to the next phase and to effects, which the executor carries out. An event that
-is not listed for a phase is ignored. Two rules shape the table:
+is not listed for a phase is ignored, and so is a reason to stop that does not outrank an earlier one. Two rules shape
+the table:
 
 - A job that is stopped before its handler has been called finishes at once, and the handler is never called.
 - Once the handler has been called, the job is acknowledged only after it has exited. No other attempt can therefore
   run beside it. The exception is a lost lease, when there is nothing left to acknowledge.
 
-A result that the handler returns completes the job even after a stop, unless the job is stuck or abandoned. Otherwise
-the stop reason with the highest precedence decides, whichever came first: a cancellation dead-letters the job, or else
-a release requeues it, or else a timeout fails the attempt. `execution/executor.py` has the table.
+Of several reasons to stop, the one with the highest precedence counts, whichever came first: a cancellation outranks a
+release, which outranks a timeout. `execution/executor.py` has the table of the resulting acknowledgements.
 """
 
 from dataclasses import dataclass, field
@@ -128,7 +128,7 @@ TRANSITIONS: Final[dict[Phase, dict[Event, _Transition]]] = {
     },
     Phase.STOPPING: {
         Event.EXIT: _FINISH,
-        Event.RELEASE: (Phase.STOPPING, (Effect.INTERRUPT,)),  # A shutdown has no time left for its cleanup.
+        Event.RELEASE: (Phase.STOPPING, (Effect.INTERRUPT,)),  # A shutdown cuts a timeout's cleanup short.
         Event.CANCEL: (Phase.STOPPING, (Effect.START_CANCEL_TIMER,)),  # Another interrupt would break its cleanup.
         Event.LOSE_LEASE: _LOSE,
         Event.CANCEL_TIMEOUT: (Phase.STUCK, (Effect.FORCE_CANCEL,)),
@@ -184,14 +184,16 @@ class AttemptState:
         """Make the transition for an event and return its effects. `message` describes a reason to stop."""
         if (transition := TRANSITIONS[self.phase].get(event)) is None:
             return ()
-        if event in _PRECEDENCE:
-            self.record_stop(event, message)
+        if event in _PRECEDENCE and not self.record_stop(event, message):
+            return ()
         self.phase, effects = transition
         if self.phase is _RUNNING:
             self.has_started = True
         return effects
 
-    def record_stop(self, event: Event, message: str) -> None:
-        """Record a reason to stop, unless an earlier one takes precedence. A task process tracks nothing else."""
-        if self.stop_reason is None or _PRECEDENCE[event] > _PRECEDENCE[self.stop_reason.event]:
-            self.stop_reason = StopReason(event, message)
+    def record_stop(self, event: Event, message: str) -> bool:
+        """Record a reason to stop, or return False if it outranks no earlier one. A task process tracks only this."""
+        if self.stop_reason is not None and _PRECEDENCE[event] <= _PRECEDENCE[self.stop_reason.event]:
+            return False
+        self.stop_reason = StopReason(event, message)
+        return True

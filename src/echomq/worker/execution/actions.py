@@ -59,6 +59,15 @@ class ActionChooser:
             return ReleaseAction()
         return self.for_error(job, JobTimeoutError(reason.message))  # The error is ignored for a cancelled job.
 
+    def apply_stop(self, job: ActiveJob, action: AckAction) -> AckAction:
+        """Revise an action that a thread or task process chose without knowing of the job's stop reason."""
+        if job.stopped_by is Event.CANCEL and type(action) is not Completion and type(job) is not ActiveBatch:
+            job.error = None
+            return self.for_stop(job)
+        if job.stopped_by is Event.RELEASE and type(action) is RetryAction:
+            return ReleaseAction()  # The shutdown is the likely cause of the failure.
+        return action
+
     def for_exception(self, job: ActiveJob, error: BaseException) -> AckAction:
         """Return the action for any exception that ended a job's preparation or execution."""
         if type(error) is EndAttempt:

@@ -10,13 +10,14 @@ and interrupts the handler: a coroutine gets `CancelledError`, a task process is
 and a thread runs on unless it checks `Context.cancelled`. When the handler exits, `ActionChooser` decides from how it
 ended and from the stop reason with the highest precedence:
 
-                                              no reason   TIME_OUT   RELEASE    CANCEL
-    returned a result                         complete    complete   complete   complete
-    raised an exception                       fail        fail       release*   dead-letter
-    obeyed the stop, was stuck or never ran               fail       release    dead-letter
+                                              no reason   TIME_OUT   RELEASE   CANCEL
+    returned a result                         complete    complete   complete  complete
+    raised `Fail`, `Snooze` or the like       as asked    as asked   as asked  dead-letter
+    raised any other exception                fail        fail       release   dead-letter
+    obeyed the stop, was stuck or never ran               fail       release   dead-letter
 
 To fail is to apply the retry policy. To release is to requeue the job without using an attempt. A handler obeys a stop
-by raising `CancelledError`, or by returning None after it has seen the stop. (*) An explicit `Fail` or `Snooze` stands.
+by raising `CancelledError`, or by returning None after it has seen the stop.
 
 An `ActiveBatch` is started and timed like a job. Its jobs are stopped individually, and the batch is interrupted once
 all of them have been.
@@ -42,14 +43,7 @@ from echomq.tasks.batch import ITEM_PARAMETER, BatchItem
 from echomq.tasks.context import Context
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.middleware import MiddlewareStack
-from echomq.worker.attempt.outcome import (
-    AckAction,
-    BuryAction,
-    EndAttempt,
-    ReleaseAction,
-    RetryAction,
-    describe_timeout,
-)
+from echomq.worker.attempt.outcome import AckAction, BuryAction, EndAttempt, ReleaseAction, describe_timeout
 from echomq.worker.attempt.state import Effect, Event, Phase
 from echomq.worker.execution.actions import ActionChooser
 from echomq.worker.execution.context import LocalContextBackend
@@ -476,8 +470,8 @@ class Executor:
             if job in self.running and job.stopped_by is not Event.CANCEL:  # A cancellation has its own log line.
                 log_job_event(logging.WARNING, "unstuck", job, "Stuck job returned; its result is discarded")
             action = self.actions.for_stop(job)
-        elif type(action) is RetryAction and job.stopped_by is Event.RELEASE:
-            action = ReleaseAction()  # The shutdown is the likely cause of the failure.
+        elif job.stop_reason is not None:
+            action = self.actions.apply_stop(job, action)
         if type(job) is ActiveBatch:
             self._exit_members(job, action)
         if job.has_started:

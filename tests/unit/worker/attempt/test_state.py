@@ -92,3 +92,8 @@ def test_every_sequence_of_events_is_safe() -> None:
 def test_stop_reason_does_not_depend_on_the_order_of_arrival(lower: Event, higher: Event) -> None:
     expected = StopReason(higher, f"because of {higher}")
     assert replay(*TO_RUNNING, lower, higher).stop_reason == replay(*TO_RUNNING, higher, lower).stop_reason == expected
+
+
+def test_shutdown_does_not_interrupt_the_cleanup_of_a_cancelled_job() -> None:
+    assert replay(*TO_RUNNING, Event.CANCEL).apply(Event.RELEASE) == ()
+    assert replay(*TO_RUNNING, Event.TIME_OUT).apply(Event.RELEASE) == (Effect.INTERRUPT,)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, Fail, Middleware
+from echomq import Context, Fail, Middleware, Snooze
 from echomq.protocol import Completion
 from echomq.worker.attempt.outcome import (
     AckAction,
@@ -406,3 +406,20 @@ async def test_thread_that_fails_without_noticing_the_shutdown_is_released(harne
     interrupt(harness, job, "shutdown")
     may_raise.set()
     assert await harness.action_for(job) == ReleaseAction()
+
+
+@pytest.mark.parametrize("error", [ValueError(), Fail("no such user"), Snooze(5)])
+async def test_cancellation_overrides_the_action_that_a_thread_has_just_chosen(
+    harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch, error: BaseException
+) -> None:
+    def handler() -> None:
+        raise error
+
+    def cancel_first(job: ActiveJob, action: AckAction) -> None:
+        interrupt(harness, job, "cancel")
+        on_thread_done(job, action)
+
+    payload, on_thread_done = payload_for(harness.app.task(handler)), harness.executor._on_thread_done
+    monkeypatch.setattr(harness.executor, "_on_thread_done", cancel_first)
+    job = harness.start(payload)
+    assert (await harness.action_for(job), job.error) == (CANCELLED, None)
