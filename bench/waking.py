@@ -232,7 +232,7 @@ async def _monitor(server: RealServer) -> AsyncIterator[list[bytes]]:
     `INFO commandstats` is unsuitable because it counts a blocked command twice.
     """
     commands: list[bytes] = []
-    reader, writer = await asyncio.open_unix_connection(server.unix_path)
+    reader, writer = await asyncio.open_unix_connection(server.unix_path, limit=2**24)  # A line can hold a script.
     writer.write(b"MONITOR\r\n")
     await reader.readline()
     yield commands
