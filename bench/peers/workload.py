@@ -38,8 +38,8 @@ def run_io(payload: str) -> None:
     run(payload)
 
 
-def run_steady(payload: str) -> None:
-    """Record the start, and wait as if for a few queries."""
+def run_steady(payload):
+    """Record the start, and wait as if for a few queries. Like most tasks, this one has no annotations."""
     run(payload)
     time.sleep(STEADY_S)
 
