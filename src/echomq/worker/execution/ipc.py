@@ -14,9 +14,8 @@ A frame is a 4-byte big-endian length followed by a MessagePack body. Nothing is
 process carries the `run_id` of its request, so a late message cannot be attributed to the next job.
 """
 
-import mmap
-import os
 import socket
+from enum import IntEnum
 from typing import Final, Self
 
 import msgspec
@@ -35,7 +34,7 @@ __all__ = [
     "ProcessMessage",
     "RunRequest",
     "RunResult",
-    "SharedState",
+    "SharedFlag",
     "UpdateReply",
     "UpdateRequest",
     "WaitReport",
@@ -156,30 +155,13 @@ class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
 ProcessMessage = UpdateRequest | WaitReport | RunResult
 
 
-class SharedState:
-    """What a worker and a task process tell each other through the file `fd`, which costs no message or wake-up."""
+class SharedFlag(IntEnum):
+    """The offsets of the bytes that a worker and a task process share, which cost no message or wake-up."""
 
-    def __init__(self, fd: int) -> None:
-        os.ftruncate(fd, mmap.PAGESIZE)
-        self._words = memoryview(mmap.mmap(fd, 0)).cast("q")
-
-    @property
-    def received_run_id(self) -> int:
-        """The latest request that the process has read. After a crash, this shows whether the job can be the cause."""
-        return self._words[0]
-
-    @received_run_id.setter
-    def received_run_id(self, run_id: int) -> None:
-        self._words[0] = run_id
-
-    @property
-    def has_timed_out(self) -> bool:
-        """Whether the job has timed out. The signal that says so may arrive before the process can handle it."""
-        return bool(self._words[1])
-
-    @has_timed_out.setter
-    def has_timed_out(self, value: bool) -> None:
-        self._words[1] = value
+    HAS_READ_REQUEST = 0
+    """Cleared by the worker and set by the process. After a crash, it shows whether the job can be the cause."""
+    HAS_TIMED_OUT = 1
+    """Set by the worker, because its signal may arrive before the process can handle it."""
 
 
 def encode_frame(message: object) -> bytes:

@@ -9,6 +9,7 @@ When the worker dies, the process kills its own process group, so programs start
 import contextlib
 import importlib
 import importlib.util
+import mmap
 import operator
 import os
 import select
@@ -46,7 +47,7 @@ from echomq.worker.execution.ipc import (
     Preload,
     RunRequest,
     RunResult,
-    SharedState,
+    SharedFlag,
     UpdateReply,
     UpdateRequest,
     WaitReport,
@@ -96,7 +97,7 @@ def main(
     socket_fd: int,
     liveness_fd: int,
     *,
-    state_fd: int,
+    flags_fd: int,
     app_target: str | None,
     main_file: str | None,
     main_package: str | None,
@@ -107,7 +108,7 @@ def main(
     Args:
         socket_fd: The socket connected to the worker.
         liveness_fd: The read end of a pipe that the worker keeps open and never writes to.
-        state_fd: The file of the `SharedState`.
+        flags_fd: The file that holds each `SharedFlag`.
         app_target: The application to import before any task, as `module:attribute`.
         main_file: The path of the worker's main script.
         main_package: The package of the worker's main script.
@@ -122,8 +123,8 @@ def main(
     _run_setup_hook()
     keep_sessions_open()  # A task that uses `with app:` must not close the app for the next task.
     with socket.socket(fileno=socket_fd) as sock, default_signals_in_forks():
-        channel = _WorkerChannel(sock, SharedState(state_fd), reports_memory=reports_memory)
-        os.close(state_fd)
+        channel = _WorkerChannel(sock, mmap.mmap(flags_fd, 0), reports_memory=reports_memory)
+        os.close(flags_fd)
         DEADLOCK_CHECK.set(channel)
         tasks = _TaskCache(ModuleLoader(main_file, main_package, app_target))
         while (request := channel.receive_request()) is not None:
@@ -268,7 +269,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
     with _SignalStateGuard():
         if job.timeout_ms is not None:
             signal.signal(TIMEOUT_SIGNAL, on_timeout)
-            if channel.shared.has_timed_out:
+            if channel.flags[SharedFlag.HAS_TIMED_OUT]:
                 on_timeout()
         return middleware.call_sync(invoker, job, context, encode_result)
 
@@ -325,8 +326,8 @@ class ModuleLoader:
 class _WorkerChannel:
     """The task process's end of the socket. A task's threads may use it, but its forks must not."""
 
-    def __init__(self, sock: socket.socket, shared: SharedState, *, reports_memory: bool) -> None:
-        self.shared = shared
+    def __init__(self, sock: socket.socket, flags: mmap.mmap, *, reports_memory: bool) -> None:
+        self.flags = flags
         self._socket = sock
         self._frames = FrameBuffer()
         self._standard_streams = select.poll()
@@ -348,7 +349,8 @@ class _WorkerChannel:
             request = _decode_request(self._frames.recv(self._socket))
         except EOFError:
             return None
-        self._run_id = self.shared.received_run_id = request.run_id
+        self._run_id = request.run_id
+        self.flags[SharedFlag.HAS_READ_REQUEST] = True
         return request
 
     async def acheck(self, queue: str, job_id: JobId) -> None:

@@ -7,6 +7,8 @@ including any programs that the task started.
 
 import asyncio
 import contextlib
+import math
+import mmap
 import os
 import signal
 import subprocess
@@ -33,7 +35,7 @@ from echomq.worker.execution.ipc import (
     ProcessMessage,
     RunRequest,
     RunResult,
-    SharedState,
+    SharedFlag,
     UpdateReply,
     UpdateRequest,
     WaitReport,
@@ -253,7 +255,7 @@ class ProcessPool:
 
     def _put_back(self, process: "TaskProcess", request: RunRequest, result: RunResult) -> None:
         """Keep a process for the next job, or replace it. Then raise `EndAttempt` if the result is a failure."""
-        if process.shared.has_timed_out:  # The exception may have left anything half done, including running programs.
+        if process.flags[SharedFlag.HAS_TIMED_OUT]:  # The exception may have left anything half done.
             self._discard(process)
         elif process.job_count == self._max_jobs:
             self._retire(process)
@@ -321,13 +323,13 @@ class TaskProcess(asyncio.Protocol):
     """One subprocess and the worker's end of its socket.
 
     Attributes:
-        shared: The memory shared with the process.
+        flags: The memory that holds each `SharedFlag`.
         loaded_tasks: The names of the tasks that it has imported.
         job_count: The number of jobs that it has been given.
     """
 
-    def __init__(self, child: ChildInterpreter, shared: SharedState) -> None:
-        self.shared = shared
+    def __init__(self, child: ChildInterpreter, flags: mmap.mmap) -> None:
+        self.flags = flags
         self.loaded_tasks: set[str] = set()
         self.job_count = 0
         self._popen = child.popen
@@ -337,7 +339,7 @@ class TaskProcess(asyncio.Protocol):
         self._waiter: asyncio.Future[None] | None = None
         self._error: Exception | None = None  # Why no more messages will arrive.
         self._run_id = 0
-        self._startup_deadline = 0.0
+        self._startup_deadline = math.inf
         self._is_importing = False
 
     @classmethod
@@ -351,17 +353,18 @@ class TaskProcess(asyncio.Protocol):
             "main_package": getattr(main_module, "__package__", None),
         }
         with contextlib.ExitStack() as stack:
-            state_fd = create_anonymous_file("echomq-task-process")
-            stack.callback(os.close, state_fd)
-            shared = SharedState(state_fd)
-            child = ChildInterpreter(main, PROCESS_MARKER, {**kwargs, "state_fd": state_fd}, pass_fds=[state_fd])
+            flags_fd = create_anonymous_file("echomq-task-process")
+            stack.callback(os.close, flags_fd)
+            os.ftruncate(flags_fd, len(SharedFlag))
+            flags = mmap.mmap(flags_fd, 0)
+            child = ChildInterpreter(main, PROCESS_MARKER, {**kwargs, "flags_fd": flags_fd}, pass_fds=[flags_fd])
         with contextlib.ExitStack() as on_failure:
             on_failure.enter_context(child.socket)
             on_failure.enter_context(child.liveness_pipe)
             on_failure.callback(child.popen.wait, _EXIT_TIMEOUT_S)
             on_failure.callback(child.popen.kill)
             _, process = await asyncio.get_running_loop().create_connection(
-                lambda: cls(child, shared), sock=child.socket
+                lambda: cls(child, flags), sock=child.socket
             )
             on_failure.pop_all()
         return process
@@ -387,11 +390,6 @@ class TaskProcess(asyncio.Protocol):
         return not self._transport.is_closing()
 
     @property
-    def _has_received_request(self) -> bool:
-        """Whether the process has read the latest request."""
-        return self.shared.received_run_id != self._run_id - 1
-
-    @property
     def pid(self) -> int:
         """The process id, which is also the session id."""
         return self._popen.pid
@@ -408,6 +406,7 @@ class TaskProcess(asyncio.Protocol):
         """Send a request, and answer messages until the result arrives. If this raises, discard the process."""
         self._run_id += 1
         self._is_importing = preload is not None
+        self.flags[SharedFlag.HAS_READ_REQUEST] = False
         self._startup_deadline = time.monotonic() + _STARTUP_TIMEOUT_S
         try:
             self._send(msgspec.structs.replace(request, preload=preload, run_id=self._run_id))
@@ -421,7 +420,7 @@ class TaskProcess(asyncio.Protocol):
                 self._send(await (_check_deadlock(message) if isinstance(message, WaitReport) else on_update(message)))
         except (OSError, EOFError, ValueError, msgspec.DecodeError) as error:
             problem = await self._explain(error)
-            if preload is None and self.job_count > 1 and not self._has_received_request:
+            if preload is None and self.job_count > 1 and not self.flags[SharedFlag.HAS_READ_REQUEST]:
                 raise EndAttempt(ReleaseAction()) from None  # It broke while idle, which is not this job's fault.
             raise TaskProcessExitedError(problem) from error
 
@@ -435,12 +434,10 @@ class TaskProcess(asyncio.Protocol):
 
     async def stop(self) -> None:
         """Ask an idle process to exit, kill whatever is left of its session after a timeout, and reap it."""
-        deadline = time.monotonic() + _GRACEFUL_EXIT_TIMEOUT_S
         try:
             with contextlib.suppress(OSError, RuntimeError):  # The socket is already closed.
                 self._transport.write_eof()
-            while self.is_alive and time.monotonic() < deadline:  # noqa: ASYNC110 - see `wait`
-                await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
+            await self._exits_within(_GRACEFUL_EXIT_TIMEOUT_S)
         finally:
             self.close()
         await self.await_finished()
@@ -459,10 +456,16 @@ class TaskProcess(asyncio.Protocol):
 
     def interrupt(self) -> None:
         """Raise `JobTimeoutError` in the task."""
-        self.shared.has_timed_out = True
+        self.flags[SharedFlag.HAS_TIMED_OUT] = True
         if self._popen.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, TIMEOUT_SIGNAL)
+
+    async def _exits_within(self, seconds: float) -> bool:
+        deadline = time.monotonic() + seconds
+        while self.is_alive and time.monotonic() < deadline:  # noqa: ASYNC110 - see `await_finished`
+            await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
+        return not self.is_alive
 
     def _kill(self) -> None:
         if self._popen.returncode is None:  # Once it is reaped, its id may belong to another process.
@@ -489,11 +492,12 @@ class TaskProcess(asyncio.Protocol):
 
     def _check_liveness(self) -> None:
         """Make sure that reads end if the process hangs on startup, or exits while a fork keeps the socket open."""
+        is_starting = self._is_importing or not self.flags[SharedFlag.HAS_READ_REQUEST]
         if not self.is_alive:
             self._kill()  # Killing the forks closes the socket without losing buffered messages.
             # A fork that has left the session survives that, so also close this end.
             self._monitor = self._loop.call_later(_LIVENESS_INTERVAL_S, self._transport.abort)
-        elif (self._is_importing or not self._has_received_request) and time.monotonic() > self._startup_deadline:
+        elif is_starting and time.monotonic() > self._startup_deadline:
             self.connection_lost(TimeoutError())
         else:
             self._monitor = self._loop.call_later(_LIVENESS_INTERVAL_S, self._check_liveness)
@@ -504,11 +508,8 @@ class TaskProcess(asyncio.Protocol):
             return f"it did not start the task within {_STARTUP_TIMEOUT_S:g}s"
         if not isinstance(error, OSError | EOFError):
             return "it wrote invalid data to the worker's IPC socket"
-        deadline = time.monotonic() + _EXIT_TIMEOUT_S
-        while self.is_alive:
-            if time.monotonic() > deadline:
-                return "it closed the worker's IPC socket"
-            await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
+        if not await self._exits_within(_EXIT_TIMEOUT_S):
+            return "it closed the worker's IPC socket"
         self._kill()
         returncode = self._popen.wait()
         hint = " (possibly out of memory)" if returncode == -signal.SIGKILL else ""
