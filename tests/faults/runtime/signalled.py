@@ -62,6 +62,9 @@ async def stop_own_process(ctx: Context, gate: str, how: str) -> int:
     announce(ctx)
     if how == "signal":
         os.kill(os.getpid(), signal.SIGTERM)
+    elif how == "cancel_all":
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()
     elif how == "stop_loop":
         asyncio.get_running_loop().stop()
     else:

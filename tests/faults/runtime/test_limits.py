@@ -71,6 +71,16 @@ async def test_job_that_stops_its_own_process_is_not_restarted(
         assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 1
 
 
+async def test_job_that_cancels_all_asyncio_tasks_counts_as_a_crash(
+    server: RealServer, signalled: ModuleType, gate: Path
+) -> None:
+    job = await signalled.stop_own_process.aenqueue(str(gate), "cancel_all")
+    async with start_signalled_worker(server) as worker:
+        with pytest.raises(JobFailedError):
+            await job.aresult(timeout=WAIT_TIMEOUT_S)
+    assert sum(line.startswith("started") for line in worker.out) == 1
+
+
 async def test_endless_jobs_time_out_when_they_keep_a_replacement_waiting(
     server: RealServer, signalled: ModuleType, gate: Path
 ) -> None:

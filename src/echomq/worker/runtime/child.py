@@ -170,6 +170,7 @@ class ChildProcess:
         """Whether the process shut down without a problem. The code alone is no proof: a task can exit with any."""
         return self.report is not None and self.exit_code in (WorkerExitCode.OK, WorkerExitCode.LIMIT_REACHED)
 
+    @property
     def was_healthy(self) -> bool:
         """Whether the exited process can be replaced without a delay."""
         uptime_s = time.monotonic() - self._ready_at

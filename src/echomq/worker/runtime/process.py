@@ -236,11 +236,16 @@ class _WorkerProcess:
         self._reason.request_stop(reason, WorkerExitCode.LIMIT_REACHED)
 
     async def _tick(self) -> None:
-        """Show the supervisor that the event loop is responsive."""
-        while True:
-            self._table[TableField.LOOP_TICKS] += 1
-            self._table[TableField.BLOCKING_POSITION] = NO_POSITION
-            await asyncio.sleep(_TICK_S)
+        """Show the supervisor that the event loop is responsive. Crash if a job cancels all asyncio tasks."""
+        try:
+            while True:
+                self._table[TableField.LOOP_TICKS] += 1
+                self._table[TableField.BLOCKING_POSITION] = NO_POSITION
+                await asyncio.sleep(_TICK_S)
+        except asyncio.CancelledError:
+            if self._worker.running:  # A shutdown would release the job that did this, again and again.
+                self._timer.exit_now(["a job that has cancelled the worker's asyncio tasks"])
+            raise
 
     def _watch(self, loop: asyncio.AbstractEventLoop) -> None:
         """Record which job is blocking the event loop, and suspend the process along with the supervisor."""

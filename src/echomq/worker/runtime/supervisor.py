@@ -251,14 +251,14 @@ class Supervisor:
         """Decide whether and when to replace a process that exited by itself."""
         code = child.exit_code
         is_invalid = code == WorkerExitCode.USAGE and not self._draining(child.number)  # That one may hold a port.
-        is_signalled = code == -signal.SIGTERM
-        if not (child.has_started or self._config.reload or is_signalled) and (is_invalid or not self._has_started):
+        has_failed_to_start = not child.has_started and code != -signal.SIGTERM
+        if has_failed_to_start and not self._config.reload and (is_invalid or not self._has_started):
             # A replacement would fail in the same way. Exiting lets a deployment notice.
             if code < 0:
                 LOG.error("%s %s during startup", child, describe_exit(code))
             self._exit_code = WorkerExitCode.USAGE if code == WorkerExitCode.USAGE else WorkerExitCode.FAILED
             self._stop("startup failed")
-        elif child.was_healthy():
+        elif child.was_healthy:
             backoff.reset()
             LOG.info("%s %s; restarting now", child, describe_exit(code))
         else:
