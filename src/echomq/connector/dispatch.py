@@ -20,7 +20,7 @@ from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, encod
 from echomq.protocol.scripts import Script, load_script, locate_error
 
 __all__ = [
-    "MAX_TEMPLATE_ARGS",
+    "MAX_SMALL_ARGS",
     "MODULE_VERSION",
     "NATIVE_COMMANDS",
     "AnyCall",
@@ -72,10 +72,9 @@ class Dispatcher(Protocol):
 DispatcherFactory: TypeAlias = Callable[[], Dispatcher]
 
 
-MAX_TEMPLATE_ARGS: Final = 64
-"""Above this many arguments, `pack_large` is faster than a template."""
+MAX_SMALL_ARGS: Final = 64
+"""Above this many arguments, `pack_large` is faster than `pack`."""
 
-_BULK_TEMPLATE: Final = b"$%d\r\n%b\r\n"
 _MAX_CACHED_LENGTH: Final = 1024
 
 
@@ -93,7 +92,7 @@ _BULK_HEADERS: Final = _BulkHeaders()
 
 
 def pack_large(name: Sequence[bytes], keys: Sequence[bytes], args: Sequence[Arg]) -> bytes:
-    """Encode a command with many arguments, about a third faster than hiredis or a template."""
+    """Encode a command with many arguments, about a third faster than hiredis."""
     try:
         return _join_bulks([*name, *keys, *cast("Sequence[bytes]", args)])
     except TypeError:  # The largest calls hold only bytes, so the others pay for the conversion.
@@ -107,7 +106,10 @@ def _join_bulks(values: list[bytes]) -> bytes:
     return b"*%d%b\r\n" % (len(values), b"".join(pieces))
 
 
-_MAX_SCRIPT_TEMPLATES = 64
+def _pack_call(name: Sequence[bytes], call: AnyCall) -> bytes:
+    if len(call.args) > MAX_SMALL_ARGS:
+        return pack_large(name, call.keys, call.args)
+    return pack((*name, *call.keys, *call.args))
 
 
 class LuaDispatcher:
@@ -117,13 +119,13 @@ class LuaDispatcher:
     resent as EVAL, because another SCRIPT LOAD and EVALSHA could race with the next SCRIPT FLUSH.
     """
 
-    __slots__ = ("_is_standalone", "_loaded", "_templates")
+    __slots__ = ("_digests", "_is_standalone", "_loaded")
 
     def __init__(self) -> None:
         # Keyed by id(), because hashing a transition costs more than encoding the call. The values keep the transitions
         # alive so that ids are not reused.
         self._loaded: dict[int, Transition] = {}
-        self._templates: dict[int, tuple[Transition, _EvalshaTemplate]] = {}
+        self._digests: dict[int, tuple[Transition, bytes]] = {}
         self._is_standalone = False
 
     def on_handshake(self, info: ServerInfo) -> None:
@@ -151,10 +153,10 @@ class LuaDispatcher:
     def encode(self, call: AnyCall) -> bytes:
         """Return EVALSHA with the call's keys and arguments."""
         transition = call.transition
-        cached = self._templates.get(id(transition))
+        cached = self._digests.get(id(transition))
         if cached is None:
-            cached = self._templates[id(transition)] = (transition, _EvalshaTemplate(self._script(transition).sha1))
-        return cached[1].fill(call)
+            cached = self._digests[id(transition)] = (transition, self._script(transition).sha1)
+        return _pack_call((b"EVALSHA", cached[1], b"%d" % len(call.keys)), call)
 
     def fallback(self, call: AnyCall, reply: ErrorReply) -> bytes | None:
         """Return EVAL after a NOSCRIPT error."""
@@ -174,41 +176,6 @@ class LuaDispatcher:
 
     def _script(self, transition: Transition) -> Script:
         return load_script(transition, standalone=self._is_standalone)
-
-
-class _EvalshaTemplate:
-    """Cached format strings for one script, by key and argument count. About a third faster than `pack`."""
-
-    __slots__ = ("_by_shape", "_sha1")
-
-    def __init__(self, sha1: bytes) -> None:
-        self._sha1 = sha1
-        self._by_shape: dict[tuple[int, int], bytes] = {}
-
-    def fill(self, call: AnyCall) -> bytes:
-        keys, args = call.keys, call.args
-        if len(args) > MAX_TEMPLATE_ARGS:
-            return pack_large((b"EVALSHA", self._sha1, b"%d" % len(keys)), keys, args)
-        template = self._by_shape.get((len(keys), len(args))) or self._build_template(len(keys), len(args))
-        parts: list[int | bytes] = []
-        for key in keys:
-            parts += (len(key), key)
-        for arg in args:
-            value = arg if isinstance(arg, bytes) else arg.encode() if isinstance(arg, str) else b"%d" % arg
-            parts += (len(value), value)
-        return template % tuple(parts)
-
-    def _build_template(self, keys: int, args: int) -> bytes:
-        template = _build_evalsha_template(self._sha1, keys, args)
-        if len(self._by_shape) < _MAX_SCRIPT_TEMPLATES:
-            self._by_shape[keys, args] = template
-        return template
-
-
-def _build_evalsha_template(sha1: bytes, keys: int, args: int) -> bytes:
-    count = b"%d" % keys
-    head = b"*%d\r\n$7\r\nEVALSHA\r\n$40\r\n%b\r\n$%d\r\n%b\r\n" % (3 + keys + args, sha1, len(count), count)
-    return head + _BULK_TEMPLATE * (keys + args)
 
 
 MODULE_VERSION: Final = 1
@@ -245,7 +212,6 @@ _COMMAND_UNAVAILABLE: Final = re.compile(
 
 _DECLINE_TTL_S: Final = 60.0
 _MAX_DECLINED: Final = 10_000
-_MAX_COMMAND_TEMPLATES: Final = 256
 
 
 class ModuleDispatcher:
@@ -256,14 +222,13 @@ class ModuleDispatcher:
     calls have no Lua equivalent, so they fail and become unsupported for that long instead.
     """
 
-    __slots__ = ("_can_block_at", "_declined", "_lua", "_native", "_templates")
+    __slots__ = ("_can_block_at", "_declined", "_lua", "_native")
 
     def __init__(self) -> None:
         self._lua = LuaDispatcher()
         self._native: frozenset[str] = frozenset()
         self._declined: dict[tuple[str, bytes], float] = {}  # When to try the native command again.
         self._can_block_at = -math.inf
-        self._templates: dict[tuple[str, int], bytes] = {}
 
     def on_handshake(self, info: ServerInfo) -> None:
         """Enable the native commands if the right version of the module is loaded."""
@@ -284,22 +249,13 @@ class ModuleDispatcher:
 
     def encode(self, call: AnyCall) -> bytes:
         """Return EMQ.<NAME> with the call's keys and arguments, or EVALSHA."""
-        transition, keys, args = call.transition, call.keys, call.args
+        transition = call.transition
         # Native commands have no key count argument, so calls that omit optional keys must use Lua.
-        if transition.name not in self._native or len(keys) != len(transition.keys):
+        if transition.name not in self._native or len(call.keys) != len(transition.keys):
             return self._lua.encode(call)
         if self._declined and time.monotonic() < self._declined.get(_decline_scope(call), -math.inf):
             return self._lua.encode(call)
-        if len(args) > MAX_TEMPLATE_ARGS:
-            return pack_large((f"EMQ.{transition.name.upper()}".encode(),), keys, args)
-        template = self._templates.get((transition.name, len(args))) or self._build_template(transition, len(args))
-        parts: list[int | bytes] = []
-        for key in keys:
-            parts += (len(key), key)
-        for arg in args:
-            value = arg if isinstance(arg, bytes) else arg.encode() if isinstance(arg, str) else b"%d" % arg
-            parts += (len(value), value)
-        return template % tuple(parts)
+        return _pack_call((f"EMQ.{transition.name.upper()}".encode(),), call)
 
     def fallback(self, call: AnyCall, reply: ErrorReply) -> bytes | None:
         """Return the script if the native command has declined or is unavailable, or after NOSCRIPT."""
@@ -329,14 +285,6 @@ class ModuleDispatcher:
         is_repeated = scope in self._declined  # The first EVAL has cached the script for the rest of a pipeline.
         self._declined[scope] = time.monotonic() + _DECLINE_TTL_S
         return self._lua.encode(call) if is_repeated else self._lua.encode_eval(call)
-
-    def _build_template(self, transition: Transition, args: int) -> bytes:
-        name = f"EMQ.{transition.name.upper()}".encode()
-        parts = len(transition.keys) + args
-        template = b"*%d\r\n$%d\r\n%b\r\n" % (1 + parts, len(name), name) + _BULK_TEMPLATE * parts
-        if len(self._templates) < _MAX_COMMAND_TEMPLATES:
-            self._templates[transition.name, args] = template
-        return template
 
 
 def _decline_scope(call: AnyCall) -> tuple[str, bytes]:

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.connector.dispatch import MAX_TEMPLATE_ARGS, ModuleDispatcher, pack_large
+from echomq.connector.dispatch import MAX_SMALL_ARGS, ModuleDispatcher, pack_large
 from echomq.connector.resp import pack
 from echomq.protocol import NewJob
 from echomq.protocol.enqueue.calls import enqueue_many
@@ -26,9 +26,9 @@ def test_handles_long_values(size: int) -> None:
     assert pack_large((b"X",), (b"k",), (b"a", b"x" * size, 12)) == pack((b"X", b"k", b"a", b"x" * size, b"12"))
 
 
-def test_template_and_large_encodings_agree() -> None:
-    jobs = [NewJob(JobId.from_snowflake(number), b"payload", 3, "lane") for number in range(MAX_TEMPLATE_ARGS)]
-    for count in (1, MAX_TEMPLATE_ARGS // 4, MAX_TEMPLATE_ARGS):
+def test_small_and_large_encodings_agree() -> None:
+    jobs = [NewJob(JobId.from_snowflake(number), b"payload", 3, "lane") for number in range(MAX_SMALL_ARGS)]
+    for count in (1, MAX_SMALL_ARGS // 4, MAX_SMALL_ARGS):
         call = enqueue_many(QueueKeys("q"), jobs[:count])
         reader = hiredis.Reader()
         reader.feed(ModuleDispatcher().encode(call))
