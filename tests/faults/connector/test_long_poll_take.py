@@ -10,6 +10,7 @@ import pytest
 
 from echomq.connector.address import Address
 from echomq.connector.aio import long_poll
+from echomq.connector.aio.connection import AsyncConnection
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.connector.options import ConnectionOptions
@@ -147,15 +148,15 @@ async def test_unblock_is_retried_if_it_overtakes_the_call(
     client: AsyncConnector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     poller = client.long_poll(KEYS.wake)
-    take = await start_take(client, poller)
-    unblock, tries = poller._unblock, 0
+    unblock, tries = poller._unblock_client, 0
 
-    async def miss_twice(node: Address, number: int) -> bool:
+    async def miss_twice(node: Address, connection: AsyncConnection) -> bool:
         nonlocal tries
         tries += 1
-        return tries > 2 and await unblock(node, number)
+        return tries > 2 and await unblock(node, connection)
 
-    monkeypatch.setattr(poller, "_unblock", miss_twice)
+    monkeypatch.setattr(poller, "_unblock_client", miss_twice)
+    take = await start_take(client, poller)
     poller.wake()
     assert (result := await take) is not None
     assert (result.verdict, tries) == (None, 3)

@@ -536,6 +536,23 @@ async def test_stopping_idle_worker_loses_no_wakeup(app: EchoMQ, queue: str, pro
     assert await probe.client.command("EXISTS", jobs.keys.watch) == 0
 
 
+async def test_stop_ends_a_pipelined_long_poll_without_losing_its_reply(
+    server: RealServer, queue: str, probe: ServerProbe
+) -> None:
+    async def handler(ctx: Context) -> None: ...
+
+    rules = ("on", ">secret", "~*", "&*", "+@all", "-client|unblock")
+    await probe.client.command("ACL", "SETUSER", "confined", *rules)
+    with contextlib.suppress(ServerError):  # Unknown without the module.
+        await probe.client.command("ACL", "SETUSER", "confined", "-emq.take")
+    async with EchoMQ(server.url.replace("unix://", "unix://confined:secret@")) as app:
+        worker = Worker.raw(app, queue, handler, options=WorkerOptions(poll_interval=3600))
+        async with running_worker(worker):
+            await probe.wait_for_blocked(1)
+        assert worker.stats.errors == 0
+        assert await probe.client.command("KEYS", app.ajobs(queue).keys.wake + b"*") == []
+
+
 @pytest.mark.slow
 async def test_stopping_lingering_worker_strands_no_job(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     jobs, rounds, burst = app.ajobs(queue), 10, 60

@@ -180,7 +180,7 @@ class AsyncConnector:
         """Return a dedicated connection that waits for wake-up tokens in the list `key`."""
         self._bind()
         connection = LongPollConnection(
-            partial(self._follow, key), self._options, key, on_close=self._forget, unblock=self._unblock
+            partial(self._follow, key), self._options, key, on_close=self._forget, commands=self
         )
         self._dedicated[connection] = key
         return connection
@@ -316,9 +316,6 @@ class AsyncConnector:
 
     def _forget(self, connection: AsyncPubSub | LongPollConnection) -> None:
         self._dedicated.pop(connection, None)
-
-    async def _unblock(self, node: Address, client_id: int) -> bool:
-        return await self.command("CLIENT", "UNBLOCK", client_id, node=node) == 1
 
     def _bind(self) -> asyncio.AbstractEventLoop:
         """Return the running loop, after checking that this connector can be used on it."""

@@ -7,20 +7,23 @@ There are two ways to wait:
   in between is buffered and reported through a callback.
 - `run_blocking` has the server run a call at the end of the wait. The call either blocks by itself, like
   `EMQ.TAKE ... BLOCK`, or is pipelined behind a BLPOP. Its reply may contain claimed jobs, so the wait is never
-  abandoned. `wake` uses CLIENT UNBLOCK to make the server reply early.
+  abandoned. `wake` makes the server reply early. It pushes to a private list that each BLPOP also waits for, which works
+  through proxies without any rights over other clients. Only a call that blocks by itself needs CLIENT UNBLOCK.
 """
 
 import asyncio
 import math
 import os
+import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final, TypeAlias, TypeVar
+from functools import partial
+from typing import Final, Protocol, TypeVar
 
 from echomq.connector.address import Address
 from echomq.connector.aio.connection import AsyncConnection, PendingCall
 from echomq.connector.aio.reconnect import ConnectionFactory
-from echomq.connector.commands import command_call
+from echomq.connector.commands import CommandArg, command_call
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import pack
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError, UnexpectedReplyError
@@ -30,11 +33,17 @@ __all__ = ["LongPollConnection"]
 
 T = TypeVar("T")
 
-Unblock: TypeAlias = Callable[[Address, int], Awaitable[bool]]
-"""Runs CLIENT UNBLOCK for a client id on another connection to a node, and returns whether that client was blocked."""
+
+class CommandRunner(Protocol):
+    """Runs raw commands on another connection."""
+
+    async def command(self, *parts: CommandArg, key: bytes | None = None, node: Address | None = None) -> Reply:
+        """Run a command on `node` or on the owner of `key`."""
+        ...
+
 
 _CLOSE_TIMEOUT_S: Final = 0.5
-# CLIENT UNBLOCK can overtake the blocking call, so it is retried with exponential backoff.
+# An interrupt can overtake the blocking call, so it is retried with exponential backoff.
 _UNBLOCK_RETRY_S: Final = 0.005
 # The server measures timeouts from a cached time. This margin lets the local timeout expire first.
 _SLACK_MS: Final = 10
@@ -52,11 +61,12 @@ class LongPollConnection:
         key: bytes,
         *,
         on_close: "Callable[[LongPollConnection], None]",
-        unblock: Unblock,
+        commands: CommandRunner,
     ) -> None:
         self._key = key
-        self._unblock = unblock
-        self._blocked_call: tuple[Address, AsyncConnection, asyncio.Future[Reply]] | None = None
+        self._interrupt_key = b"%b:%b" % (key, secrets.token_hex(8).encode())
+        self._commands = commands
+        self._blocked_call: tuple[AsyncConnection, asyncio.Future[Reply], Callable[[], Awaitable[bool]]] | None = None
         self._interrupt_task: asyncio.Task[None] | None = None
         self._blpop_only_connection: AsyncConnection | None = None
         self._reply_timeout = options.reply_timeout_s
@@ -149,7 +159,9 @@ class LongPollConnection:
                 self._send_blpop(connection, block_ms, deadline_s)
             deadline_s = max(deadline_s, self._blpop_deadline_s)
         connection.submit(PendingCall(call, future, deadline_s, is_raw=False))
-        self._blocked_call = (self._node.address, connection, future)
+        is_native = call.transition.blocking
+        unblock = partial(self._unblock_client, self._node.address, connection) if is_native else self._end_blpop
+        self._blocked_call = (connection, future, unblock)
         try:
             reply = await future
         finally:
@@ -170,7 +182,7 @@ class LongPollConnection:
         if self._timeout is not None and not self._timeout.expired():
             self._timeout.reschedule(0)
         if self._blocked_call is not None and self._interrupt_task is None:
-            self._interrupt_task = asyncio.ensure_future(_interrupt_call(*self._blocked_call, self._unblock))
+            self._interrupt_task = asyncio.ensure_future(_interrupt_call(*self._blocked_call))
 
     async def close(self) -> bytes | None:
         """Close the connection within about a second. Idempotent, and does nothing in a forked child.
@@ -229,7 +241,7 @@ class LongPollConnection:
                 return
 
     def _send_blpop(self, connection: AsyncConnection, wait_ms: int, deadline_s: float) -> None:
-        command = pack((b"BLPOP", self._key, b"%d.%03d" % divmod(wait_ms, 1000)))
+        command = pack((b"BLPOP", self._key, self._interrupt_key, b"%d.%03d" % divmod(wait_ms, 1000)))
         connection.send_command(command, deadline=deadline_s, callback=self._handle_blpop_reply)
         self._blpop_connection, self._blpop_deadline_s, self._is_redirected = connection, deadline_s, False
 
@@ -241,12 +253,27 @@ class LongPollConnection:
                 pass  # Timed out, or unblocked by an operator or a failover.
             case ErrorReply(code=code) if code in CLUSTER_CODES:
                 self._is_redirected = True
+            case [self._interrupt_key, _]:
+                pass
             case [_, bytes(token)]:
                 self._token = token
                 if self._timeout is None and self._on_token is not None:
                     self._on_token()
             case _:
                 self._error = _reply_error(command_call((b"BLPOP", self._key)), reply)
+
+    async def _end_blpop(self) -> bool:
+        """Return whether the BLPOP was blocked. Both commands go in one write, so the list is never left behind."""
+        key, run = self._interrupt_key, self._commands.command
+        _, deleted = await asyncio.gather(run("LPUSH", key, 1, key=key), run("DEL", key, key=key))
+        return deleted == 0
+
+    async def _unblock_client(self, node: Address, connection: AsyncConnection) -> bool:
+        """Return whether the connection was blocked. Only RESP3 has native commands, and it reports the client id."""
+        info = connection.protocol.server_info
+        if info is None or info.client_id is None:
+            return False
+        return await self._commands.command("CLIENT", "UNBLOCK", info.client_id, node=node) == 1
 
     def _handle_disconnect(self) -> None:
         self._blpop_connection = None
@@ -258,16 +285,14 @@ class LongPollConnection:
 
 
 async def _interrupt_call(
-    node: Address, connection: AsyncConnection, reply: "asyncio.Future[Reply]", unblock: Unblock
+    connection: AsyncConnection, reply: "asyncio.Future[Reply]", unblock: Callable[[], Awaitable[bool]]
 ) -> None:
-    """End a blocked call with CLIENT UNBLOCK. If that fails, disconnect, which may lose the reply."""
-    info = connection.protocol.server_info
-    client_id = None if info is None else info.client_id
+    """End a blocked call. If that fails, disconnect, which may lose the reply."""
     delay_s = _UNBLOCK_RETRY_S
     with suppress(EchoMQError, TimeoutError):
         async with asyncio.timeout(_CLOSE_TIMEOUT_S):
-            while client_id is not None and not reply.done():
-                if await unblock(node, client_id):
+            while not reply.done():
+                if await unblock():
                     delay_s = _CLOSE_TIMEOUT_S
                 await asyncio.wait([reply], timeout=delay_s)
                 delay_s *= 2
