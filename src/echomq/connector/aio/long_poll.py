@@ -7,8 +7,8 @@ There are two ways to wait:
   in between is buffered and reported through a callback.
 - `run_blocking` has the server run a call at the end of the wait. The call either blocks by itself, like
   `EMQ.TAKE ... BLOCK`, or is pipelined behind a BLPOP. Its reply may contain claimed jobs, so the wait is never
-  abandoned. `wake` makes the server reply early. It pushes to a private list that each BLPOP also waits for, which works
-  through proxies without any rights over other clients. Only a call that blocks by itself needs CLIENT UNBLOCK.
+  abandoned. `wake` makes the server reply early. It pushes to a private list that each BLPOP also waits for, which
+  needs no rights over other clients. Only a call that blocks by itself needs CLIENT UNBLOCK.
 """
 
 import asyncio
