@@ -1,4 +1,4 @@
-"""Long polling with the native module: shutdown, crashes, fallback to parking and due jobs.
+"""Long polling with and without the native module: shutdown, crashes, fallback to parking and due jobs.
 
 Where `poll_interval` is an hour, a job that the server fails to deliver times the test out.
 """
@@ -24,10 +24,8 @@ from tests.support.servers import RealServer, built_module, valkey_server
 from tests.support.unloading import assert_server_survives, unload
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, running_worker, wait_for_counts, worker_process
 
-pytestmark = [
-    pytest.mark.usefixtures("with_module"),
-    pytest.mark.parametrize("with_module", ["module"], indirect=True, scope="session"),
-]
+pytestmark = pytest.mark.usefixtures("with_module")
+module_only = pytest.mark.parametrize("with_module", ["module"], indirect=True, scope="session")
 
 
 class RecordingHandler:
@@ -90,6 +88,7 @@ async def test_stopping_while_jobs_arrive_loses_no_job_or_attempt(
     assert [row for row in pending if row.attempts != row.uncounted] == []
 
 
+@module_only
 async def test_stops_without_client_unblock_permission(server: RealServer, queue: str, probe: ServerProbe) -> None:
     await probe.client.command("ACL", "SETUSER", "restricted", "on", ">secret", "~*", "&*", "+@all", "-client|unblock")
     async with EchoMQ(server.url.replace("unix://", "unix://restricted:secret@")) as app:
@@ -166,6 +165,7 @@ async def test_worker_suspended_past_lease_does_not_run_delivered_job(
 
 
 @pytest.mark.slow
+@module_only
 async def test_worker_adapts_when_module_is_unloaded_and_reloaded(queue: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "echomq.connector")
     module, recorder = built_module(), RecordingHandler()
@@ -217,6 +217,7 @@ async def blocking_disabled(client: AsyncConnector) -> AsyncIterator[None]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("paused", [False, True])
+@module_only
 async def test_disabled_blocking_costs_no_more_than_parking(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe, paused: bool
 ) -> None:
@@ -243,6 +244,7 @@ async def test_disabled_blocking_costs_no_more_than_parking(
     assert len(fetches) <= 2 * (intervals + 1)
 
 
+@module_only
 async def test_parks_without_permission_for_native_take(server: RealServer, queue: str, probe: ServerProbe) -> None:
     await probe.client.command("ACL", "SETUSER", "scripts", "on", ">secret", "~*", "&*", "+@all", "-emq.take")
     recorder = RecordingHandler()
@@ -256,6 +258,7 @@ async def test_parks_without_permission_for_native_take(server: RealServer, queu
         assert worker.stats.errors == 0
 
 
+@module_only
 async def test_long_polling_workers_are_served_before_parked_ones(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
@@ -300,6 +303,7 @@ async def test_delayed_job_starts_on_time_despite_coarse_server_timer(
     assert sorted(late_ms)[len(late_ms) // 4] < 20, late_ms
 
 
+@module_only
 async def test_maintenance_runs_on_paused_queue(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     jobs, recorder = app.ajobs(queue), RecordingHandler()
     await jobs.pause()
@@ -314,6 +318,7 @@ async def test_maintenance_runs_on_paused_queue(app: EchoMQ, queue: str, probe: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("poll_interval", "promote_interval"), [(0.1, 3600), (3600, 0.05)], ids=["poll", "promote"])
+@module_only
 async def test_job_due_after_resume_is_run(
     app: EchoMQ, queue: str, probe: ServerProbe, poll_interval: float, promote_interval: float
 ) -> None:

@@ -10,6 +10,7 @@ from echomq.protocol import Failed, Token
 from echomq.tasks import BatchItem
 from tests.faults.worker import task_samples as samples
 from tests.integration.worker.helpers import enqueue, poll_until
+from tests.support.server_probe import open_probe
 from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
@@ -45,6 +46,35 @@ async def test_full_worker_leaves_the_jobs_of_its_other_queue_to_an_idle_one(
                     assert [await job.aresult(timeout=WAIT_TIMEOUT_S) for job in jobs] == [1] * 8
             finally:
                 gate.set()
+
+
+@pytest.mark.slow
+async def test_worker_that_fills_up_during_a_long_poll_releases_what_it_returns(
+    server: RealServer, app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("echomq.worker.run_queue._MAX_CHECKS", 10**6)  # The release must not depend on that rule.
+    other, gate = f"{queue}-other", asyncio.Event()
+
+    @app.task(queue=queue)
+    async def occupy() -> None:
+        await gate.wait()
+
+    @app.task(queue=other, max_attempts=1)
+    async def attempt(ctx: Context) -> int:
+        return ctx.attempt
+
+    worker = Worker(app, [queue, other], options=fast_options(concurrency=4, poll_interval=1800))
+    async with open_probe(server) as probe, running_worker(worker):
+        try:
+            await probe.wait_for_blocked(2)
+            await occupy.aenqueue_many([()] * 4)
+            await poll_until(lambda: worker.running == 4)
+            jobs = await attempt.aenqueue_many([()] * 3)
+            await poll_until(lambda: worker.stats.released > 0)
+            await wait_for_counts(app.ajobs(other), pending=3, active=0)
+        finally:
+            gate.set()
+        assert [await job.aresult(timeout=WAIT_TIMEOUT_S) for job in jobs] == [1] * 3
 
 
 @pytest.mark.slow
