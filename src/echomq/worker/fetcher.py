@@ -9,7 +9,7 @@ Each iteration waits for free slots and claims a batch of jobs. The reply determ
     empty or paused              long poll, or else park and then fetch
     error or no progress         back off, then fetch again
 
-A wake-up token reaches only one worker, so it must never be dropped. Its count is sent with the next fetch, and the
+A wake-up token reaches only one worker, so it must never be dropped. Its unused count goes with the next fetch, and the
 server wakes other workers for the jobs that remain. A worker that has no free slots or is shutting down returns the
 token instead. If a token is lost anyway, for example in a crash, `poll_interval` bounds the delay.
 
@@ -315,9 +315,8 @@ class Fetcher(Service):
             self._slots.fetch_finished(is_backlogged=True)
             return
         is_prefetch = self._slots.is_prefetching()
-        await self._fetch(
-            min(free, MAX_BATCH_SIZE if is_prefetch else self._capacity.max_batch), is_prefetch=is_prefetch
-        )
+        size = min(free, MAX_BATCH_SIZE if is_prefetch else self._capacity.max_batch)
+        await self._fetch(size, is_prefetch=is_prefetch)
 
     async def _fetch(self, size: int, *, is_prefetch: bool) -> None:
         slots, expiry = self._slots, None
@@ -381,17 +380,17 @@ class Fetcher(Service):
 
     async def _handle_pipelined_reply(self, verdict: Taken | Paused, request: _FetchRequest) -> None:
         """Handle a fetch that ran behind a BLPOP, and so was told neither of the token nor of the time it waited."""
-        request.wakeups = self._waiter.take_buffered_wakeup() or NOT_WOKEN
-        if (
-            isinstance(verdict, Taken)
-            and verdict.jobs
-            and self._clock.monotonic_ms() - request.sent_ms > self._lease_ms // 3
-        ):
+        wakeups = request.wakeups = self._waiter.take_buffered_wakeup() or NOT_WOKEN
+        if not (isinstance(verdict, Taken) and verdict.jobs):
+            await self._handle_reply(verdict, request, waited_ms=None)
+            return
+        if self._clock.monotonic_ms() - request.sent_ms > self._lease_ms // 3:
             await self._renew_leases(verdict, request)
         await self._handle_reply(verdict, request, waited_ms=None)
-        if isinstance(verdict, Taken) and verdict.more and verdict.jobs:
-            unused = parse_wakeup_count(request.wakeups) - len(verdict.jobs)
-            self._wakeups = b"%d" % unused if unused > 0 else NOT_WOKEN if request.wakeups == NOT_WOKEN else b""
+        if verdict.more and wakeups == NOT_WOKEN:
+            self._wakeups = NOT_WOKEN
+        elif verdict.more and (unused := parse_wakeup_count(wakeups) - len(verdict.jobs)) > 0:
+            self._wakeups = b"%d" % unused
 
     async def _renew_leases(self, verdict: Taken, request: _FetchRequest) -> None:
         """Restart leases that would otherwise have to be counted from the beginning of a long wait."""

@@ -263,7 +263,7 @@ class LongPollConnection:
                 self._error = _reply_error(command_call((b"BLPOP", self._key)), reply)
 
     async def _end_blpop(self) -> bool:
-        """Return whether the BLPOP was blocked. Both commands go in one write, so the list is never left behind."""
+        """Return whether the BLPOP was blocked. Both commands go in one write, so that the list is not left behind."""
         key, run = self._interrupt_key, self._commands.command
         _, deleted = await asyncio.gather(run("LPUSH", key, 1, key=key), run("DEL", key, key=key))
         return deleted == 0
