@@ -1,10 +1,12 @@
 -- plan_equal_turns does the work of plan_any_turns for a queue whose flat set is empty, as long as each turn is one
 -- job. `groups` is the front of the ring.
 --
--- Returns nil if it finds a retry or any inconsistency, or if a limit or weight makes a difference to a lane that it
--- serves. The settings of other lanes do not matter.
+-- Returns nil if it finds a retry or any inconsistency, or if the weight of a lane that it serves makes a difference.
+-- The settings of other lanes do not matter.
 --@use parse_counter
 --@use load_candidate
+--@use adjust_in_flight
+--@use load_lane_limits
 local function plan_equal_turns(base, ring_key, groups, capacity, is_plain)
   local call, is_ring_longer = redis.call, #groups > capacity
   groups[capacity + 1] = nil
@@ -46,7 +48,7 @@ local function plan_equal_turns(base, ring_key, groups, capacity, is_plain)
       end
     end
     served = served + 1
-    if not ids[served] or (ids[served + 1] and (served == lane.room or lane.has_weight)) then
+    if not ids[served] or (ids[served + 1] and lane.has_weight) then
       return nil
     end
     local job, fresh = load_candidate(base, ids[served], lane.group, lane.group, invalid)
@@ -54,7 +56,7 @@ local function plan_equal_turns(base, ring_key, groups, capacity, is_plain)
       return nil
     end
     jobs[taken], lane.ids, lane.served = job, ids, served
-    if ids[served + 1] then
+    if ids[served + 1] and served < lane.room then
       total = total + 1
       turns[total] = lane
     end
@@ -66,10 +68,11 @@ local function plan_equal_turns(base, ring_key, groups, capacity, is_plain)
     for i = 1, count do
       local lane = turns[i]
       call('ZREM', lane.key, unpack(lane.ids, 1, lane.served))
-      counts[2 * i - 1], counts[2 * i] = lane.group, lane.in_flight + lane.served
-      if lane.throttle then
-        lane.throttle.spend(lane.served)
-        lane.throttle.save()
+      adjust_in_flight(lane, lane.served)
+      counts[2 * i - 1], counts[2 * i] = lane.group, lane.in_flight
+      if lane_limits then
+        lane.depth = #lane.ids - lane.served -- A lower bound, which is 0 only if the lane is empty.
+        lane_limits.flush(lane, math.min(lane.depth, lane.room - lane.served))
       end
     end
     if count < 64 then
