@@ -331,6 +331,8 @@ class Fetcher(Service):
                 self.status.last_fetch_ms = self._clock.monotonic_ms()
                 await self._limits.store(self._jobs.queue, self._jobs.keys.shard)
                 self._has_stored_limits = True
+            if not is_prefetch:
+                await self._run_queue.send_acks()
             request = self._new_request(size, self._poll_interval_ms, is_prefetch=is_prefetch)
             verdict = await self._jobs.take(
                 lease_ms=self._lease_ms,
@@ -449,7 +451,7 @@ class Fetcher(Service):
         if verdict.jobs:
             self._deliver(verdict, request, waited_ms)
         self.status.is_idle = len(verdict.jobs) < request.size and not verdict.more
-        self._slots.fetch_finished(is_backlogged=not self.status.is_idle and not verdict.full)
+        self._slots.fetch_finished(is_backlogged=verdict.more)
         if verdict.jobs and not (verdict.more and self._capacity.free() >= self._capacity.min_batch):
             await asyncio.sleep(0)  # the next fetch is not urgent, so let the handlers start first
         if self.status.is_idle:

@@ -230,6 +230,10 @@ class RunQueue:
             free = max(free, self.batcher.remaining_capacity)
         return self._limit(free)
 
+    async def send_acks(self) -> None:
+        """Send acknowledgements ahead of a fetch. Until then, their jobs count toward concurrency limits."""
+        await self._acker.end_batch_window()
+
     def wake_fetcher(self) -> None:
         """Notify the fetcher that `free` may have increased."""
         self.capacity.slot_freed(is_last=not (self.executor.running or self.waiting or self.slots.is_used_by_others()))

@@ -9,6 +9,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -93,6 +94,25 @@ async def test_jobs_that_waited_in_the_worker_do_not_start_together(
         await wait_for_counts(app.ajobs(queue), completed=count)
     for number, at in enumerate(starts):
         assert number <= (at - opened_at + 0.005) / period_s
+
+
+@pytest.mark.parametrize("lane", [None, "acme"])
+async def test_fetch_does_not_overtake_the_acks_that_free_a_concurrency_limit(
+    app: EchoMQ, queue: str, lane: str | None
+) -> None:
+    may_finish = asyncio.Event()
+
+    @app.task(queue=queue)
+    async def run(*, is_long: bool) -> None:
+        if is_long:  # While it runs, the acks of the others wait for the batch window.
+            await may_finish.wait()
+
+    app.limits(queue, concurrency=None if lane else 2, lane_concurrency=2 if lane else None)
+    for number in range(6):
+        await run.options(lane=lane).aenqueue(is_long=number == 0)
+    async with running_worker(Worker(app, queue, options=replace(without_polling(2), batch_window=600))):
+        await wait_for_counts(app.ajobs(queue), completed=5)
+        may_finish.set()
 
 
 async def test_limited_and_returned_jobs_keep_their_priority_and_place(app: EchoMQ, queue: str) -> None:

@@ -21,6 +21,7 @@ from typing import Final, Protocol, assert_never
 
 from msgspec import Struct
 
+from echomq._utils.aio import wait_event
 from echomq._utils.backoff import ExponentialBackoff, backoff_delay_ms
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.log_throttle import LogThrottle
@@ -157,6 +158,7 @@ class Acker(Service):
         self._in_flight = 0
         self._unsent_pauses: set[PendingAck] = set()
         self._flush_due = asyncio.Event()
+        self._flush_started = asyncio.Event()
         self._flush_timer: asyncio.TimerHandle | None = None
         self._window_s = inf
         self._backoff = ExponentialBackoff(rng, initial_ms=_INITIAL_BACKOFF_MS, max_ms=MAX_OUTAGE_BACKOFF_MS)
@@ -193,6 +195,13 @@ class Acker(Service):
         elif is_last or self._window_s > self._batch_window_s:
             may_wait = self._delay is not None and not ack.rejections and self._delay.admit(ack.job, ack.action)
             self._flush_within(MAX_ACK_DELAY_S if may_wait else 0 if is_last else self._batch_window_s)
+
+    async def end_batch_window(self) -> None:
+        """Send the acks that are waiting for `batch_window` now. Wait until they are sent, but no longer than that."""
+        if self._queued and self._window_s <= self._batch_window_s:
+            self._flush_within(0)
+            self._flush_started.clear()
+            await wait_event(self._flush_started, self._batch_window_s)
 
     def stop(self) -> None:
         """Send the remaining acks and then exit."""
@@ -232,6 +241,7 @@ class Acker(Service):
         if self._queued:
             self._flush_due.set()
         self._in_flight = len(batch)
+        self._flush_started.set()
         self._listener.acks_sending(batch)
         try:
             failed = await self._send_batch(batch)

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final, cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.connector.aio.long_poll import LongPollConnection
@@ -124,7 +124,13 @@ class FetchHarness:
             WorkerOptions(concurrency=slots, batch_window=batch_window_ms / 1000, poll_interval=poll_interval, lease=5),
             self.stats,
             cast("maintenance.Maintenance", self.maintenance),
-            Mock(slots=ExclusiveSlots(slots), capacity=self.capacity, is_blocked=False, add=self._on_claimed),
+            Mock(
+                slots=ExclusiveSlots(slots),
+                capacity=self.capacity,
+                is_blocked=False,
+                add=self._on_claimed,
+                send_acks=AsyncMock(),
+            ),
             status=FetchStatus(),
             session=Mock(create_long_poll=self._new_long_poll, has_discovery=False),
             clock=self.clock,
