@@ -69,7 +69,8 @@ class ThreadPool:
 
         The thread would otherwise wait until the event loop has nothing left to do.
         """
-        self._handover = handover = SimpleQueue()
+        handover: SimpleQueue[None] = SimpleQueue()
+        self._handover = handover
         try:
             if self._is_waking:
                 handover.get(timeout=_MAX_HANDOVER_S)

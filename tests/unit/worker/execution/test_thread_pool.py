@@ -142,7 +142,7 @@ async def test_hand_over_waits_for_the_thread_to_wake_up_but_not_for_the_call(
     monkeypatch.setattr(thread_pool, "_MAX_HANDOVER_S", 3600)
     pool.hand_over()
     await pool.run(lambda: None)
-    await wait_until(lambda: pool._idle)
+    await wait_until(lambda: bool(pool._idle))
     may_return = threading.Event()
     pool.submit(may_return.wait, None, lambda _timeout, _result: None)
     pool.hand_over()
