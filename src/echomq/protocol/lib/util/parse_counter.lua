@@ -2,8 +2,8 @@
 --
 -- In that range HINCRBY and DECR cannot fail, and Lua numbers stay exact even after adding a batch.
 local function parse_counter(text)
-  if text == '0' or text == '1' or (#text <= 15 and string.find(text, '^%-?[1-9]%d*$')) then
-    return text + 0 -- A third of the cost of tonumber.
+  if text == '0' or (#text <= 15 and string.find(text, '^%-?[1-9]%d*$')) then
+    return tonumber(text)
   end
   return nil
 end
