@@ -57,24 +57,31 @@ end
 local capacity = math.min(max_count, free_slots)
 
 -- Read the front of the flat set and of the ring, with one entry to spare, which tells whether more are waiting.
--- A queue is plain if it has none of the other keys, so that they need not be read one by one.
-local unread = call('EXISTS', pending_key, ring_key, wake_key,
+-- One EXISTS counts every key that could matter, and each of the two that is found is subtracted. If none is left, the
+-- queue is plain: it has no wake-up tokens, saved rotation, lane settings or scheduled jobs to read.
+local unread_keys = call('EXISTS', pending_key, ring_key, wake_key,
   base .. 'rota', base .. 'fresh_next', base .. 'throttled', base .. 'glimit', base .. 'gweight', base .. 'paused',
   base .. 'schedule', base .. 'schedules', base .. 'repeat')
-local ids = capacity > 0 and unread > 0 and call('ZRANGE', pending_key, '0', capacity) or {}
-unread = unread - (ids[1] and 1 or 0)
-local groups = capacity > 0 and unread > 0 and call('LRANGE', ring_key, '0', capacity) or {}
-local is_plain = unread == (groups[1] and 1 or 0)
+local ids = capacity > 0 and unread_keys > 0 and call('ZRANGE', pending_key, '0', capacity) or {}
+unread_keys = unread_keys - (ids[1] and 1 or 0)
+local groups = capacity > 0 and unread_keys > 0 and call('LRANGE', ring_key, '0', capacity) or {}
+unread_keys = unread_keys - (groups[1] and 1 or 0)
+local is_plain = unread_keys == 0
+
+-- The fronts show the order of the turns, unless a throttled lane is returning or an earlier take saved its position.
 local may_have_tokens, reopened, is_in_order = false, nil, true
 if not is_plain then
   --@use or_raise
-  --@use plan_reopen
   may_have_tokens = or_raise(try_read('LLEN', wake_key)) > 0
-  reopened = capacity > 0 and plan_reopen(base, now)
-  is_in_order = not reopened or (#reopened == 0 and call('EXISTS', base .. 'rota', base .. 'fresh_next') == 0)
+  if capacity > 0 then
+    --@use plan_reopen
+    reopened = plan_reopen(base, now)
+    is_in_order = #reopened == 0 and call('EXISTS', base .. 'rota', base .. 'fresh_next') == 0
+  end
 end
 
--- Choose the jobs. The first two planners return nil unless they arrive at the same result as the third.
+-- Choose the jobs. plan_any_turns describes the results. The first two planners are shortcuts, and return nil unless
+-- they arrive at the same ones.
 local jobs, has_backlog, commit, corrupt
 if is_in_order and not groups[1] then
   --@use plan_flat
@@ -89,6 +96,7 @@ if not jobs then
   may_have_tokens = true -- Its cleanup can push some.
 end
 
+-- Find how long the caller may park, if it is going to. This reads, so it has to precede the writes.
 local has_room = #jobs < free_slots
 local due, wait_ms, watch_until, watch = 0, 0, nil, nil
 if #jobs < max_count and not (has_room and has_backlog) then
