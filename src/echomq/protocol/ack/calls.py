@@ -263,11 +263,8 @@ def release(
     reports both to later attempts. With `held_ms`, the time since the claim, an unstarted job returns its rate limit
     tokens. Safe to retry: the second call returns `Stale`.
     """
-    flags: list[Arg] = [b"1" if unstarted else b"", b"1" if crashed else b""]
-    if unstarted and held_ms is not None:
-        flags.append(check_number("held_ms", held_ms))
-    while flags and flags[-1] == b"":  # The native command declines a call with arguments that it does not know.
-        flags.pop()
+    held = check_number("held_ms", held_ms) if unstarted and held_ms is not None else b""
+    flags = _optional_args(unstarted, crashed, held)
     return RELEASE.for_job(
         keys,
         job_id,
@@ -316,11 +313,16 @@ def delay(
     unknown: Arg = b""
     if unknown_deferrals is not None:
         unknown = check_number("unknown_deferrals", unknown_deferrals, minimum=1, maximum=MAX_ATTEMPTS_LIMIT)
-    args: list[Arg] = [job_id, check_token(token), mode, value]
-    args += b"1" if uncounted else b"", unknown, b"1" if unstarted else b"", b"1" if unbatched else b""
-    while args[-1] == b"":
+    args = (job_id, check_token(token), mode, value, *_optional_args(uncounted, unknown, unstarted, unbatched))
+    return DELAY.for_job(keys, job_id, args, partial(decode_delay, job_id))
+
+
+def _optional_args(*values: Arg | bool) -> list[Arg]:
+    """Encode flags, and omit the trailing empty arguments. A native command declines those that it does not know."""
+    args: list[Arg] = [b"1" if value is True else b"" if value is False else value for value in values]
+    while args and args[-1] == b"":
         args.pop()
-    return DELAY.for_job(keys, job_id, tuple(args), partial(decode_delay, job_id))
+    return args
 
 
 def decode_delay(job_id: JobId, reply: Reply) -> Delayed | Gone | Stale:
