@@ -13,6 +13,9 @@ A wake-up token reaches only one worker, so it must never be dropped. Its unused
 server wakes other workers for the jobs that remain. A worker that has no free slots or is shutting down returns the
 token instead. If a token is lost anyway, for example in a crash, `poll_interval` bounds the delay.
 
+`fetch/idle.py` describes the two ways to wait. A long poll is the normal one. The loop parks instead if it has no slot
+to spare, or if a `BLPOP` would have to end at a due time, which the server's timer is too coarse for.
+
 A long poll reserves no slots. Queues and shards that share slots therefore park unless there are enough for all of
 them, and release at once what a long poll returns after the slots have run out.
 """
@@ -33,6 +36,7 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client._async.queue.limits import AsyncLimitDeclarer
 from echomq.client.session import Session
+from echomq.connector.aio.long_poll import SERVER_TIMER_RESOLUTION_MS
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol import LongPollResult, Paused, Taken
 from echomq.protocol.claim.calls import MAX_PARK_MS, TAKE, TAKE_BLOCKING, take, take_blocking
@@ -62,9 +66,6 @@ _MAX_TOKEN_HOLD_MS: Final = 50
 # How often a worker with a backlog has the server wake parked workers. This recovers from a lost token, and from
 # clients that push a single token for many jobs.
 _BACKLOG_WAKEUP_INTERVAL_MS: Final = 100
-
-# The server may end a blocking call this much too late, so a long poll requests due times this much further ahead.
-_SERVER_TIMER_RESOLUTION_MS: Final = 100
 
 
 class _State(Enum):
@@ -281,9 +282,10 @@ class Fetcher(Service):
             await self._park(max(0, deadline_ms - self._clock.monotonic_ms()))
 
     async def _park(self, timeout_ms: float) -> None:
-        self._state = _State.PARKED
+        self._enter(_State.PARKED)
         self._wakeups = await self._waiter.park(self._due_timer.cap(timeout_ms))
-        self._state, self._skip_batching = _State.FETCHING, True
+        self._enter(_State.FETCHING)
+        self._skip_batching = True
         if self._wakeups == NOT_WOKEN:
             self._linger.reset()
             return
@@ -296,9 +298,9 @@ class Fetcher(Service):
 
     async def _linger_for(self, max_ms: float) -> None:
         if not self._is_due and not self.is_stopping:
-            self._state = _State.LINGERING
+            self._enter(_State.LINGERING)
             await self._linger.wait(max_ms)
-            self._state = _State.FETCHING
+            self._enter(_State.FETCHING)
 
     async def _back_off(self, delay_ms: float) -> None:
         self._enter(_State.BACKING_OFF)
@@ -354,15 +356,16 @@ class Fetcher(Service):
     async def _long_poll(self, size: int, connect_timeout_ms: float) -> bool:
         """Send a fetch that waits for jobs, and handle its reply. Return False if the worker has to park instead."""
         waiter = self._waiter
-        self._state = _State.PARKED  # until it is connected
+        self._enter(_State.PARKED)  # until it is connected
         if not await waiter.prepare_long_poll(TAKE, self._due_timer.cap(connect_timeout_ms)):
             return False
-        is_native = await waiter.prepare_long_poll(TAKE_BLOCKING, 0)
+        is_native = await waiter.prepare_long_poll(TAKE_BLOCKING, 0)  # It is connected now, so this does not wait.
         if not is_native and self._due_timer.remaining_ms is not None:
             return False  # No token marks the time when a rate limit admits a job, and a BLPOP would end too late.
-        self._state = _State.LONG_POLLING
-        park_ms = min(self._poll_interval_ms + _SERVER_TIMER_RESOLUTION_MS, MAX_PARK_MS)
-        block_ms = park_ms - _SERVER_TIMER_RESOLUTION_MS
+        self._enter(_State.LONG_POLLING)
+        # The wait may end late, so ask for due times that much further ahead.
+        park_ms = min(self._poll_interval_ms + SERVER_TIMER_RESOLUTION_MS, MAX_PARK_MS)
+        block_ms = park_ms - SERVER_TIMER_RESOLUTION_MS
         request = self._new_request(size, park_ms, is_long_poll=True)
         call = (partial(take_blocking, block_ms=block_ms) if is_native else take)(
             self._jobs.keys,
@@ -389,6 +392,7 @@ class Fetcher(Service):
         if self._clock.monotonic_ms() - request.sent_ms > self._lease_ms // 3:
             await self._renew_leases(verdict, request)
         await self._handle_reply(verdict, request, waited_ms=None)
+        # The server could not forward the unused wake-ups, so they go with the next fetch.
         if verdict.more and wakeups == NOT_WOKEN:
             self._wakeups = NOT_WOKEN
         elif verdict.more and (unused := parse_wakeup_count(wakeups) - len(verdict.jobs)) > 0:
@@ -431,7 +435,7 @@ class Fetcher(Service):
     async def _handle_reply(
         self, verdict: Taken | Paused | None, request: _FetchRequest, waited_ms: int | None
     ) -> None:
-        self._state = _State.FETCHING
+        self._enter(_State.FETCHING)
         self._record_success(has_backlog=isinstance(verdict, Taken) and verdict.more)
         self.status.is_queue_empty = not isinstance(verdict, Taken)
         if verdict is None:  # the long poll timed out

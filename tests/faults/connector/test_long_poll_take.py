@@ -315,7 +315,7 @@ async def test_unsupported_while_blpop_is_outstanding() -> None:
 
 @pytest.mark.slow
 async def test_deadline_is_block_time_plus_reply_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(long_poll, "_SERVER_TIMER_RESOLUTION_MS", 0)
+    monkeypatch.setattr(long_poll, "SERVER_TIMER_RESOLUTION_MS", 0)
 
     def silent(conn: ScriptedConnection) -> None:
         conn.handshake(module=True)

@@ -29,9 +29,12 @@ from echomq.connector.resp import pack
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError, UnexpectedReplyError
 from echomq.protocol.call import CLUSTER_CODES, Call, ErrorReply, Reply, Transition
 
-__all__ = ["LongPollConnection"]
+__all__ = ["SERVER_TIMER_RESOLUTION_MS", "LongPollConnection"]
 
 T = TypeVar("T")
+
+SERVER_TIMER_RESOLUTION_MS: Final = 100
+"""How much too late the server may end a blocking call."""
 
 
 class CommandRunner(Protocol):
@@ -47,7 +50,6 @@ _CLOSE_TIMEOUT_S: Final = 0.5
 _UNBLOCK_RETRY_S: Final = 0.005
 # The server measures timeouts from a cached time. This margin lets the local timeout expire first.
 _SLACK_MS: Final = 10
-_SERVER_TIMER_RESOLUTION_MS: Final = 100
 _REDIRECT_PAUSE_S: Final = 0.2
 
 
@@ -68,13 +70,13 @@ class LongPollConnection:
         self._commands = commands
         self._blocked_call: tuple[AsyncConnection, asyncio.Future[Reply], Callable[[], Awaitable[bool]]] | None = None
         self._interrupt_task: asyncio.Task[None] | None = None
-        self._blpop_only_connection: AsyncConnection | None = None
+        self._blpop_only_connection: AsyncConnection | None = None  # The server refuses to block its calls.
         self._reply_timeout = options.reply_timeout_s
         self._on_close = on_close
         self._on_token: Callable[[], None] | None = None
         self._token: bytes | None = None
         self._error: EchoMQError | None = None
-        self._blpop_connection: AsyncConnection | None = None
+        self._blpop_connection: AsyncConnection | None = None  # It has a BLPOP outstanding.
         self._blpop_deadline_s = 0.0
         self._timeout: asyncio.Timeout | None = None
         self._changed = asyncio.Event()
@@ -153,14 +155,15 @@ class LongPollConnection:
         if connection is None:
             raise DisconnectedError(f"{call.description} was not sent: not connected")
         future: asyncio.Future[Reply] = loop.create_future()
-        deadline_s = loop.time() + (block_ms + _SERVER_TIMER_RESOLUTION_MS) / 1000 + self._reply_timeout
-        if not call.transition.blocking:
+        deadline_s = loop.time() + (block_ms + SERVER_TIMER_RESOLUTION_MS) / 1000 + self._reply_timeout
+        unblock: Callable[[], Awaitable[bool]]
+        if call.transition.blocking:
+            unblock = partial(self._unblock_client, self._node.address, connection)
+        else:
             if self._blpop_connection is None:
                 self._send_blpop(connection, block_ms, deadline_s)
-            deadline_s = max(deadline_s, self._blpop_deadline_s)
+            unblock, deadline_s = self._end_blpop, max(deadline_s, self._blpop_deadline_s)
         connection.submit(PendingCall(call, future, deadline_s, is_raw=False))
-        is_native = call.transition.blocking
-        unblock = partial(self._unblock_client, self._node.address, connection) if is_native else self._end_blpop
         self._blocked_call = (connection, future, unblock)
         try:
             reply = await future
