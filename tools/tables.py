@@ -105,6 +105,7 @@ EXTENSION_KEYS = [
     ("bucket", "string", "The queue's [token bucket](limits.md#token-buckets); has a TTL"),
     ("bucket:<group>", "string", "A lane's token bucket; has a TTL"),
     ("watch", "string", "`<watcher> <time>`: the idle worker that waits for the next due time; has a TTL"),
+    ("wake:<random>", "list", "Ends one worker's [pipelined wait](claiming.md#waking-workers); deleted at once"),
     ("unique", "zset", "[Unique keys](unique.md); score is the time of the next check"),
     ("de:<did>:period", "string", "The job whose period holds a unique key; has a TTL"),
     ("schedules", "zset", "Schedule names; score is the next run, or `inf`"),
