@@ -50,6 +50,9 @@ class AckDelay:
             return False
         if (action.result is not None and job.result is not None) or job.step is not None:
             return False
+        # The check is too late for an occasional unique job, which would absorb duplicates after it has finished.
+        if job.request is not None and job.request.definition.unique is not None:
+            return False
         self._candidates += 1
         return self._clock.monotonic_ms() < self._allowed_until_ms
 
