@@ -162,6 +162,31 @@ def worker(
             " Defaults to 60 with Sentinel or Cluster, and to 0 otherwise.",
         ),
     ] = None,
+    batch_window: Annotated[
+        float,
+        typer.Option(
+            envvar="ECHOMQ_BATCH_WINDOW",
+            metavar="SECONDS",
+            help="How long acknowledgements and fetches may wait to form a batch."
+            " 0 also turns off the delay of up to 0.1 seconds for successful jobs that nothing waits for.",
+        ),
+    ] = _DEFAULTS.batch_window_ms / 1000,
+    poll_interval: Annotated[
+        float,
+        typer.Option(
+            envvar="ECHOMQ_POLL_INTERVAL",
+            metavar="SECONDS",
+            help="How often an idle worker fetches without being woken. New jobs wake it immediately.",
+        ),
+    ] = _DEFAULTS.poll_interval_ms / 1000,
+    report_interval: Annotated[
+        float,
+        typer.Option(
+            envvar="ECHOMQ_REPORT_INTERVAL",
+            metavar="SECONDS",
+            help="How often a busy worker reports its state and job counts, for `echomq top` and the dashboard.",
+        ),
+    ] = _DEFAULTS.report_interval_ms / 1000,
     max_attempts: Annotated[
         int, typer.Option(envvar="ECHOMQ_MAX_ATTEMPTS", help="Maximum attempts for jobs that do not set their own.")
     ] = _DEFAULTS.max_attempts,
@@ -223,6 +248,9 @@ def worker(
             shutdown_timeout=shutdown_timeout,
             lease=lease,
             failover_grace=failover_grace,
+            batch_window=batch_window,
+            poll_interval=poll_interval,
+            report_interval=report_interval,
             max_attempts=max_attempts,
             max_crashes=max_crashes,
             process_pool_size=process_pool_size,

@@ -17,7 +17,8 @@ __all__ = ["RuntimeConfig", "parse_queues", "parse_size"]
 
 
 _MAX_PROCESSES: Final = 256
-_MIN_STALL_MS_PER_QUEUE: Final = 5_000  # An idle worker polls one queue every two seconds.
+_MIN_STALL_MS: Final = 5_000
+_MIN_STALL_POLL_INTERVALS: Final = 2.5  # An idle worker fetches only once per interval.
 _CLEANUP_MARGIN_S: Final = 5.0  # For the final acknowledgements, lifespans and exit hooks.
 _KILL_MARGIN_S: Final = 1.0  # Lets a process that forces its own exit report first.
 _RELEASE_MARGIN_S: Final = 1.5  # For the supervisor to release the jobs of a killed process.
@@ -57,7 +58,7 @@ class RuntimeConfig:
         check_number("--processes", self.processes, minimum=1, maximum=_MAX_PROCESSES)
         check_number("--max-draining", self.max_draining, maximum=_MAX_PROCESSES)
         to_ms("--drain-timeout", self.drain_timeout, minimum=1)
-        to_ms("--health-stall", self.health_stall, minimum=_MIN_STALL_MS_PER_QUEUE)
+        to_ms("--health-stall", self.health_stall, minimum=_MIN_STALL_MS)
         for flag, port in (("--health-port", self.health_port), ("--metrics-port", self.metrics_port)):
             if port is not None:
                 check_number(flag, port, maximum=65_535)
@@ -91,7 +92,8 @@ class RuntimeConfig:
 
     def stall_ms(self, poll_scale: int) -> int:
         """Return the liveness threshold for a worker whose poll interval is multiplied by `poll_scale`."""
-        return max(round(self.health_stall * 1000), poll_scale * _MIN_STALL_MS_PER_QUEUE)
+        poll_ms = poll_scale * self.options.poll_interval_ms
+        return round(max(self.health_stall * 1000, poll_ms * _MIN_STALL_POLL_INTERVALS))
 
 
 def parse_queues(text: str) -> dict[str, int]:

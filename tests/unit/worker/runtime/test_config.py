@@ -2,9 +2,14 @@
 
 import sys
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+import typer
+from typer.testing import CliRunner
 
+from echomq import WorkerOptions
+from echomq.cli.commands.worker import worker
 from echomq.errors import InvalidNameError, InvalidOptionError, ValidationError
 from echomq.worker import ShutdownPhase
 from echomq.worker.runtime.config import RuntimeConfig, parse_queues, parse_size
@@ -54,6 +59,18 @@ def test_rejects_out_of_range_settings(settings: dict[str, Any]) -> None:
 
 def test_stall_threshold_grows_with_queue_count() -> None:
     assert [RuntimeConfig(app="x:y").stall_ms(count) for count in (1, 6, 7, 100)] == [30_000, 30_000, 35_000, 500_000]
+
+
+def test_tuning_flags_reach_the_worker_and_its_liveness_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = Mock(return_value=0)
+    monkeypatch.setattr("echomq.cli.commands.worker.run_supervisor", run)
+    cli = typer.Typer()
+    cli.command()(worker)
+    flags = ["--batch-window", "0", "--poll-interval", "40", "--report-interval", "10"]
+    assert CliRunner().invoke(cli, ["x:y", *flags]).exit_code == 0
+    (config,) = run.call_args.args
+    assert config.options == WorkerOptions(batch_window=0, poll_interval=40, report_interval=10)
+    assert config.stall_ms(1) == 100_000
 
 
 def test_reload_requires_watchfiles(monkeypatch: pytest.MonkeyPatch) -> None:
