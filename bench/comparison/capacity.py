@@ -13,6 +13,10 @@ SHARD_COUNTS = (3, 4, 6, 12, 24, 48, 96, 192)  # These divide evenly; see docs/h
 # Measured by bench/capacity.py.
 JOB_BYTES = 510
 RESULT_BYTES = 160
+# The example of a plan that charges per command. Its jobs are too rare to share acknowledgements.
+DAILY_JOBS = 100_000
+WORKERS = 2
+UNDELAYED_FACTOR = 1.5  # Rounded up from the `steady-200` scenario with and without ECHOMQ_BATCH_WINDOW=0.
 
 
 def capacity_blocks(results: Results) -> dict[str, str]:
@@ -21,17 +25,35 @@ def capacity_blocks(results: Results) -> dict[str, str]:
     rows = {"Lua": flat, "Lua, 100 lanes": lanes, "Native module, 100 lanes": module}
     units = {"server_us": "ms", "worker_us": "ms", "client_bytes": "kB", "replication_bytes": "kB"}
     cells = (
-        (name, *(f"{_thousands(row, key):.2f} {unit}" for key, unit in units.items())) for name, row in rows.items()
+        (name, f"{row['commands']:.0f}", *(f"{_thousands(row, key):.2f} {unit}" for key, unit in units.items()))
+        for name, row in rows.items()
     )
-    costs = table(("Per job", "Server CPU", "Worker CPU", "Client traffic", "Replication"), cells, is_numeric=True)
+    headings = ("Per job", "Commands", "Server CPU", "Worker CPU", "Client traffic", "Replication")
+    costs = table(headings, cells, is_numeric=True)
     rate = round(0.5e6 / flat["server_us"], -2)
     return {
         "capacity-costs": (
             f"{costs}\n\nA primary runs all commands on one core. At half load, that is about {rate:,.0f} jobs per "
             f"second with Lua, or {rate * 86_400 / 1e6:,.0f} million a day."
         ),
+        "capacity-metered": _metered(flat, results.rows("idle", queue="echomq")[0]),
         "capacity-example": _example(lanes, module),
     }
+
+
+def _metered(job: Row, idle: Row) -> str:
+    per_job, per_worker = round(job["commands"] * UNDELAYED_FACTOR), round(idle["monthly_millions"])
+    for_jobs, for_workers = round(DAILY_JOBS * 30 * per_job / 1e6), WORKERS * per_worker
+    steps = (
+        (
+            f"{DAILY_JOBS:,} jobs a day",
+            f"{DAILY_JOBS:,} × 30 × {per_job} ({job['commands']:.0f} × {UNDELAYED_FACTOR})",
+            f"{for_jobs}",
+        ),
+        (f"{WORKERS} worker processes", f"{WORKERS} × {per_worker} million", f"{for_workers}"),
+        ("Total", "", f"{for_jobs + for_workers}"),
+    )
+    return table(("Example", "Calculation", "Million commands in 30 days"), steps, is_numeric=True)
 
 
 def _example(lua: Row, module: Row) -> str:
