@@ -15,6 +15,7 @@ enum {
     MAX_DROPPED_BATCHES = 1000,
     MAX_DIGITS = 15,
     STEPS_PER_LIMIT = 64,
+    MAX_JOBS_PER_STEP = 250, /* A step must add fewer batches than one call can drop. */
 };
 
 /* The numbers at the start of an entry of the `history` list. The totals include this batch and all earlier ones. */
@@ -160,9 +161,11 @@ void emq_append_history(struct emq_cmd *cmd, const struct emq_completed_job *job
     if (key != NULL && consume(RedisModule_Call(cmd->ctx, "RPUSH", "!ss", index, text)) > 0) {
         expire(cmd, index, limits.max_age_ms);
         consume(RedisModule_Call(cmd->ctx, "SET", "!sscl", key, records, "PXAT", emq_now(cmd) + limits.max_age_ms));
-        long long jobs_end = end_of_step(entry.total_jobs, limits.max_jobs);
+        long long step_basis = MAX_JOBS_PER_STEP * STEPS_PER_LIMIT;
+        if (limits.max_jobs < step_basis) step_basis = limits.max_jobs;
+        long long jobs_end = end_of_step(entry.total_jobs, step_basis);
         long long bytes_end = end_of_step(entry.total_bytes, limits.max_bytes);
-        if (is_first || jobs_end != end_of_step(last.total_jobs, limits.max_jobs) ||
+        if (is_first || jobs_end != end_of_step(last.total_jobs, step_basis) ||
             bytes_end != end_of_step(last.total_bytes, limits.max_bytes)) {
             drop_old_batches(cmd, index, jobs_end - limits.max_jobs, bytes_end - limits.max_bytes);
         }

@@ -137,6 +137,13 @@ def test_limits_hold_between_trims(case: Case, limit: dict[str, int]) -> None:
             assert 64 <= len(stored_batches(case)) <= 66
 
 
+def test_large_limits_are_trimmed_before_more_batches_arrive_than_one_call_can_drop(case: Case) -> None:
+    expired = b"250 250 250 1 1 %b " % J2.encode()
+    case.given(case.seed().active(J1, 1, expires=1).list_items(case.keys.history, expired))
+    complete(case, [J1], max_jobs=10**6)
+    assert stored_batches(case) == [251]
+
+
 def test_batches_expire_without_further_writes(case: Case) -> None:
     given_active(case, J1, J2, J3)
     complete(case, [J1], b"secret")

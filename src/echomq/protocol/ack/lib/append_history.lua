@@ -2,6 +2,7 @@
 --
 -- Entries hold running totals, so the size of the history is the difference between its two ends. Each total is rounded
 -- up to a step of 1/64 of its limit. Trimming makes room for the whole step, so it is only needed when a new one begins.
+-- A step has at most 250 jobs, so that it adds fewer batches than one trim can drop.
 --@use format_int
 --@use parse_batch
 local function append_history(base, ids, records, max_jobs, max_bytes, max_age_ms)
@@ -23,7 +24,7 @@ local function append_history(base, ids, records, max_jobs, max_bytes, max_age_m
   pcall('PEXPIRE', index_key, ttl)
   pcall('SET', index_key .. ':' .. number, records, 'PX', ttl)
 
-  local job_step, byte_step = math.ceil(max_jobs / 64), math.ceil(max_bytes / 64)
+  local job_step, byte_step = math.min(math.ceil(max_jobs / 64), 250), math.ceil(max_bytes / 64)
   local spare_jobs, spare_bytes = -total_jobs % job_step, -total_bytes % byte_step
   if not last_number or spare_jobs + #ids >= job_step or spare_bytes + bytes >= byte_step then
     --@use trim_history
