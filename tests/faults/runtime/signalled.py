@@ -65,6 +65,7 @@ async def stop_own_process(ctx: Context, gate: str, how: str) -> int:
     elif how == "cancel_all":
         for task in asyncio.all_tasks() - {asyncio.current_task()}:
             task.cancel()
+        return ctx.attempt  # The job has ended by the time that those tasks notice.
     elif how == "stop_loop":
         asyncio.get_running_loop().stop()
     else:

@@ -76,6 +76,7 @@ async def test_job_that_cancels_all_asyncio_tasks_counts_as_a_crash(
 ) -> None:
     job = await signalled.stop_own_process.aenqueue(str(gate), "cancel_all")
     async with start_signalled_worker(server) as worker:
+        await worker.wait_for_log(f"Job {job.job_id} was the only one running when the process crashed")
         with pytest.raises(JobFailedError):
             await job.aresult(timeout=WAIT_TIMEOUT_S)
     assert sum(line.startswith("started") for line in worker.out) == 1

@@ -155,7 +155,7 @@ class _WorkerProcess:
             await self._worker.arun(ctrl_c_raises=False)
 
     def _create_monitors(self) -> list[Monitor]:
-        monitors = [self._health.run(self._retire), self._tick()]
+        monitors = [self._health.run(self._retire), self._tick(), self._crash_if_cancelled()]
         if self._config.max_memory_bytes is not None:
             monitors.append(enforce_memory_limit(self._config.max_memory_bytes, self._reason))
         if self._app.session.sync.credentials is not None:
@@ -236,16 +236,23 @@ class _WorkerProcess:
         self._reason.request_stop(reason, WorkerExitCode.LIMIT_REACHED)
 
     async def _tick(self) -> None:
-        """Show the supervisor that the event loop is responsive. Crash if a job cancels all asyncio tasks."""
-        try:
-            while True:
-                self._table[TableField.LOOP_TICKS] += 1
-                self._table[TableField.BLOCKING_POSITION] = NO_POSITION
-                await asyncio.sleep(_TICK_S)
-        except asyncio.CancelledError:
-            if self._worker.running:  # A shutdown would release the job that did this, again and again.
-                self._timer.exit_now(["a job that has cancelled the worker's asyncio tasks"])
-            raise
+        """Show the supervisor that the event loop is responsive."""
+        while True:
+            self._table[TableField.LOOP_TICKS] += 1
+            self._table[TableField.BLOCKING_POSITION] = NO_POSITION
+            await asyncio.sleep(_TICK_S)
+
+    async def _crash_if_cancelled(self) -> None:
+        """Crash as soon as a job cancels all asyncio tasks, while the table still shows that job as running."""
+        worker, timer = self._worker, self._timer
+
+        class Sentinel(asyncio.Future[None]):
+            def cancel(self, msg: object = None) -> bool:
+                if worker.running:  # A shutdown would release the job that did this, again and again.
+                    timer.exit_now(["a job that has cancelled the worker's asyncio tasks"])
+                return super().cancel(msg)
+
+        await Sentinel()
 
     def _watch(self, loop: asyncio.AbstractEventLoop) -> None:
         """Record which job is blocking the event loop, and suspend the process along with the supervisor."""
