@@ -69,8 +69,6 @@ __all__ = ["Executor", "JobOwner", "WorkerResources"]
 _ASSIGN_SLOT, _EXIT = Event.ASSIGN_SLOT, Event.EXIT  # Looking up an enum member is slow in Python 3.11.
 _TASK_NAME: Final = "echomq-job"  # Cheaper than the numbered default.
 _TIME_SLICE_S: Final = 0.05
-# Short jobs then finish while their objects are still in the processor's cache, and replies are read in between.
-_STARTS_PER_ITERATION: Final = 32
 _JOBS_PER_EXTRA_CLAIM: Final = 10
 _LATE_REPORT_INTERVAL_S: Final = 2.0
 
@@ -229,9 +227,7 @@ class Executor:
     # From the slot to the handler
 
     def _start_new_jobs(self) -> None:
-        jobs, self._new_jobs = self._new_jobs[:_STARTS_PER_ITERATION], self._new_jobs[_STARTS_PER_ITERATION:]
-        if self._new_jobs:
-            self._loop.call_soon(self._start_new_jobs, context=self._context_vars)
+        jobs, self._new_jobs = self._new_jobs, []
         if self._late_report_timer is None:
             self._report_late_starts(set())
         time_slice_end = monotonic() + _TIME_SLICE_S  # Decoding can be slow, and may run user code.
