@@ -14,6 +14,8 @@ import contextvars
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
+from msgspec import Struct
+
 from echomq._utils.aio import create_lazy_task
 from echomq.tasks.batch import BatchPolicy
 from echomq.tasks.serialization.envelope import peek_task_name
@@ -26,8 +28,15 @@ __all__ = ["Batcher"]
 
 _MAX_OPEN_JOBS: Final = 10_000
 
-_Key = tuple[str, str | None, int | None, bool, int]
-"""What the jobs of a batch share: the task, the lane if it matters, the timeout, being retries, and the size."""
+
+class _Key(Struct, frozen=True, gc=False):
+    """What the jobs of a batch have in common."""
+
+    task_name: str
+    lane: str | None  # None unless the task is batched per lane
+    timeout_ms: int | None
+    are_retries: bool
+    max_size: int
 
 
 class Batcher:
@@ -78,7 +87,7 @@ class Batcher:
         if self._latest is None or self.preparing:
             return 0
         key = self._latest
-        return key[-1] - (len(self._open[key].jobs) if key in self._open else 0)
+        return key.max_size - (len(self._open[key].jobs) if key in self._open else 0)
 
     def jobs(self) -> Iterator[ActiveJob]:
         """Yield the jobs that are being prepared or are in an open batch."""
@@ -158,14 +167,14 @@ class Batcher:
         if job.earlier.unstarted_claims:
             self._overdue.add(key)
         max_open_jobs = self._options.concurrency * policy.max_size if policy.per_lane else _MAX_OPEN_JOBS
-        if len(batch.jobs) >= key[-1]:
+        if len(batch.jobs) >= key.max_size:
             self._close(key)
         elif self._open_jobs >= min(max_open_jobs, _MAX_OPEN_JOBS):
             self.flush_oldest()  # With many lanes, the worker would otherwise claim the whole backlog.
 
     def _close(self, key: _Key) -> None:
         batches = [batch := self._pop(key)]
-        if key[-2] and len(batch.jobs) > 1:
+        if key.are_retries and len(batch.jobs) > 1:
             batches.append(batch.split())
         for batch in batches:
             self._on_ready(batch)
@@ -189,4 +198,4 @@ def _key(job: ActiveJob) -> _Key:
     policy = _policy(job)
     is_alone = job.earlier.is_unbatched or (job.retries and job.is_last_attempt)
     max_size = 1 if is_alone else max(1, policy.max_size >> max(0, job.retries - 1))
-    return job.task_name, job.lane if policy.per_lane else None, job.timeout_ms, job.retries > 0, max_size
+    return _Key(job.task_name, job.lane if policy.per_lane else None, job.timeout_ms, job.retries > 0, max_size)
