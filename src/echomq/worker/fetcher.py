@@ -156,7 +156,7 @@ class Fetcher(Service):
 
         self._state = _State.FETCHING
         self._next_wait: _IdleWait | None = None
-        self._skip_batching = False  # whether one free slot is enough for the next iteration
+        self._skip_batching = False  # whether the next fetch is urgent enough to go with a single free slot
         self._is_due = False  # whether the due timer has fired and has not been acted on
         self._expects_job = False  # whether `expect_job` was called since the fetcher last caught up
         self._wakeups = b""  # sent with the next fetch: a wake-up count, NOT_WOKEN or nothing

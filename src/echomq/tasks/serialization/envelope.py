@@ -197,7 +197,8 @@ def replace_headers(payload: bytes, headers: Mapping[str, str], encoding: Encodi
 
 
 def peek_step(payload: bytes | None) -> StepLink | None:
-    """Return the workflow that a job belongs to, if any. Most other payloads are not even decoded."""
+    """Return the workflow that a job belongs to, if any."""
+    # The search saves decoding most payloads twice, which takes 14 us for 10 kB of structured arguments.
     if payload is None or payload.find(b"workflow") < 0:  # `in` is three times slower on bytes.
         return None
     try:
