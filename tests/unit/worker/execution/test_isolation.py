@@ -43,8 +43,9 @@ async def test_jobs_start_in_order_in_separate_tasks(harness: ExecutorHarness) -
     assert all(job.asyncio_task is None for job in jobs)
 
 
-async def test_single_job_starts_in_next_loop_iteration(harness: ExecutorHarness) -> None:
+async def test_single_job_starts_within_two_loop_iterations(harness: ExecutorHarness) -> None:
     job = harness.start(payload_for(harness.task("coroutine", lambda _: None)))
+    await asyncio.sleep(0)  # It is decoded and gets its task.
     await asyncio.sleep(0)
     assert job.is_resolved
 
@@ -127,23 +128,17 @@ async def test_custom_task_factory_does_not_start_jobs_early(harness: ExecutorHa
         loop.set_task_factory(None)
 
 
-async def test_job_is_released_if_other_code_cancels_its_task_before_it_starts(harness: ExecutorHarness) -> None:
-    job = harness.start(payload_for(harness.task("coroutine", lambda _: None)))
-    for task in asyncio.all_tasks() - {current_task()}:
-        task.cancel()
-    assert await harness.action_for(job) == ReleaseAction()
-    assert not job.has_started
-    assert not harness.executor.running
-
-
-async def test_jobs_started_together_are_released_if_other_code_cancels_their_tasks(harness: ExecutorHarness) -> None:
+@pytest.mark.parametrize("count", [1, 3])
+async def test_jobs_are_released_if_other_code_cancels_their_tasks_before_they_start(
+    harness: ExecutorHarness, count: int
+) -> None:
     payload = payload_for(harness.task("coroutine", lambda _: None))
-    harness.start(payload)
-    jobs = [harness.start(payload) for _ in range(3)]
+    jobs = [harness.start(payload) for _ in range(count)]
     await asyncio.sleep(0)
     for task in asyncio.all_tasks() - {current_task()}:
         task.cancel()
-    assert [await harness.action_for(job) for job in jobs] == [ReleaseAction()] * 3
+    assert [await harness.action_for(job) for job in jobs] == [ReleaseAction()] * count
+    assert not any(job.has_started for job in jobs)
     assert not harness.executor.running
 
 
