@@ -65,7 +65,7 @@ class WorkflowPump:
         self._active_until = -inf
 
         def is_quiet() -> bool:
-            return fetch.is_queue_empty and not running and monotonic() > self._active_until
+            return not (fetch.has_backlog or running) and monotonic() > self._active_until
 
         periodic = partial(
             PeriodicService,

@@ -1,0 +1,32 @@
+"""Tests for when a worker checks a queue's workflows."""
+
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from echomq.protocol.keys import QueueKeys
+from echomq.worker.options import WorkerOptions
+from echomq.worker.services.workflows import WorkflowPump
+from echomq.worker.stats import FetchStatus, WorkerStats
+from tests.support.fakes import FixedRandom
+from tests.unit.worker.helpers import ManualLoopTime
+
+
+@pytest.mark.parametrize("has_backlog", [False, True])
+async def test_checks_end_with_the_last_job(has_backlog: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    time = ManualLoopTime(monkeypatch)
+    workflows = Mock(keys=QueueKeys("q"), pump=AsyncMock(return_value=0), sweep=AsyncMock(return_value=0))
+    # The fetch that claimed the job is the latest one until the next poll.
+    fetch = FetchStatus(is_idle=not has_backlog, is_queue_empty=False, has_backlog=has_backlog)
+    pump = WorkflowPump(workflows, WorkerOptions(), WorkerStats(), fetch, (), rng=FixedRandom(0.5), outage=Mock())
+    for service in pump.services:
+        service.start()
+    await time.advance(0)
+    workflows.reset_mock()
+
+    pump.record_acks(has_steps=False)
+    for _ in range(5):
+        await time.advance(1_001)
+    await pump.close(timeout_ms=60_000)
+
+    assert (workflows.pump.await_count, workflows.sweep.await_count) == ((5, 5) if has_backlog else (1, 0))
