@@ -23,7 +23,7 @@ from msgspec import Struct
 
 from echomq.connector.handshake import Command, HandshakeSettings, ServerInfo, handshake
 from echomq.errors import ClosedError, EchoMQError, OverloadedError, ProtocolError, UnexpectedHelloError
-from echomq.protocol.call import ErrorReply, Reply
+from echomq.protocol.call import ErrorReply, Reply, encode_args
 
 __all__ = [
     "ASKING",
@@ -77,10 +77,7 @@ class Unanswered(Generic[Entry]):
 def pack(command: Sequence[bytes | str | int]) -> bytes:
     """Encode a command as RESP."""
     # hiredis crashes if a signal handler raises while it is converting an integer, so convert them here.
-    parts = [
-        b"%d" % part if type(part) is int else part.encode() if isinstance(part, str) else part for part in command
-    ]
-    return hiredis.pack_command(tuple(parts))  # type: ignore[arg-type, no-any-return] # The stub is wrong.
+    return hiredis.pack_command(tuple(encode_args(command)))  # type: ignore[arg-type, no-any-return] # wrong stub
 
 
 class RespProtocol(Generic[Entry]):
@@ -131,6 +128,11 @@ class RespProtocol(Generic[Entry]):
     def pending(self) -> Collection[Entry]:
         """A live, read-only view of the entries awaiting a reply, oldest first."""
         return self._in_flight
+
+    @property
+    def has_output(self) -> bool:
+        """Whether `data_to_send` would return anything."""
+        return bool(self._out)
 
     @property
     def is_idle(self) -> bool:

@@ -193,7 +193,7 @@ class Call(Struct, Generic[Verdict_co], frozen=True, gc=False):
             raise reply_error(self.transition, self.subject, reply) from None
 
 
-def encode_args(args: Iterable[Arg]) -> list[bytes]:
+def encode_args(args: Iterable[Arg | str]) -> list[bytes]:
     """Return command arguments as the server receives them."""
     return [arg if isinstance(arg, bytes) else arg.encode() if isinstance(arg, str) else b"%d" % arg for arg in args]
 

@@ -416,7 +416,8 @@ class AsyncConnection(asyncio.Protocol):
             self._close_transport()
         else:
             self._update_readiness()
-            self._flush()
+            if protocol.has_output:
+                self._flush()
 
     def _update_readiness(self) -> None:
         if self.ready.done():

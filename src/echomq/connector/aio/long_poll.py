@@ -252,16 +252,16 @@ class LongPollConnection:
         self._blpop_connection = None
         self._changed.set()
         match reply:
+            case [self._interrupt_key, _]:
+                pass
+            case [_, token] if isinstance(token, bytes):
+                self._token = token
+                if self._timeout is None and self._on_token is not None:
+                    self._on_token()
             case None | ErrorReply(code="UNBLOCKED"):
                 pass  # Timed out, or unblocked by an operator or a failover.
             case ErrorReply(code=code) if code in CLUSTER_CODES:
                 self._is_redirected = True
-            case [self._interrupt_key, _]:
-                pass
-            case [_, bytes(token)]:
-                self._token = token
-                if self._timeout is None and self._on_token is not None:
-                    self._on_token()
             case _:
                 self._error = _reply_error(command_call((b"BLPOP", self._key)), reply)
 
