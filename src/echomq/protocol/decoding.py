@@ -57,7 +57,7 @@ def decode_bytes(reply: Reply) -> bytes:
 
 def decode_int(reply: Reply) -> int:
     """Decode an integer reply or a decimal string."""
-    if isinstance(reply, int) and not isinstance(reply, bool):
+    if type(reply) is int:
         return reply
     try:
         return int(decode_bytes(reply))

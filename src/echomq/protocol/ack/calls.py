@@ -108,7 +108,12 @@ def complete_many(keys: QueueKeys, items: Sequence[Completion]) -> Call[tuple[Co
 
     A `Corrupt` job is left unchanged; calling `complete` on it raises an error that names the key. Safe to retry.
     """
-    return _complete_batch(COMPLETE_MANY, keys, items, [])
+    return _complete_batch(COMPLETE_MANY, keys, list(map(_check_completion, items)), [])
+
+
+def _check_completion(item: Completion) -> Completion:
+    _encode_result(item.result, item.result_ttl_ms)
+    return Completion(JobId.parse(item.job_id), check_token(item.token), item.result, item.result_ttl_ms)
 
 
 COMPLETE_RECORDED = Transition(
@@ -127,7 +132,7 @@ def complete_recorded(
 
     Args:
         keys: The queue's keys.
-        items: The jobs to complete.
+        items: The jobs to complete. Only the server validates them, since a worker builds them from its claims.
         records: The details of all the jobs, which the server does not interpret. If empty, only receipts are written.
         retention: The limits of the history.
     """
@@ -145,18 +150,10 @@ def _complete_batch(
     transition: Transition, keys: QueueKeys, items: Sequence[Completion], args: list[Arg]
 ) -> Call[tuple[_CompleteVerdict, ...]]:
     check_batch("completions", items)
-    job_ids: list[JobId] = []
     for item in items:
-        job_id = JobId.parse(item.job_id)
-        job_ids.append(job_id)
-        args += (job_id, check_token(item.token), *_encode_result(item.result, item.result_ttl_ms))
-    return Call(
-        transition,
-        (keys.active, keys.base),
-        args,
-        partial(_decode_complete_batch, tuple(job_ids)),
-        keys.queue,
-    )
+        args += (item.job_id, item.token, b"" if item.result_ttl_ms is None else item.result_ttl_ms, item.result or b"")
+    decode = partial(_decode_complete_batch, tuple([item.job_id for item in items]))
+    return Call(transition, (keys.active, keys.base), args, decode, keys.queue)
 
 
 def _decode_complete_batch(job_ids: tuple[JobId, ...], reply: Reply) -> tuple[_CompleteVerdict, ...]:

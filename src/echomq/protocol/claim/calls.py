@@ -274,7 +274,7 @@ def _decode_take(reply: Reply) -> Taken | Paused:
                 full=status == b"full",
                 due=due == 1,
                 wait_ms=decode_int(wait),
-                corrupt=decode_job_ids(corrupt),
+                corrupt=() if corrupt == [] else decode_job_ids(corrupt),
             )
         case [b"paused"]:
             return Paused()
@@ -306,8 +306,9 @@ def wake(keys: QueueKeys, *, wakeups: int, watcher: str | None = None) -> Call[b
 def _decode_claimed(reply: Reply) -> Claimed:
     """Decode `[id, payload, token, group]`. An empty group means the flat set."""
     match reply:
-        case [job_id, (bytes() | None) as payload, token, group]:
-            return Claimed(decode_job_id(job_id), payload, Token(decode_int(token)), decode_text(group) or None)
+        case [job_id, payload, token, group] if type(job_id) is bytes and (type(payload) is bytes or payload is None):
+            lane = None if group == b"" else decode_text(group)
+            return Claimed(JobId.from_server(job_id), payload, Token(decode_int(token)), lane)
         case _:
             raise MalformedReplyError
 
