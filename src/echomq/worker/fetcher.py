@@ -379,7 +379,7 @@ class Fetcher(Service):
         result = await waiter.long_poll(call, block_ms)
         if isinstance(result, LongPollResult):
             await self._handle_reply(result.verdict, request, result.waited_ms)
-        elif isinstance(result, Taken | Paused):
+        elif isinstance(result, (Taken, Paused)):
             await self._handle_pipelined_reply(result, request)
         return result is not None
 
@@ -451,13 +451,13 @@ class Fetcher(Service):
             return
 
         self._update_stats(verdict, request, waited_ms)
-        self._update_pacing(verdict, request, waited_ms)
         if verdict.jobs:
             self._deliver(verdict, request, waited_ms)
         self.status.is_idle = len(verdict.jobs) < request.size and not verdict.more
         self._slots.fetch_finished(is_backlogged=verdict.more)
         if verdict.jobs and not (verdict.more and self._capacity.free() >= self._capacity.min_batch):
             await asyncio.sleep(0)  # the next fetch is not urgent, so let the handlers start first
+        self._update_pacing(verdict, request, waited_ms)
         if self.status.is_idle:
             await self._handle_caught_up(verdict, request, waited_ms)
         elif not verdict.jobs and not verdict.corrupt:

@@ -119,7 +119,8 @@ class RunQueue:
         allowed = 0 if is_expired or self._queue.is_stopping else len(jobs)
         if self._job_limit is not None:
             allowed = self._job_limit.take(allowed)
-        self.release(jobs[allowed:])
+        if allowed < len(jobs):
+            self.release(jobs[allowed:])
         try:
             for job in self.batcher.collect(jobs[:allowed]):
                 self._start_or_wait(job)
@@ -204,7 +205,7 @@ class RunQueue:
             self.start_next()
         else:
             slots.release()
-        if slots.free():
+        if self.capacity.is_collecting and slots.free():
             self._wake_fetcher_soon()
 
     # Capacity

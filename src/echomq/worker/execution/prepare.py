@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import contextvars
 import logging
-import sys
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
@@ -51,7 +50,6 @@ _MAX_START_DELAY_S: Final = 0.05
 """How long the rate limit token of a claim is valid. Prefetched jobs normally start well within this time."""
 _UNLIMITED_TTL_S: Final = 10
 """How long to rely on a reply that the queue has no rate limit. Asking for each late job would delay the next ones."""
-_NEVER: Final = sys.float_info.max
 _SUSPECT_BACKOFF: Final = Backoff(initial=0.5, maximum=120)
 _MAX_DRAIN_DOUBLINGS: Final = 12
 """A suspect waits for the running jobs twice as long with each claim, up to about an hour."""
@@ -129,14 +127,14 @@ class JobPreparer:
 
     def must_report_start(self, job: ActiveJob) -> bool:
         """Return whether the server has to know of the start before the handler of a prepared job is called."""
-        return monotonic() > self.late_at(job) or self._must_mark_started(job)
+        return self._is_late(job) or self._must_mark_started(job)
 
-    def late_at(self, job: ActiveJob) -> float:
-        """Return the monotonic time from which the job needs a new rate limit token. Joining a batch is a start."""
+    def _is_late(self, job: ActiveJob) -> bool:
+        """Return whether the job needs a new rate limit token. Joining a batch is a start."""
         received_at = job.lease.received_at
-        if received_at is None or received_at < self._unlimited_until or job.batch is not None:
-            return _NEVER
-        return received_at + _MAX_START_DELAY_S
+        if received_at is None or received_at < self._unlimited_until:
+            return False
+        return monotonic() - received_at > _MAX_START_DELAY_S and job.batch is None
 
     async def report_start(self, job: ActiveJob) -> None:
         """Report the start of a job, or of all jobs of a batch, and wait for the rate limits. Call this last.
@@ -144,7 +142,7 @@ class JobPreparer:
         Raises:
             EndAttempt: The worker no longer holds one of the jobs.
         """
-        if monotonic() > self.late_at(job):
+        if self._is_late(job):
             reserve = partial(self._jobs.consumer.reserve_start, job.job_id, job.token)
             wait_ms = await _retry(job, "check the rate limits", lambda: reserve(held_ms=job.lease.held_ms() or 0))
             if wait_ms is None:

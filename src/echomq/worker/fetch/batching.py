@@ -36,6 +36,7 @@ class Capacity:
         min_batch: The number of free slots at which to fetch without delay.
         max_batch: The maximum size of a fetch. A large worker requests half of its slots at a time, so that the server
             processes the second fetch while the worker runs the jobs of the first.
+        is_collecting: Whether the fetcher is waiting for slots. Otherwise `slot_freed` has no effect.
     """
 
     def __init__(
@@ -49,11 +50,11 @@ class Capacity:
         self._batch_window_s = batch_window_ms / 1000
         self._changed = asyncio.Event()
         self._batch_ready = asyncio.Event()
-        self._is_collecting = False
+        self.is_collecting = False
 
     def slot_freed(self, *, is_last: bool) -> None:
         """Record a freed slot. `is_last` means that no job is running, so no more slots will follow."""
-        if not self._is_collecting:
+        if not self.is_collecting:
             return
         self._changed.set()
         if is_last or self.free() >= self.min_batch:
@@ -71,7 +72,7 @@ class Capacity:
     def start_batch(self) -> None:
         """Start collecting free slots. Must be called before waiting."""
         self._batch_ready.clear()
-        self._is_collecting = True
+        self.is_collecting = True
 
     async def wait_for_change(self, timeout_s: float | None = None) -> None:
         """Wait until a slot is freed, `notify` is called or the timeout expires."""
@@ -82,7 +83,7 @@ class Capacity:
         """Wait until `min_batch` slots are free, no job is running, or the batch window has elapsed."""
         if self._batch_window_s:
             await wait_event(self._batch_ready, self._batch_window_s)
-        self._is_collecting = False
+        self.is_collecting = False
 
 
 class Linger:
