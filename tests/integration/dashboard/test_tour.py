@@ -188,12 +188,12 @@ async def test_lanes_take_turns_until_each_is_empty(server: RealServer) -> None:
 
 
 def test_mark_covers_its_lines_and_the_listing_has_the_whole_file() -> None:
-    (listing,) = build_listings(CLAIM, [Mark("claim.lua", "if #misplaced == 0", "note", last="end")])
+    (listing,) = build_listings(CLAIM, [Mark("claim.lua", "if not served then", "note", last="end")])
     source = next(Path(tour_app.__file__).parents[2].glob("protocol/*/claim.lua")).read_text().splitlines()
     lines = [line for section in listing.sections for line in section.lines]
     assert [line.number for line in lines] == [n for n, text in enumerate(source, 1) if "--@use" not in text]
     assert all(line.html.striptags() == " ".join(source[line.number - 1].split()) for line in lines)
-    assert [line.html.striptags()[:4] for line in lines if line.is_marked] == ["if #", "call", "retu", "end"]
+    assert [line.html.striptags()[:4] for line in lines if line.is_marked] == ["if n", "retu", "end"]
     assert not any(line.is_marked for section in listing.sections if section.is_folded for line in section.lines)
 
 

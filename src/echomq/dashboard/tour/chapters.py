@@ -39,12 +39,11 @@ _ADD_TO_PENDING: Final = Mark("enqueue.lua", "'ZADD', pending_key", "The default
 _CREATE_ROW: Final = Mark("enqueue.lua", "create_job(job_key, fields", "Write the row.")
 _READ_OLDEST: Final = Mark("claim.lua", "'ZRANGE', pending_key", "Read the smallest id, which is the oldest job.")
 _NEXT_TOKEN: Final = Mark("claim.lua", "attempt_count + 1", "The reply: id, payload and the next attempt number.")
+_DEADLINE: Final = Mark("claim.lua", "now_ms() + lease", "The deadline comes from the server's clock.")
 _WRITE_LEASE: Final = Mark(
-    "claim.lua", "'HSET', row_prefix", "Store the token, and score the id with its deadline.", last="'ZADD', active_key"
+    "lib/lease_jobs.lua", "'state', 'active')", "Store the token, and score the id with its deadline.", last="'ZADD'"
 )
-_LEAVE_PENDING: Final = Mark(
-    "claim.lua", "if #misplaced == 0", "Remove the ids that were read from `pending`, then lease.", last="end"
-)
+_LEAVE_PENDING: Final = Mark("claim.lua", "'ZREM', pending_key", "Remove the ids that were read from `pending`.")
 _READ_ROW: Final = Mark("claim.lua", "'HMGET', job_key", "For a ghost, every field comes back empty.")
 _CONSUME_ID: Final = Mark("claim.lua", "consumed[#consumed + 1]", "The id will be removed whether or not it has a row.")
 _FENCE: Final = Mark("complete.lua", "attempts ~= token", "The fence: one comparison, before any write.", last="end")
@@ -98,7 +97,7 @@ async def _enqueue(queue: ScratchQueue, *, payload: str) -> AsyncIterator[Step]:
         exchange,
         [
             _CREATE_ROW,
-            Mark("lib/create_job.lua", "if not attempt_limit and not group", "The usual row.", last="'HSET'"),
+            Mark("lib/create_job.lua", "'HSET', job_key", "The three fields, and any options."),
         ],
         focus=[row],
     )
@@ -178,7 +177,7 @@ async def _claim(queue: ScratchQueue, *, lease_ms: int) -> AsyncIterator[Step]:
         {lease_ms:,} ms. That deadline is the *lease*. The job belongs to this worker until then, and a live worker
         keeps extending it.""",
         exchange,
-        [_READ_OLDEST, _NEXT_TOKEN, _WRITE_LEASE, _LEAVE_PENDING],
+        [_READ_OLDEST, _NEXT_TOKEN, _LEAVE_PENDING, _DEADLINE, _WRITE_LEASE],
         sets=_PENDING_AND_ACTIVE,
     )
     yield Step(
@@ -189,8 +188,8 @@ async def _claim(queue: ScratchQueue, *, lease_ms: int) -> AsyncIterator[Step]:
         Until this moment the job stayed on the server. If the worker had crashed, nothing would have been lost.""",
         await queue.run(complete, job.job_id, job.token),
         [
+            Mark("complete.lua", "if not end_lease(", "End the lease: remove the id from `active`."),
             Mark("complete.lua", "'DEL', job_key", "Delete the row."),
-            Mark("complete.lua", "'ZREM', active_key", "End the lease.", last="return 1"),
         ],
         sets=_PENDING_AND_ACTIVE,
     )
@@ -233,7 +232,7 @@ async def _paused(queue: ScratchQueue) -> AsyncIterator[Step]:
         await queue.run(take, lease_ms=_LEASE_MS, size=1),
         [
             Mark("take.lua", "'HMGET', meta_key, 'paused'", "The field is gone, so the script continues."),
-            Mark("lib/lease_jobs.lua", "'state', 'active')", "The same writes as in `claim`.", last="'ZADD'"),
+            _WRITE_LEASE,
         ],
         sets=_PENDING_AND_ACTIVE,
     )
@@ -261,7 +260,7 @@ async def _ghosts(queue: ScratchQueue) -> AsyncIterator[Step]:
         [
             _READ_ROW,
             _CONSUME_ID,
-            Mark("claim.lua", "  if not served then", "No job was found: reply with an empty array.", last="end"),
+            Mark("claim.lua", "if not served then", "No job was found: reply with an empty array.", last="end"),
         ],
         sets=_PENDING_AND_ACTIVE,
     )
@@ -293,7 +292,7 @@ async def _leases(queue: ScratchQueue, *, lease_ms: int) -> AsyncIterator[Step]:
 
         Then A stalls. Perhaps its machine is suspended, or its network is down.""",
         exchange,
-        [_NEXT_TOKEN, _WRITE_LEASE],
+        [_NEXT_TOKEN, _DEADLINE, _WRITE_LEASE],
         sets=_PENDING_AND_ACTIVE,
     )
     deadline_ms = _score(exchange, "active", first.job_id)
@@ -328,7 +327,7 @@ async def _leases(queue: ScratchQueue, *, lease_ms: int) -> AsyncIterator[Step]:
         f"""This is an ordinary claim. It raises `attempts` to {second.token}, and that is B's token. Two workers now
         believe that they hold the job: A with token {first.token}, and B with token {second.token}.""",
         exchange,
-        [_NEXT_TOKEN, _WRITE_LEASE],
+        [_NEXT_TOKEN, _DEADLINE, _WRITE_LEASE],
         sets=_PENDING_AND_ACTIVE,
     )
     yield Step(
@@ -348,7 +347,7 @@ async def _leases(queue: ScratchQueue, *, lease_ms: int) -> AsyncIterator[Step]:
         "Worker B completes it",
         f"""The same call with token {second.token} passes the fence. The job was claimed twice and completed once.""",
         await queue.run(complete, second.job_id, second.token),
-        [_FENCE, Mark("complete.lua", "'ZREM', active_key", "End the lease and delete the job.", last="return 1")],
+        [_FENCE, Mark("complete.lua", "if not end_lease(", "End the lease and delete the job.", last="'DEL'")],
         sets=_PENDING_AND_ACTIVE,
     )
 
@@ -405,7 +404,7 @@ async def _retries(queue: ScratchQueue, *, max_attempts: int) -> AsyncIterator[S
 
 
 async def _native(queue: ScratchQueue) -> AsyncIterator[Step]:
-    job_id, marks = queue.mint(), [_READ_OLDEST, _NEXT_TOKEN, _WRITE_LEASE]
+    job_id, marks = queue.mint(), [_READ_OLDEST, _NEXT_TOKEN, _DEADLINE, _WRITE_LEASE]
     await queue.run(enqueue, job_id, _PAYLOAD)
     script = await queue.run(claim, lease_ms=_LEASE_MS)
     yield Step(
@@ -488,21 +487,17 @@ def _turn(number: int, exchange: Exchange[object], lanes: list[str]) -> Step:
     lane = _claimed(exchange).lane
     left = exchange.after.get(f"g:{lane}:pending")
     text = f"`{lane}` is at the head of the ring, so `gclaim` leases its oldest job. "
-    rotation = Mark(
-        "lib/rotate_ring.lua", "'LPOP', ring_key", "Off the head, and onto the tail if it stays.", "'RPUSH'"
-    )
     if left is None:
         text += "That was its last one, so the lane leaves the ring. Its next enqueue will bring it back."
     elif len(exchange.after["ring"].entries) > 1:
         text += f"With {pluralize(len(left.entries), 'job')} left, it goes to the tail and waits for the other lanes."
     else:
         text += "No other lane has work, so it is next again. Fairness never leaves a worker idle."
-        rotation = Mark("lib/rotate_ring.lua", "#tail == 1", "A ring of one lane has nothing to rotate.", last="end")
     marks = [
         Mark("gclaim.lua", "= claim_turn(", "One turn, of one job.", last="end"),
         Mark("lib/claim_turn.lua", "= serve_oldest(", "Serve the lane at the head."),
         Mark("lib/claim_turn.lua", "lane.on_ring = is_serviceable", "It stays only if it has more work.", "tail["),
-        rotation,
+        Mark("lib/rotate_ring.lua", "'LPOP', ring_key", "Off the head, and onto the tail if it stays.", "'RPUSH'"),
     ]
     return Step(f"Turn {number}: {lane}", text, exchange, marks, focus=["ring"], lanes=lanes)
 
