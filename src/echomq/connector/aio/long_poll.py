@@ -29,7 +29,7 @@ from echomq.connector.resp import pack
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError, UnexpectedReplyError
 from echomq.protocol.call import CLUSTER_CODES, Call, ErrorReply, Reply, Transition
 
-__all__ = ["SERVER_TIMER_RESOLUTION_MS", "LongPollConnection"]
+__all__ = ["SERVER_TIMER_RESOLUTION_MS", "CommandRunner", "LongPollConnection"]
 
 T = TypeVar("T")
 
