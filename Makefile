@@ -40,7 +40,9 @@ export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* `getconf _NPROCESSORS_
 demo: $(VENV)/installed
 	$(BIN)/echomq demo
 
-test: lint types
+# The checks use one core. The other compiles the test modules, which each pytest process would otherwise do for itself.
+test: $(DEV)
+	$(MAKE) lint types & checks=$$!; $(BIN)/pytest --collect-only > /dev/null; wait $$checks
 	$(BIN)/python $(PYTEST) -m "not slow or smoke" $(ARGS)
 
 test-slow: $(DEV)
