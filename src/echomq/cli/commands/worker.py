@@ -36,8 +36,16 @@ def _reject_namespace(namespace: str | None) -> None:
         raise typer.Exit(ExitCode.USAGE)
 
 
+def _is_given(context: typer.Context, name: str) -> bool:
+    source = context.get_parameter_source(name)
+    return source is not None and source.name != "DEFAULT"
+
+
 def worker(
-    app: Annotated[str, typer.Argument(metavar="APP", help="The EchoMQ instance, as package.module:attribute.")],
+    context: typer.Context,
+    app: Annotated[
+        str, typer.Argument(metavar="APP", help="The EchoMQ or Celery instance, as package.module:attribute.")
+    ],
     *,
     queues: Annotated[
         str | None,
@@ -257,6 +265,7 @@ def worker(
             max_jobs_per_child=max_jobs_per_child,
             purge_dead_after=purge_dead_after or None,
         ),
+        explicit=frozenset(name for name in context.params if _is_given(context, name)),
         processes=processes,
         single_process=single_process,
         burst=burst,

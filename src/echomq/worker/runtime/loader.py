@@ -7,6 +7,7 @@ import pkgutil
 import sys
 import traceback
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from difflib import get_close_matches
 from pathlib import Path
 from types import ModuleType, TracebackType
@@ -14,9 +15,11 @@ from typing import Final
 
 from echomq.app import EchoMQ, Lifespan
 from echomq.errors import InvalidAppError, LifespanError, ValidationError
+from echomq.worker.adapters import CommandLine, find_adapter
+from echomq.worker.runtime.config import RuntimeConfig
 from echomq.worker.runtime.log_config import LOG
 
-__all__ = ["check_queues", "load_app", "select_queues", "wrap_lifespan"]
+__all__ = ["check_queues", "load_app", "load_worker", "select_queues", "wrap_lifespan"]
 
 
 _INTERNAL_FRAMES: Final = (str(Path(importlib.__file__).parent), "<frozen importlib", contextlib.__file__, __file__)
@@ -34,6 +37,21 @@ def load_app(target: str) -> EchoMQ:
         InvalidAppError: The import failed, or the target is not an `EchoMQ` with tasks. If the module raised an
             unexpected exception, its traceback is printed to stderr first.
     """
+    return _check_app(target, _import_target(target))
+
+
+def load_worker(config: RuntimeConfig) -> tuple[EchoMQ, RuntimeConfig]:
+    """Like `load_app`, but also accept an application that has an adapter, which may complete the settings."""
+    app = _import_target(config.app)
+    with _report_import_errors(config.app, config.app.partition(":")[0]):
+        if (adapter := find_adapter(app)) is not None:
+            command = CommandLine(options=config.options, explicit=config.explicit, queues=config.queues)
+            app, options = adapter.load_worker(command)
+            config = replace(config, options=options)
+    return _check_app(config.app, app), config
+
+
+def _import_target(target: str) -> object:
     module_name, _, attribute = target.partition(":")
     if not all(part.isidentifier() for part in module_name.split(".")):
         raise InvalidAppError(target, "expected an import path such as package.module:app")
@@ -44,13 +62,18 @@ def load_app(target: str) -> EchoMQ:
     if not attribute:
         raise InvalidAppError(target, f"expected module:attribute{_suggest(module)}")
     try:
-        app = operator.attrgetter(attribute)(module)
+        return operator.attrgetter(attribute)(module)
     except AttributeError:
         raise InvalidAppError(
             target, f"{module_name} has no attribute {attribute}{_suggest(module, attribute)}"
         ) from None
+
+
+def _check_app(target: str, app: object) -> EchoMQ:
+    module_name = target.partition(":")[0]
     if not isinstance(app, EchoMQ):
-        raise InvalidAppError(target, f"expected an EchoMQ instance, got {type(app).__name__}{_suggest(module)}")
+        hint = _suggest(sys.modules[module_name])
+        raise InvalidAppError(target, f"expected an EchoMQ instance, got {type(app).__name__}{hint}")
     with _report_import_errors(target, module_name):
         app.registry.load()
     app.registry.check()
@@ -81,6 +104,8 @@ def _report_import_errors(target: str, module_name: str) -> Iterator[None]:
         yield
     except SystemExit as error:
         raise InvalidAppError(target, f"the module exited during import{_user_location(error)}") from error
+    except InvalidAppError:
+        raise
     except ValidationError as error:  # The message is self-explanatory, so the location replaces the traceback.
         raise InvalidAppError(target, f"import failed{_user_location(error)}: {error!s:.1000}") from error
     except Exception as error:

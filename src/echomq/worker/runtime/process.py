@@ -48,7 +48,7 @@ from echomq.worker.runtime.control import (
 )
 from echomq.worker.runtime.exit import REASON_STUCK, ExitReason, ForceExitTimer, WorkerExitCode, report_fatal_error
 from echomq.worker.runtime.health import HealthMonitor
-from echomq.worker.runtime.loader import load_app, select_queues, wrap_lifespan
+from echomq.worker.runtime.loader import load_worker, select_queues, wrap_lifespan
 from echomq.worker.runtime.log_config import LOG, configure_logging
 from echomq.worker.runtime.metrics_report import MetricsReport
 from echomq.worker.runtime.monitors import Monitor, enforce_memory_limit, run_monitors, stop_when_idle
@@ -111,11 +111,11 @@ class _WorkerProcess:
     def __init__(
         self, config: RuntimeConfig, timer: ForceExitTimer, channel: ControlChannel, table: JobTable, lock_fd: int
     ) -> None:
+        self._app, config = load_worker(config)
         self._config = config
         self._timer = timer
         self._channel = channel
         self._table = table
-        self._app = load_app(config.app)
         self._queues = select_queues(self._app, config.queues)
         retire = partial(self._retire, "a job has to run alone")
         replacement = Replacement(retire, lock_fd) if config.max_draining and not config.burst else None
@@ -282,7 +282,9 @@ def create_worker(
     """Create the worker that the command line describes."""
     if config.max_memory_bytes is not None and (used := rss_bytes()) > config.max_memory_bytes:
         raise InvalidOptionError("--max-memory", config.max_memory_bytes, f"more than the {used} bytes used at startup")
-    options = replace(config.options, max_process_memory_bytes=config.max_memory_bytes)
+    options = config.options
+    if config.max_memory_bytes is not None:
+        options = replace(options, max_process_memory_bytes=config.max_memory_bytes)
     if config.burst:
         options = replace(options, poll_interval=_BURST_POLL_INTERVAL_S / poll_scale(app, queues))
     return Worker(

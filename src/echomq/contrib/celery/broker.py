@@ -1,0 +1,80 @@
+"""Translates Celery's broker settings into an `EchoMQ` application."""
+
+import pkgutil
+import ssl
+from collections.abc import Mapping
+from functools import cache
+from typing import Any, Final
+from urllib.parse import quote, urlencode, urlsplit
+
+import msgspec
+from kombu import Connection
+
+from echomq import EchoMQ
+from echomq.errors import InvalidOptionError
+
+__all__ = ["BrokerOptions", "get_app"]
+
+_CERT_REQS: Final = {ssl.CERT_NONE: "none", ssl.CERT_OPTIONAL: "optional", ssl.CERT_REQUIRED: "required"}
+
+
+class BrokerOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """The `broker_transport_options` that echomq reads. docs/how-to/celery.md describes them."""
+
+    app: Any = None
+    at_least_once: bool = False
+    global_keyprefix: str = ""
+    higher_priority_first: bool = False
+    master_name: str | None = None
+    repeat_init_signals: bool = True
+    sentinel_kwargs: dict[str, Any] | None = None
+
+    @classmethod
+    def parse(cls, transport_options: Mapping[str, Any]) -> "BrokerOptions":
+        """Validate the options. Unknown ones are left to the worker's start-up report."""
+        try:
+            return msgspec.convert(dict(transport_options), cls)
+        except msgspec.ValidationError as error:
+            raise InvalidOptionError("broker_transport_options", str(error), "of the documented types") from None
+
+
+def get_app(connection: Connection) -> EchoMQ:
+    """Return the application behind a kombu connection. Connections with the same settings share one."""
+    options = BrokerOptions.parse(connection.transport_options)
+    if options.app is None:
+        namespace = "".join(char if char.isalnum() or char in "_-" else "_" for char in options.global_keyprefix)
+        return _create_app(_build_url(connection, options), namespace.strip("_") or None)
+    app = pkgutil.resolve_name(options.app) if isinstance(options.app, str) else options.app
+    if not isinstance(app, EchoMQ):
+        raise InvalidOptionError("broker_transport_options['app']", options.app, "an EchoMQ or its import path")
+    return app
+
+
+@cache
+def _create_app(url: str | None, namespace: str | None) -> EchoMQ:
+    # Celery has its own retries for publishing, and a Redis broker accepts messages of up to 512 MiB.
+    return EchoMQ(url, namespace=namespace, enqueue_retry_timeout=0, max_payload_bytes=512 * 1024 * 1024)
+
+
+def _build_url(connection: Connection, options: BrokerOptions) -> str | None:
+    """Merge the settings that Celery keeps outside of `broker_url` into it. None selects echomq's default server."""
+    if "://" not in (connection.hostname or ""):
+        return None
+    url = urlsplit(connection.hostname)
+    scheme = "cluster" if url.scheme == "rediscluster" else url.scheme
+    credentials = url.netloc.rpartition("@")[0]
+    if not credentials and connection.password:
+        credentials = f"{quote(connection.userid or '', safe='')}:{quote(connection.password, safe='')}"
+    hosts = ",".join(urlsplit(other).netloc.rpartition("@")[2] for other in connection.alt or [connection.hostname])
+    query = {f"sentinel_{name}": value for name, value in (options.sentinel_kwargs or {}).items()}
+    query["master_name"] = options.master_name
+    if connection.ssl:
+        scheme = f"valkeys+{scheme}" if scheme in ("sentinel", "cluster") else "valkeys"
+        query |= connection.ssl if isinstance(connection.ssl, Mapping) else {}
+    extra = {
+        name: _CERT_REQS.get(value, value) if name.endswith("cert_reqs") else value
+        for name, value in query.items()
+        if value is not None
+    }
+    parameters = "&".join(filter(None, [url.query, urlencode(extra, quote_via=quote)]))
+    return f"{scheme}://{credentials}{'@' * bool(credentials)}{hosts}{url.path}{'?' * bool(parameters)}{parameters}"

@@ -1,0 +1,82 @@
+"""Converts between kombu's task messages and jobs.
+
+A job has the name of the Celery task and four string arguments. `celery_id`, `args` and `kwargs` are the task's id and
+Celery's representations of its arguments, so that tools can show them without Celery and without unpickling. `message`
+is the rest of kombu's message as JSON, which only a worker decodes.
+"""
+
+import base64
+import hashlib
+import re
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from functools import lru_cache
+from typing import Any, Final
+
+from kombu.utils import json
+
+from echomq import EchoMQ, Task
+from echomq.contrib.celery.broker import BrokerOptions
+from echomq.tasks import EnqueueOptions
+
+__all__ = ["RawMessage", "decode_message", "encode_message", "job_options", "prepare_job", "safe_name"]
+
+RawMessage = dict[str, Any]
+"""A message as a kombu channel prepares it: `body`, `content-type`, `content-encoding`, `headers` and `properties`."""
+
+_INVALID_CHARACTER: Final = re.compile(r"[^A-Za-z0-9._-]")
+_MAX_NAME_LENGTH: Final = 128
+_MAX_PRIORITY: Final = 100
+_LIFTED_HEADERS: Final = {"celery_id": "id", "args": "argsrepr", "kwargs": "kwargsrepr"}
+
+
+@lru_cache(maxsize=4096)
+def safe_name(name: str) -> str:
+    """Return echomq's name for a Celery task or queue. It only differs if echomq does not allow the original."""
+    safe = _INVALID_CHARACTER.sub("_", name)
+    if safe == name and len(name) <= _MAX_NAME_LENGTH:
+        return name
+    return f"{safe[:100]}-{hashlib.sha256(name.encode()).hexdigest()[:8]}"
+
+
+def prepare_job(
+    app: EchoMQ, queue: str, message: RawMessage, options: BrokerOptions
+) -> tuple[Task[..., Any], dict[str, str]]:
+    """Return the task, with the job's options applied, and the arguments that enqueue a message on a Celery queue."""
+    task = app.task_by_name(safe_name(message["headers"]["task"]), queue=safe_name(queue))
+    return task.options(**job_options(message, options)), encode_message(message)
+
+
+def job_options(message: RawMessage, options: BrokerOptions) -> EnqueueOptions:
+    """Return the enqueue options that a message asks for."""
+    headers = message["headers"]
+    priority = max(0, min(int(message["properties"].get("priority") or 0), _MAX_PRIORITY))
+    # Celery has its own `delay_on_commit`, and reports expired tasks itself.
+    job: EnqueueOptions = {
+        "priority": priority if options.higher_priority_first else -priority,
+        "on_commit": False,
+        "expires_in": None,
+    }
+    if eta := headers.get("eta"):
+        at = datetime.fromisoformat(eta) if isinstance(eta, str) else eta
+        job["at"] = at if at.tzinfo else at.replace(tzinfo=UTC)
+    return job
+
+
+def encode_message(message: RawMessage) -> dict[str, str]:
+    """Return the arguments of the job for a message. Its body must not be in a transfer encoding such as base64."""
+    headers, body = dict(message["headers"]), message["body"]
+    arguments = {argument: str(headers.pop(header, None) or "") for argument, header in _LIFTED_HEADERS.items()}
+    rest = {**message, "headers": headers}
+    if not isinstance(body, str):
+        rest |= {"body": base64.b64encode(body).decode(), "base64": True}
+    return {**arguments, "message": json.dumps(rest)}
+
+
+def decode_message(arguments: Mapping[str, str]) -> RawMessage:
+    """Reverse `encode_message`. This does not deserialize the body."""
+    message: RawMessage = json.loads(arguments["message"])
+    message["headers"].update({header: arguments[argument] for argument, header in _LIFTED_HEADERS.items()})
+    if message.pop("base64", False):
+        message["body"] = base64.b64decode(message["body"])
+    return message
