@@ -48,6 +48,7 @@ __all__ = [
     "check_options",
     "define_reference",
     "define_task",
+    "timeouts_ms",
 ]
 
 DEFAULT_RESULT_TTL_MS: Final = 600_000
@@ -373,7 +374,7 @@ def define_task(
     kind = _task_kind(name, function, options.get("executor"))
     if batch is not None:
         _check_batch_kind(name, kind)
-    timeout_ms, grace_ms = _timeouts_ms(options)
+    timeout_ms, grace_ms = timeouts_ms(options)
     lane = options.get("lane")
     supplied = _check_supplied(options.get("supplied", ()))
     result_ttl_ms = _optional_ms("result_ttl", options.get("result_ttl", DEFAULT_RESULT_TTL_MS / 1000))
@@ -580,7 +581,7 @@ def _optional_ms(name: str, value: Duration | None) -> int | None:
     return None if value is None else to_ms(name, value, minimum=1)
 
 
-def _timeouts_ms(options: TaskOptions) -> tuple[int | None, int | None]:
+def timeouts_ms(options: Mapping[str, Any]) -> tuple[int | None, int | None]:
     """Return the timeout and the grace period that follows it."""
     timeout_ms = _optional_ms("timeout", options.get("timeout"))
     hard_ms = _optional_ms("hard_timeout", options.get("hard_timeout"))

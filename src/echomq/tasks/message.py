@@ -14,7 +14,7 @@ from echomq.protocol import NewJob, UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.validation import check_max_attempts, check_priority
-from echomq.tasks.definition import TaskDefinition, TaskOptions, check_on_commit
+from echomq.tasks.definition import TaskDefinition, TaskOptions, check_on_commit, timeouts_ms
 from echomq.tasks.serialization.envelope import StepLink
 from echomq.tasks.unique import Unique, check_unique, check_unique_key
 
@@ -41,6 +41,7 @@ class EnqueueOptions(TypedDict, total=False):
     job_id: JobId | str
     max_attempts: int
     timeout: Duration
+    hard_timeout: Duration
     expires_in: Duration | None
     headers: Mapping[str, str]
     on_commit: bool | None
@@ -61,7 +62,8 @@ _TASK_ONLY_OPTIONS: Final = frozenset(TaskOptions.__annotations__) - {*_OPTION_N
 class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Validated enqueue options, in milliseconds.
 
-    At most one of `delay_ms` and `at_ms` (Unix time) is set. `timeout_ms` is set only if it overrides the task's.
+    At most one of `delay_ms` and `at_ms` (Unix time) is set. `timeout_ms` and `grace_ms`, the time from it to the
+    hard timeout, are set only if they override the task's.
     """
 
     lane: str | None = None
@@ -71,6 +73,7 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     job_id: JobId | None = None
     max_attempts: int | None = None
     timeout_ms: int | None = None
+    grace_ms: int | None = None
     expires_in_ms: int | None = None
     headers: Mapping[str, str] | None = None
     on_commit: bool | None = None
@@ -164,6 +167,7 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
             expires_at=expires_at,
             expires_in_ms=expires_in_ms,
             timeout_ms=options.timeout_ms,
+            grace_ms=options.grace_ms,
             max_attempts=max_attempts,
             delay_ms=delay_ms or None,
             due_at=options.at_ms or None,
@@ -185,6 +189,8 @@ def resolve_options(base: ResolvedOptions, options: Mapping[str, Any]) -> Resolv
             changes[field] = resolve(value)
         elif name in ("unique", "unique_key"):
             changes |= _resolve_unique(base, options)
+        elif name == "hard_timeout":
+            changes["timeout_ms"], changes["grace_ms"] = timeouts_ms(options)
         elif name != "queue":  # The queue is part of the definition; see `TaskDefinition.on_queue`.
             hint = _task_option_hint(name) if name in _TASK_ONLY_OPTIONS else did_you_mean(name, _OPTION_NAMES)
             raise UnknownOptionError("enqueue", name, value, _OPTION_NAMES, hint=_CELERY_HINTS.get(name, hint))

@@ -34,6 +34,11 @@ class TaskRequest(msgspec.Struct, frozen=True):
     """The job's timeout, falling back to the task's. None means no limit."""
 
     @property
+    def grace_ms(self) -> int | None:
+        """The time from the timeout to the hard timeout, or None if neither the job nor the task sets it."""
+        return self.definition.grace_ms if self.envelope.grace_ms is None else self.envelope.grace_ms
+
+    @property
     def injected(self) -> tuple[InjectedParameter, ...]:
         """The parameters that the worker must supply."""
         return self.codec.injected

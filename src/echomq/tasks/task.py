@@ -41,7 +41,7 @@ UpgradeT = TypeVar("UpgradeT", bound=Upgrade)
 
 _NO_OVERRIDES: Final[Mapping[str, object]] = {}  # Distinguishes a task from the copies that `options()` returns.
 _STEP_OPTIONS: Final = frozenset(
-    {"queue", "lane", "priority", "delay", "max_attempts", "timeout", "headers", "on_commit"}
+    {"queue", "lane", "priority", "delay", "max_attempts", "timeout", "hard_timeout", "headers", "on_commit"}
 )
 
 
@@ -242,6 +242,7 @@ class Task(Generic[P, R]):
             job_id: An id from `app.jobs(queue).mint()`. Enqueueing an id that is still in the queue has no effect.
             max_attempts: Total number of attempts, including the first.
             timeout: Time limit for each attempt.
+            hard_timeout: When an attempt is terminated. Without `timeout` in the same call, that is the only limit.
             expires_in: Dead-letter the job if it has not started this long after it was due. None disables expiry.
             headers: String metadata, available to the task and to middleware as `ctx.headers`.
             on_commit: Whether middleware, such as the Django integration, waits for the current database transaction.

@@ -107,6 +107,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         expires_at: The deadline for starting the job, in Unix milliseconds on the server clock.
         expires_in_ms: For the job of a schedule, the deadline for starting it, counted from its tick.
         timeout_ms: Overrides the task's timeout.
+        grace_ms: Overrides the time from the task's timeout to its hard timeout.
         max_attempts: A copy of the job's attempt limit if it overrides the task's. The server enforces the original.
         delay_ms: A copy of the delay that the job was enqueued with, which does not count as wait time.
         due_at: Likewise, a copy of the time that the job was scheduled for, in Unix milliseconds.
@@ -121,6 +122,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     expires_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     expires_in_ms: Annotated[int, Meta(ge=1, le=MAX_SAFE_INTEGER)] | None = None
     timeout_ms: Annotated[int, Meta(ge=1, le=MAX_SAFE_INTEGER)] | None = None
+    grace_ms: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     max_attempts: Annotated[int, Meta(ge=1)] | None = None
     delay_ms: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     due_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
@@ -252,6 +254,7 @@ class EnvelopeWriter:
         expires_at: int | None = None,
         expires_in_ms: int | None = None,
         timeout_ms: int | None = None,
+        grace_ms: int | None = None,
         max_attempts: int | None = None,
         delay_ms: int | None = None,
         due_at: int | None = None,
@@ -263,6 +266,7 @@ class EnvelopeWriter:
             "expires_at": expires_at,
             "expires_in_ms": expires_in_ms,
             "timeout_ms": timeout_ms,
+            "grace_ms": grace_ms,
             "max_attempts": max_attempts,
             "delay_ms": delay_ms,
             "due_at": due_at,

@@ -491,7 +491,7 @@ class Executor:
 
     def _grace_ms(self, job: ActiveJob) -> int:
         """Return the time between a job's timeout and its hard timeout."""
-        grace_ms = None if job.request is None else job.request.definition.grace_ms
+        grace_ms = None if job.request is None else job.request.grace_ms
         return self._resources.options.cancel_timeout_ms if grace_ms is None else grace_ms
 
     # The effects, which `Effect` describes
@@ -505,7 +505,8 @@ class Executor:
             if event is not batch.stopped_by and all(member.stop_reason for member in reversed(batch.jobs)):
                 self._apply(batch, event, message)
         elif event is Event.TIME_OUT and job.interrupt_process is not None:
-            job.interrupt_process()
+            if self._grace_ms(job):  # Otherwise the process is about to be killed, in the middle of its cleanup.
+                job.interrupt_process()
         elif job.asyncio_task is not None:  # A thread has no task, and cannot be interrupted.
             job.has_seen_stop = True
             job.asyncio_task.cancel(message)  # This also kills a task process.
