@@ -9,11 +9,12 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
+import redis
 from celery import Celery
 
-from echomq import EchoMQ
+from echomq import EchoMQ, JobRecord
 from tests.support.servers import RealServer
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 
@@ -61,10 +62,30 @@ class CeleryProject:
         """Run a task and return its result."""
         return self.celery.send_task(name, args, **options).get(WAIT_TIMEOUT_S)
 
+    def events(self, key: str) -> list[str]:
+        """Return what the application in shop.py has recorded for a task id or another key."""
+        with redis.Redis.from_url(self.settings.get("events_url") or self.settings["broker_url"]) as client:
+            return [event.decode() for event in cast("list[bytes]", client.lrange(f"events:{key}", 0, -1))]
+
+    def wait_for_dead(self, celery_id: str) -> JobRecord:
+        """Wait until the job of a task on the default queue is dead, and its failure hook has started."""
+
+        def find() -> list[JobRecord]:
+            records = self.mq.history().dead("celery").jobs
+            return [job for job in records if all(text.encode() in (job.payload or b"") for text in markers)]
+
+        markers = (celery_id, "celery-died-at")
+        wait_until(find)
+        return find()[0]
+
     @contextmanager
     def worker(self, *flags: str, target: str = "shop:app", **settings: Any) -> Iterator[CeleryWorker]:
         """Run a worker, without waiting for it to start. Its log is printed at the end."""
-        environ = {**os.environ, "CELERY_SETTINGS": json.dumps(self.settings | settings)}
+        environ = {
+            **os.environ,
+            "CELERY_SETTINGS": json.dumps(self.settings | settings),
+            "PYTHONPATH": str(PROJECT.parents[3]),
+        }
         command = [sys.executable, "-m", "echomq", "worker", target, *flags]
         with (
             tempfile.NamedTemporaryFile() as log,
@@ -91,3 +112,7 @@ def celery_project(server: RealServer, **settings: Any) -> Iterator[CeleryProjec
         project = CeleryProject(defaults | settings, mq)
         with project.celery:
             yield project
+        # Otherwise a result that is garbage collected during a later test would try to unsubscribe from a dead server.
+        if (consumer := getattr(project.celery.backend, "result_consumer", None)) is not None:
+            consumer.stop()
+            consumer.cancel_for = lambda _task_id: None

@@ -22,11 +22,13 @@ class CommandLine:
         options: The worker's settings.
         explicit: The flags that were given, as in `max_prefetch`. The others may be replaced by the application's.
         queues: The weight of each requested queue, or None for the application's queues.
+        log_level: The minimum log level, such as "info".
     """
 
     options: WorkerOptions
     explicit: frozenset[str]
     queues: Mapping[str, int] | None
+    log_level: str
 
 
 class AppAdapter(Protocol):

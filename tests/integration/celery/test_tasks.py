@@ -1,33 +1,120 @@
-"""Celery tasks on one shared worker."""
+"""Celery tasks and their failures, on one shared worker."""
 
 from collections.abc import Iterator
+from datetime import date
+from typing import Any
 
 import pytest
 from celery import chord
+from celery.exceptions import Reject, TaskRevokedError, TimeLimitExceeded, WorkerLostError
+from kombu.exceptions import ContentDisallowed
 
 from tests.support.celery import CeleryProject, celery_project
 from tests.support.servers import RealServer
-from tests.support.subprocesses import WAIT_TIMEOUT_S
+from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
 def project(server: RealServer) -> Iterator[CeleryProject]:
-    with celery_project(server) as project, project.worker():
+    with celery_project(server) as project, project.worker(broker_transport_options={"app": "shop:mq"}):
         yield project
+
+
+def send(project: CeleryProject, name: str, *args: object, **options: Any) -> Any:
+    return project.celery.send_task(
+        f"shop.{name}", args, link_error=project.celery.signature("shop.errback"), **options
+    )
 
 
 def test_result_reaches_the_backend(project: CeleryProject) -> None:
     assert project.call("shop.add", 2, 3) == 5
 
 
-def test_exception_reaches_the_backend(project: CeleryProject) -> None:
+def test_native_task_shares_the_worker(project: CeleryProject) -> None:
+    assert project.mq.task_by_name("native", queue="celery").enqueue(2, 3).result(WAIT_TIMEOUT_S) == 6
+
+
+def test_compressed_message_for_a_name_that_echomq_does_not_allow(project: CeleryProject) -> None:
+    assert project.call("shop:echo", date(2030, 1, 2), compression="gzip") == date(2030, 1, 2)
+
+
+def test_pickle_is_refused_unless_accepted(project: CeleryProject) -> None:
+    with pytest.raises(ContentDisallowed):
+        project.call("shop.add", 2, 3, serializer="pickle")
+
+
+def test_task_process_has_received_the_start_up_signals(project: CeleryProject) -> None:
+    assert project.call("shop.describe_process")["initialized"] == ["worker_init", "worker_process_init"]
+
+
+def test_failed_task_is_a_dead_job_with_its_exception(project: CeleryProject) -> None:
+    result = send(project, "fail", "no stock")
     with pytest.raises(ValueError, match="no stock"):
-        project.call("shop.fail", "no stock")
+        result.get(WAIT_TIMEOUT_S)
+    record = project.wait_for_dead(result.id)
+    assert (record.task, record.error_type) == ("shop.fail", "ValueError")
+    assert project.events(result.id) == ["errback", "task_failure ValueError"]
+
+
+def test_expired_task_is_revoked(project: CeleryProject) -> None:
+    with pytest.raises(TaskRevokedError):
+        project.call("shop.add", 2, 3, countdown=0.2, expires=0.1)
 
 
 def test_chord(project: CeleryProject) -> None:
     signature = project.celery.signature
     header = [signature("shop.add", (n, n)) for n in range(4)]
     assert chord(header, signature("shop.total"), app=project.celery).delay().get(WAIT_TIMEOUT_S) == 12
+
+
+def test_soft_limit_is_raised_in_the_task(project: CeleryProject) -> None:
+    assert project.call("shop.misbehave", "hang", soft_time_limit=1) == "soft limit"
+
+
+@pytest.mark.parametrize(
+    ("name", "how", "options", "error", "runs"),
+    [
+        ("misbehave", "hang", {"time_limit": 0.3}, TimeLimitExceeded, None),
+        ("misbehave", "kill", {}, WorkerLostError, 1),
+        ("late", "exit", {}, WorkerLostError, 1),
+        ("late", "reject", {}, Reject, 1),
+        ("redelivered", "kill", {}, WorkerLostError, 3),
+    ],
+)
+def test_failure_is_reported_once(
+    project: CeleryProject, name: str, how: str, options: dict[str, Any], error: type[Exception], runs: int | None
+) -> None:
+    result = send(project, name, how, **options)
+    with pytest.raises(error):
+        result.get(WAIT_TIMEOUT_S)
+    project.wait_for_dead(result.id)
+    wait_until(lambda: f"task_failure {error.__name__}" in project.events(result.id))
+    events = project.events(result.id)
+    assert [event for event in events if event != "run"] == ["errback", f"task_failure {error.__name__}"]
+    assert runs in (None, events.count("run"))
+
+
+def test_custom_request_sees_the_hard_limit_of_its_task(project: CeleryProject) -> None:
+    result = send(project, "custom", "hang")
+    wait_until(lambda: "on_timeout 0.3" in project.events(result.id))
+
+
+@pytest.mark.parametrize(
+    ("name", "how"), [("misbehave", "retry"), ("late", "requeue"), ("redelivered", "kill"), ("unacked", "hang")]
+)
+def test_task_runs_again_without_a_failure(project: CeleryProject, name: str, how: str) -> None:
+    result = send(project, name, how, 1)
+    assert result.get(WAIT_TIMEOUT_S) >= 2
+    assert set(project.events(result.id)) == {"run"}
+
+
+def test_killed_member_fails_its_chord_and_can_be_retried(project: CeleryProject) -> None:
+    signature = project.celery.signature
+    member = signature("shop.misbehave", ("kill", 1))
+    member_id = member.freeze().id
+    result = chord([member, signature("shop.add", (1, 1))], signature("shop.total"), app=project.celery).delay()
+    wait_until(result.failed)
+    project.mq.jobs("celery").reprocess(project.wait_for_dead(member_id).job_id)
+    wait_until(lambda: project.celery.AsyncResult(member_id).state == "SUCCESS")

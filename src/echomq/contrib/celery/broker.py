@@ -52,8 +52,7 @@ def get_app(connection: Connection) -> EchoMQ:
 
 @cache
 def _create_app(url: str | None, namespace: str | None) -> EchoMQ:
-    # Celery has its own retries for publishing, and a Redis broker accepts messages of up to 512 MiB.
-    return EchoMQ(url, namespace=namespace, enqueue_retry_timeout=0, max_payload_bytes=512 * 1024 * 1024)
+    return EchoMQ(url, namespace=namespace, max_payload_bytes=512 * 1024 * 1024)  # The limit of a Redis broker.
 
 
 def _build_url(connection: Connection, options: BrokerOptions) -> str | None:

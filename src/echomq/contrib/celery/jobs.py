@@ -13,13 +13,14 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any, Final
 
+import msgspec
 from kombu.utils import json
 
 from echomq import EchoMQ, Task
 from echomq.contrib.celery.broker import BrokerOptions
 from echomq.tasks import EnqueueOptions
 
-__all__ = ["RawMessage", "decode_message", "encode_message", "job_options", "prepare_job", "safe_name"]
+__all__ = ["RawMessage", "decode_message", "encode_message", "job_options", "prepare_job", "read_message", "safe_name"]
 
 RawMessage = dict[str, Any]
 """A message as a kombu channel prepares it: `body`, `content-type`, `content-encoding`, `headers` and `properties`."""
@@ -60,6 +61,8 @@ def job_options(message: RawMessage, options: BrokerOptions) -> EnqueueOptions:
     if eta := headers.get("eta"):
         at = datetime.fromisoformat(eta) if isinstance(eta, str) else eta
         job["at"] = at if at.tzinfo else at.replace(tzinfo=UTC)
+    if hard_limit := (headers.get("timelimit") or [None])[0]:  # The runner applies the soft limit.
+        job["hard_timeout"] = hard_limit
     return job
 
 
@@ -80,3 +83,11 @@ def decode_message(arguments: Mapping[str, str]) -> RawMessage:
     if message.pop("base64", False):
         message["body"] = base64.b64decode(message["body"])
     return message
+
+
+def read_message(payload: bytes | None) -> RawMessage | None:
+    """Return the message in a job's payload, or None if the job is not that of a Celery task."""
+    try:
+        return decode_message(msgspec.json.decode(payload or b"")["args"])
+    except (ValueError, LookupError, TypeError):
+        return None

@@ -1,17 +1,53 @@
-"""Runs the job of a Celery task, and translates the outcome in both directions."""
+"""Runs the job of a Celery task, and translates the outcome in both directions.
 
-from typing import Final
+Celery's tracer and the task's `Request` run in the task process, and record every outcome that the task reaches. If
+that process is killed, the worker process does so instead, once the server has dead-lettered the job.
 
-from celery import Celery, signals
+echomq delivers a job again whenever an attempt is cut off, whereas Celery acknowledges a message before it runs unless
+the task has `acks_late`. Such a task therefore saves a checkpoint before it starts. An attempt that finds one reports
+`WorkerLostError` instead of running the task again, unless the job has been dead since and was retried on purpose.
+"""
+
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
+from typing import Any, Final, Literal
+
+import msgspec
+from celery import Celery, signals, states
+from celery.exceptions import NotRegistered, SoftTimeLimitExceeded, WorkerLostError
+from celery.result import GroupResult
+from kombu.exceptions import ContentDisallowed, DecodeError
 from kombu.serialization import prepare_accept_content
 
-from echomq import Context, EchoMQ, Fail, Middleware, Snooze
+from echomq import (
+    Context,
+    DiscardedJob,
+    EchoMQ,
+    EchoMQError,
+    Fail,
+    JobFailedError,
+    JobTimeoutError,
+    Middleware,
+    Retry,
+)
 from echomq.contrib.celery import internals
-from echomq.contrib.celery.jobs import RawMessage, decode_message, safe_name
+from echomq.contrib.celery.internals import Request
+from echomq.contrib.celery.jobs import RawMessage, decode_message, read_message, safe_name
+from echomq.errors import TaskProcessExitedError, UnknownTaskError
+from echomq.tasks import ControlFlow
 
 __all__ = ["Runner"]
 
 _RUNNERS: Final[dict[str, "Runner"]] = {}
+_DIED_AT_HEADER: Final = "celery-died-at"
+"""The job header that holds the token of the attempt with which the job last died."""
+_FINISHED: Final = "finished"
+_SOFT_LIMIT_SIGNAL: Final = signal.SIGUSR2  # Leaves `SIGALRM` to the task, as Celery does.
+_CHECKPOINT_RETRY_DELAY_S: Final = 0.2
 
 
 def run(ctx: Context, celery_id: str, args: str, kwargs: str, message: str) -> None:
@@ -21,30 +57,203 @@ def run(ctx: Context, celery_id: str, args: str, kwargs: str, message: str) -> N
 
 
 class Runner(Middleware):
-    """Runs the tasks of one Celery application."""
+    """Registers the tasks of a Celery application with echomq, and runs them.
 
-    def __init__(self, celery: Celery, hostname: str) -> None:
+    Args:
+        celery: The Celery application.
+        app: The echomq application.
+        worker: The sender of Celery's signals, which has a `hostname`.
+    """
+
+    def __init__(self, celery: Celery, app: EchoMQ, worker: Any) -> None:
         self._celery = celery
-        self._hostname = hostname
+        self._app = app
+        self._worker = worker
         self._accept = prepare_accept_content(celery.conf.accept_content)
 
-    def register(self, app: EchoMQ, queue: str, *, uses_processes: bool) -> None:
-        """Define an echomq task for each Celery task."""
-        for name in map(safe_name, self._celery.tasks):
-            executor = "process" if uses_processes else "thread"
-            app.task(name=name, queue=queue, executor=executor, retry_on=())(run)
-            _RUNNERS[name] = self
-        app.add_middleware(self)
+    def register(self, queue: str, executor: Literal["process", "thread"]) -> None:
+        """Define an echomq task for each Celery task, overriding the `task_defaults` that Celery has settings for."""
+        for name, task in self._celery.tasks.items():
+            _RUNNERS[safe_name(name)] = self
+            self._app.task(
+                name=safe_name(name),
+                queue=queue,
+                executor=executor,
+                max_attempts=None,
+                timeout=None,
+                hard_timeout=task.time_limit or None,
+                never_retry=(),
+                retry_strategy=partial(_redeliver_or_fail, task),
+            )(run)
+        self._app.add_middleware(self)
+
+    def build_request(self, ctx: Context, raw: RawMessage | None = None) -> Request:
+        """Return Celery's request for a job, in any process. Raises `ContentDisallowed` instead of unpickling."""
+        raw = raw or read_message(ctx.payload)
+        assert raw is not None
+        raw["properties"].setdefault("delivery_info", {})["redelivered"] = ctx.attempt > 1
+        return internals.build_request(self._celery, raw, self._worker.hostname, self._accept)
 
     def run(self, ctx: Context, raw: RawMessage) -> None:
-        """Run one message."""
-        rejections: list[bool] = []
-        request = internals.build_request(self._celery, raw, self._hostname, self._accept, rejections.append)
+        """Run one message. A failed task raises its exception, which dead-letters the job."""
+        try:
+            request = self.build_request(ctx, raw)
+        except (ContentDisallowed, DecodeError) as error:
+            signals.task_rejected.send(sender=self._worker, message=None, exc=error)
+            self._celery.backend.mark_as_failure(raw["headers"]["id"], error)
+            raise
+        if ctx.attempt > 1 and not self._prepare_redelivery(ctx, request):
+            return
         if request.revoked():
             raise Fail("expired")
-        signals.task_received.send(sender=None, request=request)
-        state, error = internals.execute(request)
-        if any(rejections):
-            raise Snooze(0)
-        if state in ("FAILURE", "REJECTED"):
-            raise error
+        signals.task_received.send(sender=self._worker, request=request)
+        if not request.task.acks_late:
+            _record_start(ctx)
+        requeues = internals.watch_requeue(request)
+        soft_limit = request.time_limits[1] or request.task.soft_time_limit
+        try:
+            with _soft_time_limit(soft_limit) if soft_limit else nullcontext():
+                state, failure = internals.execute(request)
+        except (SystemExit, KeyboardInterrupt, MemoryError) as error:  # These end a process of Celery's pool.
+            raise TaskProcessExitedError(f"it raised {error!r}") from error
+        if requeues:
+            ctx.snooze(0)
+        if state in (states.RETRY, states.IGNORED) and not request.task.acks_late:
+            with suppress(EchoMQError):  # Another job may carry on under the same id, which must not look lost.
+                ctx.checkpoint(_FINISHED)
+        if state in (states.FAILURE, states.REJECTED):
+            if isinstance(failure, EchoMQError | ControlFlow):  # It would be mistaken for the worker's own.
+                raise Fail(repr(failure)) from failure
+            raise failure
+
+    def _prepare_redelivery(self, ctx: Context, request: Request) -> bool:
+        """Return whether a task has to run although it may have run before, or raise if it is lost."""
+        started_at, died_at = ctx.checkpoint_value, int(ctx.headers.get(_DIED_AT_HEADER, 0))
+        if started_at == _FINISHED:
+            return False
+        was_cut_off = isinstance(started_at, int) and started_at > died_at and not request.task.acks_late
+        state = _stored_state(request, request.id) if was_cut_off or request.chord else None
+        if state == states.SUCCESS:  # Only the acknowledgement is missing, and possibly the count of the chord.
+            _complete_chord_member(request)
+            return False
+        if was_cut_off:
+            raise TaskProcessExitedError("its worker was stopped or killed, and the task does not have acks_late")
+        _leave_counted_chords(request)
+        return True
+
+    def on_failure(self, ctx: Context, error: BaseException) -> None:
+        """Report the failures that the task process could not."""
+        if (raw := read_message(ctx.payload)) is None:
+            return
+        self._record_death(ctx)
+        if isinstance(error, UnknownTaskError):
+            name, task_id = raw["headers"]["task"], raw["headers"]["id"]
+            self._celery.backend.mark_as_failure(task_id, NotRegistered(name))
+            signals.task_unknown.send(sender=self._worker, message=None, exc=error, name=name, id=task_id)
+        elif isinstance(error, JobTimeoutError | TaskProcessExitedError | JobFailedError):
+            _report_kill(self.build_request(ctx, raw), error)
+
+    def on_discard(self, job: DiscardedJob) -> None:
+        """Let an operator retry a task that was terminated."""
+        if job.ctx is not None and job.ctx.task in _RUNNERS:
+            self._record_death(job.ctx)
+
+    def _record_death(self, ctx: Context) -> None:
+        """Record that the job has ended, in its payload because a dead job cannot save a checkpoint."""
+        envelope = msgspec.json.decode(ctx.payload or b"")
+        envelope["headers"] = {**envelope.get("headers", {}), _DIED_AT_HEADER: str(ctx.token)}
+        with suppress(EchoMQError):  # The job would then have to be retried twice.
+            self._app.jobs(ctx.queue).update_data(ctx.job_id, msgspec.json.encode(envelope))
+
+
+def _redeliver_or_fail(task: Any, error: BaseException, _attempt: int) -> Retry | Fail:
+    """The retry strategy of a Celery task. Celery's own retries are new messages, and so new jobs."""
+    if isinstance(error, JobTimeoutError):
+        redelivers = not task.acks_on_timeout
+    else:
+        is_lost = isinstance(error, TaskProcessExitedError)
+        redelivers = is_lost and task.reject_on_worker_lost and not task.retry_on_worker_lost
+    return Retry(0) if redelivers and task.acks_late else Fail("the Celery task has failed")
+
+
+def _record_start(ctx: Context) -> None:
+    """Acknowledge early. The task must not start until the server knows, however long that is unavailable."""
+    while not ctx.cancelled:
+        try:
+            ctx.checkpoint(ctx.token)
+        except EchoMQError:
+            time.sleep(_CHECKPOINT_RETRY_DELAY_S)
+        else:
+            if not ctx.cancelled:
+                return
+    ctx.snooze(0)
+
+
+@contextmanager
+def _soft_time_limit(seconds: float) -> Iterator[None]:
+    """Raise `SoftTimeLimitExceeded` in the block. That is impossible in a thread, as it is in Celery."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    deadline = time.monotonic() + seconds
+
+    def interrupt(*_: object) -> None:
+        if time.monotonic() >= deadline:  # Otherwise someone else has sent the signal.
+            raise SoftTimeLimitExceeded
+
+    previous = signal.signal(_SOFT_LIMIT_SIGNAL, interrupt)
+    timer = threading.Timer(seconds, signal.pthread_kill, (threading.get_ident(), _SOFT_LIMIT_SIGNAL))
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        deadline = float("inf")
+        timer.cancel()
+        signal.signal(_SOFT_LIMIT_SIGNAL, previous)
+
+
+def _report_kill(request: Request, error: Exception) -> None:
+    """Fail a task that was cut off, unless it had recorded an outcome by then."""
+    state = _stored_state(request, request.id)
+    if state == states.SUCCESS:
+        _complete_chord_member(request)
+    if state in states.READY_STATES:
+        return
+    if isinstance(error, JobTimeoutError):
+        internals.report_timeout(request)
+        return
+    requeues = internals.watch_requeue(request)
+    internals.report_lost(request, str(error))
+    if requeues:  # Celery would redeliver it forever, but it has reached the worker's `max_crashes`.
+        internals.report_failure(request, WorkerLostError(str(error)))
+
+
+def _stored_state(request: Request, task_id: str | None) -> str | None:
+    """Return a task's state, or None if there is no result backend or it is unavailable."""
+    with suppress(Exception):
+        return str(request.task.backend.get_task_meta(task_id, cache=False)["status"])
+    return None
+
+
+def _complete_chord_member(request: Request) -> None:
+    """Make sure that the chord of a successful task ends, although its process may have died before counting it."""
+    backend = request.task.backend
+    if not request.chord:
+        return
+    context = internals.task_context(request)
+    if internals.counts_chord_members_once(backend):
+        backend.on_chord_part_return(context, states.SUCCESS, backend.get_result(request.id))
+    elif (header := GroupResult.restore(context.group, backend=backend, app=request.app)) is not None:
+        backend.fallback_chord_unlock(header, request.app.signature(request.chord))
+
+
+def _leave_counted_chords(request: Request) -> None:
+    """Keep a task that has failed before, and the rest of its chain, from being counted by their chords again."""
+    if internals.counts_chord_members_once(request.task.backend):
+        return
+    embedded = internals.embedded(request)
+    options = [step.get("options", {}) for step in embedded.get("chain") or ()]
+    for task_id, holder in [(request.id, embedded), *((step.get("task_id"), step) for step in options)]:
+        if holder.get("chord") and _stored_state(request, task_id) in states.READY_STATES:
+            del holder["chord"]

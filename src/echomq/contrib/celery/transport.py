@@ -2,12 +2,12 @@
 
 from typing import Any
 
-from celery import current_app
 from kombu import Connection
 from kombu.exceptions import ChannelError
 from kombu.transport import virtual
 
 from echomq import ConnectionFailedError, OutcomeUnknownError
+from echomq.contrib.celery import internals
 from echomq.contrib.celery.broker import BrokerOptions, get_app
 from echomq.contrib.celery.jobs import RawMessage, prepare_job, safe_name
 
@@ -18,9 +18,12 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     """Routes messages to queues. Exchanges and bindings exist only in the producer's memory."""
 
     connection: "Transport"
+    _has_bindings = False
 
     def basic_publish(self, message: RawMessage, exchange: str, routing_key: str, **_: Any) -> None:
         """Enqueue a job in each queue that a task message is routed to."""
+        if "task" not in message["headers"] and routing_key.startswith(("task.", "worker.")):
+            return  # Nothing can consume Celery's events, as the worker's start-up report says.
         if "task" not in message["headers"]:
             raise NotImplementedError(
                 f"echomq only carries Celery tasks in protocol 2, and this message for {exchange or routing_key!r}"
@@ -32,10 +35,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             task.enqueue(**arguments)
 
     def _route(self, exchange: str, routing_key: str) -> set[str]:
-        # A broker would also know the bindings that workers have declared.
-        for queue in list(current_app.amqp.queues.values()):
-            if queue.name not in self.state.queue_index:
+        if not self._has_bindings:  # A broker would know them from the declarations of workers.
+            for queue in internals.configured_queues(self.connection.client):
                 queue(self).declare()
+            self._has_bindings = True
         table = self.get_table(exchange) if exchange in self.state.exchanges else []
         if not (queues := set(self.typeof(exchange).lookup(table, exchange, routing_key, None))):
             raise LookupError(f"No queue in task_queues is bound to exchange {exchange!r} with key {routing_key!r}")

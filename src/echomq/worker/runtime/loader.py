@@ -45,7 +45,9 @@ def load_worker(config: RuntimeConfig) -> tuple[EchoMQ, RuntimeConfig]:
     app = _import_target(config.app)
     with _report_import_errors(config.app, config.app.partition(":")[0]):
         if (adapter := find_adapter(app)) is not None:
-            command = CommandLine(options=config.options, explicit=config.explicit, queues=config.queues)
+            command = CommandLine(
+                options=config.options, explicit=config.explicit, queues=config.queues, log_level=config.log_level
+            )
             app, options = adapter.load_worker(command)
             config = replace(config, options=options)
     return _check_app(config.app, app), config

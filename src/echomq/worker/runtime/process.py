@@ -171,7 +171,7 @@ class _WorkerProcess:
         await self._send_credentials(options)  # Before the first job, which may never release the GIL.
         connection, has_callback = replace(options, credentials=None), options.credentials is not None
         shards = list_shards(self._app, self._queues)
-        self._channel.send(WorkerReady(connection, shards, self._app.namespace, has_callback))
+        self._channel.send(WorkerReady(connection, shards, self._app.namespace, has_callback, self._config.options))
         await self._handed_over.wait()
 
     async def _share_credentials(self) -> None:

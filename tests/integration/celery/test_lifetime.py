@@ -1,0 +1,76 @@
+"""Starting, stopping and killing workers of a Celery application."""
+
+import signal
+from collections.abc import Iterator
+
+import pytest
+from celery import chord
+from celery.exceptions import WorkerLostError
+
+from tests.support.celery import CeleryProject, celery_project
+from tests.support.servers import RealServer
+from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def project(server: RealServer) -> Iterator[CeleryProject]:
+    server.execute("FLUSHALL")
+    with celery_project(server) as project:
+        yield project
+
+
+def test_unsupported_features_are_reported_together(project: CeleryProject) -> None:
+    with project.worker(result_backend="rpc://", worker_pool="gevent", worker_prefetch_multiplier=1) as worker:
+        assert worker.process.wait(WAIT_TIMEOUT_S) != 0
+        assert all(name in worker.log for name in ("rpc://", "gevent", "worker_prefetch_multiplier"))
+
+
+def test_recycling_pickle_and_the_signals_of_a_graceful_stop(project: CeleryProject) -> None:
+    options = {"repeat_init_signals": False}
+    with project.worker(
+        "--queues=mail", worker_max_tasks_per_child=1, accept_content=["pickle"], broker_transport_options=options
+    ) as worker:
+        first, second = (project.call("shop.describe_process", queue="mail", serializer="pickle") for _ in range(2))
+        assert first["pid"] != second["pid"]
+        assert first["initialized"] == ["worker_process_init"]
+        assert worker.stop() == 0
+    events = project.events("worker")
+    assert (events[0], events[-1]) == ("worker_ready", "worker_shutdown")
+    assert "worker_process_shutdown" in events
+
+
+@pytest.mark.parametrize(
+    ("signum", "flags"), [(signal.SIGKILL, ["--lease=1"]), (signal.SIGTERM, ["--shutdown-timeout=0"])]
+)
+def test_task_that_is_cut_off_runs_again_only_with_late_acknowledgement(
+    project: CeleryProject, signum: signal.Signals, flags: list[str]
+) -> None:
+    early, late = (project.celery.send_task(f"shop.{name}", ("hang", 1)) for name in ("misbehave", "late"))
+    with project.worker(*flags) as worker:
+        wait_until(lambda: project.events(early.id) and project.events(late.id))
+        worker.process.send_signal(signum)
+        worker.process.wait(WAIT_TIMEOUT_S)
+    with project.worker(worker_pool="threads"):
+        assert late.get(WAIT_TIMEOUT_S) == 2
+        with pytest.raises(WorkerLostError):
+            early.get(WAIT_TIMEOUT_S)
+    assert project.events(early.id).count("run") == 1
+
+
+def test_at_least_once_and_a_retried_member_of_a_chord_with_a_counter(server: RealServer) -> None:
+    backend = f"tests.integration.celery.project.shop_backend:CountingBackend+{server.url}"
+    with (
+        celery_project(server, result_backend=backend, broker_transport_options={"at_least_once": True}) as project,
+        project.worker(),
+    ):
+        signature = project.celery.signature
+        members = [signature("shop.misbehave", (how, 1)) for how in ("error", "kill", "wait")]
+        failing, killed, waiting = (member.freeze() for member in members)
+        result = chord(members, signature("shop.total"), app=project.celery).delay()
+        project.mq.jobs("celery").reprocess(project.wait_for_dead(failing.id).job_id)
+        wait_until(lambda: project.celery.backend.get_state(failing.id) == killed.state == "SUCCESS")
+        server.execute("RPUSH", f"events:{waiting.id}:go", "go")
+        assert result.get(WAIT_TIMEOUT_S, interval=0.05) == 5
+        assert project.events("counter") == ["counted"] * 3

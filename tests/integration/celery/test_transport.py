@@ -1,0 +1,104 @@
+"""What a Celery producer stores, and how its settings select the server."""
+
+import ssl
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from celery import Celery
+from kombu import Exchange, Queue
+from kombu.exceptions import OperationalError
+
+from echomq import EchoMQ, JobRecord, JobState
+from echomq.contrib.celery import Transport
+from echomq.contrib.celery.broker import BrokerOptions, _build_url
+from echomq.protocol import Claimed
+from tests.support.celery import CeleryProject, celery_project
+from tests.support.servers import RealServer
+
+
+@pytest.fixture
+def project(server: RealServer) -> Iterator[CeleryProject]:
+    server.execute("FLUSHALL")
+    with celery_project(server, result_backend=None) as project:
+        yield project
+
+
+def claim_all(mq: EchoMQ, queue: str = "celery") -> list[dict[str, Any]]:
+    """Return the arguments of the ready jobs, in the order in which they would run."""
+    found = []
+    while isinstance(job := mq.jobs(queue).consumer.claim(lease_ms=60_000), Claimed):
+        record = JobRecord(job_id=job.job_id, queue=queue, state=JobState.ACTIVE, payload=job.payload)
+        found.append(dict(record.arguments or {}))
+    return found
+
+
+def test_job_shows_the_id_and_arguments_of_a_pickled_message(project: CeleryProject) -> None:
+    result = project.celery.send_task("shop.add", (1,), {"b": 2}, serializer="pickle")
+    (job,) = claim_all(project.mq)
+    assert (job["celery_id"], job["args"], job["kwargs"]) == (result.id, "(1,)", "{'b': 2}")
+
+
+@pytest.mark.parametrize(("higher_first", "order"), [(False, ["0", "3", "9"]), (True, ["9", "3", "0"])])
+def test_priority_order(project: CeleryProject, higher_first: bool, order: list[str]) -> None:
+    project.celery.conf.broker_transport_options = {"higher_priority_first": higher_first}
+    for priority in (3, 9, 0):
+        project.celery.send_task("shop.add", priority=priority, task_id=str(priority))
+    assert [job["celery_id"] for job in claim_all(project.mq)] == order
+
+
+def test_delayed_task_waits_on_the_server_until_it_is_purged(project: CeleryProject) -> None:
+    project.celery.send_task("shop.add", countdown=3600)
+    assert project.mq.jobs("celery").counts(["schedule"])["schedule"] == 1
+    assert project.celery.control.purge() == 1
+
+
+def test_topic_exchange_uses_the_configured_bindings(project: CeleryProject) -> None:
+    events = Exchange("events", "topic")
+    project.celery.conf.task_queues = [Queue(name, events, key) for name, key in [("all", "#"), ("eu", "eu.*")]]
+    project.celery.conf.task_default_queue = "all"
+    for key in ("eu.paid", "us.paid"):
+        project.celery.send_task("shop.add", exchange="events", routing_key=key)
+    assert [len(claim_all(project.mq, queue)) for queue in ("all", "eu")] == [2, 1]
+    with pytest.raises(LookupError):
+        project.celery.send_task("shop.add", exchange="other", routing_key="eu.paid")
+
+
+def test_sent_event_is_dropped(project: CeleryProject) -> None:
+    project.celery.conf.task_send_sent_event = True
+    project.celery.send_task("shop.add")
+    assert len(claim_all(project.mq)) == 1
+
+
+def test_unreachable_server_raises_the_error_of_kombu() -> None:
+    celery = Celery(broker="unix:///nonexistent.sock", set_as_current=False)
+    celery.conf.update(broker_transport=Transport, broker_transport_options={"max_retries": 0})
+    with pytest.raises(OperationalError):
+        celery.send_task("shop.add", retry=False)
+
+
+@pytest.mark.parametrize(
+    ("settings", "url"),
+    [
+        ({"broker_url": "rediss://:pw@host:1/2?ssl_cert_reqs=none"}, "rediss://:pw@host:1/2?ssl_cert_reqs=none"),
+        ({"broker_url": "redis://host", "broker_password": "p/w"}, "redis://:p%2Fw@host"),
+        (
+            {"broker_url": "redis://host", "broker_use_ssl": {"ssl_cert_reqs": ssl.CERT_NONE, "ssl_keyfile": None}},
+            "valkeys://host?ssl_cert_reqs=none",
+        ),
+        (
+            {
+                "broker_url": "sentinel://:pw@a:1/3;sentinel://:pw@b:2/3",
+                "broker_transport_options": {"master_name": "main", "sentinel_kwargs": {"password": "s"}},
+            },
+            "sentinel://:pw@a:1,b:2/3?sentinel_password=s&master_name=main",
+        ),
+        ({"broker_url": "cluster://a:1;cluster://b:2", "broker_use_ssl": True}, "valkeys+cluster://a:1,b:2"),
+    ],
+)
+def test_broker_settings_become_a_url(settings: dict[str, Any], url: str) -> None:
+    celery = Celery(set_as_current=False)
+    celery.conf.update(settings, broker_transport=Transport)
+    connection = celery.connection_for_write().clone()
+    assert _build_url(connection, BrokerOptions.parse(connection.transport_options)) == url
+    EchoMQ(url)
