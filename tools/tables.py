@@ -162,6 +162,8 @@ GLOBAL_KEYS = [
     ("{emq}:declarations[:<namespace>]", "hash", "The [declaration](declarations.md) of each subject (extension)"),
     ("{emq}:releases[:<namespace>]", "zset", "Releases that declare something; score is the expiry (extension)"),
     ("{emq}:declarers[:<namespace>]", "zset", "The workers of those releases; score is the expiry (extension)"),
+    ("{emq}:markers[:<namespace>]:<name>", "zset", "A set of markers; score is when each was added (extension)"),
+    ("{emq}:bucket[:<namespace>]:<name>", "string", "The state of a named rate limit; has a TTL (extension)"),
     ("{emq}:tasks:<digest>", "string", "The task names that reports refer to; has a TTL (extension)"),
 ]
 
@@ -182,6 +184,7 @@ FAMILY_TITLES = {
     "declarations": "Declarations",
     "notices": "Notices",
     "monitoring": "Monitoring",
+    "shared": "Shared state",
     "nodes": "Node ids",
 }
 BASE_TRANSITIONS = {

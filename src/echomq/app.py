@@ -58,6 +58,7 @@ if TYPE_CHECKING:
         AsyncJobs,
         AsyncLanes,
         AsyncSchedules,
+        AsyncSharedState,
         AsyncSubscription,
         AsyncWorkflows,
         EventGap,
@@ -66,6 +67,7 @@ if TYPE_CHECKING:
         Jobs,
         Lanes,
         Schedules,
+        SharedState,
         Subscription,
         Workflows,
     )
@@ -720,6 +722,17 @@ class EchoMQ:
     def alanes(self, queue: str) -> AsyncLanes:
         """Asynchronous version of `lanes`."""
         return self._backend.aio.lanes(queue)
+
+    def shared(self) -> SharedState:
+        """Return the client for markers and rate limits that all processes share. Does not contact the server.
+
+        The client is thread-safe.
+        """
+        return self._backend.sync.shared
+
+    def ashared(self) -> AsyncSharedState:
+        """Asynchronous version of `shared`."""
+        return self._backend.aio.shared
 
     def workflow_handle(self, workflow_id: JobId | str, *, queue: str | None = None) -> WorkflowHandle[Any]:
         """Return a handle for an existing workflow. Does not contact the server.

@@ -71,7 +71,13 @@ def test_declared_key_of_wrong_type_is_never_overwritten(case: Case, sample: Sam
         foreign = (
             Entry("hash", {b"x": b"1"})
             if key.startswith(
-                (b"{emq}:worker:", b"{emq}:tasks:", case.keys.dedup("k"), case.keys.schedule_handover("s"))
+                (
+                    b"{emq}:worker:",
+                    b"{emq}:tasks:",
+                    b"{emq}:bucket:",
+                    case.keys.dedup("k"),
+                    case.keys.schedule_handover("s"),
+                )
             )
             else STRING
         )
@@ -161,6 +167,7 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
         "report_worker",
         "record_series",
         *("declare", "hand_over_schedule"),
+        *("add_markers", "reserve_token"),
     ):
         case.assert_state({})
 
@@ -346,6 +353,8 @@ NEEDS_MEMORY = frozenset(
         "update_progress",
         "add_log",
         "append_audit",
+        "add_markers",
+        "reserve_token",
         "save_checkpoint",
         "lease_node",
         "register_queues",

@@ -85,7 +85,9 @@ def is_time_scored(key: bytes) -> bool:
             b"}:unique",
             b"}:workflows:due",
         )
-    ) or key.startswith((b"{emq}:nodes", b"{emq}:queues", b"{emq}:workers", b"{emq}:releases", b"{emq}:declarers"))
+    ) or key.startswith(
+        (b"{emq}:markers", b"{emq}:nodes", b"{emq}:queues", b"{emq}:workers", b"{emq}:releases", b"{emq}:declarers")
+    )
 
 
 def is_timestamp(field: bytes, text: bytes) -> bool:

@@ -11,6 +11,7 @@ from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.lanes import AsyncLanes
 from echomq.client._async.queue.schedules import AsyncSchedules
 from echomq.client._async.queue.workflows import AsyncWorkflows
+from echomq.client._async.shared import AsyncSharedState
 from echomq.client._sync.inspection.history import History
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.queue.consumer import ConsumerClient
@@ -18,6 +19,7 @@ from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.client._sync.queue.workflows import Workflows
+from echomq.client._sync.shared import SharedState
 from echomq.client.events import AsyncSubscription, EventGap, Subscription
 from echomq.client.records.activity import MinuteStats, RunningJob, TaskStats, Timing, WorkerInfo
 from echomq.client.records.inspection import (
@@ -27,6 +29,7 @@ from echomq.client.records.inspection import (
     DeadSummary,
     JobDetails,
     JobListing,
+    JobSearch,
     LaneStats,
     LaneStatsPage,
     ListedJob,
@@ -44,6 +47,7 @@ __all__ = [
     "AsyncJobs",
     "AsyncLanes",
     "AsyncSchedules",
+    "AsyncSharedState",
     "AsyncSubscription",
     "AsyncWorkflows",
     "Backlog",
@@ -57,6 +61,7 @@ __all__ = [
     "Inspector",
     "JobDetails",
     "JobListing",
+    "JobSearch",
     "Jobs",
     "LaneLimitInfo",
     "LaneStats",
@@ -69,6 +74,7 @@ __all__ = [
     "QueueLimitInfo",
     "RunningJob",
     "Schedules",
+    "SharedState",
     "Stage",
     "Subscription",
     "TaskStats",
@@ -85,5 +91,6 @@ blocking_client(Inspector, AsyncInspector, "ainspector")
 blocking_client(Jobs, AsyncJobs, "ajobs")
 blocking_client(Lanes, AsyncLanes, "alanes")
 blocking_client(Schedules, AsyncSchedules, "aschedules")
+blocking_client(SharedState, AsyncSharedState, "ashared")
 blocking_client(Workflows, AsyncWorkflows, "aworkflows")
 blocking_client(Subscription, AsyncSubscription, "aevents", runs=False)

@@ -46,6 +46,7 @@ __all__ = [
     "lane_name",
     "namespace_pattern",
     "queue_patterns",
+    "shared_key",
     "task_list_key",
     "worker_key",
     "workers_key",
@@ -133,6 +134,13 @@ def declaration_keys(namespace: str | None) -> tuple[bytes, ...]:
     """Return the keys of a namespace's declarations, releases and declarers. Raises `InvalidNameError`."""
     suffix = "" if check_namespace(namespace) is None else f":{namespace}"
     return tuple(f"{{emq}}:{name}{suffix}".encode() for name in ("declarations", "releases", "declarers"))
+
+
+def shared_key(kind: str, namespace: str | None, name: str) -> bytes:
+    """Return the key of a set of markers or of a named rate limit. Raises `InvalidNameError`."""
+    if not isinstance(name, str) or _DEDUP_PATTERN.fullmatch(name) is None:
+        raise InvalidNameError("name", name, DEDUP_ID_RULE)
+    return ":".join(filter(None, ["{emq}", kind, check_namespace(namespace), name])).encode()
 
 
 def worker_key(worker_id: str) -> bytes:

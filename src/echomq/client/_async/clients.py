@@ -16,6 +16,7 @@ from echomq.client._async.queue.schedules import AsyncSchedules
 from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.client._async.runner import AsyncSessionRunner
 from echomq.client._async.shards import AsyncShardDirectory
+from echomq.client._async.shared import AsyncSharedState
 from echomq.client._async.tasks.graphs import AsyncGraphClient
 from echomq.client._async.tasks.hooks import AsyncHookedProducer
 from echomq.client._async.tasks.producer import AsyncProducer
@@ -68,6 +69,7 @@ class AsyncClients:
             directory=directory,
             publishes_events=settings.publishes_events,
         )
+        self.shared = AsyncSharedState(runner, namespace)
         self.lanes = partial(AsyncLanes, runner=runner, namespace=namespace, directory=directory)
         self.workflows = cache(partial(AsyncWorkflows, runner=runner, namespace=namespace, directory=directory))
         # Cached, because building a queue's keys costs more than a call.

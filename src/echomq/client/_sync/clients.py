@@ -17,6 +17,7 @@ from echomq.client._sync.queue.schedules import Schedules
 from echomq.client._sync.queue.workflows import Workflows
 from echomq.client._sync.runner import SyncSessionRunner
 from echomq.client._sync.shards import SyncShardDirectory
+from echomq.client._sync.shared import SharedState
 from echomq.client._sync.tasks.graphs import SyncGraphClient
 from echomq.client._sync.tasks.hooks import SyncHookedProducer
 from echomq.client._sync.tasks.producer import SyncProducer
@@ -69,6 +70,7 @@ class SyncClients:
             directory=directory,
             publishes_events=settings.publishes_events,
         )
+        self.shared = SharedState(runner, namespace)
         self.lanes = partial(Lanes, runner=runner, namespace=namespace, directory=directory)
         self.workflows = cache(partial(Workflows, runner=runner, namespace=namespace, directory=directory))
         # Cached, because building a queue's keys costs more than a call.

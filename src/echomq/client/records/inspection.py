@@ -24,6 +24,7 @@ __all__ = [
     "DeadSummary",
     "JobDetails",
     "JobListing",
+    "JobSearch",
     "LaneStats",
     "LaneStatsPage",
     "ListedJob",
@@ -159,6 +160,20 @@ class JobListing(Struct, frozen=True):
 
     jobs: tuple[ListedJob, ...]
     cursor: str | None
+
+
+class JobSearch(Struct, frozen=True):
+    """The progress of a search for one job.
+
+    Attributes:
+        job: The job, once it has been found.
+        scanned: Roughly how many other jobs have been examined.
+        is_complete: Whether the search has ended.
+    """
+
+    job: JobRecord | None
+    scanned: int
+    is_complete: bool
 
 
 class JobDetails(Struct, frozen=True, kw_only=True):

@@ -10,6 +10,7 @@ from tests.unit.protocol.cases import (
     monitoring,
     notices,
     schedules,
+    shared,
     workflows,
 )
 from tests.unit.protocol.cases import enqueue as admission
@@ -32,5 +33,6 @@ CASES: tuple[CallCase, ...] = (
     *monitoring.CASES,
     *notices.CASES,
     *schedules.CASES,
+    *shared.CASES,
     *workflows.CASES,
 )

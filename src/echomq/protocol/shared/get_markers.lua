@@ -1,0 +1,14 @@
+-- get_markers: Read when markers were added to a set.
+--
+-- Keys:
+--   markers  markers by the time they were added (zset)
+-- Args:
+--   {marker}  1 to 1000 markers
+-- Reply:
+--   `["markers", now, [time, ...]]`: Unix ms on the server clock; `time` is a string, or nil for a missing marker
+--@use now_ms
+
+if #ARGV < more_args_at or #ARGV - more_args_at >= 1000 then
+  return redis.error_reply('ERR get_markers takes 1 to 1000 markers')
+end
+return { 'markers', now_ms(), redis.call('ZMSCORE', markers_key, unpack(ARGV)) }

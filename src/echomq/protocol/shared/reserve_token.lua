@@ -1,0 +1,25 @@
+-- reserve_token: Take the next token of a named rate limit, unless it is too far off.
+--
+-- Keys:
+--   bucket       state of the rate limit (string)
+-- Args:
+--   rate         `<count> <period_ms> <burst>`
+--   max_wait_ms  take the token only if it is due within this time
+-- Reply:
+--   `wait_ms`: time until the next token is due
+--@use parse_int
+--@use now_ms
+--@use load_throttle
+
+local max_wait, now = parse_int('max_wait_ms', max_wait_ms, 0), now_ms()
+local throttle = load_throttle(bucket_key, rate, nil, now)
+if not throttle then
+  return redis.error_reply('ERR rate must be a count, a period and a burst')
+end
+redis.call('GET', bucket_key) -- type check
+local wait_ms = throttle.opens_at() - now
+if wait_ms <= max_wait then
+  throttle.spend(1)
+  throttle.save()
+end
+return wait_ms
