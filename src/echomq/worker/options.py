@@ -76,6 +76,7 @@ class WorkerOptions:
         record_metrics: Whether to count and time jobs per task, for `Worker.metrics` and the per-minute series.
         report_interval: How often the worker reports its state and adds to the series, up to 5 minutes. An idle
             worker skips three of four reports. A worker that is silent for ten intervals is no longer listed.
+        name: A name under which tools can find the worker, as `WorkerInfo.name`. Workers may share one.
 
     Raises:
         InvalidOptionError: A value has the wrong type or is out of range.
@@ -105,6 +106,7 @@ class WorkerOptions:
     loop_lag_threshold: Duration | None = None
     record_metrics: bool = True
     report_interval: Duration = 2
+    name: str | None = None
 
     # The durations above in milliseconds, converted once because some are read for every job.
     lease_ms: int = field(init=False, repr=False)
@@ -133,6 +135,8 @@ class WorkerOptions:
                 check_number(name, value, minimum=1)
         if not isinstance(self.record_metrics, bool):
             raise InvalidOptionError("record_metrics", self.record_metrics, "True or False")
+        if not isinstance(self.name, str | None):
+            raise InvalidOptionError("name", self.name, "a string or None")
         if not isinstance(self.backoff, Backoff):
             raise InvalidOptionError("backoff", self.backoff, "a Backoff instance")
 

@@ -55,6 +55,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
 
     Attributes:
         id: `<host>:<pid>:<random suffix>`, unique to one run of the worker.
+        name: The `name` in its options, if any.
         host: The host name.
         pid: The process id.
         version: The version of echomq.
@@ -76,6 +77,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
     """
 
     id: str
+    name: str | None = None
     host: str
     pid: int
     version: str
@@ -171,6 +173,7 @@ class ReportedJob(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tr
 class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     """The stored form of a `WorkerInfo`. `tasks` is the digest of the task list, which is stored separately."""
 
+    name: str | None = None
     host: str
     pid: int
     version: str
@@ -216,6 +219,7 @@ def worker_info(
     """Combine the stored parts of a worker's record."""
     return WorkerInfo(
         id=worker_id,
+        name=report.name,
         host=report.host,
         pid=report.pid,
         version=report.version,

@@ -177,6 +177,7 @@ class StatusReporter(Reporter):
         held = [*(member for job in running for member in job.members), *self._consumers.collected_jobs()]
         oldest = heapq.nsmallest(_MAX_REPORTED_JOBS, held, key=lambda job: job.started_at or now)
         return WorkerReport(
+            name=self._options.name,
             host=self._host,
             pid=os.getpid(),
             version=_version(),
