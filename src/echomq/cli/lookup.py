@@ -60,7 +60,7 @@ def warn_if_lane_unknown(app: EchoMQ, queue: str, info: LaneInfo) -> bool:
     return True
 
 
-def job_not_found(app: EchoMQ, queue: str | None, job_id: JobId) -> CommandError:
+def job_not_found(app: EchoMQ, queue: str | None, job_id: JobId | str) -> CommandError:
     """Create the error for a missing job. It names the server, in case the URL is the mistake."""
     if queue is None:
         hint = "if its queue is missing from `echomq queue list`, name the queue before the id"

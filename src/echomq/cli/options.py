@@ -36,7 +36,8 @@ JobIdArgument = Annotated[str, typer.Argument(metavar="ID", help="Job id, such a
 JobArgument = Annotated[
     list[str],
     typer.Argument(
-        metavar="[QUEUE] ID", help="Job id, such as JOB0NgWefAEJfs. Without a queue, all queues are searched."
+        metavar="[QUEUE] ID",
+        help="Job id, such as JOB0NgWefAEJfs, or Celery task id. Without a queue, all queues are searched.",
     ),
 ]
 OptionalIntArgument = Annotated[str, typer.Argument(metavar="N|none", help="An integer, or `none` to reset.")]

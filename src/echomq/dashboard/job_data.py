@@ -34,7 +34,7 @@ def job_data(job: JobRecord, redact: Redactor) -> list[JobData]:
     """
     if job.payload is None:
         parts = [JobData("Arguments", None, "Not recorded.")]
-    elif (arguments := job.arguments) is None:
+    elif (arguments := job.display_arguments) is None:
         parts = [_undecodable("Payload", job.payload, job)]
     elif arguments:
         parts = [JobData("Arguments", format_value(redact(job.task, arguments)))]
@@ -56,7 +56,7 @@ def summarize_arguments(job: JobRecord, redact: Redactor) -> str:
     """Return one line such as `user_id=7, plan="pro"`, or the size of a large or raw payload."""
     if not (payload := decompress_payload(job.payload)):
         return ""
-    if len(payload) > _MAX_SUMMARIZED_BYTES or (arguments := job.arguments) is None:
+    if len(payload) > _MAX_SUMMARIZED_BYTES or (arguments := job.display_arguments) is None:
         return f"{size(len(payload))} payload"
     values = redact(job.task, arguments).items()
     line = ", ".join(f"{name}={format_value(value, _MAX_SUMMARY_LENGTH, indent=False)}" for name, value in values)

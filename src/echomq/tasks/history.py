@@ -22,6 +22,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.results.calls import MAX_FAILURES_BYTES
 from echomq.protocol.states import JobState
+from echomq.tasks.serialization.celery_calls import is_celery_call, read_celery_arguments
 from echomq.tasks.serialization.envelope import decode_envelope, peek_task_name
 from echomq.tasks.serialization.values import decode_stored_arguments
 
@@ -176,6 +177,18 @@ class JobRecord:
         return None
 
     @property
+    def display_arguments(self) -> dict[str, Any] | None:
+        """The arguments to show to a person. For a Celery task they are those of the call, otherwise `arguments`."""
+        arguments = self.arguments
+        return read_celery_arguments(arguments) if arguments and is_celery_call(arguments) else arguments
+
+    @property
+    def external_id(self) -> str | None:
+        """The id under which another system knows the job. Only the jobs of Celery tasks have one: the task id."""
+        arguments = self.arguments if b"celery_id" in (self.payload or b"") else None
+        return arguments["celery_id"] if arguments and is_celery_call(arguments) else None
+
+    @property
     def headers(self) -> Mapping[str, str]:
         """The headers that the job was enqueued with."""
         try:
@@ -212,6 +225,7 @@ class JobFilter(TypedDict, total=False):
     Attributes:
         task: The task name.
         lane: The lane name.
+        external_id: The id of a Celery task, which its retries share.
         error: Case-sensitive text in the job's last error, which includes the exception class and the traceback.
         group: The `key` of a `DeadGroup`, which is the `group` of its jobs.
         min_age: Only jobs that finished at least this long ago, in seconds or as a timedelta.
@@ -220,6 +234,7 @@ class JobFilter(TypedDict, total=False):
 
     task: str | None
     lane: LaneName | None
+    external_id: str | None
     error: str | None
     group: str | None
     min_age: Duration | None
@@ -237,13 +252,15 @@ class RecordMatcher:
         min_age, max_age = filters.get("min_age"), filters.get("max_age")
         self._task, self._error, lane = filters.get("task"), filters.get("error"), filters.get("lane")
         self._lane = lane if lane is None or type(lane) is str else lane_name(lane)
-        self._group = filters.get("group")
+        self._group, self._external_id = filters.get("group"), filters.get("external_id")
         self._latest_s = math.inf if min_age is None else (now_ms - to_ms("min_age", min_age)) / 1000
         self._earliest_s = -math.inf if max_age is None else (now_ms - to_ms("max_age", max_age)) / 1000
 
     def matches(self, job: JobRecord) -> bool:
         """Return whether a job passes the filter."""
         if self._task not in (None, job.task) or self._lane not in (None, job.lane):
+            return False
+        if self._external_id is not None and self._external_id != job.external_id:
             return False
         if self._group is not None and self._group != job.group:
             return False
@@ -347,6 +364,7 @@ def record_from_summary(queue: str, summary: JobSummary) -> JobRecord:
         state=JobState.DEAD,
         task=peek_task_name(summary.payload),
         lane=summary.lane,
+        payload=summary.payload,
         error=summary.error,
         enqueued_at=None if summary.died_at_ms else _enqueued_at(summary.job_id),
         finished_at=from_unix_ms(summary.died_at_ms or None),

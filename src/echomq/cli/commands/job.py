@@ -66,7 +66,8 @@ from echomq.protocol import (
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState, SetName
-from echomq.tasks import Attempt, JobFilter
+from echomq.tasks import Attempt, JobFilter, JobRecord
+from echomq.tasks.serialization.celery_calls import is_celery_id
 from echomq.tasks.serialization.envelope import decompress_payload
 
 __all__ = ["add", "cancel", "errors", "group", "list_jobs", "logs", "remove", "retry", "show", "state", "why"]
@@ -145,19 +146,22 @@ def show(
     target: JobArgument, *, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
 ) -> None:
     """Show a job in any state, with its attempts."""
-    queue, job_id = _parse_target(target)
     with open_app(url, namespace) as app:
+        queue, job_id = _resolve_target(app, target)
         details = _find_job(app, queue, job_id)
         found, queue = details.record, details.record.queue
         record: Record = {"queue": queue, "job_id": str(job_id), "task": found.task}
         record |= {"created_at": format_created_at(job_id), "state": str(found.state)}
         record["workflow_id"] = found.workflow_id
+        payload = bytes_fields("payload", decompress_payload(found.payload))
+        if found.external_id is not None:  # Its payload may contain what `argsrepr` hides.
+            record["celery_id"], payload = found.external_id, {"arguments": _format_arguments(found)}
         if found.state is JobState.COMPLETED:
             record |= {
                 "attempts": found.attempt_count,
                 "lane": found.lane,
                 "completed_at": format_datetime(found.finished_at),
-                **bytes_fields("payload", decompress_payload(found.payload)),
+                **payload,
                 **bytes_fields("result", found.result),
             }
         elif isinstance(job := app.jobs(queue).get_job(job_id), StoredJob):
@@ -180,7 +184,7 @@ def show(
                 "last_error": job.last_error,
                 "died_at": format_timestamp(job.died_at_ms),
                 **bytes_fields("progress", job.progress),
-                **bytes_fields("payload", decompress_payload(job.payload)),
+                **payload,
             }
     if json:
         print_json({**record, "attempt_log": [_attempt_fields(attempt) for attempt in found.attempts]})
@@ -189,6 +193,10 @@ def show(
         record["last_error"] = None  # It is printed with the attempt.
     print_record(record, json=False, multiline=["last_error"])
     print_lines(_describe_attempts(found.attempts))
+
+
+def _format_arguments(job: JobRecord) -> str:
+    return ", ".join(f"{name}={value!r}" for name, value in (job.display_arguments or {}).items())
 
 
 def _attempt_fields(attempt: Attempt) -> Record:
@@ -226,8 +234,8 @@ def state(
     target: JobArgument, *, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
 ) -> ExitCode:
     """Print the state of a job."""
-    queue, job_id = _parse_target(target)
     with open_app(url, namespace) as app:
+        queue, job_id = _resolve_target(app, target)
         if queue is None and (found := app.history().get(job_id)) is not None:
             queue = found.queue
         job_state = str(JobState.ABSENT) if queue is None else _get_state(app.jobs(queue), job_id)
@@ -243,8 +251,8 @@ def why(
     target: JobArgument, *, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
 ) -> None:
     """Explain why a job is not running, and what to do about it."""
-    queue, job_id = _parse_target(target)
     with open_app(url, namespace) as app:
+        queue, job_id = _resolve_target(app, target)
         details = _find_job(app, queue, job_id)
     job = details.record
     if json:
@@ -272,8 +280,8 @@ def logs(
     json: JsonOption = False,
 ) -> None:
     """Print a job's most recent log lines, oldest first."""
-    queue, job_id = _parse_target(target)
     with open_app(url, namespace) as app:
+        queue, job_id = _resolve_target(app, target)
         queue = queue or _find_job(app, None, job_id).record.queue
         jobs = app.jobs(queue)
         page = jobs.logs(job_id, count=1)
@@ -338,8 +346,9 @@ def list_jobs(
             rows += (_job_row(job, json=json) for job in page.jobs)
             if (cursor := page.cursor) is None:
                 break
-        if not json and not any(row.get("priority") for row in rows):
-            rows = [{name: value for name, value in row.items() if name != "priority"} for row in rows]
+        optional = ["celery_id"] if json else ["celery_id", "priority"]
+        unused = {name for name in optional if not any(row.get(name) for row in rows)}
+        rows = [{name: value for name, value in row.items() if name not in unused} for row in rows]
         metadata: Record = {"queue": queue, "state": job_state, "lane": lane, "is_complete": cursor is None}
         print_table("jobs", rows, metadata, json=json, fit_last_column=listed_state is JobState.DEAD)
 
@@ -386,6 +395,7 @@ def _parse_state(text: str) -> JobState:
 def _job_row(listed: ListedJob, *, json: bool) -> Record:
     job = listed.record
     row: Record = {"job_id": str(job.job_id), "task": job.task, "lane": job.lane}
+    row["celery_id"] = job.external_id
     if job.state is JobState.COMPLETED:
         row |= {"completed_at": format_datetime(job.finished_at), "seconds": _duration_s(job.attempts[-1])}
         return row | {"attempts": job.attempt_count, "worker": job.attempts[-1].worker}
@@ -457,8 +467,8 @@ def cancel(
 
     A waiting job is deleted. An active job is stopped by its worker and then marked dead.
     """
-    queue, job_id = _parse_target(target)
     with open_app(url, namespace) as app:
+        queue, job_id = _resolve_target(app, target)
         queue = queue or _find_job(app, None, job_id).record.queue
         jobs = app.jobs(queue)
         match verdict := jobs.cancel(job_id, reason=reason):
@@ -512,7 +522,7 @@ def remove(
 
 
 def _names_one_job(target: Sequence[str], filters: JobFilter, flag: str, *, select_all: bool, dry_run: bool) -> bool:
-    has_id = len(target) > 1 or _is_job_id(target[0])
+    has_id = len(target) > 1 or _is_job_id(target[0]) or (is_celery_id(target[0]) and not select_all)
     if has_id == (select_all or any(value is not None for value in filters.values())) or (has_id and dry_run):
         raise ValidationError(f"specify either a job id, or a queue with {flag} or a filter such as --task")
     return has_id
@@ -532,8 +542,8 @@ def _update_dead(
 
 
 def _remove_one(target: Sequence[str], *, yes: bool, url: str | None, namespace: str | None, json: bool) -> None:
-    queue, job_id = _parse_target(target)
     with open_app(url, namespace) as app:
+        queue, job_id = _resolve_target(app, target)
         queue = queue or _find_job(app, None, job_id).record.queue
         jobs = app.jobs(queue)
         job_state = _get_state(jobs, job_id)
@@ -604,8 +614,8 @@ def retry(
 def _retry_one(
     target: Sequence[str], *, reset_attempts: bool, url: str | None, namespace: str | None, json: bool
 ) -> None:
-    queue, job_id = _parse_target(target)
     with open_app(url, namespace) as app:
+        queue, job_id = _resolve_target(app, target)
         queue = queue or _find_job(app, None, job_id).record.queue
         jobs = app.jobs(queue)
         verdict = jobs.reprocess(job_id, reset_attempts=reset_attempts)
@@ -675,10 +685,18 @@ def _has_stored_result(jobs: Jobs, job_id: JobId) -> bool:
     return isinstance(result, Finished) and result.completed_at_ms > 0
 
 
-def _parse_target(target: Sequence[str]) -> tuple[str | None, JobId]:
+def _resolve_target(app: EchoMQ, target: Sequence[str]) -> tuple[str | None, JobId]:
+    """Return the queue, if it is known, and the id of the job that `[QUEUE] ID` names. ID may be a Celery id."""
     if len(target) > 2:
         raise ValidationError(f"expected one job id, optionally after its queue, got {len(target)} arguments")
-    return target[0] if len(target) > 1 else None, JobId.parse(target[-1])
+    queue, text = target[0] if len(target) > 1 else None, target[-1]
+    if not text.startswith("JOB"):
+        *_, search = app.inspector().search(text, queue=queue)
+        if search.job is not None:
+            return search.job.queue, search.job.job_id
+        if is_celery_id(text):
+            raise job_not_found(app, queue, text)
+    return queue, JobId.parse(text)
 
 
 def _is_job_id(text: str) -> bool:

@@ -14,7 +14,7 @@ from echomq.client import AsyncJobs, JobDetails
 from echomq.dashboard.formatting import split_error
 from echomq.dashboard.job_data import format_value, job_data
 from echomq.dashboard.web import ActionResult, action, get_app, int_param, render, text_param, url
-from echomq.errors import EXPIRED, parse_dead_reason
+from echomq.errors import EXPIRED, InvalidIdError, parse_dead_reason
 from echomq.protocol import (
     AlreadyDead,
     Cancelled,
@@ -29,6 +29,7 @@ from echomq.protocol import (
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
+from echomq.tasks.serialization.celery_calls import is_celery_id
 from echomq.tasks.status import parse_progress
 
 __all__ = ["routes"]
@@ -54,9 +55,23 @@ class _LogPage(NamedTuple):
 
 
 async def _find_job(request: Request) -> Response:
-    """Redirect from the search box to the page of a job or workflow in any queue."""
+    """Redirect from the search box to the page of a job or workflow in any queue. It also takes Celery ids."""
     if (job_id := text_param(request.query_params, "id")) is None:
         raise HTTPException(HTTPStatus.BAD_REQUEST, "Enter the id of a job, such as JOB0NgWefAEJfs.")
+    try:
+        JobId.parse(job_id)
+    except InvalidIdError:
+        inspector = get_app(request).ainspector()
+        search = await request.state.scans.latest(("search", job_id), lambda: inspector.search(job_id))
+        if not search.is_complete:
+            return render(request, "search.html", external_id=job_id, search=search)
+        if (found := search.job) is not None:
+            target = url(request, "job", job_id=found.job_id, queue=found.queue)
+            return RedirectResponse(target, HTTPStatus.SEE_OTHER)
+        if not is_celery_id(job_id):
+            raise
+        message = f"No job has the Celery id {job_id}. It has not been sent, was deleted, or is not in the history."
+        raise HTTPException(HTTPStatus.NOT_FOUND, message) from None
     if (workflow := await get_app(request).ainspector().workflow(job_id)) is not None:
         target = url(request, "workflow", workflow_id=workflow.workflow_id, queue=workflow.queue)
         return RedirectResponse(target, HTTPStatus.SEE_OTHER)

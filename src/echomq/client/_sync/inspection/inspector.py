@@ -6,6 +6,7 @@ Producers register their queues and workers report themselves, so nothing here s
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from itertools import product
 from typing import Final, Unpack
 
 from echomq._utils.validation import check_number
@@ -26,6 +27,7 @@ from echomq.client.records.inspection import (
     DeadSummary,
     JobDetails,
     JobListing,
+    JobSearch,
     LaneStats,
     LaneStatsPage,
     ListedJob,
@@ -51,6 +53,7 @@ _STEPS_PER_BATCH: Final = 500
 _MAX_LANES_PER_PAGE: Final = 500
 _GROUPED_ERROR_BYTES: Final = 2048  # More than the part of an error that determines its group.
 _LISTED_STATES: Final = (JobState.PENDING, JobState.ACTIVE, JobState.SCHEDULED, JobState.DEAD, JobState.COMPLETED)
+_UNSCHEDULED_STATES: Final = tuple(state for state in _LISTED_STATES if state is not JobState.SCHEDULED)
 
 
 class Inspector(SyncActivityReader):
@@ -241,6 +244,33 @@ class Inspector(SyncActivityReader):
             with suppress(EchoMQError):  # The registry may be on a failed node, or closed to this user.
                 workers = self.workers(record.queue)
         return describe_job(record, status, workers)
+
+    def search(self, external_id: str, *, queue: str | None = None) -> Iterator[JobSearch]:
+        """Look for the job that has an `external_id`. There is no index, so this reads about 1,000 jobs at a time.
+
+        If several jobs of a queue have the id, an unfinished one is preferred, and then the most recent.
+
+        Args:
+            external_id: The id of a Celery task.
+            queue: The job's queue. By default, all queues are searched.
+
+        Yields:
+            A snapshot after each full batch without a match, and then one that has `is_complete` set.
+        """
+        names, scanned = self.queues() if queue is None else [queue], 0
+        # The states are in the order of the life cycle, so that a job that moves on meanwhile is still found.
+        for state, name in product((JobState.SCHEDULED, *_UNSCHEDULED_STATES), names):
+            cursor = None
+            while True:
+                page = self.jobs(name, state, cursor=cursor, limit=1, external_id=external_id)
+                if page.jobs:
+                    yield JobSearch(page.jobs[0].record, scanned, is_complete=True)
+                    return
+                if (cursor := page.cursor) is None:
+                    break
+                scanned += MAX_BATCH_SIZE
+                yield JobSearch(None, scanned, is_complete=False)
+        yield JobSearch(None, scanned, is_complete=True)
 
     def why(self, job_id: JobId | str, *, queue: str | None = None) -> list[WaitReason]:
         """Explain why a job is or is not running. Takes the same arguments as `job`.

@@ -1,0 +1,81 @@
+"""Reads the call that the job of a Celery task stands for, without Celery.
+
+The real arguments are in an opaque message, which may be a pickle, and may contain what the caller has hidden with
+`argsrepr`. Tools show Celery's representations instead. These are parsed, never evaluated, so that they can be redacted
+by name. `echomq.contrib.celery.jobs` writes the format.
+"""
+
+import ast
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+__all__ = ["is_celery_call", "is_celery_id", "read_celery_arguments"]
+
+_FIELDS: Final = frozenset({"celery_id", "args", "kwargs", "message"})
+_MAX_LENGTH: Final = 64 * 1024
+# What is not valid Python: strings, in which Celery only escapes quotes; objects in brackets; and omitted items.
+_TOKEN: Final = re.compile(r"""\bb?'((?:\\'|[^'])*+)'|'((?:\\'|[^'])*+)'|"[^"]*"|(<[^<>]*>)|(, \.\.\.(?=}))""")
+
+
+class _Message(msgspec.Struct):
+    parameters: tuple[str, ...] = ()
+
+
+def is_celery_call(arguments: Mapping[str, object]) -> bool:
+    """Return whether these are the arguments of a Celery task's job."""
+    return arguments.keys() == _FIELDS and all(isinstance(value, str) for value in arguments.values())
+
+
+def is_celery_id(text: str) -> bool:
+    """Return whether a text looks like the ids that Celery generates. Callers can choose others."""
+    return re.fullmatch(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", text) is not None
+
+
+def read_celery_arguments(arguments: Mapping[str, str]) -> dict[str, Any]:
+    """Return the Celery task's arguments by name. Those whose name the caller did not know are listed under `"*"`."""
+    names: tuple[str, ...] = ()
+    with suppress(msgspec.MsgspecError, RecursionError):
+        names = msgspec.json.decode(arguments["message"], type=_Message).parameters
+    args, kwargs = _parse(arguments["args"] or "()"), _parse(arguments["kwargs"] or "{}")
+    if not isinstance(args, list):
+        args, names = ["(not shown)"], ()
+    found = dict(zip(names, args, strict=False))
+    if unnamed := args[len(names) :]:
+        found["*"] = unnamed
+    return found | (kwargs if isinstance(kwargs, dict) else {"**": "(not shown)"})
+
+
+def _parse(text: str) -> object:
+    with suppress(SyntaxError, ValueError, RecursionError, MemoryError):
+        if len(text) <= _MAX_LENGTH:
+            return _convert(ast.parse(_TOKEN.sub(_repair, text), mode="eval").body)
+    return None
+
+
+def _repair(token: re.Match[str]) -> str:
+    if token.lastindex is None:
+        return token[0]
+    return ", '...': '...'" if token[4] else repr(token[token.lastindex].replace("\\'", "'"))
+
+
+def _convert(node: ast.expr | None) -> object:
+    match node:
+        case ast.Constant(value):
+            return "..." if value is ... else value
+        case ast.UnaryOp(ast.USub(), ast.Constant(int() | float() as value)):
+            return -value
+        case ast.List(items) | ast.Tuple(items) | ast.Set(items):
+            return [_convert(item) for item in items]
+        case ast.Dict(keys, values):
+            return {str(_convert(key)): _convert(value) for key, value in zip(keys, values, strict=True)}
+        case ast.Call(function, args, keywords) if keywords or any(
+            isinstance(arg, ast.Dict | ast.List) for arg in args
+        ):
+            fields = {str(keyword.arg): _convert(keyword.value) for keyword in keywords}
+            return {ast.unparse(function): ({"*": [_convert(arg) for arg in args]} if args else {}) | fields}
+        case _:
+            return ast.unparse(node) if node else None
