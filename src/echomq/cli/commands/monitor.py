@@ -211,7 +211,7 @@ def _worker_row(worker: WorkerInfo, now: datetime) -> Record:
 
 
 def _worker_fields(worker: WorkerInfo) -> Record:
-    names = ("id", "host", "pid", "state", "version", "python", "queues", "tasks", "concurrency", "active")
+    names = ("id", "name", "host", "pid", "state", "version", "python", "queues", "tasks", "concurrency", "active")
     return {
         **{name: getattr(worker, name) for name in (*names, "completed", "failed", "rss_bytes")},
         "started_at": format_datetime(worker.started_at),

@@ -63,6 +63,10 @@ def worker(
             help="Only fetch from a queue when all queues listed before it are empty.",
         ),
     ] = False,
+    name: Annotated[
+        str | None,
+        typer.Option(envvar="ECHOMQ_WORKER_NAME", help="Name in the worker registry. For Celery, the node name."),
+    ] = None,
     concurrency: Annotated[
         int, typer.Option(envvar="ECHOMQ_CONCURRENCY", help="Maximum concurrent jobs per process.")
     ] = _DEFAULTS.concurrency,
@@ -251,6 +255,7 @@ def worker(
         queues=None if queues is None else parse_queues(queues),
         strict_priority=strict_priority,
         options=WorkerOptions(
+            name=name,
             concurrency=concurrency,
             max_prefetch=max_prefetch,
             shutdown_timeout=shutdown_timeout,
@@ -265,7 +270,7 @@ def worker(
             max_jobs_per_child=max_jobs_per_child,
             purge_dead_after=purge_dead_after or None,
         ),
-        explicit=frozenset(name for name in context.params if _is_given(context, name)),
+        explicit=frozenset(flag for flag in context.params if _is_given(context, flag)),
         processes=processes,
         single_process=single_process,
         burst=burst,

@@ -24,7 +24,10 @@ class BrokerOptions(msgspec.Struct, frozen=True, kw_only=True):
     app: Any = None
     at_least_once: bool = False
     global_keyprefix: str = ""
+    global_rate_limits: bool = False
     higher_priority_first: bool = False
+    lane: Any = None
+    lane_header: str = "echomq_lane"
     master_name: str | None = None
     repeat_init_signals: bool = True
     sentinel_kwargs: dict[str, Any] | None = None

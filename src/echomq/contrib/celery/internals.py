@@ -3,6 +3,7 @@
 import logging
 import os
 import weakref
+from contextlib import suppress
 from time import monotonic
 from typing import Any
 
@@ -13,6 +14,7 @@ from celery.app.defaults import DEFAULTS as SETTING_DEFAULTS
 from celery.exceptions import Reject, WorkerLostError
 from celery.utils.imports import symbol_by_name
 from celery.utils.sysinfo import cpu_budget
+from celery.worker.control import Panel
 from celery.worker.request import Request
 from kombu import Connection, Message, Queue
 
@@ -21,12 +23,16 @@ from echomq.contrib.celery.jobs import RawMessage
 __all__ = [
     "SETTING_DEFAULTS",
     "Request",
+    "active_apps",
     "build_request",
     "configured_queues",
     "counts_chord_members_once",
+    "current_request",
+    "custom_commands",
     "default_concurrency",
     "embedded",
     "execute",
+    "find_task",
     "has_strategy",
     "install_fixups",
     "install_tracers",
@@ -34,7 +40,9 @@ __all__ = [
     "receivers",
     "report_failure",
     "report_lost",
+    "report_revoked",
     "report_timeout",
+    "stored_state",
     "task_context",
     "watch_requeue",
 ]
@@ -140,6 +148,40 @@ def report_failure(request: Request, error: Exception) -> None:
     request.task.backend.mark_as_failure(request.id, error, request=context, store_result=request.store_errors)
     details = {"args": request.args, "kwargs": request.kwargs, "traceback": info.traceback, "einfo": info}
     signals.task_failure.send(sender=request.task, task_id=request.id, exception=error, **details)
+
+
+def report_revoked(request: Request, signal: int | None) -> None:
+    """Record that a task was discarded, or terminated if there is a signal."""
+    is_terminated = signal is not None
+    request._announce_revoked("terminated" if is_terminated else "revoked", is_terminated, signal, expired=False)  # noqa: SLF001
+
+
+def stored_state(request: Request, task_id: str | None) -> str | None:
+    """Return a task's state, or None if there is no result backend or it is unavailable."""
+    with suppress(Exception):
+        return str(request.task.backend.get_task_meta(task_id, cache=False)["status"])
+    return None
+
+
+def active_apps() -> list[Celery]:
+    """Return the applications of this process, starting with the current one."""
+    return [_state.get_current_app(), *_state._get_active_apps()]  # noqa: SLF001
+
+
+def find_task(name: str) -> Task | None:
+    """Return a task that this process has defined, without finalizing any application."""
+    return next((app._tasks[name] for app in active_apps() if name in app._tasks), None)  # noqa: SLF001
+
+
+def custom_commands() -> list[str]:
+    """Return the names of the remote control commands that the application has added."""
+    return [name for name, function in Panel.data.items() if not function.__module__.startswith("celery.")]
+
+
+def current_request() -> Any:
+    """Return the `request` of the task that a worker is running in this thread, if any."""
+    task = _state.get_current_worker_task()
+    return task and task.request
 
 
 def _exception_info(error: Exception) -> ExceptionInfo:

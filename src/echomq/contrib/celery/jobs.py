@@ -2,7 +2,8 @@
 
 A job has the name of the Celery task and four string arguments. `celery_id`, `args` and `kwargs` are the task's id and
 Celery's representations of its arguments, so that tools can show them without Celery and without unpickling. `message`
-is the rest of kombu's message as JSON, which only a worker decodes.
+is the rest of kombu's message as JSON, which only a worker decodes. Its optional `parameters` name the positional
+arguments, so that the dashboard can hide secrets among them.
 """
 
 import base64
@@ -58,6 +59,8 @@ def job_options(message: RawMessage, options: BrokerOptions) -> EnqueueOptions:
         "on_commit": False,
         "expires_in": None,
     }
+    if (lane := headers.get(options.lane_header)) not in (None, ""):
+        job["lane"] = lane
     if eta := headers.get("eta"):
         at = datetime.fromisoformat(eta) if isinstance(eta, str) else eta
         job["at"] = at if at.tzinfo else at.replace(tzinfo=UTC)
@@ -80,6 +83,7 @@ def decode_message(arguments: Mapping[str, str]) -> RawMessage:
     """Reverse `encode_message`. This does not deserialize the body."""
     message: RawMessage = json.loads(arguments["message"])
     message["headers"].update({header: arguments[argument] for argument, header in _LIFTED_HEADERS.items()})
+    message.pop("parameters", None)
     if message.pop("base64", False):
         message["body"] = base64.b64decode(message["body"])
     return message

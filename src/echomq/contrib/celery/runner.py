@@ -8,6 +8,7 @@ the task has `acks_late`. Such a task therefore saves a checkpoint before it sta
 `WorkerLostError` instead of running the task again, unless the job has been dead since and was retried on purpose.
 """
 
+import logging
 import signal
 import threading
 import time
@@ -37,11 +38,14 @@ from echomq import (
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.internals import Request
 from echomq.contrib.celery.jobs import RawMessage, decode_message, read_message, safe_name
+from echomq.contrib.celery.limits import wait_for_turn
+from echomq.contrib.celery.revocation import Revocations, termination_signal
 from echomq.errors import TaskProcessExitedError, UnknownTaskError
 from echomq.tasks import ControlFlow
 
 __all__ = ["Runner"]
 
+_LOG: Final = logging.getLogger("echomq.celery")
 _RUNNERS: Final[dict[str, "Runner"]] = {}
 _DIED_AT_HEADER: Final = "celery-died-at"
 """The job header that holds the token of the attempt with which the job last died."""
@@ -63,12 +67,15 @@ class Runner(Middleware):
         celery: The Celery application.
         app: The echomq application.
         worker: The sender of Celery's signals, which has a `hostname`.
+        rate_scope: A suffix for the names of rate limits. Processes with the same one share the limits.
     """
 
-    def __init__(self, celery: Celery, app: EchoMQ, worker: Any) -> None:
+    def __init__(self, celery: Celery, app: EchoMQ, worker: Any, rate_scope: str) -> None:
         self._celery = celery
         self._app = app
         self._worker = worker
+        self._rate_scope = rate_scope
+        self._revocations = Revocations(app)
         self._accept = prepare_accept_content(celery.conf.accept_content)
 
     def register(self, queue: str, executor: Literal["process", "thread"]) -> None:
@@ -106,6 +113,7 @@ class Runner(Middleware):
             return
         if request.revoked():
             raise Fail("expired")
+        self._admit(ctx, raw, request)
         signals.task_received.send(sender=self._worker, request=request)
         if not request.task.acks_late:
             _record_start(ctx)
@@ -126,13 +134,25 @@ class Runner(Middleware):
                 raise Fail(repr(failure)) from failure
             raise failure
 
+    def _admit(self, ctx: Context, raw: RawMessage, request: Request) -> None:
+        """Raise unless the task may start now."""
+        try:
+            if self._revocations.is_revoked(ctx, raw):
+                self._revocations.report(ctx, request)
+                raise Fail("revoked")
+            if request.task.rate_limit and not self._celery.conf.worker_disable_rate_limits:
+                wait_for_turn(self._app, ctx, f"{ctx.task}{self._rate_scope}", request.task.rate_limit)
+        except EchoMQError as error:
+            _LOG.warning("Postponing %s: failed to check revocations and rate limits: %s", request.humaninfo(), error)
+            ctx.snooze(1)
+
     def _prepare_redelivery(self, ctx: Context, request: Request) -> bool:
         """Return whether a task has to run although it may have run before, or raise if it is lost."""
         started_at, died_at = ctx.checkpoint_value, int(ctx.headers.get(_DIED_AT_HEADER, 0))
         if started_at == _FINISHED:
             return False
         was_cut_off = isinstance(started_at, int) and started_at > died_at and not request.task.acks_late
-        state = _stored_state(request, request.id) if was_cut_off or request.chord else None
+        state = internals.stored_state(request, request.id) if was_cut_off or request.chord else None
         if state == states.SUCCESS:  # Only the acknowledgement is missing, and possibly the count of the chord.
             _complete_chord_member(request)
             return False
@@ -154,9 +174,10 @@ class Runner(Middleware):
             _report_kill(self.build_request(ctx, raw), error)
 
     def on_discard(self, job: DiscardedJob) -> None:
-        """Let an operator retry a task that was terminated."""
+        """Report a task that was terminated, and let an operator retry it."""
         if job.ctx is not None and job.ctx.task in _RUNNERS:
             self._record_death(job.ctx)
+            self._revocations.report(job.ctx, self.build_request(job.ctx), signal=termination_signal(job.detail))
 
     def _record_death(self, ctx: Context) -> None:
         """Record that the job has ended, in its payload because a dead job cannot save a checkpoint."""
@@ -215,7 +236,7 @@ def _soft_time_limit(seconds: float) -> Iterator[None]:
 
 def _report_kill(request: Request, error: Exception) -> None:
     """Fail a task that was cut off, unless it had recorded an outcome by then."""
-    state = _stored_state(request, request.id)
+    state = internals.stored_state(request, request.id)
     if state == states.SUCCESS:
         _complete_chord_member(request)
     if state in states.READY_STATES:
@@ -227,13 +248,6 @@ def _report_kill(request: Request, error: Exception) -> None:
     internals.report_lost(request, str(error))
     if requeues:  # Celery would redeliver it forever, but it has reached the worker's `max_crashes`.
         internals.report_failure(request, WorkerLostError(str(error)))
-
-
-def _stored_state(request: Request, task_id: str | None) -> str | None:
-    """Return a task's state, or None if there is no result backend or it is unavailable."""
-    with suppress(Exception):
-        return str(request.task.backend.get_task_meta(task_id, cache=False)["status"])
-    return None
 
 
 def _complete_chord_member(request: Request) -> None:
@@ -255,5 +269,5 @@ def _leave_counted_chords(request: Request) -> None:
     embedded = internals.embedded(request)
     options = [step.get("options", {}) for step in embedded.get("chain") or ()]
     for task_id, holder in [(request.id, embedded), *((step.get("task_id"), step) for step in options)]:
-        if holder.get("chord") and _stored_state(request, task_id) in states.READY_STATES:
+        if holder.get("chord") and internals.stored_state(request, task_id) in states.READY_STATES:
             del holder["chord"]

@@ -21,7 +21,7 @@ SUPPORTED: Final = frozenset(
     broker_url broker_read_url broker_write_url broker_transport broker_transport_options broker_use_ssl broker_user
     broker_password broker_pool_limit broker_pool_acquire_timeout broker_connection_timeout
     worker_concurrency worker_pool worker_pool_start_method worker_max_tasks_per_child worker_max_memory_per_child
-    worker_disable_prefetch worker_disable_rate_limits worker_deduplicate_successful_tasks worker_enable_remote_control
+    worker_disable_prefetch worker_disable_rate_limits worker_deduplicate_successful_tasks
     worker_hijack_root_logger worker_log_color worker_log_datefmt worker_log_format worker_task_log_datefmt
     worker_task_log_format worker_redirect_stdouts worker_redirect_stdouts_level control_exchange
     """.split()  # noqa: SIM905 - a list would take 27 lines
@@ -163,6 +163,12 @@ LIMITATIONS: Final = (
         "They do not run. Use `worker_ready` and `worker_shutdown`, or `--health-port` for probes.",
         lambda celery: [f"bootstep {step.name}" for steps in celery.steps.values() for step in steps],
     ),
+    Limitation(
+        "Custom remote control commands",
+        "Sending one raises `NotImplementedError`. Use a task instead.",
+        lambda _: [f"command {name}" for name in internals.custom_commands()],
+    ),
+    _changed("worker_enable_remote_control", "It has no effect: the caller carries out the supported commands."),
     Limitation(
         "Queue arguments, such as `x-max-length` and `x-max-priority`",
         "They have no effect. See `higher_priority_first` and `EchoMQ.limits`.",

@@ -1,17 +1,27 @@
 """The kombu transport, which enqueues Celery's task messages as jobs. Workers do not consume through it."""
 
-from typing import Any
+import inspect
+import pkgutil
+import threading
+from contextlib import suppress
+from typing import Any, Final, cast
 
-from kombu import Connection
+from celery import Celery
+from kombu import Connection, compression, serialization
 from kombu.exceptions import ChannelError
 from kombu.transport import virtual
 
-from echomq import ConnectionFailedError, OutcomeUnknownError
+from echomq import ConnectionFailedError, EchoMQ, OutcomeUnknownError
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.broker import BrokerOptions, get_app
+from echomq.contrib.celery.control import run_command
 from echomq.contrib.celery.jobs import RawMessage, prepare_job, safe_name
 
 __all__ = ["Channel", "Transport"]
+
+_CONTROL_SUFFIX: Final = ".pidbox"
+_REPLIES: Final = threading.local()
+_PARAMETER_NAMES: Final[dict[str, list[str]]] = {}
 
 
 class Channel(virtual.Channel):  # type: ignore[misc]
@@ -24,15 +34,45 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         """Enqueue a job in each queue that a task message is routed to."""
         if "task" not in message["headers"] and routing_key.startswith(("task.", "worker.")):
             return  # Nothing can consume Celery's events, as the worker's start-up report says.
+        if exchange.endswith(_CONTROL_SUFFIX):
+            self._control(message)
+            return
         if "task" not in message["headers"]:
             raise NotImplementedError(
                 f"echomq only carries Celery tasks in protocol 2, and this message for {exchange or routing_key!r}"
                 " is not one. See docs/how-to/celery.md for the unsupported features."
             )
         message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
+        self._choose_lane(message)
+        message["parameters"] = _parameter_names(message["headers"]["task"])
         for queue in self._route(exchange, routing_key) if exchange else [routing_key]:
             task, arguments = prepare_job(self.connection.app, queue, message, self.connection.options)
             task.enqueue(**arguments)
+
+    def _choose_lane(self, message: RawMessage) -> None:
+        """Set the header that names the lane, if the caller has not. Celery copies it to retries."""
+        options, headers = self.connection.options, message["headers"]
+        if headers.get(options.lane_header) is not None:
+            return
+        lane = None
+        if choose := options.lane:
+            args, kwargs, _ = _read_own_body(message)
+            lane = (pkgutil.resolve_name(choose) if isinstance(choose, str) else choose)(headers["task"], args, kwargs)
+        if lane is None:
+            lane = getattr(internals.current_request(), options.lane_header, None)
+        if lane is not None:
+            headers[options.lane_header] = lane
+
+    def _control(self, message: RawMessage) -> None:
+        """Carry out a remote control command. kombu then collects the replies in this thread, on any channel."""
+        app, command = self.connection.app, _read_own_body(message)
+        replies = run_command(app, _find_celery(app), command)
+        serializer = serialization.registry.type_to_name[message["content-type"]]
+        _REPLIES.messages = []
+        for node, reply in replies.items() if "ticket" in command else ():
+            content_type, encoding, body = serialization.dumps({node: reply}, serializer)
+            headers, properties = {"ticket": command["ticket"]}, {"delivery_tag": node}
+            _REPLIES.messages.append(self.prepare_message(body, 0, content_type, encoding, headers, properties))
 
     def _route(self, exchange: str, routing_key: str) -> set[str]:
         if not self._has_bindings:  # A broker would know them from the declarations of workers.
@@ -48,6 +88,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         """Do nothing, since queues need no declaration. A passive declaration counts the waiting jobs."""
         return virtual.base.queue_declare_ok_t(queue, self._size(queue) if passive and queue else 0, 0)
 
+    def after_reply_message_received(self, queue: str) -> None:
+        """Do nothing, since the queue for the replies to a command is not on the server."""
+
     def _size(self, queue: str) -> int:
         return self.connection.app.jobs(safe_name(queue)).counts(["pending"])["pending"]
 
@@ -58,6 +101,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         return count + drained.count
 
     def _get(self, queue: str, timeout: float | None = None) -> RawMessage:
+        if queue.endswith(_CONTROL_SUFFIX) and ".reply." in queue:
+            if not _REPLIES.messages:
+                raise TimeoutError  # There will be no more, so kombu need not wait.
+            return cast("RawMessage", _REPLIES.messages.pop(0))
         raise NotImplementedError("Only `echomq worker` can consume from echomq. Run it instead of `celery worker`.")
 
 
@@ -85,3 +132,30 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         """Connect, so that health checks fail while the server is unreachable."""
         self.app.open()
         return super().establish_connection()
+
+
+def _read_own_body(message: RawMessage) -> Any:
+    """Deserialize a body that this very call has serialized, and that can be trusted whatever its type."""
+    body, content_type = message["body"], message["content-type"]
+    if method := message["headers"].get("compression"):
+        body = compression.decompress(body, method)
+    return serialization.loads(body, content_type, message["content-encoding"], accept={content_type})
+
+
+def _parameter_names(name: str) -> list[str]:
+    """Return the names of a task's positional parameters, or none if this process does not define the task."""
+    if name not in _PARAMETER_NAMES and (task := internals.find_task(name)) is not None:
+        _PARAMETER_NAMES[name] = []
+        with suppress(TypeError, ValueError):
+            parameters = inspect.signature(task.run).parameters.values()
+            _PARAMETER_NAMES[name] = [item.name for item in parameters if item.kind <= item.POSITIONAL_OR_KEYWORD]
+    return _PARAMETER_NAMES.get(name, [])
+
+
+def _find_celery(app: EchoMQ) -> Celery:
+    """Return the Celery application that has this broker, which kombu does not pass on."""
+    for celery in (candidates := internals.active_apps()):
+        connection = celery.connection_for_write()
+        if "echomq" in str(connection.transport_cls) and get_app(connection) is app:
+            return celery
+    return candidates[0]

@@ -8,6 +8,7 @@ import asyncio
 import atexit
 import logging
 import os
+import secrets
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -15,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 from celery import Celery, signals
-from celery.utils.nodenames import default_nodename
+from celery.utils.nodenames import default_nodename, host_format
 
 from echomq import EchoMQ, WorkerOptions
 from echomq.contrib.celery import internals, settings
@@ -40,6 +41,8 @@ class _Startup(msgspec.Struct, frozen=True):
     queues: list[str]
     log_level: str
     has_log_format: bool
+    hostname: str
+    worker_id: str
 
 
 @dataclass(eq=False)
@@ -68,14 +71,14 @@ class CeleryAdapter:
         runner: Runs the tasks.
     """
 
+    hostname: str
     app: EchoMQ
     options: BrokerOptions
     runner: Runner
 
     def __init__(self, celery: Celery) -> None:
         self.celery = celery
-        self.hostname: str = default_nodename(None)
-        self._worker = _Worker(celery, self.hostname, concurrency=0, pool_cls=None)
+        self._worker = _Worker(celery, hostname="", concurrency=0, pool_cls=None)
 
     def load_worker(self, command: CommandLine) -> tuple[EchoMQ, WorkerOptions]:
         """Set up a worker process.
@@ -88,6 +91,8 @@ class CeleryAdapter:
             queues=list(command.queues or ()),
             log_level=command.log_level.upper(),
             has_log_format="log_format" in command.explicit,
+            hostname=host_format(default_nodename(command.options.name)),
+            worker_id=secrets.token_hex(8),
         )
         os.environ[_STARTUP_VARIABLE] = msgspec.json.encode(startup).decode()
         self._initialize(startup, is_task_process=False)
@@ -95,7 +100,7 @@ class CeleryAdapter:
         has_task_processes = self._pool == "prefork" and "single_process" not in command.explicit
         if self._pool != "threads" and not has_task_processes:
             self._start_pool_process()
-        self._register_tasks()
+        self._register_tasks(startup)
         self.app.lifespan(self._send_lifetime_signals)
         self._add_services(command)
         return self.app, self._worker_options(command)
@@ -104,9 +109,10 @@ class CeleryAdapter:
         """Set up a task process."""
         if not hasattr(self, "runner"):
             os.environ.setdefault("CELERY_SKIP_CHECKS", "1")  # The worker process has run Django's system checks.
-            self._initialize(msgspec.json.decode(os.environ[_STARTUP_VARIABLE], type=_Startup), is_task_process=True)
+            startup = msgspec.json.decode(os.environ[_STARTUP_VARIABLE], type=_Startup)
+            self._initialize(startup, is_task_process=True)
             self._start_pool_process()
-            self._register_tasks()
+            self._register_tasks(startup)
         return self.app
 
     def _add_services(self, command: CommandLine) -> None:
@@ -119,6 +125,7 @@ class CeleryAdapter:
     def _initialize(self, startup: _Startup, *, is_task_process: bool) -> None:
         """Import the tasks, set up logging and send the signals of a starting worker, in Celery's order."""
         celery, worker, conf = self.celery, self._worker, self.celery.conf
+        self.hostname = worker.hostname = startup.hostname
         internals.prepare_app(celery, self.hostname)
         self.options = BrokerOptions.parse(conf.broker_transport_options)
         sends_signals = self.options.repeat_init_signals or not is_task_process
@@ -153,7 +160,7 @@ class CeleryAdapter:
         signals.worker_process_init.send(sender=self.hostname)
         atexit.register(signals.worker_process_shutdown.send, sender=self.hostname, pid=os.getpid(), exitcode=0)
 
-    def _register_tasks(self) -> None:
+    def _register_tasks(self, startup: _Startup) -> None:
         self.app = get_app(self.celery.connection_for_read())
         if self.options.at_least_once:
             for task in self.celery.tasks.values():
@@ -162,7 +169,8 @@ class CeleryAdapter:
         for queue in queues:
             self.app.registry.add_queue(queue)
         internals.install_tracers(self.celery, self.hostname, may_block=self._pool == "threads")
-        self.runner = Runner(self.celery, self.app, self._worker)
+        rate_scope = "" if self.options.global_rate_limits else f".{startup.worker_id}"
+        self.runner = Runner(self.celery, self.app, self._worker, rate_scope)
         self.runner.register(queues[0], "process" if self._pool == "prefork" else "thread")
 
     def _worker_options(self, command: CommandLine) -> WorkerOptions:
@@ -176,7 +184,8 @@ class CeleryAdapter:
             "max_prefetch": 0 if conf.worker_disable_prefetch else command.options.max_prefetch,
             "shutdown_timeout": _WARM_SHUTDOWN_TIMEOUT.total_seconds(),
         }
-        return replace(command.options, **{k: v for k, v in configured.items() if k not in command.explicit})
+        defaults = {name: value for name, value in configured.items() if name not in command.explicit}
+        return replace(command.options, name=self.hostname, **defaults)
 
     async def _send_lifetime_signals(self) -> AsyncIterator[None]:
         """Send the signals from threads, where their receivers can block and use the Django ORM."""

@@ -1,0 +1,149 @@
+"""Revocation, remote control, rate limits and lanes."""
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from celery import chain, chord
+from celery.exceptions import ChordError, TaskRevokedError
+
+from tests.support.celery import PROJECT, CeleryProject, celery_project
+from tests.support.servers import RealServer
+from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
+
+pytestmark = pytest.mark.slow
+
+NODE = "tenants@test"
+DISCARDED = "task_revoked False None"
+
+
+@pytest.fixture(scope="module")
+def project(server: RealServer) -> Iterator[CeleryProject]:
+    with celery_project(server) as project:
+        project.celery.send_task("tenants.mark", task_id="before-start").revoke()
+        with project.worker("--name", NODE, target="tenants:app"):
+            wait_until(project.celery.control.ping)
+            yield project
+
+
+def signature(project: CeleryProject, name: str) -> Any:
+    return project.celery.signature(f"tenants.{name}", task_id=str(uuid4()), immutable=True)
+
+
+def reports(project: CeleryProject, task_id: str) -> list[str]:
+    """Wait until a task is reported as revoked, and return all that has happened to it."""
+    wait_until(lambda: any(event.startswith("task_revoked") for event in project.events(task_id)))
+    return project.events(task_id)
+
+
+def test_revocation_outlasts_the_absence_of_workers(project: CeleryProject) -> None:
+    assert reports(project, "before-start") == [DISCARDED]
+    assert project.celery.AsyncResult("before-start").state == "REVOKED"
+
+
+def test_later_member_of_a_chain_is_revoked(project: CeleryProject) -> None:
+    first, second = signature(project, "mark"), signature(project, "mark")
+    project.celery.control.revoke(second.id)
+    assert project.celery.AsyncResult(second.id).state == "REVOKED"
+    chain(first, second, app=project.celery).delay()
+    assert reports(project, second.id) == [DISCARDED]
+    assert project.events(first.id) == ["started"]
+
+
+def test_revoked_stamp_fails_the_chord_once(project: CeleryProject) -> None:
+    revoked, other = signature(project, "mark"), signature(project, "mark")
+    revoked.stamp(batch=["a", "b"])
+    other.stamp(batch="c")
+    project.celery.control.revoke_by_stamped_headers({"batch": "b"})
+    with pytest.raises((ChordError, TaskRevokedError)):
+        chord([revoked, other], signature(project, "mark"), app=project.celery).delay().get(WAIT_TIMEOUT_S)
+    job = project.wait_for_dead(revoked.id)
+    project.mq.jobs("celery").reprocess(job.job_id)
+    wait_until(lambda: (project.wait_for_dead(revoked.id)).attempt_count == 2)
+    assert (project.events(revoked.id), project.events(other.id)) == ([DISCARDED], ["started"])
+
+
+def test_busy_worker_is_inspected_and_its_tasks_are_terminated(project: CeleryProject) -> None:
+    by_id, by_stamp = signature(project, "hold"), signature(project, "hold")
+    by_stamp.stamp(order=7)
+    result = chord([by_id, by_stamp], signature(project, "mark"), app=project.celery).delay()
+    wait_until(lambda: project.events(by_id.id) and project.events(by_stamp.id))
+
+    inspect = project.celery.control.inspect([NODE])
+    assert inspect.ping() == {NODE: {"ok": "pong"}}
+    wait_until(lambda: len(inspect.active()[NODE]) == 2)
+    active = {(task["id"], task["name"]) for task in inspect.active()[NODE]}
+    assert active == {(by_id.id, "tenants.hold"), (by_stamp.id, "tenants.hold")}
+
+    project.celery.control.revoke(by_id.id)
+    assert project.celery.AsyncResult(by_id.id).state == "PENDING"
+    project.celery.control.revoke(by_id.id, terminate=True, signal="KILL")
+    project.celery.control.revoke_by_stamped_headers({"order": [7]}, terminate=True)
+    with pytest.raises((ChordError, TaskRevokedError)):
+        result.get(WAIT_TIMEOUT_S)
+    assert reports(project, by_id.id) == ["started", "task_revoked True 9"]
+    assert reports(project, by_stamp.id) == ["started", "task_revoked True 15"]
+    assert project.celery.AsyncResult(by_id.id).state == "REVOKED"
+    assert inspect.active() == {NODE: []}
+
+
+def test_inspect(project: CeleryProject) -> None:
+    control = project.celery.control
+    registered = control.inspect().registered()[NODE]
+    assert "tenants.hold" in registered
+    assert "celery.chord_unlock" not in registered
+    assert [queue["name"] for queue in control.inspect().active_queues()[NODE]] == ["celery"]
+    assert control.inspect(["other@test"]).ping() is None
+    assert control.inspect(pattern="other*", matcher="glob").ping() is None
+
+
+@pytest.mark.parametrize(
+    ("arguments", "succeeds", "output"),
+    [
+        (f"inspect ping -d {NODE}", True, "pong"),
+        ("control revoke 1234", True, "flagged as revoked"),
+        ("control shutdown", False, "does not support"),
+    ],
+)
+def test_celery_command(project: CeleryProject, arguments: str, succeeds: bool, output: str) -> None:
+    environ = {**os.environ, "CELERY_SETTINGS": json.dumps(project.settings)}
+    command = [sys.executable, "-m", "celery", "-A", "tenants:app", *arguments.split()]
+    result = subprocess.run(command, cwd=PROJECT, env=environ, capture_output=True, text=True, check=False)
+    assert (result.returncode == 0, output in result.stdout + result.stderr) == (succeeds, True), result
+
+
+def test_rate_limited_tasks_wait_on_the_server(project: CeleryProject) -> None:
+    for _ in range(3):
+        project.celery.send_task("tenants.hourly", ["limited"])
+
+    def waiting() -> list[float]:
+        jobs = project.mq.inspector().jobs("celery", "scheduled", task="tenants.hourly").jobs
+        return [job.due_at.timestamp() for job in jobs if job.due_at]
+
+    wait_until(lambda: len(waiting()) == 2 and project.events("limited"))
+    assert round((max(waiting()) - min(waiting())) / 3600) == 1
+    assert project.events("limited") == ["started"]
+    for result in [project.celery.send_task("tenants.frequent") for _ in range(6)]:
+        result.get(WAIT_TIMEOUT_S)
+
+
+@pytest.mark.parametrize(("is_global", "starts"), [(False, 2), (True, 1)])
+def test_rate_limit_across_workers(project: CeleryProject, is_global: bool, starts: int) -> None:
+    key, options = str(uuid4()), {"global_rate_limits": is_global}
+    for _ in range(2):
+        project.celery.send_task("tenants.hourly", [key], queue=key)
+        settings = {"worker_pool": "threads", "broker_transport_options": options}
+        with project.worker("--burst", "--single-process", "--queues", key, target="tenants:app", **settings) as worker:
+            assert worker.process.wait(WAIT_TIMEOUT_S) == 0
+    assert len(project.events(key)) == starts
+
+
+def test_children_and_retries_keep_the_lane(project: CeleryProject) -> None:
+    project.celery.send_task("tenants.family", ["family", 1], headers={"echomq_lane": "acme"})
+    wait_until(lambda: len(project.events("family")) == 3)
+    assert project.events("family") == ["1 acme", "1 acme", "0 acme"]

@@ -1,0 +1,102 @@
+"""What producers store for Celery tasks, and how the dashboard and the CLI show it. No worker runs."""
+
+import base64
+import pickle
+from collections.abc import Iterator
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+from echomq import Worker
+from echomq.contrib.celery.jobs import decode_message
+from echomq.contrib.celery.revocation import Revocations
+from echomq.dashboard import REDACTED, Dashboard
+from tests.support.celery import CeleryProject, celery_project
+from tests.support.cli import cli
+from tests.support.servers import RealServer
+from tests.support.web import asgi_client
+from tests.support.workers import eventually
+
+
+def pick_lane(_name: str, _args: Any, kwargs: dict[str, Any]) -> Any:
+    return kwargs.get("tenant")
+
+
+@pytest.fixture
+def project(server: RealServer) -> Iterator[CeleryProject]:
+    server.execute("FLUSHALL")
+    with celery_project(server, broker_transport_options={"lane": f"{__name__}:pick_lane"}) as project:
+        yield project
+
+
+def test_header_and_function_pick_the_lane_and_purge_empties_it(project: CeleryProject) -> None:
+    send = project.celery.send_task
+    send("export", kwargs={"tenant": 7}, serializer="pickle", compression="zlib")
+    send("export", kwargs={"tenant": 7}, headers={"echomq_lane": "acme"})
+    send("export")
+    assert [job.record.lane for job in project.mq.inspector().jobs("celery", "pending").jobs] == [None, "7", "acme"]
+    send("export", kwargs={"tenant": 7}, countdown=60)
+    assert project.celery.control.purge() == 4
+    assert not project.mq.inspector().jobs("celery", "pending").jobs
+
+
+def test_commands_without_a_worker(project: CeleryProject) -> None:
+    control = project.celery.control
+    assert control.ping() == []
+    assert [list(reply) for reply in control.revoke_by_stamped_headers({"batch": 1}, reply=True)] == [["echomq"]]
+    with pytest.raises(NotImplementedError, match="stats"):
+        control.inspect().stats()
+    assert project.mq.inspector().queues() == []
+
+
+def test_revocations_are_not_looked_up_until_there_is_one(
+    project: CeleryProject, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Job:
+        enqueued_at = project.celery.now()
+
+    ctx: Any = Job
+    task_id = project.celery.send_task("export").id
+    message = decode_message(project.mq.inspector().jobs("celery", "pending").jobs[0].record.arguments or {})
+    revocations, shared, lookups = Revocations(project.mq), project.mq.shared(), []
+    get_markers = shared.get_markers
+    monkeypatch.setattr(shared, "get_markers", lambda name, markers: lookups.append(name) or get_markers(name, markers))
+    assert not revocations.is_revoked(ctx, message)
+    assert "celery.revoked" not in lookups
+    project.celery.control.revoke(task_id)
+    assert revocations.is_revoked(ctx, message)
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+async def test_dashboard_finds_a_task_and_hides_its_secrets(
+    project: CeleryProject, serializer: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @project.celery.task(name="login", shared=False, lazy=False)
+    def login(user: str, password: str, **_: object) -> None: ...
+
+    task_id = login.apply_async(("bob", "hunter2"), {"api_key": "hunter2"}, serializer=serializer).id
+    monkeypatch.setattr(pickle, "loads", None)
+    async with asgi_client(Dashboard(project.mq)) as client:
+        page = await client.get(f"/jobs?id={task_id}", follow_redirects=True)
+        listing = await client.get("/queues/celery?state=pending")
+        assert (await client.get(f"/jobs?id={uuid4()}")).status_code == 404
+    assert task_id in page.text
+    for text in (page.text, listing.text):
+        assert "bob" in text
+        assert REDACTED in text
+        assert "hunter2" not in text
+        assert base64.b64encode(b"\x80\x04\x95").decode() not in text
+
+
+async def test_cli_finds_a_completed_task(project: CeleryProject, server: RealServer) -> None:
+    project.celery.send_task("export", ("hunter2",), {"year": 2024}, argsrepr="(<hidden>,)", task_id="order-7")
+
+    async def handle(_: object) -> None: ...
+
+    async with project.mq, Worker.raw(project.mq, handle, queues=["celery"]):
+        await eventually(lambda: project.mq.history().completed("celery", external_id="order-7").jobs)
+    shown = cli(f"job show order-7 --json --url {server.url}")
+    assert (shown.data["task"], shown.data["state"], shown.data["celery_id"]) == ("export", "completed", "order-7")
+    assert shown.data["arguments"] == "*=['<hidden>'], year=2024"
+    assert "hunter2" not in shown.stdout
