@@ -144,6 +144,7 @@ def test_rate_limit_across_workers(project: CeleryProject, is_global: bool, star
 
 
 def test_children_and_retries_keep_the_lane(project: CeleryProject) -> None:
-    project.celery.send_task("tenants.family", ["family", 1], headers={"echomq_lane": "acme"})
-    wait_until(lambda: len(project.events("family")) == 3)
-    assert project.events("family") == ["1 acme", "1 acme", "0 acme"]
+    project.celery.send_task("tenants.family", [1], headers={"echomq_lane": "acme"})
+    history = project.mq.history()
+    wait_until(lambda: len(history.completed("celery", task="tenants.family").jobs) == 3)
+    assert [job.lane for job in history.completed("celery", task="tenants.family").jobs] == ["acme"] * 3

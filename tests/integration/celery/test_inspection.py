@@ -4,6 +4,7 @@ import base64
 import pickle
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -26,7 +27,8 @@ def pick_lane(_name: str, _args: Any, kwargs: dict[str, Any]) -> Any:
 @pytest.fixture
 def project(server: RealServer) -> Iterator[CeleryProject]:
     server.execute("FLUSHALL")
-    with celery_project(server, broker_transport_options={"lane": f"{__name__}:pick_lane"}) as project:
+    with celery_project(server) as project:
+        project.celery.conf.broker_transport_options = {"app": project.mq, "lane": f"{__name__}:pick_lane"}
         yield project
 
 
@@ -36,6 +38,8 @@ def test_header_and_function_pick_the_lane_and_purge_empties_it(project: CeleryP
     send("export", kwargs={"tenant": 7}, headers={"echomq_lane": "acme"})
     send("export")
     assert [job.record.lane for job in project.mq.inspector().jobs("celery", "pending").jobs] == [None, "7", "acme"]
+    with project.celery.connection_for_write() as connection:
+        assert connection.default_channel.queue_declare("celery", passive=True).message_count == 3
     send("export", kwargs={"tenant": 7}, countdown=60)
     assert project.celery.control.purge() == 4
     assert not project.mq.inspector().jobs("celery", "pending").jobs
@@ -59,11 +63,10 @@ def test_revocations_are_not_looked_up_until_there_is_one(
     ctx: Any = Job
     task_id = project.celery.send_task("export").id
     message = decode_message(project.mq.inspector().jobs("celery", "pending").jobs[0].record.arguments or {})
-    revocations, shared, lookups = Revocations(project.mq), project.mq.shared(), []
-    get_markers = shared.get_markers
-    monkeypatch.setattr(shared, "get_markers", lambda name, markers: lookups.append(name) or get_markers(name, markers))
+    revocations, shared = Revocations(project.mq), project.mq.shared()
+    monkeypatch.setattr(shared, "get_markers", spy := Mock(wraps=shared.get_markers))
     assert not revocations.is_revoked(ctx, message)
-    assert "celery.revoked" not in lookups
+    assert [call.args[0] for call in spy.call_args_list] == ["celery.flags"]
     project.celery.control.revoke(task_id)
     assert revocations.is_revoked(ctx, message)
 
@@ -72,12 +75,12 @@ def test_revocations_are_not_looked_up_until_there_is_one(
 async def test_dashboard_finds_a_task_and_hides_its_secrets(
     project: CeleryProject, serializer: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    @project.celery.task(name="login", shared=False, lazy=False)
     def login(user: str, password: str, **_: object) -> None: ...
 
-    task_id = login.apply_async(("bob", "hunter2"), {"api_key": "hunter2"}, serializer=serializer).id
+    task = project.celery.task(login, name="login", shared=False, lazy=False)
+    task_id = task.apply_async(("bob", "hunter2"), {"api_key": "hunter2"}, serializer=serializer).id
     monkeypatch.setattr(pickle, "loads", None)
-    async with asgi_client(Dashboard(project.mq)) as client:
+    async with asgi_client(Dashboard(project.mq, auth="none")) as client:
         page = await client.get(f"/jobs?id={task_id}", follow_redirects=True)
         listing = await client.get("/queues/celery?state=pending")
         assert (await client.get(f"/jobs?id={uuid4()}")).status_code == 404
@@ -94,8 +97,11 @@ async def test_cli_finds_a_completed_task(project: CeleryProject, server: RealSe
 
     async def handle(_: object) -> None: ...
 
-    async with project.mq, Worker.raw(project.mq, handle, queues=["celery"]):
-        await eventually(lambda: project.mq.history().completed("celery", external_id="order-7").jobs)
+    async def is_recorded() -> bool:
+        return bool((await project.mq.ahistory().completed("celery", external_id="order-7")).jobs)
+
+    async with project.mq, Worker.raw(project.mq, "celery", handle):
+        await eventually(is_recorded)
     shown = cli(f"job show order-7 --json --url {server.url}")
     assert (shown.data["task"], shown.data["state"], shown.data["celery_id"]) == ("export", "completed", "order-7")
     assert shown.data["arguments"] == "*=['<hidden>'], year=2024"

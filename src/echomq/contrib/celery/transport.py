@@ -3,7 +3,9 @@
 import inspect
 import pkgutil
 import threading
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, cast
 
 from celery import Celery
@@ -16,6 +18,7 @@ from echomq.contrib.celery import internals
 from echomq.contrib.celery.broker import BrokerOptions, get_app
 from echomq.contrib.celery.control import run_command
 from echomq.contrib.celery.jobs import RawMessage, prepare_job, safe_name
+from echomq.protocol import Drained
 
 __all__ = ["Channel", "Transport"]
 
@@ -92,13 +95,12 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         """Do nothing, since the queue for the replies to a command is not on the server."""
 
     def _size(self, queue: str) -> int:
-        return self.connection.app.jobs(safe_name(queue)).counts(["pending"])["pending"]
+        return self.connection.app.inspector().backlog(safe_name(queue)).pending
 
     def _purge(self, queue: str) -> int:
-        jobs, count = self.connection.app.jobs(safe_name(queue)), 0
-        while (drained := jobs.drain(schedule=True)).more:
-            count += drained.count
-        return count + drained.count
+        jobs, lanes = self.connection.app.jobs(safe_name(queue)), self.connection.app.lanes(safe_name(queue))
+        count = _drain_all(partial(jobs.drain, schedule=True))
+        return count + sum(_drain_all(partial(lanes.drain, info.lane)) for info in list(lanes.list_all()) if info.depth)
 
     def _get(self, queue: str, timeout: float | None = None) -> RawMessage:
         if queue.endswith(_CONTROL_SUFFIX) and ".reply." in queue:
@@ -132,6 +134,13 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         """Connect, so that health checks fail while the server is unreachable."""
         self.app.open()
         return super().establish_connection()
+
+
+def _drain_all(drain: Callable[[], Drained]) -> int:
+    count = 0
+    while (drained := drain()).more:
+        count += drained.count
+    return count + drained.count
 
 
 def _read_own_body(message: RawMessage) -> Any:

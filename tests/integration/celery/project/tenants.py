@@ -4,7 +4,6 @@ import time
 
 from celery import signals
 
-from echomq import current_job
 from shop import app, client, record
 
 
@@ -36,9 +35,8 @@ def frequent():
 
 
 @app.task(bind=True)
-def family(self, key, depth):
-    record(key, f"{depth} {current_job().lane}")
+def family(self, depth):
     if depth and not self.request.retries:
         raise self.retry(countdown=0)
     if depth:
-        family.delay(key, depth - 1)
+        family.delay(depth - 1)
