@@ -7,6 +7,7 @@
 #   make test-browser  run the dashboard tests in Chromium, which must be installed
 #   make test-postgres run the Django tests that need PostgreSQL, which must be installed
 #   make test-prometheus run the tests that need Prometheus and promtool, which must be installed
+#   make test-celery   run Celery's own task and canvas tests on echomq and on stock Celery (ARGS=--deterministic)
 #   make test-django6  run the Django tests on Django 6 (needs PostgreSQL, and finds or installs Python 3.12+)
 #   make test-all      run every test, including extended ones, on every server version, then fuzz
 #   make chaos         kill, freeze, partition and reshard real deployments under load (ARGS=--help)
@@ -34,7 +35,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* `getconf _NPROCESSORS_ONLN`)
 
-.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-prometheus test-django6 test-all chaos soak fuzz coverage docs dist generate bench bench-page clean
+.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-prometheus test-celery test-django6 test-all chaos soak fuzz coverage docs dist generate bench bench-page clean
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
@@ -72,6 +73,9 @@ test-postgres: $(DEV)
 
 test-prometheus: $(DEV)
 	$(BIN)/python $(PYTEST) --prometheus -m prometheus tests/integration/prometheus $(ARGS)
+
+test-celery: $(DEV) $(VENV)/group-celery-suite
+	@$(BIN)/python -m tests.celery_suite $(ARGS)
 
 # Django 6 needs a newer Python than echomq does, so it has its own environment.
 test-django6:

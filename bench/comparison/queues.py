@@ -71,6 +71,11 @@ def _sizes(*keys: str) -> Callable[[Redis], int]:
     return lambda client: sum(client.execute_command(commands[client.type(key)], key) for key in keys)
 
 
+def unfinished_jobs(queue: str) -> Callable[[Redis], int]:
+    """Like `_sizes`, for a queue of echomq."""
+    return _sizes(*(f"emq:{{{queue}}}:{key}" for key in ("pending", "lanes", "active", "schedule", "dead")))
+
+
 def _unacknowledged_entries(stream: str) -> Callable[[Redis], int]:
     """Like `_sizes`, for a stream that keeps its entries after they are acknowledged."""
     return lambda client: sum(group["pending"] + group["lag"] for group in client.xinfo_groups(stream))
@@ -94,7 +99,7 @@ _QUEUES = (
             "process": [f"--no-log-completed --concurrency {slots}" for slots in (10, 200)],
         },
         defaults="1 process, 10 jobs at a time, a log line and a history record per job",
-        unfinished=_sizes(*(f"emq:{{default}}:{key}" for key in ("pending", "lanes", "active", "schedule", "dead"))),
+        unfinished=unfinished_jobs("default"),
         speed=(20_000, 60_000),
     ),
     Queue(

@@ -36,6 +36,7 @@ __all__ = [
     "has_strategy",
     "install_fixups",
     "install_tracers",
+    "is_chord_claimed",
     "prepare_app",
     "receivers",
     "report_failure",
@@ -194,6 +195,14 @@ def _exception_info(error: Exception) -> ExceptionInfo:
 def counts_chord_members_once(backend: Any) -> bool:
     """Return whether a result backend recognizes a chord member that finishes a second time."""
     return hasattr(type(backend), "_chord_part_return_script")
+
+
+def is_chord_claimed(request: Request) -> bool:
+    """Return whether a process has claimed to send the body of a request's chord. The claim expires in seconds."""
+    backend = request.task.backend
+    if not counts_chord_members_once(backend):
+        return False
+    return backend.get(backend.get_key_for_group(request.group, ".c")) not in (None, b"done", "done")
 
 
 def install_fixups(celery: Celery, worker: object) -> None:

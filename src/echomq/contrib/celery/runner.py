@@ -51,7 +51,7 @@ _DIED_AT_HEADER: Final = "celery-died-at"
 """The job header that holds the token of the attempt with which the job last died."""
 _FINISHED: Final = "finished"
 _SOFT_LIMIT_SIGNAL: Final = signal.SIGUSR2  # Leaves `SIGALRM` to the task, as Celery does.
-_CHECKPOINT_RETRY_DELAY_S: Final = 0.2
+_POLL_INTERVAL_S: Final = 0.2
 
 
 def run(ctx: Context, celery_id: str, args: str, kwargs: str, message: str) -> None:
@@ -151,6 +151,7 @@ class Runner(Middleware):
         started_at, died_at = ctx.checkpoint_value, int(ctx.headers.get(_DIED_AT_HEADER, 0))
         if started_at == _FINISHED:
             return False
+        _wait_for_chord_claim(request)
         was_cut_off = isinstance(started_at, int) and started_at > died_at and not request.task.acks_late
         state = internals.stored_state(request, request.id) if was_cut_off or request.chord else None
         if state == states.SUCCESS:  # Only the acknowledgement is missing, and possibly the count of the chord.
@@ -203,7 +204,7 @@ def _record_start(ctx: Context) -> None:
         try:
             ctx.checkpoint(ctx.token)
         except EchoMQError:
-            time.sleep(_CHECKPOINT_RETRY_DELAY_S)
+            time.sleep(_POLL_INTERVAL_S)
         else:
             if not ctx.cancelled:
                 return
@@ -236,6 +237,7 @@ def _soft_time_limit(seconds: float) -> Iterator[None]:
 
 def _report_kill(request: Request, error: Exception) -> None:
     """Fail a task that was cut off, unless it had recorded an outcome by then."""
+    _wait_for_chord_claim(request)
     state = internals.stored_state(request, request.id)
     if state == states.SUCCESS:
         _complete_chord_member(request)
@@ -248,6 +250,12 @@ def _report_kill(request: Request, error: Exception) -> None:
     internals.report_lost(request, str(error))
     if requeues:  # Celery would redeliver it forever, but it has reached the worker's `max_crashes`.
         internals.report_failure(request, WorkerLostError(str(error)))
+
+
+def _wait_for_chord_claim(request: Request) -> None:
+    """Outlast the claim of a process that died while sending a chord's body. Until then, nobody else would send it."""
+    while request.chord and internals.is_chord_claimed(request):
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _complete_chord_member(request: Request) -> None:

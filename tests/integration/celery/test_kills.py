@@ -1,0 +1,64 @@
+"""At-least-once delivery of Celery tasks while workers are killed."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+import psutil
+import pytest
+from celery import chord
+
+from tests.support.celery import CeleryProject, celery_project
+from tests.support.servers import valkey_server
+from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
+
+pytestmark = pytest.mark.slow
+
+# A job that happens to run during every kill must not be taken for their cause.
+FLAGS = ("--lease", "2", "--max-crashes", "100")
+BLOCKING_STEPS = (103, 315, 508, 719)  # Two chord members and two plain tasks.
+
+
+@pytest.fixture
+def project() -> Iterator[CeleryProject]:
+    options = {"at_least_once": True}
+    with valkey_server() as server, celery_project(server, broker_transport_options=options) as project:
+        yield project
+
+
+def test_tasks_and_chords_survive_killed_workers(project: CeleryProject) -> None:
+    def step(number: int) -> Any:
+        return project.celery.signature("step", (number, number in BLOCKING_STEPS))
+
+    expected = {}
+    for first in range(0, 1000, 20):  # Nine members, their body and ten plain tasks.
+        members = range(first, first + 9)
+        workflow = chord([step(number) for number in members], project.celery.signature("shop.total"))
+        expected[workflow.delay().id] = sum(members)
+        expected |= {step(number).delay().id: number for number in range(first + 10, first + 20)}
+
+    def count_blocked() -> int:
+        return sum(bool(project.events(f"step-{number}")) for number in BLOCKING_STEPS)
+
+    while (blocked := count_blocked()) < len(BLOCKING_STEPS):
+        with project.worker(*FLAGS, target="crashes:app") as worker:
+            wait_until(lambda: count_blocked() > blocked)
+            supervisor = psutil.Process(worker.process.pid)
+            for process in [supervisor, *supervisor.children(recursive=True)]:
+                with suppress(psutil.NoSuchProcess):
+                    process.kill()
+
+    with project.worker(*FLAGS, target="crashes:app"):
+        jobs = project.mq.jobs("celery")
+        wait_until(lambda: not any(jobs.counts(["pending", "active", "schedule"]).by_name.values()))
+    assert {task_id: project.celery.backend.get_result(task_id) for task_id in expected} == expected
+    assert jobs.counts(["dead"])["dead"] == 0
+
+
+def test_chord_ends_if_its_last_member_is_killed_while_sending_the_body(project: CeleryProject) -> None:
+    signature = project.celery.signature
+    result = chord([signature("step", (number,)) for number in (1, 2)], signature("fatal_total")).delay()
+    # Without retries, the claim that the killed process leaves in the result backend expires sooner.
+    with project.worker(target="crashes:app", worker_concurrency=1, task_publish_retry=False):
+        assert result.get(WAIT_TIMEOUT_S) == 3
+    assert project.events(result.id) == ["publish", "publish"]
