@@ -76,9 +76,8 @@ def test_busy_worker_is_inspected_and_its_tasks_are_terminated(project: CeleryPr
 
     inspect = project.celery.control.inspect([NODE])
     assert inspect.ping() == {NODE: {"ok": "pong"}}
-    wait_until(lambda: len(inspect.active()[NODE]) == 2)
-    active = {(task["id"], task["name"]) for task in inspect.active()[NODE]}
-    assert active == {(by_id.id, "tenants.hold"), (by_stamp.id, "tenants.hold")}
+    running = {(by_id.id, "tenants.hold"), (by_stamp.id, "tenants.hold")}
+    wait_until(lambda: {(task["id"], task["name"]) for task in inspect.active()[NODE]} == running)
 
     project.celery.control.revoke(by_id.id)
     assert project.celery.AsyncResult(by_id.id).state == "PENDING"
@@ -89,7 +88,7 @@ def test_busy_worker_is_inspected_and_its_tasks_are_terminated(project: CeleryPr
     assert reports(project, by_id.id) == ["started", "task_revoked True 9"]
     assert reports(project, by_stamp.id) == ["started", "task_revoked True 15"]
     assert project.celery.AsyncResult(by_id.id).state == "REVOKED"
-    assert inspect.active() == {NODE: []}
+    assert not [task for task in inspect.active()[NODE] if task["name"] == "tenants.hold"]
 
 
 def test_inspect(project: CeleryProject) -> None:

@@ -139,7 +139,7 @@ class Runner(Middleware):
         try:
             if self._revocations.is_revoked(ctx, raw):
                 self._revocations.report(ctx, request)
-                raise Fail("revoked")
+                raise Fail("cancelled: revoked")  # The prefix keeps bulk retries from reviving it.
             if request.task.rate_limit and not self._celery.conf.worker_disable_rate_limits:
                 wait_for_turn(self._app, ctx, f"{ctx.task}{self._rate_scope}", request.task.rate_limit)
         except EchoMQError as error:
