@@ -164,6 +164,7 @@ GLOBAL_KEYS = [
     ("{emq}:declarers[:<namespace>]", "zset", "The workers of those releases; score is the expiry (extension)"),
     ("{emq}:markers[:<namespace>]:<name>", "zset", "A set of markers; score is when each was added (extension)"),
     ("{emq}:bucket[:<namespace>]:<name>", "string", "The state of a named rate limit; has a TTL (extension)"),
+    ("{emq}:election[:<namespace>]:<name>", "hash", "A leader and its state; has a TTL (extension)"),
     ("{emq}:tasks:<digest>", "string", "The task names that reports refer to; has a TTL (extension)"),
 ]
 

@@ -724,7 +724,7 @@ class EchoMQ:
         return self._backend.aio.lanes(queue)
 
     def shared(self) -> SharedState:
-        """Return the client for markers and rate limits that all processes share. Does not contact the server.
+        """Return the client for shared markers, rate limits and elections. Does not contact the server.
 
         The client is thread-safe.
         """

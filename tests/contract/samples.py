@@ -123,7 +123,7 @@ from echomq.protocol.schedules.calls import (
     resume_schedule,
     run_schedule,
 )
-from echomq.protocol.shared.calls import add_markers, get_markers, reserve_token
+from echomq.protocol.shared.calls import add_markers, campaign, get_election, get_markers, reserve_token
 from echomq.protocol.states import CountName, SetName
 from echomq.protocol.timing import Every, FiringPlan, MisfirePolicy
 from echomq.protocol.workflows import calls as workflows
@@ -643,6 +643,8 @@ SAMPLES: Final = (
     Sample("add_markers", lambda c: (c.seed(), add_markers(None, "seen", ["a", "b"], keep=9))),
     Sample("get_markers", lambda c: (c.seed(), get_markers(None, "seen", ["a"]))),
     Sample("reserve_token", lambda c: (c.seed(), reserve_token(None, "api", _HOURLY, max_wait_ms=10**9))),
+    Sample("campaign", lambda c: (c.seed(), campaign(None, "boss", "a", ttl_ms=HOUR, state=b"s"))),
+    Sample("get_election", lambda c: (c.seed(), get_election(None, "boss"))),
     Sample("append_audit", lambda c: (c.seed().list_items(b"{emq}:audit", b"a"), append_audit(None, b"b", keep=9))),
     Sample("read_audit", lambda c: (c.seed().list_items(b"{emq}:audit", b"a"), read_audit(None, start=0, count=9))),
     Sample("register_queues", lambda c: (c.seed().member(b"{emq}:queues", b"a", -1), register_queues([c.keys]))),

@@ -75,6 +75,7 @@ def test_declared_key_of_wrong_type_is_never_overwritten(case: Case, sample: Sam
                     b"{emq}:worker:",
                     b"{emq}:tasks:",
                     b"{emq}:bucket:",
+                    b"{emq}:election:",
                     case.keys.dedup("k"),
                     case.keys.schedule_handover("s"),
                 )
@@ -167,7 +168,7 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
         "report_worker",
         "record_series",
         *("declare", "hand_over_schedule"),
-        *("add_markers", "reserve_token"),
+        *("add_markers", "reserve_token", "campaign"),
     ):
         case.assert_state({})
 
@@ -355,6 +356,7 @@ NEEDS_MEMORY = frozenset(
         "append_audit",
         "add_markers",
         "reserve_token",
+        "campaign",
         "save_checkpoint",
         "lease_node",
         "register_queues",

@@ -1,7 +1,8 @@
-"""Sets of markers and named rate limits."""
+"""Sets of markers, named rate limits and elections."""
 
 from echomq.protocol.limits.records import RateLimit
-from echomq.protocol.shared.calls import add_markers, get_markers, reserve_token
+from echomq.protocol.shared.calls import add_markers, campaign, get_election, get_markers, reserve_token
+from echomq.protocol.shared.records import Election
 from tests.support.case import Case
 
 HOUR = 3_600_000
@@ -21,3 +22,22 @@ def test_token_is_only_taken_if_it_is_due_in_time(case: Case) -> None:
         return round(case.body.run(reserve_token(None, "api", RateLimit(1, HOUR), max_wait_ms=max_wait_ms)) / HOUR)
 
     assert [reserve(0), reserve(0), reserve(HOUR), reserve(HOUR), reserve(9 * HOUR), reserve(0)] == [0, 1, 1, 2, 2, 3]
+
+
+def test_leader_is_only_replaced_by_a_higher_rank_or_after_its_term(case: Case) -> None:
+    def stand(candidate: str, rank: int, ttl_ms: int = HOUR) -> Election:
+        return case.body.run(campaign(None, "boss", candidate, ttl_ms=ttl_ms, rank=rank))
+
+    assert [stand("a", 1), stand("a", 1), stand("b", 1)] == [Election("a", is_new=True), Election("a"), Election("a")]
+    assert [stand("b", 9, ttl_ms=0), stand("b", 2)] == [Election("a"), Election("b", is_new=True)]
+    assert [stand("b", 2, ttl_ms=0), case.body.run(get_election(None, "boss"))] == [Election(None)] * 2
+    assert stand("a", 0) == Election("a", is_new=True)
+
+
+def test_only_a_sitting_leader_replaces_the_state(case: Case) -> None:
+    def store(candidate: str, rank: int, state: bytes) -> bytes:
+        case.body.run(campaign(None, "boss", candidate, ttl_ms=HOUR, rank=rank, state=state))
+        return case.body.run(get_election(None, "boss")).state
+
+    assert [store("a", 1, b"1"), store("a", 1, b"2")] == [b"", b"2"]
+    assert [store("b", 2, b"3"), store("a", 1, b"4"), store("b", 2, b"5")] == [b"2", b"2", b"5"]

@@ -39,6 +39,7 @@ from echomq.client.records.inspection import (
 from echomq.client.records.limits import LaneLimitInfo, QueueLimitInfo
 from echomq.client.records.outline import Stage, WorkflowOutline
 from echomq.protocol.events import EventType, QueueEvent
+from echomq.protocol.shared.records import Election
 
 __all__ = [
     "AsyncConsumerClient",
@@ -55,6 +56,7 @@ __all__ = [
     "ConsumerClient",
     "DeadGroup",
     "DeadSummary",
+    "Election",
     "EventGap",
     "EventType",
     "History",

@@ -137,7 +137,7 @@ def declaration_keys(namespace: str | None) -> tuple[bytes, ...]:
 
 
 def shared_key(kind: str, namespace: str | None, name: str) -> bytes:
-    """Return the key of a set of markers or of a named rate limit. Raises `InvalidNameError`."""
+    """Return the key of a set of markers, a named rate limit or an election. Raises `InvalidNameError`."""
     if not isinstance(name, str) or _DEDUP_PATTERN.fullmatch(name) is None:
         raise InvalidNameError("name", name, DEDUP_ID_RULE)
     return ":".join(filter(None, ["{emq}", kind, check_namespace(namespace), name])).encode()

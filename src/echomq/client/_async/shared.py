@@ -5,7 +5,8 @@ from collections.abc import Sequence
 from echomq._utils.validation import MAX_SAFE_INTEGER, Duration, to_ms
 from echomq.client._async.runner import AsyncCallRunner, run_or_raise
 from echomq.protocol.limits.records import RateLimit
-from echomq.protocol.shared.calls import add_markers, get_markers, reserve_token
+from echomq.protocol.shared.calls import add_markers, campaign, get_election, get_markers, reserve_token
+from echomq.protocol.shared.records import Election
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.limits import Rate
 
@@ -13,7 +14,7 @@ __all__ = ["AsyncSharedState"]
 
 
 class AsyncSharedState:
-    """Sets of markers and rate limits, by name. Returned by `EchoMQ.ashared` (asyncio) or `EchoMQ.shared`.
+    """Markers, rate limits and elections, by name. Returned by `EchoMQ.ashared` (asyncio) or `EchoMQ.shared`.
 
     They belong to the application's namespace, not to a queue. A name has 1 to 255 characters from `A-Z a-z 0-9 . _ -`.
     Methods can raise `ValidationError`, `ConnectionFailedError`, `OutcomeUnknownError` and `ServerError`.
@@ -55,6 +56,28 @@ class AsyncSharedState:
         bucket = RateLimit(rate.count, rate.period_ms, rate.burst or 1)
         max_wait_ms = MAX_SAFE_INTEGER if max_wait is None else to_ms("max_wait", max_wait)
         return await self._runner.run(reserve_token(self._namespace, name, bucket, max_wait_ms=max_wait_ms)) / 1000
+
+    async def campaign(
+        self, name: str, candidate: str, *, ttl: Duration, rank: int = 0, state: bytes | None = None
+    ) -> Election:
+        """Become the leader if there is none, or renew the term. Call this several times per `ttl`.
+
+        A leader can be replaced at any moment, so what it does must be idempotent.
+
+        Args:
+            name: The name of the election.
+            candidate: A name unique to the calling process.
+            ttl: The length of the term, up to an hour, in seconds or as a timedelta. 0 resigns.
+            rank: A candidate with a higher rank than the leader's takes over at once.
+            state: Data for the next leader, kept for 30 days after the last term. It is ignored unless the caller was
+                already the leader, so that a new leader can first read it with `get_election`.
+        """
+        call = campaign(self._namespace, name, candidate, ttl_ms=to_ms("ttl", ttl), rank=rank, state=state)
+        return await self._runner.run(call)
+
+    async def get_election(self, name: str) -> Election:
+        """Return the leader and the state of an election, without taking part."""
+        return await self._runner.run(get_election(self._namespace, name))
 
 
 def _split(markers: Sequence[str]) -> list[Sequence[str]]:

@@ -1,1 +1,1 @@
-"""State that all processes of an application share: sets of markers, and named rate limits."""
+"""State that all processes of an application share: sets of markers, named rate limits and elections."""

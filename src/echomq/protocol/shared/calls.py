@@ -1,4 +1,4 @@
-"""Transitions for sets of markers and for named rate limits."""
+"""Transitions for sets of markers, named rate limits and elections."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -10,9 +10,22 @@ from echomq.protocol.call import Call, Reply, Transition
 from echomq.protocol.decoding import MalformedReplyError, decode_count_reply, decode_score
 from echomq.protocol.keys import shared_key
 from echomq.protocol.limits.records import RateLimit
+from echomq.protocol.shared.records import Election
 from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.validation import check_bytes
 
-__all__ = ["ADD_MARKERS", "GET_MARKERS", "RESERVE_TOKEN", "add_markers", "get_markers", "reserve_token"]
+__all__ = [
+    "ADD_MARKERS",
+    "CAMPAIGN",
+    "GET_ELECTION",
+    "GET_MARKERS",
+    "RESERVE_TOKEN",
+    "add_markers",
+    "campaign",
+    "get_election",
+    "get_markers",
+    "reserve_token",
+]
 
 _MAX_MARKERS: Final = 1_000_000
 
@@ -68,3 +81,55 @@ def reserve_token(namespace: str | None, name: str, rate: RateLimit, *, max_wait
     """
     args = (rate.encode(), check_number("max_wait_ms", max_wait_ms))
     return Call(RESERVE_TOKEN, (shared_key("bucket", namespace, name),), args, decode_count_reply, name)
+
+
+CAMPAIGN = Transition(
+    name="campaign",
+    keys=("election",),
+    args=("candidate", "ttl_ms", "rank", "state"),
+    optional_args=1,
+    idempotent=False,
+)
+
+
+def campaign(
+    namespace: str | None, name: str, candidate: str, *, ttl_ms: int, rank: int = 0, state: bytes | None = None
+) -> Call[Election]:
+    """Become or remain the leader. Not safe to retry: a second call does not report that the leader is new."""
+    if not isinstance(candidate, str) or not candidate:
+        raise InvalidOptionError("candidate", candidate, "a non-empty string")
+    args = (
+        candidate.encode(errors="replace"),
+        check_number("ttl_ms", ttl_ms, maximum=3_600_000),
+        check_number("rank", rank),
+        *(() if state is None else (check_bytes("state", state),)),
+    )
+    return Call(CAMPAIGN, (shared_key("election", namespace, name),), args, partial(_decode_campaign, candidate), name)
+
+
+def _decode_campaign(candidate: str, reply: Reply) -> Election:
+    match reply:
+        case [b"elected"]:
+            return Election(candidate, is_new=True)
+        case [b"renewed"]:
+            return Election(candidate)
+        case [b"follower", bytes(leader)]:
+            return Election(leader.decode(errors="replace") or None)
+        case _:
+            raise MalformedReplyError
+
+
+GET_ELECTION = Transition(name="get_election", keys=("election",), args=(), idempotent=True)
+
+
+def get_election(namespace: str | None, name: str) -> Call[Election]:
+    """Return the leader and the state. Read-only."""
+    return Call(GET_ELECTION, (shared_key("election", namespace, name),), (), _decode_get_election, name)
+
+
+def _decode_get_election(reply: Reply) -> Election:
+    match reply:
+        case [bytes(leader), bytes(state)]:
+            return Election(leader.decode(errors="replace") or None, state=state)
+        case _:
+            raise MalformedReplyError

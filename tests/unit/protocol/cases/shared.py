@@ -1,7 +1,8 @@
-"""Cases for markers and named rate limits."""
+"""Cases for markers, named rate limits and elections."""
 
 from echomq.protocol.limits.records import RateLimit
-from echomq.protocol.shared.calls import add_markers, get_markers, reserve_token
+from echomq.protocol.shared.calls import add_markers, campaign, get_election, get_markers, reserve_token
+from echomq.protocol.shared.records import Election
 from tests.unit.protocol.cases.base import CallCase
 
 __all__ = ["CASES"]
@@ -20,4 +21,15 @@ CASES: tuple[CallCase, ...] = (
         (b"2 1000 1", 9),
         ((500, 500),),
     ),
+    CallCase(
+        campaign(None, "boss", "a", ttl_ms=9, rank=2, state=b"s"),
+        (b"{emq}:election:boss",),
+        (b"a", 9, 2, b"s"),
+        (
+            ([b"elected"], Election("a", is_new=True)),
+            ([b"renewed"], Election("a")),
+            ([b"follower", b"b"], Election("b")),
+        ),
+    ),
+    CallCase(get_election(None, "boss"), (b"{emq}:election:boss",), (), (([b"", b"s"], Election(None, state=b"s")),)),
 )

@@ -1,0 +1,33 @@
+-- campaign: Become or remain the leader of an election, and store the leader's state.
+--
+-- Keys:
+--   election   `leader`, `rank`, `until` and `state` (hash)
+-- Args:
+--   candidate  unique name of the calling process
+--   ttl_ms     length of the term, at most an hour; 0 ends the caller's term
+--   rank       a higher rank than the leader's takes over before the term ends
+--   [state]    replaces the state, if the caller was already the leader
+-- Reply:
+--   `["elected"]`: the caller has just become the leader
+--   `["renewed"]`: nobody else has led since the caller's previous call
+--   `["follower", leader]`: `leader` is empty if there is none
+--
+-- The key expires 30 days after the last term began.
+--@use parse_int
+--@use now_ms
+--@use format_int
+
+local ttl, own_rank, now = parse_int('ttl_ms', ttl_ms, 0, 3600000), parse_int('rank', rank, 0), now_ms()
+local row = redis.call('HMGET', election_key, 'leader', 'rank', 'until')
+local is_leader, is_held = row[1] == candidate, (tonumber(row[3]) or 0) > now
+if not is_leader and (ttl == 0 or (is_held and own_rank <= (tonumber(row[2]) or 0))) then
+  return { 'follower', is_held and row[1] or '' }
+end
+redis.call('HSET', election_key, 'leader', candidate, 'rank', format_int(own_rank), 'until', format_int(now + ttl))
+redis.call('PEXPIRE', election_key, '2592000000')
+if not is_leader then
+  return { 'elected' }
+elseif state then
+  redis.call('HSET', election_key, 'state', state)
+end
+return ttl > 0 and { 'renewed' } or { 'follower', '' }

@@ -1,0 +1,19 @@
+"""Records for elections."""
+
+from msgspec import Struct
+
+__all__ = ["Election"]
+
+
+class Election(Struct, frozen=True):
+    """The state of an election.
+
+    Attributes:
+        leader: The candidate whose term is running, if any.
+        is_new: Whether the call made the caller the leader, after another leader or a loss of data.
+        state: What leaders have stored. Only `get_election` returns it.
+    """
+
+    leader: str | None
+    is_new: bool = False
+    state: bytes = b""
