@@ -75,7 +75,6 @@ def test_declared_key_of_wrong_type_is_never_overwritten(case: Case, sample: Sam
                     b"{emq}:worker:",
                     b"{emq}:tasks:",
                     b"{emq}:bucket:",
-                    b"{emq}:election:",
                     case.keys.dedup("k"),
                     case.keys.schedule_handover("s"),
                 )

@@ -101,8 +101,8 @@ def code_of(reply: Reply) -> object:
 @all_samples
 def test_declared_keys_share_the_slot_of_the_queue(sample: Sample) -> None:
     _, call = sample.build(Case(MemoryBody(), KEYS))
-    is_global = call.transition.name == "declare" or call.transition.name.endswith(
-        ("_node", "_audit", "_queue", "_queues", "_worker", "_workers", "_reports")
+    is_global = call.transition.name in ("declare", "campaign") or call.transition.name.endswith(
+        ("_node", "_audit", "_queue", "_queues", "_worker", "_workers", "_reports", "_markers", "_token", "_election")
     )
     tag = b"{emq}" if is_global else KEYS.base
     assert {key_slot(key) for key in call.keys} == {key_slot(tag)}

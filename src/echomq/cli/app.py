@@ -7,6 +7,7 @@ import typer
 from echomq.cli.base import command, format_examples, run_command
 from echomq.cli.commands import (
     acl,
+    celery,
     dashboard,
     demo,
     doctor,
@@ -70,5 +71,6 @@ app.add_typer(job.group)
 app.add_typer(lane.group)
 app.add_typer(schedule.group)
 app.add_typer(workflow.group)
+app.add_typer(celery.group)
 app.add_typer(acl.group)
 app.add_typer(info.module_group)

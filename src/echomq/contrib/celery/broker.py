@@ -23,6 +23,7 @@ class BrokerOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     app: Any = None
     at_least_once: bool = False
+    beat: bool = True
     global_keyprefix: str = ""
     global_rate_limits: bool = False
     higher_priority_first: bool = False

@@ -2,8 +2,14 @@
 
 import logging
 import os
+import pkgutil
+import re
+import traceback
 import weakref
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from datetime import datetime
+from functools import partial
 from time import monotonic
 from typing import Any
 
@@ -11,6 +17,7 @@ from billiard.einfo import ExceptionInfo
 from celery import Celery, Task, _state, signals
 from celery.app import trace
 from celery.app.defaults import DEFAULTS as SETTING_DEFAULTS
+from celery.beat import ScheduleEntry, Scheduler, Service
 from celery.exceptions import Reject, WorkerLostError
 from celery.utils.imports import symbol_by_name
 from celery.utils.sysinfo import cpu_budget
@@ -22,9 +29,12 @@ from echomq.contrib.celery.jobs import RawMessage
 
 __all__ = [
     "SETTING_DEFAULTS",
+    "RedisBroker",
     "Request",
     "active_apps",
+    "apply_entry",
     "build_request",
+    "claim_beat_service",
     "configured_queues",
     "counts_chord_members_once",
     "current_request",
@@ -33,16 +43,19 @@ __all__ = [
     "embedded",
     "execute",
     "find_task",
+    "has_own_loop",
     "has_strategy",
     "install_fixups",
     "install_tracers",
     "is_chord_claimed",
     "prepare_app",
     "receivers",
+    "replace_beat_loop",
     "report_failure",
     "report_lost",
     "report_revoked",
     "report_timeout",
+    "set_last_run",
     "stored_state",
     "task_context",
     "watch_requeue",
@@ -217,3 +230,119 @@ def receivers(signal: Any) -> list[str]:
     found = [item() if isinstance(item, weakref.ReferenceType) else item for _, item in signal.receivers]
     names = [f"{item.__module__}.{getattr(item, '__qualname__', type(item).__name__)}" for item in found if item]
     return [name for name in names if not name.startswith("celery.")]
+
+
+def apply_entry(
+    scheduler: Scheduler, entry: ScheduleEntry, connection: Connection, properties: Callable[[], dict[str, Any]]
+) -> bool:
+    """Send the task of an entry with additional message properties, and return whether that succeeded.
+
+    Instrumentation wraps `Scheduler.apply_entry`, which logs errors instead of raising them.
+    """
+    producer, results = scheduler.Producer(connection, auto_declare=False), []
+    publish, apply_async = producer.publish, scheduler.apply_async
+
+    def record(*args: Any, **kwargs: Any) -> Any:
+        results.append(apply_async(*args, **kwargs))
+        return results[-1]
+
+    producer.publish = lambda *args, **kwargs: publish(*args, **kwargs, **properties())
+    scheduler.apply_async = record
+    try:
+        scheduler.apply_entry(entry, producer=producer)
+    finally:
+        scheduler.apply_async = apply_async
+    return bool(results)
+
+
+def set_last_run(entry: ScheduleEntry, at: datetime, runs: int) -> None:
+    """Make an entry continue from an earlier run.
+
+    django-celery-beat reloads entries from their rows. One without `last_run_at` would count from its last save, which
+    every new scheduler repeats.
+    """
+    entry.last_run_at = at.astimezone(zone) if (zone := entry.last_run_at.tzinfo) else at
+    entry.total_run_count = runs
+    if model := getattr(entry, "model", None):
+        type(model).objects.filter(pk=model.pk).update(last_run_at=entry.last_run_at)
+
+
+def claim_beat_service() -> Service | None:
+    """Return the service of `celery beat` if that is calling, but only once.
+
+    The `beat_init` signal is no alternative: with `--quiet`, it is sent before the transport is imported.
+    """
+    for frame, _ in traceback.walk_stack(None):
+        if frame.f_globals.get("__name__") in ("celery.beat", "celery.apps.beat"):
+            for value in frame.f_locals.values():
+                if isinstance(value, Service) and "has_echomq_loop" not in vars(value):
+                    value.has_echomq_loop = True
+                    return value
+    return None
+
+
+def has_own_loop(scheduler_class: Any) -> bool:
+    """Return whether a scheduler class does more than ask its entries when they are due."""
+    return scheduler_class.tick is not Scheduler.tick
+
+
+def replace_beat_loop(service: Service, step: Callable[..., float], stop: Callable[[], None]) -> None:
+    """Have `celery beat` call `step` instead of its scheduler. `step` receives the scheduler's own loop, if any."""
+    scheduler = service.scheduler
+    close = scheduler.close
+
+    def stop_and_close() -> None:
+        stop()
+        close()
+
+    if not has_own_loop(type(scheduler)):
+        scheduler.apply_async = scheduler.sync = lambda *_, **__: None  # It may be in the middle of its first tick.
+        scheduler.tick = step
+    else:
+        scheduler.tick = partial(step, scheduler.tick)
+    scheduler.close = stop_and_close
+
+
+class RedisBroker:
+    """The keys of kombu's Redis transport.
+
+    Attributes:
+        client: A client that does not add the prefix.
+        prefix: The `global_keyprefix`.
+        unacked_key: The hash of the messages that workers have reserved, which include those with an ETA.
+    """
+
+    def __init__(self, channel: Any) -> None:
+        self._channel = channel
+        self.client = pkgutil.resolve_name("redis:Redis")(connection_pool=channel.pool)
+        self.prefix: str = channel.global_keyprefix
+        self.unacked_key: str = self.prefix + channel.unacked_key
+
+    def list_keys(self, queue: str) -> list[str]:
+        """Return the lists of a queue, highest priority first."""
+        return [self.prefix + self._channel._q_for_pri(queue, step) for step in self._channel.priority_steps]  # noqa: SLF001
+
+    def list_key(self, queue: str, message: RawMessage) -> str:
+        """Return the list that a message belongs in."""
+        priority = self._channel._get_message_priority(message)  # noqa: SLF001
+        return f"{self.prefix}{self._channel._q_for_pri(queue, priority)}"  # noqa: SLF001
+
+    def bound_queues(self) -> set[str]:
+        """Return the queues that were ever declared, except those of remote control and events."""
+        start = self.prefix + self._channel.keyprefix_queue % ""
+        keys = self.client.scan_iter(re.sub(r"[][*?\\]", r"\\\g<0>", start) + "*", count=1000)
+        exchanges = [name for key in keys if not (name := key.decode().removeprefix(start)).endswith("pidbox")]
+        return {queue for name in exchanges if name != "celeryev" for *_, queue in self._channel.get_table(name)}
+
+    def route(self, exchange: str, routing_key: str, queues: Iterable[Queue]) -> set[str]:
+        """Return the queues that kombu would restore a reserved message to. `queues` supply the exchange's type."""
+        if not exchange:
+            return {routing_key}
+        types = {queue.exchange.name: queue.exchange.type for queue in queues if queue.exchange}
+        router = self._channel.exchange_types[types.get(exchange, "direct")]
+        return set(router.lookup(self._channel.get_table(exchange), exchange, routing_key, None))
+
+    def forget_unacked(self, tag: bytes) -> None:
+        """Delete a reserved message."""
+        index = self.prefix + self._channel.unacked_index_key
+        self.client.pipeline().hdel(self.unacked_key, tag).zrem(index, tag).execute()

@@ -17,11 +17,20 @@ from typing import Any, Final
 import msgspec
 from kombu.utils import json
 
-from echomq import EchoMQ, Task
+from echomq import EchoMQ, Task, Unique
 from echomq.contrib.celery.broker import BrokerOptions
 from echomq.tasks import EnqueueOptions
 
-__all__ = ["RawMessage", "decode_message", "encode_message", "job_options", "prepare_job", "read_message", "safe_name"]
+__all__ = [
+    "RawMessage",
+    "decode_message",
+    "deduplicate",
+    "encode_message",
+    "job_options",
+    "prepare_job",
+    "read_message",
+    "safe_name",
+]
 
 RawMessage = dict[str, Any]
 """A message as a kombu channel prepares it: `body`, `content-type`, `content-encoding`, `headers` and `properties`."""
@@ -66,7 +75,14 @@ def job_options(message: RawMessage, options: BrokerOptions) -> EnqueueOptions:
         job["at"] = at if at.tzinfo else at.replace(tzinfo=UTC)
     if hard_limit := (headers.get("timelimit") or [None])[0]:  # The runner applies the soft limit.
         job["hard_timeout"] = hard_limit
+    if deduplication := message["properties"].get("echomq_deduplication"):
+        job["unique_key"], job["unique"] = deduplication[0], Unique(period=deduplication[1])
     return job
+
+
+def deduplicate(key: str, period_s: int) -> dict[str, Any]:
+    """Return the properties that drop a message if one with this key was sent lately. Retries do not inherit them."""
+    return {"echomq_deduplication": (key, period_s)}
 
 
 def encode_message(message: RawMessage) -> dict[str, str]:

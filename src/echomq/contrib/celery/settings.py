@@ -4,6 +4,7 @@ A test compares the table in docs/how-to/celery.md with `LIMITATIONS`, and anoth
 broker and worker settings is either there or in `SUPPORTED`.
 """
 
+import sys
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
@@ -11,6 +12,7 @@ from celery import Celery, signals
 from celery.backends.rpc import RPCBackend
 
 from echomq.contrib.celery import internals
+from echomq.contrib.celery.beat import worker_scheduler
 from echomq.contrib.celery.broker import BrokerOptions
 from echomq.contrib.celery.transport import Transport
 
@@ -102,6 +104,16 @@ def _other_transport(celery: Celery) -> list[str]:
     return [f"transport {name}" for name in names]
 
 
+def _unread_tables(celery: Celery) -> list[str]:
+    is_default = celery.conf.beat_scheduler == internals.SETTING_DEFAULTS["beat_scheduler"]
+    is_enabled = celery.conf.broker_transport_options.get("beat", True)
+    return ["django_celery_beat"] if is_default and is_enabled and "django_celery_beat.models" in sys.modules else []
+
+
+def _own_loop(celery: Celery) -> list[str]:
+    return [cls.__name__] if (cls := worker_scheduler(celery)) and internals.has_own_loop(cls) else []
+
+
 def _is_echomq(connection: Any) -> bool:
     try:
         return issubclass(connection.get_transport_cls(), Transport)
@@ -191,6 +203,18 @@ LIMITATIONS: Final = (
         "They also run in each task process. Set the transport option `repeat_init_signals` to choose.",
         _repeated_receivers,
     ),
+    Limitation(
+        "django-celery-beat without `beat_scheduler`",
+        'Workers ignore its tables. Set `beat_scheduler = "django_celery_beat.schedulers:DatabaseScheduler"`.',
+        _unread_tables,
+    ),
+    Limitation(
+        "A scheduler that overrides `tick`, as RedBeat does",
+        "Workers cannot run it. Keep `celery beat` running.",
+        _own_loop,
+    ),
+    _received("beat_init", "Only `celery beat` sends it."),
+    _changed("beat_schedule_filename beat_sync_every", "Not needed: each run is recorded at once, and not in a file."),
     _received("worker_shutting_down", "It is sent once the running tasks have finished."),
     _received("worker_before_create_process", "It is not sent, because task processes are not forks."),
     _changed(

@@ -2,6 +2,7 @@
 
 import inspect
 import pkgutil
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -129,6 +130,10 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         self.app = get_app(client)
         self.options = BrokerOptions.parse(client.transport_options)
         client.cycle = None  # kombu would fail over to the next URL with the transport that its scheme names.
+        if self.options.beat and "celery.beat" in sys.modules:
+            from echomq.contrib.celery.beat import join_celery_beat  # noqa: PLC0415 - producers do not need it
+
+            join_celery_beat(self.app)
 
     def establish_connection(self) -> Any:
         """Connect, so that health checks fail while the server is unreachable."""

@@ -20,6 +20,7 @@ from celery.utils.nodenames import default_nodename, host_format
 
 from echomq import EchoMQ, WorkerOptions
 from echomq.contrib.celery import internals, settings
+from echomq.contrib.celery.beat import add_beat
 from echomq.contrib.celery.broker import BrokerOptions, get_app
 from echomq.contrib.celery.jobs import safe_name
 from echomq.contrib.celery.runner import Runner
@@ -117,6 +118,7 @@ class CeleryAdapter:
 
     def _add_services(self, command: CommandLine) -> None:
         """Add the lifespans that run in the worker process only."""
+        add_beat(self.celery, self.app)
 
     @property
     def _pool(self) -> str | None:

@@ -19,7 +19,7 @@ from echomq.worker.adapters import CommandLine, find_adapter
 from echomq.worker.runtime.config import RuntimeConfig
 from echomq.worker.runtime.log_config import LOG
 
-__all__ = ["check_queues", "load_app", "load_worker", "select_queues", "wrap_lifespan"]
+__all__ = ["check_queues", "import_target", "load_app", "load_worker", "select_queues", "wrap_lifespan"]
 
 
 _INTERNAL_FRAMES: Final = (str(Path(importlib.__file__).parent), "<frozen importlib", contextlib.__file__, __file__)
@@ -37,12 +37,12 @@ def load_app(target: str) -> EchoMQ:
         InvalidAppError: The import failed, or the target is not an `EchoMQ` with tasks. If the module raised an
             unexpected exception, its traceback is printed to stderr first.
     """
-    return _check_app(target, _import_target(target))
+    return _check_app(target, import_target(target))
 
 
 def load_worker(config: RuntimeConfig) -> tuple[EchoMQ, RuntimeConfig]:
     """Like `load_app`, but also accept an application that has an adapter, which may complete the settings."""
-    app = _import_target(config.app)
+    app = import_target(config.app)
     with _report_import_errors(config.app, config.app.partition(":")[0]):
         if (adapter := find_adapter(app)) is not None:
             command = CommandLine(
@@ -53,7 +53,8 @@ def load_worker(config: RuntimeConfig) -> tuple[EchoMQ, RuntimeConfig]:
     return _check_app(config.app, app), config
 
 
-def _import_target(target: str) -> object:
+def import_target(target: str) -> object:
+    """Import the object at `package.module:attribute`. Raises `InvalidAppError`."""
     module_name, _, attribute = target.partition(":")
     if not all(part.isidentifier() for part in module_name.split(".")):
         raise InvalidAppError(target, "expected an import path such as package.module:app")

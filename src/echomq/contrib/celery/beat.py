@@ -1,0 +1,255 @@
+"""Sends Celery's periodic tasks from whichever process is elected: a worker, or `celery beat` if it is running.
+
+The leader runs the application's own scheduler class, so only Celery's schedule objects decide when an entry is due. It
+sends a task first and records the run afterwards, so no tick is lost. A successor that finds the run unrecorded sends
+it again, and the server drops that job, because its deduplication id is the entry and its previous run.
+"""
+
+import asyncio
+import logging
+import threading
+import time
+import uuid
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from datetime import datetime
+from itertools import count, islice
+from typing import Any, Final
+
+import msgspec
+from celery import Celery
+from celery.beat import PersistentScheduler, ScheduleEntry, Scheduler, Service
+from celery.utils.imports import load_extension_class_names, symbol_by_name
+from celery.utils.nodenames import gethostname
+
+from echomq import EchoMQ
+from echomq.contrib.celery import internals
+from echomq.contrib.celery.broker import BrokerOptions
+from echomq.contrib.celery.jobs import deduplicate, safe_name
+from echomq.errors import EchoMQError
+
+__all__ = ["Beat", "EntryStatus", "add_beat", "join_celery_beat", "read_status", "worker_scheduler"]
+
+_LOG: Final = logging.getLogger("echomq.celery.beat")
+_TERM_S: Final = 10
+_RENEW_S: Final = 2
+_RETRY_S: Final = 10
+_DEDUPLICATION_S: Final = 3600
+_MAX_LISTED_ENTRIES: Final = 1000
+# The server replaces the memory or the file of these. Any other scheduler class has storage of its own.
+_LOCAL_SCHEDULERS: Final = (Scheduler, PersistentScheduler)
+_BEAT_RANK: Final = 10**14  # Above any worker's start time.
+
+
+class EntryStatus(msgspec.Struct, frozen=True):
+    """What the server stores about an entry. Until its first run, `last_run_at` is when the entry was first seen."""
+
+    task: str
+    schedule: str
+    last_run_at: datetime
+    runs: int
+
+
+@dataclass(slots=True)
+class _Timer:
+    """When to ask an entry again. A scheduler may keep listing `source` after `entry` has succeeded it."""
+
+    source: ScheduleEntry
+    entry: ScheduleEntry
+    due_at: float = 0
+
+
+class Beat:
+    """One candidate for sending the periodic tasks of an application.
+
+    Args:
+        app: The application whose server holds the election.
+        service: Celery's service, which is only used to create schedulers.
+        rank: A candidate with a higher rank takes over at once.
+    """
+
+    def __init__(self, app: EchoMQ, service: Service, *, rank: int) -> None:
+        self._shared = app.shared()
+        self._service = service
+        self._rank = rank
+        self._election = _election_name(service.app)
+        self._candidate = f"{gethostname()}:{uuid.uuid4().hex[:8]}"
+        self._stores_runs = _load_class(service.scheduler_cls) in _LOCAL_SCHEDULERS
+        self._scheduler: Scheduler | None = None
+        self._timers: dict[str, _Timer] = {}
+        self._status: dict[str, EntryStatus] = {}  # Outlives a term, in case the server loses its copy.
+        self._saved: bytes | None = None
+
+    def step(self, send_due: Callable[[], float] | None = None) -> float:
+        """Campaign, send the due tasks if elected, and return the seconds until the next step. Does not raise."""
+        try:
+            election = self._shared.campaign(self._election, self._candidate, ttl=_TERM_S, rank=self._rank)
+            if election.leader != self._candidate:
+                self._step_down()
+                self._status = {}  # It would be out of date by the next term.
+            elif send_due is not None:
+                return min(send_due() or 0, _RENEW_S)
+            else:
+                if election.is_new or self._scheduler is None:
+                    self._take_over(self._shared.get_election(self._election).state)
+                return self._send_due(self._scheduler)
+        except EchoMQError as error:
+            _LOG.warning("Periodic tasks are waiting for the server: %s", error)
+            self._step_down()
+        except Exception:
+            _LOG.exception("The scheduler failed, retrying in %ds", _RETRY_S)
+            self._rank = 0  # Do not displace a leader that works.
+            self.resign()
+            return _RETRY_S
+        return _RENEW_S
+
+    def resign(self) -> None:
+        """Let another candidate take over without waiting for the term to end."""
+        self._step_down()
+        with suppress(EchoMQError):
+            self._shared.campaign(self._election, self._candidate, ttl=0)
+
+    def _take_over(self, state: bytes) -> None:
+        self._step_down()
+        scheduler = Scheduler(self._service.app) if self._stores_runs else self._service.get_scheduler()
+        known = (self._status, _decode(state))
+        for name, entry in list(scheduler.schedule.items()):
+            # Entries from code may have been sent by a leader with another scheduler class.
+            if name in scheduler.app.conf.beat_schedule or name == "celery.backend_cleanup":
+                copies = [_describe(entry), *(status[name] for status in known if name in status)]
+                # The latest run, or else the earliest start.
+                last = max(copies, key=lambda copy: copy.last_run_at.timestamp() * (1 if copy.runs else -1))
+                internals.set_last_run(entry, last.last_run_at, last.runs)
+        self._scheduler = scheduler
+        _LOG.info("This process now sends the periodic tasks")
+
+    def _step_down(self) -> None:
+        scheduler, self._scheduler, self._timers, self._saved = self._scheduler, None, {}, None
+        if scheduler is not None:
+            with suppress(Exception):  # Every run has been recorded already.
+                scheduler.close()
+
+    def _send_due(self, scheduler: Scheduler) -> float:
+        timers, self._timers = self._timers, {}
+        for name, entry in scheduler.schedule.items():
+            timer = timers.get(name)
+            is_same = timer is not None and (entry is timer.source or entry is timer.entry)
+            self._timers[name] = timer if timer and is_same else _Timer(entry, entry)
+        if not self._save():
+            return 0
+        for timer in self._timers.values():
+            if timer.due_at <= time.monotonic():
+                if (wait := self._poll(scheduler, timer)) is None:
+                    return 0
+                timer.due_at = time.monotonic() + wait
+        self._save()
+        now = time.monotonic()
+        return max(0, min([_RENEW_S, scheduler.max_interval, *(t.due_at - now for t in self._timers.values())]))
+
+    def _poll(self, scheduler: Scheduler, timer: _Timer) -> float | None:
+        """Send an entry's task if it is due. Return the seconds until it needs another look, or None if deposed."""
+        entry = timer.entry
+        try:
+            is_due, wait = scheduler.is_due(entry)
+        except Exception:
+            _LOG.exception("Cannot tell when periodic task %s is due, retrying in %ds", entry.name, _RETRY_S)
+            return _RETRY_S
+        if not is_due:
+            return float(scheduler.max_interval if wait is None else wait)
+        if not self._renew():
+            return None
+        tick, messages = f"beat:{self._election}:{entry.name}:{entry.last_run_at.timestamp()}", count()
+        with self._service.app.connection_for_write() as connection:
+            is_sent = internals.apply_entry(
+                scheduler, entry, connection, lambda: deduplicate(f"{tick}:{next(messages)}", _DEDUPLICATION_S)
+            )
+        if not is_sent:  # Celery has logged why.
+            return _RETRY_S
+        timer.entry = scheduler.reserve(entry)
+        self._status[entry.name] = _describe(timer.entry)
+        scheduler.sync()
+        return float(wait or 0)
+
+    def _save(self) -> bool:
+        """Store the status if it has changed. Return False if this turns out not to be the leader any more."""
+        timers = islice(self._timers.items(), None if self._stores_runs else _MAX_LISTED_ENTRIES)
+        self._status = {name: _describe(timer.entry) for name, timer in timers}
+        state = msgspec.json.encode(self._status)
+        if state != self._saved and not self._renew(state):
+            return False
+        self._saved = state
+        return True
+
+    def _renew(self, state: bytes | None = None) -> bool:
+        election = self._shared.campaign(self._election, self._candidate, ttl=_TERM_S, rank=self._rank, state=state)
+        if election.leader != self._candidate or election.is_new:
+            self.resign()  # The next step takes over afresh, with the stored state.
+        return self._scheduler is not None
+
+
+def worker_scheduler(celery: Celery) -> Any:
+    """Return the scheduler class for workers, or None if they have no periodic tasks to send."""
+    if not BrokerOptions.parse(celery.conf.broker_transport_options).beat:
+        return None
+    celery.finalize()
+    cls = _load_class(celery.conf.beat_scheduler)
+    return None if cls in _LOCAL_SCHEDULERS and not celery.conf.beat_schedule else cls
+
+
+def add_beat(celery: Celery, app: EchoMQ) -> None:
+    """Make a worker a candidate, if the application has periodic tasks."""
+    if (cls := worker_scheduler(celery)) is None or internals.has_own_loop(cls):
+        return
+
+    @app.lifespan
+    @asynccontextmanager
+    async def send_periodic_tasks() -> AsyncIterator[None]:
+        # The newest worker leads, so that a deploy changes the schedule as soon as it starts.
+        service = Service(celery, scheduler_cls=cls)
+        beat, stop = Beat(app, service, rank=time.time_ns() // 1_000_000), threading.Event()
+
+        def run() -> None:
+            while not stop.wait(beat.step()):
+                pass
+            beat.resign()
+
+        thread = threading.Thread(target=run, name="echomq-beat", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            await asyncio.to_thread(thread.join, _RENEW_S)
+
+
+def join_celery_beat(app: EchoMQ) -> None:
+    """If `celery beat` is the caller, make it a candidate. It outranks workers, as its flags may select a scheduler."""
+    if (service := internals.claim_beat_service()) is not None:
+        beat = Beat(app, service, rank=_BEAT_RANK)
+        internals.replace_beat_loop(service, beat.step, beat.resign)
+
+
+def read_status(celery: Celery, app: EchoMQ) -> tuple[str | None, dict[str, EntryStatus]]:
+    """Return the leader, if there is one, and the entries as of the latest leader."""
+    election = app.shared().get_election(_election_name(celery))
+    return election.leader, _decode(election.state)
+
+
+def _election_name(celery: Celery) -> str:
+    return safe_name(f"celery-beat.{celery.main}")
+
+
+def _load_class(scheduler: object) -> Any:
+    return symbol_by_name(scheduler, aliases=dict(load_extension_class_names("celery.beat_schedulers")))
+
+
+def _describe(entry: ScheduleEntry) -> EntryStatus:
+    return EntryStatus(entry.task, str(entry.schedule), entry.last_run_at, entry.total_run_count)
+
+
+def _decode(state: bytes) -> dict[str, EntryStatus]:
+    try:
+        return msgspec.json.decode(state, type=dict[str, EntryStatus])
+    except msgspec.DecodeError:
+        return {}

@@ -1,0 +1,244 @@
+"""Periodic tasks are sent once per tick, whichever processes take part."""
+
+import json
+import os
+import sqlite3
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from celery.beat import Scheduler, Service
+from celery.schedules import crontab, solar
+
+from echomq.contrib.celery import beat
+from echomq.contrib.celery.transport import Channel
+from tests.support.celery import PROJECT, CeleryProject, celery_project
+from tests.support.cli import cli
+from tests.support.servers import RealServer
+from tests.support.subprocesses import wait_until
+
+START = datetime(2026, 3, 1, 0, 0, 30, tzinfo=UTC)
+MINUTE, DAY = timedelta(minutes=1), timedelta(days=1)
+
+
+class Killed(BaseException):
+    """Ends a step as abruptly as a signal does."""
+
+
+class Fleet:
+    """Candidates that are stepped by hand, on a manual clock."""
+
+    def __init__(self, project: CeleryProject) -> None:
+        self.project = project
+        self.now = START
+        self._rank = 0
+
+    def schedule(self, **schedules: object) -> None:
+        self.project.celery.conf.beat_schedule = {
+            name: {"task": "shop.total", "schedule": schedule, "args": [name], "options": {"queue": "ticks"}}
+            for name, schedule in schedules.items()
+        }
+
+    def start(self) -> beat.Beat:
+        self._rank += 1
+        candidate = beat.Beat(self.project.mq, Service(self.project.celery), rank=self._rank)
+        candidate.step()
+        return candidate
+
+    def advance(self, duration: timedelta, *candidates: beat.Beat) -> list[str]:
+        self.now += duration
+        for candidate in candidates * 2:
+            candidate.step()
+        return sent(self.project)
+
+
+def sent(project: CeleryProject) -> list[str]:
+    """Return the first argument of each task that was sent so far."""
+    jobs = project.mq.inspector().jobs("ticks", "pending", limit=100).jobs
+    return sorted(str((job.record.display_arguments or {}).popitem()[1]).strip("[]'") for job in jobs)
+
+
+@pytest.fixture
+def project(server: RealServer) -> Iterator[CeleryProject]:
+    server.execute("FLUSHALL")
+    with celery_project(server, result_backend=None) as project:
+        yield project
+
+
+@pytest.fixture
+def fleet(project: CeleryProject, monkeypatch: pytest.MonkeyPatch) -> Fleet:
+    fleet = Fleet(project)
+    project.celery.conf.result_expires = None
+    monkeypatch.setattr(project.celery, "now", lambda: fleet.now)
+    monkeypatch.setattr(beat, "time", SimpleNamespace(monotonic=lambda: fleet.now.timestamp() - START.timestamp()))
+    monkeypatch.setattr(beat, "_TERM_S", 3600)
+    fleet.schedule(minutely=60)
+    return fleet
+
+
+def test_each_tick_is_sent_once(fleet: Fleet) -> None:
+    candidates = [fleet.start() for _ in range(3)]
+    assert [len(fleet.advance(MINUTE / 2, *candidates)) for _ in range(5)] == [0, 1, 1, 2, 2]
+
+
+def test_crontab_needs_both_days_to_match(fleet: Fleet) -> None:
+    fleet.schedule(unlucky=crontab(0, 0, day_of_week="fri", day_of_month=13))
+    leader = fleet.start()
+    counts = [len(fleet.advance(DAY, leader)) for _ in range(45)]
+    assert ((START + (counts.index(1) + 1) * DAY).day, counts[-1]) == (13, 1)  # April 13 is a Monday.
+
+
+def test_solar_schedule(fleet: Fleet) -> None:
+    fleet.schedule(sunrise=solar("sunrise", 0, 0))
+    leader = fleet.start()
+    assert [len(fleet.advance(DAY / 5, leader)) for _ in range(7)] == [0, 1, 1, 1, 1, 1, 2]
+
+
+def test_deploys_neither_repeat_nor_postpone_a_tick(fleet: Fleet) -> None:
+    old, counts = fleet.start(), []
+    for _ in range(5):
+        counts.append(len(fleet.advance(MINUTE / 2, old, new := fleet.start())))
+        old.resign()
+        old = new
+    assert counts == [0, 1, 1, 2, 2]
+
+
+def test_newest_worker_decides_the_schedule(fleet: Fleet) -> None:
+    old = fleet.start()
+    fleet.schedule(added=60)
+    assert fleet.advance(MINUTE, old, fleet.start()) == ["added"]
+
+
+@pytest.mark.parametrize("method", ["apply_entry", "reserve"], ids=["before the send", "after the send"])
+def test_successor_completes_an_interrupted_tick(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, method: str) -> None:
+    def kill(*_: object, **__: object) -> None:
+        raise Killed
+
+    leader = fleet.start()
+    with monkeypatch.context() as patch:
+        patch.setattr(Scheduler, method, kill)
+        with pytest.raises(Killed):
+            fleet.advance(MINUTE, leader)
+    successor = fleet.start()
+    assert [len(sent(fleet.project)), len(fleet.advance(MINUTE, successor))] == [1, 2]
+
+
+def test_failed_send_is_repeated(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    fleet.schedule(daily=DAY)
+    leader = fleet.start()
+    with monkeypatch.context() as patch:
+        patch.setattr(Channel, "basic_publish", None)
+        assert fleet.advance(DAY, leader) == []
+    assert fleet.advance(MINUTE, leader) == ["daily"]
+
+
+def test_broken_schedule_does_not_block_the_others(fleet: Fleet) -> None:
+    broken = crontab()
+    broken.is_due = None
+    fleet.schedule(broken=broken, minutely=60)
+    assert fleet.advance(MINUTE, fleet.start()) == ["minutely"]
+
+
+def test_last_runs_survive_an_empty_restart(fleet: Fleet, server: RealServer) -> None:
+    follower, leader = fleet.start(), fleet.start()
+    assert len(fleet.advance(MINUTE, follower, leader)) == 1
+    server.restart()
+    assert [len(fleet.advance(MINUTE / 2, follower, leader)) for _ in range(3)] == [0, 1, 1]
+
+
+def test_workers_only_stand_if_there_is_a_schedule_and_the_switch_is_on(fleet: Fleet) -> None:
+    def stands(**settings: object) -> bool:
+        fleet.project.celery.conf.update(settings)
+        return beat.worker_scheduler(fleet.project.celery) is not None
+
+    assert stands()
+    assert not stands(broker_transport_options={"beat": False})
+    assert not stands(broker_transport_options={}, beat_schedule={})
+
+
+def test_cli_lists_the_entries(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "proj", SimpleNamespace(app=fleet.project.celery))
+    fleet.advance(MINUTE, fleet.start())
+    (row,) = cli("celery schedules proj:app --json").data["schedules"]
+    assert (row["name"], row["runs"], datetime.fromisoformat(row["last_run_at"])) == ("minutely", 1, fleet.now)
+
+
+@contextmanager
+def celery_beat(project: CeleryProject, directory: Path, *flags: str) -> Iterator["subprocess.Popen[bytes]"]:
+    command = [sys.executable, "-m", "celery", *flags, "-A", "periodic:app", "beat", "-s", str(directory / "schedule")]
+    environ = {**os.environ, "CELERY_SETTINGS": json.dumps(project.settings)}
+    with subprocess.Popen(command, cwd=PROJECT, env=environ) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@pytest.mark.slow
+def test_workers_and_celery_beat_share_the_ticks(
+    project: CeleryProject, server: RealServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TRIGGER", str(trigger := tmp_path / "trigger"))
+    election = partial(project.mq.shared().get_election, "celery-beat.shop")
+
+    def tick(number: int, *, after: str | None) -> str | None:
+        wait_until(lambda: election().leader not in (None, after) and election().state)
+        trigger.write_text(str(time.time()))
+        wait_until(lambda: json.loads(election().state)["touched"]["runs"] == number)
+        return election().leader
+
+    with project.worker("--queues", "celery", target="periodic:app") as worker:
+        leader = tick(1, after=None)
+        with celery_beat(project, tmp_path):
+            leader = tick(2, after=leader)
+        server.execute("HSET", "{emq}:election:celery-beat.shop", "until", "0")  # Ends the killed leader's term.
+        tick(3, after=leader)
+        assert worker.stop() == 0
+    assert len(sent(project)) == 3
+
+
+@pytest.mark.slow
+def test_quiet_celery_beat_joins_with_its_first_task(
+    project: CeleryProject, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TRIGGER", str(tmp_path / "trigger"))
+    project.settings["beat_schedule"] = {"often": {"task": "elsewhere", "schedule": 0.1, "options": {"queue": "ticks"}}}
+    with celery_beat(project, tmp_path, "--quiet"):
+        wait_until(lambda: project.mq.jobs("ticks").counts()["pending"])
+        assert project.mq.shared().get_election("celery-beat.shop").state
+
+
+@pytest.mark.slow
+def test_django_celery_beat(project: CeleryProject, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DATABASE", str(tmp_path / "db"))
+    monkeypatch.setenv("CELERY_SETTINGS", json.dumps(project.settings))
+
+    def call(function: str) -> None:
+        subprocess.run([sys.executable, "periodic_tables.py", function], cwd=PROJECT, check=True)
+
+    def select(columns: str, where: str) -> list[Any]:
+        with closing(sqlite3.connect(tmp_path / "db", timeout=60)) as database:
+            query = f"SELECT {columns} FROM django_celery_beat_periodictask WHERE {where} ORDER BY name"
+            return [value for (value,) in database.execute(query)]
+
+    call("set_up")
+    with project.worker("--queues", "celery", target="periodic_tables:app"):
+        wait_until(lambda: len(select("name", "total_run_count")) >= 3)
+        first_seen = select("last_run_at", "name = 'from code'")
+        with project.worker("--queues", "celery", target="periodic_tables:app") as second:
+            second.wait_for_log("now sends the periodic tasks")
+            call("edit")
+            ran = ["Asia/Tokyo", "interval", "not started", "started"]
+            wait_until(lambda: select("name", "total_run_count = 1 AND NOT one_off") == ran)
+            wait_until(lambda: select("name", "NOT enabled") == ["clocked", "disabled", "expired"])
+    assert select("name", "last_run_at > datetime('now', '-1 hour') AND total_run_count AND NOT one_off") == ran
+    assert sent(project) == sorted([*ran, "clocked"])
+    assert select("last_run_at", "name = 'from code'") == first_seen != [None]
