@@ -123,6 +123,15 @@ def test_import_that_fails_after_a_copy_does_not_duplicate_it(
     assert brokers.jobs("pending") == []
 
 
+def test_export_leaves_active_and_revoked_jobs(brokers: Brokers) -> None:
+    for task_id in ("active", "revoked", "waiting"):
+        brokers.project.celery.send_task("shop.add", task_id=task_id)
+    brokers.mq.jobs("celery").consumer.claim(lease_ms=60_000)
+    brokers.project.celery.control.revoke("revoked")
+    assert cli("celery export proj:app --yes --json").data["queues"][0]["left"] == 2
+    assert [message.headers["id"] for message in brokers.receive()] == ["waiting"]
+
+
 def test_export_restores_the_messages(brokers: Brokers) -> None:
     send = brokers.project.celery.send_task
     send("shop.add", (1, 2), task_id="low", priority=7)

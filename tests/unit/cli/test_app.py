@@ -36,6 +36,7 @@ def test_command_list() -> None:
             f"echomq queue {name}"
             for name in ("list", "counts", "pause", "resume", "limit", "shard", "drain", "obliterate")
         ),
+        *(f"echomq celery {name}" for name in ("import", "export", "schedules")),
         "echomq dashboard",
         "echomq exporter",
         "echomq events",

@@ -86,8 +86,8 @@ def export_jobs(
 ) -> None:
     """Move the waiting and delayed jobs of Celery tasks from echomq back to a Redis broker.
 
-    Stop the echomq workers first. The command is safe to interrupt and to repeat. Native, active and dead jobs stay
-    where they are.
+    Stop the echomq workers first. The command is safe to interrupt and to repeat. Native, active, revoked and dead
+    jobs stay where they are.
     """
     due_before = None
     if due_within is not None:
@@ -98,7 +98,7 @@ def export_jobs(
         _move(partial(migration.scan_jobs, due_before), "to the Redis broker", dry_run=dry_run, yes=yes, json=json)
 
 
-@command(group, examples=["echomq celery schedules proj.celery:app"])
+@command(group, examples=["echomq celery schedules proj.celery:app", "echomq celery schedules proj.celery:app --json"])
 def schedules(target: _AppArgument, *, json: JsonOption = False) -> None:
     """List the periodic tasks as the process that sends them sees them."""
     celery = _load_celery(target)

@@ -17,11 +17,12 @@ from kombu.pidbox import Mailbox
 from kombu.utils import json
 
 from echomq import EchoMQ
+from echomq.client import ListedJob
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.broker import BrokerOptions, get_app
 from echomq.contrib.celery.jobs import RawMessage, decode_message, deduplicate, prepare_job, safe_name
+from echomq.contrib.celery.revocation import Revocations
 from echomq.errors import InvalidOptionError, ValidationError
-from echomq.tasks import JobRecord
 
 __all__ = ["Migration", "Move", "find_app"]
 
@@ -139,24 +140,31 @@ class Migration:
 
     def scan_jobs(self, due_before: datetime | None = None) -> Iterator[Move]:
         """Yield the unfinished jobs of Celery tasks in echomq, except those that are due after `due_before`."""
-        inspector = self.app.inspector()
+        revocations = Revocations(self.app)
         names = {safe_name(name): name for name in self._queues or self._celery.amqp.queues}
-        for queue in sorted(names if self._queues else {*names, *inspector.queues()}):
-            # A job that becomes due meanwhile moves from an earlier listing to a later one.
-            for state in ("active", "scheduled", "pending"):
-                cursor = None
-                while True:
-                    page = inspector.jobs(queue, state, cursor=cursor, limit=_BATCH_SIZE, newest_first=False)
-                    for job in page.jobs:
-                        if job.record.external_id and not (due_before and job.due_at and job.due_at > due_before):
-                            name = names.get(queue, queue)
-                            run = partial(self._export, name, job.record, job.due_at)
-                            yield Move(name, job.due_at is not None, None if state == "active" else run)
-                    if (cursor := page.cursor) is None:
-                        break
+        for queue in sorted(names if self._queues else {*names, *self.app.inspector().queues()}):
+            for job in self._list_unfinished(queue):
+                if not job.record.external_id or (due_before and job.due_at and job.due_at > due_before):
+                    continue
+                name, message = names.get(queue, queue), decode_message(job.record.arguments or {})
+                # A Celery worker would not know that the task is revoked.
+                if job.record.state == "active" or revocations.is_revoked(job.record, message):
+                    yield Move(name)
+                else:
+                    yield Move(name, job.due_at is not None, partial(self._export, name, message, job))
 
-    def _export(self, queue: str, job: JobRecord, due_at: datetime | None) -> None:
-        message = decode_message(job.arguments or {})
+    def _list_unfinished(self, queue: str) -> Iterator[ListedJob]:
+        # A job that becomes due meanwhile moves from an earlier listing to a later one.
+        for state in ("active", "scheduled", "pending"):
+            cursor = None
+            while True:
+                page = self.app.inspector().jobs(queue, state, cursor=cursor, limit=_BATCH_SIZE, newest_first=False)
+                yield from page.jobs
+                if (cursor := page.cursor) is None:
+                    break
+
+    def _export(self, queue: str, message: RawMessage, listed: ListedJob) -> None:
+        job, due_at = listed.record, listed.due_at
         body, properties = message["body"], message["properties"]
         if safe_name(routing_key := properties["delivery_info"]["routing_key"]) == job.queue:
             queue = routing_key

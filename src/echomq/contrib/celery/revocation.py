@@ -91,14 +91,14 @@ class Revocations:
                 task.options(on_commit=False).enqueue(**encode_message(message))
         return terminated
 
-    def is_revoked(self, ctx: Context, message: RawMessage) -> bool:
+    def is_revoked(self, job: Context | JobRecord, message: RawMessage) -> bool:
         """Return whether a job must not start."""
         read_at, flag_age = self._cached_flag
         if (now := time.monotonic()) - read_at >= _CACHE_TTL_S:
             self._cached_flag = now, (flag_age := self._read_flag())
         if flag_age == math.inf:
             return False
-        max_age = time.time() - ctx.enqueued_at.timestamp() + _WINDOW_S
+        max_age = time.time() - (job.enqueued_at.timestamp() if job.enqueued_at else 0) + _WINDOW_S
         if flag_age > max_age + _WINDOW_S:  # The flag is renewed only once per window.
             return False
         return any(age <= max_age for age in self._shared.get_markers(_REVOKED, _markers_of(message)).values())
