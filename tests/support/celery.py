@@ -64,14 +64,15 @@ class CeleryProject:
 
     def events(self, key: str) -> list[str]:
         """Return what the application in shop.py has recorded for a task id or another key."""
-        with redis.Redis.from_url(self.settings.get("events_url") or self.settings["broker_url"]) as client:
+        url = self.settings.get("events_url") or self.settings["broker_url"]
+        with redis.Redis.from_url(url, socket_timeout=WAIT_TIMEOUT_S) as client:
             return [event.decode() for event in cast("list[bytes]", client.lrange(f"events:{key}", 0, -1))]
 
-    def wait_for_dead(self, celery_id: str) -> JobRecord:
-        """Wait until the job of a task on the default queue is dead, and its failure hook has started."""
+    def wait_for_dead(self, celery_id: str, queue: str = "celery") -> JobRecord:
+        """Wait until the job of a task is dead, and its failure hook has started."""
 
         def find() -> list[JobRecord]:
-            records = self.mq.history().dead("celery").jobs
+            records = self.mq.history().dead(queue).jobs
             return [job for job in records if all(text.encode() in (job.payload or b"") for text in markers)]
 
         markers = (celery_id, "celery-died-at")
@@ -110,9 +111,11 @@ def celery_project(server: RealServer, **settings: Any) -> Iterator[CeleryProjec
     }
     with EchoMQ(server.url) as mq:
         project = CeleryProject(defaults | settings, mq)
-        with project.celery:
-            yield project
-        # Otherwise a result that is garbage collected during a later test would try to unsubscribe from a dead server.
-        if (consumer := getattr(project.celery.backend, "result_consumer", None)) is not None:
-            consumer.stop()
-            consumer.cancel_for = lambda _task_id: None
+        try:
+            with project.celery:
+                yield project
+        finally:
+            # Otherwise a result that is garbage collected in a later test would try to unsubscribe from a dead server.
+            if (consumer := getattr(project.celery.backend, "result_consumer", None)) is not None:
+                consumer.stop()
+                consumer.cancel_for = lambda _task_id: None

@@ -35,7 +35,11 @@ def test_recycling_pickle_and_the_signals_of_a_graceful_stop(project: CeleryProj
         first, second = (project.call("shop.describe_process", queue="mail", serializer="pickle") for _ in range(2))
         assert first["pid"] != second["pid"]
         assert first["initialized"] == ["worker_process_init"]
+        project.wait_for_dead(
+            project.celery.send_task("shop.fail", ("x",), queue="mail", serializer="pickle").id, "mail"
+        )
         assert worker.stop() == 0
+        assert worker.log.count("ERROR") == 1
     events = project.events("worker")
     assert (events[0], events[-1]) == ("worker_ready", "worker_shutdown")
     assert "worker_process_shutdown" in events

@@ -79,6 +79,7 @@ def test_soft_limit_is_raised_in_the_task(project: CeleryProject) -> None:
         ("misbehave", "hang", {"time_limit": 0.3}, TimeLimitExceeded, None),
         ("misbehave", "kill", {}, WorkerLostError, 1),
         ("late", "exit", {}, WorkerLostError, 1),
+        ("forbidden", "error", {}, PermissionError, 0),
         ("late", "reject", {}, Reject, 1),
         ("redelivered", "kill", {}, WorkerLostError, 3),
     ],

@@ -12,9 +12,11 @@ from kombu.exceptions import OperationalError
 from echomq import EchoMQ, JobRecord, JobState
 from echomq.contrib.celery import Transport
 from echomq.contrib.celery.broker import BrokerOptions, _build_url
+from echomq.contrib.celery.jobs import read_message
 from echomq.protocol import Claimed
 from tests.support.celery import CeleryProject, celery_project
 from tests.support.servers import RealServer
+from tests.support.subprocesses import run_python
 
 
 @pytest.fixture
@@ -68,6 +70,53 @@ def test_sent_event_is_dropped(project: CeleryProject) -> None:
     project.celery.conf.task_send_sent_event = True
     project.celery.send_task("shop.add")
     assert len(claim_all(project.mq)) == 1
+
+
+def test_eager_mode_needs_no_server() -> None:
+    celery = Celery(broker="unix:///nonexistent.sock", set_as_current=False)
+    celery.conf.update(broker_transport=Transport, task_always_eager=True)
+
+    @celery.task(shared=False)  # type: ignore[untyped-decorator]
+    def double(n: int) -> int:
+        return 2 * n
+
+    assert double.delay(2).get() == 4
+
+
+def test_memory_url_keeps_the_transport_of_kombu() -> None:
+    celery = Celery(broker="memory://", set_as_current=False)
+    celery.conf.broker_transport = Transport
+    celery.send_task("shop.add", queue="in-memory")
+    with celery.connection_for_read() as connection:
+        assert connection.default_channel.basic_get("in-memory", no_ack=True).headers["task"] == "shop.add"
+
+
+def test_message_survives_the_task_defaults_of_an_application(project: CeleryProject, server: RealServer) -> None:
+    with EchoMQ(server.url, task_defaults={"encoding": "msgpack", "compression": "zlib"}) as mq:
+        project.celery.conf.broker_transport_options = {"app": mq}
+        result = project.celery.send_task("shop.add", ("text" * 1000,))
+        job = mq.jobs("celery").consumer.claim(lease_ms=60_000)
+    assert isinstance(job, Claimed)
+    assert (read_message(job.payload) or {})["headers"]["id"] == result.id
+
+
+@pytest.mark.slow
+def test_threads_and_forks_share_a_producer(project: CeleryProject) -> None:
+    script = f"""
+import os
+from concurrent.futures import ThreadPoolExecutor
+from celery import Celery
+app = Celery()
+app.conf.update({project.settings!r})
+app.send_task("shop.add")
+pid = os.fork()
+with ThreadPoolExecutor(4) as pool:
+    list(pool.map(app.send_task, ["shop.add"] * 20))
+if pid:
+    assert os.wait()[1] == 0
+"""
+    run_python("-W", "ignore", "-c", script)
+    assert len({job["celery_id"] for job in claim_all(project.mq)}) == 41
 
 
 def test_unreachable_server_raises_the_error_of_kombu() -> None:

@@ -63,7 +63,7 @@ def _build_url(connection: Connection, options: BrokerOptions) -> str | None:
     """Merge the settings that Celery keeps outside of `broker_url` into it. None selects echomq's default server."""
     if "://" not in (connection.hostname or ""):
         return None
-    url = urlsplit(connection.hostname)
+    url = urlsplit(str(connection.hostname))
     scheme = "cluster" if url.scheme == "rediscluster" else url.scheme
     credentials = url.netloc.rpartition("@")[0]
     if not credentials and connection.password:

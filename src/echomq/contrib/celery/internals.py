@@ -1,5 +1,6 @@
 """Every use of a non-public interface of Celery. The `celery` extra declares the versions that this is tested with."""
 
+import importlib
 import logging
 import os
 import pkgutil
@@ -19,6 +20,7 @@ from celery.app import trace
 from celery.app.defaults import DEFAULTS as SETTING_DEFAULTS
 from celery.beat import ScheduleEntry, Scheduler, Service
 from celery.exceptions import Reject, WorkerLostError
+from celery.fixups.django import DjangoFixup
 from celery.utils.imports import symbol_by_name
 from celery.utils.sysinfo import cpu_budget
 from celery.worker.control import Panel
@@ -35,6 +37,7 @@ __all__ = [
     "apply_entry",
     "build_request",
     "claim_beat_service",
+    "close_django_connections",
     "configured_queues",
     "counts_chord_members_once",
     "current_request",
@@ -220,9 +223,18 @@ def is_chord_claimed(request: Request) -> bool:
 
 def install_fixups(celery: Celery, worker: object) -> None:
     """Do what Celery's Django fixup does on `worker_init`, without sending that signal."""
-    for fixup in celery._fixups:  # noqa: SLF001
-        if hasattr(fixup, "on_worker_init"):
-            fixup.on_worker_init(sender=worker)
+    for fixup in _django_fixups(celery):
+        fixup.on_worker_init(sender=worker)
+
+
+def close_django_connections(celery: Celery) -> None:
+    """Close this thread's database connections, if the application uses Django."""
+    if _django_fixups(celery):
+        importlib.import_module("django.db").connections.close_all()
+
+
+def _django_fixups(celery: Celery) -> list[DjangoFixup]:
+    return [fixup for fixup in celery._fixups if isinstance(fixup, DjangoFixup)]  # noqa: SLF001
 
 
 def receivers(signal: Any) -> list[str]:

@@ -14,10 +14,9 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any, Final
 
-import msgspec
 from kombu.utils import json
 
-from echomq import EchoMQ, Task, Unique
+from echomq import EchoMQ, JobId, JobRecord, JobState, Task, Unique
 from echomq.contrib.celery.broker import BrokerOptions
 from echomq.tasks import EnqueueOptions
 
@@ -36,6 +35,7 @@ RawMessage = dict[str, Any]
 """A message as a kombu channel prepares it: `body`, `content-type`, `content-encoding`, `headers` and `properties`."""
 
 _INVALID_CHARACTER: Final = re.compile(r"[^A-Za-z0-9._-]")
+_ANY_JOB_ID: Final = JobId.parse("JOB00000000000")
 _MAX_NAME_LENGTH: Final = 128
 _MAX_PRIORITY: Final = 100
 _LIFTED_HEADERS: Final = {"celery_id": "id", "args": "argsrepr", "kwargs": "kwargsrepr"}
@@ -107,7 +107,5 @@ def decode_message(arguments: Mapping[str, str]) -> RawMessage:
 
 def read_message(payload: bytes | None) -> RawMessage | None:
     """Return the message in a job's payload, or None if the job is not that of a Celery task."""
-    try:
-        return decode_message(msgspec.json.decode(payload or b"")["args"])
-    except (ValueError, LookupError, TypeError):
-        return None
+    arguments = JobRecord(job_id=_ANY_JOB_ID, queue="", state=JobState.ACTIVE, payload=payload).arguments or {}
+    return decode_message(arguments) if arguments.keys() == {"message", *_LIFTED_HEADERS} else None

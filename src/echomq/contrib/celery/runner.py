@@ -49,12 +49,13 @@ _LOG: Final = logging.getLogger("echomq.celery")
 _RUNNERS: Final[dict[str, "Runner"]] = {}
 _DIED_AT_HEADER: Final = "celery-died-at"
 """The job header that holds the token of the attempt with which the job last died."""
+_REPORTED_ATTRIBUTE: Final = "reported_by_celery"
 _FINISHED: Final = "finished"
 _SOFT_LIMIT_SIGNAL: Final = signal.SIGUSR2  # Leaves `SIGALRM` to the task, as Celery does.
 _POLL_INTERVAL_S: Final = 0.2
 
 
-def run(ctx: Context, celery_id: str, args: str, kwargs: str, message: str) -> None:
+def _run(ctx: Context, celery_id: str, args: str, kwargs: str, message: str) -> None:
     """The function of every Celery task. `jobs` describes its arguments."""
     raw = decode_message({"celery_id": celery_id, "args": args, "kwargs": kwargs, "message": message})
     _RUNNERS[ctx.task].run(ctx, raw)
@@ -91,8 +92,9 @@ class Runner(Middleware):
                 hard_timeout=task.time_limit or None,
                 never_retry=(),
                 retry_strategy=partial(_redeliver_or_fail, task),
-            )(run)
+            )(_run)
         self._app.add_middleware(self)
+        logging.getLogger("echomq.worker.dead").addFilter(_demote_duplicate)
 
     def build_request(self, ctx: Context, raw: RawMessage | None = None) -> Request:
         """Return Celery's request for a job, in any process. Raises `ContentDisallowed` instead of unpickling."""
@@ -106,13 +108,15 @@ class Runner(Middleware):
         try:
             request = self.build_request(ctx, raw)
         except (ContentDisallowed, DecodeError) as error:
+            _LOG.exception("Cannot deserialize task %s[%s]", ctx.task, raw["headers"]["id"])
             signals.task_rejected.send(sender=self._worker, message=None, exc=error)
             self._celery.backend.mark_as_failure(raw["headers"]["id"], error)
+            _as_reported(error)
             raise
         if ctx.attempt > 1 and not self._prepare_redelivery(ctx, request):
             return
         if request.revoked():
-            raise Fail("expired")
+            raise _as_reported(Fail("expired"))
         self._admit(ctx, raw, request)
         signals.task_received.send(sender=self._worker, request=request)
         if not request.task.acks_late:
@@ -131,15 +135,15 @@ class Runner(Middleware):
                 ctx.checkpoint(_FINISHED)
         if state in (states.FAILURE, states.REJECTED):
             if isinstance(failure, EchoMQError | ControlFlow):  # It would be mistaken for the worker's own.
-                raise Fail(repr(failure)) from failure
-            raise failure
+                raise _as_reported(Fail(repr(failure))) from failure
+            raise _as_reported(failure)
 
     def _admit(self, ctx: Context, raw: RawMessage, request: Request) -> None:
         """Raise unless the task may start now."""
         try:
             if self._revocations.is_revoked(ctx, raw):
                 self._revocations.report(ctx, request)
-                raise Fail("cancelled: revoked")  # The prefix keeps bulk retries from reviving it.
+                raise _as_reported(Fail("cancelled: revoked"))  # The prefix keeps bulk retries from reviving it.
             if request.task.rate_limit and not self._celery.conf.worker_disable_rate_limits:
                 wait_for_turn(self._app, ctx, f"{ctx.task}{self._rate_scope}", request.task.rate_limit)
         except EchoMQError as error:
@@ -159,7 +163,7 @@ class Runner(Middleware):
             return False
         if was_cut_off:
             raise TaskProcessExitedError("its worker was stopped or killed, and the task does not have acks_late")
-        _leave_counted_chords(request)
+        _leave_counted_chords(ctx, request)
         return True
 
     def on_failure(self, ctx: Context, error: BaseException) -> None:
@@ -171,8 +175,10 @@ class Runner(Middleware):
             name, task_id = raw["headers"]["task"], raw["headers"]["id"]
             self._celery.backend.mark_as_failure(task_id, NotRegistered(name))
             signals.task_unknown.send(sender=self._worker, message=None, exc=error, name=name, id=task_id)
-        elif isinstance(error, JobTimeoutError | TaskProcessExitedError | JobFailedError):
-            _report_kill(self.build_request(ctx, raw), error)
+        elif not hasattr(error, _REPORTED_ATTRIBUTE):
+            request = self.build_request(ctx, raw)
+            _leave_counted_chords(ctx, request)
+            _report_failure(request, error)
 
     def on_discard(self, job: DiscardedJob) -> None:
         """Report a task that was terminated, and let an operator retry it."""
@@ -180,12 +186,33 @@ class Runner(Middleware):
             self._record_death(job.ctx)
             self._revocations.report(job.ctx, self.build_request(job.ctx), signal=termination_signal(job.detail))
 
+    def after_hooks(self) -> None:
+        """Close the database connections that a result backend or a receiver has opened in the hook's thread."""
+        internals.close_django_connections(self._celery)
+
     def _record_death(self, ctx: Context) -> None:
         """Record that the job has ended, in its payload because a dead job cannot save a checkpoint."""
-        envelope = msgspec.json.decode(ctx.payload or b"")
+        payload = ctx.payload or b""
+        codec = msgspec.json if payload.startswith(b"{") else msgspec.msgpack
+        envelope = codec.decode(payload)
         envelope["headers"] = {**envelope.get("headers", {}), _DIED_AT_HEADER: str(ctx.token)}
         with suppress(EchoMQError):  # The job would then have to be retried twice.
-            self._app.jobs(ctx.queue).update_data(ctx.job_id, msgspec.json.encode(envelope))
+            self._app.jobs(ctx.queue).update_data(ctx.job_id, codec.encode(envelope))
+
+
+def _as_reported(error: BaseException) -> BaseException:
+    """Mark an exception that Celery has already handled. The attribute survives the copy to the worker process."""
+    vars(error)[_REPORTED_ATTRIBUTE] = True
+    return error
+
+
+def _demote_duplicate(record: logging.LogRecord) -> bool:
+    """Celery logs a failure itself. A second error would repeat the traceback and any alert."""
+    error = record.exc_info and record.exc_info[1]
+    is_kill = isinstance(error, JobTimeoutError | TaskProcessExitedError) and getattr(record, "task", "") in _RUNNERS
+    if is_kill or hasattr(error, _REPORTED_ATTRIBUTE):
+        record.levelno, record.levelname, record.exc_info, record.exc_text = logging.WARNING, "WARNING", None, None
+    return True
 
 
 def _redeliver_or_fail(task: Any, error: BaseException, _attempt: int) -> Retry | Fail:
@@ -195,7 +222,7 @@ def _redeliver_or_fail(task: Any, error: BaseException, _attempt: int) -> Retry 
     else:
         is_lost = isinstance(error, TaskProcessExitedError)
         redelivers = is_lost and task.reject_on_worker_lost and not task.retry_on_worker_lost
-    return Retry(0) if redelivers and task.acks_late else Fail("the Celery task has failed")
+    return Retry(0) if redelivers and task.acks_late else Fail("not retried")
 
 
 def _record_start(ctx: Context) -> None:
@@ -235,8 +262,8 @@ def _soft_time_limit(seconds: float) -> Iterator[None]:
         signal.signal(_SOFT_LIMIT_SIGNAL, previous)
 
 
-def _report_kill(request: Request, error: Exception) -> None:
-    """Fail a task that was cut off, unless it had recorded an outcome by then."""
+def _report_failure(request: Request, error: BaseException) -> None:
+    """Fail a task that was cut off or could not be called, unless it had recorded an outcome by then."""
     _wait_for_chord_claim(request)
     state = internals.stored_state(request, request.id)
     if state == states.SUCCESS:
@@ -245,6 +272,9 @@ def _report_kill(request: Request, error: Exception) -> None:
         return
     if isinstance(error, JobTimeoutError):
         internals.report_timeout(request)
+        return
+    if not isinstance(error, TaskProcessExitedError | JobFailedError):  # For example, middleware has raised.
+        internals.report_failure(request, error if isinstance(error, Exception) else WorkerLostError(repr(error)))
         return
     requeues = internals.watch_requeue(request)
     internals.report_lost(request, str(error))
@@ -270,11 +300,13 @@ def _complete_chord_member(request: Request) -> None:
         backend.fallback_chord_unlock(header, request.app.signature(request.chord))
 
 
-def _leave_counted_chords(request: Request) -> None:
+def _leave_counted_chords(ctx: Context, request: Request) -> None:
     """Keep a task that has failed before, and the rest of its chain, from being counted by their chords again."""
     if internals.counts_chord_members_once(request.task.backend):
         return
     embedded = internals.embedded(request)
+    if _DIED_AT_HEADER in ctx.headers:  # Its stored state may be `STARTED` again.
+        embedded.pop("chord", None)
     options = [step.get("options", {}) for step in embedded.get("chain") or ()]
     for task_id, holder in [(request.id, embedded), *((step.get("task_id"), step) for step in options)]:
         if holder.get("chord") and internals.stored_state(request, task_id) in states.READY_STATES:

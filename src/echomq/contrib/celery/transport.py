@@ -12,7 +12,7 @@ from typing import Any, Final, cast
 from celery import Celery
 from kombu import Connection, compression, serialization
 from kombu.exceptions import ChannelError
-from kombu.transport import virtual
+from kombu.transport import memory, virtual
 
 from echomq import ConnectionFailedError, EchoMQ, OutcomeUnknownError
 from echomq.contrib.celery import internals
@@ -124,6 +124,12 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     driver_type = driver_name = "echomq"
     connection_errors = (*virtual.Transport.connection_errors, ConnectionFailedError, OutcomeUnknownError)
     channel_errors = (ChannelError,)
+
+    def __new__(cls, client: Connection, **kwargs: Any) -> Any:
+        """Leave `memory://` to kombu, because test settings often replace only `broker_url`."""
+        if str(client.hostname).startswith("memory:"):
+            return memory.Transport(client, **kwargs)
+        return super().__new__(cls)
 
     def __init__(self, client: Connection, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)

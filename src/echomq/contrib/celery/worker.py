@@ -101,7 +101,7 @@ class CeleryAdapter:
         has_task_processes = self._pool == "prefork" and "single_process" not in command.explicit
         if self._pool != "threads" and not has_task_processes:
             self._start_pool_process()
-        self._register_tasks(startup)
+        self._register_tasks(startup, may_block=self._pool != "solo")
         self.app.lifespan(self._send_lifetime_signals)
         self._add_services(command)
         return self.app, self._worker_options(command)
@@ -113,7 +113,7 @@ class CeleryAdapter:
             startup = msgspec.json.decode(os.environ[_STARTUP_VARIABLE], type=_Startup)
             self._initialize(startup, is_task_process=True)
             self._start_pool_process()
-            self._register_tasks(startup)
+            self._register_tasks(startup, may_block=False)
         return self.app
 
     def _add_services(self, command: CommandLine) -> None:
@@ -162,7 +162,7 @@ class CeleryAdapter:
         signals.worker_process_init.send(sender=self.hostname)
         atexit.register(signals.worker_process_shutdown.send, sender=self.hostname, pid=os.getpid(), exitcode=0)
 
-    def _register_tasks(self, startup: _Startup) -> None:
+    def _register_tasks(self, startup: _Startup, *, may_block: bool) -> None:
         self.app = get_app(self.celery.connection_for_read())
         if self.options.at_least_once:
             for task in self.celery.tasks.values():
@@ -170,7 +170,7 @@ class CeleryAdapter:
         queues = [safe_name(name) for name in self.celery.amqp.queues.consume_from]
         for queue in queues:
             self.app.registry.add_queue(queue)
-        internals.install_tracers(self.celery, self.hostname, may_block=self._pool == "threads")
+        internals.install_tracers(self.celery, self.hostname, may_block=may_block)
         rate_scope = "" if self.options.global_rate_limits else f".{startup.worker_id}"
         self.runner = Runner(self.celery, self.app, self._worker, rate_scope)
         self.runner.register(queues[0], "process" if self._pool == "prefork" else "thread")

@@ -4,18 +4,20 @@ import json
 import os
 import signal
 import time
+from contextlib import nullcontext
 
 import redis
 from celery import Celery, Task, signals
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from celery.worker.request import Request
 
-from echomq import EchoMQ
+from echomq import EchoMQ, Middleware
 
 app = Celery("shop", set_as_current=False)
 app.conf.update(json.loads(os.environ.get("CELERY_SETTINGS", "{}")))
-mq = EchoMQ(app.conf.broker_url, queue="celery")
-client = redis.Redis.from_url(app.conf.get("events_url") or app.conf.broker_url)
+url = app.conf.get("events_url") or app.conf.broker_url
+mq = EchoMQ(url, queue="celery")
+client = redis.Redis.from_url(url, socket_timeout=None)
 initialized = []
 
 
@@ -111,6 +113,19 @@ def variant(name, **options):
 variant("late", acks_late=True)
 variant("redelivered", acks_late=True, reject_on_worker_lost=True)
 variant("unacked", acks_late=True, acks_on_failure_or_timeout=False, time_limit=1)
+
+
+variant("forbidden")
+
+
+class Guard(Middleware):
+    def around(self, ctx):
+        if ctx.task == "shop.forbidden":
+            raise PermissionError
+        return nullcontext()
+
+
+mq.add_middleware(Guard())
 
 
 class RecordingRequest(Request):

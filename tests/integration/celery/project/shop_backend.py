@@ -9,7 +9,7 @@ class CountingBackend(KeyValueStoreBackend):
 
     def __init__(self, url, **kwargs):
         super().__init__(**kwargs)
-        self.client = redis.Redis.from_url(url)
+        self.client = redis.Redis.from_url(url, socket_timeout=None)
         self.get, self.mget, self.set, self.delete = (
             self.client.get,
             self.client.mget,
