@@ -46,7 +46,7 @@ def test_recycling_pickle_and_the_signals_of_a_graceful_stop(project: CeleryProj
 
 
 @pytest.mark.parametrize(
-    ("signum", "flags"), [(signal.SIGKILL, ["--lease=1"]), (signal.SIGTERM, ["--shutdown-timeout=0"])]
+    ("signum", "flags"), [(signal.SIGKILL, ["--lease=3"]), (signal.SIGTERM, ["--shutdown-timeout=0"])]
 )
 def test_task_that_is_cut_off_runs_again_only_with_late_acknowledgement(
     project: CeleryProject, signum: signal.Signals, flags: list[str]

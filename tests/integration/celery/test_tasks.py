@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from celery import chord
-from celery.exceptions import Reject, TaskRevokedError, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import Reject, SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from kombu.exceptions import ContentDisallowed
 
 from tests.support.celery import CeleryProject, celery_project
@@ -63,6 +63,12 @@ def test_expired_task_is_revoked(project: CeleryProject) -> None:
         project.call("shop.add", 2, 3, countdown=0.2, expires=0.1)
 
 
+def test_ignored_task_completes_without_a_state(project: CeleryProject) -> None:
+    result = send(project, "misbehave", "ignore")
+    wait_until(lambda: result.id in [job.external_id for job in project.mq.history().completed("celery").jobs])
+    assert (result.state, project.events(result.id)) == ("PENDING", ["run"])
+
+
 def test_chord(project: CeleryProject) -> None:
     signature = project.celery.signature
     header = [signature("shop.add", (n, n)) for n in range(4)]
@@ -70,7 +76,8 @@ def test_chord(project: CeleryProject) -> None:
 
 
 def test_soft_limit_is_raised_in_the_task(project: CeleryProject) -> None:
-    assert project.call("shop.misbehave", "hang", soft_time_limit=1) == "soft limit"
+    with pytest.raises(SoftTimeLimitExceeded):
+        project.call("shop.misbehave", "hang", soft_time_limit=0.3)
 
 
 @pytest.mark.parametrize(
@@ -103,7 +110,8 @@ def test_custom_request_sees_the_hard_limit_of_its_task(project: CeleryProject) 
 
 
 @pytest.mark.parametrize(
-    ("name", "how"), [("misbehave", "retry"), ("late", "requeue"), ("redelivered", "kill"), ("unacked", "hang")]
+    ("name", "how"),
+    [("misbehave", "retry"), ("late", "requeue"), ("redelivered", "kill"), ("unacked", "hang"), ("retried", "exit")],
 )
 def test_task_runs_again_without_a_failure(project: CeleryProject, name: str, how: str) -> None:
     result = send(project, name, how, 1)

@@ -8,7 +8,7 @@ from contextlib import nullcontext
 
 import redis
 from celery import Celery, Task, signals
-from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
+from celery.exceptions import Ignore, Reject
 from celery.worker.request import Request
 
 from echomq import EchoMQ, Middleware
@@ -96,10 +96,7 @@ def misbehave(self, how, times=1000):
     if how == "retry":
         raise self.retry(countdown=0)
     if how == "hang":
-        try:
-            time.sleep(1000)
-        except SoftTimeLimitExceeded:
-            return "soft limit"
+        time.sleep(1000)
     if how == "wait":
         return bool(client.blpop(f"events:{self.request.id}:go"))
     errors = {"exit": SystemExit(3), "ignore": Ignore(), "reject": Reject(), "requeue": Reject(requeue=True)}
@@ -112,6 +109,7 @@ def variant(name, **options):
 
 variant("late", acks_late=True)
 variant("redelivered", acks_late=True, reject_on_worker_lost=True)
+variant("retried", retry_on_worker_lost=True, default_retry_delay=0)
 variant("unacked", acks_late=True, acks_on_failure_or_timeout=False, time_limit=1)
 
 
