@@ -29,7 +29,24 @@ FILES: Final = ("t/integration/test_tasks.py", "t/integration/test_canvas.py")
 SETTINGS: Final = {"stock": {}, "echomq": {"broker_transport": "echomq.contrib.celery:Transport"}}
 
 # Celery runs its worker in a thread of the test process. These tests depend on that, and fail with `celery worker` too.
-IN_PROCESS: Final = frozenset[str]()
+IN_PROCESS: Final = (
+    # They read or change the worker's global variables.
+    "test_tasks::test_revoked_by_headers_simple_canvas",
+    "test_tasks::test_send_task_without_ignore_result_stores_result",
+    "test_tasks::test_send_task_without_ignore_result_uses_task_ignore_result",
+    "test_task_redis_result_backend::test_retry_preserves_ignore_result_false",
+    "test_task_redis_result_backend::test_retry_preserves_ignore_result_true",
+    # They read its log records.
+    "test_trace_log_arguments::test_task_failed",
+    "test_trace_log_arguments::test_task_success",
+    # They connect to its `task_received` signal.
+    "test_signal_bound_method_receivers::test_disconnect_leaves_other_instance_connected",
+    "test_signal_bound_method_receivers::test_each_instance_receives",
+    "test_signal_bound_method_receivers::test_other_instance_receives_after_garbage_collection",
+    "test_task_replacement::test_replaced_task_nesting_chain",
+    "test_task_replacement::test_replaced_task_nesting_level_0",
+    "test_task_replacement::test_replaced_task_nesting_level_1",
+)
 
 
 def main() -> int:
@@ -77,6 +94,8 @@ def start(name: str, archive: Path, pytest_options: list[str]) -> Iterator["subp
     (directory / "passed.txt").touch()
     plugins = ["-p", "pytest_timeout", "-p", "celery.contrib.pytest", "-p", "tests.celery_suite.plugin"]
     command = [sys.executable, "-m", "pytest", *plugins, "-v", "--tb=short", "--timeout=300", *FILES, *pytest_options]
+    if name == "echomq":  # Some of them would hang.
+        command += [f"--deselect={file}::{test}" for file in FILES for test in IN_PROCESS]
     with valkey_server(tcp=True) as server, (directory / "pytest.log").open("wb") as log:
         environ = os.environ | {
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
