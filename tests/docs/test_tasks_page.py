@@ -56,6 +56,7 @@ def test_defaults_match_the_code() -> None:
         "executor": "process" if task.kind is TaskKind.PROCESS else "thread",
         "on_commit": task.on_commit,
         "on_type_mismatch": "warn" if task.schema.is_lenient else "error",
+        "record_start": task.records_start,
         "unique": task.unique,
     }
     expected = {name: repr(value).replace("'", '"') for name, value in defaults.items()}

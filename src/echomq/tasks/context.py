@@ -78,6 +78,11 @@ class ContextJob(Protocol):
         ...
 
     @property
+    def last_started_token(self) -> int:
+        """The token of the last earlier attempt whose start was reported, or 0."""
+        ...
+
+    @property
     def is_last_attempt(self) -> bool:
         """Whether the job has no attempts left after this one."""
         ...
@@ -210,6 +215,14 @@ class Context:
     def retries(self) -> int:
         """The number of earlier attempts that count toward `max_attempts`: 0 until the job has failed or crashed."""
         return self._job.retries
+
+    @property
+    def last_started_token(self) -> int:
+        """The `token` of the last earlier attempt whose start the server has recorded, or 0.
+
+        Unless the task has `record_start=True`, a first attempt can have run without a record.
+        """
+        return self._job.last_started_token
 
     @property
     def is_last_attempt(self) -> bool:

@@ -56,6 +56,8 @@ class TaskDecorator:
             such as the Django integration, and has no effect otherwise. Defaults to the middleware's choice.
         on_type_mismatch: "error", the default, rejects an argument or result that does not match its annotation. "warn"
             logs one warning per parameter and passes the value on unchanged, which is meant for migrations.
+        record_start: Whether the server must have recorded the start of an attempt before the task is called, as it
+            always has with `max_attempts=1`. Later attempts can then rely on `Context.last_started_token`.
         unique: True or a `Unique` to drop a job while an equivalent one exists. Defaults to False.
     """
 

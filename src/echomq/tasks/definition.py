@@ -119,6 +119,7 @@ class TaskOptions(TaskDefaults, total=False):
     queue: str
     version: int
     supplied: Sequence[str]
+    record_start: bool
     unique: Unique | bool | None
 
 
@@ -308,6 +309,7 @@ class TaskDefinition:
     result_ttl_ms: int | None
     expires_in_ms: int | None
     history: HistoryMode = True
+    records_start: bool = False
     encoding: Encoding
     schema: TaskSchema
     writer: EnvelopeWriter
@@ -394,6 +396,7 @@ def define_task(
         grace_ms=grace_ms,
         result_ttl_ms=result_ttl_ms if has_result or "result_ttl" in own else None,
         expires_in_ms=_optional_ms("expires_in", options.get("expires_in")),
+        records_start=bool(options.get("record_start")),
         history=_history_mode(options.get("history", True)),
         encoding=encoding,
         schema=TaskSchema(

@@ -162,7 +162,7 @@ class JobPreparer:
             return False
         if job.token > 1 or job.request is None or job.start_deadline is not None:
             return True
-        return job.max_attempts == 1 or self._options.max_crashes == 1
+        return job.max_attempts == 1 or self._options.max_crashes == 1 or job.request.definition.records_start
 
     async def _mark_started(self, job: ActiveJob) -> None:
         jobs = [member for member in job.members if member.lease.is_provisional]
@@ -215,7 +215,12 @@ class JobPreparer:
             if info.cancel_reason is not None:
                 raise EndAttempt(action_for_cancellation(info.cancel_reason))
             job.earlier = EarlierAttempts(
-                info.unstarted_claims, info.uncounted, info.crashes, info.failures or b"", info.is_unbatched
+                info.unstarted_claims,
+                info.uncounted,
+                info.crashes,
+                info.failures or b"",
+                info.is_unbatched,
+                info.started_token,
             )
             job.max_attempts = info.max_attempts
             job.checkpoint_data = info.checkpoint

@@ -244,7 +244,9 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
         request.payload,
         request.lane,
         queue=request.queue,
-        earlier=EarlierAttempts(request.unstarted_claims, request.token - request.counted_attempts),
+        earlier=EarlierAttempts(
+            request.unstarted_claims, request.token - request.counted_attempts, started_token=request.started_token
+        ),
         max_attempts=request.max_attempts,
         checkpoint_data=request.checkpoint,
         children=request.children,
