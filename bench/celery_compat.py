@@ -3,7 +3,8 @@
     python bench/celery_compat.py [--json] [--rounds N] [--seconds S]
 
 Each worker drains a backlog of no-op tasks, as in the `sync` scenario of `worker.py`. All run the installed Celery with
-its default settings and no result backend. Stock Celery uses prefork, and echomq task processes or threads.
+its default settings and no result backend. Stock Celery uses prefork with a process per core. echomq uses as many task
+processes, or 50 threads.
 """
 
 import argparse
@@ -20,7 +21,7 @@ from comparison.measure import Bench
 from comparison.queues import QUEUES, Installation, install, unfinished_jobs
 from comparison.scenarios import Scenario, Setup
 
-POOLS = {"processes": "prefork", "threads": "threads"}
+POOLS = {"processes": ("prefork", ""), "threads": ("threads", "--concurrency 50")}
 
 
 def main() -> None:
@@ -54,12 +55,12 @@ def _add_queues() -> dict[str, Installation]:
     own = install(QUEUES["echomq"], Path())
     producer = own.producer[:-1]
     installations = {"celery": replace(own, producer=(*producer, "celery"))}
-    for name, pool in POOLS.items():
+    for name, (pool, flags) in POOLS.items():
         QUEUES[name] = replace(
             QUEUES["echomq"],
-            command="echomq worker peers.celery_on_echomq:app",
+            command=f"echomq worker peers.celery_on_echomq:app {flags}",
             unfinished=unfinished_jobs("celery"),
-            speed=(4_000, 4_000),
+            speed=(3_000, 3_000),
         )
         environ = {**own.environ, "BENCH_POOL": pool}
         installations[name] = replace(own, producer=(*producer, "celery_on_echomq"), environ=environ)

@@ -46,13 +46,18 @@ def test_recycling_pickle_and_the_signals_of_a_graceful_stop(project: CeleryProj
 
 
 @pytest.mark.parametrize(
-    ("signum", "flags"), [(signal.SIGKILL, ["--lease=3"]), (signal.SIGTERM, ["--shutdown-timeout=0"])]
+    ("pool", "signum", "flags"),
+    [
+        ("prefork", signal.SIGKILL, ["--lease=3"]),
+        ("prefork", signal.SIGTERM, ["--shutdown-timeout=0"]),
+        ("threads", signal.SIGKILL, ["--lease=3"]),
+    ],
 )
 def test_task_that_is_cut_off_runs_again_only_with_late_acknowledgement(
-    project: CeleryProject, signum: signal.Signals, flags: list[str]
+    project: CeleryProject, pool: str, signum: signal.Signals, flags: list[str]
 ) -> None:
     early, late = (project.celery.send_task(f"shop.{name}", ("hang", 1)) for name in ("misbehave", "late"))
-    with project.worker(*flags) as worker:
+    with project.worker(*flags, worker_pool=pool) as worker:
         wait_until(lambda: project.events(early.id) and project.events(late.id))
         worker.process.send_signal(signum)
         worker.process.wait(WAIT_TIMEOUT_S)

@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
-from functools import partial
+from functools import cache, partial
 from time import monotonic
 from typing import Any
 
@@ -64,6 +64,8 @@ __all__ = [
     "watch_requeue",
 ]
 
+_resolve = cache(symbol_by_name)
+
 
 def prepare_app(celery: Celery, hostname: str) -> None:
     """Import the task modules, and make the application the current one in all threads."""
@@ -108,7 +110,7 @@ def build_request(celery: Celery, raw: RawMessage, hostname: str, accept: set[st
         postencode="utf-8",
         accept=accept,
     )
-    return symbol_by_name(task.Request)(
+    return _resolve(task.Request)(
         message,
         app=celery,
         task=task,

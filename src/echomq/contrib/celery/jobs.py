@@ -14,6 +14,7 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any, Final
 
+import msgspec
 from kombu.utils import json
 
 from echomq import EchoMQ, JobId, JobRecord, JobState, Task, Unique
@@ -97,7 +98,7 @@ def encode_message(message: RawMessage) -> dict[str, str]:
 
 def decode_message(arguments: Mapping[str, str]) -> RawMessage:
     """Reverse `encode_message`. This does not deserialize the body."""
-    message: RawMessage = json.loads(arguments["message"])
+    message: RawMessage = _parse_json(arguments["message"])
     message["headers"].update({header: arguments[argument] for argument, header in _LIFTED_HEADERS.items()})
     message.pop("parameters", None)
     if message.pop("base64", False):
@@ -109,3 +110,11 @@ def read_message(payload: bytes | None) -> RawMessage | None:
     """Return the message in a job's payload, or None if the job is not that of a Celery task."""
     arguments = JobRecord(job_id=_ANY_JOB_ID, queue="", state=JobState.ACTIVE, payload=payload).arguments or {}
     return decode_message(arguments) if arguments.keys() == {"message", *_LIFTED_HEADERS} else None
+
+
+def _parse_json(text: str) -> Any:
+    """Decode as kombu does, but several times faster unless the text has kombu's own types or is not strict JSON."""
+    try:
+        return json.loads(text) if '"__type__"' in text else msgspec.json.decode(text)
+    except msgspec.DecodeError:
+        return json.loads(text)

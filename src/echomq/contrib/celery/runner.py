@@ -6,15 +6,16 @@ that process is killed, the worker process does so instead, once the server has 
 echomq delivers a job again whenever an attempt is cut off, whereas Celery acknowledges a message before it runs unless
 the task has `acks_late`. Such a task therefore saves a checkpoint before it starts. An attempt that finds one reports
 `WorkerLostError` instead of running the task again, unless the job has been dead since and was retried on purpose.
+Threads that each wait for a reply are slow, so in the threads pool the worker records the starts instead, in batches.
 """
 
 import logging
 import signal
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, Literal
 
 import msgspec
@@ -41,6 +42,7 @@ from echomq.contrib.celery.jobs import RawMessage, decode_message, read_message,
 from echomq.contrib.celery.limits import wait_for_turn
 from echomq.contrib.celery.revocation import Revocations, termination_signal
 from echomq.errors import TaskProcessExitedError, UnknownTaskError
+from echomq.protocol import Token, Updated
 from echomq.tasks import ControlFlow
 
 __all__ = ["Runner"]
@@ -77,12 +79,16 @@ class Runner(Middleware):
         self._worker = worker
         self._rate_scope = rate_scope
         self._revocations = Revocations(app)
+        self._recorded_by_worker: set[str] = set()
+        self._jobs = cache(app.jobs)
         self._accept = prepare_accept_content(celery.conf.accept_content)
 
     def register(self, queue: str, executor: Literal["process", "thread"]) -> None:
         """Define an echomq task for each Celery task, overriding the `task_defaults` that Celery has settings for."""
         for name, task in self._celery.tasks.items():
             _RUNNERS[safe_name(name)] = self
+            if executor == "thread" and not task.acks_late and not task.rate_limit:  # A rate limit can still defer it.
+                self._recorded_by_worker.add(name)
             self._app.task(
                 name=safe_name(name),
                 queue=queue,
@@ -91,6 +97,7 @@ class Runner(Middleware):
                 timeout=None,
                 hard_timeout=task.time_limit or None,
                 never_retry=(),
+                record_start=name in self._recorded_by_worker,
                 retry_strategy=partial(_redeliver_or_fail, task),
             )(_run)
         self._app.add_middleware(self)
@@ -117,10 +124,10 @@ class Runner(Middleware):
             return
         if request.revoked():
             raise _as_reported(Fail("expired"))
-        self._admit(ctx, raw, request)
+        _persist(ctx, partial(self._admit, ctx, raw, request))
         signals.task_received.send(sender=self._worker, request=request)
-        if not request.task.acks_late:
-            _record_start(ctx)
+        if not request.task.acks_late and request.task.name not in self._recorded_by_worker:
+            _persist(ctx, partial(self._record_start, ctx))
         requeues = internals.watch_requeue(request)
         soft_limit = request.time_limits[1] or request.task.soft_time_limit
         try:
@@ -140,21 +147,25 @@ class Runner(Middleware):
 
     def _admit(self, ctx: Context, raw: RawMessage, request: Request) -> None:
         """Raise unless the task may start now."""
-        try:
-            if self._revocations.is_revoked(ctx, raw):
-                self._revocations.report(ctx, request)
-                raise _as_reported(Fail("cancelled: revoked"))  # The prefix keeps bulk retries from reviving it.
-            if request.task.rate_limit and not self._celery.conf.worker_disable_rate_limits:
-                wait_for_turn(self._app, ctx, f"{ctx.task}{self._rate_scope}", request.task.rate_limit)
-        except EchoMQError as error:
-            _LOG.warning("Postponing %s: failed to check revocations and rate limits: %s", request.humaninfo(), error)
-            ctx.snooze(1)
+        if self._revocations.is_revoked(ctx, raw):
+            self._revocations.report(ctx, request)
+            raise _as_reported(Fail("cancelled: revoked"))  # The prefix keeps bulk retries from reviving it.
+        if request.task.rate_limit and not self._celery.conf.worker_disable_rate_limits:
+            wait_for_turn(self._app, ctx, f"{ctx.task}{self._rate_scope}", request.task.rate_limit)
+
+    def _record_start(self, ctx: Context) -> None:
+        """Acknowledge early. `ctx.checkpoint` would take a detour through the worker process."""
+        verdict = self._jobs(ctx.queue).consumer.save_checkpoint(ctx.job_id, Token(ctx.token), b"%d" % ctx.token)
+        if not isinstance(verdict, Updated):
+            ctx.snooze(0)  # The server rejects this too.
 
     def _prepare_redelivery(self, ctx: Context, request: Request) -> bool:
         """Return whether a task has to run although it may have run before, or raise if it is lost."""
         started_at, died_at = ctx.checkpoint_value, int(ctx.headers.get(_DIED_AT_HEADER, 0))
         if started_at == _FINISHED:
             return False
+        if request.task.name in self._recorded_by_worker:
+            started_at = ctx.last_started_token or started_at
         _wait_for_chord_claim(request)
         was_cut_off = isinstance(started_at, int) and started_at > died_at and not request.task.acks_late
         state = internals.stored_state(request, request.id) if was_cut_off or request.chord else None
@@ -197,7 +208,7 @@ class Runner(Middleware):
         envelope = codec.decode(payload)
         envelope["headers"] = {**envelope.get("headers", {}), _DIED_AT_HEADER: str(ctx.token)}
         with suppress(EchoMQError):  # The job would then have to be retried twice.
-            self._app.jobs(ctx.queue).update_data(ctx.job_id, codec.encode(envelope))
+            self._jobs(ctx.queue).update_data(ctx.job_id, codec.encode(envelope))
 
 
 def _as_reported(error: BaseException) -> BaseException:
@@ -225,12 +236,15 @@ def _redeliver_or_fail(task: Any, error: BaseException, _attempt: int) -> Retry 
     return Retry(0) if redelivers and task.acks_late else Fail("not retried")
 
 
-def _record_start(ctx: Context) -> None:
-    """Acknowledge early. The task must not start until the server knows, however long that is unavailable."""
+def _persist(ctx: Context, request: Callable[[], None]) -> None:
+    """Make a request without which the task must not start, however long the server is unavailable."""
+    level = logging.WARNING
     while not ctx.cancelled:
         try:
-            ctx.checkpoint(ctx.token)
-        except EchoMQError:
+            request()
+        except EchoMQError as error:
+            _LOG.log(level, "Job %s cannot start yet: %s", ctx.job_id, error)
+            level = logging.DEBUG
             time.sleep(_POLL_INTERVAL_S)
         else:
             if not ctx.cancelled:

@@ -40,7 +40,7 @@ class _Startup(msgspec.Struct, frozen=True):
 
     concurrency: int | None
     queues: list[str]
-    log_level: str
+    log_level: str | None
     has_log_format: bool
     hostname: str
     worker_id: str
@@ -90,7 +90,7 @@ class CeleryAdapter:
         startup = _Startup(
             concurrency=command.options.concurrency if "concurrency" in command.explicit else None,
             queues=list(command.queues or ()),
-            log_level=command.log_level.upper(),
+            log_level=command.log_level.upper() if "log_level" in command.explicit else None,
             has_log_format="log_format" in command.explicit,
             hostname=host_format(default_nodename(command.options.name)),
             worker_id=secrets.token_hex(8),
@@ -131,7 +131,8 @@ class CeleryAdapter:
         internals.prepare_app(celery, self.hostname)
         self.options = BrokerOptions.parse(conf.broker_transport_options)
         sends_signals = self.options.repeat_init_signals or not is_task_process
-        worker.options.update(concurrency=startup.concurrency, queues=startup.queues, loglevel=startup.log_level)
+        log_level = startup.log_level or "WARNING"  # Celery's default.
+        worker.options.update(concurrency=startup.concurrency, queues=startup.queues, loglevel=log_level)
         if sends_signals:
             signals.celeryd_init.send(sender=self.hostname, instance=worker, conf=conf, options=worker.options)
         worker.pool_cls = conf.worker_pool
@@ -145,7 +146,10 @@ class CeleryAdapter:
             internals.install_fixups(celery, worker)
         if not startup.has_log_format or signals.setup_logging.receivers:
             redirects = is_task_process and conf.worker_redirect_stdouts
-            celery.log.setup(startup.log_level, None, redirects, conf.worker_redirect_stdouts_level)
+            celery.log.setup(log_level, None, redirects, conf.worker_redirect_stdouts_level)
+            if startup.log_level is None:  # Show what the worker does, but nothing for each job.
+                logging.getLogger("echomq").setLevel(logging.INFO)
+                logging.getLogger("echomq.worker.completed").setLevel(logging.WARNING)
         if sends_signals:
             signals.celeryd_after_setup.send(sender=self.hostname, instance=worker, conf=conf)
 
