@@ -36,7 +36,7 @@ def _is_deterministic(item: pytest.Function) -> bool:
 def _sources(function: Any, seen: set[object]) -> Iterator[str]:
     """Yield the code of a function or task of the suite, and of those that it names."""
     function = inspect.unwrap(getattr(function, "run", function))
-    if not inspect.isroutine(function) or not str(function.__module__).startswith("t.") or function in seen:
+    if not hasattr(function, "__globals__") or not str(function.__module__).startswith("t.") or function in seen:
         return
     seen.add(function)
     source = textwrap.dedent(inspect.getsource(function))
