@@ -65,7 +65,7 @@ def worker(
     ] = False,
     name: Annotated[
         str | None,
-        typer.Option(envvar="ECHOMQ_WORKER_NAME", help="Name in the worker registry. For Celery, the node name."),
+        typer.Option(envvar="ECHOMQ_NAME", help="Name in the worker registry. For Celery, the node name."),
     ] = None,
     concurrency: Annotated[
         int, typer.Option(envvar="ECHOMQ_CONCURRENCY", help="Maximum concurrent jobs per process.")
