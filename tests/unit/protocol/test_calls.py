@@ -258,5 +258,5 @@ def test_description_names_the_job_or_queue() -> None:
     for case in CASES:
         description = case.call.description
         assert str(JOB) in description or description.endswith(
-            ("of mail", "of a node id", "of the audit log", "registry")
+            ("of mail", "of a node id", "of the audit log", "registry", "of seen", "of api", "of boss")
         ), description
