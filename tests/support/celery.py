@@ -7,14 +7,17 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, cast
 
+import psutil
 import redis
 from celery import Celery
+from kombu import pools
 
 from echomq import EchoMQ, JobRecord
+from echomq.contrib.celery import broker
 from tests.support.servers import RealServer
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 
@@ -42,6 +45,14 @@ class CeleryWorker:
         """Shut down gracefully and return the exit code."""
         self.process.send_signal(signal.SIGTERM)
         return self.process.wait(WAIT_TIMEOUT_S)
+
+    def kill(self) -> None:
+        """Kill all of its processes. Orphans would exit too, but might first claim a job of the next test."""
+        if self.process.poll() is None:
+            supervisor = psutil.Process(self.process.pid)
+            for process in [supervisor, *supervisor.children(recursive=True)]:
+                with suppress(psutil.NoSuchProcess):
+                    process.kill()
 
 
 class CeleryProject:
@@ -96,7 +107,7 @@ class CeleryProject:
             try:
                 yield worker
             finally:
-                process.kill()  # The other processes exit with it.
+                worker.kill()
                 print(worker.log)
 
 
@@ -119,3 +130,7 @@ def celery_project(server: RealServer, **settings: Any) -> Iterator[CeleryProjec
             if (consumer := getattr(project.celery.backend, "result_consumer", None)) is not None:
                 consumer.stop()
                 consumer.cancel_for = lambda _task_id: None
+            # Connections are cached for the whole process, and remember which queues they have declared.
+            pools.reset()
+            broker.get_app(project.celery.connection_for_write()).close()
+            broker._create_app.cache_clear()

@@ -64,7 +64,7 @@ def test_revoked_stamp_fails_the_chord_once(project: CeleryProject) -> None:
         chord([revoked, other], signature(project, "mark"), app=project.celery).delay().get(WAIT_TIMEOUT_S)
     job = project.wait_for_dead(revoked.id)
     project.mq.jobs("celery").reprocess(job.job_id)
-    wait_until(lambda: (project.wait_for_dead(revoked.id)).attempt_count == 2)
+    wait_until(lambda: project.wait_for_dead(revoked.id).attempt_count == 2 and project.events(other.id))
     assert (project.events(revoked.id), project.events(other.id)) == ([DISCARDED], ["started"])
 
 

@@ -9,6 +9,7 @@ import pytest
 from echomq.contrib.celery.broker import get_app
 from tests.support.celery import celery_project
 from tests.support.servers import RealServer
+from tests.support.subprocesses import WAIT_TIMEOUT_S
 from tests.support.tls import make_certificates, tls_proxy
 from tests.support.topologies import cluster_deployment, sentinel_deployment
 
@@ -20,7 +21,7 @@ def assert_runs_a_task(results: RealServer, **settings: Any) -> None:
         result = project.celery.send_task("shop.add", (2, 3))
         get_app(project.celery.connection_for_write()).close()  # The TLS proxy waits for its clients.
         with project.worker("--single-process", "--burst") as worker:
-            worker.wait_for_log("succeeded")
+            assert worker.process.wait(WAIT_TIMEOUT_S) == 0
         assert result.result == 5
 
 

@@ -1,10 +1,8 @@
 """At-least-once delivery of Celery tasks while workers are killed."""
 
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Any
 
-import psutil
 import pytest
 from celery import chord
 
@@ -43,10 +41,7 @@ def test_tasks_and_chords_survive_killed_workers(project: CeleryProject) -> None
     while (blocked := count_blocked()) < len(BLOCKING_STEPS):
         with project.worker(*FLAGS, target="crashes:app") as worker:
             wait_until(lambda: count_blocked() > blocked)
-            supervisor = psutil.Process(worker.process.pid)
-            for process in [supervisor, *supervisor.children(recursive=True)]:
-                with suppress(psutil.NoSuchProcess):
-                    process.kill()
+            worker.kill()
 
     with project.worker(*FLAGS, target="crashes:app"):
         jobs = project.mq.jobs("celery")

@@ -69,6 +69,7 @@ def test_task_that_is_cut_off_runs_again_only_with_late_acknowledgement(
 
 
 def test_at_least_once_and_a_retried_member_of_a_chord_with_a_counter(server: RealServer) -> None:
+    server.execute("FLUSHALL")
     backend = f"tests.integration.celery.project.shop_backend:CountingBackend+{server.url}"
     with (
         celery_project(server, result_backend=backend, broker_transport_options={"at_least_once": True}) as project,
