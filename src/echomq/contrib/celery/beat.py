@@ -7,6 +7,7 @@ it again, and the server drops that job, because its deduplication id is the ent
 
 import asyncio
 import logging
+import socket
 import threading
 import time
 import uuid
@@ -20,8 +21,6 @@ from typing import Any, Final
 import msgspec
 from celery import Celery
 from celery.beat import PersistentScheduler, ScheduleEntry, Scheduler, Service
-from celery.utils.imports import load_extension_class_names, symbol_by_name
-from celery.utils.nodenames import gethostname
 
 from echomq import EchoMQ
 from echomq.contrib.celery import internals
@@ -74,8 +73,8 @@ class Beat:
         self._service = service
         self._rank = rank
         self._election = _election_name(service.app)
-        self._candidate = f"{gethostname()}:{uuid.uuid4().hex[:8]}"
-        self._stores_runs = _load_class(service.scheduler_cls) in _LOCAL_SCHEDULERS
+        self._candidate = f"{socket.gethostname()}:{uuid.uuid4().hex[:8]}"
+        self._stores_runs = internals.load_scheduler_class(service.scheduler_cls) in _LOCAL_SCHEDULERS
         self._scheduler: Scheduler | None = None
         self._timers: dict[str, _Timer] = {}
         self._status: dict[str, EntryStatus] = {}  # Outlives a term, in case the server loses its copy.
@@ -193,7 +192,7 @@ def worker_scheduler(celery: Celery) -> Any:
     if not BrokerOptions.parse(celery.conf.broker_transport_options).beat:
         return None
     celery.finalize()
-    cls = _load_class(celery.conf.beat_scheduler)
+    cls = internals.load_scheduler_class(celery.conf.beat_scheduler)
     return None if cls in _LOCAL_SCHEDULERS and not celery.conf.beat_schedule else cls
 
 
@@ -238,10 +237,6 @@ def read_status(celery: Celery, app: EchoMQ) -> tuple[str | None, dict[str, Entr
 
 def _election_name(celery: Celery) -> str:
     return safe_name(f"celery-beat.{celery.main}")
-
-
-def _load_class(scheduler: object) -> Any:
-    return symbol_by_name(scheduler, aliases=dict(load_extension_class_names("celery.beat_schedulers")))
 
 
 def _describe(entry: ScheduleEntry) -> EntryStatus:

@@ -13,7 +13,6 @@ from typing import Any, Final
 
 from celery import Celery, states
 from celery.backends.base import DisabledBackend
-from celery.platforms import signals
 from kombu import Exchange, Queue
 from kombu.exceptions import DecodeError
 from kombu.matcher import match
@@ -22,6 +21,7 @@ from kombu.utils.functional import maybe_list
 
 from echomq import EchoMQ
 from echomq.client import RunningJob, WorkerInfo
+from echomq.contrib.celery import internals
 from echomq.contrib.celery.jobs import RawMessage, safe_name
 from echomq.contrib.celery.revocation import Revocations, active_jobs, id_markers, stamp_markers
 
@@ -138,9 +138,9 @@ class _Commands:
         return self._acknowledge(f"headers {headers} flagged as revoked, but not terminated")
 
     def _revoke(self, markers: list[str], *, terminate: bool, signal_name: Any) -> set[str]:
-        number, revocations = signals.signum(signal_name or signal.SIGTERM), Revocations(self._app)
+        number, revocations = internals.signal_number(signal_name or signal.SIGTERM), Revocations(self._app)
         revocations.add(markers)
-        return revocations.terminate(markers, int(number)) if terminate else set()
+        return revocations.terminate(markers, number) if terminate else set()
 
     def _store_revoked_states(self, task_ids: set[str]) -> None:
         """Show waiting tasks as revoked at once. Their chords and `task_revoked` follow when they are discarded."""

@@ -1,4 +1,4 @@
-"""Every use of a non-public interface of Celery. The `celery` extra declares the versions that this is tested with."""
+"""Every use of a non-public interface of Celery or kombu. The `celery` extra declares the tested versions."""
 
 import importlib
 import logging
@@ -15,14 +15,16 @@ from time import monotonic
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
-from celery import Celery, Task, _state, signals
+from celery import Celery, Task, _state, platforms, signals
 from celery.app import trace
 from celery.app.defaults import DEFAULTS as SETTING_DEFAULTS
 from celery.beat import ScheduleEntry, Scheduler, Service
 from celery.exceptions import Reject, WorkerLostError
 from celery.fixups.django import DjangoFixup
-from celery.utils.imports import symbol_by_name
+from celery.utils.imports import load_extension_class_names, symbol_by_name
+from celery.utils.nodenames import default_nodename, host_format
 from celery.utils.sysinfo import cpu_budget
+from celery.utils.time import rate as parse_rate
 from celery.worker.control import Panel
 from celery.worker.request import Request
 from kombu import Connection, Message, Queue
@@ -51,6 +53,9 @@ __all__ = [
     "install_fixups",
     "install_tracers",
     "is_chord_claimed",
+    "load_scheduler_class",
+    "node_name",
+    "parse_rate",
     "prepare_app",
     "receivers",
     "replace_beat_loop",
@@ -59,6 +64,7 @@ __all__ = [
     "report_revoked",
     "report_timeout",
     "set_last_run",
+    "signal_number",
     "stored_state",
     "task_context",
     "watch_requeue",
@@ -83,6 +89,16 @@ def configured_queues(connection: Connection) -> list[Queue]:
 def default_concurrency(setting: int | str | None) -> int:
     """Interpret `worker_concurrency`."""
     return cpu_budget().count if setting == "auto" else int(setting or 0) or os.cpu_count() or 1
+
+
+def node_name(name: str | None) -> str:
+    """Interpret the value of `celery worker --hostname`."""
+    return str(host_format(default_nodename(name)))
+
+
+def signal_number(signal: str | int) -> int:
+    """Interpret the `signal` of a revocation, such as "KILL"."""
+    return int(platforms.signals.signum(signal))
 
 
 def has_strategy(task: Task) -> bool:
@@ -293,6 +309,11 @@ def claim_beat_service() -> Service | None:
                     value.has_echomq_loop = True
                     return value
     return None
+
+
+def load_scheduler_class(scheduler: object) -> Any:
+    """Interpret `beat_scheduler`, which is a class, an import path or the name of an entry point."""
+    return symbol_by_name(scheduler, aliases=dict(load_extension_class_names("celery.beat_schedulers")))
 
 
 def has_own_loop(scheduler_class: Any) -> bool:

@@ -9,7 +9,7 @@ arguments, so that the dashboard can hide secrets among them.
 import base64
 import hashlib
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any, Final
@@ -18,15 +18,17 @@ import msgspec
 from kombu.utils import json
 
 from echomq import EchoMQ, JobId, JobRecord, JobState, Task, Unique
+from echomq.client import ListedJob
 from echomq.contrib.celery.broker import BrokerOptions
 from echomq.tasks import EnqueueOptions
 
 __all__ = [
+    "DEDUPLICATION_PROPERTY",
     "RawMessage",
     "decode_message",
     "deduplicate",
     "encode_message",
-    "job_options",
+    "list_jobs",
     "prepare_job",
     "read_message",
     "safe_name",
@@ -34,6 +36,9 @@ __all__ = [
 
 RawMessage = dict[str, Any]
 """A message as a kombu channel prepares it: `body`, `content-type`, `content-encoding`, `headers` and `properties`."""
+
+DEDUPLICATION_PROPERTY: Final = "echomq_deduplication"
+"""The message property that `deduplicate` sets."""
 
 _INVALID_CHARACTER: Final = re.compile(r"[^A-Za-z0-9._-]")
 _ANY_JOB_ID: Final = JobId.parse("JOB00000000000")
@@ -56,10 +61,10 @@ def prepare_job(
 ) -> tuple[Task[..., Any], dict[str, str]]:
     """Return the task, with the job's options applied, and the arguments that enqueue a message on a Celery queue."""
     task = app.task_by_name(safe_name(message["headers"]["task"]), queue=safe_name(queue))
-    return task.options(**job_options(message, options)), encode_message(message)
+    return task.options(**_job_options(message, options)), encode_message(message)
 
 
-def job_options(message: RawMessage, options: BrokerOptions) -> EnqueueOptions:
+def _job_options(message: RawMessage, options: BrokerOptions) -> EnqueueOptions:
     """Return the enqueue options that a message asks for."""
     headers = message["headers"]
     priority = max(0, min(int(message["properties"].get("priority") or 0), _MAX_PRIORITY))
@@ -76,14 +81,14 @@ def job_options(message: RawMessage, options: BrokerOptions) -> EnqueueOptions:
         job["at"] = at if at.tzinfo else at.replace(tzinfo=UTC)
     if hard_limit := (headers.get("timelimit") or [None])[0]:  # The runner applies the soft limit.
         job["hard_timeout"] = hard_limit
-    if deduplication := message["properties"].get("echomq_deduplication"):
+    if deduplication := message["properties"].get(DEDUPLICATION_PROPERTY):
         job["unique_key"], job["unique"] = deduplication[0], Unique(period=deduplication[1])
     return job
 
 
 def deduplicate(key: str, period_s: int) -> dict[str, Any]:
     """Return the properties that drop a message if one with this key was sent lately. Retries do not inherit them."""
-    return {"echomq_deduplication": (key, period_s)}
+    return {DEDUPLICATION_PROPERTY: (key, period_s)}
 
 
 def encode_message(message: RawMessage) -> dict[str, str]:
@@ -110,6 +115,16 @@ def read_message(payload: bytes | None) -> RawMessage | None:
     """Return the message in a job's payload, or None if the job is not that of a Celery task."""
     arguments = JobRecord(job_id=_ANY_JOB_ID, queue="", state=JobState.ACTIVE, payload=payload).arguments or {}
     return decode_message(arguments) if arguments.keys() == {"message", *_LIFTED_HEADERS} else None
+
+
+def list_jobs(app: EchoMQ, queue: str, state: str, **options: Any) -> Iterator[ListedJob]:
+    """Yield the jobs of Celery tasks from all pages of `Inspector.jobs`, which receives the `options`."""
+    cursor = None
+    while True:
+        page = app.inspector().jobs(queue, state, cursor=cursor, **options)
+        yield from (job for job in page.jobs if job.record.external_id)
+        if (cursor := page.cursor) is None:
+            return
 
 
 def _parse_json(text: str) -> Any:

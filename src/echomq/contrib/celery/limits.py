@@ -6,9 +6,8 @@ from fractions import Fraction
 from functools import cache
 from typing import Final
 
-from celery.utils.time import rate as parse_rate
-
 from echomq import Context, EchoMQ, Rate
+from echomq.contrib.celery import internals
 
 __all__ = ["wait_for_turn"]
 
@@ -34,5 +33,5 @@ def wait_for_turn(app: EchoMQ, ctx: Context, bucket: str, limit: str | float) ->
 
 @cache
 def _to_rate(limit: str | float) -> Rate | None:
-    per_second = Fraction(parse_rate(limit)).limit_denominator(30 * 86_400)
+    per_second = Fraction(internals.parse_rate(limit)).limit_denominator(30 * 86_400)
     return Rate(per_second.numerator, per_second.denominator) if per_second else None

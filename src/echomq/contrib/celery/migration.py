@@ -20,7 +20,15 @@ from echomq import EchoMQ
 from echomq.client import ListedJob
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.broker import BrokerOptions, get_app
-from echomq.contrib.celery.jobs import RawMessage, decode_message, deduplicate, prepare_job, safe_name
+from echomq.contrib.celery.jobs import (
+    DEDUPLICATION_PROPERTY,
+    RawMessage,
+    decode_message,
+    deduplicate,
+    list_jobs,
+    prepare_job,
+    safe_name,
+)
 from echomq.contrib.celery.revocation import Revocations
 from echomq.errors import InvalidOptionError, ValidationError
 
@@ -144,7 +152,7 @@ class Migration:
         names = {safe_name(name): name for name in self._queues or self._celery.amqp.queues}
         for queue in sorted(names if self._queues else {*names, *self.app.inspector().queues()}):
             for job in self._list_unfinished(queue):
-                if not job.record.external_id or (due_before and job.due_at and job.due_at > due_before):
+                if due_before and job.due_at and job.due_at > due_before:
                     continue
                 name, message = names.get(queue, queue), decode_message(job.record.arguments or {})
                 # A Celery worker would not know that the task is revoked.
@@ -156,12 +164,7 @@ class Migration:
     def _list_unfinished(self, queue: str) -> Iterator[ListedJob]:
         # A job that becomes due meanwhile moves from an earlier listing to a later one.
         for state in ("active", "scheduled", "pending"):
-            cursor = None
-            while True:
-                page = self.app.inspector().jobs(queue, state, cursor=cursor, limit=_BATCH_SIZE, newest_first=False)
-                yield from page.jobs
-                if (cursor := page.cursor) is None:
-                    break
+            yield from list_jobs(self.app, queue, state, limit=_BATCH_SIZE, newest_first=False)
 
     def _export(self, queue: str, message: RawMessage, listed: ListedJob) -> None:
         job, due_at = listed.record, listed.due_at
@@ -171,7 +174,7 @@ class Migration:
         if due_at is not None:  # The job may have been postponed since it was sent.
             message["headers"]["eta"] = due_at.isoformat()
         message["body"] = base64.b64encode(body.encode() if isinstance(body, str) else body).decode()
-        properties.pop("echomq_deduplication", None)
+        properties.pop(DEDUPLICATION_PROPERTY, None)
         properties.update(body_encoding="base64", delivery_tag=str(uuid.uuid4()))
         marker = f"{self._broker.prefix}echomq.exported.{job.job_id}"
         key = self._broker.list_key(queue, message)

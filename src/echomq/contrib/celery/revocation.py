@@ -16,7 +16,7 @@ from kombu.utils.functional import maybe_list
 
 from echomq import Context, EchoMQ
 from echomq.contrib.celery import internals
-from echomq.contrib.celery.jobs import RawMessage, decode_message, encode_message
+from echomq.contrib.celery.jobs import RawMessage, decode_message, encode_message, list_jobs
 from echomq.protocol import Cancelled
 from echomq.tasks import JobRecord
 
@@ -50,16 +50,10 @@ def termination_signal(reason: str) -> int:
 
 def active_jobs(app: EchoMQ) -> Iterator[tuple[JobRecord, RawMessage]]:
     """Yield the Celery tasks that workers have claimed."""
-    inspector = app.inspector()
-    for queue in inspector.queues():
-        cursor = None
-        while True:
-            # Renewing a lease moves a job to the end of this order, so none is missed.
-            page = inspector.jobs(queue, "active", cursor=cursor, limit=1000)
-            for job in (listed.record for listed in page.jobs if listed.record.external_id):
-                yield job, decode_message(job.arguments or {})
-            if (cursor := page.cursor) is None:
-                break
+    for queue in app.inspector().queues():
+        # Renewing a lease moves a job to the end of this order, so none is missed.
+        for job in list_jobs(app, queue, "active", limit=1000):
+            yield job.record, decode_message(job.record.arguments or {})
 
 
 class Revocations:

@@ -16,7 +16,6 @@ from typing import Any, Final
 
 import msgspec
 from celery import Celery, signals
-from celery.utils.nodenames import default_nodename, host_format
 
 from echomq import EchoMQ, WorkerOptions
 from echomq.contrib.celery import internals, settings
@@ -92,7 +91,7 @@ class CeleryAdapter:
             queues=list(command.queues or ()),
             log_level=command.log_level.upper() if "log_level" in command.explicit else None,
             has_log_format="log_format" in command.explicit,
-            hostname=host_format(default_nodename(command.options.name)),
+            hostname=internals.node_name(command.options.name),
             worker_id=secrets.token_hex(8),
         )
         os.environ[_STARTUP_VARIABLE] = msgspec.json.encode(startup).decode()
@@ -103,7 +102,7 @@ class CeleryAdapter:
             self._start_pool_process()
         self._register_tasks(startup, may_block=self._pool != "solo")
         self.app.lifespan(self._send_lifetime_signals)
-        self._add_services(command)
+        add_beat(self.celery, self.app)
         return self.app, self._worker_options(command)
 
     def load_task_process(self) -> EchoMQ:
@@ -115,10 +114,6 @@ class CeleryAdapter:
             self._start_pool_process()
             self._register_tasks(startup, may_block=False)
         return self.app
-
-    def _add_services(self, command: CommandLine) -> None:
-        """Add the lifespans that run in the worker process only."""
-        add_beat(self.celery, self.app)
 
     @property
     def _pool(self) -> str | None:

@@ -53,7 +53,8 @@ _STEPS_PER_BATCH: Final = 500
 _MAX_LANES_PER_PAGE: Final = 500
 _GROUPED_ERROR_BYTES: Final = 2048  # More than the part of an error that determines its group.
 _LISTED_STATES: Final = (JobState.PENDING, JobState.ACTIVE, JobState.SCHEDULED, JobState.DEAD, JobState.COMPLETED)
-_UNSCHEDULED_STATES: Final = tuple(state for state in _LISTED_STATES if state is not JobState.SCHEDULED)
+# In the order of the life cycle, so that a job that moves on during a search is still found.
+_SEARCHED_STATES: Final = (JobState.SCHEDULED, JobState.PENDING, JobState.ACTIVE, JobState.DEAD, JobState.COMPLETED)
 
 
 class Inspector(SyncActivityReader):
@@ -258,8 +259,7 @@ class Inspector(SyncActivityReader):
             A snapshot after each full batch without a match, and then one that has `is_complete` set.
         """
         names, scanned = self.queues() if queue is None else [queue], 0
-        # The states are in the order of the life cycle, so that a job that moves on meanwhile is still found.
-        for state, name in product((JobState.SCHEDULED, *_UNSCHEDULED_STATES), names):
+        for state, name in product(_SEARCHED_STATES, names):
             cursor = None
             while True:
                 page = self.jobs(name, state, cursor=cursor, limit=1, external_id=external_id)
