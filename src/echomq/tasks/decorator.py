@@ -57,7 +57,8 @@ class TaskDecorator:
         on_type_mismatch: "error", the default, rejects an argument or result that does not match its annotation. "warn"
             logs one warning per parameter and passes the value on unchanged, which is meant for migrations.
         record_start: Whether the server must have recorded the start of an attempt before the task is called, as it
-            always has with `max_attempts=1`. Later attempts can then rely on `Context.last_started_token`.
+            always has with `max_attempts=1`. Later attempts can then rely on `Context.last_started_token`. For a
+            prefetched process job, the record is only sent within 2 ms of the call.
         unique: True or a `Unique` to drop a job while an equivalent one exists. Defaults to False.
     """
 

@@ -4,9 +4,9 @@ Celery's tracer and the task's `Request` run in the task process, and record eve
 that process is killed, the worker process does so instead, once the server has dead-lettered the job.
 
 echomq delivers a job again whenever an attempt is cut off, whereas Celery acknowledges a message before it runs unless
-the task has `acks_late`. Such a task therefore saves a checkpoint before it starts. An attempt that finds one reports
-`WorkerLostError` instead of running the task again, unless the job has been dead since and was retried on purpose.
-Threads that each wait for a reply are slow, so in the threads pool the worker records the starts instead, in batches.
+the task has `acks_late`. The start of such a task is therefore recorded: by the worker, or with a checkpoint if a rate
+limit can still defer it. An attempt that finds a record reports `WorkerLostError` instead of running the task again,
+unless the job has been dead since and was retried on purpose.
 """
 
 import logging
@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final, Literal
 
 import msgspec
@@ -42,7 +42,6 @@ from echomq.contrib.celery.jobs import RawMessage, decode_message, read_message,
 from echomq.contrib.celery.limits import wait_for_turn
 from echomq.contrib.celery.revocation import Revocations, termination_signal
 from echomq.errors import TaskProcessExitedError, UnknownTaskError
-from echomq.protocol import Token, Updated
 from echomq.tasks import ControlFlow
 
 __all__ = ["Runner"]
@@ -80,14 +79,13 @@ class Runner(Middleware):
         self._rate_scope = rate_scope
         self._revocations = Revocations(app)
         self._recorded_by_worker: set[str] = set()
-        self._jobs = cache(app.jobs)
         self._accept = prepare_accept_content(celery.conf.accept_content)
 
     def register(self, queue: str, executor: Literal["process", "thread"]) -> None:
         """Define an echomq task for each Celery task, overriding the `task_defaults` that Celery has settings for."""
         for name, task in self._celery.tasks.items():
             _RUNNERS[safe_name(name)] = self
-            if executor == "thread" and not task.acks_late and not task.rate_limit:  # A rate limit can still defer it.
+            if not task.acks_late and not task.rate_limit:  # A rate limit can still defer it.
                 self._recorded_by_worker.add(name)
             self._app.task(
                 name=safe_name(name),
@@ -127,7 +125,7 @@ class Runner(Middleware):
         _persist(ctx, partial(self._admit, ctx, raw, request))
         signals.task_received.send(sender=self._worker, request=request)
         if not request.task.acks_late and request.task.name not in self._recorded_by_worker:
-            _persist(ctx, partial(self._record_start, ctx))
+            _persist(ctx, partial(ctx.checkpoint, ctx.token))
         requeues = internals.watch_requeue(request)
         soft_limit = request.time_limits[1] or request.task.soft_time_limit
         try:
@@ -152,12 +150,6 @@ class Runner(Middleware):
             raise _as_reported(Fail("cancelled: revoked"))  # The prefix keeps bulk retries from reviving it.
         if request.task.rate_limit and not self._celery.conf.worker_disable_rate_limits:
             wait_for_turn(self._app, ctx, f"{ctx.task}{self._rate_scope}", request.task.rate_limit)
-
-    def _record_start(self, ctx: Context) -> None:
-        """Acknowledge early. `ctx.checkpoint` would take a detour through the worker process."""
-        verdict = self._jobs(ctx.queue).consumer.save_checkpoint(ctx.job_id, Token(ctx.token), b"%d" % ctx.token)
-        if not isinstance(verdict, Updated):
-            ctx.snooze(0)  # The server rejects this too.
 
     def _prepare_redelivery(self, ctx: Context, request: Request) -> bool:
         """Return whether a task has to run although it may have run before, or raise if it is lost."""
@@ -208,7 +200,7 @@ class Runner(Middleware):
         envelope = codec.decode(payload)
         envelope["headers"] = {**envelope.get("headers", {}), _DIED_AT_HEADER: str(ctx.token)}
         with suppress(EchoMQError):  # The job would then have to be retried twice.
-            self._jobs(ctx.queue).update_data(ctx.job_id, codec.encode(envelope))
+            self._app.jobs(ctx.queue).update_data(ctx.job_id, codec.encode(envelope))
 
 
 def _as_reported(error: BaseException) -> BaseException:
