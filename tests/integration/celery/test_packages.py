@@ -49,6 +49,10 @@ def test_django_celery_results_counts_a_chord(output: Any) -> None:
     assert output["rows"]["chord"]["result"] == "12"
 
 
+def test_task_process_has_the_tasks_that_djangos_system_checks_import(output: Any) -> None:
+    assert output["rows"]["from_views"]["result"] == '"found"'
+
+
 def test_django_celery_email_sends_from_the_worker(output: Any, directory: Path) -> None:
     assert output["rows"]["mail"]["result"] == "1"
     (message,) = (directory / "mail").iterdir()

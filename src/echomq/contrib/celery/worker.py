@@ -108,7 +108,6 @@ class CeleryAdapter:
     def load_task_process(self) -> EchoMQ:
         """Set up a task process."""
         if not hasattr(self, "runner"):
-            os.environ.setdefault("CELERY_SKIP_CHECKS", "1")  # The worker process has run Django's system checks.
             startup = msgspec.json.decode(os.environ[_STARTUP_VARIABLE], type=_Startup)
             self._initialize(startup, is_task_process=True)
             self._start_pool_process()

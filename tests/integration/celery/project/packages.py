@@ -12,7 +12,7 @@ import django
 import sentry_sdk
 from celery import Celery, chord, signals
 from django.conf import settings
-from django.core import mail, management
+from django.core import checks, mail, management
 from opentelemetry import trace
 from opentelemetry.instrumentation.celery import CeleryInstrumentor
 from opentelemetry.sdk.trace import TracerProvider
@@ -89,12 +89,24 @@ def fail():
     raise ValueError("no stock")
 
 
+@checks.register
+def import_views(**_):
+    """Define a task as late as one that only the URL configuration imports."""
+
+    @app.task(name="from_views")
+    def from_views():
+        return "found"
+
+    return []
+
+
 def send():
     start_sentry()
     start_opentelemetry()
     with sentry_sdk.start_span(name="request"), trace.get_tracer("shop").start_as_current_span("request"):
         sentry_trace = sentry_sdk.get_traceparent().partition("-")[0]
         results = {"add": add.delay(2, 3), "fail": fail.delay()}
+    results["from_views"] = app.send_task("from_views")
     results["chord"] = chord(add.s(n, n) for n in range(4))(total.s())
     (results["mail"],) = mail.send_mail("Your order", "It has shipped.", "shop@example.com", ["ann@example.com"])
     for result in results.values():
