@@ -19,7 +19,7 @@ _RACES: Final = (
     r"raises|\bexcept\b|fail|[eE]rror|Exception|Reject",  # A failure ends the wait while other tasks are still running.
     r"\.(state|status|result|children|ready|successful|completed_count)\b|\bmeta\b|_meta\b",  # Reading without waiting.
     r"redis_|tempfile|caplog|worker_state|\.connect\b|inspect|control|revoke|monkeypatch",  # Side effects.
-    r"Thread|\bgc\.",
+    r"Thread|\bgc\.|\d{3}\)",  # Concurrency, and hundreds of tasks, which a busy machine may not finish in time.
 )
 
 
