@@ -10,7 +10,7 @@ from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
 
 from echomq import EchoMQ, JobRecord, JobState
-from echomq.contrib.celery import Transport
+from echomq.contrib.celery import Transport, internals
 from echomq.contrib.celery.broker import BrokerOptions, _build_url
 from echomq.contrib.celery.jobs import read_message
 from echomq.protocol import Claimed
@@ -89,6 +89,15 @@ def test_memory_url_keeps_the_transport_of_kombu() -> None:
     celery.send_task("shop.add", queue="in-memory")
     with celery.connection_for_read() as connection:
         assert connection.default_channel.basic_get("in-memory", no_ack=True).headers["task"] == "shop.add"
+
+
+def test_control_command_ignores_an_application_in_memory(
+    project: CeleryProject, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other = Celery(broker="memory://", set_as_current=False)
+    other.conf.broker_transport = Transport
+    monkeypatch.setattr(internals, "active_apps", lambda: [other, project.celery])
+    assert project.celery.control.ping() == []
 
 
 def test_message_survives_the_task_defaults_of_an_application(project: CeleryProject, server: RealServer) -> None:

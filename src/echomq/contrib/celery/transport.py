@@ -19,6 +19,7 @@ from echomq.contrib.celery import internals
 from echomq.contrib.celery.broker import BrokerOptions, get_app
 from echomq.contrib.celery.control import run_command
 from echomq.contrib.celery.jobs import RawMessage, prepare_job, safe_name
+from echomq.errors import ValidationError
 from echomq.protocol import Drained
 
 __all__ = ["Channel", "Transport"]
@@ -176,6 +177,7 @@ def _find_celery(app: EchoMQ) -> Celery:
     """Return the Celery application that has this broker, which kombu does not pass on."""
     for celery in (candidates := internals.active_apps()):
         connection = celery.connection_for_write()
-        if "echomq" in str(connection.transport_cls) and get_app(connection) is app:
-            return celery
+        with suppress(ValidationError):  # Another application may have a URL such as `memory://`.
+            if "echomq" in str(connection.transport_cls) and get_app(connection) is app:
+                return celery
     return candidates[0]
