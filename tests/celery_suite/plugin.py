@@ -1,5 +1,6 @@
 """The pytest plugin for Celery's tests. It records the outcomes, and replaces the worker if the broker is echomq."""
 
+import gc
 import json
 import os
 import subprocess
@@ -25,6 +26,11 @@ def pytest_configure() -> None:
     worker.start_worker = _start_worker
     # After each test, Celery asks whether the worker is idle, and would wait a second for more replies than the one.
     Inspect.__init__ = partialmethod(Inspect.__init__, limit=1, timeout=WAIT_TIMEOUT_S)
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if "subscription" in item.name:  # Collecting the results of earlier tests would unsubscribe them meanwhile.
+        gc.collect()
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:

@@ -30,10 +30,11 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
 
 
 def _is_deterministic(item: pytest.Function) -> bool:
-    return not any(re.search(race, source) for source in _sources(item.function, set()) for race in _RACES)
+    sources = _sources(item.function, dict(vars(item.cls or object)), set())
+    return not any(re.search(race, source) for source in sources for race in _RACES)
 
 
-def _sources(function: Any, seen: set[object]) -> Iterator[str]:
+def _sources(function: Any, methods: dict[str, Any], seen: set[object]) -> Iterator[str]:
     """Yield the code of a function or task of the suite, and of those that it names."""
     function = inspect.unwrap(getattr(function, "run", function))
     if not hasattr(function, "__globals__") or not str(function.__module__).startswith("t.") or function in seen:
@@ -43,6 +44,6 @@ def _sources(function: Any, seen: set[object]) -> Iterator[str]:
     # This only skips a test on other result backends.
     source = re.sub(r"except NotImplementedError as \w+:\s+raise pytest\.skip.*", "", source)
     yield source
-    names = vars(function.__globals__.get("tasks", re)) | function.__globals__
+    names = methods | vars(function.__globals__.get("tasks", re)) | function.__globals__
     for word in names.keys() & re.findall(r"\w+", source):
-        yield from _sources(names[word], seen)
+        yield from _sources(names[word], methods, seen)
