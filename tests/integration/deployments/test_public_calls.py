@@ -18,7 +18,7 @@ BASE = QueueKeys(QUEUE, "tour").base
 # These never contact the server, or are covered by `async with app`.
 NOT_CALLED = {
     *("add_middleware", "cron", "discover", "every", "lifespan", "register_type", "task_by_name"),
-    *("history", "inspector", "jobs", "lanes", "schedules", "open", "close", "aclose"),
+    *("history", "inspector", "jobs", "lanes", "schedules", "shared", "open", "close", "aclose"),
     *("decode", "handle", "message", "options", "upgrade", "shard", "shard_count", "with_layout"),
     *("with_stored_shards", "workflows", "workflow_handle", "step"),
     "limits",
@@ -56,7 +56,7 @@ def test_tour_makes_every_public_call(expected: list[Outcome]) -> None:
         if not name.startswith("_")
     }
     assert EchoMQ in owners
-    assert len(owners) == 10
+    assert len(owners) == 11
     assert {(owner.__name__, name) for owner, name in public - called if name not in NOT_CALLED} == set()
 
 

@@ -53,7 +53,7 @@ class _Recorded:
 
         async def call(*args: Any, **kwargs: Any) -> Any:
             await asyncio.to_thread(self._tour.before_call)
-            if name in ("events", "list_all", "scan_backlog", "scan_dead", "scan_workflow"):
+            if name in ("events", "list_all", "scan_backlog", "scan_dead", "scan_workflow", "search"):
                 result = await _collect(method(*args, **kwargs))
             elif self._tour.is_sync:
                 result = await asyncio.to_thread(method, *args, **kwargs)
@@ -85,8 +85,8 @@ class Tour:
             _Recorded(self, getattr(app, prefix + name)(queue)) for name in ("jobs", "lanes", "schedules")
         )
         self.workflows = _Recorded(self, getattr(app, prefix + "workflows")(queue))
-        self.history, self.inspector = (
-            _Recorded(self, getattr(app, prefix + name)()) for name in ("history", "inspector")
+        self.history, self.inspector, self.shared = (
+            _Recorded(self, getattr(app, prefix + name)()) for name in ("history", "inspector", "shared")
         )
 
     async def run(self) -> list[Outcome]:
@@ -100,6 +100,7 @@ class Tour:
             await self._workflows()
             await self._shards()
             await self._events()
+            await self._shared_state()
         return self.outcomes
 
     async def _obliterate(self) -> None:
@@ -165,6 +166,7 @@ class Tour:
         await jobs.cancel(later)
         await jobs.browse("pending")
         await inspector.jobs(queue, "pending")
+        await inspector.search("order-7")
         revivals: tuple[Callable[[], Any], ...] = (
             lambda: jobs.reprocess(soon),
             lambda: jobs.reprocess_each([soon]),
@@ -309,6 +311,13 @@ class Tour:
         for call in (workflows.get, workflows.cancel, workflows.retry, workflows.delete):
             assert await call(workflow_id)
         await self._obliterate()
+
+    async def _shared_state(self) -> None:
+        await self.shared.add_markers("seen", ["a"])
+        assert list(await self.shared.get_markers("seen", ["a", "b"])) == ["a"]
+        assert await self.shared.reserve_token("api", "1/s") >= 0
+        await self.shared.campaign("boss", "a", ttl=3600)
+        assert (await self.shared.get_election("boss")).leader == "a"
 
     async def _shards(self) -> None:
         for client in (self.jobs, self.jobs.consumer, self.lanes, self.schedules, self.workflows):
