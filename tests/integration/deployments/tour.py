@@ -123,6 +123,7 @@ class Tour:
         await jobs.consumer.wake(wakeups=1)
         first = await jobs.consumer.claim(lease_ms=LEASE_MS)
         job_id, token = first.job_id, first.token
+        await jobs.consumer.reserve_start(job_id, token, held_ms=1)
         await jobs.consumer.mark_started([(job_id, token)])
         await jobs.consumer.extend(job_id, token, lease_ms=LEASE_MS)
         await jobs.consumer.extend_many([(job_id, token)], lease_ms=LEASE_MS)
