@@ -52,6 +52,7 @@ TIME_FIELDS = frozenset(
         b"created_at",
         b"finished_at",
         b"debounce_until",
+        b"until",
     }
 )
 """Hash fields that hold a timestamp."""
