@@ -57,6 +57,7 @@ def test_defaults_match_the_code() -> None:
         "on_commit": task.on_commit,
         "on_type_mismatch": "warn" if task.schema.is_lenient else "error",
         "record_start": task.records_start,
+        "outlive_lease": task.outlives_lease,
         "unique": task.unique,
     }
     expected = {name: repr(value).replace("'", '"') for name, value in defaults.items()}

@@ -59,6 +59,8 @@ class TaskDecorator:
         record_start: Whether the server must have recorded the start of an attempt before the task is called, as it
             always has with `max_attempts=1`. Later attempts can then rely on `Context.last_started_token`. For a
             prefetched process job, the record is only sent within 2 ms of the call.
+        outlive_lease: Whether a running attempt continues after its lease is lost, as one in a thread always does. Its
+            outcome is discarded, and another attempt may run beside it. Timeouts still apply.
         unique: True or a `Unique` to drop a job while an equivalent one exists. Defaults to False.
     """
 

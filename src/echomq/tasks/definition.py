@@ -120,6 +120,7 @@ class TaskOptions(TaskDefaults, total=False):
     version: int
     supplied: Sequence[str]
     record_start: bool
+    outlive_lease: bool
     unique: Unique | bool | None
 
 
@@ -310,6 +311,7 @@ class TaskDefinition:
     expires_in_ms: int | None
     history: HistoryMode = True
     records_start: bool = False
+    outlives_lease: bool = False
     encoding: Encoding
     schema: TaskSchema
     writer: EnvelopeWriter
@@ -397,6 +399,7 @@ def define_task(
         result_ttl_ms=result_ttl_ms if has_result or "result_ttl" in own else None,
         expires_in_ms=_optional_ms("expires_in", options.get("expires_in")),
         records_start=bool(options.get("record_start")),
+        outlives_lease=bool(options.get("outlive_lease")),
         history=_history_mode(options.get("history", True)),
         encoding=encoding,
         schema=TaskSchema(

@@ -508,6 +508,8 @@ class Executor:
         elif event is Event.TIME_OUT and job.interrupt_process is not None:
             if self._grace_ms(job):  # Otherwise the process is about to be killed, in the middle of its cleanup.
                 job.interrupt_process()
+        elif event is Event.LOSE_LEASE and job.has_started and job.request and job.request.definition.outlives_lease:
+            return
         elif job.asyncio_task is not None:  # A thread has no task, and cannot be interrupted.
             job.has_seen_stop = True
             job.asyncio_task.cancel(message)  # This also kills a task process.
