@@ -185,7 +185,8 @@ class JobRecord:
     @property
     def external_id(self) -> str | None:
         """The id under which another system knows the job. Only the jobs of Celery tasks have one: the task id."""
-        arguments = self.arguments if b"celery_id" in (self.payload or b"") else None
+        payload = self.payload or b""
+        arguments = self.arguments if b"celery_id" in payload or b"zlib" in payload else None
         return arguments["celery_id"] if arguments and is_celery_call(arguments) else None
 
     @property

@@ -9,10 +9,12 @@ from uuid import uuid4
 
 import pytest
 
-from echomq import Worker
+from echomq import EchoMQ, Worker
+from echomq.cli.permissions import Role
 from echomq.contrib.celery.jobs import decode_message
 from echomq.contrib.celery.revocation import Revocations
 from echomq.dashboard import REDACTED, Dashboard
+from tests.support.acl import role_rules
 from tests.support.celery import CeleryProject, celery_project
 from tests.support.cli import cli
 from tests.support.servers import RealServer
@@ -106,3 +108,23 @@ async def test_cli_finds_a_completed_task(project: CeleryProject, server: RealSe
     assert (shown.data["task"], shown.data["state"], shown.data["celery_id"]) == ("export", "completed", "order-7")
     assert shown.data["arguments"] == "*=['<hidden>'], year=2024"
     assert "hunter2" not in shown.stdout
+
+
+def test_cli_hides_the_message_of_a_compressed_job(project: CeleryProject, server: RealServer) -> None:
+    with EchoMQ(server.url, task_defaults={"compression": "zlib"}) as mq:
+        project.celery.conf.broker_transport_options = {"app": mq}
+        task_id = project.celery.send_task("export", ("hunter2" * 200,), argsrepr="(<hidden>,)").id
+    job_id = project.mq.inspector().jobs("celery", "pending").jobs[0].record.job_id
+    shown = cli(f"job show {job_id} --json --url {server.url}")
+    assert "hunter2" not in shown.stdout
+    assert shown.data["celery_id"] == task_id
+
+
+def test_producer_that_is_limited_to_its_queue_can_revoke(project: CeleryProject, server: RealServer) -> None:
+    project.mq.task_by_name("export", queue="other").enqueue()
+    server.execute("ACL", "SETUSER", "web", *role_rules(Role.PRODUCER, queues=["celery"]))
+    with EchoMQ(server.url, credentials=lambda: ("web", "secret")) as mq:
+        project.celery.conf.broker_transport_options = {"app": mq}
+        result = project.celery.send_task("export")
+        result.revoke(terminate=True)
+        assert result.state == "REVOKED"

@@ -8,6 +8,7 @@ call that sets it outwaits those caches, so no revoked task starts once a call h
 import math
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from signal import SIGTERM
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ from kombu.utils.functional import maybe_list
 from echomq import Context, EchoMQ
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.jobs import RawMessage, decode_message, encode_message, list_jobs
+from echomq.errors import NoPermissionError
 from echomq.protocol import Cancelled
 from echomq.tasks import JobRecord
 
@@ -49,11 +51,12 @@ def termination_signal(reason: str) -> int:
 
 
 def active_jobs(app: EchoMQ) -> Iterator[tuple[JobRecord, RawMessage]]:
-    """Yield the Celery tasks that workers have claimed."""
+    """Yield the Celery tasks that workers have claimed from the queues that this user can access."""
     for queue in app.inspector().queues():
         # Renewing a lease moves a job to the end of this order, so none is missed.
-        for job in list_jobs(app, queue, "active", limit=1000):
-            yield job.record, decode_message(job.record.arguments or {})
+        with suppress(NoPermissionError):
+            for job in list_jobs(app, queue, "active", limit=1000):
+                yield job.record, decode_message(job.record.arguments or {})
 
 
 class Revocations:
