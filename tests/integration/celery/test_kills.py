@@ -7,7 +7,7 @@ import pytest
 from celery import chord
 
 from tests.support.celery import CeleryProject, celery_project
-from tests.support.servers import valkey_server
+from tests.support.servers import RealServer, valkey_server
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.slow
@@ -57,3 +57,17 @@ def test_chord_ends_if_its_last_member_is_killed_while_sending_the_body(project:
     with project.worker(target="crashes:app", worker_concurrency=1, task_publish_retry=False):
         assert result.get(WAIT_TIMEOUT_S) == 3
     assert project.events(result.id) == ["publish", "publish"]
+
+
+def test_counted_member_that_is_redelivered_does_not_send_the_body_again(server: RealServer) -> None:
+    backend = f"tests.integration.celery.project.shop_backend:CountingBackend+{server.url}"
+    with celery_project(server, result_backend=backend) as project:
+        signature = project.celery.signature
+        members = [signature("member"), signature("shop.add", (1, 1), queue="idle")]
+        chord(members, signature("shop.total"), app=project.celery).delay()
+        with project.worker(target="crashes:app", broker_transport_options={"app": "shop:mq", "at_least_once": True}):
+            history = project.mq.history()
+            wait_until(lambda: history.completed("celery", task="member").jobs)
+        # A `celery.chord_unlock` task would send the body once the other member has finished, as would the counter.
+        assert not any(project.mq.jobs("celery").counts(["pending", "active", "schedule"]).by_name.values())
+        assert [(job.task, job.attempt_count) for job in history.completed("celery").jobs] == [("member", 2)]

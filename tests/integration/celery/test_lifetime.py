@@ -8,7 +8,7 @@ from celery import chord
 from celery.exceptions import WorkerLostError
 
 from tests.support.celery import CeleryProject, celery_project
-from tests.support.servers import RealServer
+from tests.support.servers import RealServer, valkey_server
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.slow
@@ -84,3 +84,19 @@ def test_at_least_once_and_a_retried_member_of_a_chord_with_a_counter(server: Re
         server.execute("RPUSH", f"events:{waiting.id}:go", "go")
         assert result.get(WAIT_TIMEOUT_S, interval=0.05) == 5
         assert project.events("counter") == ["counted"] * 3
+
+
+def test_running_tasks_finish_although_the_broker_has_lost_their_jobs(server: RealServer) -> None:
+    with (
+        valkey_server() as broker,
+        celery_project(server, broker_url=broker.url, events_url=server.url) as project,
+        project.worker("--lease=3") as worker,
+    ):
+        results = [project.celery.send_task(f"shop.{name}", ("wait",)) for name in ("misbehave", "late")]
+        wait_until(lambda: all(project.events(result.id) for result in results))
+        broker.restart()
+        wait_until(lambda: worker.log.count("Job lease lost") == len(results))
+        for result in results:
+            server.execute("RPUSH", f"events:{result.id}:go", "go")
+            assert result.get(WAIT_TIMEOUT_S) is True
+        assert project.call("shop.add", 2, 3) == 5

@@ -83,6 +83,7 @@ class Runner(Middleware):
 
     def register(self, queue: str, executor: Literal["process", "thread"]) -> None:
         """Define an echomq task for each Celery task, overriding the `task_defaults` that Celery has settings for."""
+        cancels_late_tasks = self._celery.conf.worker_cancel_long_running_tasks_on_connection_loss
         for name, task in self._celery.tasks.items():
             _RUNNERS[safe_name(name)] = self
             if not task.acks_late and not task.rate_limit:  # A rate limit can still defer it.
@@ -96,6 +97,7 @@ class Runner(Middleware):
                 hard_timeout=task.time_limit or None,
                 never_retry=(),
                 record_start=name in self._recorded_by_worker,
+                outlive_lease=not (task.acks_late and cancels_late_tasks),
                 retry_strategy=partial(_redeliver_or_fail, task),
             )(_run)
         self._app.add_middleware(self)
@@ -135,8 +137,8 @@ class Runner(Middleware):
             raise TaskProcessExitedError(f"it raised {error!r}") from error
         if requeues:
             ctx.snooze(0)
-        if state in (states.RETRY, states.IGNORED) and not request.task.acks_late:
-            with suppress(EchoMQError):  # Another job may carry on under the same id, which must not look lost.
+        if _must_record_end(request, state):
+            with suppress(EchoMQError):
                 ctx.checkpoint(_FINISHED)
         if state in (states.FAILURE, states.REJECTED):
             if isinstance(failure, EchoMQError | ControlFlow):  # It would be mistaken for the worker's own.
@@ -201,6 +203,14 @@ class Runner(Middleware):
         envelope["headers"] = {**envelope.get("headers", {}), _DIED_AT_HEADER: str(ctx.token)}
         with suppress(EchoMQError):  # The job would then have to be retried twice.
             self._app.jobs(ctx.queue).update_data(ctx.job_id, codec.encode(envelope))
+
+
+def _must_record_end(request: Request, state: str) -> bool:
+    """Return whether a redelivery would do harm if the worker died before it has acknowledged the job."""
+    if state == states.SUCCESS:  # A plain counter does not show whether it includes this member.
+        return bool(request.chord) and not internals.counts_chord_members_once(request.task.backend)
+    # Another job may carry on under the same id, which must not look lost.
+    return state in (states.RETRY, states.IGNORED) and not request.task.acks_late
 
 
 def _as_reported(error: BaseException) -> BaseException:

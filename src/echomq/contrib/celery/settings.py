@@ -26,6 +26,7 @@ SUPPORTED: Final = frozenset(
     worker_disable_prefetch worker_disable_rate_limits worker_deduplicate_successful_tasks
     worker_hijack_root_logger worker_log_color worker_log_datefmt worker_log_format worker_task_log_datefmt
     worker_task_log_format worker_redirect_stdouts worker_redirect_stdouts_level control_exchange
+    worker_cancel_long_running_tasks_on_connection_loss
     """.split()  # noqa: SIM905 - a list would take 27 lines
 )
 
@@ -233,9 +234,8 @@ LIMITATIONS: Final = (
     _changed("worker_state_db", "Not needed: revocations are stored on the server."),
     _changed(
         "broker_connection_retry broker_connection_retry_on_startup broker_connection_max_retries"
-        " broker_channel_error_retry broker_failover_strategy broker_heartbeat broker_heartbeat_checkrate"
-        " worker_cancel_long_running_tasks_on_connection_loss",
-        "Not needed: workers always reconnect, and stop a task whose lease has expired.",
+        " broker_channel_error_retry broker_failover_strategy broker_heartbeat broker_heartbeat_checkrate",
+        "Not needed: workers always reconnect.",
     ),
     _changed(
         "broker_login_method broker_native_delayed_delivery_queue_type worker_detect_quorum_queues control_queue_ttl"

@@ -31,6 +31,7 @@ __all__ = ["CeleryAdapter"]
 _LOG: Final = logging.getLogger("echomq.celery")
 _STARTUP_VARIABLE: Final = "ECHOMQ_CELERY_STARTUP"
 _WARM_SHUTDOWN_TIMEOUT: Final = timedelta(days=7)  # Celery waits for running tasks without a limit.
+_FAILOVER_GRACE: Final = timedelta(minutes=15)  # Celery's tasks are not affected by an outage of the broker.
 _HEARTBEAT_INTERVAL_S: Final = 2.0
 
 
@@ -184,6 +185,8 @@ class CeleryAdapter:
             "max_prefetch": 0 if conf.worker_disable_prefetch else command.options.max_prefetch,
             "shutdown_timeout": _WARM_SHUTDOWN_TIMEOUT.total_seconds(),
         }
+        if self.options.app is None:  # Native tasks may rely on being stopped when their lease expires.
+            configured["failover_grace"] = _FAILOVER_GRACE.total_seconds()
         defaults = {name: value for name, value in configured.items() if name not in command.explicit}
         return replace(command.options, name=self.hostname, **defaults)
 

@@ -2,10 +2,12 @@
 
 import os
 import signal
+from contextlib import contextmanager
 
 from celery import signals
 
-from shop import app, record
+from echomq import Middleware
+from shop import app, mq, record
 
 
 @app.task(name="step")
@@ -19,6 +21,22 @@ def step(number, blocks=False):
 @app.task(name="fatal_total")
 def fatal_total(numbers):
     return sum(numbers)
+
+
+@app.task(name="member")
+def member():
+    return 1
+
+
+class DieBeforeAcknowledging(Middleware):
+    @contextmanager
+    def around(self, ctx):
+        yield
+        if ctx.task == "member" and ctx.attempt == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+mq.add_middleware(DieBeforeAcknowledging())
 
 
 @signals.before_task_publish.connect(sender="fatal_total")
