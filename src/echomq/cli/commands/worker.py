@@ -50,6 +50,8 @@ def worker(
     queues: Annotated[
         str | None,
         typer.Option(
+            "--queues",
+            "-Q",
             envvar="ECHOMQ_QUEUES",
             metavar="NAME[:WEIGHT],...",
             help="Queues to consume, with optional weights. Defaults to the queues that tasks declare.",
@@ -68,7 +70,8 @@ def worker(
         typer.Option(envvar="ECHOMQ_NAME", help="Name in the worker registry. For Celery, the node name."),
     ] = None,
     concurrency: Annotated[
-        int, typer.Option(envvar="ECHOMQ_CONCURRENCY", help="Maximum concurrent jobs per process.")
+        int,
+        typer.Option("--concurrency", "-c", envvar="ECHOMQ_CONCURRENCY", help="Maximum concurrent jobs per process."),
     ] = _DEFAULTS.concurrency,
     max_prefetch: Annotated[
         int,
@@ -235,7 +238,8 @@ def worker(
         typer.Option(envvar="ECHOMQ_LOG_FORMAT", help="Log format. Use `none` to configure logging yourself."),
     ] = LogFormat.TEXT,
     log_level: Annotated[
-        str, typer.Option(envvar="ECHOMQ_LOG_LEVEL", help=f"Minimum log level: {', '.join(LEVELS)}.")
+        str,
+        typer.Option("--log-level", "-l", envvar="ECHOMQ_LOG_LEVEL", help=f"Minimum log level: {', '.join(LEVELS)}."),
     ] = "info",
     log_completed: Annotated[bool, typer.Option(envvar="ECHOMQ_LOG_COMPLETED", help="Log every completed job.")] = True,
     _url: Annotated[str | None, typer.Option("--url", hidden=True, is_eager=True, callback=_reject_url)] = None,
@@ -285,7 +289,7 @@ def worker(
         metrics_port=metrics_port,
         metrics_host=metrics_host,
         log_format=log_format,
-        log_level=log_level,
+        log_level=log_level.lower(),
         log_completed=log_completed,
     )
     if single_process:
