@@ -18,25 +18,25 @@ def test_nothing_is_kept_without_a_subscription(case: Case) -> None:
 
 
 def test_each_discard_is_taken_once_and_in_order(case: Case) -> None:
-    case.given(case.seed().pending(J1).pending(J2))
+    case.given(case.seed().pending(J1, payload=b"one").pending(J2, payload=b"t\0o"))
     case.body.run(take_notices(case.keys, BOTH, limit=0))
     case.body.run(cancel(case.keys, J1, reason="x" * 300))
-    case.body.run(cancel(case.keys, J2))
+    case.body.run(cancel(case.keys, J2, reason="a\0b"))
     taken = [case.body.run(take_notices(case.keys, BOTH, limit=limit)) for limit in (0, 1, 1, 1)]
     assert [(notices.discards, notices.more) for notices in taken] == [
         ((), True),
-        ((DiscardNotice(J1, DiscardReason.CANCELLED, "x" * 256),), True),
-        ((DiscardNotice(J2, DiscardReason.CANCELLED),), False),
+        ((DiscardNotice(J1, DiscardReason.CANCELLED, "x" * 256, b"one"),), True),
+        ((DiscardNotice(J2, DiscardReason.CANCELLED, "a", b"t\0o"),), False),
         ((), False),
     ]
 
 
 def test_full_list_drops_the_oldest_discard(case: Case) -> None:
     key = case.keys.base + b"notices:discards"
-    case.given(case.seed().pending(J1).list_items(key, b"oldest", *[b"x"] * 99_999))
+    case.given(case.seed().pending(J1, payload=b"p").list_items(key, b"oldest", *[b"x"] * 99_999))
     case.body.run(take_notices(case.keys, BOTH, limit=0))
     case.body.run(cancel(case.keys, J1))
-    assert case.body.dump()[key].value == (*[b"x"] * 99_999, f"{J1}\0cancelled\0".encode())
+    assert case.body.dump()[key].value == (*[b"x"] * 99_999, f"{J1}\0cancelled\0\0p".encode())
 
 
 def test_corrupt_list_does_not_keep_a_job_from_being_cancelled(case: Case) -> None:

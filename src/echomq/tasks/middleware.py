@@ -71,12 +71,14 @@ class DiscardedJob(msgspec.Struct, frozen=True):
         detail: The reason given for a cancellation, the id of the job that a duplicate or superseded job yielded to, or
             the error of a failed send. May be empty.
         ctx: The context of the attempt, if a worker had claimed the job.
+        payload: The stored payload of a job without a `ctx` that was cancelled or removed by its id.
     """
 
     job_id: JobId
     reason: DiscardReason
     detail: str = ""
     ctx: Context | None = None
+    payload: bytes | None = None
 
 
 class EnqueueRequest:

@@ -41,7 +41,7 @@ if #reason > 4096 then
   return redis.error_reply('ERR the reason has ' .. #reason .. ' bytes and the limit is 4096')
 end
 local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'lock', 'parent', 'parent_queue', 'parent_policy',
-  'watchers')
+  'watchers', 'payload')
 if row.err and is_wrong_type(row) then
   return corrupt_row_error(id)
 end
@@ -77,7 +77,7 @@ end
 release_key(base, id)
 abandon_workflow(base, job_key)
 delete_job(job_key)
-add_discard(base, id, 'cancelled', reason)
+add_discard(base, id, 'cancelled', reason, row[8])
 if parent and parent.key ~= job_key then
   child_died(base, parent, id, row[6] == 'id' and 'id' or 'fp', 'cancelled: ' .. reason, now_ms())
 end

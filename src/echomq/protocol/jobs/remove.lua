@@ -35,7 +35,7 @@
 
 local call, pcall = redis.call, redis.pcall
 local result_key = job_key .. ':result'
-local row = pcall('HMGET', job_key, 'group', 'lock', 'watchers', 'attempts', 'state')
+local row = pcall('HMGET', job_key, 'group', 'lock', 'watchers', 'attempts', 'state', 'payload')
 local corrupt = row.err and is_wrong_type(row)
 local leased_until = call('ZSCORE', active_key, id)
 local owns_dedup
@@ -89,7 +89,7 @@ abandon_workflow(base, job_key)
 delete_job(job_key)
 call('DEL', result_key)
 if corrupt or (row[4] and row[5] ~= 'dead') then
-  add_discard(base, id, 'removed')
+  add_discard(base, id, 'removed', '', row[6])
 end
 if not corrupt and row[4] and row[3] then
   notify_watchers(base, row[3], 'removed', id)

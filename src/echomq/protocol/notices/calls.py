@@ -30,7 +30,8 @@ def _decode_notices(reply: Reply) -> Notices:
 def _decode_discard(entry: Reply) -> DiscardNotice | None:
     """Return None for an entry that this version cannot read, which must not cost the others."""
     try:
-        job_id, reason, detail = decode_bytes(entry).split(b"\0", 2)
-        return DiscardNotice(decode_job_id(job_id), DiscardReason(reason.decode()), detail.decode("utf-8", "ignore"))
+        job_id, reason, detail, *payload = decode_bytes(entry).split(b"\0", 3)
+        text = detail.decode("utf-8", "ignore")
+        return DiscardNotice(decode_job_id(job_id), DiscardReason(reason.decode()), text, *payload)
     except ValueError:
         return None

@@ -41,11 +41,17 @@ class Subscription(Struct, frozen=True, kw_only=True):
 
 
 class DiscardNotice(Struct, frozen=True, gc=False):
-    """A job that the server has deleted or will never create. `detail` is the reason for a cancellation."""
+    """A job that the server has deleted or will never create.
+
+    Attributes:
+        detail: The reason for a cancellation.
+        payload: The payload of a job that `cancel` or `remove` has deleted.
+    """
 
     job_id: JobId
     reason: DiscardReason
     detail: str = ""
+    payload: bytes | None = None
 
 
 class Notices(Struct, frozen=True):

@@ -64,7 +64,7 @@ class NoticeReader:
             if notices.more:
                 settled = 0
             calls: list[Callable[[], None]] = [partial(self._release_tick, job_id) for job_id in notices.ticks]
-            discarded = [DiscardedJob(notice.job_id, notice.reason, notice.detail) for notice in notices.discards]
+            discarded = [DiscardedJob(it.job_id, it.reason, it.detail, payload=it.payload) for it in notices.discards]
             calls += [partial(self._middleware.run_discard_hooks, job) for job in discarded]
             if calls:
                 await self._hooks.run_in_thread(calls)
