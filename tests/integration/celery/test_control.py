@@ -12,6 +12,9 @@ import pytest
 from celery import chain, chord
 from celery.exceptions import ChordError, TaskRevokedError
 
+from echomq import JobId
+from echomq.contrib.celery.revocation import EXPORTED
+from echomq.protocol.notices.records import Subscription
 from tests.support.celery import PROJECT, CeleryProject, celery_project
 from tests.support.servers import RealServer
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
@@ -66,6 +69,32 @@ def test_revoked_stamp_fails_the_chord_once(project: CeleryProject) -> None:
     project.mq.jobs("celery").reprocess(job.job_id)
     wait_until(lambda: project.wait_for_dead(revoked.id).attempt_count == 2 and project.events(other.id))
     assert (project.events(revoked.id), project.events(other.id)) == ([DISCARDED], ["started"])
+
+
+def waiting_job_id(project: CeleryProject, task_id: str) -> JobId:
+    jobs = project.mq.inspector().jobs("celery", "scheduled").jobs
+    return next(job.record.job_id for job in jobs if job.record.external_id == task_id)
+
+
+@pytest.mark.parametrize("action", ["cancel", "remove"])
+def test_deleting_a_waiting_job_revokes_its_task(project: CeleryProject, action: str) -> None:
+    deleted, jobs = signature(project, "mark").set(countdown=3600), project.mq.jobs("celery")
+    result = chord([deleted, signature(project, "mark")], signature(project, "mark"), app=project.celery).delay()
+    jobs.subscribe_to_notices(Subscription(discards=True))  # The worker may have only just started.
+    getattr(jobs, action)(waiting_job_id(project, deleted.id))
+    assert reports(project, deleted.id) == [DISCARDED]
+    assert project.celery.AsyncResult(deleted.id).state == "REVOKED"
+    wait_until(result.failed)
+
+
+def test_cancelling_revokes_an_unknown_task_but_exporting_does_not(project: CeleryProject) -> None:
+    exported, unknown = (project.celery.send_task(name, countdown=3600) for name in ("tenants.mark", "gone"))
+    jobs = project.mq.jobs("celery")
+    jobs.subscribe_to_notices(Subscription(discards=True))
+    jobs.cancel(waiting_job_id(project, exported.id), reason=EXPORTED)
+    jobs.cancel(waiting_job_id(project, unknown.id))
+    wait_until(lambda: unknown.state == "REVOKED")
+    assert (exported.state, project.events(exported.id)) == ("PENDING", [])
 
 
 def test_busy_worker_is_inspected_and_its_tasks_are_terminated(project: CeleryProject) -> None:

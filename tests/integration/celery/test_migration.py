@@ -18,6 +18,8 @@ from celery import Celery
 
 from echomq import EchoMQ
 from echomq.client import Jobs, ListedJob
+from echomq.contrib.celery.revocation import EXPORTED
+from echomq.protocol.notices.records import Subscription
 from tests.support.celery import PROJECT, CeleryProject, celery_project
 from tests.support.cli import cli
 from tests.support.servers import RealServer, valkey_server
@@ -128,7 +130,10 @@ def test_export_leaves_active_and_revoked_jobs(brokers: Brokers) -> None:
         brokers.project.celery.send_task("shop.add", task_id=task_id)
     brokers.mq.jobs("celery").consumer.claim(lease_ms=60_000)
     brokers.project.celery.control.revoke("revoked")
+    jobs, subscription = brokers.mq.jobs("celery"), Subscription(discards=True)
+    jobs.subscribe_to_notices(subscription)
     assert cli("celery export proj:app --yes --json").data["queues"][0]["left"] == 2
+    assert [notice.detail for notice in jobs.take_notices(subscription, limit=9).discards] == [EXPORTED]
     assert [message.headers["id"] for message in brokers.receive()] == ["waiting"]
 
 
@@ -156,14 +161,14 @@ def test_export_restores_the_messages(brokers: Brokers) -> None:
 def test_export_that_fails_after_a_copy_does_not_duplicate_it(
     brokers: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def interrupt(*_: object) -> None:
+    def interrupt(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
 
     for number in range(205):  # More than one page of each.
         brokers.project.celery.send_task("shop.add", headers={"echomq_lane": f"tenant-{number % 3}"})
         brokers.project.celery.send_task("shop.add", eta=NEXT_WEEK)
     with monkeypatch.context() as patch:
-        patch.setattr(Jobs, "remove", interrupt)
+        patch.setattr(Jobs, "cancel", interrupt)
         cli("celery export proj:app --yes", code=130)
     cli("celery export proj:app --yes")
     assert (len(brokers.receive()), brokers.jobs("pending")) == (410, [])

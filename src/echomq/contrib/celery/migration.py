@@ -29,7 +29,7 @@ from echomq.contrib.celery.jobs import (
     prepare_job,
     safe_name,
 )
-from echomq.contrib.celery.revocation import Revocations
+from echomq.contrib.celery.revocation import EXPORTED, Revocations
 from echomq.errors import InvalidOptionError, ValidationError
 
 __all__ = ["Migration", "Move", "find_app"]
@@ -179,4 +179,4 @@ class Migration:
         marker = f"{self._broker.prefix}echomq.exported.{job.job_id}"
         key = self._broker.list_key(queue, message)
         self._broker.client.eval(_PUSH_ONCE, 2, marker, key, json.dumps(message), _REMEMBER_S)
-        self.app.jobs(job.queue).remove(job.job_id)
+        self.app.jobs(job.queue).cancel(job.job_id, reason=EXPORTED)

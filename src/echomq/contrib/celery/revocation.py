@@ -15,14 +15,16 @@ from typing import Any, Final
 from celery import states
 from kombu.utils.functional import maybe_list
 
-from echomq import Context, EchoMQ
+from echomq import Context, EchoMQ, JobId
 from echomq.contrib.celery import internals
-from echomq.contrib.celery.jobs import RawMessage, decode_message, encode_message, list_jobs
+from echomq.contrib.celery.jobs import RawMessage, decode_message, list_jobs
 from echomq.errors import NoPermissionError
-from echomq.protocol import Cancelled
 from echomq.tasks import JobRecord
 
-__all__ = ["Revocations", "active_jobs", "id_markers", "stamp_markers", "termination_signal"]
+__all__ = ["EXPORTED", "Revocations", "active_jobs", "id_markers", "stamp_markers", "termination_signal"]
+
+EXPORTED: Final = "exported to another broker"
+"""The reason for a cancellation that does not revoke the task."""
 
 _REVOKED: Final = "celery.revoked"
 _REPORTED: Final = "celery.revoked.reported"
@@ -82,10 +84,7 @@ class Revocations:
             if wanted.isdisjoint(_markers_of(message)):
                 continue
             terminated.add(message["headers"]["id"])
-            if isinstance(self._app.jobs(job.queue).cancel(job.job_id, reason=f"{_TERMINATED}{signal}"), Cancelled):
-                # It had just returned to its queue. Its chord still needs a worker to discard it.
-                task = self._app.task_by_name(job.task or "", queue=job.queue)
-                task.options(on_commit=False).enqueue(**encode_message(message))
+            self._app.jobs(job.queue).cancel(job.job_id, reason=f"{_TERMINATED}{signal}")
         return terminated
 
     def is_revoked(self, job: Context | JobRecord, message: RawMessage) -> bool:
@@ -100,13 +99,14 @@ class Revocations:
             return False
         return any(age <= max_age for age in self._shared.get_markers(_REVOKED, _markers_of(message)).values())
 
-    def report(self, ctx: Context, request: Any, *, signal: int | None = None) -> None:
+    def report(self, job_id: JobId, request: Any, *, signal: int | None = None, may_have_run: bool = False) -> None:
         """Tell the result backend, the chord and `task_revoked`, unless that has been done for this job."""
-        job = [str(ctx.job_id)]
+        job = [str(job_id)]
         if self._shared.get_markers(_REPORTED, job):
             return
-        # A task can finish while it is being terminated, and a thread always does.
-        if signal is None or internals.stored_state(request, request.id) not in (states.SUCCESS, states.FAILURE):
+        # A task can finish while it is being terminated, and a thread always does. One that has failed and was
+        # retried from the dashboard has been counted by its chord.
+        if not may_have_run or internals.stored_state(request, request.id) not in (states.SUCCESS, states.FAILURE):
             internals.report_revoked(request, signal)
         self._shared.add_markers(_REPORTED, job)
 

@@ -40,7 +40,7 @@ from echomq.contrib.celery import internals
 from echomq.contrib.celery.internals import Request
 from echomq.contrib.celery.jobs import RawMessage, decode_message, read_message, safe_name
 from echomq.contrib.celery.limits import wait_for_turn
-from echomq.contrib.celery.revocation import Revocations, termination_signal
+from echomq.contrib.celery.revocation import EXPORTED, Revocations, termination_signal
 from echomq.errors import TaskProcessExitedError, UnknownTaskError
 from echomq.tasks import ControlFlow
 
@@ -148,7 +148,7 @@ class Runner(Middleware):
     def _admit(self, ctx: Context, raw: RawMessage, request: Request) -> None:
         """Raise unless the task may start now."""
         if self._revocations.is_revoked(ctx, raw):
-            self._revocations.report(ctx, request)
+            self._revocations.report(ctx.job_id, request)
             raise _as_reported(Fail("cancelled: revoked"))  # The prefix keeps bulk retries from reviving it.
         if request.task.rate_limit and not self._celery.conf.worker_disable_rate_limits:
             wait_for_turn(self._app, ctx, f"{ctx.task}{self._rate_scope}", request.task.rate_limit)
@@ -186,10 +186,20 @@ class Runner(Middleware):
             _report_failure(request, error)
 
     def on_discard(self, job: DiscardedJob) -> None:
-        """Report a task that was terminated, and let an operator retry it."""
-        if job.ctx is not None and job.ctx.task in _RUNNERS:
+        """Report a task that was terminated, cancelled or deleted as revoked. An operator can retry the first kind."""
+        if (raw := read_message(job.ctx.payload if job.ctx else job.payload)) is None:
+            return
+        if job.ctx is not None:
             self._record_death(job.ctx)
-            self._revocations.report(job.ctx, self.build_request(job.ctx), signal=termination_signal(job.detail))
+        if job.detail == EXPORTED:
+            return
+        try:
+            request = internals.build_request(self._celery, raw, self._worker.hostname, self._accept)
+        except (NotRegistered, ContentDisallowed, DecodeError):
+            self._celery.backend.mark_as_revoked(raw["headers"]["id"], "revoked")
+        else:
+            number = termination_signal(job.detail) if job.ctx else None
+            self._revocations.report(job.job_id, request, signal=number, may_have_run=True)
 
     def after_hooks(self) -> None:
         """Close the database connections that a result backend or a receiver has opened in the hook's thread."""
