@@ -8,6 +8,7 @@
 #   make test-postgres run the Django tests that need PostgreSQL, which must be installed
 #   make test-prometheus run the tests that need Prometheus and promtool, which must be installed
 #   make test-celery   run Celery's own task and canvas tests on echomq and on stock Celery (ARGS=--deterministic)
+#   make test-old-celery run our Celery tests on an older Celery (CELERY=5.4)
 #   make test-django6  run the Django tests on Django 6 (needs PostgreSQL, and finds or installs Python 3.12+)
 #   make test-all      run every test, including extended ones, on every server version, then fuzz
 #   make chaos         kill, freeze, partition and reshard real deployments under load (ARGS=--help)
@@ -24,6 +25,7 @@ PYTHON ?= $(shell for v in 3.11 3.12 3.13 3.14 3; do command -v python$$v && bre
 VENV ?= .venv
 SECONDS ?= 120
 FLUSH_HZ ?= 10
+CELERY ?= 5.4
 BIN := $(VENV)/bin
 SOURCES := $(shell find src module/src -not -path '*/__pycache__*' -not -path '*/static/vendor/*' -type f)
 CODE := src tests tools bench examples hatch_build.py
@@ -35,7 +37,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* `getconf _NPROCESSORS_ONLN`)
 
-.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-prometheus test-celery test-django6 test-all chaos soak fuzz coverage docs dist generate bench bench-page clean
+.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-prometheus test-celery test-old-celery test-django6 test-all chaos soak fuzz coverage docs dist generate bench bench-page clean
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
@@ -76,6 +78,12 @@ test-prometheus: $(DEV)
 
 test-celery: $(DEV) $(VENV)/group-celery-suite
 	@$(BIN)/python -m tests.celery_suite $(ARGS)
+
+# The older packages shadow the installed ones, also in the workers that the tests start.
+test-old-celery: $(DEV)
+	$(BIN)/pip install --quiet --upgrade --no-deps --target build/celery-$(CELERY) \
+		'celery==$(CELERY).*' 'kombu==$(CELERY).*' 'billiard==4.2.*'
+	PYTHONPATH="$(abspath build/celery-$(CELERY))" $(BIN)/python $(PYTEST) tests/integration/celery $(ARGS)
 
 # Django 6 needs a newer Python than echomq does, so it has its own environment.
 test-django6:

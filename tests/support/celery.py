@@ -96,7 +96,7 @@ class CeleryProject:
         environ = {
             **os.environ,
             "CELERY_SETTINGS": json.dumps(self.settings | settings),
-            "PYTHONPATH": str(PROJECT.parents[3]),
+            "PYTHONPATH": os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(PROJECT.parents[3])])),
         }
         command = [sys.executable, "-m", "echomq", "worker", target, *flags]
         with (

@@ -210,7 +210,9 @@ def test_quiet_celery_beat_joins_with_its_first_task(
     project: CeleryProject, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TRIGGER", str(tmp_path / "trigger"))
-    project.settings["beat_schedule"] = {"often": {"task": "elsewhere", "schedule": 0.1, "options": {"queue": "ticks"}}}
+    # Before Celery 5.7, an entry that is never due hides those with a longer interval, and `OnTouch` has 50 ms.
+    entry = {"task": "elsewhere", "schedule": 0.02, "options": {"queue": "ticks"}}
+    project.settings["beat_schedule"] = {"often": entry}
     with celery_beat(project, tmp_path, "--quiet"):
         wait_until(lambda: project.mq.jobs("ticks").counts()["pending"])
         assert project.mq.shared().get_election("celery-beat.shop").state

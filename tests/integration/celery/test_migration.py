@@ -175,6 +175,7 @@ def test_export_that_fails_after_a_copy_does_not_duplicate_it(
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Call to 'get_connection':DeprecationWarning")  # kombu 5.4 with a newer redis-py.
 def test_killed_import_and_the_way_back_run_each_task(brokers: Brokers, server: RealServer) -> None:
     project = brokers.project
     environ = {**os.environ, "CELERY_SETTINGS": json.dumps(project.settings)}

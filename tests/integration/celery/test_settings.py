@@ -48,7 +48,7 @@ def test_unsupported_code_is_found() -> None:
 
 def test_every_broker_and_worker_setting_is_supported_or_reported() -> None:
     names = {name for name in SETTING_DEFAULTS if name.startswith(("broker_", "worker_", "event_", "control_"))}
-    assert names - {name for row in LIMITATIONS for name in row.settings} == SUPPORTED
+    assert names - {name for row in LIMITATIONS for name in row.settings} == SUPPORTED & names
 
 
 def test_documentation_lists_the_limitations() -> None:

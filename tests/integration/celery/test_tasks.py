@@ -5,7 +5,7 @@ from datetime import date
 from typing import Any
 
 import pytest
-from celery import chord
+from celery import VERSION, chord
 from celery.exceptions import Reject, SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from kombu.exceptions import ContentDisallowed
 
@@ -14,6 +14,8 @@ from tests.support.servers import RealServer
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.slow
+
+SINCE_5_7 = pytest.mark.skipif(VERSION < (5, 7), reason="Celery has this feature since 5.7")
 
 
 @pytest.fixture(scope="module")
@@ -87,7 +89,7 @@ def test_soft_limit_is_raised_in_the_task(project: CeleryProject) -> None:
         ("misbehave", "kill", {}, WorkerLostError, 1),
         ("late", "exit", {}, WorkerLostError, 1),
         ("forbidden", "error", {}, PermissionError, 0),
-        ("late", "reject", {}, Reject, 1),
+        pytest.param("late", "reject", {}, Reject, 1, marks=SINCE_5_7),
         ("redelivered", "kill", {}, WorkerLostError, 3),
     ],
 )
@@ -111,7 +113,13 @@ def test_custom_request_sees_the_hard_limit_of_its_task(project: CeleryProject) 
 
 @pytest.mark.parametrize(
     ("name", "how"),
-    [("misbehave", "retry"), ("late", "requeue"), ("redelivered", "kill"), ("unacked", "hang"), ("retried", "exit")],
+    [
+        ("misbehave", "retry"),
+        ("late", "requeue"),
+        ("redelivered", "kill"),
+        ("unacked", "hang"),
+        pytest.param("retried", "exit", marks=SINCE_5_7),
+    ],
 )
 def test_task_runs_again_without_a_failure(project: CeleryProject, name: str, how: str) -> None:
     result = send(project, name, how, 1)

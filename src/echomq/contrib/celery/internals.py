@@ -15,15 +15,14 @@ from time import monotonic
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
-from celery import Celery, Task, _state, platforms, signals
+from celery import VERSION, Celery, Task, _state, platforms, signals
 from celery.app import trace
 from celery.app.defaults import DEFAULTS as SETTING_DEFAULTS
 from celery.beat import ScheduleEntry, Scheduler, Service
-from celery.exceptions import Reject, WorkerLostError
+from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
 from celery.fixups.django import DjangoFixup
 from celery.utils.imports import load_extension_class_names, symbol_by_name
 from celery.utils.nodenames import default_nodename, host_format
-from celery.utils.sysinfo import cpu_budget
 from celery.utils.time import rate as parse_rate
 from celery.worker.control import Panel
 from celery.worker.request import Request
@@ -42,6 +41,7 @@ __all__ = [
     "close_django_connections",
     "configured_queues",
     "counts_chord_members_once",
+    "counts_chord_successes_once",
     "current_request",
     "custom_commands",
     "default_concurrency",
@@ -88,7 +88,9 @@ def configured_queues(connection: Connection) -> list[Queue]:
 
 def default_concurrency(setting: int | str | None) -> int:
     """Interpret `worker_concurrency`."""
-    return cpu_budget().count if setting == "auto" else int(setting or 0) or os.cpu_count() or 1
+    if setting == "auto":  # Since Celery 5.7.
+        return int(_resolve("celery.utils.sysinfo:cpu_budget")().count)
+    return int(setting or 0) or os.cpu_count() or 1
 
 
 def node_name(name: str | None) -> str:
@@ -168,7 +170,10 @@ def execute(request: Request) -> tuple[str, Any]:
 
 def report_timeout(request: Request) -> None:
     """Record that a task was killed at its hard time limit."""
-    request.on_timeout(False, request.time_limits[0] or request.task.time_limit)  # noqa: FBT003 - a subclass may rename it
+    limit = request.time_limits[0] or request.task.time_limit
+    request.on_timeout(False, limit)  # noqa: FBT003 - a subclass may rename it
+    if VERSION < (5, 7):  # These leave the signal to the pool.
+        _send_task_failure(request, TimeLimitExceeded(limit))
 
 
 def report_lost(request: Request, reason: str) -> None:
@@ -178,9 +183,13 @@ def report_lost(request: Request, reason: str) -> None:
 
 def report_failure(request: Request, error: Exception) -> None:
     """Record a final failure that neither the task nor a time limit has caused."""
-    info = _exception_info(error)
     context = task_context(request)
     request.task.backend.mark_as_failure(request.id, error, request=context, store_result=request.store_errors)
+    _send_task_failure(request, error)
+
+
+def _send_task_failure(request: Request, error: Exception) -> None:
+    info = _exception_info(error)
     details = {"args": request.args, "kwargs": request.kwargs, "traceback": info.traceback, "einfo": info}
     signals.task_failure.send(sender=request.task, task_id=request.id, exception=error, **details)
 
@@ -229,6 +238,15 @@ def _exception_info(error: Exception) -> ExceptionInfo:
 def counts_chord_members_once(backend: Any) -> bool:
     """Return whether a result backend recognizes a chord member that finishes a second time."""
     return hasattr(type(backend), "_chord_part_return_script")
+
+
+def counts_chord_successes_once(backend: Any) -> bool:
+    """Return whether a result backend recognizes at least a chord member that returns the same result again.
+
+    Before Celery 5.7, the Redis backend keeps a set of the serialized results. Equal values can have different pickles.
+    """
+    has_set = getattr(backend, "_chord_zset", False) and backend.serializer != "pickle"
+    return has_set or counts_chord_members_once(backend)
 
 
 def is_chord_claimed(request: Request) -> bool:

@@ -241,10 +241,10 @@ def _demote_duplicate(record: logging.LogRecord) -> bool:
 def _redeliver_or_fail(task: Any, error: BaseException, _attempt: int) -> Retry | Fail:
     """The retry strategy of a Celery task. Celery's own retries are new messages, and so new jobs."""
     if isinstance(error, JobTimeoutError):
-        redelivers = not task.acks_on_timeout
+        redelivers = not getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)  # Since Celery 5.7.
     else:
         is_lost = isinstance(error, TaskProcessExitedError)
-        redelivers = is_lost and task.reject_on_worker_lost and not task.retry_on_worker_lost
+        redelivers = is_lost and task.reject_on_worker_lost and not getattr(task, "retry_on_worker_lost", False)
     return Retry(0) if redelivers and task.acks_late else Fail("not retried")
 
 
@@ -320,7 +320,7 @@ def _complete_chord_member(request: Request) -> None:
     if not request.chord:
         return
     context = internals.task_context(request)
-    if internals.counts_chord_members_once(backend):
+    if internals.counts_chord_successes_once(backend):
         backend.on_chord_part_return(context, states.SUCCESS, backend.get_result(request.id))
     elif (header := GroupResult.restore(context.group, backend=backend, app=request.app)) is not None:
         backend.fallback_chord_unlock(header, request.app.signature(request.chord))

@@ -85,7 +85,8 @@ def _changed(names: str, advice: str, *, is_fatal: bool = False) -> Limitation:
     found = tuple(names.split())
 
     def find(celery: Celery) -> list[str]:
-        return [name for name in found if celery.conf[name] != internals.SETTING_DEFAULTS[name]]
+        defaults = internals.SETTING_DEFAULTS  # Older versions of Celery lack some.
+        return [name for name in found if name in defaults and celery.conf[name] != defaults[name]]
 
     return Limitation(", ".join(f"`{name}`" for name in found), advice, find, is_fatal, found)
 

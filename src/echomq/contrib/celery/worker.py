@@ -182,7 +182,7 @@ class CeleryAdapter:
             "process_pool_size": concurrency if self._pool == "prefork" else None,
             "max_jobs_per_child": conf.worker_max_tasks_per_child or None,
             "max_process_memory_bytes": int((conf.worker_max_memory_per_child or 0) * 1024) or None,
-            "max_prefetch": 0 if conf.worker_disable_prefetch else command.options.max_prefetch,
+            "max_prefetch": 0 if conf.get("worker_disable_prefetch") else command.options.max_prefetch,
             "shutdown_timeout": _WARM_SHUTDOWN_TIMEOUT.total_seconds(),
         }
         if self.options.app is None:  # Native tasks may rely on being stopped when their lease expires.
