@@ -119,8 +119,7 @@ def _script_flusher(request: pytest.FixtureRequest) -> Iterator[None]:
 
     def start(self: RealServer) -> None:
         original_start(self)
-        if not self.is_exclusive:
-            started.append(self)
+        started.append(self)
 
     done = threading.Event()
     thread = threading.Thread(target=_flush_all, args=(started, done, 1.0 / hz), name="script-flusher")
@@ -136,7 +135,7 @@ def _script_flusher(request: pytest.FixtureRequest) -> Iterator[None]:
 
 def _flush_all(servers: list[RealServer], done: threading.Event, period_s: float) -> None:
     while not done.wait(period_s):
-        for server in [candidate for candidate in servers if candidate.is_running]:
+        for server in [candidate for candidate in servers if candidate.is_running and not candidate.is_exclusive]:
             with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as peer:  # stopped or frozen by its test
                 peer.settimeout(0.2)
                 peer.connect(server.unix_path)

@@ -49,7 +49,7 @@ class Brokers:
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[RealServer]:
-    with valkey_server(tcp=True) as started:
+    with valkey_server(tcp=True, exclusive=True) as started:
         yield started
 
 
