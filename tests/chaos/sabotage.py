@@ -13,7 +13,7 @@ from echomq.protocol.workflows.calls import deliver
 
 def remove_lua_fencing() -> None:
     """Make this process send completion scripts that accept any token."""
-    _edit_script("lib/complete_jobs.lua", "attempts ~= token", "false")
+    _edit_script("lib/complete_jobs.lua", "row[1] ~= token", "false")
 
 
 def remove_deduplication() -> None:
