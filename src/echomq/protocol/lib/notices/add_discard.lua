@@ -6,11 +6,8 @@ local function add_discard(base, id, reason, detail, payload)
     detail = (detail or '') .. '\0'
     detail = string.sub(detail, 1, math.min(string.find(detail, '\0', 1, true) - 1, 256))
     local length = redis.pcall('RPUSH', key, table.concat({ id, reason, detail, payload or nil }, '\0'))
-    if type(length) == 'number' then
-      redis.call('PEXPIRE', key, '604800000')
-      if length > 100000 then
-        redis.call('LTRIM', key, -100000, -1)
-      end
+    if type(length) == 'number' and length > 100000 then
+      redis.call('LTRIM', key, -100000, -1)
     end
   end
 end
