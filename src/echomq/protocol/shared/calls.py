@@ -6,7 +6,7 @@ from typing import Final
 
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
-from echomq.protocol.call import Call, Reply, Transition
+from echomq.protocol.call import Arg, Call, Reply, Transition
 from echomq.protocol.decoding import MalformedReplyError, decode_count_reply, decode_score
 from echomq.protocol.keys import shared_key
 from echomq.protocol.limits.records import RateLimit
@@ -42,7 +42,7 @@ ADD_MARKERS = Transition(
 
 def add_markers(namespace: str | None, name: str, markers: Sequence[str], *, keep: int) -> Call[int]:
     """Add or renew 1 to 1,000 markers, keep the newest `keep` and return how many are new. Safe to retry."""
-    args = (check_number("keep", keep, minimum=1, maximum=_MAX_MARKERS), *_encode(markers))
+    args: tuple[Arg, ...] = (check_number("keep", keep, minimum=1, maximum=_MAX_MARKERS), *_encode(markers))
     return Call(ADD_MARKERS, (shared_key("markers", namespace, name),), args, decode_count_reply, name)
 
 
@@ -98,7 +98,7 @@ def campaign(
     """Become or remain the leader. Not safe to retry: a second call does not report that the leader is new."""
     if not isinstance(candidate, str) or not candidate:
         raise InvalidOptionError("candidate", candidate, "a non-empty string")
-    args = (
+    args: tuple[Arg, ...] = (
         candidate.encode(errors="replace"),
         check_number("ttl_ms", ttl_ms, maximum=3_600_000),
         check_number("rank", rank),
