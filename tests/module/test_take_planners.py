@@ -77,3 +77,14 @@ def test_planners_agree_with_the_module(module_server: RealServer) -> None:
                 assert run_takes(lua, number) == run_takes(module, number), f"queue {number}"
         finally:
             lua.flush()
+
+
+def test_job_that_is_also_misplaced_in_another_ready_set_stays_active(module_server: RealServer) -> None:
+    job, path = make_job_id(1), module_server.unix_path
+    seed, effects = Seed(KEYS).pending(job, group=b"a").member(KEYS.pending, job, 0), []
+    with contextlib.closing(LuaBody(path)) as lua, contextlib.closing(ModuleBody(path)) as module:
+        for body in (lua, module):
+            body.load(seed.state())
+            effects.append((body.run(take(KEYS, lease_ms=9 * HOUR, size=2)), body.dump()))
+            body.flush()
+    assert effects[0] == effects[1]

@@ -103,9 +103,10 @@ static void write_jobs(struct take *take) {
     remove_from_set(take, &take->flat);
     rotate_ring(take);
     save_rotation(take);
+    /* As in the script, leasing comes last: a job may be served from one set and relocated from another. */
+    emq_move_skipped(cmd, &take->skipped);
     emq_lease_all(cmd, take->active, take->jobs, take->served, take->lease_ms, take->is_prefetch);
     emq_start_jobs(cmd, &take->throttle, take->served);
-    emq_move_skipped(cmd, &take->skipped);
     emq_flush_lanes(cmd);
     /* Relocated jobs are servable but were not part of the plan. */
     if (take->skipped.relocated > 0) {
