@@ -1,11 +1,9 @@
--- Decide how long an idle worker may park. Call this before the writes.
+-- Return when the next lease expires, or the next job or schedule is due. Call this before the writes.
 --
--- `deadline` is that of the leases about to be written, or nil. Returns `due` and `wait_ms`. One parked worker, the
--- watcher, wakes early for the next due time; if that is the caller, this also returns the time and the `watch` value.
---
--- Schedules overdue by more than a minute are ignored, so one that cannot be fired does not make every worker spin. So
--- are schedule keys of the wrong type. `is_plain` means that there are no such keys.
-local function plan_parking(base, active_key, deadline, watcher, now, max_park_ms, is_plain)
+-- `deadline` is that of the leases about to be written, or nil. Schedules overdue by more than a minute are ignored, so
+-- one that cannot be fired does not make every worker spin. So are schedule keys of the wrong type. `is_plain` means
+-- that there are no such keys.
+local function find_next_due(base, active_key, deadline, now, is_plain)
   local call = redis.call
   local due, expiry = math.huge, tonumber(call('ZRANGE', active_key, '0', '0', 'WITHSCORES')[2] or 'inf')
   if not is_plain and call('EXISTS', base .. 'schedule', base .. 'schedules', base .. 'repeat') > 0 then
@@ -15,7 +13,15 @@ local function plan_parking(base, active_key, deadline, watcher, now, max_park_m
       due = math.min(due, tonumber(found[2] or 'inf'))
     end
   end
-  local next_ms = math.ceil(math.min(due, expiry, deadline or due))
+  return math.min(due, expiry, deadline or due)
+end
+
+-- Decide how long an idle worker may park if something is due at `due_ms`, and return `due` and `wait_ms`.
+--
+-- One parked worker, the watcher, wakes early for it. If that is the caller, this also returns the time and the `watch`
+-- value.
+local function plan_parking(base, due_ms, watcher, now, max_park_ms)
+  local next_ms = math.ceil(due_ms)
   if next_ms <= now then
     return 1, 0
   elseif next_ms - now > max_park_ms then
@@ -24,7 +30,7 @@ local function plan_parking(base, active_key, deadline, watcher, now, max_park_m
     return 0, next_ms - now
   end
   -- A malformed or expired value means there is no watcher.
-  local name, until_text = string.match(call('GET', base .. 'watch') or '', '^(%S+) (%d+)$')
+  local name, until_text = string.match(redis.call('GET', base .. 'watch') or '', '^(%S+) (%d+)$')
   local until_ms = tonumber(until_text)
   if name and name ~= watcher and until_ms > now and until_ms <= next_ms then
     return 0, max_park_ms
