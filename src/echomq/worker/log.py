@@ -11,6 +11,7 @@ import os
 import re
 import select
 import sys
+import threading
 import time
 import traceback
 from collections.abc import Iterable, Sequence
@@ -124,6 +125,8 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
         super().__init__()
         self.requested_level = level
         self.log_completed = log_completed
+        self._unwritten: list[str] = []
+        self._writing_thread: int | None = None
 
     def handle(self, record: logging.LogRecord) -> bool:
         """Write a record, unless another handler receives it."""
@@ -131,6 +134,13 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
             return False
         _add_job_fields(record)
         return super().handle(record)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write a record. Unlike that of the base class, this may be called from a signal handler."""
+        try:
+            self._write([self.format(record)])
+        except Exception:
+            self.handleError(record)
 
     def write_completed(self, jobs: Sequence[ActiveJob]) -> bool:
         """Write the `completed` lines of jobs without creating records, unless anything else would see those.
@@ -170,10 +180,18 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
         self._write(chunk)
 
     def _write(self, lines: list[str]) -> None:
+        """A stream is not reentrant, so the lines of a signal handler that interrupts a write follow that write."""
         assert self.lock is not None
         with self.lock:
-            self.stream.write("\n".join(lines) + "\n")
-            self.stream.flush()
+            self._unwritten.append("\n".join(lines) + "\n")
+            while self._unwritten and self._writing_thread != threading.get_ident():
+                try:
+                    self._writing_thread = threading.get_ident()
+                    texts, self._unwritten = self._unwritten, []
+                    self.stream.write("".join(texts))
+                    self.flush()
+                finally:
+                    self._writing_thread = None
 
     def _has_other_handler(self, logger: logging.Logger | None) -> bool:
         while logger is not None:

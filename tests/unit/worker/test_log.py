@@ -225,3 +225,16 @@ def test_default_handler_applies_its_filters_to_completed_jobs(caplog: pytest.Lo
         handler.addFilter(lambda record: vars(record)["task"] == "task1")
         log_completed_jobs(make_jobs(3))
     assert re.findall(r"task=(\w+)", handler.stream.getvalue()) == ["task1"]
+
+
+def test_line_that_a_signal_handler_logs_during_a_write_follows_it() -> None:
+    class InterruptedStream(io.StringIO):
+        def write(self, text: str) -> int:
+            if text == "first\n":
+                handler.emit(logging.makeLogRecord({"msg": "second"}))
+            return super().write(text)
+
+    handler, stream = DefaultHandler(None, log_completed=False), InterruptedStream()
+    handler.setStream(stream)
+    handler.emit(logging.makeLogRecord({"msg": "first"}))
+    assert stream.getvalue() == "first\nsecond\n"
