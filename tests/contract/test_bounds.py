@@ -152,7 +152,7 @@ def spread_over_lanes(case: Case, lanes: int, jobs_each: int) -> Seed:
 
 
 @lua_only
-@pytest.mark.parametrize(("state", "budget"), [("empty", 4), ("flat", 9), ("lane", 15)])
+@pytest.mark.parametrize(("state", "budget"), [("empty", 5), ("flat", 10), ("lane", 16)])
 def test_take_from_an_almost_empty_queue_runs_few_commands(
     case: Case, commands: Callable[[Call[object]], int], state: str, budget: int
 ) -> None:

@@ -98,10 +98,11 @@ end
 
 -- Find how long the caller may park, if it is going to. This reads, so it has to precede the writes.
 local has_room = #jobs < free_slots
-local due, wait_ms, watch_until, watch, due_ms = 0, 0, nil, nil, nil
+local due, wait_ms, watch_until, watch, due_ms, watching = 0, 0, nil, nil, nil, nil
 if #jobs < max_count and not (has_room and has_backlog) then
   due_ms = find_next_due(base, active_key, jobs[1] and now + lease, now, is_plain)
-  due, wait_ms, watch_until, watch = plan_parking(base, due_ms, watcher_name, now, max_park_ms)
+  watching = watcher_name and call('GET', base .. 'watch')
+  due, wait_ms, watch_until, watch = plan_parking(watching, due_ms, watcher_name, now, max_park_ms)
 else
   call('ZCARD', active_key) -- type check
 end
@@ -138,7 +139,7 @@ elseif lane_limits and has_room then
   opening_ms = tonumber(call('ZRANGE', base .. 'throttled', 0, 0, 'WITHSCORES')[2] or 'inf')
 end
 if due_ms and opening_ms < due_ms then
-  due, wait_ms, watch_until, watch = plan_parking(base, opening_ms, watcher_name, now, max_park_ms)
+  due, wait_ms, watch_until, watch = plan_parking(watching, opening_ms, watcher_name, now, max_park_ms)
 end
 if may_have_tokens or watch then
   call('DEL', wake_key) -- If nothing was claimed, this is the first write, which lets the SET succeed at maxmemory.

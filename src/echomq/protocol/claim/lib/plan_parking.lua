@@ -19,8 +19,8 @@ end
 -- Decide how long an idle worker may park if something is due at `due_ms`, and return `due` and `wait_ms`.
 --
 -- One parked worker, the watcher, wakes early for it. If that is the caller, this also returns the time and the `watch`
--- value.
-local function plan_parking(base, due_ms, watcher, now, max_park_ms)
+-- value. `watching` is the current one.
+local function plan_parking(watching, due_ms, watcher, now, max_park_ms)
   local next_ms = math.ceil(due_ms)
   if next_ms <= now then
     return 1, 0
@@ -30,7 +30,7 @@ local function plan_parking(base, due_ms, watcher, now, max_park_ms)
     return 0, next_ms - now
   end
   -- A malformed or expired value means there is no watcher.
-  local name, until_text = string.match(redis.call('GET', base .. 'watch') or '', '^(%S+) (%d+)$')
+  local name, until_text = string.match(watching or '', '^(%S+) (%d+)$')
   local until_ms = tonumber(until_text)
   if name and name ~= watcher and until_ms > now and until_ms <= next_ms then
     return 0, max_park_ms
