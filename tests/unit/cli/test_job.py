@@ -223,7 +223,7 @@ def test_retry_all_skips_cancelled_and_expired_jobs(jobs: Jobs) -> None:
 
 
 def test_retry_all_spans_batches(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("echomq.cli.commands.job.MAX_BATCH_SIZE", 10)
+    monkeypatch.setattr("echomq.cli.commands.job.actions.MAX_BATCH_SIZE", 10)
     for number in range(25):
         dead_job(jobs, "boom" if number % 10 else "cancelled")
 

@@ -1,0 +1,72 @@
+"""`echomq job add`."""
+
+from typing import Annotated
+
+import typer
+
+from echomq.cli.base import command, suggest_idempotent_retry
+from echomq.cli.commands.job.common import group
+from echomq.cli.lookup import open_app
+from echomq.cli.options import (
+    JobIdOption,
+    JsonOption,
+    LaneOption,
+    MaxAttemptsOption,
+    NamespaceOption,
+    PriorityOption,
+    QueueArgument,
+    UrlOption,
+    read_payload,
+)
+from echomq.cli.output import (
+    print_record,
+)
+from echomq.cli.timing import parse_duration_ms
+from echomq.protocol import (
+    Duplicate,
+    Enqueued,
+    Scheduled,
+)
+from echomq.protocol.ids import JobId
+
+__all__ = ["add"]
+
+
+@command(
+    group,
+    examples=[
+        """echomq job add mail '{"task": "shop.welcome", "args": {"user_id": 7}}'""",
+        "echomq job add mail - < payload.bin",
+    ],
+)
+def add(
+    queue: QueueArgument,
+    payload: Annotated[str, typer.Argument(metavar="PAYLOAD", help="Raw payload, or - to read it from stdin.")] = "",
+    *,
+    raw_id: JobIdOption = None,
+    delay: Annotated[str | None, typer.Option(help="Delay the job, for example by 30s, 5m or 1h30m.")] = None,
+    lane: LaneOption = None,
+    priority: PriorityOption = 0,
+    max_attempts: MaxAttemptsOption = None,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Enqueue a job with a raw payload.
+
+    To run a task, pass a JSON object with its name and arguments, as in the first example.
+    """
+    delay_ms = None if delay is None else parse_duration_ms("--delay", delay)
+    with open_app(url, namespace) as app:
+        jobs, data = app.jobs(queue), read_payload(payload)
+        job_id = jobs.mint() if raw_id is None else JobId.parse(raw_id)
+        verdict: Enqueued | Scheduled | Duplicate
+        with suggest_idempotent_retry(job_id):
+            if delay_ms is None:
+                verdict = jobs.enqueue(data, job_id=job_id, lane=lane, max_attempts=max_attempts, priority=priority)
+            else:
+                verdict = jobs.enqueue_in(
+                    data, job_id=job_id, delay_ms=delay_ms, lane=lane, max_attempts=max_attempts, priority=priority
+                )
+        status = {Enqueued: "enqueued", Scheduled: "scheduled", Duplicate: "duplicate"}[type(verdict)]
+        print_record({"queue": queue, "job_id": str(job_id), "status": status}, json=json)

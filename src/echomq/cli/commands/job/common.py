@@ -1,0 +1,60 @@
+"""The `echomq job` group, and how its commands find the job that they are given."""
+
+from collections.abc import Sequence
+
+from echomq.app import EchoMQ
+from echomq.cli.base import command_group
+from echomq.cli.lookup import job_not_found
+from echomq.client import JobDetails
+from echomq.client._sync.inspection.history import find_completed
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.errors import ValidationError
+from echomq.protocol import (
+    Finished,
+)
+from echomq.protocol.ids import JobId
+from echomq.protocol.states import JobState
+from echomq.tasks import Attempt
+from echomq.tasks.serialization.celery_calls import is_celery_id
+
+__all__ = ["duration_s", "find_job", "get_state", "group", "has_completed", "resolve_target"]
+
+group = command_group("job", "Enqueue, inspect, cancel and retry jobs.")
+
+
+def duration_s(attempt: Attempt) -> float:
+    """Return how long an attempt ran."""
+    return round((attempt.finished_at - attempt.started_at).total_seconds(), 3)
+
+
+def get_state(jobs: Jobs, job_id: JobId) -> str:
+    """Return a job's state, including `completed`."""
+    job_state = jobs.get_state(job_id)
+    return "completed" if job_state is JobState.ABSENT and has_completed(jobs, job_id) else str(job_state)
+
+
+def has_completed(jobs: Jobs, job_id: JobId) -> bool:
+    """Return whether a job has a result or a record in the history."""
+    return isinstance(jobs.get_result(job_id), Finished) or find_completed(jobs, job_id) is not None
+
+
+def resolve_target(app: EchoMQ, target: Sequence[str]) -> tuple[str | None, JobId]:
+    """Return the queue, if it is known, and the id of the job that `[QUEUE] ID` names. ID may be a Celery id."""
+    if len(target) > 2:
+        raise ValidationError(f"expected one job id, optionally after its queue, got {len(target)} arguments")
+    queue, text = target[0] if len(target) > 1 else None, target[-1]
+    if not text.startswith("JOB"):
+        *_, search = app.inspector().search(text, queue=queue)
+        if search.job is not None:
+            return search.job.queue, search.job.job_id
+        if is_celery_id(text):
+            raise job_not_found(app, queue, text)
+    return queue, JobId.parse(text)
+
+
+def find_job(app: EchoMQ, queue: str | None, job_id: JobId) -> JobDetails:
+    """Look up a job in one queue or in all of them."""
+    found = app.inspector().job(job_id, queue=queue)
+    if found is None:
+        raise job_not_found(app, queue, job_id)
+    return found

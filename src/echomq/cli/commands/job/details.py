@@ -1,0 +1,194 @@
+"""The `echomq job` commands that read one job."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+
+from echomq.cli.base import command
+from echomq.cli.commands.job.common import duration_s, find_job, get_state, group, has_completed, resolve_target
+from echomq.cli.exit_codes import ExitCode
+from echomq.cli.lookup import job_not_found, open_app
+from echomq.cli.options import (
+    JobArgument,
+    JsonOption,
+    LimitOption,
+    NamespaceOption,
+    UrlOption,
+)
+from echomq.cli.output import (
+    Record,
+    bytes_fields,
+    format_created_at,
+    format_datetime,
+    format_timestamp,
+    notice,
+    print_json,
+    print_lines,
+    print_record,
+)
+from echomq.protocol import (
+    Logs,
+    StoredJob,
+)
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.states import JobState
+from echomq.tasks import Attempt, JobRecord
+from echomq.tasks.serialization.envelope import decompress_payload
+
+__all__ = ["logs", "show", "state", "why"]
+
+
+@command(group, examples=["echomq job show JOB0NgWefAEJfs", "echomq job show mail JOB0NgWefAEJfs --json"])
+def show(
+    target: JobArgument, *, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
+) -> None:
+    """Show a job in any state, with its attempts."""
+    with open_app(url, namespace) as app:
+        queue, job_id = resolve_target(app, target)
+        details = find_job(app, queue, job_id)
+        found, queue = details.record, details.record.queue
+        record: Record = {"queue": queue, "job_id": str(job_id), "task": found.task}
+        record |= {"created_at": format_created_at(job_id), "state": str(found.state)}
+        record["workflow_id"] = found.workflow_id
+        payload = bytes_fields("payload", decompress_payload(found.payload))
+        if found.external_id is not None:  # Its payload may contain what `argsrepr` hides.
+            record["celery_id"], payload = found.external_id, {"arguments": _format_arguments(found)}
+        if found.state is JobState.COMPLETED:
+            record |= {
+                "attempts": found.attempt_count,
+                "lane": found.lane,
+                "completed_at": format_datetime(found.finished_at),
+                **payload,
+                **bytes_fields("result", found.result),
+            }
+        elif isinstance(job := app.jobs(queue).get_job(job_id), StoredJob):
+            if found.state is JobState.SCHEDULED:
+                record["due_at"] = format_datetime(details.due_at)
+            elif found.state is JobState.ACTIVE:
+                record["lease_expires_at"] = format_datetime(details.lease_expires_at)
+            is_cancelling = details.status.cancel_reason is not None
+            record |= {
+                "attempts": job.started_attempts,
+                "max_attempts": job.max_attempts,
+                "uncounted_attempts": job.uncounted - job.unstarted_claims or None,
+                "lane": job.lane,
+                "priority": job.priority if json else job.priority or None,
+                "unique": job.unique_rule,
+                "dedup_id": job.dedup_id,
+                "duplicates": job.duplicates if job.dedup_id else None,
+                "cancel_requested": is_cancelling if json else is_cancelling or None,
+                "cancel_reason": details.status.cancel_reason or None,
+                "last_error": job.last_error,
+                "died_at": format_timestamp(job.died_at_ms),
+                **bytes_fields("progress", job.progress),
+                **payload,
+            }
+    if json:
+        print_json({**record, "attempt_log": [_attempt_fields(attempt) for attempt in found.attempts]})
+        return
+    if found.attempts and record.get("last_error") == found.attempts[-1].error:
+        record["last_error"] = None  # It is printed with the attempt.
+    print_record(record, json=False, multiline=["last_error"])
+    print_lines(_describe_attempts(found.attempts))
+
+
+def _format_arguments(job: JobRecord) -> str:
+    return ", ".join(f"{name}={value!r}" for name, value in (job.display_arguments or {}).items())
+
+
+def _attempt_fields(attempt: Attempt) -> Record:
+    return {
+        "number": attempt.number,
+        "worker": attempt.worker,
+        "started_at": format_datetime(attempt.started_at),
+        "finished_at": format_datetime(attempt.finished_at),
+        "error": attempt.error,
+    }
+
+
+def _describe_attempts(attempts: Sequence[Attempt]) -> Iterator[str]:
+    previous_error = None
+    for attempt in attempts:
+        outcome = "completed" if attempt.error is None else "failed"
+        yield ""
+        yield (
+            f"attempt {attempt.number} {outcome} after {duration_s(attempt):g}s"
+            f" (started {format_datetime(attempt.started_at)} on {attempt.worker})"
+        )
+        lines = (attempt.error or "").splitlines()
+        if len(lines) > 1 and attempt.error == previous_error:
+            lines = [lines[0], "  (same traceback)"]
+        yield from (f"  {line}" for line in lines)
+        previous_error = attempt.error
+
+
+@command(group, examples=["echomq job state JOB0NgWefAEJfs", "echomq job state mail JOB0NgWefAEJfs --json"])
+def state(
+    target: JobArgument, *, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
+) -> ExitCode:
+    """Print the state of a job."""
+    with open_app(url, namespace) as app:
+        queue, job_id = resolve_target(app, target)
+        if queue is None and (found := app.history().get(job_id)) is not None:
+            queue = found.queue
+        job_state = str(JobState.ABSENT) if queue is None else get_state(app.jobs(queue), job_id)
+    if json:
+        print_json({"queue": queue, "job_id": str(job_id), "state": job_state})
+    else:
+        print_lines([job_state])
+    return ExitCode.PRECONDITION_FAILED if job_state == JobState.ABSENT else ExitCode.OK
+
+
+@command(group, examples=["echomq job why JOB0NgWefAEJfs", "echomq job why mail JOB0NgWefAEJfs --json"])
+def why(
+    target: JobArgument, *, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
+) -> None:
+    """Explain why a job is not running, and what to do about it."""
+    with open_app(url, namespace) as app:
+        queue, job_id = resolve_target(app, target)
+        details = find_job(app, queue, job_id)
+    job = details.record
+    if json:
+        reasons = [asdict(reason) for reason in details.reasons]
+        print_json(
+            {"queue": job.queue, "job_id": str(job_id), "task": job.task, "state": job.state, "reasons": reasons}
+        )
+        return
+    if workflow := details.status.workflow:
+        subject, state = f"workflow {job_id} ({workflow.name})", str(workflow.state)
+    else:
+        subject, state = f"job {job_id} ({job.task or 'raw payload'})", job.state.replace("_", " ")
+    print_lines([f"{subject} in queue {job.queue} is {state}"])
+    for reason in details.reasons:
+        print_lines([f"- {reason.message}", *([f"  hint: {reason.hint}"] if reason.hint else [])])
+
+
+@command(group, examples=["echomq job logs JOB0NgWefAEJfs", "echomq job logs mail JOB0NgWefAEJfs --limit 5"])
+def logs(
+    target: JobArgument,
+    *,
+    limit: LimitOption = 100,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Print a job's most recent log lines, oldest first."""
+    with open_app(url, namespace) as app:
+        queue, job_id = resolve_target(app, target)
+        queue = queue or find_job(app, None, job_id).record.queue
+        jobs = app.jobs(queue)
+        page = jobs.logs(job_id, count=1)
+        if isinstance(page, Logs):
+            page = jobs.logs(job_id, start=max(page.total - limit, 0), count=min(limit, MAX_BATCH_SIZE))
+        if isinstance(page, Logs):
+            total, lines = page.total, [line.decode("utf-8", "backslashreplace") for line in page.lines]
+            if not total:
+                notice(f"job {job_id} has no log lines")
+        elif has_completed(jobs, job_id):
+            total, lines = 0, []
+            notice(f"the logs of job {job_id} were deleted when it completed")
+        else:
+            raise job_not_found(app, queue, job_id)
+    if json:
+        print_json({"queue": queue, "job_id": str(job_id), "total": total, "lines": lines})
+    else:
+        print_lines(lines)
