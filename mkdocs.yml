@@ -80,6 +80,7 @@ nav:
           - how-to/deployment.md
           - how-to/access-control.md
           - how-to/production.md
+          - how-to/runbook.md
           - how-to/prometheus.md
           - how-to/high-availability.md
           - how-to/durability.md
