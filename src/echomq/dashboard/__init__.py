@@ -5,9 +5,9 @@ and Chart.js draws the charts. The build downloads both into the wheel.
 """
 
 try:
+    from echomq._utils.redaction import REDACTED, RedactHook
     from echomq.dashboard.app import Dashboard
     from echomq.dashboard.auth import AuthCallback, AuthResult, BasicAuth, User
-    from echomq.dashboard.redaction import REDACTED, RedactHook
 except ImportError as error:
     error.add_note(
         'The dashboard requires the "dashboard" extra.'

@@ -5,10 +5,10 @@ from typing import Literal
 
 from starlette.types import Receive, Scope, Send
 
+from echomq._utils.redaction import RedactHook, Redactor
 from echomq.app import EchoMQ
 from echomq.dashboard.auth import AuthCallback
 from echomq.dashboard.bulk import BulkRuns
-from echomq.dashboard.redaction import RedactHook, Redactor
 from echomq.dashboard.registry import Registry
 from echomq.dashboard.scans import Scans
 from echomq.dashboard.security import SecurityMiddleware
@@ -34,8 +34,8 @@ class Dashboard:
         app: The application whose connections the dashboard uses.
         auth: Required. A `BasicAuth`, an `AuthCallback`, or "none" to allow everyone who can reach the dashboard.
         read_only: Reject all actions, for every user.
-        redact: A `RedactHook` for arguments, headers and results. Values with names such as `password` are hidden with
-            or without it. If it raises, all values are hidden.
+        redact: A `RedactHook` to use instead of the one that `ECHOMQ_REDACT` names. Values with names such as
+            `password` are hidden with or without it. If it raises, all values are hidden.
         allowed_hosts: The names to accept in the Host header, besides `localhost` and IP addresses. `.example.com`
             includes subdomains and `*` matches everything. By default, all names are accepted if there is
             authentication, and no others if there is none.

@@ -4,6 +4,7 @@ from datetime import datetime
 from typing import Final
 
 from echomq._utils.clock import from_unix_ms
+from echomq._utils.redaction import redact
 from echomq._utils.text import ellipsize, format_rough_duration, pluralize
 
 __all__ = ["FILTERS", "clip", "duration", "number", "percent", "relative", "size", "split_error"]
@@ -73,5 +74,5 @@ def split_error(error: str) -> tuple[str, str]:
 
 FILTERS: Final = {
     function.__name__: function
-    for function in (clip, duration, from_unix_ms, number, percent, pluralize, relative, size)
+    for function in (clip, duration, from_unix_ms, number, percent, pluralize, redact, relative, size)
 }

@@ -4,8 +4,8 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
+from echomq._utils.redaction import Redactor
 from echomq.dashboard.formatting import clip, size
-from echomq.dashboard.redaction import Redactor
 from echomq.errors import DecodeError
 from echomq.tasks import JobRecord
 from echomq.tasks.serialization.envelope import decompress_payload

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from echomq.dashboard.redaction import Redactor
+from echomq._utils.redaction import Redactor
 from echomq.tasks.serialization.celery_calls import read_celery_arguments
 
 

@@ -2,15 +2,13 @@
 
 import logging
 import os
-import pkgutil
 import re
-import sys
 from contextlib import closing
-from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import typer
 
+from echomq._utils.redaction import import_hook
 from echomq.app import EchoMQ
 from echomq.cli.base import require_extra
 from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
@@ -81,7 +79,7 @@ def dashboard(
             app,
             auth="none" if password is None else BasicAuth(username, password),
             read_only=read_only,
-            redact=None if redact is None else _import_hook(redact),
+            redact=None if redact is None else import_hook("--redact", redact),
             allowed_hosts=allowed_host or (() if is_loopback else None),
         )
         _configure_logging()
@@ -101,18 +99,6 @@ def _select_app(target: str | None, url: str | None, namespace: str | None) -> E
         if value and value != os.environ.get(variable):
             raise ValidationError(f"{option} cannot be combined with APP, which has its own")
     return load_app(target)
-
-
-def _import_hook(path: str) -> Any:
-    if (cwd := str(Path.cwd())) not in sys.path:
-        sys.path.insert(0, cwd)
-    try:
-        hook = pkgutil.resolve_name(path)
-    except (ImportError, AttributeError, ValueError) as error:
-        raise ValidationError(f"cannot import --redact {path}: {error}") from error
-    if not callable(hook):
-        raise InvalidOptionError("--redact", path, "the import path of a function")
-    return hook
 
 
 def _configure_logging() -> None:

@@ -12,11 +12,11 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
+from echomq._utils.redaction import Redactor
 from echomq.client import AsyncInspector, ListedJob
 from echomq.dashboard.formatting import clip
 from echomq.dashboard.job_data import summarize_arguments
 from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
-from echomq.dashboard.redaction import Redactor
 from echomq.dashboard.web import (
     ActionResult,
     action,

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, JobId, JobRecord, JobState, Task
+from echomq._utils.redaction import Redactor
 from echomq.dashboard.job_data import job_data, summarize_arguments
-from echomq.dashboard.redaction import Redactor
 from echomq.errors import DecodeError, InvalidOptionError, SignatureMismatchError
 from echomq.tasks.serialization.codecs import Encoding, encode, split_map
 from echomq.tasks.serialization.envelope import decode_envelope, decompress_payload, peek_task_name

@@ -1,0 +1,239 @@
+"""Hide secrets in the job data that people see: in the dashboard, the CLI and the worker's log.
+
+Stored data is never changed. The input is untrusted, so every pattern takes linear time: it either consumes what it
+has scanned, or cannot start again inside it.
+"""
+
+import inspect
+import logging
+import os
+import pkgutil
+import re
+import sys
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Final, TypeVar, cast, overload
+
+from echomq.errors import InvalidOptionError
+
+__all__ = ["REDACTED", "RedactHook", "Redactor", "import_hook", "is_sensitive", "redact"]
+
+T = TypeVar("T")
+
+REDACTED: Final = "[redacted]"
+"""Shown in place of a hidden value."""
+
+RedactHook = Callable[[str | None, dict[str, Any]], Mapping[str, Any]]
+"""Takes a task name, which is None if unknown, and a copy of some job data by name. Returns what may be shown."""
+
+_HOOK_VARIABLE: Final = "ECHOMQ_REDACT"
+_MAX_DEPTH: Final = 32
+_MAX_NAME_LENGTH: Final = 200
+_SEPARATORS: Final = re.compile(r"[\W_]+")
+# "token" only matches at the end, so that `max_tokens` and `token_count` stay visible.
+_SENSITIVE_NAME: Final = re.compile(
+    r"passw(or)?d|passphrase|secret(?!ar)|credential|authorization|cookie|(api|access|private|signing|encryption)key"
+    r"|(card|creditcard)number|(token|jwt|sessionid|sessionkey)$|^(auth|pwd|otp|cvv|cvc|ssn)$"
+)
+_SENSITIVE_IN_QUERY: Final = re.compile(r"key|sig|pass|.*signature", re.IGNORECASE)
+
+# Secrets that are recognized by their form. The group that matches is kept.
+_SECRET: Final = re.compile(
+    r"""
+    (://[^\s:/"\[]*+:) (?!\d{1,5}[/?\#]) (?:(?!://)[^\s"])+ (?=@)   # The password of a URL, but not a port.
+    | (://) [\w-]{16,}+ (?=@)                                       # A token in place of the username.
+    | (\b[Bb]earer\ ) (?!(?i:tokens?|auth|authentication|scheme)(?![\w.-]\w)) [\w.~+/=-]++
+    | (?<![\w-]) eyJ[\w-]++\.[\w-]++\.[\w.-]*+                      # A JSON Web Token.
+    | (-----BEGIN\ [A-Z\ ]{0,20}PRIVATE\ KEY-----) (?:[^-]|-(?!----))*+
+    """,
+    re.VERBOSE,
+)
+# What precedes a value in text.
+_LABEL: Final = re.compile(
+    r"""
+    (?<![\w-]) (?P<name>[\w-]++)
+    (?: (?:\\{0,7}["'])? (?:\]|%5D)? (?: (?P<assignment>\ =\ ) | =>\ ? | =(?!=) )
+      | \\{0,7}["'] \ ?:\s{0,40}+ (?=b?\\{0,7}["']|[\d\[{(]|[\w.]{1,80}\()
+      | (?P<pair>\\{0,7}["'],\ ?) (?=b?\\{0,7}["'])
+      | (?P<colon>:(?!//)[\ \t]{0,40}+)
+    )
+    | (?<![\w-]) (?P<option>--[\w-]++)\ (?!-)
+    """,
+    re.VERBOSE,
+)
+_PAIR_START: Final = re.compile(r"""[(\[]b?\\*["']\Z""")
+_EXCEPTION_NAME: Final = re.compile(r"\w*(Error|Exception|Warning)|(Invalid|Expired|Missing|Bad|No)[A-Z]\w*")
+_QUOTED_VALUE: Final = re.compile(r"""b?(\\{0,7}["'])(?P<value>(?:(?!\1)(?:\\.|.))*+)""")
+_QUERY_VALUE: Final = re.compile(r"""[^\s&#"']*+""")
+_HEADER_VALUE: Final = re.compile(r"""(?:="[^"\n]*+"|[^\r\n"'])*+""")
+_BARE_VALUE: Final = re.compile(r"""(?:(?!&[\w-]{1,64}=|["'\\,;)\]}>]{1,8}(?:\s|\Z)|",)\S)*+""")
+_CALL: Final = re.compile(r"(?:await )?[\w.]*+(?=[(\[{])")
+_BRACKET: Final = re.compile(r"""(?P<open>[(\[{])|(?P<close>[)\]}])|(?P<frame>\n +File ")|(["'])(?:\\.|(?!\4).)*+.?""")
+
+_log: Final = logging.getLogger("echomq")
+
+
+def redact(value: T) -> T:
+    """Return a copy of text, bytes or nested data in which whatever looks like a secret is replaced by `REDACTED`.
+
+    Redact text before truncating it, because part of a secret may not be recognized.
+    """
+    return cast("T", _redact(value, 0))
+
+
+def is_sensitive(name: object) -> bool:
+    """Return whether the name of an argument, field or header suggests that its value is a secret."""
+    if isinstance(name, bytes):
+        name = name.decode("latin-1")
+    return isinstance(name, str) and _is_sensitive(name[-_MAX_NAME_LENGTH:])
+
+
+class Redactor:
+    """Applies the application's hook and then `redact`. If the hook fails, every value is hidden.
+
+    The hook defaults to the function that `ECHOMQ_REDACT` names. An invalid one raises `InvalidOptionError`.
+    """
+
+    def __init__(self, hook: RedactHook | None = None) -> None:
+        if hook is None and (path := os.environ.get(_HOOK_VARIABLE)):
+            hook = import_hook(_HOOK_VARIABLE, path)
+        self._hook = None if hook is None else _check_hook("redact", hook)
+
+    def __call__(self, task: str | None, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Return what may be shown of a job's arguments or headers."""
+        try:
+            return redact({**(values if self._hook is None else self._hook(task, _copy(values)))})
+        except Exception as error:
+            # The message could quote the data.
+            _log.error("Hiding all data of a job of task %r: redaction raised %s", task, type(error).__name__)
+            return dict.fromkeys(values, REDACTED)
+
+    def value(self, task: str | None, name: str, value: object) -> object:
+        """Return what may be shown of a single value, such as the "result".
+
+        The hook receives `{name: value}`. It first receives a dict by itself, so that rules for arguments apply to it.
+        """
+        if self._hook is not None and isinstance(value, Mapping):
+            value = self(task, value)
+        return self(task, {name: value}).get(name, REDACTED)
+
+    @overload
+    def text(self, task: str | None, name: str, text: str) -> str: ...
+    @overload
+    def text(self, task: str | None, name: str, text: str | None) -> str | None: ...
+    def text(self, task: str | None, name: str, text: str | None) -> str | None:
+        """Return what may be shown of an "error", a "log" line or a "progress" message."""
+        return text and str(self.value(task, name, text))
+
+
+def import_hook(option: str, path: str) -> RedactHook:
+    """Import the hook that an option gives as `module:function`, or raise `InvalidOptionError`."""
+    if (cwd := str(Path.cwd())) not in sys.path:
+        sys.path.append(cwd)
+    try:
+        hook = pkgutil.resolve_name(path)
+    except (ImportError, AttributeError, ValueError) as error:
+        expected = "the import path of a function, such as shop.jobs:redact"
+        raise InvalidOptionError(option, path, expected, hint=f"Cannot import it: {error}") from error
+    return _check_hook(option, hook)
+
+
+def _check_hook(option: str, hook: RedactHook) -> RedactHook:
+    if not callable(hook) or inspect.iscoroutinefunction(hook):
+        raise InvalidOptionError(option, hook, "a sync function that takes a task name and a dict")
+    return hook
+
+
+def _copy(value: Any) -> Any:
+    """Copy the containers, so that a hook can change them in place."""
+    if isinstance(value, Mapping):
+        return {key: _copy(item) for key, item in value.items()}
+    return [_copy(item) for item in value] if isinstance(value, list) else value
+
+
+@lru_cache(maxsize=1024)
+def _is_sensitive(name: str) -> bool:
+    return _SENSITIVE_NAME.search(_SEPARATORS.sub("", name).lower()) is not None
+
+
+def _redact(value: Any, depth: int) -> Any:
+    if isinstance(value, str):
+        return _redact_text(value)
+    if isinstance(value, bytes):
+        return _redact_text(value.decode("latin-1")).encode("latin-1")
+    if not isinstance(value, dict | list | tuple | set | frozenset | Mapping):
+        return value
+    if depth >= _MAX_DEPTH:
+        return REDACTED
+    if isinstance(value, Mapping):
+        hides_value = _is_label(value.get("name")) or _is_label(value.get("key"))
+        return {
+            _redact(key, depth + 1): (
+                REDACTED if is_sensitive(key) or (hides_value and key == "value") else _redact(item, depth + 1)
+            )
+            for key, item in value.items()
+        }
+    items, is_secret = [], False
+    for item in value:
+        items.append(REDACTED if is_secret else _redact(item, depth + 1))
+        # The name in a pair, as in a list of headers, or an option in a command line.
+        is_secret = _is_label(item) and (len(value) == 2 or (isinstance(item, str) and item.startswith("--")))
+    return next(cls for cls in (list, tuple, set, frozenset) if isinstance(value, cls))(items)
+
+
+def _is_label(item: object) -> bool:
+    """Return whether an item is a sensitive name and nothing else, unlike a sentence that mentions a password."""
+    text = item.decode("latin-1") if isinstance(item, bytes) else item
+    return isinstance(text, str) and is_sensitive(text) and re.fullmatch(r"[\w-]+", text) is not None
+
+
+def _redact_text(text: str) -> str:
+    if text.isalnum():
+        return text
+    text = _SECRET.sub(lambda match: (match[match.lastindex] if match.lastindex else "") + REDACTED, text)
+    parts: list[str] = []
+    copied = position = 0
+    while (label := _LABEL.search(text, position)) is not None:
+        start, position = _find_secret(text, label)
+        if position > start:
+            parts += text[copied:start], REDACTED
+            copied = position
+    return "".join(parts) + text[copied:]
+
+
+def _find_secret(text: str, label: re.Match[str]) -> tuple[int, int]:
+    """Return the span of the value that follows a label. It is empty if the value may be shown."""
+    name, start = (label["name"] or label["option"])[-_MAX_NAME_LENGTH:], label.end()
+    before = text[max(label.start() - 10, 0) : label.start()]
+    is_query = before.endswith(("?", "&")) and label[0].endswith("=")
+    if (
+        not (_is_sensitive(name) or (is_query and _SENSITIVE_IN_QUERY.fullmatch(name)))
+        or (label["pair"] and not name.startswith("--") and not _PAIR_START.search(before))
+        or (label["colon"] and _EXCEPTION_NAME.fullmatch(name))
+    ):
+        return start, start
+    if quoted := _QUOTED_VALUE.match(text, start):
+        return quoted.span("value")
+    end = start
+    if call := _CALL.match(text, start):
+        if label["assignment"] and call[0]:  # A line of code in a traceback.
+            return start, start
+        end = _skip_brackets(text, call.end())
+        if text.startswith(tuple(",)]}"), end):
+            return start, end
+    is_header = label["colon"] and name.lower().endswith(("authorization", "cookie"))
+    rest = (_QUERY_VALUE if is_query else _HEADER_VALUE if is_header else _BARE_VALUE).match(text, end)
+    return start, rest.end() if rest else end
+
+
+def _skip_brackets(text: str, start: int) -> int:
+    """Return the position after the bracket that closes the one at `start`, or else the next frame of a traceback."""
+    depth = 0
+    for token in _BRACKET.finditer(text, start):
+        if token["frame"]:
+            return token.start()
+        depth += bool(token["open"]) - bool(token["close"])
+        if not depth:
+            return token.end()
+    return len(text)

@@ -1,0 +1,134 @@
+"""Redaction of job data."""
+
+import re
+from typing import Any
+
+import pytest
+
+from echomq._utils.redaction import REDACTED, Redactor, redact
+from echomq.errors import InvalidOptionError
+
+
+@pytest.mark.parametrize(
+    "name", ["password", "new_passwd", "accessToken", "X-Api-Key", "client_secret", "Authorization", "CVV", b"token"]
+)
+def test_sensitive_names_are_hidden_at_any_depth(name: Any) -> None:
+    shown = Redactor()("t", {name: "s", "users": [({name: {"a": "s"}, "id": 1},)]})
+    assert shown == {name: REDACTED, "users": [({name: REDACTED, "id": 1},)]}
+
+
+def test_ordinary_names_stay_visible() -> None:
+    values = {"max_tokens": 5, "author": "a", "key": "k", "secretary": "s", "url": "https://a.example:8/b?page=2"}
+    assert Redactor()("t", values) == values
+
+
+def test_credentials_in_urls_are_hidden() -> None:
+    shown = Redactor()("t", {"a": "redis://:/TopSecret=@host/0", "b": "https://host/?page=2&access_token=abc#top"})
+    assert shown == {"a": f"redis://:{REDACTED}@host/0", "b": f"https://host/?page=2&access_token={REDACTED}#top"}
+
+
+def test_hook_adds_to_the_default_and_gets_a_copy() -> None:
+    def hook(task: str | None, values: dict[str, Any]) -> dict[str, Any]:
+        values["user"]["email"] = task
+        return values
+
+    values = {"user": {"email": "a@b"}, "password": "s"}
+    assert Redactor(hook)("t", values) == {"user": {"email": "t"}, "password": REDACTED}
+    assert values["user"] == {"email": "a@b"}
+
+
+@pytest.mark.parametrize("hook", [lambda _, values: int(values["a"]), lambda *_: None, lambda *_: ["ab"]])
+def test_failing_hook_hides_everything(hook: Any, caplog: pytest.LogCaptureFixture) -> None:
+    assert Redactor(hook)("t", {"a": "TopSecret"}) == {"a": REDACTED}
+    assert Redactor(hook).value("t", "a", "TopSecret") == REDACTED
+    assert caplog.records
+    assert "TopSecret" not in caplog.text
+
+
+def test_value_that_the_hook_drops_is_hidden() -> None:
+    assert Redactor(lambda *_: {}).value("t", "result", 5) == REDACTED
+
+
+def test_rule_for_an_argument_applies_to_a_result() -> None:
+    redactor = Redactor(lambda _, values: {name: value for name, value in values.items() if name != "email"})
+    assert redactor.value("t", "result", {"email": "a@b", "id": 1}) == {"id": 1}
+
+
+def test_async_hook_is_rejected() -> None:
+    async def hook(*_: object) -> None: ...
+
+    with pytest.raises(InvalidOptionError):
+        Redactor(hook)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    "marked",
+    [
+        "ConnectError: GET https://bob:«PW»@host/?api_key=«K»&page=2 failed",
+        "smtp://bob@example.com:«p@ss/w#rd»@mail and https://«ghp_0123456789abcdef»@github.com/a/b",
+        "Max retries exceeded with url: /v1?key=«K»&X-Amz-Signature=«S»&user%5Bpassword%5D=«P»",
+        r"""Login(user='bob', password='«a \' b»', token=b"«T»", auth=«Basic('bob', 'PW')», page=2)""",
+        "{'Authorization': '«Basic Ym9i»', 'cvv': «123», 'credentials': «{'a': ['}', 1]}», 'page': 2}",
+        '{"client_secret":"«S»","page":2}',
+        r'body="{\"password\": \"«a b»\", \"page\": 2}"',
+        "headers=[('Authorization', '«Token X»'), (b'cookie', b'«a=1»'), ('Accept', 'text/html')]",
+        'Authorization: «Digest a="1", b="2"»\r\nCookie: «a=1; b=2»\r\nAccept: text/html',
+        "Command ['mysql', '--password', '«PW»', 'shop'] or mysql --password «PW» shop failed",
+        "host=db password=«a(b)c&d» dbname=shop",
+        "grant_type=password&client_secret=«S»&scope=read",
+        "aws_secret_access_key = «S»\ndb.password: «PW»\nenv['API_TOKEN'] = '«T»'",
+        "rejected Bearer «X» and «eyJhbGciOiJub25lIn0.eyJhIjoxfQ.c2ln» today",
+        "-----BEGIN RSA PRIVATE KEY-----«\nMIIE\n»-----END RSA PRIVATE KEY-----",
+        "cut off: password='«a b»\nnext line",
+        '    credentials = «{»\n  File "shop.py", line 3',
+        "jwt.InvalidToken: expired. NoCredentialsError: none found. The Bearer token is missing",
+        "    token = fetch(user)\n    if token == other: max_tokens=5",
+        "https://host:8080/users/a@b.example?page=2 ssh://git@host ('name', 'password', 'email') key=1",
+    ],
+)
+def test_exactly_the_marked_parts_of_a_text_are_hidden(marked: str) -> None:
+    text, expected = re.sub("[«»]", "", marked), re.sub("«[^»]*»", REDACTED, marked)
+    assert redact(text) == redact(expected) == expected
+    assert redact({"a": [text.encode()]}) == {"a": [expected.encode()]}
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        ([("Authorization", "Token X"), ("Accept", "*")], [("Authorization", REDACTED), ("Accept", "*")]),
+        ([[b"x-api-key", b"K"]], [[b"x-api-key", REDACTED]]),
+        ({"name": "DB_PASSWORD", "value": "PW"}, {"name": "DB_PASSWORD", "value": REDACTED}),
+        (["mysql", "--password", "PW", "shop"], ["mysql", "--password", REDACTED, "shop"]),
+        ({"//h?token=T": {"//h?token=T"}}, {f"//h?token={REDACTED}": {f"//h?token={REDACTED}"}}),
+        (["Reset your password", "Hello"], ["Reset your password", "Hello"]),
+    ],
+)
+def test_names_are_recognized_outside_of_dict_keys(value: object, expected: object) -> None:
+    assert redact(value) == expected
+
+
+def test_value_that_contains_itself_is_cut_off() -> None:
+    value: list[object] = []
+    value.append(value)
+    assert REDACTED in repr(redact(value))
+
+
+@pytest.mark.slow
+def test_repetitive_text_takes_linear_time() -> None:
+    """With a quadratic pattern, one of these would take longer than the suite's timeout."""
+    units = ["://a:", "a-", "eyJ-", "\\", " ", "token=(", "token='\\", "token = a(", "token=a.", 'cookie:="', "--a "]
+    for unit in [*units, "-----BEGIN PRIVATE KEY-----", "token=[']"]:
+        assert redact(f"token={unit * (500_000 // len(unit))} ://:TopSecret@").count("TopSecret") == 0
+
+
+def test_hook_defaults_to_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ECHOMQ_REDACT", f"{__name__}:_hide_errors")
+    assert Redactor().text("t", "error", "a@b") == REDACTED
+    assert Redactor().text("t", "log", "a@b") == "a@b"
+    monkeypatch.setenv("ECHOMQ_REDACT", "os:missing")
+    with pytest.raises(InvalidOptionError):
+        Redactor()
+
+
+def _hide_errors(_task: str | None, values: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if name != "error"}
