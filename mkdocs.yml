@@ -133,6 +133,7 @@ nav:
       - protocol/schedules.md
       - protocol/declarations.md
       - protocol/unique.md
+      - protocol/moves.md
       - protocol/workflows.md
       - protocol/events.md
       - protocol/notices.md

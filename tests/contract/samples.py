@@ -84,6 +84,8 @@ from echomq.protocol.monitoring.calls import (
     report_worker,
     unregister_queue,
 )
+from echomq.protocol.moves import calls as moves
+from echomq.protocol.moves.records import JobCopy
 from echomq.protocol.nodes.calls import lease_node, return_node
 from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
@@ -124,7 +126,7 @@ from echomq.protocol.schedules.calls import (
     run_schedule,
 )
 from echomq.protocol.shared.calls import add_markers, campaign, get_election, get_markers, reserve_token
-from echomq.protocol.states import CountName, SetName
+from echomq.protocol.states import CountName, JobState, SetName
 from echomq.protocol.timing import Every, FiringPlan, MisfirePolicy
 from echomq.protocol.workflows import calls as workflows
 from echomq.protocol.workflows.records import InstructionBatch, WorkflowState
@@ -177,6 +179,7 @@ TOLERATES_CORRUPT_ROWS: Final = frozenset(
         "extend_many",
         "mark_started",
         "reprocess_many",
+        *("begin_move", "accept_move", "finish_move", "read_move"),
         "purge",
         "drain",
         "remove",
@@ -210,6 +213,8 @@ ISOLATES_FAILURES: Final = frozenset(
         "reap",
         "greap_group",
         "reprocess_many",
+        "begin_move",
+        "accept_move",
         "remove",
         "repair",
         "gclaim",
@@ -305,6 +310,15 @@ _ENQUEUE_STEP: Final = InstructionBatch(
     "", 7, (b"enqueue\0%b\0%b\0\0\0000\0000\0x" % (WORKFLOW.encode(), J1.encode()),)
 )
 
+_TARGET: Final = QueueKeys("target")
+_COPY: Final = JobCopy(J1, b"pending", b"0", (b"attempts", b"0", b"payload", b"x"), (b"line",))
+
+
+def _moving(case: Case) -> Seed:
+    seed = case.seed().member(case.keys.moves, b"t", 0).string(case.keys.moves + b":t", b"target " + J1.encode())
+    return seed.row(J1, state=b"moving", moving=b"t dead 0").string(case.keys.job_lock(J1), b"t")
+
+
 _THREE = Token(3)
 _ONE = Token(1)
 
@@ -327,6 +341,12 @@ SAMPLES: Final = (
             ),
         ),
     ),
+    Sample("begin_move", lambda c: (_lanes(c), moves.begin_move(c.keys, "t", _TARGET, JobState.PENDING, [J1, J4]))),
+    Sample("accept_move", lambda c: (c.seed(), moves.accept_move(c.keys, "t", [_COPY]))),
+    Sample("finish_move", lambda c: (_moving(c), moves.finish_move(c.keys, "t", [J1]))),
+    Sample("finish_move refused", lambda c: (_moving(c), moves.finish_move(c.keys, "t", []))),
+    Sample("read_move", lambda c: (_moving(c), moves.read_move(c.keys))),
+    Sample("list_move_targets", lambda c: (c.seed(), moves.list_move_targets(c.keys))),
     Sample("get_children", lambda c: (c.seed().awaiting_children(J2, 1), get_children(c.keys, J2))),
     Sample("enqueue_in", lambda c: (c.seed(), enqueue_in(c.keys, J1, b"x", delay_ms=HOUR))),
     Sample("enqueue_at", lambda c: (c.seed(), enqueue_at(c.keys, J1, b"x", at_ms=c.body.at_ms(3)))),

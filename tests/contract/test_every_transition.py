@@ -76,6 +76,7 @@ def test_declared_key_of_wrong_type_is_never_overwritten(case: Case, sample: Sam
                     b"{emq}:tasks:",
                     b"{emq}:bucket:",
                     case.keys.dedup("k"),
+                    case.keys.move_receipt("t"),
                     case.keys.schedule_handover("s"),
                 )
             )
@@ -160,6 +161,7 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
         *creates_keys,
         *limits,
         *("draft_workflow", "deliver"),
+        "accept_move",
         "enqueue_unique",
         "append_audit",
         "take_notices",
@@ -347,6 +349,8 @@ NEEDS_MEMORY = frozenset(
         "genqueue",
         "enqueue_flow",
         "enqueue_many",
+        "begin_move",
+        "accept_move",
         "enqueue_unique",
         "schedule",
         "update_data",

@@ -236,6 +236,8 @@ class QueueKeys:
         "metrics_completed_data",
         "metrics_failed",
         "metrics_failed_data",
+        "moved_to",
+        "moves",
         "namespace",
         "paused",
         "pending",
@@ -305,6 +307,8 @@ class QueueKeys:
         self.barrier: bytes = base + b"barrier"
         self.bulk: bytes = base + b"bulk"
         self.bulk_lock: bytes = base + b"bulk:lock"
+        self.moves: bytes = base + b"moves"
+        self.moved_to: bytes = base + b"moved_to"
         self.workflows: bytes = base + b"workflows"
 
     def __repr__(self) -> str:
@@ -370,6 +374,10 @@ class QueueKeys:
     def workflow(self, workflow_id: JobId) -> bytes:
         """Return the key that stores a workflow and its steps."""
         return b"%bworkflow:%b" % (self.base, workflow_id.encode())
+
+    def move_receipt(self, token: str) -> bytes:
+        """Return the key that shows that the jobs of a move have arrived."""
+        return b"%bmoved_in:%b" % (self.base, token.encode())
 
     def series(self, period: bytes) -> bytes:
         """Return the key of the statistics of one minute or hour."""

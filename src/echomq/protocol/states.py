@@ -17,6 +17,7 @@ class JobState(StrEnum):
         SCHEDULED: Waiting for a delay or retry backoff to elapse.
         DEAD: Dead-lettered. It stays until it is reprocessed or deleted.
         AWAITING_CHILDREN: A flow parent whose children have not finished.
+        MOVING: Being moved to another queue. It cannot be claimed or changed until the move has finished.
         UNKNOWN: The job exists, but is in no set or has an unrecognized state.
         ABSENT: The job does not exist.
         COMPLETED: The job succeeded and its result is still stored.
@@ -27,6 +28,7 @@ class JobState(StrEnum):
     SCHEDULED = "scheduled"
     DEAD = "dead"
     AWAITING_CHILDREN = "awaiting_children"
+    MOVING = "moving"
     UNKNOWN = "unknown"
     ABSENT = "absent"
     COMPLETED = "completed"  # Never stored or sent: `JobHandle.status` infers it from a stored result.

@@ -104,8 +104,8 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
 
         Returns:
             `Cancelled` if a waiting job was removed or will not be sent at the commit, `CancelRequested` if its worker
-            was asked to stop it, `AlreadyDead`, `Gone` if the job does not exist, or `Locked` if another client
-            implementation has locked it.
+            was asked to stop it, `AlreadyDead`, `Gone` if the job does not exist, or `Locked` if it is being moved to
+            another queue or another client implementation has locked it.
         """
         return self._require_backend().sync.cancel(self, reason)
 

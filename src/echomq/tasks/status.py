@@ -258,6 +258,9 @@ def _describe_state(status: JobStatus) -> WaitReason:
         case JobState.AWAITING_CHILDREN:
             awaited = f"workflow {status.awaited_workflow}" if status.awaited_workflow else "its child jobs"
             return WaitReason("awaiting_children", f"waiting for {awaited}")
+        case JobState.MOVING:
+            hint = "if the move was interrupted, repeat it, or start a worker on this queue"
+            return WaitReason("moving", "being moved to another queue", hint)
         case JobState.COMPLETED:
             return WaitReason("completed", f"completed on attempt {status.attempts}")
         case JobState.DEAD:

@@ -20,6 +20,8 @@ TOP_LEVEL_USE = re.compile(r"^--@use (\w+)$", re.MULTILINE)
 
 # Every other transition has exactly one handle, with the same name.
 HANDLES = {
+    "cancel": ("cancel", "cancel_in_state"),
+    "remove": ("remove", "remove_in_state"),
     "enqueue_many": ("enqueue_many", "enqueue_uniform"),
     "lanes": ("lanes", "get_lane"),
     "list_schedules": ("list_schedules", "get_schedule"),
@@ -40,6 +42,7 @@ UNBOUNDED = {
 }
 ALLOWED_UNBOUNDED = {
     "get_children": {"full collection"},  # Rejects hashes with more than 10,000 fields.
+    "export_job": {"full collection"},  # a row has about ten fields
     "get_job": {"full collection"},  # a row has about ten fields
     "lanes": {"key scan"},  # one batch per call
     "find_unindexed_lanes": {"key scan"},  # one batch per call

@@ -1,5 +1,6 @@
 """Create the clients of an application, and run the requests of job handles."""
 
+import time
 from collections.abc import Sequence
 from functools import cache, partial
 from typing import Any, Protocol
@@ -11,6 +12,7 @@ from echomq.client._async.queue.enqueue import AsyncEnqueuer
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.lanes import AsyncLanes
 from echomq.client._async.queue.limits import AsyncLimitDeclarer
+from echomq.client._async.queue.moves import find_moved
 from echomq.client._async.queue.resharding import AsyncResharder
 from echomq.client._async.queue.schedules import AsyncSchedules
 from echomq.client._async.queue.workflows import AsyncWorkflows
@@ -24,9 +26,10 @@ from echomq.client.deferred import DeferredSends
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.errors import ResultTimeoutError, TaskMismatchError
-from echomq.protocol import Cancelled, Finished, Gone, StoredJob
+from echomq.protocol import Cancelled, Finished, Gone, Removed, StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.notices.records import DiscardReason
+from echomq.protocol.states import JobState
 from echomq.tasks import CancelResult, HandleBackend, JobHandle, JobStatus, Message
 from echomq.tasks.definition import define_reference
 from echomq.tasks.handle import unwrap_result
@@ -151,10 +154,23 @@ class AsyncClients:
         """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""
         return self._jobs(handle.queue) if handle.shard is None else self._shard(handle.queue, handle.shard)
 
+    async def follow_move(self, handle: JobHandle[Any]) -> JobHandle[Any] | None:
+        """Return a handle for the queue to which a missing job was moved, or None if it was not."""
+        sources = [shard.keys for shard in await self.jobs_for(handle).shards()]
+        if (keys := await find_moved(self.runner, sources, handle.job_id)) is None:
+            return None
+        return JobHandle(
+            handle.job_id, handle.definition.on_queue(keys.queue), handle.is_new, self._backend, keys.shard
+        )
+
     async def result(self, handle: JobHandle[Any], timeout_ms: int | None) -> Any:
         """Wait for the job to finish and return its result."""
         remaining_ms = await self._backend.deferred_jobs.await_(handle.job_id, timeout_ms)
+        started = time.monotonic()
         outcome = await self._backend.await_finished(handle, remaining_ms)
+        while isinstance(outcome, Gone | Removed) and (moved := await self.follow_move(handle)):
+            waited_ms = int((time.monotonic() - started) * 1000)
+            outcome = await self._backend.await_finished(moved, remaining_ms and max(remaining_ms - waited_ms, 0))
         if isinstance(outcome, str):
             assert timeout_ms is not None
             raise ResultTimeoutError(str(handle.job_id), handle.definition.name, timeout_ms, outcome)
@@ -164,7 +180,10 @@ class AsyncClients:
         """Return the job's current status."""
         if status := self.unsent_status(handle):
             return status
-        return await self._status_reader.status(self.jobs_for(handle), handle.job_id, names=handle.definition.names)
+        status = await self._status_reader.status(self.jobs_for(handle), handle.job_id, names=handle.definition.names)
+        if status.state is JobState.ABSENT and (moved := await self.follow_move(handle)):
+            return await self.status(moved)
+        return status
 
     async def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
         """Cancel the job, or keep it from being sent if it is deferred."""
@@ -176,7 +195,10 @@ class AsyncClients:
                 return Cancelled(handle.job_id)
         await self._backend.deferred_jobs.await_(handle.job_id)  # Another thread may be sending it.
         await self.check_task(handle)
-        return await self.jobs_for(handle).cancel(handle.job_id, reason=reason)
+        verdict = await self.jobs_for(handle).cancel(handle.job_id, reason=reason)
+        if isinstance(verdict, Gone) and (moved := await self.follow_move(handle)):
+            return await self.jobs_for(moved).cancel(handle.job_id, reason=reason)
+        return verdict
 
     def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:
         """Return the status of a job that waits for a commit, or None if the server has the answer."""

@@ -1,6 +1,7 @@
 # Generated from client/_async/clients.py by tools/generate_sync.py. Do not edit.
 """Create the clients of an application, and run the requests of job handles."""
 
+import time
 from collections.abc import Sequence
 from functools import cache, partial
 from typing import Any, Protocol
@@ -12,6 +13,7 @@ from echomq.client._sync.queue.enqueue import SyncEnqueuer
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.limits import SyncLimitDeclarer
+from echomq.client._sync.queue.moves import find_moved
 from echomq.client._sync.queue.resharding import SyncResharder
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.client._sync.queue.workflows import Workflows
@@ -25,9 +27,10 @@ from echomq.client.deferred import DeferredSends
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.errors import ResultTimeoutError, TaskMismatchError
-from echomq.protocol import Cancelled, Finished, Gone, StoredJob
+from echomq.protocol import Cancelled, Finished, Gone, Removed, StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.notices.records import DiscardReason
+from echomq.protocol.states import JobState
 from echomq.tasks import CancelResult, HandleBackend, JobHandle, JobStatus, Message
 from echomq.tasks.definition import define_reference
 from echomq.tasks.handle import unwrap_result
@@ -152,10 +155,23 @@ class SyncClients:
         """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""
         return self._jobs(handle.queue) if handle.shard is None else self._shard(handle.queue, handle.shard)
 
+    def follow_move(self, handle: JobHandle[Any]) -> JobHandle[Any] | None:
+        """Return a handle for the queue to which a missing job was moved, or None if it was not."""
+        sources = [shard.keys for shard in self.jobs_for(handle).shards()]
+        if (keys := find_moved(self.runner, sources, handle.job_id)) is None:
+            return None
+        return JobHandle(
+            handle.job_id, handle.definition.on_queue(keys.queue), handle.is_new, self._backend, keys.shard
+        )
+
     def result(self, handle: JobHandle[Any], timeout_ms: int | None) -> Any:
         """Wait for the job to finish and return its result."""
         remaining_ms = self._backend.deferred_jobs.wait(handle.job_id, timeout_ms)
+        started = time.monotonic()
         outcome = self._backend.wait_finished(handle, remaining_ms)
+        while isinstance(outcome, Gone | Removed) and (moved := self.follow_move(handle)):
+            waited_ms = int((time.monotonic() - started) * 1000)
+            outcome = self._backend.wait_finished(moved, remaining_ms and max(remaining_ms - waited_ms, 0))
         if isinstance(outcome, str):
             assert timeout_ms is not None
             raise ResultTimeoutError(str(handle.job_id), handle.definition.name, timeout_ms, outcome)
@@ -165,7 +181,10 @@ class SyncClients:
         """Return the job's current status."""
         if status := self.unsent_status(handle):
             return status
-        return self._status_reader.status(self.jobs_for(handle), handle.job_id, names=handle.definition.names)
+        status = self._status_reader.status(self.jobs_for(handle), handle.job_id, names=handle.definition.names)
+        if status.state is JobState.ABSENT and (moved := self.follow_move(handle)):
+            return self.status(moved)
+        return status
 
     def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
         """Cancel the job, or keep it from being sent if it is deferred."""
@@ -177,7 +196,10 @@ class SyncClients:
                 return Cancelled(handle.job_id)
         self._backend.deferred_jobs.wait(handle.job_id)  # Another thread may be sending it.
         self.check_task(handle)
-        return self.jobs_for(handle).cancel(handle.job_id, reason=reason)
+        verdict = self.jobs_for(handle).cancel(handle.job_id, reason=reason)
+        if isinstance(verdict, Gone) and (moved := self.follow_move(handle)):
+            return self.jobs_for(moved).cancel(handle.job_id, reason=reason)
+        return verdict
 
     def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:
         """Return the status of a job that waits for a commit, or None if the server has the answer."""

@@ -28,9 +28,11 @@ from echomq.protocol.jobs.records import (
     Reprocessed,
     ReprocessedMany,
     Rescheduled,
+    StateChanged,
 )
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Gone, Stale, Token, Updated
+from echomq.protocol.states import JobState
 from echomq.protocol.validation import check_bytes, check_due, check_limit, check_token, truncate_utf8
 
 __all__ = [
@@ -43,8 +45,10 @@ __all__ = [
     "RESCHEDULE",
     "UPDATE_DATA",
     "cancel",
+    "cancel_in_state",
     "promote_now",
     "remove",
+    "remove_in_state",
     "reprocess",
     "reprocess_many",
     "reschedule",
@@ -55,7 +59,8 @@ __all__ = [
 CANCEL = Transition(
     name="cancel",
     keys=("job", "pending", "active", "schedule", "dead", "base"),
-    args=("id", "reason"),
+    args=("id", "reason", "state"),
+    optional_args=1,
     idempotent=True,
 )
 
@@ -86,10 +91,20 @@ def cancel(
     return CANCEL.for_job(keys, job_id, args, status_decoder(job_id, _CANCEL_VERDICTS))
 
 
+def cancel_in_state(
+    keys: QueueKeys, job_id: JobId, state: JobState, *, reason: str = ""
+) -> Call[Cancelled | CancelRequested | AlreadyDead | Gone | Locked | StateChanged]:
+    """Like `cancel`, but only if the job is still in `state`. Safe to retry."""
+    args = (job_id, truncate_utf8("reason", reason, MAX_REASON_BYTES), state.encode())
+    verdicts: StatusTable[_CancelVerdict | StateChanged] = {**_CANCEL_VERDICTS, b"changed": StateChanged}
+    return CANCEL.for_job(keys, job_id, args, status_decoder(job_id, verdicts))
+
+
 REMOVE = Transition(
     name="remove",
     keys=("job", "pending", "active", "schedule", "dead", "dedup"),
-    args=("id", "did"),
+    args=("id", "did", "state"),
+    optional_args=1,
     idempotent=True,
 )
 
@@ -108,6 +123,14 @@ def remove(keys: QueueKeys, job_id: JobId, *, dedup_id: str | None = None) -> Ca
         status_decoder(job_id, {1: Removed, -1: Gone, "EMQLOCK": Locked}),
         dedup=dedup_key,
     )
+
+
+def remove_in_state(keys: QueueKeys, job_id: JobId, state: JobState) -> Call[Removed | Gone | Locked | StateChanged]:
+    """Like `remove`, but only if the job is still in `state`. A corrupt job is in any state. Safe to retry."""
+    verdicts: StatusTable[Removed | Gone | Locked | StateChanged]
+    verdicts = {1: Removed, -1: Gone, "EMQLOCK": Locked, b"changed": StateChanged}
+    args = (job_id, b"", state.encode())
+    return REMOVE.for_job(keys, job_id, args, status_decoder(job_id, verdicts), dedup=keys.base + b"de:")
 
 
 REPROCESS = Transition(

@@ -10,11 +10,13 @@
 -- Args:
 --   id        job id
 --   reason    at most 4096 bytes
+--   [state]   the state that the job must be in, or empty for any
 -- Reply:
 --   `["cancelled"]`: the job was deleted
 --   `["asked"]`: the job is active, and the request was stored and published
 --   `["dead"]`: the job is already dead
 --   `["locked"]`: another client has locked the job
+--   `["changed"]`: the job is not in `state`
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
 --
@@ -47,6 +49,9 @@ if row.err and is_wrong_type(row) then
 end
 if not row[1] then
   return { 'gone' }
+end
+if state and state ~= '' and call('HGET', job_key, 'state') ~= state then
+  return { 'changed' }
 end
 if call('ZSCORE', active_key, id) then
   local event = cjson.encode({ event = 'cancel', job = to_utf8(id), reason = to_utf8(reason) })

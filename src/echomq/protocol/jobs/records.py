@@ -16,6 +16,7 @@ __all__ = [
     "Reprocessed",
     "ReprocessedMany",
     "Rescheduled",
+    "StateChanged",
 ]
 
 
@@ -63,7 +64,13 @@ class AlreadyDead(Struct, frozen=True):
 
 
 class Locked(Struct, frozen=True):
-    """Another client implementation has locked the job. Try again after the lock expires."""
+    """The job is being moved, or another client implementation has locked it. Try again later."""
+
+    job_id: JobId
+
+
+class StateChanged(Struct, frozen=True):
+    """The job is no longer in the expected state and was left unchanged."""
 
     job_id: JobId
 

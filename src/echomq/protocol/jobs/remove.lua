@@ -10,9 +10,11 @@
 -- Args:
 --   id        job id
 --   did       deduplication id, or empty
+--   [state]   the state that the job must be in, or empty for any
 -- Reply:
 --   `1`: removed
 --   `-1`: there is no row and no stored result
+--   `["changed"]`: the job has completed, or its row has another state than `state`
 --   `EMQLOCK`: another client has locked the job
 --
 -- Also deletes corrupt and partial rows. The lane's bookkeeping is updated as far as its keys are valid. A flow
@@ -43,6 +45,9 @@ if did ~= '' then
   owns_dedup = call('GET', dedup_key) == id
 end
 local present = call('EXISTS', job_key, result_key) > 0
+if state and state ~= '' and present and (row[5] and row[5] ~= state or call('EXISTS', job_key) == 0) then
+  return { 'changed' }
+end
 
 local function leased()
   return leased_until and tonumber(leased_until) > now_ms()

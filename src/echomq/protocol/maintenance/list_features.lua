@@ -3,13 +3,14 @@
 -- Keys:
 --   base  the queue's key prefix
 -- Reply:
---   `[name, ...]`: any of "lanes", "schedules" and "workflows", which includes the outbox of flows
+--   `[name, ...]`: any of "lanes", "moves", "schedules" and "workflows", which includes the outbox of flows
 --
 -- For a queue that uses none of them, this replaces the checks with one command.
 
 local base = base_key
 local FEATURES = {
   lanes = { base .. 'gactive', base .. 'lanes', base .. 'ring', base .. 'glimit', base .. 'paused' },
+  moves = { base .. 'moves' },
   schedules = { base .. 'schedules', base .. 'repeat' },
   workflows = { base .. 'flow:outbox', base .. 'workflows:busy', base .. 'workflows:targets', base .. 'workflows:due' },
 }
@@ -20,7 +21,7 @@ for _, keys in pairs(FEATURES) do
   end
 end
 if redis.call('EXISTS', unpack(all_keys)) > 0 then
-  for _, name in ipairs({ 'lanes', 'schedules', 'workflows' }) do
+  for _, name in ipairs({ 'lanes', 'moves', 'schedules', 'workflows' }) do
     names[#names + 1] = redis.call('EXISTS', unpack(FEATURES[name])) > 0 and name or nil
   end
 end

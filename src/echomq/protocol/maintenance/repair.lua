@@ -8,8 +8,8 @@
 -- Reply:
 --   `["repaired", cursor, [id, ...]]`: cursor "0" is the end
 --
--- Jobs go to `dead` if their row says so, otherwise to their ready set. Waiting flow parents, partial rows and jobs in
--- corrupt lanes are skipped. The ring and the `lanes` registry are corrected for every lane seen in the batch.
+-- Jobs go to `dead` if their row says so, otherwise to their ready set. Waiting flow parents, moving jobs, partial rows
+-- and jobs in corrupt lanes are skipped. The ring and the `lanes` registry are corrected for every lane in the batch.
 --@use parse_limit
 --@use load_lane
 --@use make_ready
@@ -49,7 +49,7 @@ for _, key in ipairs(batch[2]) do
     if group then
       lane = load_lane(base, group)
     end
-    if row[1] and row[2] ~= 'awaiting_children' and not is_in_a_set(id, lane) then
+    if row[1] and row[2] ~= 'awaiting_children' and row[2] ~= 'moving' and not is_in_a_set(id, lane) then
       orphans[#orphans + 1] = { id = id, key = key, dead = row[2] == 'dead', group = group, lane = lane }
     end
   end

@@ -9,7 +9,7 @@
 -- Args:
 --   id        job id
 -- Reply:
---   `state`: "pending", "active", "scheduled", "dead", "awaiting_children", "unknown" (in no set) or "absent"
+--   `state`: "pending", "active", "scheduled", "dead", "awaiting_children", "moving", "unknown" (in no set) or "absent"
 --   `WRONGTYPE`: the row is not a hash
 --
 -- Set membership takes precedence over the row's `state` field. A job waiting in a lane is pending.
@@ -39,4 +39,4 @@ end
 if row[2] and redis.call('ZSCORE', queue_base(job_key, id) .. 'g:' .. row[2] .. ':pending', id) then
   return 'pending'
 end
-return row[1] == 'awaiting_children' and 'awaiting_children' or 'unknown'
+return (row[1] == 'awaiting_children' or row[1] == 'moving') and row[1] or 'unknown'

@@ -208,7 +208,8 @@ class Maintenance:
 
         lanes = LaneReconciler(session, jobs.keys)
         recount = periodic("lane recount", lanes.recount, interval_ms=_SWEEP_INTERVAL_MS, is_suspended=lambda: True)
-        self._checks = {"lanes": [recount], "schedules": [firing], "workflows": workflows}
+        mover = periodic("moves", self._finish_moves, interval_ms=_SWEEP_INTERVAL_MS, is_suspended=lambda: True)
+        self._checks = {"lanes": [recount], "moves": [mover], "schedules": [firing], "workflows": workflows}
         # These run at once, because a burst worker may exit before their first periodic run.
         prompt_services = [
             recount,
@@ -218,7 +219,7 @@ class Maintenance:
         for service in prompt_services:
             service.trigger()
         indexer = periodic("lane index", lanes.index, interval_ms=_INDEX_INTERVAL_MS)
-        self.services += (*self._due_services, *prompt_services, indexer)
+        self.services += (*self._due_services, *prompt_services, indexer, mover)
         if options.purge_dead_after_ms is not None:
             purge = partial(self._purge, options.purge_dead_after_ms)
             self.services.append(periodic("purge", purge, interval_ms=options.purge_interval_ms))
@@ -290,6 +291,11 @@ class Maintenance:
             self._stats.promoted += promoted.count
             LOG.debug("Queue %s: promoted %s", self._jobs.queue, pluralize(promoted.count, "due job"))
         return BatchResult(moved=promoted.count > 0, more=promoted.more)
+
+    async def _finish_moves(self) -> BatchResult:
+        if count := await self._jobs.finish_moves():
+            LOG.info("Queue %s: finished moving %s to another queue", self._jobs.queue, pluralize(count, "job"))
+        return BatchResult(moved=False, more=False)
 
     async def _sweep_unique(self) -> BatchResult:
         recheck_ms = min(_KEY_RECHECK_INTERVALS * self._options.purge_interval_ms, MAX_HOLD_MS)

@@ -8,6 +8,7 @@ from echomq.client._async.events import publish
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client._async.queue.flows import AsyncFlowEnqueuer
 from echomq.client._async.queue.limits import AsyncLimitStore
+from echomq.client._async.queue.moves import finish_moves
 from echomq.client._async.queue.reconcile import AsyncLaneIndexer, correct_counts
 from echomq.client.records.limits import QueueLimitInfo
 from echomq.errors import EchoMQError, UnexpectedReplyError, WrongTypeError
@@ -304,6 +305,10 @@ class AsyncJobs(AsyncFlowEnqueuer):
             batch = partial(purge_jobs, job_ids=ids[start : start + MAX_BATCH_SIZE])
             count += sum(part.count for part in await self._run_on_shards(batch))
         return count
+
+    async def finish_moves(self) -> int:
+        """Complete interrupted moves to other queues, as workers do, and return the number of jobs. Idempotent."""
+        return sum([await finish_moves(self._runner, keys) for keys in (await self._layout()).shards])
 
     async def repair(self, *, cursor: str | None = None, budget: int = 1000) -> Repaired:
         """Requeue orphaned jobs, such as those left by deleting keys manually, and correct the lanes' counts.

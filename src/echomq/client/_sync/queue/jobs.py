@@ -9,6 +9,7 @@ from echomq.client._sync.events import publish
 from echomq.client._sync.queue.consumer import ConsumerClient
 from echomq.client._sync.queue.flows import SyncFlowEnqueuer
 from echomq.client._sync.queue.limits import SyncLimitStore
+from echomq.client._sync.queue.moves import finish_moves
 from echomq.client._sync.queue.reconcile import SyncLaneIndexer, correct_counts
 from echomq.client.records.limits import QueueLimitInfo
 from echomq.errors import EchoMQError, UnexpectedReplyError, WrongTypeError
@@ -303,6 +304,10 @@ class Jobs(SyncFlowEnqueuer):
             batch = partial(purge_jobs, job_ids=ids[start : start + MAX_BATCH_SIZE])
             count += sum(part.count for part in self._run_on_shards(batch))
         return count
+
+    def finish_moves(self) -> int:
+        """Complete interrupted moves to other queues, as workers do, and return the number of jobs. Idempotent."""
+        return sum([finish_moves(self._runner, keys) for keys in (self._layout()).shards])
 
     def repair(self, *, cursor: str | None = None, budget: int = 1000) -> Repaired:
         """Requeue orphaned jobs, such as those left by deleting keys manually, and correct the lanes' counts.

@@ -1,0 +1,89 @@
+"""Run the steps of a move between two shards. Any client can complete a move. See docs/protocol/moves.md."""
+
+import secrets
+from collections.abc import Sequence
+from typing import Final
+
+from echomq.client._async.runner import AsyncCallRunner
+from echomq.errors import EchoMQError
+from echomq.protocol import Gone
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.moves.calls import (
+    MAX_MOVE_SIZE,
+    MOVABLE,
+    accept_move,
+    begin_move,
+    finish_move,
+    list_move_targets,
+    read_move,
+)
+from echomq.protocol.moves.records import JobCopy, Move
+from echomq.protocol.results.calls import get_result
+from echomq.protocol.states import JobState
+
+__all__ = ["find_moved", "finish_moves", "move_jobs"]
+
+_REFUSED: Final = "refused"
+
+
+async def move_jobs(
+    runner: AsyncCallRunner,
+    source: QueueKeys,
+    target: QueueKeys,
+    state: JobState,
+    job_ids: Sequence[JobId],
+    *,
+    dry_run: bool = False,
+) -> list[str | None]:
+    """Move those of the jobs that are in `state`. Return for each the reason why it stays, or None."""
+    reasons: list[str | None] = []
+    while batch := job_ids[len(reasons) : len(reasons) + MAX_MOVE_SIZE]:
+        token = "" if dry_run else secrets.token_hex(12)
+        entries = await runner.run(begin_move(source, token, target, state, batch))
+        copies = tuple(entry for entry in entries if isinstance(entry, JobCopy))
+        accepted = await _complete(runner, source, Move(token, target, copies)) if copies else ()
+        for entry in entries:
+            if isinstance(entry, JobCopy):
+                reasons.append(None if entry.job_id in accepted else _REFUSED)
+            else:
+                reasons.append(None if entry == MOVABLE else entry)
+    return reasons
+
+
+async def finish_moves(runner: AsyncCallRunner, source: QueueKeys) -> int:
+    """Complete the unfinished moves of a shard, and return the number of jobs that have left it.
+
+    A target that fails does not hold up the others. Its error is raised at the end.
+    """
+    count, after = 0, ""
+    failure: EchoMQError | None = None
+    while (move := await runner.run(read_move(source, after=after))) is not None:
+        after = move.token
+        try:
+            count += len(await _complete(runner, source, move))
+        except EchoMQError as error:
+            failure = failure or error
+    if failure is not None:
+        raise failure
+    return count
+
+
+async def find_moved(runner: AsyncCallRunner, sources: Sequence[QueueKeys], job_id: JobId) -> QueueKeys | None:
+    """Return the shard that has a job or its result, among those that jobs from `sources` may have reached."""
+    to_visit, seen = list(sources), set()
+    while to_visit:
+        for target in await runner.run(list_move_targets(to_visit.pop())):
+            if target.base not in seen:
+                if not isinstance(await runner.run(get_result(target, job_id)), Gone):
+                    return target
+                seen.add(target.base)
+                to_visit.append(target)
+    return None
+
+
+async def _complete(runner: AsyncCallRunner, source: QueueKeys, move: Move) -> tuple[JobId, ...]:
+    # An error is no reason to put the jobs back: another client may deliver the same move successfully.
+    accepted = () if move.target is None else await runner.run(accept_move(move.target, move.token, move.jobs))
+    await runner.run(finish_move(source, move.token, accepted))
+    return accepted

@@ -1,0 +1,124 @@
+-- begin_move: Park up to 100 jobs for a move to another queue, and return copies of them.
+--
+-- Keys:
+--   moves   unfinished moves (zset)
+--   base    the queue's key prefix
+-- Args:
+--   token   a name that is unique to this move, or empty to only check the jobs
+--   target  the wire name of the queue or shard that receives the jobs
+--   state   `pending`, `scheduled` or `dead`: the state that the jobs must be in
+--   {id}    job id
+-- Reply:
+--   `[entry, ...]`: per job, its copy `[id, state, due, [field, value, ...], [line, ...]]` or the reason why it stays
+--
+-- The reasons are "gone", "changed", "locked", "corrupt", "workflow", "unique" and "schedule". A check replies
+-- "movable" instead of a copy.
+--
+-- A parked job is in no set, so it cannot be claimed, and is locked, so it cannot be cancelled or removed. The reply
+-- stops after 4 MiB, with at least one entry. Send the other jobs again with a new token. A repeated call only
+-- returns the copies again.
+--@use is_wrong_type
+--@use is_locked
+--@use load_lane
+--@use remove_from_ready
+--@use load_move
+--@use export_job
+--@use now_ms
+--@use trim_lowest
+--@use flush_lanes
+
+-- Row fields that refer to data which stays in this queue, each with its reply.
+local TIES = {
+  { 'parent', 'workflow' },
+  { 'workflow', 'workflow' },
+  { 'awaited', 'workflow' },
+  { 'unique', 'unique' },
+  { 'schedule', 'schedule' },
+}
+local SETS = { pending = 'pending', scheduled = 'schedule', dead = 'dead' }
+
+local call, base = redis.call, base_key
+if not SETS[state] or string.find(token .. target, '%s') or #ARGV - more_args_at >= 100 then
+  return redis.error_reply('ERR begin_move takes at most 100 pending, scheduled or dead jobs, and names without spaces')
+end
+local set_key, record_key, targets_key = base .. SETS[state], base .. 'moves:' .. token, base .. 'moved_to'
+call('ZCARD', moves_key) -- type check
+call('ZCARD', targets_key) -- type check
+local has_begun, parked = load_move(base, token)
+for _, job in ipairs(parked) do
+  parked[job.id] = job
+end
+local names = { 'attempts', 'group', 'lock' }
+for _, tie in ipairs(TIES) do
+  names[#names + 1] = tie[1]
+end
+
+local function load_job(id)
+  local key = base .. 'job:' .. id
+  local row = redis.pcall('HMGET', key, unpack(names))
+  if row.err and is_wrong_type(row) or string.find(id, '%s') then
+    return nil, 'corrupt'
+  elseif not row[1] then
+    return nil, 'gone'
+  end
+  local lane = state == 'pending' and row[2] and load_lane(base, row[2])
+  if lane and lane.corruption then
+    return nil, 'corrupt'
+  end
+  local due = call('ZSCORE', lane and lane.key or set_key, id)
+  if not due then
+    return nil, 'changed'
+  elseif is_locked(key, row[3], function() return false end) then
+    return nil, 'locked'
+  end
+  for i, tie in ipairs(TIES) do
+    if row[3 + i] then
+      return nil, tie[2]
+    end
+  end
+  if call('EXISTS', key .. ':dependencies', key .. ':processed', key .. ':failed', key .. ':unsuccessful') > 0 then
+    return nil, 'workflow'
+  end
+  return { id = id, key = key, lane = lane, due = due }
+end
+
+local entries, jobs, ids, is_taken, total_bytes = {}, {}, {}, {}, 0
+for at = more_args_at, #ARGV do
+  local id = ARGV[at]
+  local job, entry = load_job(id)
+  if job and (has_begun or is_taken[id]) then
+    job, entry = nil, 'changed'
+  end
+  job = parked[id] or job
+  if job and token == '' then
+    entry = 'movable'
+  elseif job then
+    local size
+    entry, size = export_job(job.key, id, state, job.due)
+    jobs[#jobs + 1], ids[#ids + 1], is_taken[id], total_bytes = job, id, true, total_bytes + size
+  end
+  entries[#entries + 1] = entry
+  if total_bytes > 4194304 then
+    break
+  end
+end
+if has_begun or #jobs == 0 then
+  return entries
+end
+
+-- SET first: a server that is too full to accept the copies must not park the jobs.
+call('SET', record_key, target .. ' ' .. table.concat(ids, ' '))
+call('ZADD', moves_key, 0, token)
+call('ZADD', targets_key, now_ms(), target)
+trim_lowest(targets_key, 256)
+for _, job in ipairs(jobs) do
+  if job.lane then
+    remove_from_ready(base, job.id, job.lane.group, job.lane)
+  else
+    call('ZREM', set_key, job.id)
+  end
+  call('HSET', job.key, 'state', 'moving', 'moving', token .. ' ' .. state .. ' ' .. job.due)
+  call('SET', job.key .. ':lock', token)
+end
+flush_lanes(base)
+return entries

@@ -1,0 +1,51 @@
+-- finish_move: Delete the parked jobs that the target has accepted, and put the others back.
+--
+-- Keys:
+--   moves  unfinished moves (zset)
+--   base   the queue's key prefix
+-- Args:
+--   token  the name of the move
+--   {id}   a job that the target has accepted
+-- Reply:
+--   `count`: the number of jobs deleted; 0 if the move had already finished
+--
+-- Watchers are told that a job was removed, and then look for it in the queues of `moved_to`.
+--@use load_move
+--@use load_lane
+--@use place_job
+--@use delete_job
+--@use notify_watchers
+--@use flush_lanes
+
+local call, base = redis.call, base_key
+local _, jobs = load_move(base, token)
+local is_accepted, count = {}, 0
+for at = more_args_at, #ARGV do
+  is_accepted[ARGV[at]] = true
+end
+for _, job in ipairs(jobs) do
+  if not is_accepted[job.id] then
+    check_sets(base)
+    job.lane = job.state == 'pending' and job.group and or_raise(load_lane(base, job.group))
+  end
+end
+
+-- ZREM first: it is allowed at maxmemory, and so is every write after the first.
+call('ZREM', moves_key, token)
+call('DEL', base .. 'moves:' .. token)
+for _, job in ipairs(jobs) do
+  if not is_accepted[job.id] then
+    call('HDEL', job.key, 'moving')
+    call('DEL', job.key .. ':lock')
+    place_job(base, job)
+  else
+    local watchers = call('HGET', job.key, 'watchers')
+    delete_job(job.key)
+    count = count + 1
+    if watchers then
+      notify_watchers(base, watchers, 'removed', job.id)
+    end
+  end
+end
+flush_lanes(base)
+return count

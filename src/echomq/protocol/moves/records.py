@@ -1,0 +1,26 @@
+"""Records for moving jobs to another queue."""
+
+from msgspec import Struct
+
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+
+__all__ = ["JobCopy", "Move"]
+
+
+class JobCopy(Struct, frozen=True):
+    """A parked job. Clients pass it on unchanged. `fields` alternates between the names and values of its row."""
+
+    job_id: JobId
+    state: bytes
+    due: bytes
+    fields: tuple[bytes, ...]
+    logs: tuple[bytes, ...]
+
+
+class Move(Struct, frozen=True):
+    """Jobs that are parked in their queue until `target` has them. `target` is None if the record was lost."""
+
+    token: str
+    target: QueueKeys | None
+    jobs: tuple[JobCopy, ...]
