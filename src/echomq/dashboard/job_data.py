@@ -8,7 +8,7 @@ from echomq._utils.redaction import Redactor
 from echomq.dashboard.formatting import clip, size
 from echomq.errors import DecodeError
 from echomq.tasks import JobRecord
-from echomq.tasks.serialization.envelope import decompress_payload
+from echomq.tasks.serialization.envelope import decode_envelope
 from echomq.tasks.serialization.results import decode_stored_result
 
 __all__ = ["JobData", "format_value", "job_data", "summarize_arguments"]
@@ -54,10 +54,10 @@ def job_data(job: JobRecord, redact: Redactor) -> list[JobData]:
 
 def summarize_arguments(job: JobRecord, redact: Redactor) -> str:
     """Return one line such as `user_id=7, plan="pro"`, or the size of a large or raw payload."""
-    if not (payload := decompress_payload(job.payload)):
+    if not job.payload:
         return ""
-    if len(payload) > _MAX_SUMMARIZED_BYTES or (arguments := job.display_arguments) is None:
-        return f"{size(len(payload))} payload"
+    if not _is_small(job.payload) or (arguments := job.display_arguments) is None:
+        return f"{size(len(job.payload))} payload"
     values = redact(job.task, arguments).items()
     line = ", ".join(f"{name}={format_value(value, _MAX_SUMMARY_LENGTH, indent=False)}" for name, value in values)
     return clip(line, _MAX_SUMMARY_LENGTH)
@@ -73,9 +73,18 @@ def format_value(value: object, limit: int = _MAX_LENGTH, *, indent: bool = True
     return clip("".join(parts), limit)
 
 
+def _is_small(payload: bytes) -> bool:
+    try:
+        envelope, encoding = decode_envelope(payload)
+        envelope.arguments(encoding, max_bytes=_MAX_SUMMARIZED_BYTES)
+    except DecodeError:
+        return False
+    return True
+
+
 def _undecodable(title: str, data: bytes, job: JobRecord) -> JobData:
-    note = f"{size(len(data))} of raw data, hidden because it cannot be redacted."
-    return JobData(title, None, f"{note} Read it with `echomq job show {job.job_id}`.")
+    note = f"{size(len(data))} of raw or very large data, hidden because it cannot be redacted."
+    return JobData(title, None, f"{note} Read it with `echomq job show {job.job_id} --reveal`.")
 
 
 def _tokens(value: object, newline: str) -> Iterator[str]:

@@ -3,13 +3,13 @@
 import math
 import re
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Any, Final, NamedTuple, TypedDict
+from typing import Any, Final, NamedTuple, TypedDict, TypeVar
 
 import msgspec
 
@@ -22,8 +22,9 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.results.calls import MAX_FAILURES_BYTES
 from echomq.protocol.states import JobState
-from echomq.tasks.serialization.celery_calls import is_celery_call, read_celery_arguments
-from echomq.tasks.serialization.envelope import decode_envelope, peek_task_name
+from echomq.tasks.serialization.celery_calls import is_celery_call, read_celery_arguments, read_celery_id
+from echomq.tasks.serialization.codecs import Encoding
+from echomq.tasks.serialization.envelope import MAX_DISPLAYED_BYTES, decode_envelope, peek_task_name
 from echomq.tasks.serialization.values import decode_stored_arguments
 
 __all__ = [
@@ -43,6 +44,8 @@ __all__ = [
     "record_from_row",
     "record_from_summary",
 ]
+
+T = TypeVar("T")
 
 _MAX_FAILURES: Final = 25
 _MAX_ERROR_BYTES: Final = 12 * 1024  # One error always fits the limit, even if it does not compress.
@@ -171,23 +174,22 @@ class JobRecord:
 
         Annotations and registered types are not applied, so an annotated UUID is a string and a dataclass is a dict.
         """
-        with suppress(DecodeError, msgspec.MsgspecError, ValueError, RecursionError):
-            envelope, encoding = decode_envelope(self.payload)
-            return decode_stored_arguments(envelope.arguments(encoding), encoding)
-        return None
+        return _read_arguments(self.payload, decode_stored_arguments)
 
     @property
     def display_arguments(self) -> dict[str, Any] | None:
-        """The arguments to show to a person. For a Celery task they are those of the call, otherwise `arguments`."""
-        arguments = self.arguments
+        """The arguments to show to a person. For a Celery task they are those of the call, otherwise `arguments`.
+
+        They are not redacted. None if they are larger than 1 MiB.
+        """
+        arguments = _read_arguments(self.payload, decode_stored_arguments, max_bytes=MAX_DISPLAYED_BYTES)
         return read_celery_arguments(arguments) if arguments and is_celery_call(arguments) else arguments
 
     @property
     def external_id(self) -> str | None:
         """The id under which another system knows the job. Only the jobs of Celery tasks have one: the task id."""
         payload = self.payload or b""
-        arguments = self.arguments if b"celery_id" in payload or b"zlib" in payload else None
-        return arguments["celery_id"] if arguments and is_celery_call(arguments) else None
+        return _read_arguments(payload, read_celery_id) if b"celery_id" in payload or b"zlib" in payload else None
 
     @property
     def headers(self) -> Mapping[str, str]:
@@ -400,6 +402,15 @@ def _summary_line(error: str | None) -> str:
 def _group_key(task: str | None, line: str) -> str:
     identity = repr((task, _error_type(line), error_pattern(line)))
     return blake2b(identity.encode(), digest_size=6).hexdigest()
+
+
+def _read_arguments(
+    payload: bytes | None, read: Callable[[bytes | msgspec.Raw, Encoding], T], *, max_bytes: int | None = None
+) -> T | None:
+    with suppress(DecodeError, msgspec.MsgspecError, ValueError, RecursionError):
+        envelope, encoding = decode_envelope(payload)
+        return read(envelope.arguments(encoding, max_bytes=max_bytes), encoding)
+    return None
 
 
 def _decode_failures(failures: bytes | None) -> list[StoredAttempt]:

@@ -29,6 +29,7 @@ from echomq.tasks.serialization.codecs import (
     reraise_if_from_signal_handler,
     split_map,
 )
+from echomq.tasks.serialization.hashing import MIN_CHECKED_BYTES
 from echomq.tasks.serialization.hints import name_actual_class
 from echomq.tasks.serialization.signature import SUPPLIED_HINT, InjectedParameter, PayloadParameter, TaskSignature
 from echomq.tasks.serialization.tags import TAG_KEY, TypeRegistry, find_tag
@@ -72,6 +73,7 @@ class ArgumentCodec:
         "_inspected",
         "_is_simple",
         "_keywords",
+        "_may_have_slow_keys",
         "_names",
         "_positional",
         "_required",
@@ -110,6 +112,7 @@ class ArgumentCodec:
         self._split_array = make_decoder(encoding, list[Raw])
         self._inspected = [item for item in self._codecs.items() if item[1].may_need_tags]
         self._accepts_objects = any(codec.accepts_objects for codec in self._codecs.values())
+        self._may_have_slow_keys = any(codec.may_have_slow_keys for codec in self._codecs.values())
         self._reserved = frozenset([*signature.supplied, *(param.name for param in self.injected)])
         self._names = self._reserved.union(self._codecs)
         self._positional = [param for param in parameters if param.kind in _POSITIONAL_KINDS]
@@ -216,7 +219,8 @@ class ArgumentCodec:
             SignatureMismatchError: The arguments appear to be meant for another release of the task.
             DecodeError: The arguments are invalid.
         """
-        if self._is_simple and not (self._accepts_objects and find_tag(encoded)):
+        needs_check = self._may_have_slow_keys and len(encoded) >= MIN_CHECKED_BYTES
+        if self._is_simple and not needs_check and not (self._accepts_objects and find_tag(encoded)):
             try:
                 arguments: Arguments = self._decode(encoded)
             except Exception as error:

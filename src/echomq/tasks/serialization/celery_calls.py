@@ -13,16 +13,31 @@ from typing import Any, Final
 
 import msgspec
 
-__all__ = ["is_celery_call", "is_celery_id", "read_celery_arguments"]
+from echomq.tasks.serialization.codecs import Encoding
+
+__all__ = ["is_celery_call", "is_celery_id", "read_celery_arguments", "read_celery_id"]
 
 _FIELDS: Final = frozenset({"celery_id", "args", "kwargs", "message"})
 _MAX_LENGTH: Final = 64 * 1024
 # What is not valid Python: strings, in which Celery only escapes quotes; objects in brackets; and omitted items.
-_TOKEN: Final = re.compile(r"""\bb?'((?:\\'|[^'])*+)'|'((?:\\'|[^'])*+)'|"[^"]*"|(<[^<>]*>)|(, \.\.\.(?=}))""")
+# An unclosed string takes the rest, so that each of its quotes does not start another scan.
+_TOKEN: Final = re.compile(r"""(?:\bb)?'((?:\\'|[^'])*+)'|"[^"]*"|(<[^<>]*>)|(, \.\.\.(?=}))|'(?s:.*)""")
 
 
 class _Message(msgspec.Struct):
     parameters: tuple[str, ...] = ()
+
+
+class _Call(msgspec.Struct, forbid_unknown_fields=True):
+    celery_id: str
+    args: str
+    kwargs: str
+    message: str
+
+
+def read_celery_id(arguments: bytes | msgspec.Raw, encoding: Encoding) -> str:
+    """Return the Celery id in encoded arguments. Those of any other job raise a msgspec error at their first value."""
+    return (msgspec.json if encoding == "json" else msgspec.msgpack).decode(arguments, type=_Call).celery_id
 
 
 def is_celery_call(arguments: Mapping[str, object]) -> bool:
@@ -59,7 +74,7 @@ def _parse(text: str) -> object:
 def _repair(token: re.Match[str]) -> str:
     if token.lastindex is None:
         return token[0]
-    return ", '...': '...'" if token[4] else repr(token[token.lastindex].replace("\\'", "'"))
+    return ", '...': '...'" if token[3] else repr(token[token.lastindex].replace("\\'", "'"))
 
 
 def _convert(node: ast.expr | None) -> object:

@@ -20,6 +20,7 @@ from echomq.protocol.workflows.calls import MAX_STEPS
 from echomq.tasks.serialization.codecs import Encoding, describe_codec_error, encode, make_decoder, split_map
 
 __all__ = [
+    "MAX_DISPLAYED_BYTES",
     "MAX_VERSION",
     "CompressingWriter",
     "Compression",
@@ -37,6 +38,9 @@ __all__ = [
 ]
 
 MAX_VERSION: Final = 2**31 - 1
+
+MAX_DISPLAYED_BYTES: Final = 1024 * 1024
+"""Larger arguments and results are not decoded for display, because their objects can take 50 times the memory."""
 
 Compression = Literal["zlib"]
 """The format in which a task's large arguments are compressed."""
@@ -129,25 +133,29 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     headers: dict[str, str] | None = None
     workflow: StepLink | None = None
 
-    def arguments(self, encoding: Encoding) -> bytes | Raw:
+    def arguments(self, encoding: Encoding, *, max_bytes: int | None = None) -> bytes | Raw:
         """Return the encoded arguments, or an empty map if `args` is absent.
 
         Raises:
-            DecodeError: Compressed arguments are corrupt or too large.
+            DecodeError: Compressed arguments are corrupt or too large, or the arguments exceed `max_bytes`.
         """
         if self.compression == "zlib":
-            return self._decompress(encoding)
+            return self._decompress(encoding, max_bytes or _MAX_DECOMPRESSED_BYTES)
+        if max_bytes is not None and len(self.args) > max_bytes:
+            raise DecodeError(self.task, f"its arguments are larger than {max_bytes:,} bytes")
         return _EMPTY_MAP[encoding] if self.args is _MISSING else self.args
 
-    def _decompress(self, encoding: Encoding) -> bytes:
+    def _decompress(self, encoding: Encoding, max_bytes: int) -> bytes:
         stream = zlib.decompressobj()
         try:
             data = _COMPRESSED_DECODERS[encoding](self.args).compressed.value
-            arguments = stream.decompress(data, _MAX_DECOMPRESSED_BYTES + 1)
+            arguments = stream.decompress(data, max_bytes + 1)
+            if encoding == "msgpack" and stream.eof:  # Typed decoding would allocate the lengths that arrays claim.
+                msgspec.msgpack.decode(arguments, type=Raw)
         except (msgspec.DecodeError, RecursionError, UnicodeError, zlib.error) as error:
             raise DecodeError(self.task, f"invalid compressed arguments: {describe_codec_error(error)}") from error
-        if len(arguments) > _MAX_DECOMPRESSED_BYTES:
-            raise DecodeError(self.task, f"its arguments decompress to more than {_MAX_DECOMPRESSED_BYTES:,} bytes")
+        if len(arguments) > max_bytes:
+            raise DecodeError(self.task, f"its arguments decompress to more than {max_bytes:,} bytes")
         if not stream.eof:
             raise DecodeError(self.task, "its compressed arguments are truncated")
         return arguments

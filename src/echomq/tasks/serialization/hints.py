@@ -10,20 +10,34 @@ import re
 import types
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from decimal import Decimal
+from functools import reduce
+from operator import or_
 from pathlib import Path, PurePath
 from typing import Annotated, Any, Final, ParamSpec, TypeVar, TypeVarTuple
+from uuid import UUID
 
 import msgspec
 from msgspec.inspect import (
+    AnyType,
     CustomType,
     DataclassType,
+    DecimalType,
     DictType,
+    FloatType,
+    FrozenSetType,
+    IntType,
+    Metadata,
     NamedTupleType,
+    SetType,
+    StrType,
     StructType,
     TupleType,
     Type,
     TypedDictType,
     UnionType,
+    UUIDType,
+    VarTupleType,
     type_info,
 )
 
@@ -40,6 +54,7 @@ __all__ = [
     "UnsupportedHintError",
     "adapt_hint",
     "check_hint",
+    "find_key_hints",
     "format_hint",
     "is_undefined",
     "name_actual_class",
@@ -49,6 +64,7 @@ __all__ = [
     "walk_types",
 ]
 
+_NUMBER_TYPES: Final = {IntType: int, FloatType: float, DecimalType: Decimal, UUIDType: UUID}
 _MAX_TYPES: Final = 10_000
 _RECORD_TYPES: Final = (StructType, DataclassType, TypedDictType)
 # Platform-specific classes such as WindowsPath might not be usable on the worker.
@@ -213,6 +229,35 @@ def walk_types(root: Type) -> Iterator[Type]:
             if isinstance(node, Type):
                 yield node
             stack.extend(getattr(node, name) for name in node.__struct_fields__)
+
+
+def find_key_hints(hint: object) -> Iterator[tuple[Any, bool]]:
+    """Yield the key type of each set and dict in an annotation unless it is `str`, and whether it is a dict."""
+    for part in walk_types(type_info(hint)):
+        if isinstance(part, CustomType) and isinstance(part.cls, OneOf):
+            for member in part.cls.members:
+                yield from find_key_hints(member)
+        elif isinstance(part, SetType | FrozenSetType) and not isinstance(part.item_type, StrType):
+            yield _to_key_hint(part.item_type), False
+        elif isinstance(part, DictType) and not isinstance(part.key_type, StrType | AnyType):
+            yield _to_key_hint(part.key_type), True
+
+
+def _to_key_hint(part: Type) -> Any:
+    """Return an annotation whose values collide if those of this type do."""
+    generic: Any = frozenset if isinstance(part, FrozenSetType) else tuple
+    match part:
+        case Metadata():
+            return _to_key_hint(part.type)
+        case UnionType():
+            return reduce(or_, map(_to_key_hint, part.types))
+        case TupleType():
+            return generic[tuple(map(_to_key_hint, part.item_types))]
+        case VarTupleType():
+            return generic[_to_key_hint(part.item_type), ...]
+        case FrozenSetType():
+            return generic[_to_key_hint(part.item_type)]
+    return getattr(part, "cls", None) or _NUMBER_TYPES.get(type(part), Any)
 
 
 def is_undefined(hint: object) -> bool:

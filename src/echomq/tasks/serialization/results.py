@@ -16,6 +16,8 @@ import msgspec
 
 from echomq.errors import DecodeError, InvalidResultError
 from echomq.tasks.serialization.codecs import SCALAR_TYPES, Encoding, InvalidValueError, encode, get_encoder, type_name
+from echomq.tasks.serialization.envelope import MAX_DISPLAYED_BYTES
+from echomq.tasks.serialization.hashing import decode_untyped
 from echomq.tasks.serialization.hints import adapt_hint, format_hint
 from echomq.tasks.serialization.tags import TAG_KEY, TypeRegistry, tagged
 from echomq.tasks.serialization.values import LenientCodec, ValueCodec, Warn, decode_stored_value
@@ -130,7 +132,9 @@ class ResultCodec:
 
 
 def decode_stored_result(encoded: bytes) -> Any:
-    """Deserialize a result without knowing its task. Raises `DecodeError` if it is neither JSON nor msgpack."""
+    """Deserialize a result of any task for display. Raises `DecodeError` if it is too large or invalid."""
+    if len(encoded) > MAX_DISPLAYED_BYTES:
+        raise DecodeError(None, "it is too large to show", kind="result")
     try:
         if encoded[:1] == _MSGPACK_PREFIX:
             return decode_stored_value(encoded[1:], "msgpack")
@@ -148,7 +152,7 @@ def result_as_argument(task: str | None, encoded: bytes, encoding: Encoding) -> 
     if is_msgpack == (encoding == "msgpack"):
         return msgspec.Raw(body)
     try:
-        return msgspec.Raw(encode(encoding, (msgspec.msgpack.decode if is_msgpack else msgspec.json.decode)(body)))
+        return msgspec.Raw(encode(encoding, decode_untyped(body, "msgpack" if is_msgpack else "json")))
     except (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError) as error:
         raise DecodeError(task, f"it cannot be converted to {encoding}", kind="result") from error
 

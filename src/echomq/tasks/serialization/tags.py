@@ -34,6 +34,7 @@ from echomq.tasks.serialization.codecs import (
     reraise_if_from_signal_handler,
     type_name,
 )
+from echomq.tasks.serialization.hashing import check_keys
 from echomq.tasks.serialization.models import ModelFields, dump_model, is_pydantic_model, load_model, to_jsonable
 from echomq.tasks.serialization.roundtrip import check_equivalent, field_names, has_partial_equality
 
@@ -77,6 +78,16 @@ def _parse_time(text: str) -> time:
     return value.replace(tzinfo=ZoneInfo(key)) if key else value
 
 
+def _read_set(cls: type, items: list[object]) -> object:
+    check_keys(items, for_dict=False)
+    return cls(items)
+
+
+def _read_dict(pairs: list[Any]) -> object:
+    check_keys([key for key, _ in pairs], for_dict=True)
+    return dict(pairs)
+
+
 def _format_timedelta(value: timedelta) -> object:
     return msgspec.to_builtins(timedelta(value.days, value.seconds, value.microseconds))
 
@@ -108,9 +119,9 @@ _READERS: Final[dict[str, tuple[type, Callable[[Any], object]]]] = {
     "bytes": (str, lambda text: base64.b64decode(text, validate=True)),
     "float": (str, float),
     "tuple": (list, tuple),
-    "frozenset": (list, frozenset),
-    "set": (list, set),
-    "dict": (list, dict),
+    "frozenset": (list, lambda items: _read_set(frozenset, items)),
+    "set": (list, lambda items: _read_set(set, items)),
+    "dict": (list, _read_dict),
     UNCHECKED_TAG: (object, lambda value: value),
     "model": (list, lambda pair: ModelFields(*pair)),
 }

@@ -9,7 +9,7 @@ import re
 import typing
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from functools import cache
+from functools import cache, partial
 from itertools import islice
 from pathlib import PurePath
 from types import UnionType
@@ -30,7 +30,15 @@ from echomq.tasks.serialization.codecs import (
     reraise_if_from_signal_handler,
     type_name,
 )
-from echomq.tasks.serialization.hints import OneOf, adapt_hint, format_hint, name_expected_class, walk_types
+from echomq.tasks.serialization.hashing import KeyChecker, decode_untyped
+from echomq.tasks.serialization.hints import (
+    OneOf,
+    adapt_hint,
+    find_key_hints,
+    format_hint,
+    name_expected_class,
+    walk_types,
+)
 from echomq.tasks.serialization.models import ModelFields, is_pydantic_model, load_model
 from echomq.tasks.serialization.roundtrip import check_equivalent, field_names, has_partial_equality
 from echomq.tasks.serialization.tags import UNCHECKED_TAG, Packer, TypeRegistry, find_tag, tagged
@@ -45,6 +53,7 @@ Warn = Callable[[str, str], None]
 _MAX_ITERATED_ITEMS: Final = 1_000_000
 """Stops an endless generator. The default payload limit is reached long before."""
 
+_MESSAGE_END_LENGTH: Final = 1000
 _ARRAY_ORIGINS: Final = (list, tuple, Sequence, Iterable, Collection)
 _SET_ORIGINS: Final = (set, frozenset, AbstractSet)
 _MAPPING_ORIGINS: Final = (dict, Mapping)
@@ -60,6 +69,7 @@ class ValueCodec:
 
     Attributes:
         hint: The annotation in the form that msgspec understands.
+        may_have_slow_keys: Whether msgspec could build a set or dict that `KeyChecker` has to check first.
     """
 
     __slots__ = (
@@ -72,10 +82,12 @@ class ValueCodec:
         "_has_dicts",
         "_has_iterables",
         "_is_untyped",
+        "_key_checker",
         "_needs_inspection",
         "_packer",
         "_types",
         "hint",
+        "may_have_slow_keys",
     )
 
     def __init__(
@@ -87,7 +99,7 @@ class ValueCodec:
         self._dicts_as_records = dicts_as_records
         self._packer = Packer(types, encoding, _convert)
         self._encode = get_encoder(encoding)
-        self._decode_untyped = make_decoder(encoding, Any)
+        self._decode_untyped = partial(decode_untyped, encoding=encoding)
         self._decode_plain = make_decoder(encoding, self.hint, decode_hook)
         parts = list(walk_types(info.type_info(self.hint)))
         custom = [part.cls for part in parts if isinstance(part, info.CustomType)]
@@ -100,6 +112,9 @@ class ValueCodec:
         classes = [typing.get_origin(part.cls) or part.cls for part in parts if hasattr(part, "cls")]
         is_lossy = is_lossy or any(isinstance(cls, type) and has_partial_equality(cls) for cls in classes)
         self._needs_inspection = self._is_untyped or is_lossy or bool(custom)
+        self._key_checker = KeyChecker(find_key_hints(self.hint), encoding, decode_hook)
+        has_any_keys = encoding == "msgpack" and (self._is_untyped or bool(custom))
+        self.may_have_slow_keys = has_any_keys or self._key_checker.has_typed_keys
         self._has_classes = bool(classes)
         self._has_iterables = bool(custom) or any(
             isinstance(part, info.CollectionType | info.TupleType | info.DictType) for part in parts
@@ -173,8 +188,11 @@ class ValueCodec:
 
     def _decode(self, encoded: bytes | msgspec.Raw) -> Any:
         if find_tag(encoded) is None:
+            self._key_checker.check_encoded(encoded)
             return self._decode_plain(encoded)
-        return _convert(self._packer.unpack(self._decode_untyped(encoded)), self.hint)
+        value = self._packer.unpack(self._decode_untyped(encoded))
+        self._key_checker.check_decoded(value)
+        return _convert(value, self.hint)
 
     def _encode_tagged(self, value: object) -> bytes:
         encoded = self._encode(self._packer.pack(value))
@@ -284,7 +302,7 @@ def decode_stored_value(encoded: bytes | msgspec.Raw, encoding: Encoding) -> Any
     try:
         return _untyped_codec(encoding).decode(encoded)
     except InvalidValueError:
-        return msgspec.json.decode(encoded) if encoding == "json" else msgspec.msgpack.decode(encoded)
+        return decode_untyped(encoded, encoding)
 
 
 @cache
@@ -371,7 +389,10 @@ def _locate(error: Exception, hint: object) -> InvalidValueError:
         return error
     if not isinstance(error, msgspec.ValidationError):
         return InvalidValueError(describe_codec_error(error))
-    match = _LOCATED_MESSAGE.fullmatch(name_expected_class(str(error), hint))
+    message = str(error)
+    if len(message) > 2 * _MESSAGE_END_LENGTH:  # It quotes a value, on which the patterns could take quadratic time.
+        message = f"{message[:_MESSAGE_END_LENGTH]}…{message[-_MESSAGE_END_LENGTH:]}"
+    match = _LOCATED_MESSAGE.fullmatch(name_expected_class(message, hint))
     assert match is not None
     reason, path = f"{match[1]} as a key" if match[2] else match[1], match[3] or ""
     if isinstance(cause := error.__cause__, InvalidValueError):  # Raised by decode_hook().
