@@ -39,6 +39,8 @@ class Dashboard:
         allowed_hosts: The names to accept in the Host header, besides `localhost` and IP addresses. `.example.com`
             includes subdomains and `*` matches everything. By default, all names are accepted if there is
             authentication, and no others if there is none.
+        trusted_proxies: The addresses or networks of your reverse proxies, such as `["10.0.0.0/8"]`, or "unix" in the
+            list for a Unix socket. Only their `X-Forwarded-For` header is used as the address of a user.
 
     Attributes:
         wsgi: The dashboard as a WSGI application, for Flask and other synchronous frameworks.
@@ -55,6 +57,7 @@ class Dashboard:
         read_only: bool = False,
         redact: RedactHook | None = None,
         allowed_hosts: Iterable[str] | None = None,
+        trusted_proxies: Iterable[str] = (),
     ) -> None:
         if not isinstance(app, EchoMQ):
             raise ValidationError(f"app must be an EchoMQ instance, got {type(app).__name__}")
@@ -70,7 +73,11 @@ class Dashboard:
             "registry_failed": False,
         }
         self._site = SecurityMiddleware(
-            create_site(routes), auth=auth, read_only=read_only, allowed_hosts=allowed_hosts
+            create_site(routes),
+            auth=auth,
+            read_only=read_only,
+            allowed_hosts=allowed_hosts,
+            trusted_proxies=trusted_proxies,
         )
         self.wsgi = WsgiAdapter(self)
 

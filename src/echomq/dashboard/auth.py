@@ -4,19 +4,33 @@ import base64
 import hashlib
 import hmac
 import inspect
+import logging
+import math
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Literal, TypeAlias
+from time import monotonic
+from typing import Final, Literal, TypeAlias
 
 from starlette.concurrency import run_in_threadpool
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
+from echomq.dashboard.proxies import parse_address
 from echomq.errors import ValidationError
 
-__all__ = ["AuthCallback", "AuthResult", "BasicAuth", "User", "authenticate", "check_auth"]
+__all__ = ["CSRF_COOKIE", "AuthCallback", "AuthResult", "BasicAuth", "User", "authenticate", "check_auth"]
+
+CSRF_COOKIE: Final = "echomq_csrf"
+
+_COOKIE_LENGTH: Final = 43
+_MAX_GUESS_BURST: Final = 10
+_GUESS_INTERVAL_S: Final = 2.0
+_MAX_BUCKETS: Final = 10_000
+
+_log: Final = logging.getLogger("echomq.audit")
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +56,9 @@ AuthCallback: TypeAlias = Callable[[Request], AuthResult | Awaitable[AuthResult]
 class BasicAuth:
     """HTTP basic authentication for one user. Browsers send the password with every request, so use HTTPS.
 
+    Wrong passwords are logged to `echomq.audit`. After ten, an address gets one try every two seconds, and status 429
+    in between. A browser that has signed in has its own allowance, so others at its address cannot lock it out.
+
     Raises:
         ValidationError: The username or password is empty, or the username contains a colon.
     """
@@ -52,18 +69,69 @@ class BasicAuth:
         self._username = username
         # Digests have a fixed length, so comparing them does not reveal that of the password.
         self._digest = hashlib.sha256(f"{username}:{password}".encode(errors="surrogateescape")).digest()
+        self._limiter = _GuessLimiter()
 
     async def __call__(self, request: Request) -> str:
         """Return the username, or raise an `HTTPException` that makes the browser ask for the credentials."""
         scheme, _, encoded = request.headers.get("authorization", "").partition(" ")
+        challenge = {"WWW-Authenticate": 'Basic realm="echomq", charset="UTF-8"'}
+        denied = HTTPException(HTTPStatus.UNAUTHORIZED, "Sign in to use this dashboard.", challenge)
+        if scheme.lower() != "basic":
+            raise denied
+        # This comes first, because a limit that lets the right password through does not slow down guessing.
+        if (wait_s := self._limiter.wait_s(request)) > 0:
+            message = "Too many wrong passwords have come from your address. Try again in a few seconds."
+            raise HTTPException(HTTPStatus.TOO_MANY_REQUESTS, message, {"Retry-After": str(math.ceil(wait_s))})
         try:
             credentials = base64.b64decode(encoded.strip(), validate=True)
         except ValueError:
             credentials = b""
-        if scheme.lower() == "basic" and hmac.compare_digest(hashlib.sha256(credentials).digest(), self._digest):
+        if hmac.compare_digest(hashlib.sha256(credentials).digest(), self._digest):
+            self._limiter.record_success(request)
             return self._username
-        challenge = {"WWW-Authenticate": 'Basic realm="echomq", charset="UTF-8"'}
-        raise HTTPException(HTTPStatus.UNAUTHORIZED, "Sign in to use this dashboard.", challenge)
+        self._limiter.record_failure(request)
+        # The username is left out, because people type passwords into that field.
+        note = "; limiting further attempts" if self._limiter.wait_s(request) > 0 else ""
+        _log.warning("Wrong dashboard password from %.50r%s", request.client and request.client.host, note)
+        raise denied
+
+
+class _GuessLimiter:
+    """A token bucket of wrong passwords for each address, and for each browser that has signed in.
+
+    Such a browser is recognized by its random CSRF cookie. A signed cookie would need a secret to be configured.
+    """
+
+    def __init__(self) -> None:
+        self._full_at_s: OrderedDict[str, float] = OrderedDict()
+        # Separate, so that failures cannot push a browser out.
+        self._browsers: OrderedDict[str, float] = OrderedDict()
+
+    def wait_s(self, request: Request) -> float:
+        buckets, key = self._find_bucket(request)
+        return buckets.get(key, -math.inf) - monotonic() - (_MAX_GUESS_BURST - 1) * _GUESS_INTERVAL_S
+
+    def record_failure(self, request: Request) -> None:
+        buckets, key = self._find_bucket(request)
+        self._store(buckets, key, max(buckets.get(key, -math.inf), monotonic()) + _GUESS_INTERVAL_S)
+
+    def record_success(self, request: Request) -> None:
+        if len(cookie := request.cookies.get(CSRF_COOKIE, "")) == _COOKIE_LENGTH:
+            self._store(self._browsers, cookie, self._browsers.get(cookie, -math.inf))
+
+    def _find_bucket(self, request: Request) -> tuple[OrderedDict[str, float], str]:
+        if (cookie := request.cookies.get(CSRF_COOKIE, "")) in self._browsers:
+            return self._browsers, cookie
+        address = request.client and parse_address(request.client.host)
+        # One IPv6 customer has a whole /64.
+        return self._full_at_s, address.packed[:8].hex() if address else ""
+
+    @staticmethod
+    def _store(buckets: OrderedDict[str, float], key: str, full_at_s: float) -> None:
+        buckets[key] = full_at_s
+        buckets.move_to_end(key)
+        if len(buckets) > _MAX_BUCKETS:
+            buckets.popitem(last=False)
 
 
 def check_auth(auth: AuthCallback | Literal["none"] | None) -> AuthCallback | None:

@@ -15,12 +15,12 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from echomq.dashboard.auth import AuthCallback, authenticate, check_auth
+from echomq.dashboard.auth import CSRF_COOKIE, AuthCallback, authenticate, check_auth
+from echomq.dashboard.proxies import TrustedProxies
 from echomq.errors import InvalidOptionError
 
 __all__ = ["CSRF_COOKIE", "MAX_BODY_BYTES", "SecurityMiddleware"]
 
-CSRF_COOKIE: Final = "echomq_csrf"
 MAX_BODY_BYTES: Final = 64 * 1024
 
 _CSRF_TOKEN: Final = re.compile(r"[\w-]{43}", re.ASCII)
@@ -42,7 +42,8 @@ _HEADERS: Final = {
 class SecurityMiddleware:
     """Checks the host, the user, the size of the body and the CSRF token, in that order.
 
-    Sets `user`, `read_only` and `csrf_token` in `request.state`. `Dashboard` documents the arguments.
+    Sets `user`, `read_only` and `csrf_token` in `request.state`, and corrects `request.client`. `Dashboard` documents
+    the arguments.
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class SecurityMiddleware:
         auth: AuthCallback | Literal["none"] | None,
         read_only: bool = False,
         allowed_hosts: Iterable[str] | None = None,
+        trusted_proxies: Iterable[str] = (),
     ) -> None:
         self._app = app
         self._auth = check_auth(auth)
@@ -60,6 +62,7 @@ class SecurityMiddleware:
             # DNS rebinding gives an attacker the browser's network access, but not its credentials.
             allowed_hosts = () if self._auth is None else ("*",)
         self._allowed_hosts = _check_host_patterns(allowed_hosts)
+        self._proxies = TrustedProxies(trusted_proxies)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI connection."""
@@ -71,6 +74,7 @@ class SecurityMiddleware:
             return
         # The state is copied because it belongs to the host application.
         request = Request({**scope, "state": dict(scope.get("state", {}))}, receive)
+        request.scope["client"] = self._proxies.find_client(request)
         token = request.cookies.get(CSRF_COOKIE, "")
         new_token = None if _CSRF_TOKEN.fullmatch(token) else secrets.token_urlsafe(32)
         response: Response | None

@@ -78,6 +78,7 @@ def serve(app: ASGIApp, listener: socket.socket, on_ready: Callable[[], None] = 
         log_config=None,
         log_level="warning",
         access_log=False,
+        proxy_headers=False,  # By default uvicorn believes any local process. See `trusted_proxies`.
         server_header=False,
         ws="none",
         timeout_graceful_shutdown=_SHUTDOWN_TIMEOUT_S,

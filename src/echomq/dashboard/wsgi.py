@@ -22,6 +22,7 @@ from echomq.dashboard.security import MAX_BODY_BYTES
 __all__ = ["BufferedResponse", "WsgiAdapter", "build_scope"]
 
 _STOP_TIMEOUT_S: Final = 5.0
+_UNKNOWN_PORT: Final = -1  # Port 0 marks an address that the server has taken from X-Forwarded-For.
 
 
 @dataclass(slots=True)
@@ -95,6 +96,7 @@ def build_scope(environ: Mapping[str, Any], *, scheme: str, prefix: str, path: s
         for name, value in environ.items()
         if name.startswith("HTTP_") or name in ("CONTENT_TYPE", "CONTENT_LENGTH")
     ]
+    port = int(text) if (text := str(environ.get("REMOTE_PORT"))).isdecimal() else _UNKNOWN_PORT
     return {
         "type": "http",
         "asgi": {"version": "3.0", "spec_version": "2.4"},
@@ -105,5 +107,5 @@ def build_scope(environ: Mapping[str, Any], *, scheme: str, prefix: str, path: s
         "path": f"{prefix.rstrip('/')}/{path.removeprefix('/')}",
         "query_string": environ.get("QUERY_STRING", "").encode("latin-1", "replace"),
         "headers": headers,
-        "client": (environ["REMOTE_ADDR"], 0) if environ.get("REMOTE_ADDR") else None,
+        "client": (environ["REMOTE_ADDR"], port) if environ.get("REMOTE_ADDR") else None,
     }

@@ -157,7 +157,8 @@ async def test_command_serves_behind_a_proxy_and_stops_on_sigterm(app: EchoMQ, s
     )
 
     def use(url: str) -> None:
-        with httpx.Client(base_url=url, headers={"Host": "ops.example"}, timeout=WAIT_TIMEOUT_S) as client:
+        headers = {"Host": "ops.example", "X-Forwarded-For": "203.0.113.9"}
+        with httpx.Client(base_url=url, headers=headers, timeout=WAIT_TIMEOUT_S) as client:
             assert client.get("/echomq").headers["location"] == "/echomq/"
             assert client.get("/echomq/").status_code == 401
             client.auth = ("admin", "pässword")
@@ -173,6 +174,7 @@ async def test_command_serves_behind_a_proxy_and_stops_on_sigterm(app: EchoMQ, s
     assert exit_code == 0
     assert is_schedule_paused(app)
     assert sum("echomq.audit" in line for line in process.log) == 1
+    assert all("127.0.0.1" in line for line in process.log if "echomq.audit" in line)
 
 
 @pytest.mark.extended

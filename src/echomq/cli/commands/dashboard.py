@@ -39,6 +39,10 @@ def dashboard(
         list[str] | None,
         typer.Option(metavar="NAME", help="Accept this name in the Host header. Can be repeated."),
     ] = None,
+    trusted_proxy: Annotated[
+        list[str] | None,
+        typer.Option(metavar="ADDRESS", help="Use X-Forwarded-For from this address or network. Can be repeated."),
+    ] = None,
     username: Annotated[str, typer.Option(metavar="NAME", help="The name to sign in with.")] = "admin",
     no_auth: Annotated[
         bool, typer.Option("--no-auth", help="Allow other machines to connect without a password.")
@@ -81,6 +85,7 @@ def dashboard(
             read_only=read_only,
             redact=None if redact is None else import_hook("--redact", redact),
             allowed_hosts=allowed_host or (() if is_loopback else None),
+            trusted_proxies=trusted_proxy or (),
         )
         _configure_logging()
 

@@ -1,6 +1,6 @@
 """Mount the dashboard in a Django project. Requires the `dashboard` extra."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
@@ -30,6 +30,7 @@ def dashboard_urls(
     auth: Callable[[HttpRequest], str | User | HttpResponseBase | None] | None = None,
     read_only: bool = False,
     redact: RedactHook | None = None,
+    trusted_proxies: Iterable[str] = (),
 ) -> tuple[list[URLPattern], str, str]:
     """Return the dashboard's URLs, which work under both WSGI and ASGI.
 
@@ -47,6 +48,7 @@ def dashboard_urls(
             allow it, None to deny it, or a response to send instead.
         read_only: Reject all actions.
         redact: See `Dashboard`.
+        trusted_proxies: See `Dashboard`.
 
     Raises:
         ValidationError: `auth` is not a function or is combined with a permission.
@@ -54,7 +56,9 @@ def dashboard_urls(
     if auth is not None and (not callable(auth) or view_permission or change_permission):
         raise ValidationError("auth must be a function, and replaces view_permission and change_permission")
     identify = auth or (lambda request: _identify_staff(request, view_permission, change_permission))
-    dashboard = Dashboard(app or get_app(), auth=_identified_user, read_only=read_only, redact=redact)
+    dashboard = Dashboard(
+        app or get_app(), auth=_identified_user, read_only=read_only, redact=redact, trusted_proxies=trusted_proxies
+    )
 
     # The dashboard checks a token of its own, so it does not depend on the project's CSRF settings.
     @csrf_exempt
