@@ -79,6 +79,7 @@ nav:
           - how-to/workers.md
           - how-to/deployment.md
           - how-to/access-control.md
+          - how-to/secrets.md
           - how-to/production.md
           - how-to/runbook.md
           - how-to/prometheus.md

@@ -10,14 +10,16 @@ import os
 import pkgutil
 import re
 import sys
+import traceback
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast, overload
 
 from echomq.errors import InvalidOptionError
 
-__all__ = ["REDACTED", "RedactHook", "Redactor", "import_hook", "is_sensitive", "redact"]
+__all__ = ["REDACTED", "RedactHook", "RedactLogFilter", "Redactor", "import_hook", "is_sensitive", "redact"]
 
 T = TypeVar("T")
 
@@ -125,6 +127,27 @@ class Redactor:
     def text(self, task: str | None, name: str, text: str | None) -> str | None:
         """Return what may be shown of an "error", a "log" line or a "progress" message."""
         return text and str(self.value(task, name, text))
+
+
+class RedactLogFilter(logging.Filter):
+    """Hides secrets in the message and the traceback of log records, by the same rules as the dashboard.
+
+    The worker's own handler and its job events do this already. Add the filter to your handlers to cover the records
+    of your code and of libraries. A handler that reads `exc_info` or `extra` still sees the original values.
+    """
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Change the record. Never rejects it."""
+        with suppress(Exception):  # The handler reports a record that cannot be formatted.
+            if (shown := redact(message := record.getMessage())) != message:
+                record.msg, record.args = shown, ()
+        with suppress(Exception):
+            if record.exc_text:
+                record.exc_text = redact(record.exc_text)
+            elif record.exc_info:
+                text = "".join(traceback.format_exception(*record.exc_info)).rstrip("\n")
+                record.exc_text = None if (shown := redact(text)) == text else shown
+        return True
 
 
 def import_hook(option: str, path: str) -> RedactHook:

@@ -24,6 +24,7 @@ __all__ = [
     "OptionalIntArgument",
     "PriorityOption",
     "QueueArgument",
+    "RevealOption",
     "UrlOption",
     "YesOption",
     "parse_optional_int",
@@ -55,6 +56,7 @@ NamespaceOption = Annotated[
     str | None, typer.Option(envvar="ECHOMQ_NAMESPACE", metavar="NAME", help="The application's namespace.")
 ]
 JsonOption = Annotated[bool, typer.Option("--json", envvar="ECHOMQ_JSON", help="Print the result as a JSON object.")]
+RevealOption = Annotated[bool, typer.Option("--reveal", help="Also print values that look like secrets.")]
 YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not prompt for confirmation.")]
 LimitOption = Annotated[int, typer.Option(min=1, help="Maximum number of entries to show.")]
 JobIdOption = Annotated[

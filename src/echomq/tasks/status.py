@@ -7,6 +7,7 @@ from typing import Final, NamedTuple, assert_never
 import msgspec
 
 from echomq._utils.clock import from_unix_ms
+from echomq._utils.redaction import redact
 from echomq._utils.text import ellipsize, pluralize
 from echomq.errors import parse_dead_reason
 from echomq.protocol.ids import JobId
@@ -397,5 +398,5 @@ def _format_time(unix_ms: int | None) -> str:
 
 
 def _first_line(error: str) -> str:
-    line = error.strip().splitlines()[0] if error.strip() else "no error recorded"
+    line = redact(error.strip().splitlines()[0]) if error.strip() else "no error recorded"
     return ellipsize(line, _MAX_ERROR_LENGTH)

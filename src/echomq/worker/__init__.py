@@ -1,5 +1,6 @@
 """The worker: fetches jobs, runs them, renews their leases and acknowledges the results."""
 
+from echomq._utils.redaction import RedactLogFilter
 from echomq.worker.adapters import AppAdapter, CommandLine
 from echomq.worker.execution.invoke import RawHandler
 from echomq.worker.job import current_job
@@ -16,6 +17,7 @@ __all__ = [
     "Histogram",
     "JobLogFilter",
     "RawHandler",
+    "RedactLogFilter",
     "ShutdownPhase",
     "ShutdownReport",
     "TaskMetrics",

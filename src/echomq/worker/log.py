@@ -1,7 +1,7 @@
 """The worker's loggers, its per-job log lines, and a filter that adds job fields to log records.
 
 Exception messages, task names and cancellation reasons can contain anything. The worker escapes control characters, so
-that such text cannot forge a log line or control a terminal.
+that such text cannot forge a log line or control a terminal, and hides what looks like a secret.
 """
 
 import contextlib
@@ -18,6 +18,7 @@ from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Any, Final
 
+from echomq._utils.redaction import RedactLogFilter, Redactor, redact
 from echomq.errors import CANCELLED, parse_dead_reason
 from echomq.protocol import Completed, Dead, Delayed, Released, Scheduled
 from echomq.protocol.keys import QueueKeys
@@ -61,6 +62,8 @@ _UNSAFE_IN_BLOCK: Final = re.compile(rf"(?!\n  ){_CONTROL_CHARACTERS}")  # Allow
 _MAX_FRAMES: Final = 50
 _MAX_LINE_LENGTH: Final = 2_000
 _MAX_TRACEBACK_LINES: Final = 500
+
+_redact_record: Final = RedactLogFilter().filter
 
 
 class JobLogFilter(logging.Filter):
@@ -133,6 +136,8 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
         if self._has_other_handler(logging.getLogger(record.name)):
             return False
         _add_job_fields(record)
+        if not is_job_event(record.__dict__):
+            _redact_record(record)
         return super().handle(record)
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -248,11 +253,11 @@ def log_job_event(
     file, line, function, _ = logger.findCaller(stacklevel=2)
     record = logger.makeRecord(logger.name, level, file, line, f"{message} [%s]", args, None, function)
     vars(record).update(_job_fields(job), event=event)
-    record.exc_text = _escape_block(details) or None
+    record.exc_text = _escape_block(redact(details)) or None
     if error is not None:
         with contextlib.suppress(BaseException):  # If the exception is too broken to format, spare the handlers too.
             trace = user_traceback(error.__traceback__)
-            record.exc_text = _format_traceback(error, trace)
+            record.exc_text = _escape_block(_redact_error(job, _format_traceback(error, trace)))
             record.exc_info = (type(error), error, trace)
     logger.handle(record)
     if logger is DEAD_LOG and record.exc_info:
@@ -297,7 +302,7 @@ def log_ack(job: ActiveJob, action: AckAction, verdict: Completed | Scheduled | 
     if isinstance(action, RetryAction | BuryAction) and isinstance(verdict, Dead):
         _log_dead(job, action)
     elif isinstance(action, RetryAction):
-        summary, _, details = action.error.partition("\n")
+        summary, _, details = _redact_error(job, action.error).partition("\n")
         message, delay = "Job failed, retrying in %gs: %s", action.delay_ms / 1000
         if type(job.error) is Retry:  # The task asked for it, so a traceback would be noise.
             log_job_event(logging.WARNING, "retrying", job, message, delay, summary)
@@ -321,11 +326,11 @@ def log_ack(job: ActiveJob, action: AckAction, verdict: Completed | Scheduled | 
 
 
 def _log_dead(job: ActiveJob, action: RetryAction | BuryAction) -> None:
-    summary, _, details = action.error.partition("\n")
-    if isinstance(action, BuryAction) and (reason := parse_dead_reason(summary)) is not None:
+    if isinstance(action, BuryAction) and (reason := parse_dead_reason(action.error.partition("\n")[0])) is not None:
         level = logging.INFO if reason.kind == CANCELLED else logging.WARNING
-        log_job_event(level, reason.kind, job, "Job %s: %s", reason.kind, reason.detail)
+        log_job_event(level, reason.kind, job, "Job %s: %s", reason.kind, _redact_error(job, reason.detail))
         return
+    summary, _, details = _redact_error(job, action.error).partition("\n")
     message = (
         "Job failed with no attempts left: %s" if isinstance(action, RetryAction) else "Job failed permanently: %s"
     )
@@ -371,16 +376,16 @@ def _escape_record(record: logging.LogRecord) -> bool:
         record.args = tuple(_escape_argument(arg, _UNSAFE_IN_BLOCK) for arg in record.args)
     if record.exc_info and record.exc_info[1] is not None and not record.exc_text:
         with contextlib.suppress(Exception):
-            record.exc_text = _format_traceback(record.exc_info[1], record.exc_info[2])
+            record.exc_text = _escape_block(redact(_format_traceback(record.exc_info[1], record.exc_info[2])))
     return True
 
 
 def _escape_argument(value: object, unsafe: re.Pattern[str]) -> object:
-    """Return the escaped text of a value if it needs escaping, and otherwise the value itself."""
+    """Return the redacted and escaped text of a value if that differs, and otherwise the value itself."""
     if isinstance(value, str | Exception | ActiveJob):
         with contextlib.suppress(Exception):  # The logging module reports a broken `__str__`.
-            if unsafe.search(text := str(value)):
-                return _escape(text, unsafe)
+            if (shown := _escape(redact(text := str(value)), unsafe)) != text:
+                return shown
     return value
 
 
@@ -399,7 +404,11 @@ def _escape_block(text: str) -> str:
 
 
 def _format_traceback(error: BaseException, trace: TracebackType | None) -> str:
-    return _escape_block("".join(traceback.format_exception(type(error), error, trace, limit=-_MAX_FRAMES)))
+    return "".join(traceback.format_exception(type(error), error, trace, limit=-_MAX_FRAMES))
+
+
+def _redact_error(job: ActiveJob, error: str) -> str:
+    return Redactor().text(job.task_name or None, "error", error)
 
 
 def _describe_job(job: ActiveJob) -> str:

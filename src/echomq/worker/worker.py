@@ -13,6 +13,7 @@ from typing import Any, Final, Self
 
 from echomq._utils.aio import run_coroutine
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
+from echomq._utils.redaction import Redactor
 from echomq._utils.signals import STOP_SIGNALS, InterruptCounter, respect_nohup
 from echomq._utils.text import pluralize
 from echomq._utils.validation import check_number
@@ -132,6 +133,7 @@ class Worker:
             raise InvalidOptionError("options", options, "a WorkerOptions instance")
         if max_jobs is not None:
             check_number("max_jobs", max_jobs, minimum=1)
+        Redactor()  # Reject an invalid ECHOMQ_REDACT now, instead of when a job fails.
         self._app = app
         self._weights = None if queues is None else _queue_weights(queues)
         self._name = "all queues" if self._weights is None else ", ".join(self._weights)

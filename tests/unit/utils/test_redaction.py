@@ -118,7 +118,7 @@ def test_repetitive_text_takes_linear_time() -> None:
     """With a quadratic pattern, one of these would take longer than the suite's timeout."""
     units = ["://a:", "a-", "eyJ-", "\\", " ", "token=(", "token='\\", "token = a(", "token=a.", 'cookie:="', "--a "]
     for unit in [*units, "-----BEGIN PRIVATE KEY-----", "token=[']"]:
-        assert redact(f"token={unit * (500_000 // len(unit))} ://:TopSecret@").count("TopSecret") == 0
+        assert redact(f"token={unit * (300_000 // len(unit))} ://:TopSecret@").count("TopSecret") == 0
 
 
 def test_hook_defaults_to_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,8 +6,10 @@ from typing import Annotated, Final
 
 import typer
 
+from echomq._utils.redaction import Redactor
 from echomq._utils.text import did_you_mean, ellipsize, pluralize
 from echomq.app import EchoMQ
+from echomq.cli.job_data import value_fields
 from echomq.cli.lookup import open_app, warn_if_queue_unknown
 from echomq.cli.options import NamespaceOption, UrlOption
 from echomq.cli.output import Record, format_datetime, notice, print_json, print_lines
@@ -23,6 +25,7 @@ EXAMPLES: Final = (
 
 _CHECK_INTERVAL_S: Final = 0.5
 _MAX_VALUE_LENGTH: Final = 200
+_IDENTIFIERS: Final = frozenset({"task", "lane", "state", "attempt", "delay_ms", "schedule"})
 _HOW_TO_ENABLE: Final = "set ECHOMQ_EVENTS=1 or pass `events=True` to EchoMQ() in workers and producers"
 
 
@@ -47,7 +50,7 @@ def events(
     selected = [name.strip() for value in types or () for name in value.split(",")] or None
     for name in set(selected or ()) - set(EventType):
         notice(f"echomq never publishes {name!r} events. {did_you_mean(name, list(EventType))}".rstrip())
-    count, was_connected = 0, True
+    count, was_connected, redactor = 0, True, Redactor()
     with (
         open_app(url, namespace) as app,
         app.events(*queues, types=selected, on_gap=lambda gap: notice(str(gap))) as subscription,
@@ -56,7 +59,7 @@ def events(
         notice(f"listening to {', '.join(queues)}; press Ctrl-C to stop")
         while count != limit:
             if (event := subscription.get(_CHECK_INTERVAL_S)) is not None:
-                _print_event(event, queue_width=max(map(len, queues)), json=json)
+                _print_event(event, redactor, queue_width=max(map(len, queues)), json=json)
                 count += 1
             elif was_connected and not subscription.is_connected:
                 notice("lost the connection to the server; reconnecting")
@@ -79,12 +82,22 @@ def _explain_silence(app: EchoMQ, queues: Sequence[str]) -> None:
             notice(f"events are off in {silent} of {pluralize(len(workers), 'worker')} of {queue}; {_HOW_TO_ENABLE}")
 
 
-def _print_event(event: QueueEvent, *, queue_width: int, json: bool) -> None:
+def _print_event(event: QueueEvent, redactor: Redactor, *, queue_width: int, json: bool) -> None:
     received_at = format_datetime(datetime.now(UTC))
+    shown = {name: _redact_field(event, name, redactor) for name in event.fields}
     if json:
         record: Record = {"received_at": received_at, "queue": event.queue, "event": event.type}
         record["job"] = str(event.job_id)
-        print_json(record | {name: value for name, value in event.fields.items() if name not in record})
+        print_json(record | {name: value for name, value in shown.items() if name not in record})
     else:
-        fields = " ".join(f"{name}={ellipsize(value, _MAX_VALUE_LENGTH)}" for name, value in event.fields.items())
+        fields = " ".join(f"{name}={ellipsize(value, _MAX_VALUE_LENGTH)}" for name, value in shown.items())
         print_lines([f"{received_at}  {event.queue:{queue_width}}  {event.type:9}  {event.job_id}  {fields}".rstrip()])
+
+
+def _redact_field(event: QueueEvent, name: str, redactor: Redactor) -> str:
+    value = event.fields[name]
+    if name in _IDENTIFIERS:
+        return value
+    if name == "progress":
+        return str(value_fields(name, value.encode(errors="replace"), event.task, redactor)[name])
+    return redactor.text(event.task, "log" if name == "line" else name, value)

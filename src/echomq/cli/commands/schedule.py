@@ -6,9 +6,11 @@ from typing import Annotated, Final, NoReturn
 import msgspec
 import typer
 
+from echomq._utils.redaction import Redactor
 from echomq.app import EchoMQ
 from echomq.cli.base import command, command_group, suggest_idempotent_retry
 from echomq.cli.exit_codes import CommandError
+from echomq.cli.job_data import payload_fields
 from echomq.cli.lookup import open_app, suggestion, warn_if_queue_unknown
 from echomq.cli.options import (
     JobIdOption,
@@ -19,13 +21,13 @@ from echomq.cli.options import (
     NamespaceOption,
     PriorityOption,
     QueueArgument,
+    RevealOption,
     UrlOption,
     YesOption,
     read_payload,
 )
 from echomq.cli.output import (
     Record,
-    bytes_fields,
     confirm,
     format_timestamp,
     notice,
@@ -41,7 +43,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.timing.misfire import MisfireMode, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
-from echomq.tasks.serialization.envelope import decode_envelope, decompress_payload, peek_task_name
+from echomq.tasks.serialization.envelope import decode_envelope, peek_task_name
 
 __all__ = ["NameArgument", "add", "group", "list_schedules", "next_runs", "pause", "remove", "resume", "run", "show"]
 
@@ -89,6 +91,7 @@ def show(
     queue: QueueArgument,
     name: NameArgument,
     *,
+    reveal: RevealOption = False,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,
@@ -103,7 +106,7 @@ def show(
         **describe_policies(schedule),
         "max_attempts": schedule.max_attempts,
         "priority": schedule.priority if json else schedule.priority or None,
-        **bytes_fields("payload", decompress_payload(schedule.payload)),
+        **payload_fields(schedule.payload, None if reveal else Redactor()),
         "error": schedule.error,
     }
     print_record(record, json=json)

@@ -4,6 +4,7 @@ from typing import Annotated, Final
 
 import typer
 
+from echomq._utils.redaction import Redactor, redact
 from echomq.app import EchoMQ
 from echomq.cli.base import command, command_group
 from echomq.cli.exit_codes import CommandError
@@ -79,9 +80,9 @@ def show(
         failed = app.workflows(info.queue).steps(info.workflow_id, info.reported_failures)
     record: Record = {
         **_summary(info, json=json),
-        "cancel_reason": info.cancel_reason,
+        "cancel_reason": redact(info.cancel_reason),
         "failed_job_id": str(failed[0].job_id) if failed else None,
-        "error": failed[0].error if failed else None,
+        "error": Redactor().text(failed[0].name, "error", failed[0].error) if failed else None,
     }
     rows = [_stage_row(position, stage, json=json) for position, stage in enumerate(outline.stages)]
     if not json:

@@ -6,9 +6,10 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from echomq._utils.clock import from_unix_ms
+from echomq._utils.redaction import Redactor
 from echomq.client.records.activity import WorkerInfo
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
@@ -194,6 +195,18 @@ class JobDetails(Struct, frozen=True, kw_only=True):
     lease_expires_at: datetime | None
     worker: WorkerInfo | None
     reasons: tuple[WaitReason, ...]
+
+    def with_redacted_errors(self, redactor: Redactor) -> "JobDetails":
+        """Return a copy for display, without secrets in its errors and reasons. Its other data is unchanged."""
+        job, status = self.record, self.status
+
+        def hide(error: str | None) -> str | None:
+            return redactor.text(job.task, "error", error)
+
+        attempts = tuple(replace(attempt, error=hide(attempt.error)) for attempt in job.attempts)
+        status = replace(status, error=hide(status.error), cancel_reason=hide(status.cancel_reason))
+        job = replace(job, error=hide(job.error), attempts=attempts)
+        return structs.replace(self, record=job, status=status, reasons=status.reasons)
 
 
 class DeadGroup(Struct, frozen=True, kw_only=True):

@@ -43,10 +43,12 @@ from echomq.contrib.celery.limits import wait_for_turn
 from echomq.contrib.celery.revocation import EXPORTED, Revocations, termination_signal
 from echomq.errors import TaskProcessExitedError, UnknownTaskError
 from echomq.tasks import ControlFlow
+from echomq.worker import RedactLogFilter
 
 __all__ = ["Runner"]
 
 _LOG: Final = logging.getLogger("echomq.celery")
+_REDACT_FILTER: Final = RedactLogFilter()
 _RUNNERS: Final[dict[str, "Runner"]] = {}
 _DIED_AT_HEADER: Final = "celery-died-at"
 """The job header that holds the token of the attempt with which the job last died."""
@@ -102,6 +104,8 @@ class Runner(Middleware):
             )(_run)
         self._app.add_middleware(self)
         logging.getLogger("echomq.worker.dead").addFilter(_demote_duplicate)
+        for name in (_LOG.name, "celery.app.trace", "celery.worker.request"):  # These log errors and results.
+            logging.getLogger(name).addFilter(_REDACT_FILTER)
 
     def build_request(self, ctx: Context, raw: RawMessage | None = None) -> Request:
         """Return Celery's request for a job, in any process. Raises `ContentDisallowed` instead of unpickling."""

@@ -3,6 +3,7 @@
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
+from starlette.concurrency import run_in_threadpool
 from starlette.datastructures import FormData
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -10,6 +11,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
+from echomq._utils.redaction import Redactor
 from echomq.client import AsyncJobs, JobDetails
 from echomq.dashboard.formatting import split_error
 from echomq.dashboard.job_data import format_value, job_data
@@ -81,25 +83,37 @@ async def _find_job(request: Request) -> Response:
 
 async def _job_page(request: Request) -> Response:
     """Show everything that is known about a job."""
-    app, params, redact = get_app(request), request.query_params, request.state.redact
+    app, params = get_app(request), request.query_params
     log_start = int_param(params, "log", minimum=0, maximum=_MAX_LOG_START)
     details = await _find(request, request.path_params["job_id"], text_param(params, "queue"))
+    log = await _read_log(app.ajobs(details.record.queue), details.record.job_id, log_start)
+    now = from_unix_ms(await app.session_manager.anow_ms())
+    # Decoding and redacting a large job takes too long for the event loop.
+    return await run_in_threadpool(_render_job, request, details, log, now=now)
+
+
+def _render_job(request: Request, details: JobDetails, log: _LogPage, **context: object) -> Response:
+    redact: Redactor = request.state.redact
+    group, reason = details.record.group, parse_dead_reason(details.record.error or "")
+    details = details.with_redacted_errors(redact)
     job, progress = details.record, parse_progress(details.status.progress)
-    reason = parse_dead_reason(job.error or "")
     return render(
         request,
         "job.html",
-        now=from_unix_ms(await app.session_manager.anow_ms()),
+        status_code=HTTPStatus.OK,
         details=details,
         job=job,
+        group=group,
         error=None if job.error is None or job.state is JobState.COMPLETED else split_error(job.error),
         attempts=[(attempt, attempt.error and split_error(attempt.error)) for attempt in job.attempts],
         has_expired=reason is not None and reason.kind == EXPIRED,
         data=job_data(job, redact),
         fraction=None if progress.fraction is None else min(max(progress.fraction, 0), 1),
-        progress_message=progress.message,
+        progress_message=redact.text(job.task, "progress", progress.message),
         progress_value=progress.value is not None and format_value(redact.value(job.task, "progress", progress.value)),
-        log=await _read_log(app.ajobs(job.queue), job.job_id, log_start),
+        log=log,
+        log_lines=[redact.text(job.task, "log", line.decode(errors="replace")) for line in log.lines],
+        **context,
     )
 
 

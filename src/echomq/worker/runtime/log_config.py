@@ -10,6 +10,7 @@ import msgspec
 from pythonjsonlogger.defaults import unknown_default
 from pythonjsonlogger.msgspec import MsgspecFormatter
 
+from echomq._utils.redaction import redact
 from echomq.errors import InvalidOptionError
 from echomq.worker.execution.process_main import SETUP_HOOK_VARIABLE
 from echomq.worker.log import JOB_FIELDS, DefaultHandler, TextLogFormatter, is_job_event
@@ -92,13 +93,15 @@ class JsonLogFormatter(MsgspecFormatter):
 
     def process_log_record(self, log_data: dict[str, Any]) -> dict[str, Any]:
         """Drop empty and duplicated job fields, and convert the values passed in `extra`."""
-        if is_job_event(log_data):
+        if is_event := is_job_event(log_data):
             log_data["message"] = log_data["message"].rsplit(" [", 1)[0]
         for name, value in list(log_data.items()):
             if name in JOB_FIELDS and value == "":
                 del log_data[name]
             elif name not in _UNTRUNCATED_FIELDS:
                 log_data[name] = _to_json_value(value)
+                if not is_event and name not in JOB_FIELDS:
+                    log_data[name] = redact({name: log_data[name]}).popitem()[1]
         return log_data
 
     def jsonify_log_record(self, log_data: dict[str, Any]) -> str:

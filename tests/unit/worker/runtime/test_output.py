@@ -3,9 +3,11 @@
 import json
 import logging
 
+import pytest
+
 from echomq import ConnectionOptions
 from echomq.protocol.ids import JobId
-from echomq.worker.log import JobLogFilter, TextLogFormatter
+from echomq.worker.log import DefaultHandler, JobLogFilter, TextLogFormatter
 from echomq.worker.runtime.exit import ExitReport, format_exit_report
 from echomq.worker.runtime.log_config import JsonLogFormatter
 from echomq.worker.shutdown import ShutdownReport
@@ -29,6 +31,21 @@ def test_record_outside_job_has_no_job_fields() -> None:
         "message",
         "process",
     }
+
+
+@pytest.mark.parametrize("formatter", [TextLogFormatter(), JsonLogFormatter()])
+def test_default_handler_redacts_records_of_any_logger(
+    formatter: logging.Formatter, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logging.getLogger("shop"), "propagate", False)
+    handler, error = DefaultHandler(None, log_completed=False), ValueError("password=TopSecret")
+    handler.setFormatter(formatter)
+    fields = {"name": "shop", "msg": "GET %s", "args": ("/?key=TopSecret",), "api_key": "TopSecret"}
+    handler.handle(logging.makeLogRecord({**fields, "exc_info": (ValueError, error, None)}))
+    output = capsys.readouterr().err
+    assert "GET /?key=[redacted]" in output
+    assert "ValueError: password=[redacted]" in output
+    assert "TopSecret" not in output
 
 
 def test_text_appends_job_fields_except_to_job_events() -> None:

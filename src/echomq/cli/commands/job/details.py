@@ -3,20 +3,22 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 
+from echomq._utils.redaction import Redactor
 from echomq.cli.base import command
 from echomq.cli.commands.job.common import duration_s, find_job, get_state, group, has_completed, resolve_target
 from echomq.cli.exit_codes import ExitCode
+from echomq.cli.job_data import json_value, payload_fields, value_fields
 from echomq.cli.lookup import job_not_found, open_app
 from echomq.cli.options import (
     JobArgument,
     JsonOption,
     LimitOption,
     NamespaceOption,
+    RevealOption,
     UrlOption,
 )
 from echomq.cli.output import (
     Record,
-    bytes_fields,
     format_created_at,
     format_datetime,
     format_timestamp,
@@ -32,33 +34,42 @@ from echomq.protocol import (
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
 from echomq.tasks import Attempt, JobRecord
-from echomq.tasks.serialization.envelope import decompress_payload
 
 __all__ = ["logs", "show", "state", "why"]
 
 
 @command(group, examples=["echomq job show JOB0NgWefAEJfs", "echomq job show mail JOB0NgWefAEJfs --json"])
 def show(
-    target: JobArgument, *, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
+    target: JobArgument,
+    *,
+    reveal: RevealOption = False,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
 ) -> None:
     """Show a job in any state, with its attempts."""
+    redactor = None if reveal else Redactor()
     with open_app(url, namespace) as app:
         queue, job_id = resolve_target(app, target)
         details = find_job(app, queue, job_id)
+        details = details if redactor is None else details.with_redacted_errors(redactor)
         found, queue = details.record, details.record.queue
         record: Record = {"queue": queue, "job_id": str(job_id), "task": found.task}
         record |= {"created_at": format_created_at(job_id), "state": str(found.state)}
         record["workflow_id"] = found.workflow_id
-        payload = bytes_fields("payload", decompress_payload(found.payload))
-        if found.external_id is not None:  # Its payload may contain what `argsrepr` hides.
-            record["celery_id"], payload = found.external_id, {"arguments": _format_arguments(found)}
+        if (celery_id := found.external_id) is not None:
+            record["celery_id"] = celery_id
+        if celery_id is None or redactor is None:
+            payload = payload_fields(found.payload, redactor)
+        else:  # Its payload may contain what `argsrepr` hides.
+            payload = {"arguments": _format_arguments(found, redactor)}
         if found.state is JobState.COMPLETED:
             record |= {
                 "attempts": found.attempt_count,
                 "lane": found.lane,
                 "completed_at": format_datetime(found.finished_at),
                 **payload,
-                **bytes_fields("result", found.result),
+                **value_fields("result", found.result, found.task, redactor),
             }
         elif isinstance(job := app.jobs(queue).get_job(job_id), StoredJob):
             if found.state is JobState.SCHEDULED:
@@ -77,9 +88,9 @@ def show(
                 "duplicates": job.duplicates if job.dedup_id else None,
                 "cancel_requested": is_cancelling if json else is_cancelling or None,
                 "cancel_reason": details.status.cancel_reason or None,
-                "last_error": job.last_error,
+                "last_error": found.error,
                 "died_at": format_timestamp(job.died_at_ms),
-                **bytes_fields("progress", job.progress),
+                **value_fields("progress", job.progress, found.task, redactor),
                 **payload,
             }
     if json:
@@ -91,8 +102,9 @@ def show(
     print_lines(_describe_attempts(found.attempts))
 
 
-def _format_arguments(job: JobRecord) -> str:
-    return ", ".join(f"{name}={value!r}" for name, value in (job.display_arguments or {}).items())
+def _format_arguments(job: JobRecord, redactor: Redactor) -> str:
+    arguments = redactor(job.task, job.display_arguments or {})
+    return ", ".join(f"{name}={json_value(value)!r}" for name, value in arguments.items())
 
 
 def _attempt_fields(attempt: Attempt) -> Record:
@@ -145,7 +157,7 @@ def why(
     """Explain why a job is not running, and what to do about it."""
     with open_app(url, namespace) as app:
         queue, job_id = resolve_target(app, target)
-        details = find_job(app, queue, job_id)
+        details = find_job(app, queue, job_id).with_redacted_errors(Redactor())
     job = details.record
     if json:
         reasons = [asdict(reason) for reason in details.reasons]
@@ -167,6 +179,7 @@ def logs(
     target: JobArgument,
     *,
     limit: LimitOption = 100,
+    reveal: RevealOption = False,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,
@@ -181,6 +194,9 @@ def logs(
             page = jobs.logs(job_id, start=max(page.total - limit, 0), count=min(limit, MAX_BATCH_SIZE))
         if isinstance(page, Logs):
             total, lines = page.total, [line.decode("utf-8", "backslashreplace") for line in page.lines]
+            if not reveal:
+                redactor, task = Redactor(), find_job(app, queue, job_id).record.task
+                lines = [redactor.text(task, "log", line) for line in lines]
             if not total:
                 notice(f"job {job_id} has no log lines")
         elif has_completed(jobs, job_id):

@@ -1,0 +1,72 @@
+"""Represent stored payloads, results and progress reports as output fields, with their secrets hidden."""
+
+from collections.abc import Mapping
+from contextlib import suppress
+
+import msgspec
+
+from echomq._utils.redaction import REDACTED, Redactor, redact
+from echomq.cli.output import JsonValue, Record, bytes_fields
+from echomq.errors import DecodeError
+from echomq.tasks.serialization.envelope import MAX_DISPLAYED_BYTES, decode_envelope, decompress_payload
+from echomq.tasks.serialization.results import decode_stored_result
+from echomq.tasks.serialization.values import decode_stored_arguments, decode_stored_value
+
+__all__ = ["json_value", "payload_fields", "value_fields"]
+
+
+def payload_fields(payload: bytes | None, redactor: Redactor | None) -> Record:
+    """Represent a payload like `bytes_fields`, as JSON if anything in it is hidden. No redactor reveals everything."""
+    if redactor is None:
+        return bytes_fields("payload", decompress_payload(payload))
+    try:
+        envelope, encoding = decode_envelope(payload)
+    except DecodeError:
+        return value_fields("payload", payload, None, redactor)
+    try:
+        arguments = decode_stored_arguments(envelope.arguments(encoding, max_bytes=MAX_DISPLAYED_BYTES), encoding)
+    except (DecodeError, msgspec.MsgspecError, ValueError, RecursionError):
+        return {"payload": REDACTED}
+    headers = envelope.headers or {}
+    shown = {"args": redactor(envelope.task, arguments), "headers": headers and redactor(envelope.task, headers)}
+    # The link to a workflow can contain the result of the previous step.
+    if shown == {"args": arguments, "headers": headers} and not (envelope.workflow and envelope.workflow.previous):
+        return bytes_fields("payload", redact(decompress_payload(payload)))
+    return {"payload": _to_json({"task": envelope.task} | {name: part for name, part in shown.items() if part})}
+
+
+def value_fields(name: str, data: bytes | None, task: str | None, redactor: Redactor | None) -> Record:
+    """Like `payload_fields`, for a result, a progress report or a raw payload."""
+    if redactor is None or not data:
+        return bytes_fields(name, data)
+    if len(data) > MAX_DISPLAYED_BYTES:
+        return {name: REDACTED}
+    try:
+        value = decode_stored_result(data)
+    except DecodeError:
+        value = data.decode(errors="surrogateescape")
+        if data[0] in (*range(0x80, 0x90), 0xDE, 0xDF):  # A msgpack map, whose names the text rules cannot find.
+            with suppress(msgspec.MsgspecError, ValueError, RecursionError):
+                value = decode_stored_value(data, "msgpack")
+        elif data[0] == 0xC1:  # A msgpack result that cannot be decoded.
+            return {name: REDACTED}
+    if (shown := redactor.value(task, name, value)) == value:
+        return bytes_fields(name, data)
+    return bytes_fields(name, shown.encode(errors="replace")) if isinstance(shown, str) else {name: _to_json(shown)}
+
+
+def json_value(value: object) -> JsonValue:
+    """Convert redacted data, whose depth is limited, to JSON's types. Other values become their text."""
+    if isinstance(value, Mapping):
+        return {str(json_value(key)): json_value(item) for key, item in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [json_value(item) for item in value]
+    if isinstance(value, int) and value.bit_length() > 4096:  # Python does not format thousands of digits.
+        return "<large int>"
+    if value is None or isinstance(value, int | float):
+        return value
+    return str(value).encode(errors="replace").decode()
+
+
+def _to_json(value: object) -> str:
+    return msgspec.json.encode(json_value(value)).decode()

@@ -1,0 +1,111 @@
+"""A job that has a secret in every place, as the dashboard, the CLI and the worker's log show it."""
+
+import base64
+import logging
+from collections.abc import Iterator
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from echomq import Context, EchoMQ, Worker
+from echomq.client.events import Subscription
+from echomq.dashboard import REDACTED, Dashboard
+from echomq.errors import JobFailedError, WorkflowFailedError
+from echomq.protocol.events import QueueEvent
+from echomq.workflows import chain
+from tests.support.cli import cli
+from tests.support.servers import RealServer
+from tests.support.web import asgi_client
+from tests.support.workers import fast_options, running_worker
+
+SECRET = "TopSecret"
+URL = f"https://bob:{SECRET}@host/?api_key={SECRET}"
+HEADERS = [("Authorization", f"Token {SECRET}"), ("Accept", "visible")]
+EMAIL = "ada@example.com"
+
+
+def hide_emails(_task: str | None, values: dict[str, Any]) -> dict[str, Any]:
+    return {name: value.replace(EMAIL, "") if isinstance(value, str) else value for name, value in values.items()}
+
+
+@pytest.fixture
+def app(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[EchoMQ]:
+    server.execute("FLUSHALL")
+    monkeypatch.setenv("ECHOMQ_URL", server.url)
+    monkeypatch.setenv("ECHOMQ_REDACT", f"{__name__}:hide_emails")
+    with EchoMQ(server.url) as opened:
+        yield opened
+
+
+@pytest.mark.parametrize("encoding", ["json", pytest.param("msgpack", marks=pytest.mark.slow)])
+async def test_no_view_shows_a_secret(app: EchoMQ, encoding: Any, caplog: pytest.LogCaptureFixture) -> None:
+    @app.task(name="call", max_attempts=1, encoding=encoding, result_ttl=60)
+    async def call(ctx: Context, headers: list[tuple[str, str]], to: str, fails: bool) -> dict[str, str]:
+        await ctx.alog(f"GET {URL} for {to}")
+        await ctx.aprogress(0.5, f"calling {URL}")
+        if fails:
+            raise ConnectionError(f"{URL} for {to}") from ValueError(headers)
+        return {"access_token": SECRET, "to": to}
+
+    failed = await call.options(headers={"x-api-key": SECRET}).aenqueue(HEADERS, EMAIL, fails=True)
+    done = await call.aenqueue(HEADERS, EMAIL, fails=False)
+    flow = await chain(call.step(HEADERS, EMAIL, fails=True)).aenqueue()
+    app.schedule("daily", call.message(HEADERS, EMAIL, fails=False), every=86_400)
+    with caplog.at_level(logging.INFO, "echomq"):
+        async with running_worker(Worker(app, "default", options=fast_options())):
+            await done.aresult()
+            with pytest.raises(JobFailedError):
+                await failed.aresult()
+            with pytest.raises(WorkflowFailedError):
+                await flow.aresult()
+
+    shown = {"log": caplog.text}
+    for command in [
+        *(f"job {verb} {failed.job_id}" for verb in ("show", "why", "logs")),
+        f"job show {done.job_id}",
+        f"workflow show {flow.workflow_id}",
+        "schedule show default daily",
+    ]:
+        shown |= {command + option: cli(command + option).stdout for option in ("", " --json")}
+    dashboard = Dashboard(app, auth="none")
+    async with asgi_client(dashboard) as client:
+        for path in (f"/jobs/{failed.job_id}", f"/jobs/{done.job_id}", f"/workflows/{flow.workflow_id}"):
+            shown[path] = (await client.get(path)).text
+    await dashboard.aclose()
+    assert not {view: text for view, text in shown.items() if SECRET in text or EMAIL in text or "_base64" in text}
+    assert not [view for view, text in shown.items() if REDACTED not in text]
+
+    revealed = cli(f"job show {failed.job_id} --reveal --json").data
+    assert URL in revealed["last_error"]
+    assert SECRET in (revealed["payload"] or base64.b64decode(revealed["payload_base64"]).decode("latin-1"))
+    assert URL in cli(f"job logs {failed.job_id} --reveal").stdout
+
+
+@pytest.mark.parametrize(
+    "payload",
+    [
+        b"user=bob&password=TopSecret",
+        b'{"user": {"token": "TopSecret"}}',
+        b"\x81\xa8password\xa9TopSecret",
+        b'{"task": "t", "args": {"password": "TopSecret", "deep": %b}}' % (b"[" * 500 + b"]" * 500),
+        b'{"task": "t", "args": {"token": "TopSecret", "n": {"$echomq": "decimal", "value": "1e999999999"}}}',
+    ],
+    ids=["form", "json", "msgpack", "deep", "huge number"],
+)
+def test_command_redacts_raw_and_hostile_payloads(app: EchoMQ, payload: bytes) -> None:
+    shown = cli(f"job show {app.jobs('mail').enqueue(payload).job_id} --json").data["payload"]
+    assert REDACTED in shown
+    assert SECRET not in shown
+
+
+def test_events_are_redacted(app: EchoMQ) -> None:
+    jobs = app.jobs("mail")
+    job_id = jobs.enqueue(b"x").job_id
+    fields = {"line": f"{URL} {EMAIL}", "progress": f'{{"value": {{"token": "{SECRET}"}}}}', "lane": "token:1"}
+    event = QueueEvent("log", "mail", job_id, fields)
+    with patch.object(Subscription, "get", return_value=event):
+        outputs = [cli(f"events mail --limit 1{option}").stdout for option in ("", " --json")]
+    for output in outputs:
+        assert (output.count(REDACTED), SECRET in output, EMAIL in output) == (3, False, False)
+        assert "token:1" in output
