@@ -53,15 +53,14 @@ COMPLETED, SCHEDULED, ACTIVE, SCHEDULES, STEPS = 1_000, 1_000, 10, 50, 1_000
 # nothing is the worst case, because it examines the most jobs.
 QUERIES: Final = {
     "queue": (
-        *(f"state={state}" for state in ("pending", "active", "scheduled", "dead", "completed")),
+        *(f"state={state}" for state in ("pending", "active", "delayed", "dead", "completed")),
         "state=pending&task=missing",
         "state=pending&lane=tenant-7",
         "state=dead&error=missing",
-        "state=dead&group={group}",
     ),
     "lanes": ("", "order=slowest", "order=name", "q=tenant-9", "q=missing"),
     "job": ("", "queue=" + QUEUE),
-    "find_job": ("id={waiting_id}",),
+    "jobs": ("", "q={waiting_id}", "q=tag:order:7", "q=order_id%3D-1", "q=state:dead+group:{group}"),
     "bulk_preview": ("operation=delete", "operation=retry&group={group}"),
 }
 
@@ -261,7 +260,7 @@ async def seeded_site(size: Size) -> AsyncIterator[Site]:
                     await app.aschedule(f"export-{number}", export.message(), every=86_400)
                 steps = [export.options(queue="workflows").step() for _ in range(STEPS)]
                 workflow = await workflows.group(steps).aenqueue()
-                group = (await anext(app.ainspector().scan_dead(QUEUE))).groups[0].key
+                group = (await anext(app.ainspector().scan_errors("state:dead"))).groups[0].key
                 backlog = await app.ainspector().backlog(QUEUE)
                 assert (backlog.pending, backlog.lanes_total) == (size.waiting, size.lanes), backlog.pending
                 print(f"seeded {size} in {time.perf_counter() - start:.0f} s", flush=True)

@@ -84,7 +84,7 @@ def main() -> None:
         measure(server, f"count the jobs in {size:,} lanes", app.lanes("lanes").waiting)
         measure(server, f"backlog of {size:,} lanes", lambda: inspector.backlog("lanes"))
         fill(server, app, "dead", "dead", size)
-        measure(server, f"group {size:,} dead jobs", lambda: list(inspector.scan_dead("dead")))
+        measure(server, f"group {size:,} dead jobs", lambda: list(inspector.scan_errors("queue:dead")))
         measure(server, "retry half of them", lambda: history.retry_dead("dead", limit=size // 2))
         measure(server, "delete the rest", lambda: history.delete_dead("dead"))
         for queue, count in (("small", 1000), ("large", options.pending)):

@@ -58,6 +58,13 @@ groups:
         annotations:
           summary: "Queue {{ $labels.queue }} has been paused for over an hour."
 
+      - alert: EchoMQJobsRetrying
+        expr: max by (job, queue) (echomq_queue_retrying_jobs) >= 100
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} jobs in queue {{ $labels.queue }} have failed and wait for a retry. See `echomq job errors`."
+
       - alert: EchoMQJobsDeadLettered
         expr: max by (job, queue) (increase(echomq_queue_dead_lettered_total[15m])) > 0
         labels: {severity: warning}

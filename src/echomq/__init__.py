@@ -47,6 +47,7 @@ from echomq.tasks import (
 from echomq.tasks.limits import Rate
 
 if TYPE_CHECKING:
+    from echomq.tasks.filters import JobFilter
     from echomq.tasks.history import HistoryOptions, JobRecord
     from echomq.tasks.status import JobStatus
     from echomq.worker import ShutdownReport, Worker, WorkerOptions, current_job
@@ -54,6 +55,7 @@ else:
     __getattr__, __dir__ = lazy_exports(
         __name__,
         {
+            "echomq.tasks.filters": ["JobFilter"],
             "echomq.tasks.history": ["HistoryOptions", "JobRecord"],
             "echomq.tasks.status": ["JobStatus"],
             "echomq.worker": ["ShutdownReport", "Worker", "WorkerOptions", "current_job"],
@@ -80,6 +82,7 @@ __all__ = [
     "HistoryOptions",
     "InvalidArgumentsError",
     "JobFailedError",
+    "JobFilter",
     "JobHandle",
     "JobId",
     "JobRecord",

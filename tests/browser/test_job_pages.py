@@ -34,7 +34,7 @@ def state_of(deployment: Deployment, job_id: JobId) -> JobState | None:
 
 def test_failed_job_is_retried_three_clicks_from_the_overview(page: Page, deployment: Deployment, url: str) -> None:
     page.goto(url)
-    page.get_by_role("link", name="Dead jobs").first.click()
+    page.get_by_role("link", name="Errors").first.click()
     check_page(page, "groups")
     page.get_by_role("link", name="ValueError").click()
     expect(page.locator("#error pre")).to_contain_text("in parse_upload")
@@ -49,7 +49,8 @@ def test_queue_lists_jobs_by_state(page: Page, deployment: Deployment, url: str)
     check_page(page, "empty")
     for tab, job_id in [
         ("Active 1", deployment.active),
-        ("Scheduled 2", deployment.retrying),
+        ("Retrying 1", deployment.retrying),
+        ("Delayed 1", deployment.scheduled),
         ("Dead 4", deployment.dead_hostile),
         ("Completed 3", deployment.completed[0]),
     ]:
@@ -61,7 +62,7 @@ def test_queue_lists_jobs_by_state(page: Page, deployment: Deployment, url: str)
 def test_queue_counts_down_and_acts_on_rows(page: Page, deployment: Deployment, url: str) -> None:
     page.goto(f"{url}/queues/default?state=active")
     expect(page.locator("tbody time")).to_have_text(re.compile(r"^in \d"))
-    page.goto(f"{url}/queues/default?state=scheduled")
+    page.goto(f"{url}/queues/default?state=delayed")
     due = page.get_by_role("row", name=str(deployment.scheduled)).locator("time")
     expect(due).not_to_have_text(due.inner_text())
     press(page, f"Run now: {deployment.scheduled}")
@@ -124,7 +125,7 @@ def test_lanes_are_searched_paused_and_edited(page: Page, deployment: Deployment
 
 def test_job_page_shows_hostile_data_as_text(page: Page, deployment: Deployment, url: str) -> None:
     markup = "<img data-injected src=x onerror=alert(1)>"
-    page.goto(f"{url}/dead")
+    page.goto(f"{url}/errors")
     for name, job_id, sections in [
         ("active", deployment.active, ["arguments", "progress", "logs"]),
         ("retrying", deployment.retrying, ["error", "timeline"]),
@@ -132,7 +133,7 @@ def test_job_page_shows_hostile_data_as_text(page: Page, deployment: Deployment,
         ("completed", deployment.completed[0], ["result"]),
         ("pending", deployment.lanes[HOSTILE_LANE][0], ["arguments"]),
     ]:
-        page.get_by_label("Find job by id").fill(str(job_id))
+        page.get_by_label("Find jobs").fill(str(job_id))
         page.keyboard.press("Enter")
         expect(page.locator("#details")).to_contain_text(str(job_id))
         for section in sections:

@@ -45,7 +45,7 @@ def test_pages_explain_what_to_do_while_empty(page: Page, app: EchoMQ, dashboard
 
 def test_overview_counts_jobs_and_follows_changes(page: Page, deployment: Deployment, dashboard: Serve) -> None:
     page.goto(dashboard(deployment.app))
-    for label, value in {"Pending": 11, "Active": 1, "Scheduled": 2, "Dead": 4, "Completed": 3}.items():
+    for label, value in {"Pending": 11, "Active": 1, "Retrying": 1, "Dead": 4, "Completed": 3}.items():
         expect(stat(page, label)).to_have_text(str(value))
     expect(row(page, "reports")).to_contain_text("No workers")
     expect(row(page, "default")).to_contain_text("Running")
@@ -234,4 +234,4 @@ def test_theme_and_search_work_from_the_keyboard(page: Page, app: EchoMQ, dashbo
     page.keyboard.press("Tab")
     expect(page.get_by_role("link", name="Skip to content")).to_be_focused()
     page.keyboard.press("/")
-    expect(page.get_by_role("searchbox", name="Find job by id")).to_be_focused()
+    expect(page.get_by_role("searchbox", name="Find jobs")).to_be_focused()

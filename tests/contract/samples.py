@@ -125,6 +125,8 @@ from echomq.protocol.schedules.calls import (
     resume_schedule,
     run_schedule,
 )
+from echomq.protocol.search.calls import count_retrying, estimate_jobs, scan_jobs, sweep_tags
+from echomq.protocol.search.records import ScanSource
 from echomq.protocol.shared.calls import add_markers, campaign, get_election, get_markers, reserve_token
 from echomq.protocol.states import CountName, JobState, SetName
 from echomq.protocol.timing import Every, FiringPlan, MisfirePolicy
@@ -243,6 +245,13 @@ def _family(case: Case) -> Seed:
 
 
 _RETENTION: Final = Retention(receipt_ttl_ms=HOUR, max_jobs=2, max_bytes=1000, max_age_ms=HOUR)
+
+
+def _with_tags(case: Case, seed: Seed) -> Seed:
+    for name, score in ((b"tags", 0), (b"tags:due", -1)):
+        for job in (J1, J2):
+            seed.member(case.keys.base + name, b"a " + job.encode(), score)
+    return seed
 
 
 def _with_history(case: Case, seed: Seed) -> Seed:
@@ -388,7 +397,7 @@ SAMPLES: Final = (
         ),
     ),
     Sample("publish_events", lambda c: (c.seed(), publish_events(c.keys, [b"first", b"second"]))),
-    Sample("read_history", lambda c: (_with_history(c, c.seed()), read_history(c.keys, before=5, job_id=J3))),
+    Sample("read_history", lambda c: (_with_history(c, c.seed()), read_history(c.keys, before=5, job_ids=[J3]))),
     Sample("save_failures", lambda c: (_child(c), save_failures(c.keys, J1, _ONE, b"f"))),
     Sample("retry", lambda c: (_child(c), retry(c.keys, J1, _ONE, delay_ms=HOUR, max_attempts=3, error="e"))),
     Sample("retry dead", lambda c: (_child(c, 3), retry(c.keys, J1, _THREE, delay_ms=HOUR, max_attempts=3, error="e"))),
@@ -500,6 +509,11 @@ SAMPLES: Final = (
     Sample("purge ids", lambda c: (_with_subkeys(_dead_child(c)), purge_jobs(c.keys, [J1, J2]))),
     Sample("overview", lambda c: (c.seed().pending(J1).scheduled(J2, due=-1).concurrency(2), overview(c.keys))),
     Sample("get_position", lambda c: (c.seed().pending(J1), get_position(c.keys, SetName.PENDING, J1))),
+    Sample("scan_jobs", lambda c: (_lanes(c), scan_jobs(c.keys, ScanSource.PENDING, contains=[(b"p", b"q")]))),
+    Sample("estimate_jobs", lambda c: (_with_history(c, _lanes(c)), estimate_jobs(c.keys))),
+    Sample("count_retrying", lambda c: (c.seed().scheduled(J1, 1, due=1, last_error=b"e"), count_retrying(c.keys))),
+    Sample("sweep_tags", lambda c: (_with_tags(c, c.seed().pending(J1)), sweep_tags(c.keys, recheck_ms=HOUR))),
+    Sample("enqueue tagged", lambda c: (c.seed(), enqueue(c.keys, J1, b'{"$tags":"a b"}'))),
     Sample("get_job", lambda c: (c.seed().pending(J1), get_job(c.keys, J1))),
     Sample("get_state", lambda c: (c.seed().pending(J1, group=RED.encode()), get_state(c.keys, J1))),
     Sample(

@@ -55,6 +55,8 @@ def test_wrong_key_type_fails_atomically(case: Case, sample: Sample) -> None:
         assert end.get(key) == corrupted[key], f"{name} overwrote a foreign value at {key!r}"
         if name in ISOLATES_FAILURES and key not in call.keys:
             continue  # Covered by test_corruption.py.
+        if name != "sweep_tags" and key.startswith(case.keys.base + b"tags"):
+            continue  # A corrupt index does not keep a job from being stored.
         if key == case.keys.job(PARENT):
             continue  # A parent with a corrupt row is treated as missing.
         assert before.get(key) == after.get(key), f"{name} succeeded although it should have written {key!r}"

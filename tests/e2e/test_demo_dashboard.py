@@ -15,6 +15,7 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.workflows import WorkflowState
+from tests.support.search import find_jobs
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.slow
@@ -52,10 +53,14 @@ def test_runs_workload_until_interrupted_and_leaves_nothing_behind(tmp_path: Pat
     with start_demo(tmp_path) as process:
         urls = read_urls(process)
         with EchoMQ(urls["server_url"]) as app:
-            history = app.history()
-            wait_until(lambda: all(history.completed(queue).jobs for queue in ("orders", "emails", "webhooks")))
-            wait_until(lambda: history.dead("emails").jobs)
-            assert "in send_receipt" in str(history.dead("emails").jobs[0].error)
+            wait_until(
+                lambda: all(
+                    find_jobs(app, f"queue:{queue} state:completed", limit=1)
+                    for queue in ("orders", "emails", "webhooks")
+                )
+            )
+            wait_until(lambda: find_jobs(app, "queue:emails state:dead"))
+            assert "in send_receipt" in str(find_jobs(app, "queue:emails state:dead")[0].error)
             wait_until(lambda: app.jobs("reports").counts(["active"])["active"] == 2)
             wait_until(lambda: any(minute.completed for minute in app.inspector().series()))
             wait_until(lambda: app.workflows("media").list(state=WorkflowState.FAILED).workflows)

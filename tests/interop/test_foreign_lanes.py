@@ -68,7 +68,7 @@ READERS: dict[str, tuple[Any, object]] = {
     "backlog": (lambda app: app.inspector().backlog(QUEUE).pending, 50),
     "runnable": (lambda app: app.inspector().backlog(QUEUE).runnable, 46),
     "lane count": (lambda app: app.inspector().queue_info(QUEUE).lanes, 3),
-    "jobs": (lambda app: len(app.inspector().jobs(QUEUE, "pending", limit=100).jobs), 50),
+    "jobs": (lambda app: len(app.inspector().jobs(f"queue:{QUEUE} state:pending", limit=100).jobs), 50),
     "lane stats": (lambda app: sorted(lane.pending for lane in app.inspector().lanes(QUEUE).lanes), [2, 4, 44]),
     "lanes": (lambda app: sorted(lane.depth for lane in app.lanes(QUEUE).list_all()), [2, 4, 44]),
 }

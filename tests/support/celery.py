@@ -18,6 +18,7 @@ from kombu import pools
 
 from echomq import EchoMQ, JobRecord
 from echomq.contrib.celery import broker
+from tests.support.search import find_jobs
 from tests.support.servers import RealServer
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 
@@ -83,7 +84,7 @@ class CeleryProject:
         """Wait until the job of a task is dead, and its failure hook has started."""
 
         def find() -> list[JobRecord]:
-            records = self.mq.history().dead(queue).jobs
+            records = find_jobs(self.mq, f"queue:{queue} state:dead")
             return [job for job in records if all(text.encode() in (job.payload or b"") for text in markers)]
 
         markers = (celery_id, "celery-died-at")

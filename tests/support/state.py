@@ -84,6 +84,7 @@ def is_time_scored(key: bytes) -> bool:
             b"}:throttled",
             b"}:gpauses",
             b"}:unique",
+            b"}:tags:due",
             b"}:moved_to",
             b"}:workflows:due",
         )

@@ -1,13 +1,24 @@
 """Validation of flags, integers, durations and timestamps passed by the user."""
 
 import math
+import re
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
+from echomq._utils.text import DURATION_UNITS_MS
 from echomq.errors import InvalidOptionError
 
-__all__ = ["MAX_SAFE_INTEGER", "Duration", "check_number", "read_flag", "to_ms", "to_timeout_ms", "to_unix_ms"]
+__all__ = [
+    "MAX_SAFE_INTEGER",
+    "Duration",
+    "check_number",
+    "parse_duration_ms",
+    "read_flag",
+    "to_ms",
+    "to_timeout_ms",
+    "to_unix_ms",
+]
 
 Duration = float | timedelta
 """A number of seconds, or a timedelta."""
@@ -18,6 +29,17 @@ MAX_SAFE_INTEGER: Final = 2**53 - 1
 _FLAGS: Final = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
 _MILLISECOND: Final = timedelta(milliseconds=1)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_DURATION: Final = re.compile(r"(?:(\d{1,9})d)?(?:(\d{1,9})h)?(?:(\d{1,9})m(?!s))?(?:(\d{1,9})s)?(?:(\d{1,12})ms)?")
+
+
+def parse_duration_ms(option: str, text: str) -> int:
+    """Parse a duration such as `1h30m` into milliseconds, raising `InvalidOptionError` if it is malformed."""
+    match = _DURATION.fullmatch(text.strip().lower())
+    if match is None or not any(match.groups()):
+        raise InvalidOptionError(option, text, "a duration such as 90s, 5m, 1h30m, 2d or 250ms")
+    return sum(
+        int(count) * unit_ms for count, unit_ms in zip(match.groups("0"), DURATION_UNITS_MS.values(), strict=True)
+    )
 
 
 def check_number(name: str, value: int, *, minimum: int = 0, maximum: int = MAX_SAFE_INTEGER) -> int:

@@ -1,12 +1,10 @@
 """Parse durations and timestamps, and describe schedules."""
 
-import re
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from typing import Final
 from zoneinfo import ZoneInfo
 
-from echomq._utils.text import DURATION_UNITS_MS, format_duration_ms, pluralize
+from echomq._utils.text import format_duration_ms, pluralize
 from echomq.cli.output import Record, format_timestamp
 from echomq.errors import InvalidOptionError
 from echomq.protocol import StoredSchedule
@@ -14,20 +12,7 @@ from echomq.protocol.timing.cron import next_offset_change, offset_at
 from echomq.protocol.timing.misfire import MisfireMode
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Trigger
 
-__all__ = ["describe_policies", "describe_runs", "parse_duration_ms", "parse_timestamp_ms"]
-
-
-_DURATION: Final = re.compile(r"(?:(\d{1,9})d)?(?:(\d{1,9})h)?(?:(\d{1,9})m(?!s))?(?:(\d{1,9})s)?(?:(\d{1,12})ms)?")
-
-
-def parse_duration_ms(option: str, text: str) -> int:
-    """Parse a duration such as `1h30m` into milliseconds, raising `InvalidOptionError` if it is malformed."""
-    match = _DURATION.fullmatch(text.strip().lower())
-    if match is None or not any(match.groups()):
-        raise InvalidOptionError(option, text, "a duration such as 90s, 5m, 1h30m, 2d or 250ms")
-    return sum(
-        int(count) * unit_ms for count, unit_ms in zip(match.groups("0"), DURATION_UNITS_MS.values(), strict=True)
-    )
+__all__ = ["describe_policies", "describe_runs", "parse_timestamp_ms"]
 
 
 def parse_timestamp_ms(option: str, text: str) -> int:

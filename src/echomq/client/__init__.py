@@ -25,19 +25,15 @@ from echomq.client.records.activity import MinuteStats, RunningJob, TaskStats, T
 from echomq.client.records.inspection import (
     Backlog,
     BulkProgress,
-    DeadGroup,
-    DeadSummary,
     JobDetails,
-    JobListing,
-    JobSearch,
     LaneStats,
     LaneStatsPage,
-    ListedJob,
     QueueInfo,
     WaitReason,
 )
 from echomq.client.records.limits import LaneLimitInfo, QueueLimitInfo
 from echomq.client.records.outline import Stage, WorkflowOutline
+from echomq.client.records.search import ErrorGroup, ErrorSummary, JobScan, ListedJob
 from echomq.protocol.events import EventType, QueueEvent
 from echomq.protocol.shared.records import Election
 
@@ -54,16 +50,15 @@ __all__ = [
     "Backlog",
     "BulkProgress",
     "ConsumerClient",
-    "DeadGroup",
-    "DeadSummary",
     "Election",
+    "ErrorGroup",
+    "ErrorSummary",
     "EventGap",
     "EventType",
     "History",
     "Inspector",
     "JobDetails",
-    "JobListing",
-    "JobSearch",
+    "JobScan",
     "Jobs",
     "LaneLimitInfo",
     "LaneStats",

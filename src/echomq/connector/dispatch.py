@@ -251,7 +251,7 @@ class ModuleDispatcher:
         """Return EMQ.<NAME> with the call's keys and arguments, or EVALSHA."""
         transition = call.transition
         # Native commands have no key count argument, so calls that omit optional keys must use Lua.
-        if transition.name not in self._native or len(call.keys) != len(transition.keys):
+        if transition.name not in self._native or len(call.keys) != len(transition.keys) or call.needs_script:
             return self._lua.encode(call)
         if self._declined and time.monotonic() < self._declined.get(_decline_scope(call), -math.inf):
             return self._lua.encode(call)

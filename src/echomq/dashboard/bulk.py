@@ -105,8 +105,7 @@ class BulkRuns:
                     run.state = "interrupted"
         if run is not None and not run.is_running and self._last_ended.get(queue) != run.id:
             self._last_ended[queue] = run.id
-            self._scans.invalidate(("dead", queue))
-            self._scans.invalidate(("jobs", queue))
+            self._scans.invalidate(("jobs",))
         return run
 
     async def stop(self, queue: str, run_id: str) -> bool:

@@ -41,7 +41,7 @@ class _Scan(Generic[T]):
 
 
 class Scans:
-    """A cache for results that take many batches, such as those of `scan_backlog` and `scan_dead`.
+    """A cache for results that take many batches, such as those of `scan_backlog` and `scan_errors`.
 
     Passes run only while a page asks for their result. Together they use at most about a third of the time of one
     connection, and a tenth once they repeat.
@@ -69,7 +69,7 @@ class Scans:
         needs only one batch is not cached.
 
         Args:
-            key: Identifies the scan, such as `("backlog", queue)` or `("dead", queue)`.
+            key: Identifies the scan, such as `("backlog", queue)`.
             start: Starts a pass.
 
         Raises:
@@ -89,6 +89,11 @@ class Scans:
                 raise scan.error.with_traceback(None)
             if scan.snapshot is not None:  # Otherwise the pass was invalidated before its first batch.
                 return scan.snapshot
+
+    def suspend(self, key: Hashable) -> None:
+        """Pause a pass after its current batch, until its result is requested again."""
+        if (scan := self._scans.get(key)) is not None:
+            scan.used_at = self._clock() - _MAX_UNWATCHED_S - 1
 
     def invalidate(self, key: Hashable) -> None:
         """Discard a result and stop its pass, so that the next request sees the effect of an action.

@@ -148,11 +148,11 @@ def action(path: str, handler: ActionHandler, *, name: str) -> Route:
     return Route(path, endpoint, methods=["POST"], name=name)
 
 
-def text_param(params: Mapping[str, Any], name: str) -> str | None:
+def text_param(params: Mapping[str, Any], name: str, max_length: int = _MAX_PARAM_LENGTH) -> str | None:
     """Return a query or form parameter without surrounding whitespace, or None if it is missing or empty."""
     value = str(params.get(name, "")).strip()
-    if len(value) > _MAX_PARAM_LENGTH:
-        raise _bad_param(name, f"at most {_MAX_PARAM_LENGTH:,} characters long", value)
+    if len(value) > max_length:
+        raise _bad_param(name, f"at most {max_length:,} characters long", value)
     return value or None
 
 

@@ -124,6 +124,13 @@ _QUEUE_METRICS: Final = (
         lambda queue: queue.backlog.oldest_wait or 0,
         max,
     ),
+    _QueueMetric(
+        GaugeMetricFamily,
+        "retrying_jobs",
+        "The scheduled jobs whose last attempt failed.",
+        lambda queue: queue.retrying,
+        sum,
+    ),
     _QueueMetric(GaugeMetricFamily, "lanes", "Lanes with pending or active jobs.", lambda queue: queue.info.lanes, sum),
     _QueueMetric(
         GaugeMetricFamily,

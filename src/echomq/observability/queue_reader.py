@@ -38,6 +38,7 @@ class QueueReading:
 
     info: QueueInfo
     backlog: Backlog
+    retrying: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,8 +147,9 @@ class _Poller:
                 info = await inspector.queue_info(name)
         except TimeoutError as error:
             raise DisconnectedError(str(error) or f"no reply within {_RESPONSE_TIMEOUT_S:g}s") from error
-        async with self._scans if info.lanes else self._reads:
-            return QueueReading(info, await inspector.backlog(name))
+        async with self._scans if info.lanes or info.scheduled else self._reads:
+            retrying = min(await inspector.count_retrying(name), info.scheduled) if info.scheduled else 0
+            return QueueReading(info, await inspector.backlog(name), retrying)
 
 
 class _CachedRead(Generic[T]):

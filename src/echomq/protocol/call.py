@@ -172,6 +172,7 @@ class Call(Struct, Generic[Verdict_co], frozen=True, gc=False):
     Attributes:
         decoder: Converts the server's reply to a verdict, or raises `MalformedReplyError` or an `EchoMQError`.
         subject: The job or queue to name in error messages.
+        needs_script: Whether the transition's native command would get this call wrong without declining it.
     """
 
     transition: Transition
@@ -179,6 +180,7 @@ class Call(Struct, Generic[Verdict_co], frozen=True, gc=False):
     args: Sequence[Arg]
     decoder: Callable[[Reply], Verdict_co]
     subject: object
+    needs_script: bool = False
 
     @property
     def description(self) -> str:

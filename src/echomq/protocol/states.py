@@ -15,6 +15,7 @@ class JobState(StrEnum):
         PENDING: Ready and waiting for a worker.
         ACTIVE: Leased to a worker.
         SCHEDULED: Waiting for a delay or retry backoff to elapse.
+        BLOCKED: Held back by a limit or a pause of its task or key.
         DEAD: Dead-lettered. It stays until it is reprocessed or deleted.
         AWAITING_CHILDREN: A flow parent whose children have not finished.
         MOVING: Being moved to another queue. It cannot be claimed or changed until the move has finished.
@@ -26,6 +27,7 @@ class JobState(StrEnum):
     PENDING = "pending"
     ACTIVE = "active"
     SCHEDULED = "scheduled"
+    BLOCKED = "blocked"
     DEAD = "dead"
     AWAITING_CHILDREN = "awaiting_children"
     MOVING = "moving"

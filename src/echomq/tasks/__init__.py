@@ -23,13 +23,15 @@ from echomq.tasks.task import Task, TaskBackend, TaskFunction
 from echomq.tasks.unique import Unique
 
 if TYPE_CHECKING:
-    from echomq.tasks.history import Attempt, HistoryOptions, JobFilter, JobPage, JobRecord
+    from echomq.tasks.filters import JobFilter, ListedState
+    from echomq.tasks.history import Attempt, HistoryOptions, JobRecord
     from echomq.tasks.status import JobChanged, JobEvent, JobLogged, JobProgressed, JobStatus
 else:
     __getattr__, __dir__ = lazy_exports(
         __name__,
         {
-            "echomq.tasks.history": ["Attempt", "HistoryOptions", "JobFilter", "JobPage", "JobRecord"],
+            "echomq.tasks.filters": ["JobFilter", "ListedState"],
+            "echomq.tasks.history": ["Attempt", "HistoryOptions", "JobRecord"],
             "echomq.tasks.status": ["JobChanged", "JobEvent", "JobLogged", "JobProgressed", "JobStatus"],
         },
     )
@@ -55,12 +57,12 @@ __all__ = [
     "JobFilter",
     "JobHandle",
     "JobLogged",
-    "JobPage",
     "JobProgressed",
     "JobRecord",
     "JobStatus",
     "LaneLimitOptions",
     "LimitOptions",
+    "ListedState",
     "Message",
     "Middleware",
     "PeriodicRegistry",

@@ -61,6 +61,8 @@ class TaskDecorator:
             prefetched process job, the record is only sent within 2 ms of the call.
         outlive_lease: Whether a running attempt continues after its lease is lost, as one in a thread always does. Its
             outcome is discarded, and another attempt may run beside it. Timeouts still apply.
+        tags: Up to 8 labels to find its jobs by. They can include arguments, as in `["order:{order_id}"]` or
+            `["user:{order.user_id}"]`.
         unique: True or a `Unique` to drop a job while an equivalent one exists. Defaults to False.
     """
 

@@ -16,6 +16,7 @@ from echomq.errors import DecodeError, InvalidOptionError, InvalidTaskError, Unk
 from echomq.protocol.keys import LaneName, check_queue, lane_name
 from echomq.protocol.validation import check_priority
 from echomq.tasks.batch import BATCH_OPTIONS, BatchPolicy
+from echomq.tasks.job_tags import check_tag_templates
 from echomq.tasks.naming import check_aliases, check_task_name, default_task_name
 from echomq.tasks.retry import Backoff, RetryPolicy, RetryStrategy
 from echomq.tasks.serialization.arguments import ArgumentCodec
@@ -121,6 +122,7 @@ class TaskOptions(TaskDefaults, total=False):
     supplied: Sequence[str]
     record_start: bool
     outlive_lease: bool
+    tags: Sequence[str]
     unique: Unique | bool | None
 
 
@@ -319,6 +321,7 @@ class TaskDefinition:
     on_commit: bool | None = None
     batch: BatchPolicy | None = None
     unique: Unique | None = None
+    tags: tuple[str, ...] = ()
     is_reference: bool = False
     by_queue: dict[str, "TaskDefinition"] = field(default_factory=dict, compare=False)
 
@@ -417,6 +420,7 @@ def define_task(
         upgrades=Upgrades(name, version),
         on_commit=check_on_commit(options.get("on_commit")),
         unique=check_unique(options.get("unique")),
+        tags=check_tag_templates(options["tags"], None if batch else function) if "tags" in options else (),
     )
     if definition.unique is not None and batch is None:  # `Message.unique_key` does the exact check.
         definition.unique.check_parameters(name, tuple(get_signature(function).parameters))

@@ -1,6 +1,5 @@
 """The job history: its options, the records that users read, and their stored form. See docs/protocol/history.md."""
 
-import math
 import re
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -9,17 +8,16 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Any, Final, NamedTuple, TypedDict, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
 from echomq._utils.clock import from_unix_ms
-from echomq._utils.text import did_you_mean
+from echomq._utils.redaction import redact
 from echomq._utils.validation import Duration, check_number, to_ms
-from echomq.errors import DecodeError, UnknownOptionError
+from echomq.errors import DecodeError
 from echomq.protocol import Finished, HistoryBatch, JobSummary, StoredJob
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.results.calls import MAX_FAILURES_BYTES
 from echomq.protocol.states import JobState
 from echomq.tasks.serialization.celery_calls import is_celery_call, read_celery_arguments, read_celery_id
@@ -29,17 +27,18 @@ from echomq.tasks.serialization.values import decode_stored_arguments
 
 __all__ = [
     "Attempt",
+    "CompletedJob",
     "HistoryOptions",
-    "JobFilter",
-    "JobPage",
     "JobRecord",
-    "RecordMatcher",
     "StoredAttempt",
     "StoredCompletion",
     "add_failure",
-    "decode_batch",
+    "decode_completions",
     "encode_batch",
+    "error_group",
     "error_pattern",
+    "error_type",
+    "record_from_completion",
     "record_from_result",
     "record_from_row",
     "record_from_summary",
@@ -115,7 +114,7 @@ class Attempt:
     @property
     def error_type(self) -> str | None:
         """The exception's class, such as `ValueError` or `shop.PaymentError`, if the error names one."""
-        return _error_type(self.error)
+        return error_type(self.error)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,6 +136,7 @@ class JobRecord:
         attempt_count: The number of attempts started.
         attempts: The most recent attempts that completed or failed, oldest first. The numbers skip attempts that are
             still running, were snoozed or released, or lost their worker.
+        is_retrying: Whether the job is scheduled because its last attempt failed.
     """
 
     job_id: JobId
@@ -152,6 +152,7 @@ class JobRecord:
     finished_at: datetime | None = None
     attempt_count: int = 0
     attempts: tuple[Attempt, ...] = ()
+    is_retrying: bool = False
 
     @property
     def started_at(self) -> datetime | None:
@@ -161,12 +162,12 @@ class JobRecord:
     @property
     def error_type(self) -> str | None:
         """The exception class that `error` names, if any."""
-        return _error_type(self.error)
+        return error_type(self.error)
 
     @property
     def group(self) -> str:
         """A key that is equal for jobs of one task whose errors differ only in ids, numbers and quoted values."""
-        return _group_key(self.task, _summary_line(self.error))
+        return error_group(self.task, redact((self.error or "").partition("\n")[0]))
 
     @property
     def arguments(self) -> dict[str, Any] | None:
@@ -200,6 +201,14 @@ class JobRecord:
             return {}
 
     @property
+    def tags(self) -> tuple[str, ...]:
+        """The tags that the job was enqueued with."""
+        try:
+            return tuple(decode_envelope(self.payload)[0].tags.split())
+        except DecodeError:
+            return ()
+
+    @property
     def workflow_id(self) -> str | None:
         """The id of the workflow that the job is a step of."""
         try:
@@ -207,70 +216,6 @@ class JobRecord:
         except DecodeError:
             return None
         return None if link is None else link.id
-
-
-@dataclass(frozen=True, slots=True)
-class JobPage:
-    """A page of jobs.
-
-    Attributes:
-        jobs: The jobs on this page.
-        cursor: Pass this to the next call to continue. None on the last page.
-    """
-
-    jobs: tuple[JobRecord, ...]
-    cursor: str | None
-
-
-class JobFilter(TypedDict, total=False):
-    """Keyword arguments that select jobs. A job must match all of them. None matches every job.
-
-    Attributes:
-        task: The task name.
-        lane: The lane name.
-        external_id: The id of a Celery task, which its retries share.
-        error: Case-sensitive text in the job's last error, which includes the exception class and the traceback.
-        group: The `key` of a `DeadGroup`, which is the `group` of its jobs.
-        min_age: Only jobs that finished at least this long ago, in seconds or as a timedelta.
-        max_age: Only jobs that finished at most this long ago. For unfinished jobs, ages count from the enqueue.
-    """
-
-    task: str | None
-    lane: LaneName | None
-    external_id: str | None
-    error: str | None
-    group: str | None
-    min_age: Duration | None
-    max_age: Duration | None
-
-
-class RecordMatcher:
-    """Applies a `JobFilter` at the Unix time `now_ms`. Raises `ValidationError` if the filter is invalid."""
-
-    def __init__(self, filters: JobFilter, *, now_ms: int) -> None:
-        valid_names = tuple(JobFilter.__annotations__)
-        for name, value in filters.items():
-            if name not in valid_names:  # Ignoring it would select, and possibly retry, too many jobs.
-                raise UnknownOptionError("filter", name, value, valid_names, hint=did_you_mean(name, valid_names))
-        min_age, max_age = filters.get("min_age"), filters.get("max_age")
-        self._task, self._error, lane = filters.get("task"), filters.get("error"), filters.get("lane")
-        self._lane = lane if lane is None or type(lane) is str else lane_name(lane)
-        self._group, self._external_id = filters.get("group"), filters.get("external_id")
-        self._latest_s = math.inf if min_age is None else (now_ms - to_ms("min_age", min_age)) / 1000
-        self._earliest_s = -math.inf if max_age is None else (now_ms - to_ms("max_age", max_age)) / 1000
-
-    def matches(self, job: JobRecord) -> bool:
-        """Return whether a job passes the filter."""
-        if self._task not in (None, job.task) or self._lane not in (None, job.lane):
-            return False
-        if self._external_id is not None and self._external_id != job.external_id:
-            return False
-        if self._group is not None and self._group != job.group:
-            return False
-        errors = (job.error, *(attempt.error for attempt in reversed(job.attempts)))
-        if self._error is not None and self._error not in next(filter(None, errors), ""):
-            return False
-        return self._earliest_s <= (job.finished_at or job.enqueued_at or _EPOCH).timestamp() <= self._latest_s
 
 
 class StoredAttempt(NamedTuple):
@@ -281,6 +226,17 @@ class StoredAttempt(NamedTuple):
     started_s: float
     finished_s: float
     error: str | None
+
+
+class CompletedJob(NamedTuple):
+    """A job of the history, decoded just enough to rule it out in a search."""
+
+    task: str
+    lane: str | None
+    payload: bytes | None
+    result: bytes | None
+    failures: bytes | None
+    last: StoredAttempt
 
 
 StoredCompletion = tuple[
@@ -298,34 +254,38 @@ def encode_batch(worker: str, origin_s: float, jobs: Sequence[StoredCompletion])
     return _encode((worker, origin_s, jobs))
 
 
-def decode_batch(queue: str, batch: HistoryBatch, job_id: JobId | None = None) -> Iterator[JobRecord]:
-    """Yield the jobs of a batch, or only the given one, newest first. A batch in an unknown format is empty."""
+def decode_completions(batch: HistoryBatch) -> Iterator[tuple[JobId, CompletedJob]]:
+    """Yield the jobs of a batch, newest first. A batch in an unknown format is empty."""
     try:
         worker, origin_s, jobs = _decode_batch(batch.records)
     except (msgspec.DecodeError, ValueError):
         return
     # If two attempts of a job share a batch, only the later one can have been accepted.
     by_id = {job[0]: job for job in sorted(jobs, key=lambda job: job[1])}
-    for completed_id in reversed(batch.job_ids):
-        if job_id not in (None, completed_id) or completed_id.encode() not in by_id:
-            continue
-        _, _, task, lane, payload, result, started_s, finished_s, failures, attempt = by_id[completed_id.encode()]
-        last = StoredAttempt(attempt, worker, origin_s + (started_s or finished_s), origin_s + finished_s, None)
-        enqueued_at = _enqueued_at(completed_id)
-        attempts = _to_attempts([*_decode_failures(failures), last], enqueued_at)
-        yield JobRecord(
-            job_id=completed_id,
-            queue=queue,
-            state=JobState.COMPLETED,
-            task=task or peek_task_name(payload),
-            lane=lane,
-            payload=payload,
-            result=result,
-            enqueued_at=enqueued_at,
-            finished_at=attempts[-1].finished_at,
-            attempt_count=attempt,
-            attempts=attempts,
-        )
+    for job_id in reversed(batch.job_ids):
+        if (job := by_id.get(job_id.encode())) is not None:
+            _, _, task, lane, payload, result, started_s, finished_s, failures, attempt = job
+            last = StoredAttempt(attempt, worker, origin_s + (started_s or finished_s), origin_s + finished_s, None)
+            yield job_id, CompletedJob(task, lane, payload, result, failures, last)
+
+
+def record_from_completion(queue: str, job_id: JobId, job: CompletedJob) -> JobRecord:
+    """Describe a job of the history."""
+    enqueued_at = _enqueued_at(job_id)
+    attempts = _to_attempts([*_decode_failures(job.failures), job.last], enqueued_at)
+    return JobRecord(
+        job_id=job_id,
+        queue=queue,
+        state=JobState.COMPLETED,
+        task=job.task or peek_task_name(job.payload),
+        lane=job.lane,
+        payload=job.payload,
+        result=job.result,
+        enqueued_at=enqueued_at,
+        finished_at=attempts[-1].finished_at,
+        attempt_count=job.last.number,
+        attempts=attempts,
+    )
 
 
 def add_failure(failures: bytes | None, attempt: StoredAttempt) -> bytes:
@@ -356,6 +316,9 @@ def record_from_row(queue: str, row: StoredJob) -> JobRecord:
         finished_at=from_unix_ms(row.died_at_ms or None),
         attempt_count=row.started_attempts,
         attempts=_to_attempts(_decode_failures(row.extra.get(b"failures")), enqueued_at),
+        is_retrying=row.state is JobState.SCHEDULED
+        and row.last_error is not None
+        and row.extra.get(b"delayed") != b"%d" % row.attempts,
     )
 
 
@@ -390,7 +353,7 @@ def record_from_result(queue: str, finished: Finished) -> JobRecord:
 def error_pattern(error: str | None) -> str:
     """Return the first line of an error without its exception class, and with `…` in place of variable parts."""
     line = _summary_line(error)
-    message = line.removeprefix(_error_type(line) or "").lstrip(": ")
+    message = line.removeprefix(error_type(line) or "").lstrip(": ")
     return _REPEATED_PLACEHOLDER.sub("…", _VARIABLE_TEXT.sub("…", message))[: _MAX_PATTERN_LENGTH // 2]
 
 
@@ -398,9 +361,14 @@ def _summary_line(error: str | None) -> str:
     return (error or "")[:_MAX_PATTERN_LENGTH].partition("\n")[0]
 
 
+def error_group(task: str | None, error: str) -> str:
+    """Return a key that is equal for the errors of one task that differ only in ids, numbers and quoted values."""
+    return _group_key(task, _summary_line(error))
+
+
 @lru_cache(maxsize=1024)
 def _group_key(task: str | None, line: str) -> str:
-    identity = repr((task, _error_type(line), error_pattern(line)))
+    identity = repr((task, error_type(line), error_pattern(line)))
     return blake2b(identity.encode(), digest_size=6).hexdigest()
 
 
@@ -447,6 +415,7 @@ def _from_unix_seconds(unix_s: float) -> datetime | None:
         return None
 
 
-def _error_type(error: str | None) -> str | None:
+def error_type(error: str | None) -> str | None:
+    """Return the exception class that an error names, if any."""
     match = _ERROR_TYPE.match((error or "").partition("\n")[0])
     return None if match is None else match[1]

@@ -1,6 +1,6 @@
 """Enqueue options, and the serialized form of a job that has not been sent yet."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, Generic, TypedDict, TypeVar
 from uuid import UUID
@@ -13,9 +13,12 @@ from echomq.errors import InvalidArgumentsError, InvalidIdError, InvalidOptionEr
 from echomq.protocol import NewJob, UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, lane_name
+from echomq.protocol.tags import MAX_TAGS, check_tags
 from echomq.protocol.validation import check_max_attempts, check_priority
 from echomq.tasks.definition import TaskDefinition, TaskOptions, check_on_commit, timeouts_ms
+from echomq.tasks.job_tags import render_tags
 from echomq.tasks.serialization.envelope import StepLink
+from echomq.tasks.serialization.values import decode_stored_arguments
 from echomq.tasks.unique import Unique, check_unique, check_unique_key
 
 __all__ = [
@@ -44,12 +47,15 @@ class EnqueueOptions(TypedDict, total=False):
     hard_timeout: Duration
     expires_in: Duration | None
     headers: Mapping[str, str]
+    tags: Sequence[str]
+    last_error: str | None
     on_commit: bool | None
     wait_for_capacity: Duration | None
     unique: Unique | bool | None
     unique_key: str | int | UUID | None
 
 
+_MAX_ERROR_LENGTH: Final = 4096
 _OPTION_NAMES: Final = tuple(EnqueueOptions.__annotations__)
 # A stray `name=` is far more likely to be a wrong function argument than an attempt to rename the task.
 _CELERY_HINTS: Final = {
@@ -76,6 +82,9 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     grace_ms: int | None = None
     expires_in_ms: int | None = None
     headers: Mapping[str, str] | None = None
+    tags: tuple[str, ...] = ()
+    tag_templates: tuple[str, ...] = ()
+    last_error: str | None = None
     on_commit: bool | None = None
     wait_for_capacity_ms: int = 0
     unique: Unique | None = None
@@ -90,7 +99,7 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
             and self.job_id is None
             and self.expires_in_ms is None
             and self.timeout_ms is None
-            and not self.headers
+            and not (self.headers or self.tags or self.tag_templates)
             and not self.wait_for_capacity_ms
             and self.unique is None
         )
@@ -143,7 +152,15 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
             delay_ms, key = options.effective_delay_ms, self.unique_key()
             key = key and msgspec.structs.replace(key, expires_at_ms=expires_at)
         return NewJob(
-            job_id, payload, options.max_attempts, options.lane, options.priority, delay_ms, options.at_ms, key
+            job_id,
+            payload,
+            options.max_attempts,
+            options.lane,
+            options.priority,
+            delay_ms,
+            options.at_ms,
+            key,
+            last_error=options.last_error,
         )
 
     def with_options(self, **changes: object) -> "Message[R]":
@@ -160,7 +177,8 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         has_limits = expires_at is not None or options.timeout_ms is not None or max_attempts is not None
         # The steps of a workflow are never unique, and so not debounced.
         delay_ms = options.delay_ms if options.unique is None or workflow else options.effective_delay_ms
-        if not (has_limits or expires_in_ms or delay_ms or options.at_ms or options.headers or workflow):
+        tags = self._render_tags() if options.tag_templates else options.tags
+        if not (has_limits or expires_in_ms or delay_ms or options.at_ms or options.headers or workflow or tags):
             return writer.write(self.arguments)
         return writer.write_with_options(
             self.arguments,
@@ -173,7 +191,12 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
             due_at=options.at_ms or None,
             headers=options.headers,
             workflow=workflow,
+            tags=tags,
         )
+
+    def _render_tags(self) -> tuple[str, ...]:
+        arguments = decode_stored_arguments(self.arguments, self.definition.encoding)
+        return tuple(dict.fromkeys([*render_tags(self.options.tag_templates, arguments), *self.options.tags]))
 
 
 def resolve_options(base: ResolvedOptions, options: Mapping[str, Any]) -> ResolvedOptions:
@@ -194,6 +217,8 @@ def resolve_options(base: ResolvedOptions, options: Mapping[str, Any]) -> Resolv
         elif name != "queue":  # The queue is part of the definition; see `TaskDefinition.on_queue`.
             hint = _task_option_hint(name) if name in _TASK_ONLY_OPTIONS else did_you_mean(name, _OPTION_NAMES)
             raise UnknownOptionError("enqueue", name, value, _OPTION_NAMES, hint=_CELERY_HINTS.get(name, hint))
+    if base.tag_templates and len(changes.get("tags", ())) > (room := MAX_TAGS - len(base.tag_templates)):
+        raise InvalidOptionError("tags", options["tags"], f"at most {room} tags in addition to those of the task")
     return msgspec.structs.replace(base, **changes)
 
 
@@ -241,6 +266,12 @@ def check_headers(value: object) -> dict[str, str]:
     return {str.__str__(name): str.__str__(text) for name, text in value.items()}  # msgspec rejects subclasses.
 
 
+def _check_last_error(value: object) -> str | None:
+    if value is not None and not isinstance(value, str):
+        raise InvalidOptionError("last_error", value, 'a string such as "TimeoutError: no reply", or None')
+    return value and value[:_MAX_ERROR_LENGTH]
+
+
 def _is_utf8(value: object) -> bool:
     if not isinstance(value, str):
         return False
@@ -262,6 +293,8 @@ _RESOLVERS: Final[Mapping[str, tuple[str, Callable[[Any], object]]]] = {
     "timeout": ("timeout_ms", lambda value: to_ms("timeout", value, minimum=1)),
     "expires_in": ("expires_in_ms", lambda value: None if value is None else to_ms("expires_in", value, minimum=1)),
     "headers": ("headers", check_headers),
+    "tags": ("tags", check_tags),
+    "last_error": ("last_error", _check_last_error),
     "on_commit": ("on_commit", check_on_commit),
     "wait_for_capacity": (
         "wait_for_capacity_ms",

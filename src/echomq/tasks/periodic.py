@@ -36,7 +36,7 @@ __all__ = [
 T = TypeVar("T", bound=Task[..., Any] | Callable[..., Any])
 
 _MAX_SOURCE_LENGTH: Final = 128
-_JOB_OPTIONS: Final = frozenset({"lane", "headers", "expires_in"})
+_JOB_OPTIONS: Final = frozenset({"lane", "headers", "tags", "expires_in"})
 _INTERVAL_ONLY_OPTIONS: Final = frozenset({"offset"})
 _CRON_ONLY_OPTIONS: Final = frozenset({"tz", "dst_gap", "dst_fold"})
 
@@ -70,6 +70,7 @@ class ScheduleOptions(TypedDict, total=False):
         kwargs: Keyword arguments for the task.
         lane: The lane for its jobs. Defaults to the task's lane.
         headers: The headers of its jobs.
+        tags: The tags of its jobs, in addition to the task's.
         expires_in: How long after its tick a job may start, in seconds or as a timedelta. Defaults to the task's.
         misfire: What to do about ticks missed while no worker was running. Defaults to `MisfirePolicy.once()`.
         overlaps: If False, skip a tick while the previous job is waiting or running. Defaults to True.
@@ -80,6 +81,7 @@ class ScheduleOptions(TypedDict, total=False):
     kwargs: Mapping[str, object]
     lane: LaneName | None
     headers: Mapping[str, str]
+    tags: Sequence[str]
     expires_in: Duration | None
     misfire: MisfirePolicy
     overlaps: bool

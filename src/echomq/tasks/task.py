@@ -41,7 +41,7 @@ UpgradeT = TypeVar("UpgradeT", bound=Upgrade)
 
 _NO_OVERRIDES: Final[Mapping[str, object]] = {}  # Distinguishes a task from the copies that `options()` returns.
 _STEP_OPTIONS: Final = frozenset(
-    {"queue", "lane", "priority", "delay", "max_attempts", "timeout", "hard_timeout", "headers", "on_commit"}
+    {"queue", "lane", "priority", "delay", "max_attempts", "timeout", "hard_timeout", "headers", "tags", "on_commit"}
 )
 
 
@@ -123,6 +123,7 @@ class Task(Generic[P, R]):
             expires_in_ms=definition.expires_in_ms,
             on_commit=definition.on_commit,
             unique=definition.unique,
+            tag_templates=definition.tags,
         )
         self._backend = backend
         self._codec: ArgumentCodec | None = None
@@ -245,6 +246,8 @@ class Task(Generic[P, R]):
             hard_timeout: When an attempt is terminated. Without `timeout` in the same call, that is the only limit.
             expires_in: Dead-letter the job if it has not started this long after it was due. None disables expiry.
             headers: String metadata, available to the task and to middleware as `ctx.headers`.
+            tags: Labels to find the job by, such as `["order:12345"]`, in addition to the task's. At most 8 in total.
+            last_error: For a delayed job that repeats a failed one, that job's error. It is then listed as retrying.
             on_commit: Whether middleware, such as the Django integration, waits for the current database transaction.
             wait_for_capacity: How long to wait while the queue or lane is at its `max_backlog`. By default, enqueueing
                 raises `QueueFullError` immediately.

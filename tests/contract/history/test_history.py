@@ -74,7 +74,7 @@ def test_only_completed_jobs_are_recorded(case: Case) -> None:
     assert state.pop(case.keys.job_result(J5)).kind == "hash"
     assert state == expected
     case.assert_no_change(read_history(case.keys), HistoryBatches((HistoryBatch(1, (J1, J5), b"details"),), None))
-    case.assert_no_change(read_history(case.keys, job_id=J2), HistoryBatches((), None))
+    case.assert_no_change(read_history(case.keys, job_ids=[J2]), HistoryBatches((), None))
 
 
 def test_rejected_batch_writes_nothing(case: Case) -> None:
@@ -173,8 +173,8 @@ def test_reading_and_dropping_are_bounded(case: Case) -> None:
     entries = (b"%d %d %d 1 1 %b " % (n, n, n, make_job_id(1000 + n).encode()) for n in range(1, 1202))
     case.given(seed.list_items(case.keys.history, *entries))
     oldest = make_job_id(1001)
-    assert case.body.run(read_history(case.keys, job_id=oldest)) == HistoryBatches((), 202)
-    found = case.body.run(read_history(case.keys, job_id=oldest, before=202))
+    assert case.body.run(read_history(case.keys, job_ids=[oldest])) == HistoryBatches((), 202)
+    found = case.body.run(read_history(case.keys, job_ids=[oldest], before=202))
     assert found == HistoryBatches((HistoryBatch(1, (oldest,), b"r"),), None)
     complete(case, [J1], max_jobs=1)
     assert len(case.body.dump()[case.keys.history].value) == 202

@@ -14,6 +14,7 @@ from echomq.worker import run_queue
 from echomq.worker.fetch import prefetch
 from echomq.worker.job import ActiveJob
 from echomq.worker.run_queue import RunQueue
+from tests.support.search import afind_jobs
 from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
@@ -111,8 +112,8 @@ async def test_releases_prefetched_jobs_when_jobs_become_slow(
     assert 0 < worker.stats.released <= 2 * PREFETCHED
     assert max(workload.tokens) > 1
     assert (workload.attempts, workload.retries) == ([1] * LONG, {0})
-    completed = await app.ahistory().completed(queue, limit=SHORT + LONG)
-    assert [(job.attempt_count, job.attempts[0].number) for job in completed.jobs] == [(1, 1)] * (SHORT + LONG)
+    completed = await afind_jobs(app, f"queue:{queue} state:completed")
+    assert [(job.attempt_count, job.attempts[0].number) for job in completed] == [(1, 1)] * (SHORT + LONG)
 
 
 async def test_max_prefetch_zero_claims_only_for_free_slots(app: EchoMQ, queue: str) -> None:

@@ -62,7 +62,7 @@ class Fleet:
 
 def sent(project: CeleryProject) -> list[str]:
     """Return the first argument of each task that was sent so far."""
-    jobs = project.mq.inspector().jobs("ticks", "pending", limit=100).jobs
+    jobs = project.mq.inspector().jobs("queue:ticks state:pending", limit=100).jobs
     return sorted(str((job.record.display_arguments or {}).popitem()[1]).strip("[]'") for job in jobs)
 
 

@@ -16,6 +16,7 @@ from echomq import JobId
 from echomq.contrib.celery.revocation import EXPORTED
 from echomq.protocol.notices.records import Subscription
 from tests.support.celery import PROJECT, CeleryProject, celery_project
+from tests.support.search import find_jobs
 from tests.support.servers import RealServer
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 
@@ -72,7 +73,7 @@ def test_revoked_stamp_fails_the_chord_once(project: CeleryProject) -> None:
 
 
 def waiting_job_id(project: CeleryProject, task_id: str) -> JobId:
-    jobs = project.mq.inspector().jobs("celery", "scheduled").jobs
+    jobs = project.mq.inspector().jobs("queue:celery state:scheduled").jobs
     return next(job.record.job_id for job in jobs if job.record.external_id == task_id)
 
 
@@ -150,7 +151,7 @@ def test_rate_limited_tasks_wait_on_the_server(project: CeleryProject) -> None:
         project.celery.send_task("tenants.hourly", ["limited"])
 
     def waiting() -> list[float]:
-        jobs = project.mq.inspector().jobs("celery", "scheduled", task="tenants.hourly").jobs
+        jobs = project.mq.inspector().jobs("queue:celery state:scheduled task:tenants.hourly").jobs
         return [job.due_at.timestamp() for job in jobs if job.due_at]
 
     wait_until(lambda: len(waiting()) == 2 and project.events("limited"))
@@ -173,6 +174,5 @@ def test_rate_limit_across_workers(project: CeleryProject, is_global: bool, star
 
 def test_children_and_retries_keep_the_lane(project: CeleryProject) -> None:
     project.celery.send_task("tenants.family", [1], headers={"echomq_lane": "acme"})
-    history = project.mq.history()
-    wait_until(lambda: len(history.completed("celery", task="tenants.family").jobs) == 3)
-    assert [job.lane for job in history.completed("celery", task="tenants.family").jobs] == ["acme"] * 3
+    wait_until(lambda: len(find_jobs(project.mq, "state:completed task:tenants.family")) == 3)
+    assert [job.lane for job in find_jobs(project.mq, "state:completed task:tenants.family")] == ["acme"] * 3

@@ -17,6 +17,7 @@ from echomq.dashboard import REDACTED, Dashboard
 from tests.support.acl import role_rules
 from tests.support.celery import CeleryProject, celery_project
 from tests.support.cli import cli
+from tests.support.search import afind_jobs
 from tests.support.servers import RealServer
 from tests.support.web import asgi_client
 from tests.support.workers import eventually
@@ -39,12 +40,16 @@ def test_header_and_function_pick_the_lane_and_purge_empties_it(project: CeleryP
     send("export", kwargs={"tenant": 7}, serializer="pickle", compression="zlib")
     send("export", kwargs={"tenant": 7}, headers={"echomq_lane": "acme"})
     send("export")
-    assert [job.record.lane for job in project.mq.inspector().jobs("celery", "pending").jobs] == [None, "7", "acme"]
+    assert [job.record.lane for job in project.mq.inspector().jobs("queue:celery state:pending").jobs] == [
+        None,
+        "7",
+        "acme",
+    ]
     with project.celery.connection_for_write() as connection:
         assert connection.default_channel.queue_declare("celery", passive=True).message_count == 3
     send("export", kwargs={"tenant": 7}, countdown=60)
     assert project.celery.control.purge() == 4
-    assert not project.mq.inspector().jobs("celery", "pending").jobs
+    assert not project.mq.inspector().jobs("queue:celery state:pending").jobs
 
 
 def test_commands_without_a_worker(project: CeleryProject) -> None:
@@ -64,7 +69,7 @@ def test_revocations_are_not_looked_up_until_there_is_one(
 
     ctx: Any = Job
     task_id = project.celery.send_task("export").id
-    message = decode_message(project.mq.inspector().jobs("celery", "pending").jobs[0].record.arguments or {})
+    message = decode_message(project.mq.inspector().jobs("queue:celery state:pending").jobs[0].record.arguments or {})
     revocations, shared = Revocations(project.mq), project.mq.shared()
     monkeypatch.setattr(shared, "get_markers", spy := Mock(wraps=shared.get_markers))
     assert not revocations.is_revoked(ctx, message)
@@ -83,9 +88,9 @@ async def test_dashboard_finds_a_task_and_hides_its_secrets(
     task_id = task.apply_async(("bob", "hunter2"), {"api_key": "hunter2"}, serializer=serializer).id
     monkeypatch.setattr(pickle, "loads", None)
     async with asgi_client(Dashboard(project.mq, auth="none")) as client:
-        page = await client.get(f"/jobs?id={task_id}", follow_redirects=True)
+        page = await client.get(f"/jobs?q={task_id}", follow_redirects=True)
         listing = await client.get("/queues/celery?state=pending")
-        assert (await client.get(f"/jobs?id={uuid4()}")).status_code == 404
+        assert (await client.get(f"/jobs?q={uuid4()}")).status_code == 404
     assert task_id in page.text
     for text in (page.text, listing.text):
         assert "bob" in text
@@ -100,7 +105,7 @@ async def test_cli_finds_a_completed_task(project: CeleryProject, server: RealSe
     async def handle(_: object) -> None: ...
 
     async def is_recorded() -> bool:
-        return bool((await project.mq.ahistory().completed("celery", external_id="order-7")).jobs)
+        return bool(await afind_jobs(project.mq, "state:completed external_id:order-7"))
 
     async with project.mq, Worker.raw(project.mq, "celery", handle):
         await eventually(is_recorded)
@@ -114,7 +119,7 @@ def test_cli_hides_the_message_of_a_compressed_job(project: CeleryProject, serve
     with EchoMQ(server.url, task_defaults={"compression": "zlib"}) as mq:
         project.celery.conf.broker_transport_options = {"app": mq}
         task_id = project.celery.send_task("export", ("hunter2" * 200,), argsrepr="(<hidden>,)").id
-    job_id = project.mq.inspector().jobs("celery", "pending").jobs[0].record.job_id
+    job_id = project.mq.inspector().jobs("queue:celery state:pending").jobs[0].record.job_id
     shown = cli(f"job show {job_id} --json --url {server.url}")
     assert "hunter2" not in shown.stdout
     assert shown.data["celery_id"] == task_id

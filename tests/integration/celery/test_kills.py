@@ -7,6 +7,7 @@ import pytest
 from celery import chord
 
 from tests.support.celery import CeleryProject, celery_project
+from tests.support.search import find_jobs
 from tests.support.servers import RealServer, valkey_server
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 
@@ -66,8 +67,7 @@ def test_counted_member_that_is_redelivered_does_not_send_the_body_again(server:
         members = [signature("member"), signature("shop.add", (1, 1), queue="idle")]
         chord(members, signature("shop.total"), app=project.celery).delay()
         with project.worker(target="crashes:app", broker_transport_options={"app": "shop:mq", "at_least_once": True}):
-            history = project.mq.history()
-            wait_until(lambda: history.completed("celery", task="member").jobs)
+            wait_until(lambda: find_jobs(project.mq, "state:completed task:member"))
         # A `celery.chord_unlock` task would send the body once the other member has finished, as would the counter.
         assert not any(project.mq.jobs("celery").counts(["pending", "active", "schedule"]).by_name.values())
-        assert [(job.task, job.attempt_count) for job in history.completed("celery").jobs] == [("member", 2)]
+        assert [(job.task, job.attempt_count) for job in find_jobs(project.mq, "state:completed")] == [("member", 2)]

@@ -37,7 +37,7 @@ class Brokers:
         self.mq = mq
 
     def jobs(self, state: str, queue: str = "celery") -> list[ListedJob]:
-        return list(self.mq.inspector().jobs(queue, state, limit=1000, newest_first=False).jobs)
+        return list(self.mq.inspector().jobs(f"queue:{queue} state:{state}", limit=1000, newest_first=False).jobs)
 
     def receive(self, queue: str = "celery", *, no_ack: bool = True) -> list[Any]:
         """Take the messages of a queue in the Redis broker. Without `no_ack`, act like a worker that is then killed."""

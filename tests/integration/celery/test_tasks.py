@@ -10,6 +10,7 @@ from celery.exceptions import Reject, SoftTimeLimitExceeded, TaskRevokedError, T
 from kombu.exceptions import ContentDisallowed
 
 from tests.support.celery import CeleryProject, celery_project
+from tests.support.search import find_jobs
 from tests.support.servers import RealServer
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 
@@ -67,7 +68,7 @@ def test_expired_task_is_revoked(project: CeleryProject) -> None:
 
 def test_ignored_task_completes_without_a_state(project: CeleryProject) -> None:
     result = send(project, "misbehave", "ignore")
-    wait_until(lambda: result.id in [job.external_id for job in project.mq.history().completed("celery").jobs])
+    wait_until(lambda: result.id in [job.external_id for job in find_jobs(project.mq, "state:completed")])
     assert (result.state, project.events(result.id)) == ("PENDING", ["run"])
 
 

@@ -76,7 +76,7 @@ def test_lane_commands() -> None:
     assert (row["lane"], row["pending"], row["limit"], row["weight"], row["paused"]) == ("acme", 2, 3, 2, True)
     assert result.notices == ["total: 1 lane with jobs, 2 jobs pending"]
     assert "did you mean acme?" in cli("lane show mail acem", code=3).stderr
-    assert len(cli("job list mail --lane acme --json").data["jobs"]) == 2
+    assert len(cli("job list mail lane:acme --json").data["jobs"]) == 2
 
     counts = cli("queue counts mail --json").data
     assert (counts["lanes"], counts["pending_in_lanes"], counts["concurrency"]) == (1, 2, None)

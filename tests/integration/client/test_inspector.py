@@ -105,7 +105,7 @@ def test_pages_of_pending_jobs_cover_every_lane_once(app: EchoMQ, limit: int, ne
         ids = [verdict.job_id for verdict in jobs.enqueue_many([b"x"] * count, lane=lane)]
         expected += ids[::-1] if newest_first else ids
 
-    found = pages(app.inspector().jobs, QUEUE, "pending", limit=limit, newest_first=newest_first)
+    found = pages(app.inspector().jobs, f"queue:{QUEUE} state:pending", limit=limit, newest_first=newest_first)
 
     assert [job.record.job_id for page in found for job in page.jobs] == expected
     assert len(found) == -(-17 // limit)
@@ -137,14 +137,14 @@ def test_dead_jobs_are_retried_and_deleted_by_group(app: EchoMQ) -> None:
     bury(app, "charge", ["KeyError: 'email'"] * 2)
     bury(app, "refund", ["LookupError: order 9 not found"])
 
-    (summary,) = inspector.scan_dead(QUEUE)
+    (summary,) = inspector.scan_errors()
     assert [(group.task, group.error_type, group.message, group.count) for group in summary.groups] == [
         ("charge", "LookupError", "order … not found", 4),
         ("charge", "KeyError", "'email'", 2),
         ("refund", "LookupError", "order … not found", 1),
     ]
     orders, emails, refunds = summary.groups
-    listed = inspector.jobs(QUEUE, "dead", group=orders.key).jobs
+    listed = inspector.jobs(f"group:{orders.key}").jobs
     assert tuple(job.record.job_id for job in listed) == orders.sample_ids
 
     progress: list[BulkProgress] = []
@@ -152,7 +152,7 @@ def test_dead_jobs_are_retried_and_deleted_by_group(app: EchoMQ) -> None:
     assert history.retry_dead(QUEUE, group=orders.key, on_progress=progress.append) == 4
     assert history.delete_dead(QUEUE, group=emails.key) == 2
     assert progress == [BulkProgress(scanned=7, total=7, affected=4)]
-    assert [rest.groups for rest in inspector.scan_dead(QUEUE)] == [(refunds,)]
+    assert [rest.groups for rest in inspector.scan_errors()] == [(refunds,)]
     assert inspector.backlog(QUEUE).pending == 4
 
 
@@ -223,5 +223,9 @@ def test_lanes_that_span_shards_after_adding_some_are_listed_once(server: RealSe
         listed = [(lane.lane, lane.pending) for page in pages(inspector.lanes, QUEUE, limit=4) for lane in page.lanes]
         assert sorted(listed) == sorted([(name, 2) for name in names] + [(f"idle-{name}", 0) for name in names])
         assert [lane.pending for lane in inspector.backlog(QUEUE).largest_lanes] == [2] * 6
-        found = [job.record.lane for page in pages(inspector.jobs, QUEUE, "pending", limit=5) for job in page.jobs]
+        found = [
+            job.record.lane
+            for page in pages(inspector.jobs, f"queue:{QUEUE} state:pending", limit=5)
+            for job in page.jobs
+        ]
         assert found == sorted(names * 2)

@@ -248,11 +248,10 @@ def test_history_pages_merge_shards_in_the_test_helpers() -> None:
             assert test.assert_enqueued_once(task, number).job_id == ids[-1]
             test.drain()
             test.clock.advance(1)
-        history = app.history()
-        pages = [history.completed("default", limit=3)]
+        pages = [app.inspector().jobs("state:completed", limit=3)]
         while pages[-1].cursor is not None:
-            pages.append(history.completed("default", limit=3, cursor=pages[-1].cursor))
-    listed = [record for page in pages for record in page.jobs]
+            pages.append(app.inspector().jobs("state:completed", limit=3, cursor=pages[-1].cursor))
+    listed = [job.record for page in pages for job in page.jobs]
     assert sorted(record.job_id for record in listed) == ids
     times = [record.finished_at for record in listed if record.finished_at is not None]
     assert times == sorted(times, reverse=True)

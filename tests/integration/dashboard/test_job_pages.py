@@ -154,11 +154,11 @@ async def test_leads_to_failed_jobs_that_will_be_retried(app: EchoMQ, client: ht
     async with running_worker(Worker(app, options=fast_options())):
         await wait_for_counts(app.ajobs("mail"), scheduled=1)
 
-    assert (await (await visit(client, "/dead")).click("1 in mail")).job_ids == [job.job_id]
+    assert (await (await visit(client, "/errors")).click("1 job")).job_ids == [job.job_id]
     tasks = await (await visit(client, "/tasks")).until("(100%)")
     assert (await tasks.click("1")).job_ids == [job.job_id]
     overview = await visit(client, "/")
-    assert re.search(r'class="card stat *" href="/queues/mail\?state=scheduled"', overview.response.text)
+    assert re.search(r"Retrying 1 Failed", overview.text)
 
 
 @pytest.mark.slow
@@ -166,7 +166,7 @@ async def test_search_for_a_rare_job_continues_in_the_background(app: EchoMQ, cl
     rare = await add(app, data=payload("rare"))
     await add(app, 1500)
     page = await visit(client, "/queues/mail", task="rare")
-    assert "No matches among about 1,000 jobs" in page.text
+    assert "Examined 1,000 of about 1,501 jobs" in page.text
     assert (await page.until(str(rare[0]))).job_ids == rare
 
 
@@ -188,12 +188,11 @@ async def test_pauses_resumes_and_limits_a_queue(app: EchoMQ, client: httpx.Asyn
         ("/queues/mail?cursor=x", 400),
         ("/queues/mail/lanes?order=x", 400),
         ("/queues/mail/lanes?edit=a b", 400),
-        ("/jobs", 400),
-        ("/jobs?id=7", 400),
-        ("/jobs?id=JOB0NgWefAEJfs", 404),
+        ("/jobs?q=order:7", 400),
+        ("/jobs?q=7", 400),
+        ("/jobs?q=JOB0NgWefAEJfs", 404),
         ("/jobs/JOB0NgWefAEJfs?queue=mail", 404),
-        ("/dead?queue=a{b}", 400),
-        ("/queues/mail/dead/preview?operation=drop", 400),
+        ("/errors?q=queue:a{b}", 400),
     ],
 )
 async def test_bad_request_gets_a_message(client: httpx.AsyncClient, path: str, status: int) -> None:
@@ -205,7 +204,7 @@ async def test_pages_report_an_unreachable_server() -> None:
     app = EchoMQ(
         f"redis://127.0.0.1:{free_port()}", connection=ConnectionOptions(connect_timeout=0.1, reply_timeout=0.1)
     )
-    paths = ["/queues/mail", "/queues/mail/lanes", "/jobs/JOB0NgWefAEJfs?queue=mail", "/dead", "/dead?queue=mail"]
+    paths = ["/queues/mail", "/queues/mail/lanes", "/jobs/JOB0NgWefAEJfs?queue=mail", "/errors", "/errors?q=queue:mail"]
     async with dashboard_client(app) as client:
         assert {response.status_code for response in await asyncio.gather(*map(client.get, paths))} == {503}
     await app.aclose()
@@ -305,7 +304,7 @@ async def test_redacts_arguments_headers_and_result(app: EchoMQ, encoding: Any) 
     async with running_worker(Worker(app, "mail", options=fast_options())):
         await wait_for_counts(app.ajobs("mail"), completed=1)
     async with dashboard_client(app, redact=lambda _, values: {**values, "email": REDACTED}) as client:
-        page = await visit(client, "/jobs", id=f" {job.job_id} ")
+        page = await visit(client, "/jobs", q=f" {job.job_id} ")
         listing = await visit(client, "/queues/mail", state="completed")
     for shown in ('"user": "ada"', '"source": "web"', f'"greeting": "{HOSTILE}"', "Attempt 1 completed"):
         assert shown in page.text
@@ -330,7 +329,7 @@ async def test_truncates_oversized_job_data(app: EchoMQ, client: httpx.AsyncClie
     (job_id,) = await add_dead(app, f"ValueError: {'y' * 100_000}\n{'z' * 100_000}", data=data)
     await app.ajobs("mail").consumer.add_log(job_id, b"\xff" * 500_000)
     await app.ajobs("mail").consumer.update_progress(job_id, b'{"fraction": 1e300, "value": %b}' % (b"9" * 4000))
-    for path in (f"/jobs/{job_id}", "/queues/mail?state=dead", "/dead"):
+    for path in (f"/jobs/{job_id}", "/queues/mail?state=dead", "/errors"):
         assert len((await visit(client, path)).response.text) < 80_000
 
 
@@ -530,7 +529,7 @@ async def test_manages_another_applications_sharded_queue_on_a_cluster() -> None
             assert lanes.lanes == [f"t{number}" for number in range(6)]
             assert (await app.alanes("mail").get("t0")).paused
             for job_id, label in zip(dead, ("Retry", "Delete"), strict=False):
-                assert (await (await visit(client, "/jobs", id=str(job_id))).click(label)).had_effect
+                assert (await (await visit(client, "/jobs", q=str(job_id))).click(label)).had_effect
             preview = await (await visit(client, "/dead")).click("Retry…")
             await (await preview.click("Retry 10 jobs")).until("Retried 10 jobs")
             assert await counts(app) == (11, 0)
@@ -582,7 +581,7 @@ async def test_failed_cluster_node_hides_only_its_own_queues(has_registry: bool)
             for queue in (lost, kept):
                 await (await visit(client, "/")).until(queue)
             failed.kill()
-            paths = [f"/queues/{kept}", "/", "/tasks", "/dead", "/schedules"]
+            paths = [f"/queues/{kept}", "/", "/tasks", "/errors", "/schedules"]
             pages = await asyncio.gather(*(visit(client, path) for path in paths))
             assert all(f"Cannot read queue {lost}" in page.text for page in pages[1:])
             assert {"lists queues and workers" in page.text for page in pages} == {has_registry}

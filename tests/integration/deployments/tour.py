@@ -53,7 +53,7 @@ class _Recorded:
 
         async def call(*args: Any, **kwargs: Any) -> Any:
             await asyncio.to_thread(self._tour.before_call)
-            if name in ("events", "list_all", "scan_backlog", "scan_dead", "scan_workflow", "search"):
+            if name in ("events", "list_all", "scan", "scan_backlog", "scan_errors", "scan_workflow"):
                 result = await _collect(method(*args, **kwargs))
             elif self._tour.is_sync:
                 result = await asyncio.to_thread(method, *args, **kwargs)
@@ -166,8 +166,10 @@ class Tour:
         await jobs.promote_now(soon)
         await jobs.cancel(later)
         await jobs.browse("pending")
-        await inspector.jobs(queue, "pending")
-        await inspector.search("order-7")
+        await inspector.jobs(f"queue:{queue} state:pending")
+        await inspector.scan("external_id:order-7")
+        await inspector.count("tag:order:7")
+        await inspector.count_retrying(queue)
         revivals: tuple[Callable[[], Any], ...] = (
             lambda: jobs.reprocess(soon),
             lambda: jobs.reprocess_each([soon]),
@@ -177,8 +179,7 @@ class Tour:
         for revive in revivals:
             claimed = await jobs.consumer.claim(lease_ms=LEASE_MS)
             await jobs.consumer.bury(claimed.job_id, claimed.token, error="failed")
-            await self.history.dead(queue)
-            await inspector.scan_dead(queue)
+            await inspector.scan_errors(f"queue:{queue}")
             await revive()
         await self.history.delete_dead(queue)
         await jobs.purge_each([soon])
@@ -272,7 +273,6 @@ class Tour:
             assert await kept.result() == 4
             assert await _Recorded(self, await task.enqueue(3)).result() == 6
         await kept.events()
-        await self.history.completed(self._queue)
         await self.jobs.read_history(limit=1)
 
     async def _events(self) -> None:

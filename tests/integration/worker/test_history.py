@@ -12,10 +12,11 @@ from uuid import UUID
 import pytest
 from msgspec.structs import replace
 
-from echomq import EchoMQ, Fail, HistoryOptions, JobFailedError, JobState, ResultNotFoundError, Worker
-from echomq.errors import InvalidOptionError, UnknownOptionError
+from echomq import EchoMQ, Fail, HistoryOptions, JobFailedError, JobFilter, JobState, ResultNotFoundError, Worker
+from echomq.errors import InvalidOptionError
 from echomq.tasks import JobRecord
 from echomq.testing import memory_app
+from tests.support.search import afind_jobs, find_jobs
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker, wait_for_counts
 
@@ -136,7 +137,7 @@ async def test_lost_job_is_never_reported_as_completed(
             await asyncio.to_thread(job.result, WAIT_TIMEOUT_S)
         assert (await job.astatus()).state is JobState.ABSENT
         assert await app.ahistory().get(job.job_id) is None
-    assert len((await app.ahistory().completed(queue)).jobs) == kept
+    assert len(await afind_jobs(app, f"queue:{queue} state:completed")) == kept
 
 
 @pytest.mark.slow
@@ -163,7 +164,7 @@ async def test_history_stays_within_its_size_limit(make_app: Any, server: RealSe
     await process(app, queue, completed=60)
     large = await store.aenqueue("x" * 9000)
     await process(app, queue, completed=61)
-    newest, *others = (await app.ahistory().completed(queue)).jobs
+    newest, *others = await afind_jobs(app, f"queue:{queue} state:completed")
     assert (newest.job_id, newest.task, newest.arguments) == (large.job_id, store.name, None)
     assert 65_536 * 3 // 4 < sum(len(job.payload or b"") for job in others) <= 65_536
 
@@ -232,7 +233,7 @@ def test_tasks_can_omit_their_arguments_or_stay_out_of_the_history() -> None:
         login.options(headers={"token": "hunter2"}).enqueue("hunter2")
         unrecorded = ping.enqueue()
         test.drain()
-        [record] = app.history().completed("default").jobs
+        [record] = find_jobs(app, "state:completed")
         assert (record.task, record.arguments, len(record.attempts)) == (login.name, None, 1)
         assert "hunter2" not in repr(app.jobs("default").read_history())
         unrecorded.result(0)
@@ -276,15 +277,15 @@ async def test_pages_of_completed_jobs_neither_skip_nor_repeat(app: EchoMQ, queu
 
     jobs = [await noop.options(lane=f"t{number % 2}").aenqueue() for number in range(40)]
     await process(app, queue, completed=40)
-    history = app.ahistory()
-    page = await history.completed(queue, limit=3, lane="t0")
+    inspector, wanted = app.ainspector(), f"queue:{queue} state:completed lane:t0"
+    page = await inspector.jobs(wanted, limit=3)
     await noop.options(lane="t0").aenqueue()
     await process(app, queue, completed=41)
     listed = list(page.jobs)
     while page.cursor is not None:
-        page = await history.completed(queue, limit=3, cursor=page.cursor, lane="t0")
+        page = await inspector.jobs(wanted, limit=3, cursor=page.cursor)
         listed += page.jobs
-    assert sorted(job.job_id for job in listed) == [job.job_id for job in jobs[::2]]
+    assert sorted(job.record.job_id for job in listed) == [job.job_id for job in jobs[::2]]
 
 
 @pytest.mark.slow
@@ -308,20 +309,24 @@ def test_dead_jobs_are_listed_and_retried_by_task_lane_error_and_age() -> None:
         test.drain(raise_errors=False)
         history = app.history()
 
-        def dead(**options: Any) -> list[object]:
-            return [job.job_id for job in history.dead("default", limit=500, newest_first=False, **options).jobs]
+        def dead(cursor: str | None = None, **conditions: Any) -> list[object]:
+            wanted = JobFilter(states=["dead"], **conditions)
+            return [job.job_id for job in find_jobs(app, wanted, cursor=cursor, newest_first=False)]
 
         assert dead(task="ship") == [shipped, cancelled, expired]
         assert dead(lane="acme") == dead(min_age=60) == old
         assert dead(error="PaymentError", max_age=60) == [new]
-        assert dead(cursor=history.dead("default", limit=120, newest_first=False).cursor, lane="acme") == old[120:]
+        assert (
+            dead(cursor=app.inspector().jobs("state:dead", limit=120, newest_first=False).cursor, lane="acme")
+            == old[120:]
+        )
         assert history.retry_dead("default", dry_run=True) == 132
         assert history.retry_dead("default", task="charge", limit=110) == 110
         assert history.retry_dead("default", task="ship") == 1
         assert history.retry_dead("default", task="ship", cancelled=True) == 1
         assert dead() == [*old[110:], new, expired]
-        with pytest.raises(UnknownOptionError):
-            history.retry_dead("default", taks="ship")  # type: ignore[call-arg]
+        with pytest.raises(TypeError):
+            history.retry_dead("default", taks="ship")
 
 
 @pytest.mark.parametrize("lane", [0, 7, UUID(int=1)])
@@ -335,7 +340,7 @@ def test_lane_filter_accepts_the_value_that_the_job_was_enqueued_with(lane: int 
         job = notify.options(lane=lane).enqueue()
         notify.options(lane="other").enqueue()
         test.drain()
-        assert [record.job_id for record in app.history().completed("default", lane=lane).jobs] == [job.job_id]
+        assert [record.job_id for record in find_jobs(app, JobFilter(lane=lane))] == [job.job_id]
 
 
 @pytest.mark.parametrize("limits", [{"max_jobs": 0}, {"max_age": 0}, {"max_bytes": 1000}], ids=str)

@@ -78,9 +78,9 @@ def test_list_filters_finished_jobs(shop: Shop, state: str) -> None:
         return column(cli(f"job list billing {state} {options} --json").data["jobs"], "job_id")
 
     assert listed("") == [new, old]
-    assert listed("--task charge") == listed("--lane acme") == listed("--min-age 1h") == [old]
-    assert listed("--max-age 1h") == listed("--limit 1") == [new]
-    assert listed("--error TimeoutError") == []
+    assert listed("task:charge") == listed("lane:acme") == listed("min_age:1h") == [old]
+    assert listed("max_age:1h") == listed("--limit 1") == [new]
+    assert listed("error:TimeoutError") == []
 
 
 def test_retry_by_filter_confirms_the_count_and_respects_the_limit(shop: Shop) -> None:

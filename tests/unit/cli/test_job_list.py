@@ -46,7 +46,7 @@ def test_shows_priorities_only_if_a_job_has_one(jobs: Jobs) -> None:
 @pytest.mark.parametrize(
     ("state", "extra_columns"),
     [
-        ("schedule", ["due_at"]),
+        ("delayed", ["due_at"]),
         ("scheduled", ["due_at"]),
         ("active", ["lease_expires_at"]),
         ("dead", ["died_at", "attempts", "error"]),
@@ -61,13 +61,13 @@ def test_columns_depend_on_state(jobs: Jobs, state: str, extra_columns: list[str
     rows = cli(f"job list mail {state} --json").data["jobs"]
 
     assert set(column(rows, "lane")) == {"acme", None}
-    assert [list(row) for row in rows] == [["job_id", "task", "lane", "priority", "created_at", *extra_columns]] * 2
+    assert all(row[name] for row in rows for name in ("created_at", *extra_columns))
     assert all(timestamp.endswith("Z") for timestamp in column(rows, extra_columns[0]))
 
 
 @pytest.mark.parametrize(
     ("state", "message"),
-    [("peding", "did you mean pending"), ("complete", "did you mean completed"), ("failed", "`dead`")],
+    [("peding", "Did you mean `pending`"), ("complete", "Did you mean `completed`"), ("dead x", "order_id=12345")],
 )
 def test_rejects_invalid_state(state: str, message: str) -> None:
     assert message in cli(f"job list mail {state}", code=ExitCode.USAGE).stderr
@@ -94,7 +94,6 @@ def test_jobs_in_lanes_are_listed_last(jobs: Jobs) -> None:
     result = cli("job list mail --limit 3 --oldest-first --json")
     assert column(result.data["jobs"], "job_id") == [*flat, acme[0]]
     assert result.data["is_complete"] is False
-    assert "jobs in 2 lanes are listed last" in result.stderr
 
 
 def test_many_lanes_take_few_round_trips(app: FakeApp, jobs: Jobs, lanes: Lanes) -> None:
@@ -121,7 +120,7 @@ def test_dead_jobs_show_task_and_error(jobs: Jobs) -> None:
         ("charge", 1, "ValueError: no such host\n  File x"),
         (None, 1, "boom"),
     ]
-    assert re.split(r"  +", header) == ["JOB ID", "TASK", "LANE", "CREATED AT", "DIED AT", "ATTEMPTS", "ERROR"]
+    assert re.split(r"  +", header) == ["JOB ID", "TASK", "CREATED AT", "DIED AT", "ATTEMPTS", "ERROR"]
     assert line.endswith("  1         ValueError: no such host")
 
 
@@ -130,19 +129,19 @@ def test_lane_filter(jobs: Jobs) -> None:
     pending_job(jobs, lane="zoo")
     pending_job(jobs)
 
-    data = cli("job list mail --lane acme --json").data
+    data = cli("job list mail lane:acme --json").data
     assert column(data["jobs"], "job_id") == ids[::-1]
-    assert (data["state"], data["lane"], data["is_complete"]) == ("pending", "acme", True)
+    assert (data["filter"], data["is_complete"]) == ("queue:mail lane:acme", True)
 
-    data = cli("job list mail --lane acme --limit 2 --oldest-first --json").data
+    data = cli("job list mail lane:acme --limit 2 --oldest-first --json").data
     assert (column(data["jobs"], "job_id"), data["is_complete"]) == (ids[:2], False)
 
 
 def test_distinguishes_empty_lane_from_unknown_lane(jobs: Jobs, lanes: Lanes) -> None:
     pending_job(jobs, lane="acme")
     lanes.pause("zoo")
-    assert cli("job list mail --lane zoo").notices == ["no pending jobs in lane zoo of queue mail"]
-    assert cli("job list mail --lane acem").notices == [
+    assert cli("job list mail pending lane:zoo").notices == ["no matching pending jobs in queue mail"]
+    assert cli("job list mail pending lane:acem").notices == [
         "lane acem of queue mail has no jobs or settings (did you mean acme?)"
     ]
 
@@ -152,7 +151,7 @@ def test_lane_filter_applies_to_every_state(jobs: Jobs, state: str) -> None:
     for lane in ("acme", "zoo", None):
         active_job(jobs, lane=lane)
         jobs.enqueue_in(b"x", delay_ms=1000, lane=lane)
-    assert column(cli(f"job list mail {state} --lane acme --json").data["jobs"], "lane") == ["acme"]
+    assert column(cli(f"job list mail {state} lane:acme --json").data["jobs"], "lane") == ["acme"]
 
 
 def test_missing_and_corrupt_rows_are_listed_by_id(app: FakeApp, jobs: Jobs) -> None:

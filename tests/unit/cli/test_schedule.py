@@ -4,8 +4,9 @@ import re
 
 import pytest
 
+from echomq._utils.validation import parse_duration_ms
 from echomq.cli.exit_codes import ExitCode
-from echomq.cli.timing import parse_duration_ms, parse_timestamp_ms
+from echomq.cli.timing import parse_timestamp_ms
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.errors import InvalidOptionError
 from echomq.protocol import NewSchedule, StoredSchedule

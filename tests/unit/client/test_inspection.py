@@ -6,13 +6,13 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.client import BulkProgress
-from echomq.client.records.inspection import DeadGrouper
+from echomq.client.records.search import ErrorGrouper, ListedJob
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Taken, Token
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 from echomq.protocol.timing import Every
-from echomq.tasks import JobRecord
+from echomq.tasks import JobRecord, ListedState
 from echomq.testing import MemoryApp, memory_app
 
 QUEUE = "mail"
@@ -95,7 +95,7 @@ def test_backlog_is_scanned_in_batches_and_ranked_across_them(memory: MemoryApp,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("state", ["pending", "completed"])
-def test_filtered_page_examines_a_bounded_number_of_jobs(memory: MemoryApp, app: EchoMQ, state: str) -> None:
+def test_scan_examines_a_bounded_number_of_jobs_and_can_be_resumed(memory: MemoryApp, app: EchoMQ, state: str) -> None:
     @app.task(name="common")
     async def common() -> None: ...
 
@@ -107,10 +107,11 @@ def test_filtered_page_examines_a_bounded_number_of_jobs(memory: MemoryApp, app:
     if state == "completed":
         memory.drain(limit=2000)
 
-    first = app.inspector().jobs(QUEUE, state, task="rare")
-    second = app.inspector().jobs(QUEUE, state, task="rare", cursor=first.cursor)
+    first = next(app.inspector().scan(f"state:{state} task:rare"))
+    second = app.inspector().jobs(f"state:{state} task:rare", cursor=first.cursor)
 
-    assert (first.jobs, first.cursor is None) == ((), False)
+    assert (first.jobs, first.scanned, first.total, first.is_complete) == ((), 1000, 1301, False)
+    assert (second.scanned, second.total) == (1301, 1301)
     assert ([job.record.job_id for job in second.jobs], second.cursor) == ([wanted.job_id], None)
 
 
@@ -119,7 +120,7 @@ def test_invalid_cursor_is_rejected(app: EchoMQ, cursor: str) -> None:
     inspector = app.inspector()
     for state in ("pending", "dead", "completed"):
         with pytest.raises(InvalidOptionError):
-            inspector.jobs(QUEUE, state, cursor=cursor)
+            inspector.jobs(f"state:{state}", cursor=cursor)
     with pytest.raises(InvalidOptionError):
         inspector.lanes(QUEUE, cursor=cursor)
 
@@ -172,9 +173,10 @@ def test_different_failures_are_different_groups() -> None:
 
 
 def test_frequent_error_is_counted_exactly_among_many_distinct_ones() -> None:
-    grouper = DeadGrouper()
+    grouper = ErrorGrouper(lambda job: job.error or "")
     for batch in range(12):
-        grouper.add([dead("frequent"), dead("frequent"), *(dead("rare", f"{batch}-{n}") for n in range(250))])
+        jobs = [dead("frequent"), dead("frequent"), *(dead("rare", f"{batch}-{n}") for n in range(250))]
+        grouper.add(ListedJob(job, ListedState.DEAD) for job in jobs)
     groups = grouper.groups()
     assert (len(groups), groups[0].message, groups[0].count) == (100, "frequent", 24)
 

@@ -44,6 +44,7 @@ ALLOWED_UNBOUNDED = {
     "get_children": {"full collection"},  # Rejects hashes with more than 10,000 fields.
     "export_job": {"full collection"},  # a row has about ten fields
     "get_job": {"full collection"},  # a row has about ten fields
+    "scan_jobs": {"full collection"},  # likewise
     "lanes": {"key scan"},  # one batch per call
     "find_unindexed_lanes": {"key scan"},  # one batch per call
     "recount_lanes": {"key scan"},  # a limited number of batches

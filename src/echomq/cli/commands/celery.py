@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from echomq._utils.text import pluralize
+from echomq._utils.validation import parse_duration_ms
 from echomq.cli.base import command, command_group, require_extra
 from echomq.cli.exit_codes import CommandError, ExitCode
 from echomq.cli.options import JsonOption, YesOption
 from echomq.cli.output import Record, confirm, format_datetime, notice, print_table, progress_bar
-from echomq.cli.timing import parse_duration_ms
 from echomq.worker.runtime.loader import import_target
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Annotated, Final
+from typing import Annotated, Final, cast
 
 import typer
 
@@ -172,6 +172,7 @@ def _read_queue(inspector: Inspector, queue: str, found: Sequence[WorkerInfo]) -
         "oldest_wait": backlog.oldest_wait,
         "active": info.active,
         "scheduled": info.scheduled,
+        "retrying": min(inspector.count_retrying(queue), info.scheduled) if info.scheduled else 0,
         "dead": info.dead,
         "completed_per_minute": current.completed + round(previous.completed * share),
         "failed_per_minute": current.failed + round(previous.failed * share),
@@ -187,7 +188,8 @@ def _queue_row(queue: Record) -> Record:
         "pending": queue["pending"],
         "oldest": format_seconds(wait) if isinstance(wait, float) else None,
         "active": queue["active"],
-        "sched": queue["scheduled"],
+        "delayed": cast("int", queue["scheduled"]) - cast("int", queue["retrying"]),
+        "retrying": queue["retrying"],
         "dead": queue["dead"],
         "done/min": queue["completed_per_minute"],
         "fail/min": queue["failed_per_minute"],

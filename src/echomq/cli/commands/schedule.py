@@ -7,6 +7,7 @@ import msgspec
 import typer
 
 from echomq._utils.redaction import Redactor
+from echomq._utils.validation import parse_duration_ms
 from echomq.app import EchoMQ
 from echomq.cli.base import command, command_group, suggest_idempotent_retry
 from echomq.cli.exit_codes import CommandError
@@ -35,7 +36,7 @@ from echomq.cli.output import (
     print_record,
     print_table,
 )
-from echomq.cli.timing import describe_policies, describe_runs, parse_duration_ms, parse_timestamp_ms
+from echomq.cli.timing import describe_policies, describe_runs, parse_timestamp_ms
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.errors import DecodeError, InvalidOptionError, ValidationError
 from echomq.protocol import Duplicate, NewSchedule, ScheduleGone, StoredSchedule

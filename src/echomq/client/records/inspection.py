@@ -1,8 +1,7 @@
 """The records that the inspector returns about queues, lanes and jobs. Times are in UTC and durations in seconds."""
 
-import heapq
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import Final
 
@@ -11,34 +10,23 @@ from msgspec import Struct, structs
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.redaction import Redactor
 from echomq.client.records.activity import WorkerInfo
-from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
-from echomq.tasks.history import JobRecord, error_pattern
+from echomq.tasks.history import JobRecord
 from echomq.tasks.status import JobStatus, WaitReason
 
 __all__ = [
     "MAX_RANKED_LANES",
     "Backlog",
     "BulkProgress",
-    "DeadGroup",
-    "DeadGrouper",
-    "DeadSummary",
     "JobDetails",
-    "JobListing",
-    "JobSearch",
     "LaneStats",
     "LaneStatsPage",
-    "ListedJob",
     "QueueInfo",
     "WaitReason",
     "describe_job",
 ]
 
 MAX_RANKED_LANES: Final = 100
-
-_MAX_REPORTED_GROUPS: Final = 100
-_MAX_TRACKED_GROUPS: Final = 2_000
-_MAX_SAMPLE_IDS: Final = 5
 
 
 class QueueInfo(Struct, frozen=True, kw_only=True):
@@ -137,46 +125,6 @@ class Backlog(Struct, frozen=True, kw_only=True):
     is_complete: bool
 
 
-class ListedJob(Struct, frozen=True):
-    """A job in a listing.
-
-    Attributes:
-        record: The job. If its data is corrupt, only the id, queue and state are set.
-        due_at: When a scheduled job is due.
-        lease_expires_at: When an active job is taken from its worker, unless that renews the lease.
-    """
-
-    record: JobRecord
-    due_at: datetime | None = None
-    lease_expires_at: datetime | None = None
-
-
-class JobListing(Struct, frozen=True):
-    """A page of jobs in one state.
-
-    Attributes:
-        jobs: The jobs on this page. With a filter, there may be none although more pages follow.
-        cursor: Pass this to the next call to continue. None on the last page.
-    """
-
-    jobs: tuple[ListedJob, ...]
-    cursor: str | None
-
-
-class JobSearch(Struct, frozen=True):
-    """The progress of a search for one job.
-
-    Attributes:
-        job: The job, once it has been found.
-        scanned: Roughly how many other jobs have been examined.
-        is_complete: Whether the search has ended.
-    """
-
-    job: JobRecord | None
-    scanned: int
-    is_complete: bool
-
-
 class JobDetails(Struct, frozen=True, kw_only=True):
     """Everything that is known about a job.
 
@@ -207,44 +155,6 @@ class JobDetails(Struct, frozen=True, kw_only=True):
         status = replace(status, error=hide(status.error), cancel_reason=hide(status.cancel_reason))
         job = replace(job, error=hide(job.error), attempts=attempts)
         return structs.replace(self, record=job, status=status, reasons=status.reasons)
-
-
-class DeadGroup(Struct, frozen=True, kw_only=True):
-    """Dead jobs of one task whose errors differ only in ids, numbers and quoted values.
-
-    Attributes:
-        key: Identifies the group. Pass it as the `group` filter to list, retry or delete its jobs.
-        task: The task name, or None for raw jobs.
-        error_type: The exception class, if the errors name one.
-        message: The rest of the errors' first line, with `…` in place of the variable parts.
-        count: The number of jobs.
-        last_failed_at: When the last of them was dead-lettered, if that is known.
-        sample_ids: The ids of up to five of them, newest first.
-    """
-
-    key: str
-    task: str | None
-    error_type: str | None
-    message: str
-    count: int
-    last_failed_at: datetime | None
-    sample_ids: tuple[JobId, ...]
-
-
-class DeadSummary(Struct, frozen=True, kw_only=True):
-    """The dead jobs of a queue, grouped by error. Until `is_complete`, it covers only the newest `scanned` jobs.
-
-    Attributes:
-        groups: Up to 100 groups, largest first. Among more than 2,000 distinct errors, rare ones may be undercounted.
-        scanned: The number of jobs read.
-        total: The number of dead jobs.
-        is_complete: Whether all jobs have been read.
-    """
-
-    groups: tuple[DeadGroup, ...]
-    scanned: int
-    total: int
-    is_complete: bool
 
 
 class BulkProgress(Struct, frozen=True, kw_only=True):
@@ -282,48 +192,3 @@ def describe_job(record: JobRecord, status: JobStatus, workers: Sequence[WorkerI
         worker=worker,
         reasons=status.reasons,
     )
-
-
-@dataclass(slots=True)
-class _Tally:
-    first: JobRecord
-    count: int = 0
-    last_failed_at: datetime | None = None
-    sample_ids: list[JobId] = field(default_factory=list)
-
-
-class DeadGrouper:
-    """Counts dead jobs by error group, in bounded memory."""
-
-    def __init__(self) -> None:
-        self._tallies: dict[str, _Tally] = {}
-
-    def add(self, jobs: Iterable[JobRecord]) -> None:
-        """Count a batch of jobs."""
-        for job in jobs:
-            key = job.group
-            tally = self._tallies.get(key) or self._tallies.setdefault(key, _Tally(job))
-            tally.count += 1
-            tally.last_failed_at = max(filter(None, (tally.last_failed_at, job.finished_at)), default=None)
-            if len(tally.sample_ids) < _MAX_SAMPLE_IDS:
-                tally.sample_ids.append(job.job_id)
-        if len(self._tallies) > _MAX_TRACKED_GROUPS:
-            self._tallies = dict(self._largest(_MAX_TRACKED_GROUPS // 2))
-
-    def groups(self) -> tuple[DeadGroup, ...]:
-        """Return the largest groups."""
-        return tuple(
-            DeadGroup(
-                key=key,
-                task=tally.first.task,
-                error_type=tally.first.error_type,
-                message=error_pattern(tally.first.error),
-                count=tally.count,
-                last_failed_at=tally.last_failed_at,
-                sample_ids=tuple(tally.sample_ids),
-            )
-            for key, tally in self._largest(_MAX_REPORTED_GROUPS)
-        )
-
-    def _largest(self, count: int) -> list[tuple[str, _Tally]]:
-        return heapq.nlargest(count, self._tallies.items(), key=lambda item: item[1].count)

@@ -9,6 +9,8 @@ arguments, so that the dashboard can hide secrets among them.
 import base64
 import hashlib
 import re
+import sys
+import traceback
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from functools import lru_cache
@@ -17,7 +19,7 @@ from typing import Any, Final
 import msgspec
 from kombu.utils import json
 
-from echomq import EchoMQ, JobId, JobRecord, JobState, Task, Unique
+from echomq import EchoMQ, JobFilter, JobId, JobRecord, JobState, Task, Unique
 from echomq.client import ListedJob
 from echomq.contrib.celery.broker import BrokerOptions
 from echomq.tasks import EnqueueOptions
@@ -79,11 +81,20 @@ def _job_options(message: RawMessage, options: BrokerOptions) -> EnqueueOptions:
     if eta := headers.get("eta"):
         at = datetime.fromisoformat(eta) if isinstance(eta, str) else eta
         job["at"] = at if at.tzinfo else at.replace(tzinfo=UTC)
+    if headers.get("retries"):
+        job["last_error"] = _describe_current_error()
     if hard_limit := (headers.get("timelimit") or [None])[0]:  # The runner applies the soft limit.
         job["hard_timeout"] = hard_limit
     if deduplication := message["properties"].get(DEDUPLICATION_PROPERTY):
         job["unique_key"], job["unique"] = deduplication[0], Unique(period=deduplication[1])
     return job
+
+
+def _describe_current_error() -> str:
+    """Celery's retry is a new message without the error, but tasks nearly always send it while they handle that."""
+    if (error := sys.exception()) is None:
+        return "Retry: the task called self.retry()"
+    return "".join(traceback.format_exception_only(error)).strip()
 
 
 def deduplicate(key: str, period_s: int) -> dict[str, Any]:
@@ -117,14 +128,10 @@ def read_message(payload: bytes | None) -> RawMessage | None:
     return decode_message(arguments) if arguments.keys() == {"message", *_LIFTED_HEADERS} else None
 
 
-def list_jobs(app: EchoMQ, queue: str, state: str, **options: Any) -> Iterator[ListedJob]:
-    """Yield the jobs of Celery tasks from all pages of `Inspector.jobs`, which receives the `options`."""
-    cursor = None
-    while True:
-        page = app.inspector().jobs(queue, state, cursor=cursor, **options)
-        yield from (job for job in page.jobs if job.record.external_id)
-        if (cursor := page.cursor) is None:
-            return
+def list_jobs(app: EchoMQ, queue: str, state: str) -> Iterator[ListedJob]:
+    """Yield the jobs of Celery tasks in one state, in the order in which they run, are due or lose their lease."""
+    for batch in app.inspector().scan(JobFilter(queues=[queue], states=[state]), newest_first=False):
+        yield from (job for job in batch.jobs if job.record.external_id)
 
 
 def _parse_json(text: str) -> Any:

@@ -164,7 +164,7 @@ class Migration:
     def _list_unfinished(self, queue: str) -> Iterator[ListedJob]:
         # A job that becomes due meanwhile moves from an earlier listing to a later one.
         for state in ("active", "scheduled", "pending"):
-            yield from list_jobs(self.app, queue, state, limit=_BATCH_SIZE, newest_first=False)
+            yield from list_jobs(self.app, queue, state)
 
     def _export(self, queue: str, message: RawMessage, listed: ListedJob) -> None:
         job, due_at = listed.record, listed.due_at

@@ -57,7 +57,7 @@ def active_jobs(app: EchoMQ) -> Iterator[tuple[JobRecord, RawMessage]]:
     for queue in app.inspector().queues():
         # Renewing a lease moves a job to the end of this order, so none is missed.
         with suppress(NoPermissionError):
-            for job in list_jobs(app, queue, "active", limit=1000):
+            for job in list_jobs(app, queue, "active"):
                 yield job.record, decode_message(job.record.arguments or {})
 
 

@@ -1,6 +1,6 @@
 """The dashboard's pages. Each module exports its `routes`."""
 
-from echomq.dashboard.views import audit, dead, jobs, lanes, overview, queues, schedules, tasks, workers, workflows
+from echomq.dashboard.views import audit, jobs, lanes, overview, queues, schedules, search, tasks, workers, workflows
 
 __all__ = ["routes"]
 
@@ -14,5 +14,5 @@ routes = [
     *queues.routes,
     *lanes.routes,
     *jobs.routes,
-    *dead.routes,
+    *search.routes,
 ]

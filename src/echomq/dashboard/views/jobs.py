@@ -7,7 +7,7 @@ from starlette.concurrency import run_in_threadpool
 from starlette.datastructures import FormData
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import RedirectResponse, Response
+from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
@@ -16,7 +16,7 @@ from echomq.client import AsyncJobs, JobDetails
 from echomq.dashboard.formatting import split_error
 from echomq.dashboard.job_data import format_value, job_data
 from echomq.dashboard.web import ActionResult, action, get_app, int_param, render, text_param, url
-from echomq.errors import EXPIRED, InvalidIdError, parse_dead_reason
+from echomq.errors import EXPIRED, parse_dead_reason
 from echomq.protocol import (
     AlreadyDead,
     Cancelled,
@@ -31,7 +31,6 @@ from echomq.protocol import (
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
-from echomq.tasks.serialization.celery_calls import is_celery_id
 from echomq.tasks.status import parse_progress
 
 __all__ = ["routes"]
@@ -54,31 +53,6 @@ class _LogPage(NamedTuple):
     start: int = 0
     total: int = 0
     size: int = _LOG_PAGE_SIZE
-
-
-async def _find_job(request: Request) -> Response:
-    """Redirect from the search box to the page of a job or workflow in any queue. It also takes Celery ids."""
-    if (job_id := text_param(request.query_params, "id")) is None:
-        raise HTTPException(HTTPStatus.BAD_REQUEST, "Enter the id of a job, such as JOB0NgWefAEJfs.")
-    try:
-        JobId.parse(job_id)
-    except InvalidIdError:
-        inspector = get_app(request).ainspector()
-        search = await request.state.scans.latest(("search", job_id), lambda: inspector.search(job_id))
-        if not search.is_complete:
-            return render(request, "search.html", external_id=job_id, search=search)
-        if (found := search.job) is not None:
-            target = url(request, "job", job_id=found.job_id, queue=found.queue)
-            return RedirectResponse(target, HTTPStatus.SEE_OTHER)
-        if not is_celery_id(job_id):
-            raise
-        message = f"No job has the Celery id {job_id}. It has not been sent, was deleted, or is not in the history."
-        raise HTTPException(HTTPStatus.NOT_FOUND, message) from None
-    if (workflow := await get_app(request).ainspector().workflow(job_id)) is not None:
-        target = url(request, "workflow", workflow_id=workflow.workflow_id, queue=workflow.queue)
-        return RedirectResponse(target, HTTPStatus.SEE_OTHER)
-    job = (await _find(request, job_id, None)).record
-    return RedirectResponse(url(request, "job", job_id=job.job_id, queue=job.queue), HTTPStatus.SEE_OTHER)
 
 
 async def _job_page(request: Request) -> Response:
@@ -180,8 +154,7 @@ def _target(request: Request, form: FormData) -> tuple[AsyncJobs, JobId]:
 
 def _changed(request: Request, jobs: AsyncJobs, message: str, *, state: str | None = None) -> ActionResult:
     """Return to the job's page or, if the job was deleted, to the queue's jobs in `state`."""
-    request.state.scans.invalidate(("jobs", jobs.queue))
-    request.state.scans.invalidate(("dead", jobs.queue))
+    request.state.scans.invalidate(("jobs",))
     if state is not None:
         return ActionResult(message, url(request, "queue", queue=jobs.queue, state=state))
     return ActionResult(message, url(request, "job", job_id=request.path_params["job_id"], queue=jobs.queue))
@@ -193,7 +166,6 @@ def _no_effect(request: Request, jobs: AsyncJobs, verdict: object) -> ActionResu
 
 
 routes = [
-    Route("/jobs", _find_job, name="find_job"),
     Route("/jobs/{job_id}", _job_page, name="job"),
     action("/jobs/{job_id}/retry", _retry_job, name="retry_job"),
     action("/jobs/{job_id}/run", _run_job, name="run_job"),

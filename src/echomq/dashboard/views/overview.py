@@ -12,6 +12,7 @@ from starlette.routing import Route
 
 from echomq.client import Backlog, QueueInfo
 from echomq.dashboard.charts import PERIODS, latency_chart, period_param, rate_chart, throughput_chart
+from echomq.dashboard.listing import read_retrying
 from echomq.dashboard.web import get_app, paginate, read_backlog, read_each, render
 
 __all__ = ["routes"]
@@ -23,6 +24,7 @@ _QUEUES_PER_PAGE: Final = 50
 class _QueueRow:
     info: QueueInfo
     backlog: Backlog
+    retrying: int
 
 
 async def _overview(request: Request) -> Response:
@@ -31,7 +33,8 @@ async def _overview(request: Request) -> Response:
 
     async def read_row(queue: str) -> _QueueRow:
         backlog = await read_backlog(request, queue)
-        return _QueueRow(await inspector.queue_info(queue), backlog)
+        info = await inspector.queue_info(queue)
+        return _QueueRow(info, backlog, await read_retrying(request, info))
 
     registry = request.state.registry
     queues, workers = await asyncio.gather(registry.queues(request), registry.workers(request))

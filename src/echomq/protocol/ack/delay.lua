@@ -37,7 +37,7 @@
 if string.sub(id, 1, 3) ~= 'JOB' then
   return redis.error_reply('EMQKIND ' .. id .. ' does not begin with JOB')
 end
-local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'unspent', 'unstarted_claims')
+local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'unspent', 'unstarted_claims', 'last_error')
 if row.err and is_wrong_type(row) then
   return corrupt_row_error(id)
 end
@@ -71,6 +71,9 @@ if unspent == '1' then
   end
 else
   redis.call('HSET', job_key, 'state', 'scheduled')
+end
+if row[5] then -- The job does not wait because of that error, so it does not count as retrying.
+  redis.call('HSET', job_key, 'delayed', token)
 end
 if deferrals then
   redis.call('HSET', job_key, 'unknown', string.format('%.0f %s', deferrals, token))

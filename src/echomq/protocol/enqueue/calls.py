@@ -29,6 +29,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane
 from echomq.protocol.records import Gone
 from echomq.protocol.states import JobState
+from echomq.protocol.tags import has_tags
 from echomq.protocol.validation import (
     check_batch,
     check_bytes,
@@ -104,8 +105,8 @@ GENQUEUE = _creating(
 SCHEDULE = _creating(
     name="schedule",
     keys=("job", "schedule", "wake"),
-    args=("id", "payload", "mode", "value", "max_attempts", "group", "priority"),
-    optional_args=3,
+    args=("id", "payload", "mode", "value", "max_attempts", "group", "priority", "last_error"),
+    optional_args=4,
     optional_keys=1,
 )
 
@@ -161,7 +162,7 @@ def enqueue_job(keys: QueueKeys, job: NewJob) -> Call[Enqueued | Scheduled | Dup
         args = (job_id, payload, max_attempts, group, *due, *_encode_unique(key), priority or 0, expiry)
     elif not is_ready:
         transition, call_keys = SCHEDULE, (row, keys.schedule, keys.wake)
-        args = (job_id, payload, *due, max_attempts, group, priority)
+        args = (job_id, payload, *due, max_attempts, group, priority, (job.last_error or "").encode(errors="replace"))
     elif job.lane is not None:
         transition, lane = GENQUEUE, keys.lane(job.lane)
         call_keys = (row, lane, keys.ring, keys.paused, keys.group_limit, keys.group_active, keys.wake, keys.lanes)
@@ -173,7 +174,7 @@ def enqueue_job(keys: QueueKeys, job: NewJob) -> Call[Enqueued | Scheduled | Dup
     while omitted < transition.optional_args and args[-1] == b"":
         args, omitted = args[:-1], omitted + 1
     decode = partial(_decode_enqueue, transition, keys.queue, job.job_id, Enqueued if is_ready else Scheduled)
-    return Call(transition, call_keys, args, decode, job.job_id)
+    return Call(transition, call_keys, args, decode, job.job_id, has_tags(job.payload))
 
 
 def _encode_job(job: NewJob) -> tuple[Arg, ...]:
@@ -289,7 +290,8 @@ def enqueue_uniform(
 def _batch_call(keys: QueueKeys, job_ids: Sequence[JobId], args: list[Arg]) -> Call[tuple[Enqueued | Duplicate, ...]]:
     args[:: len(ENQUEUE_MANY.more_args)] = map(str.encode, job_ids)
     decode = partial(decode_enqueue_many, keys.queue, tuple(job_ids))
-    return Call(ENQUEUE_MANY, (keys.pending, keys.base), args, decode, keys.queue)
+    is_tagged = any(map(has_tags, cast("list[bytes]", args[1 :: len(ENQUEUE_MANY.more_args)])))
+    return Call(ENQUEUE_MANY, (keys.pending, keys.base), args, decode, keys.queue, is_tagged)
 
 
 def decode_enqueue_many(

@@ -87,6 +87,10 @@ if holder then
   end
   if rule == 'debounce' and is_fresh then
     call('HSET', holder_key, 'payload', payload)
+    if string.sub(payload, 3, 7) == '$tags' then
+      --@use index_tags
+      index_tags(holder_key, payload)
+    end
     if attempt_limit then
       call('HSET', holder_key, 'max_attempts', attempt_limit)
     else

@@ -70,6 +70,7 @@ class NewJob(Struct, frozen=True, gc=False):
         delay_ms: Schedule the job this long from now on the server clock.
         at_ms: Schedule the job for this Unix time instead. A past time is due immediately.
         unique: Drop the job if another one holds this key.
+        last_error: For a scheduled job that retries a failed one, that job's error. It is then listed as retrying.
     """
 
     job_id: JobId
@@ -80,6 +81,7 @@ class NewJob(Struct, frozen=True, gc=False):
     delay_ms: int | None = None
     at_ms: int | None = None
     unique: UniqueKey | None = None
+    last_error: str | None = None
 
     @property
     def is_batchable(self) -> bool:

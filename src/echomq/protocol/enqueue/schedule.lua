@@ -12,6 +12,7 @@
 --   [max_attempts]  the job's own attempt limit, or empty
 --   [group]         lane name, or empty for the flat set
 --   [priority]      -100 to 100, or empty for 0
+--   [last_error]    the error of an earlier job that this one retries
 -- Reply:
 --   `1`: scheduled
 --   `0`: a job with this id exists
@@ -43,5 +44,8 @@ end
 
 redis.call('ZADD', schedule_key, due, id)
 create_job(job_key, fields, 'scheduled', payload, attempt_limit, group ~= '' and group or nil, job_priority)
+if last_error and last_error ~= '' then
+  redis.call('HSET', job_key, 'last_error', last_error)
+end
 wake_if_earliest(schedule_key, wake_key, wake_length, id)
 return 1

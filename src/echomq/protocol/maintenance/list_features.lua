@@ -3,7 +3,7 @@
 -- Keys:
 --   base  the queue's key prefix
 -- Reply:
---   `[name, ...]`: any of "lanes", "moves", "schedules" and "workflows", which includes the outbox of flows
+--   `[name, ...]`: any of "lanes", "moves", "schedules", "tags" and "workflows", which includes the outbox of flows
 --
 -- For a queue that uses none of them, this replaces the checks with one command.
 
@@ -12,6 +12,7 @@ local FEATURES = {
   lanes = { base .. 'gactive', base .. 'lanes', base .. 'ring', base .. 'glimit', base .. 'paused' },
   moves = { base .. 'moves' },
   schedules = { base .. 'schedules', base .. 'repeat' },
+  tags = { base .. 'tags:due', base .. 'tags:done' },
   workflows = { base .. 'flow:outbox', base .. 'workflows:busy', base .. 'workflows:targets', base .. 'workflows:due' },
 }
 local all_keys, names = {}, {}
@@ -21,7 +22,7 @@ for _, keys in pairs(FEATURES) do
   end
 end
 if redis.call('EXISTS', unpack(all_keys)) > 0 then
-  for _, name in ipairs({ 'lanes', 'moves', 'schedules', 'workflows' }) do
+  for _, name in ipairs({ 'lanes', 'moves', 'schedules', 'tags', 'workflows' }) do
     names[#names + 1] = redis.call('EXISTS', unpack(FEATURES[name])) > 0 and name or nil
   end
 end

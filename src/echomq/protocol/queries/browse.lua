@@ -12,30 +12,6 @@
 --
 -- The cursor stays valid if its member is removed.
 --@use parse_limit
---@use count_before
+--@use read_page
 
-local max_count = parse_limit('limit', limit, 100)
-local backwards = newest_first == '1'
-
-local from, stop
-if backwards then
-  local count = redis.call('ZCARD', set_key)
-  if after_score ~= '' then
-    count = count_before(set_key, after_score, after_id, false)
-  end
-  from, stop = math.max(count - max_count, 0), count - 1
-else
-  from = after_score ~= '' and count_before(set_key, after_score, after_id, true) or 0
-  stop = from + max_count - 1
-end
-if stop < 0 then
-  return {}
-end
-
-local flat = redis.call('ZRANGE', set_key, from, stop, 'WITHSCORES')
-local page, page_size = {}, #flat / 2
-for i = 1, page_size do
-  local target = backwards and page_size + 1 - i or i
-  page[target] = { flat[2 * i - 1], flat[2 * i] }
-end
-return page
+return read_page(set_key, parse_limit('limit', limit, 100), newest_first == '1', after_score, after_id)

@@ -55,6 +55,7 @@ __all__ = [
     "browse",
     "check_count_name",
     "counts",
+    "decode_row",
     "get_job",
     "get_position",
     "get_state",
@@ -242,11 +243,11 @@ def get_job(keys: QueueKeys, job_id: JobId) -> Call[StoredJob | Absent]:
 
 def _decode_get_job(job_id: JobId, reply: Reply) -> StoredJob | Absent:
     fields = decode_fields(reply)
-    return _build_stored_job(job_id, fields) if b"attempts" in fields else Absent(job_id)
+    return decode_row(job_id, fields) if b"attempts" in fields else Absent(job_id)
 
 
-def _build_stored_job(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
-    """Take the known fields out of `fields`, which leaves the extra ones."""
+def decode_row(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
+    """Decode a complete row. The known fields are taken out of `fields`, which leaves the extra ones."""
     return StoredJob(
         job_id=job_id,
         state=decode_state(fields.pop(b"state", b"")),

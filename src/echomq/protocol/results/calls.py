@@ -146,12 +146,12 @@ MAX_FAILURES_BYTES: Final = 16 * 1024
 """The size limit of a job's record of failed attempts."""
 
 READ_HISTORY = Transition(
-    name="read_history", keys=("history",), args=("limit", "before", "id"), optional_args=1, idempotent=True
+    name="read_history", keys=("history",), args=("limit", "before", "ids"), optional_args=1, idempotent=True
 )
 
 
 def read_history(
-    keys: QueueKeys, *, limit: int = 100, before: int | None = None, job_id: JobId | None = None
+    keys: QueueKeys, *, limit: int = 100, before: int | None = None, job_ids: Sequence[JobId] = ()
 ) -> Call[HistoryBatches]:
     """Read batches of completed jobs, newest first. Read-only.
 
@@ -159,11 +159,12 @@ def read_history(
         keys: The queue's keys.
         limit: Stop once the batches contain this many jobs.
         before: The `before` value of the previous call.
-        job_id: Only read batches that contain this job.
+        job_ids: Only read batches that contain one of these jobs, of which there can be 1,000.
     """
     args: tuple[Arg, ...] = (check_limit(limit), b"" if before is None else check_number("before", before, minimum=1))
-    if job_id is not None:
-        args = (*args, JobId.parse(job_id))
+    if job_ids:
+        check_batch("jobs", job_ids)
+        args = (*args, b" ".join(JobId.parse(job_id).encode() for job_id in job_ids))
     return READ_HISTORY.for_queue(keys, args, _decode_read_history)
 
 

@@ -5,7 +5,7 @@
 -- Args:
 --   limit    stop once the batches contain this many jobs, 1 to 1000
 --   before   only read batches with a lower number, or empty to start with the newest
---   [id]     only read batches that contain this job
+--   [ids]    only read batches that contain one of these jobs, separated by spaces
 -- Reply:
 --   `[next, [[number, ids, records], ...]]`: pass `next` as `before` until it is 0; `ids` is space-separated
 --
@@ -16,7 +16,6 @@
 
 local jobs_left, bytes_left = parse_limit('limit', limit, 100), 4194304
 local end_number = before ~= '' and parse_int('before', before, 1)
-local needle = id and id ~= '' and ' ' .. id .. ' '
 local stop = redis.call('LLEN', history_key) - 1
 local newest_number = stop >= 0 and parse_batch(redis.call('LRANGE', history_key, -1, -1)[1])
 if not newest_number then
@@ -28,6 +27,22 @@ if end_number then
   stop = math.min(stop, end_number - offset - 1)
 end
 
+local wanted = {}
+for id in string.gmatch(ids or '', '[^ ]+') do
+  wanted[id], wanted[#wanted + 1] = true, ' ' .. id .. ' '
+end
+local function is_wanted(entry)
+  if #wanted <= 1 then -- A plain search is many times faster.
+    return #wanted == 0 or string.find(entry, wanted[1], 1, true)
+  end
+  for id in string.gmatch(entry, 'JOB[^ ]*') do
+    if wanted[id] then
+      return true
+    end
+  end
+  return false
+end
+
 for _ = 1, 20 do
   if stop < 0 or jobs_left <= 0 or bytes_left <= 0 then
     break
@@ -35,8 +50,7 @@ for _ = 1, 20 do
   local entries = redis.call('LRANGE', history_key, math.max(stop - 49, 0), stop)
   for i = #entries, 1, -1 do
     local entry = entries[i]
-    local is_wanted = not needle or string.find(entry, needle, 1, true)
-    local number, _, _, jobs, _, ids_at = parse_batch(is_wanted and entry or '')
+    local number, _, _, jobs, _, ids_at = parse_batch(is_wanted(entry) and entry or '')
     local records = number and redis.pcall('GET', history_key .. ':' .. number)
     stop, bytes_left = stop - 1, bytes_left - #entry
     if type(records) == 'string' then

@@ -16,6 +16,7 @@ from msgspec import Meta, Raw
 from echomq._utils.validation import MAX_SAFE_INTEGER
 from echomq.errors import DecodeError, TaskMismatchError
 from echomq.protocol.ids import JobId
+from echomq.protocol.tags import TAGS_FIELD
 from echomq.protocol.workflows.calls import MAX_STEPS
 from echomq.tasks.serialization.codecs import Encoding, describe_codec_error, encode, make_decoder, split_map
 
@@ -117,6 +118,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         due_at: Likewise, a copy of the time that the job was scheduled for, in Unix milliseconds.
         headers: User-defined metadata.
         workflow: Set if the job is a step of a workflow.
+        tags: The job's tags, separated by spaces. The server only indexes them if they are the first field.
     """
 
     task: Annotated[str, Meta(min_length=1, max_length=128)]
@@ -132,6 +134,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     due_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     headers: dict[str, str] | None = None
     workflow: StepLink | None = None
+    tags: str = msgspec.field(default="", name=TAGS_FIELD)
 
     def arguments(self, encoding: Encoding, *, max_bytes: int | None = None) -> bytes | Raw:
         """Return the encoded arguments, or an empty map if `args` is absent.
@@ -268,6 +271,7 @@ class EnvelopeWriter:
         due_at: int | None = None,
         headers: Mapping[str, str] | None = None,
         workflow: StepLink | None = None,
+        tags: Sequence[str] = (),
     ) -> bytes:
         """Return an envelope that includes the optional fields that are set."""
         optional = {
@@ -282,7 +286,8 @@ class EnvelopeWriter:
             "workflow": workflow,
         }
         present = {key: value for key, value in optional.items() if value is not None}
-        return encode(self._encoding, {**self._fields, "args": Raw(arguments), **present})
+        first = {TAGS_FIELD: " ".join(tags)} if tags else {}
+        return encode(self._encoding, {**first, **self._fields, "args": Raw(arguments), **present})
 
 
 class CompressingWriter(EnvelopeWriter):

@@ -25,6 +25,7 @@ from echomq.protocol.enqueue.calls import MAX_HOLD_MS
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import index_lanes, list_features, recount_lanes
+from echomq.protocol.search.calls import sweep_tags
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
@@ -39,6 +40,7 @@ _SWEEP_INTERVAL_MS: Final = 15_000
 
 # Unique keys that are still held are checked less often, which keeps the cost of a large backlog low.
 _KEY_RECHECK_INTERVALS: Final = 10
+_TAG_RECHECK_MS: Final = 600_000
 
 _NOTICE_INTERVAL_MS: Final = 1_000
 _INDEX_INTERVAL_MS: Final = 60_000
@@ -209,7 +211,14 @@ class Maintenance:
         lanes = LaneReconciler(session, jobs.keys)
         recount = periodic("lane recount", lanes.recount, interval_ms=_SWEEP_INTERVAL_MS, is_suspended=lambda: True)
         mover = periodic("moves", self._finish_moves, interval_ms=_SWEEP_INTERVAL_MS, is_suspended=lambda: True)
-        self._checks = {"lanes": [recount], "moves": [mover], "schedules": [firing], "workflows": workflows}
+        tags = periodic("tag sweep", self._sweep_tags, interval_ms=_SWEEP_INTERVAL_MS, is_suspended=lambda: True)
+        self._checks = {
+            "lanes": [recount],
+            "tags": [tags],
+            "moves": [mover],
+            "schedules": [firing],
+            "workflows": workflows,
+        }
         # These run at once, because a burst worker may exit before their first periodic run.
         prompt_services = [
             recount,
@@ -219,7 +228,7 @@ class Maintenance:
         for service in prompt_services:
             service.trigger()
         indexer = periodic("lane index", lanes.index, interval_ms=_INDEX_INTERVAL_MS)
-        self.services += (*self._due_services, *prompt_services, indexer, mover)
+        self.services += (*self._due_services, *prompt_services, indexer, mover, tags)
         if options.purge_dead_after_ms is not None:
             purge = partial(self._purge, options.purge_dead_after_ms)
             self.services.append(periodic("purge", purge, interval_ms=options.purge_interval_ms))
@@ -301,6 +310,10 @@ class Maintenance:
         recheck_ms = min(_KEY_RECHECK_INTERVALS * self._options.purge_interval_ms, MAX_HOLD_MS)
         checked = await self._jobs.sweep_unique(recheck_ms=recheck_ms, limit=self._batch_size)
         return BatchResult(moved=False, more=checked == self._batch_size)
+
+    async def _sweep_tags(self) -> BatchResult:
+        call = sweep_tags(self._jobs.keys, recheck_ms=_TAG_RECHECK_MS, limit=self._batch_size)
+        return BatchResult(moved=False, more=await self._session.aio.run(call) == self._batch_size)
 
     async def _purge(self, age_ms: int) -> BatchResult:
         purged = await self._jobs.purge(age_ms=age_ms, limit=self._batch_size, after=self._purge_cursor)

@@ -11,6 +11,7 @@ from tests.unit.protocol.cases import (
     moves,
     notices,
     schedules,
+    search,
     shared,
     workflows,
 )
@@ -35,6 +36,7 @@ CASES: tuple[CallCase, ...] = (
     *moves.CASES,
     *notices.CASES,
     *schedules.CASES,
+    *search.CASES,
     *shared.CASES,
     *workflows.CASES,
 )

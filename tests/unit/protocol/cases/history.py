@@ -16,9 +16,9 @@ CASES: tuple[CallCase, ...] = (
     ),
     call_case(read_history(KEYS), "history", (100, b""), ([0, []], HistoryBatches((), None))),
     call_case(
-        read_history(KEYS, limit=1, before=9, job_id=JOB),
+        read_history(KEYS, limit=1, before=9, job_ids=[JOB]),
         "history",
-        (1, 9, JOB),
+        (1, 9, JOB.encode()),
         (
             [8, [[8, b" %b %b " % (JOB.encode(), OTHER_JOB.encode()), b"r"]]],
             HistoryBatches((HistoryBatch(8, (JOB, OTHER_JOB), b"r"),), 8),

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Annotated, Final, assert_never
+from typing import Annotated, Any, Final, assert_never
 
 import typer
 
@@ -51,7 +51,6 @@ from echomq.protocol import (
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState, SetName
-from echomq.tasks import JobFilter
 from echomq.tasks.serialization.celery_calls import is_celery_id
 
 __all__ = ["cancel", "remove", "retry"]
@@ -131,7 +130,9 @@ def remove(
     print_record({"queue": target[0], "matched": matched, "removed": removed}, json=json)
 
 
-def _names_one_job(target: Sequence[str], filters: JobFilter, flag: str, *, select_all: bool, dry_run: bool) -> bool:
+def _names_one_job(
+    target: Sequence[str], filters: dict[str, Any], flag: str, *, select_all: bool, dry_run: bool
+) -> bool:
     has_id = len(target) > 1 or _is_job_id(target[0]) or (is_celery_id(target[0]) and not select_all)
     if has_id == (select_all or any(value is not None for value in filters.values())) or (has_id and dry_run):
         raise ValidationError(f"specify either a job id, or a queue with {flag} or a filter such as --task")

@@ -4,6 +4,7 @@ from typing import Annotated
 
 import typer
 
+from echomq._utils.validation import parse_duration_ms
 from echomq.cli.base import command, suggest_idempotent_retry
 from echomq.cli.commands.job.common import group
 from echomq.cli.lookup import open_app
@@ -21,7 +22,6 @@ from echomq.cli.options import (
 from echomq.cli.output import (
     print_record,
 )
-from echomq.cli.timing import parse_duration_ms
 from echomq.protocol import (
     Duplicate,
     Enqueued,

@@ -14,7 +14,7 @@ from echomq.protocol import (
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
-from echomq.tasks import Attempt
+from echomq.tasks import Attempt, JobFilter
 from echomq.tasks.serialization.celery_calls import is_celery_id
 
 __all__ = ["duration_s", "find_job", "get_state", "group", "has_completed", "resolve_target"]
@@ -43,10 +43,10 @@ def resolve_target(app: EchoMQ, target: Sequence[str]) -> tuple[str | None, JobI
     if len(target) > 2:
         raise ValidationError(f"expected one job id, optionally after its queue, got {len(target)} arguments")
     queue, text = target[0] if len(target) > 1 else None, target[-1]
-    if not text.startswith("JOB"):
-        *_, search = app.inspector().search(text, queue=queue)
-        if search.job is not None:
-            return search.job.queue, search.job.job_id
+    if text and not text.startswith("JOB"):
+        wanted = JobFilter(queues=[queue] if queue else [], external_id=text)
+        if found := app.inspector().jobs(wanted, limit=1).jobs:  # An unfinished job, or else the most recent.
+            return found[0].record.queue, found[0].record.job_id
         if is_celery_id(text):
             raise job_not_found(app, queue, text)
     return queue, JobId.parse(text)

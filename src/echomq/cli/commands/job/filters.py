@@ -1,11 +1,10 @@
 """The options that select jobs."""
 
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
-from echomq.cli.timing import parse_duration_ms
-from echomq.tasks import JobFilter
+from echomq._utils.validation import parse_duration_ms
 
 __all__ = [
     "ErrorOption",
@@ -40,7 +39,7 @@ def parse_filters(
     group_key: str | None,
     min_age: str | None,
     max_age: str | None,
-) -> JobFilter:
+) -> dict[str, Any]:
     """Convert the options to a filter."""
     return {
         "task": task,

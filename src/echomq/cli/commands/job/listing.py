@@ -1,179 +1,198 @@
-"""The `echomq job` commands that list and group jobs."""
+"""The `echomq job` commands that list, count and group the jobs that a filter selects."""
 
-from typing import Annotated, Final
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Annotated, Final, TypeVar
 
 import typer
 
-from echomq._utils.text import pluralize
+from echomq._utils.redaction import Redactor
+from echomq._utils.text import ellipsize, pluralize
+from echomq.app import EchoMQ
 from echomq.cli.base import command
 from echomq.cli.commands.job.common import duration_s, group
-from echomq.cli.commands.job.filters import (
-    ErrorOption,
-    GroupOption,
-    LaneFilterOption,
-    MaxAgeOption,
-    MinAgeOption,
-    TaskOption,
-    parse_filters,
-)
-from echomq.cli.lookup import open_app, suggestion, warn_if_lane_unknown, warn_if_queue_unknown
-from echomq.cli.options import (
-    JsonOption,
-    LimitOption,
-    NamespaceOption,
-    QueueArgument,
-    UrlOption,
-)
+from echomq.cli.exit_codes import ExitCode
+from echomq.cli.filters import FilterArgument, parse_filter
+from echomq.cli.job_data import json_value
+from echomq.cli.lookup import open_app, warn_if_lane_unknown, warn_if_queue_unknown
+from echomq.cli.options import JsonOption, LimitOption, NamespaceOption, UrlOption
 from echomq.cli.output import (
     Record,
     format_created_at,
     format_datetime,
     notice,
     notice_truncated,
+    print_json,
+    print_lines,
     print_table,
     progress_bar,
 )
-from echomq.client import ListedJob
-from echomq.errors import ValidationError
-from echomq.protocol.states import JobState
+from echomq.client import ErrorGroup, ErrorSummary, JobScan, ListedJob
+from echomq.protocol.keys import is_lane_name
+from echomq.tasks.filters import JobFilter, ListedState
 
-__all__ = ["errors", "list_jobs"]
+__all__ = ["count", "errors", "list_jobs"]
 
-_STATES: Final = {
-    **{name: JobState(name) for name in ("pending", "active", "scheduled", "dead", "completed")},
-    "schedule": JobState.SCHEDULED,
-    "waiting": JobState.PENDING,
-    "running": JobState.ACTIVE,
-}
-_MAX_PAGE_SIZE: Final = 2_000  # Bounds memory, because pages include payloads.
+T = TypeVar("T", JobScan, ErrorSummary)
+
+_MAX_ARGUMENTS_LENGTH: Final = 60
 
 
-@command(group, "list", examples=["echomq job list mail --lane acme", "echomq job list mail dead --max-age 1h --json"])
+@command(
+    group,
+    "list",
+    examples=[
+        "echomq job list tag:order:12345",
+        "echomq job list mail retrying task:shop.welcome",
+        'echomq job list order_id=12345 error:"timed out" max_age:1h --json',
+    ],
+)
 def list_jobs(
-    queue: QueueArgument,
-    job_state: Annotated[
-        str,
-        typer.Argument(metavar="STATE", help="pending, active, scheduled, dead or completed."),
-    ] = "pending",
+    terms: FilterArgument = None,
     *,
-    task: TaskOption = None,
-    lane: LaneFilterOption = None,
-    error: ErrorOption = None,
-    group_key: GroupOption = None,
-    min_age: MinAgeOption = None,
-    max_age: MaxAgeOption = None,
     limit: LimitOption = 100,
     newest_first: Annotated[
         bool | None,
         typer.Option(
             "--newest-first/--oldest-first",
-            help="Sort order. Defaults to soonest first for active and scheduled jobs, and newest first otherwise.",
+            help="Sort order. Defaults to soonest first for active, delayed and retrying jobs, and else newest first.",
         ),
     ] = None,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,
-) -> None:
-    """List the jobs in a given state.
+) -> ExitCode:
+    """List jobs, by default those of all queues in all states.
 
-    Pending jobs without a lane come first, followed by those of each lane. Within each, --oldest-first is the
-    order in which they run, by priority and then by age, and the default is its reverse.
+    Tags are indexed. Other conditions scan the jobs, and Ctrl-C prints those found so far. Pending jobs without a lane
+    come first, followed by those of each lane. Within each, --oldest-first is the order in which they run.
     """
-    listed_state = _parse_state(job_state)
-    filters = parse_filters(task, lane, error, group_key, min_age, max_age)
-    if listed_state is JobState.COMPLETED and newest_first is False:
-        raise ValidationError("completed jobs can only be listed newest first")
+    wanted, redactor = parse_filter(terms), Redactor()
     with open_app(url, namespace) as app:
-        inspector, cursor = app.inspector(), None
+        # One more than the limit shows whether the list is cut off.
+        scan = app.inspector().scan(wanted, limit=limit + 1, newest_first=newest_first, redactor=redactor)
         rows: list[Record] = []
-        while len(rows) < limit:
-            size = min(limit - len(rows), _MAX_PAGE_SIZE)
-            page = inspector.jobs(queue, listed_state, cursor=cursor, limit=size, newest_first=newest_first, **filters)
-            rows += (_job_row(job, json=json) for job in page.jobs)
-            if (cursor := page.cursor) is None:
-                break
-        optional = ["celery_id"] if json else ["celery_id", "priority"]
-        unused = {name for name in optional if not any(row.get(name) for row in rows)}
-        rows = [{name: value for name, value in row.items() if name not in unused} for row in rows]
-        metadata: Record = {"queue": queue, "state": job_state, "lane": lane, "is_complete": cursor is None}
-        print_table("jobs", rows, metadata, json=json, fit_last_column=listed_state is JobState.DEAD)
-
-        used = {name for name, value in filters.items() if value is not None}
-        if cursor is not None:
+        is_complete, code = False, ExitCode.OK
+        try:
+            for batch in _with_progress(scan):
+                rows += (_job_row(job, redactor, json=json) for job in batch.jobs)
+                is_complete = batch.is_complete and len(rows) <= limit
+        except KeyboardInterrupt:
+            code = ExitCode.INTERRUPTED
+        shown = rows[:limit] if json else _drop_columns(rows[:limit], wanted)
+        metadata: Record = {"filter": str(wanted), "is_complete": is_complete}
+        print_table("jobs", shown, metadata, json=json, fit_last_column=True)
+        if code is ExitCode.INTERRUPTED:
+            notice("interrupted; more jobs may match")
+        elif not is_complete:
             notice_truncated(limit)
-            if listed_state is JobState.PENDING and lane is None and (lanes := inspector.queue_info(queue).lanes):
-                notice(f"jobs in {pluralize(lanes, 'lane')} are listed last; see `echomq lane list {queue}`")
-        elif not rows and lane and used == {"lane"} and listed_state is JobState.PENDING:
-            if not warn_if_lane_unknown(app, queue, app.lanes(queue).get(lane)):
-                notice(f"no pending jobs in lane {lane} of queue {queue}")
         elif not rows:
-            notice(f"no {'matching ' if used else ''}{job_state} jobs in queue {queue}")
-            warn_if_queue_unknown(app, queue)
+            _explain_no_jobs(app, wanted)
+    return code
 
 
-def _parse_state(text: str) -> JobState:
-    if text == "failed":
-        raise ValidationError("there is no `failed` state; use `scheduled` (awaiting a retry) or `dead`")
-    if text not in _STATES:
-        hint = suggestion(text, _STATES)
-        raise ValidationError(f"STATE must be pending, active, scheduled, dead or completed, got {text!r}{hint}")
-    return _STATES[text]
+@command(group, examples=["echomq job count state:retrying", "echomq job count mail dead task:shop.welcome --json"])
+def count(
+    terms: FilterArgument = None, *, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
+) -> None:
+    """Count the jobs that `job list` would find."""
+    wanted = parse_filter(terms)
+    with open_app(url, namespace) as app:
+        total = sum(len(batch.jobs) for batch in _with_progress(app.inspector().scan(wanted, newest_first=True)))
+        if json:
+            print_json({"filter": str(wanted), "count": total})
+        else:
+            print_lines([str(total)])
+        if not total:
+            _explain_no_jobs(app, wanted)
 
 
-def _job_row(listed: ListedJob, *, json: bool) -> Record:
-    job = listed.record
-    row: Record = {"job_id": str(job.job_id), "task": job.task, "lane": job.lane}
-    row["celery_id"] = job.external_id
-    if job.state is JobState.COMPLETED:
-        row |= {"completed_at": format_datetime(job.finished_at), "seconds": duration_s(job.attempts[-1])}
-        return row | {"attempts": job.attempt_count, "worker": job.attempts[-1].worker}
-    row["priority"] = job.priority
-    row["created_at"] = format_created_at(job.job_id)
-    if job.state is JobState.SCHEDULED:
-        row["due_at"] = format_datetime(listed.due_at)
-    elif job.state is JobState.ACTIVE:
-        row["lease_expires_at"] = format_datetime(listed.lease_expires_at)
-    elif job.state is JobState.DEAD:
-        row["died_at"] = format_datetime(job.finished_at)
-        row["attempts"] = None if job.payload is None else job.attempt_count  # A corrupt job has no details.
-        # The first line holds the exception type and message.
-        row["error"] = job.error if json else (job.error or "").strip().partition("\n")[0]
-    return row
-
-
-@command(group, examples=["echomq job errors mail", "echomq job errors mail --limit 3 --json"])
+@command(group, examples=["echomq job errors", "echomq job errors mail retrying --limit 3 --json"])
 def errors(
-    queue: QueueArgument,
+    terms: FilterArgument = None,
     *,
     limit: LimitOption = 20,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Group the dead jobs of a queue by task and error.
+    """Group retrying and dead jobs by task and error.
 
-    Errors that differ only in ids, numbers and quoted values are in one group. Pass its key as --group to `job list`,
-    `job retry` or `job remove`.
+    Errors that differ only in ids, numbers and quoted values are in one group. To select its jobs in another command,
+    add the condition group:KEY.
     """
+    wanted = parse_filter(terms)
     with open_app(url, namespace) as app:
-        with progress_bar("Reading dead jobs") as report:
-            for summary in app.inspector().scan_dead(queue):
-                report(summary.scanned, summary.total)
-        rows: list[Record] = [
-            {
-                "group": found.key,
-                "jobs": found.count,
-                "task": found.task,
-                # A table leaves the space to the error.
-                **({"last_failed_at": format_datetime(found.last_failed_at)} if json else {}),
-                **({"example": str(found.sample_ids[0])} if json else {}),
-                "error": ": ".join(filter(None, (found.error_type, found.message))),
-            }
-            for found in summary.groups[:limit]
-        ]
-        print_table("groups", rows, {"queue": queue, "total": summary.total}, json=json, fit_last_column=True)
-        if others := summary.total - sum(found.count for found in summary.groups[:limit]):
+        for summary in _with_progress(app.inspector().scan_errors(wanted)):
+            groups = summary.groups[:limit]
+        rows = [_group_row(found, json=json) for found in groups]
+        print_table("groups", rows, {"filter": str(wanted), "total": summary.matched}, json=json, fit_last_column=True)
+        if others := summary.matched - sum(found.count for found in groups):
             notice(f"not shown: {pluralize(others, 'job')} in smaller groups")
         elif not rows:
-            notice(f"no dead jobs in queue {queue}")
-            warn_if_queue_unknown(app, queue)
+            _explain_no_jobs(app, wanted if wanted.states else replace(wanted, states=["failed"]))
+
+
+def _with_progress(scan: Iterator[T]) -> Iterator[T]:
+    with progress_bar("Searching") as report:
+        for step in scan:
+            report(step.scanned, step.total)
+            yield step
+
+
+def _explain_no_jobs(app: EchoMQ, wanted: JobFilter) -> None:
+    queues, lane = wanted.queues, str(wanted.lane or "")
+    is_waiting = wanted.states == (ListedState.PENDING,) and len(queues) == 1 and is_lane_name(lane)
+    if is_waiting and warn_if_lane_unknown(app, queues[0], app.lanes(queues[0]).get(lane)):
+        return
+    has_conditions = wanted != JobFilter(queues=queues, states=wanted.states)
+    kind = " ".join(filter(None, ["no", "matching" if has_conditions else "", " or ".join(wanted.states), "jobs"]))
+    notice(f"{kind} in {'queue ' + ' or '.join(queues) if queues else f'any queue on {app.server}'}")
+    for queue in queues:
+        warn_if_queue_unknown(app, queue)
+
+
+def _job_row(listed: ListedJob, redactor: Redactor, *, json: bool) -> Record:
+    job, is_completed = listed.record, listed.state is ListedState.COMPLETED
+    arguments = None if (decoded := job.display_arguments) is None else json_value(redactor(job.task, decoded))
+    # The first line holds the exception type and message.
+    error = job.error if json else (job.error or "").strip().partition("\n")[0]
+    row: Record = {
+        "job_id": str(job.job_id),
+        "queue": job.queue,
+        "state": str(listed.state),
+        "task": job.task,
+        "lane": job.lane,
+        "celery_id": job.external_id,
+        "priority": job.priority,
+        "tags": job.tags if json else " ".join(job.tags),
+        "created_at": format_created_at(job.job_id),
+        "due_at": format_datetime(listed.due_at),
+        "lease_expires_at": format_datetime(listed.lease_expires_at),
+        "died_at": None if is_completed else format_datetime(job.finished_at),
+        "completed_at": format_datetime(job.finished_at) if is_completed else None,
+        "seconds": duration_s(job.attempts[-1]) if is_completed else None,
+        "attempts": None if job.payload is None and not is_completed else job.attempt_count,  # Unknown if corrupt.
+        "worker": job.attempts[-1].worker if is_completed else None,
+        "arguments": arguments,
+        "error": redactor.text(job.task, "error", error),
+    }
+    if not json and isinstance(arguments, dict):
+        text = ", ".join(f"{name}={value!r}" for name, value in arguments.items())
+        row["arguments"] = ellipsize(text, _MAX_ARGUMENTS_LENGTH)
+    return row
+
+
+def _drop_columns(rows: list[Record], wanted: JobFilter) -> list[Record]:
+    """Leave out the columns that are empty, or that the filter determines."""
+    known = {name for name, values in [("queue", wanted.queues), ("state", wanted.states)] if len(values) == 1}
+    names = [name for name in (rows[0] if rows else ()) if name not in known and any(row[name] for row in rows)]
+    return [{name: row[name] for name in names} for row in rows]
+
+
+def _group_row(found: ErrorGroup, *, json: bool) -> Record:
+    row: Record = {"group": found.key, "jobs": found.count, "state": str(found.state)}
+    row |= {"queue": found.queue, "task": found.task}
+    if json:  # A table leaves the space to the error.
+        row |= {"last_failed_at": format_datetime(found.last_failed_at), "example": str(found.sample_ids[0])}
+    return row | {"error": ": ".join(filter(None, (found.error_type, found.message)))}

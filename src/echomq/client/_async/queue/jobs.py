@@ -388,7 +388,9 @@ class AsyncJobs(AsyncFlowEnqueuer):
             before: The `before` value of the previous call.
             job_id: Only return batches that contain this job.
         """
-        return await self._run_on_only_shard(read_history, limit=limit, before=before, job_id=job_id)
+        return await self._run_on_only_shard(
+            read_history, limit=limit, before=before, job_ids=() if job_id is None else [job_id]
+        )
 
     async def get_summaries(
         self, job_ids: Sequence[JobId | str], *, error_bytes: int = MAX_ERROR_BYTES, payload_bytes: int = 0

@@ -1,50 +1,37 @@
 # Generated from client/_async/inspection/history.py by tools/generate_sync.py. Do not edit.
-"""Look up jobs by id, list completed and dead jobs, and retry or delete dead ones."""
+"""Look up jobs by id, and retry or delete dead ones."""
 
-import heapq
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
-from datetime import UTC, datetime
-from typing import Final, NamedTuple, Protocol, Unpack
+from typing import Any, Final, Protocol
 
+from echomq._utils.redaction import Redactor
 from echomq._utils.validation import MAX_SAFE_INTEGER, check_number
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.records.inspection import BulkProgress
 from echomq.errors import CANCELLED, InvalidOptionError, parse_dead_reason
-from echomq.protocol import BrowsedJob, Finished, JobSummary, Reprocessed, StoredJob
+from echomq.protocol import Finished, JobSummary, Reprocessed, StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.states import CountName, JobState, SetName
+from echomq.protocol.states import CountName, SetName
+from echomq.tasks.filters import JobFilter, JobMatcher
 from echomq.tasks.history import (
-    JobFilter,
-    JobPage,
     JobRecord,
-    RecordMatcher,
-    decode_batch,
+    decode_completions,
+    record_from_completion,
     record_from_result,
     record_from_row,
     record_from_summary,
 )
 
-__all__ = ["History", "find_completed", "find_job", "list_completed", "scan_dead_jobs"]
+__all__ = ["History", "find_completed", "find_job", "scan_dead_jobs"]
 
-_DEAD_BATCH_SIZE: Final = 100
 _SCAN_BATCH_SIZE: Final = 250
-_START: Final = "0-0"
-_END: Final = "end"
 
 
 class _Inspector(Protocol):
     def queues(self) -> list[str]: ...
     def layout(self, queue: str) -> ShardLayout: ...
-
-
-class _Entry(NamedTuple):
-    record: JobRecord
-    shard: int
-    cursor: str  # Resumes the shard's history at this record.
-    is_match: bool = True  # False for the record at which a bounded search stopped.
 
 
 class History:
@@ -94,57 +81,6 @@ class History:
             record = find_job(job_id, others)
         return record
 
-    def completed(
-        self, queue: str, *, limit: int = 100, cursor: str | None = None, **filters: Unpack[JobFilter]
-    ) -> JobPage:
-        """List completed jobs, most recently completed first.
-
-        Args:
-            queue: The queue name.
-            limit: The page size.
-            cursor: The `cursor` of the previous page.
-            **filters: See `JobFilter`.
-
-        Raises:
-            InvalidOptionError: The limit, the cursor or a filter is invalid.
-        """
-        check_number("limit", limit, minimum=1)
-        matcher, jobs = RecordMatcher(filters, now_ms=self._now_ms()), self._get_jobs(queue)
-        return list_completed(jobs, matcher, cursor, limit)
-
-    def dead(
-        self,
-        queue: str,
-        *,
-        limit: int = 100,
-        cursor: str | None = None,
-        newest_first: bool = True,
-        **filters: Unpack[JobFilter],
-    ) -> JobPage:
-        """List dead jobs, ordered by the time they were enqueued.
-
-        Args:
-            queue: The queue name.
-            limit: The page size.
-            cursor: The `cursor` of the previous page.
-            newest_first: The sort order.
-            **filters: See `JobFilter`.
-
-        Raises:
-            InvalidOptionError: The limit or a filter is invalid.
-        """
-        check_number("limit", limit, minimum=1)
-        matcher, jobs = RecordMatcher(filters, now_ms=self._now_ms()), self._get_jobs(queue)
-        after = None if cursor is None else BrowsedJob(JobId.from_server(cursor.encode("latin-1", "replace")), None)
-        found: list[JobRecord] = []
-        while True:
-            records, after = _read_dead(jobs, after, newest_first=newest_first)
-            found += filter(matcher.matches, records)
-            if len(found) > limit:
-                return JobPage(tuple(found[:limit]), found[limit - 1].job_id.encode().decode("latin-1"))
-            if after is None:
-                return JobPage(tuple(found), None)
-
     def retry_dead(
         self,
         queue: str,
@@ -154,7 +90,7 @@ class History:
         cancelled: bool = False,
         dry_run: bool = False,
         on_progress: Callable[[BulkProgress], None] | None = None,
-        **filters: Unpack[JobFilter],
+        **filters: Any,
     ) -> int:
         """Make dead jobs pending again, oldest first. Expired jobs are skipped.
 
@@ -173,7 +109,10 @@ class History:
         Raises:
             InvalidOptionError: The limit or a filter is invalid.
         """
-        matcher, jobs = RecordMatcher(filters, now_ms=self._now_ms()), self._get_jobs(queue)
+        matcher, jobs = (
+            JobMatcher(JobFilter(**filters), now_ms=self._now_ms(), redact=Redactor()),
+            self._get_jobs(queue),
+        )
 
         def select(job: JobRecord) -> bool:
             return matcher.matches(job) and _is_retryable(job, cancelled=cancelled)
@@ -191,7 +130,7 @@ class History:
         limit: int | None = None,
         dry_run: bool = False,
         on_progress: Callable[[BulkProgress], None] | None = None,
-        **filters: Unpack[JobFilter],
+        **filters: Any,
     ) -> int:
         """Delete dead jobs with their logs, oldest first. A job that is retried meanwhile is kept.
 
@@ -208,7 +147,10 @@ class History:
         Raises:
             InvalidOptionError: The limit or a filter is invalid.
         """
-        matcher, jobs = RecordMatcher(filters, now_ms=self._now_ms()), self._get_jobs(queue)
+        matcher, jobs = (
+            JobMatcher(JobFilter(**filters), now_ms=self._now_ms(), redact=Redactor()),
+            self._get_jobs(queue),
+        )
         return _update_dead(jobs, matcher.matches, None if dry_run else jobs.purge_each, limit, on_progress)
 
 
@@ -272,28 +214,6 @@ def find_job(job_id: JobId, queues: list[Jobs]) -> JobRecord | None:
     return None
 
 
-def list_completed(
-    jobs: Jobs, matcher: RecordMatcher, cursor: str | None, limit: int, *, max_skipped: int | None = None
-) -> JobPage:
-    """Return a page of completed jobs, which ends early if a shard has `max_skipped` that do not match."""
-    shards = jobs.shards()
-    cursors = [_START] * len(shards) if cursor is None else str(cursor).split(",")
-    if len(cursors) != len(shards):
-        raise InvalidOptionError("cursor", cursor, "the `cursor` of the previous page")
-    # One more than the limit shows whether there is another page, and where each shard continues.
-    entries = [
-        _read_completed(shard, at, matcher, limit + 1, max_skipped) for shard, at in zip(shards, cursors, strict=True)
-    ]
-    found: list[JobRecord] = []
-    resume: dict[int, str] = {}
-    for entry in heapq.merge(*entries, key=_finished_at, reverse=True):
-        if entry.is_match and len(found) < limit and not resume:
-            found.append(entry.record)
-        else:
-            resume.setdefault(entry.shard, entry.cursor)
-    return JobPage(tuple(found), ",".join(resume.get(shard.keys.shard, _END) for shard in shards) if resume else None)
-
-
 def find_completed(jobs: Jobs, job_id: JobId) -> JobRecord | None:
     """Return a job's most recent record in the history of one queue."""
     for shard in jobs.shards():
@@ -301,60 +221,13 @@ def find_completed(jobs: Jobs, job_id: JobId) -> JobRecord | None:
         while True:
             page = shard.read_history(limit=1, before=before, job_id=job_id)
             if page.batches:
-                return next(decode_batch(jobs.queue, page.batches[0], job_id), None)
+                found = dict(decode_completions(page.batches[0])).get(job_id)
+                return found and record_from_completion(jobs.queue, job_id, found)
             if (before := page.before) is None:
                 break
     return None
 
 
-def _read_completed(
-    shard: Jobs, cursor: str, matcher: RecordMatcher, count: int, max_skipped: int | None
-) -> list[_Entry]:
-    """Read up to `count` matching records from the history of one shard."""
-    if cursor == _END:
-        return []
-    resume_number, resume_index = _parse_cursor(cursor)
-    before = resume_number + 1 if resume_number else None
-    found: list[_Entry] = []
-    skipped = 0
-    while True:
-        page = shard.read_history(limit=min(max(count, skipped), MAX_BATCH_SIZE), before=before)
-        for batch in page.batches:
-            for index, record in enumerate(decode_batch(shard.queue, batch)):
-                if batch.number == resume_number and index < resume_index:
-                    continue
-                is_match = matcher.matches(record)
-                if is_match or skipped == max_skipped:
-                    found.append(_Entry(record, shard.keys.shard, f"{batch.number}-{index}", is_match))
-                    if len(found) == count or not is_match:
-                        return found
-                skipped += not is_match
-        if (before := page.before) is None:
-            return found
-
-
-def _finished_at(entry: _Entry) -> datetime:
-    return entry.record.finished_at or datetime.min.replace(tzinfo=UTC)
-
-
-def _read_dead(
-    jobs: Jobs, after: BrowsedJob | None, *, newest_first: bool
-) -> tuple[list[JobRecord], BrowsedJob | None]:
-    """Read one batch of dead jobs, skipping those that are corrupt or have been removed."""
-    page = jobs.browse(SetName.DEAD, limit=_DEAD_BATCH_SIZE, newest_first=newest_first, after=after)
-    rows = jobs.get_jobs([entry.job_id for entry in page.jobs])
-    records = [record_from_row(jobs.queue, row) for row in rows if isinstance(row, StoredJob)]
-    return [record for record in records if record.state is JobState.DEAD], page.after
-
-
 def _is_retryable(job: JobRecord, *, cancelled: bool) -> bool:
     reason = parse_dead_reason(job.error or "")
     return reason is None or (cancelled and reason.kind == CANCELLED)
-
-
-def _parse_cursor(cursor: str) -> tuple[int, int]:
-    """Return the number of the batch at which to resume, and the position within it."""
-    number, _, index = cursor.partition("-")
-    if not (number.isdecimal() and index.isdecimal()):
-        raise InvalidOptionError("cursor", cursor, "the `cursor` of the previous page")
-    return int(number), int(index)

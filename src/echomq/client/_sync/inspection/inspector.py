@@ -4,46 +4,49 @@
 Producers register their queues and workers report themselves, so nothing here scans keys.
 """
 
+import dataclasses
+import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from itertools import product
-from typing import Final, Unpack
+from functools import partial
+from itertools import pairwise
+from typing import Final
 
+from msgspec.structs import replace
+
+from echomq._utils.redaction import Redactor
 from echomq._utils.validation import check_number
 from echomq.client._sync.inspection.activity import SyncActivityReader
 from echomq.client._sync.inspection.backlog import SyncBacklogReader
-from echomq.client._sync.inspection.history import History, find_job, list_completed, scan_dead_jobs
-from echomq.client._sync.inspection.listing import SyncJobLister
+from echomq.client._sync.inspection.history import History, find_job
+from echomq.client._sync.inspection.scan import SyncJobScanner
 from echomq.client._sync.inspection.status import SyncStatusReader
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.reconcile import find_miscounts
 from echomq.client._sync.queue.workflows import Workflows, find_workflow
-from echomq.client._sync.runner import SyncCallRunner
+from echomq.client._sync.runner import SyncCallRunner, run_or_raise
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.client.records.activity import WorkerInfo
 from echomq.client.records.inspection import (
     Backlog,
-    DeadGrouper,
-    DeadSummary,
     JobDetails,
-    JobListing,
-    JobSearch,
     LaneStats,
     LaneStatsPage,
-    ListedJob,
     QueueInfo,
     describe_job,
 )
 from echomq.client.records.outline import OutlineBuilder, WorkflowOutline
-from echomq.errors import EchoMQError, InvalidOptionError
+from echomq.client.records.search import ErrorGrouper, ErrorSummary, JobScan, ListedJob, ScanCursor
+from echomq.errors import EchoMQError
 from echomq.protocol import MiscountedLane
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
+from echomq.protocol.search.calls import count_retrying, estimate_jobs
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.states import CountName, JobState
+from echomq.protocol.states import JobState
 from echomq.protocol.workflows.records import WorkflowInfo
-from echomq.tasks.history import JobFilter, RecordMatcher
+from echomq.tasks.filters import JobFilter, JobMatcher, summarize_error
 from echomq.tasks.status import JobStatus, WaitReason
 
 __all__ = ["Inspector"]
@@ -51,10 +54,6 @@ __all__ = ["Inspector"]
 
 _STEPS_PER_BATCH: Final = 500
 _MAX_LANES_PER_PAGE: Final = 500
-_GROUPED_ERROR_BYTES: Final = 2048  # More than the part of an error that determines its group.
-_LISTED_STATES: Final = (JobState.PENDING, JobState.ACTIVE, JobState.SCHEDULED, JobState.DEAD, JobState.COMPLETED)
-# In the order of the life cycle, so that a job that moves on during a search is still found.
-_SEARCHED_STATES: Final = (JobState.SCHEDULED, JobState.PENDING, JobState.ACTIVE, JobState.DEAD, JobState.COMPLETED)
 
 
 class Inspector(SyncActivityReader):
@@ -173,46 +172,100 @@ class Inspector(SyncActivityReader):
 
     # Jobs
 
+    def scan(
+        self,
+        job_filter: JobFilter | str = "",
+        *,
+        cursor: str | None = None,
+        limit: int | None = None,
+        newest_first: bool | None = None,
+        redactor: Redactor | None = None,
+    ) -> Iterator[JobScan]:
+        """Find the jobs that a filter selects, examining about 1,000 at a time. Leave the loop to stop.
+
+        States are visited in the order of `ListedState`, and queues by name within each. A job that changes state
+        meanwhile can appear twice, or be missed if it returns to an earlier one. Pending jobs without a lane precede
+        those of each lane. A filter with tags only examines the jobs that have its first tag, by queue and id.
+
+        Args:
+            job_filter: A filter or its text.
+            cursor: The `cursor` of an earlier result, after which to continue.
+            limit: Stop after this many matches.
+            newest_first: The sort order. By default, delayed, retrying and active jobs come soonest first, and the
+                others newest first. Completed jobs have only that order. For pending jobs, False is the order in which
+                they run. With True, a scan ends however fast jobs are added or rescheduled.
+            redactor: Decides which values are hidden, and so cannot match. By default, those that the CLI hides. The
+                records themselves are not redacted.
+
+        Yields:
+            The matches of each batch, and at least one result.
+
+        Raises:
+            ValidationError: The filter, the cursor, the limit or the order is invalid.
+        """
+        wanted, start = JobFilter.parse(job_filter), ScanCursor.parse(cursor)
+        max_jobs = math.inf if limit is None else check_number("limit", limit, minimum=1)
+        matcher = JobMatcher(wanted, now_ms=self._now_ms(), redact=redactor or Redactor())
+        shards = {queue: (self.layout(queue)).shards for queue in wanted.queues or self.queues()}
+        scanner = SyncJobScanner(self._runner, shards, matcher, newest_first=newest_first)
+        yield from scanner.scan(start, max_jobs)
+
     def jobs(
         self,
-        queue: str,
-        state: JobState | str,
+        job_filter: JobFilter | str = "",
         *,
         cursor: str | None = None,
         limit: int = 50,
         newest_first: bool | None = None,
-        **filters: Unpack[JobFilter],
-    ) -> JobListing:
-        """List the jobs in one state.
+    ) -> JobScan:
+        """Return the next `limit` matches of `scan`, or all that are left. Use `scan` to show progress."""
+        found: list[ListedJob] = []
+        for batch in self.scan(job_filter, cursor=cursor, limit=limit, newest_first=newest_first):
+            found += batch.jobs
+        return replace(batch, jobs=tuple(found))
 
-        Pending jobs without a lane come first, followed by those of each lane in name order. A page ends early once
-        about 1,000 jobs have not matched the filters, so continue until its `cursor` is None.
+    def count(self, job_filter: JobFilter | str = "") -> int:
+        """Return the number of jobs that `scan` finds. `queue_info` and `backlog` have the totals without a scan."""
+        return sum([len(batch.jobs) for batch in self.scan(job_filter, newest_first=True)])
+
+    def scan_errors(
+        self, job_filter: JobFilter | str = "", *, redactor: Redactor | None = None
+    ) -> Iterator[ErrorSummary]:
+        """Group the jobs that `scan` finds by task and error. The states default to retrying and dead.
+
+        Yields:
+            A cumulative snapshot after each batch, and at least one. The last has `is_complete` set.
+        """
+        wanted, redactor = JobFilter.parse(job_filter), redactor or Redactor()
+        wanted = dataclasses.replace(wanted, states=wanted.states or ["failed"])
+        grouper, matched = ErrorGrouper(partial(summarize_error, redact=redactor)), 0
+        for batch in self.scan(wanted, newest_first=True, redactor=redactor):
+            grouper.add(batch.jobs)
+            matched += len(batch.jobs)
+            yield ErrorSummary(
+                groups=grouper.groups(),
+                matched=matched,
+                scanned=batch.scanned,
+                total=batch.total,
+                is_complete=batch.is_complete,
+            )
+
+    def count_retrying(self, queue: str, *, max_exact: int = 10_000) -> int:
+        """Return how many of a queue's scheduled jobs wait because their last attempt failed, at a bounded cost.
 
         Args:
             queue: The queue name.
-            state: `pending`, `active`, `scheduled`, `dead` or `completed`.
-            cursor: The `cursor` of the previous page.
-            limit: The page size.
-            newest_first: The sort order. By default, active and scheduled jobs are listed soonest first, and the others
-                newest first. Completed jobs have only that order. For pending jobs, False is the order in which they
-                run, by priority and then by age, and True is its reverse.
-            **filters: See `JobFilter`.
-
-        Raises:
-            InvalidOptionError: The state, the cursor, the limit, the order or a filter is invalid.
+            max_exact: The number of scheduled jobs to examine in each shard, soonest first. If more than 1,000 others
+                follow, their share is estimated from a sample. `count` is always exact.
         """
-        if state not in _LISTED_STATES:
-            raise InvalidOptionError("state", state, f"one of {', '.join(_LISTED_STATES)}")
-        check_number("limit", limit, minimum=1)
-        matcher = RecordMatcher(filters, now_ms=self._now_ms())
-        if state != JobState.COMPLETED:
-            layout, lane = self.layout(queue), filters.get("lane")
-            lister = SyncJobLister(self._runner, layout, JobState(state), lane=lane, newest_first=newest_first)
-            return lister.page(matcher, cursor, limit)
-        if newest_first is False:
-            raise InvalidOptionError("newest_first", newest_first, "None or True for completed jobs")
-        page = list_completed(self._client(queue), matcher, cursor, limit, max_skipped=MAX_BATCH_SIZE)
-        return JobListing(tuple(map(ListedJob, page.jobs)), page.cursor)
+        check_number("max_exact", max_exact)
+        shards = (self.layout(queue)).shards
+        sizes = run_or_raise(self._runner, [estimate_jobs(keys) for keys in shards])
+        calls = []
+        for keys, size in zip(shards, sizes, strict=True):
+            bounds = sorted({*range(0, min(size.scheduled, max_exact + 1), MAX_BATCH_SIZE), size.scheduled})
+            calls += [count_retrying(keys, start=start, count=stop - start) for start, stop in pairwise(bounds)]
+        return sum(run_or_raise(self._runner, calls, pipeline_size=len(shards)))
 
     def job(self, job_id: JobId | str, *, queue: str | None = None) -> JobDetails | None:
         """Return a job in any state, with its status.
@@ -246,32 +299,6 @@ class Inspector(SyncActivityReader):
                 workers = self.workers(record.queue)
         return describe_job(record, status, workers)
 
-    def search(self, external_id: str, *, queue: str | None = None) -> Iterator[JobSearch]:
-        """Look for the job that has an `external_id`. There is no index, so this reads about 1,000 jobs at a time.
-
-        If several jobs of a queue have the id, an unfinished one is preferred, and then the most recent.
-
-        Args:
-            external_id: The id of a Celery task.
-            queue: The job's queue. By default, all queues are searched.
-
-        Yields:
-            A snapshot after each full batch without a match, and then one that has `is_complete` set.
-        """
-        names, scanned = self.queues() if queue is None else [queue], 0
-        for state, name in product(_SEARCHED_STATES, names):
-            cursor = None
-            while True:
-                page = self.jobs(name, state, cursor=cursor, limit=1, external_id=external_id)
-                if page.jobs:
-                    yield JobSearch(page.jobs[0].record, scanned, is_complete=True)
-                    return
-                if (cursor := page.cursor) is None:
-                    break
-                scanned += MAX_BATCH_SIZE
-                yield JobSearch(None, scanned, is_complete=False)
-        yield JobSearch(None, scanned, is_complete=True)
-
     def why(self, job_id: JobId | str, *, queue: str | None = None) -> list[WaitReason]:
         """Explain why a job is or is not running. Takes the same arguments as `job`.
 
@@ -280,21 +307,6 @@ class Inspector(SyncActivityReader):
         """
         details = self.job(job_id, queue=queue)
         return list((details or JobStatus(job_id=JobId.parse(job_id), state=JobState.ABSENT)).reasons)
-
-    def scan_dead(self, queue: str) -> Iterator[DeadSummary]:
-        """Group a queue's dead jobs by task and error, reading 1,000 at a time from the newest on.
-
-        Yields:
-            A cumulative snapshot after each batch, and at least one. The last has `is_complete` set.
-        """
-        jobs, grouper, scanned = self._client(queue), DeadGrouper(), 0
-        total = (jobs.counts([CountName.DEAD]))[CountName.DEAD]
-        for batch, is_last in scan_dead_jobs(jobs, newest_first=True, error_bytes=_GROUPED_ERROR_BYTES):
-            grouper.add(batch)
-            scanned += len(batch)
-            if is_last or scanned % MAX_BATCH_SIZE == 0:
-                total = scanned if is_last else max(total, scanned)
-                yield DeadSummary(groups=grouper.groups(), scanned=scanned, total=total, is_complete=is_last)
 
     def _client(self, queue: str) -> Jobs:
         """Return a client that follows the server's shard count, since the queue may be another application's."""

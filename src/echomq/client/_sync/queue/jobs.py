@@ -387,7 +387,9 @@ class Jobs(SyncFlowEnqueuer):
             before: The `before` value of the previous call.
             job_id: Only return batches that contain this job.
         """
-        return self._run_on_only_shard(read_history, limit=limit, before=before, job_id=job_id)
+        return self._run_on_only_shard(
+            read_history, limit=limit, before=before, job_ids=() if job_id is None else [job_id]
+        )
 
     def get_summaries(
         self, job_ids: Sequence[JobId | str], *, error_bytes: int = MAX_ERROR_BYTES, payload_bytes: int = 0

@@ -43,4 +43,8 @@ local function create_job(job_key, fields, state, payload, attempt_limit, group,
     optional[#optional + 1], optional[#optional + 2] = 'priority', priority
   end
   redis.call('HSET', job_key, 'state', state, 'attempts', '0', 'payload', payload, unpack(optional))
+  if string.sub(payload, 3, 7) == '$tags' then
+    --@use index_tags
+    index_tags(job_key, payload)
+  end
 end

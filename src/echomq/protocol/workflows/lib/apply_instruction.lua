@@ -72,6 +72,10 @@ local function create_step_job(base, job_key, source, workflow_id, id, payload, 
   if priority ~= 0 then
     redis.call('HSET', job_key, 'priority', priority)
   end
+  if string.sub(payload, 3, 7) == '$tags' then
+    --@use index_tags
+    index_tags(job_key, payload)
+  end
 end
 
 local function enqueue_job(base, source, workflow_id, id, spec, now)

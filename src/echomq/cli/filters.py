@@ -1,0 +1,41 @@
+"""The arguments that select jobs: an optional queue and state, followed by the conditions of a `JobFilter`."""
+
+import json
+import re
+from collections.abc import Sequence
+from typing import Annotated
+
+import typer
+
+from echomq.tasks.filters import JobFilter
+
+__all__ = ["FilterArgument", "is_condition", "parse_filter"]
+
+FilterArgument = Annotated[
+    list[str] | None,
+    typer.Argument(
+        metavar="[QUEUE] [STATE] [CONDITION]...",
+        help="The jobs to select. STATE is delayed, retrying, blocked, pending, active, dead or completed. A condition"
+        " is ARGUMENT=VALUE, or NAME:VALUE with one of the names queue, state, task, lane, tag, error, group,"
+        " external_id, min_age, max_age, min_attempts and max_attempts.",
+        show_default=False,
+    ),
+]
+
+
+def is_condition(word: str) -> bool:
+    """Return whether a word is a condition, rather than a queue, a state or a job id."""
+    return ":" in word or "=" in word
+
+
+def parse_filter(words: Sequence[str] | None) -> JobFilter:
+    """Convert the words of a command line to a filter, or raise `ValidationError`."""
+    bare_names = iter(("queue:", "state:"))
+    terms = [_quote(word) if is_condition(word) else next(bare_names, "") + word for word in words or ()]
+    return JobFilter.parse(" ".join(terms))
+
+
+def _quote(word: str) -> str:
+    """Restore the quotes that the shell has removed from free text. Any other word may be a whole filter."""
+    term = re.fullmatch(r'(error:|[^\s:=]+=)([^"].*)', word, re.DOTALL)
+    return word if term is None else term[1] + json.dumps(term[2])

@@ -1,0 +1,128 @@
+"""Fill a page with the jobs that a filter selects, in the background if that takes many batches."""
+
+from collections.abc import AsyncIterator, Callable
+from datetime import datetime
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
+
+from starlette.requests import Request
+
+from echomq._utils.redaction import Redactor
+from echomq.client import ErrorSummary, ListedJob, QueueInfo
+from echomq.dashboard.formatting import clip
+from echomq.dashboard.job_data import summarize_arguments
+from echomq.dashboard.scans import Scans
+from echomq.dashboard.web import get_app, text_param
+from echomq.protocol.ids import JobId
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.tags import MAX_TAG_LENGTH, MAX_TAGS
+from echomq.tasks.filters import JobFilter, ListedState
+
+__all__ = ["Listing", "read_errors", "read_jobs", "read_retrying"]
+
+_PAGE_SIZE: Final = 50
+_MAX_CURSOR_LENGTH: Final = 20_000  # It has a position for each shard.
+
+T = TypeVar("T", "Listing", ErrorSummary)
+
+
+class _Row(NamedTuple):
+    """What a listing shows of a job. Searches are cached, so this leaves out the payload and the tracebacks."""
+
+    job_id: JobId
+    queue: str
+    state: ListedState
+    task: str | None
+    lane: str | None
+    priority: int | None
+    tags: tuple[str, ...]
+    arguments: str
+    error: str
+    attempts: int
+    time: datetime | None
+    run_time: float | None
+
+
+class Listing(NamedTuple):
+    """A page of jobs. It is complete once it is full or the scan has ended."""
+
+    rows: tuple[_Row, ...]
+    cursor: str | None
+    scanned: int
+    total: int
+    is_complete: bool
+
+
+class _Count(NamedTuple):
+    value: int
+    is_complete: bool
+
+
+async def read_jobs(request: Request, job_filter: JobFilter) -> Listing:
+    """Return the page that the `cursor` parameter selects, as far as it has been filled."""
+    redactor, cursor = request.state.redact, text_param(request.query_params, "cursor", _MAX_CURSOR_LENGTH)
+
+    async def fill() -> AsyncIterator[Listing]:
+        rows: list[_Row] = []
+        scan = get_app(request).ainspector().scan(job_filter, cursor=cursor, limit=_PAGE_SIZE, redactor=redactor)
+        async for batch in scan:
+            rows += (_row(job, redactor) for job in batch.jobs)
+            is_complete = batch.is_complete or len(rows) >= _PAGE_SIZE
+            yield Listing(tuple(rows), batch.cursor, batch.scanned, batch.total, is_complete)
+
+    return await _latest(request, ("jobs", "list", str(job_filter), cursor), fill)
+
+
+async def read_errors(request: Request, job_filter: JobFilter) -> ErrorSummary:
+    """Return the error groups of the jobs that have been scanned so far."""
+    scan = partial(get_app(request).ainspector().scan_errors, job_filter, redactor=request.state.redact)
+    return await _latest(request, ("jobs", "errors", str(job_filter)), scan)
+
+
+async def read_retrying(request: Request, info: QueueInfo) -> int:
+    """Return a queue's number of retrying jobs. With many scheduled jobs, it may be old or at first an estimate."""
+    inspector, scans = get_app(request).ainspector(), request.state.scans
+
+    async def count() -> AsyncIterator[_Count]:
+        is_exact = info.scheduled <= MAX_BATCH_SIZE
+        yield _Count(await inspector.count_retrying(info.name, max_exact=0), is_exact)
+        if not is_exact:
+            yield _Count(await inspector.count_retrying(info.name), is_complete=True)
+
+    found: _Count | None = await scans.latest(("jobs", "retrying", info.name), count) if info.scheduled else None
+    return 0 if found is None else min(found.value, info.scheduled)
+
+
+async def _latest(request: Request, key: tuple[object, ...], start: Callable[[], AsyncIterator[T]]) -> T:
+    async def merge_small_batches() -> AsyncIterator[T]:
+        """Each state and queue has its own batches, but a page should only come back unfinished for many jobs."""
+        reported = 0
+        async for snapshot in start():
+            if snapshot.is_complete or snapshot.scanned - reported >= MAX_BATCH_SIZE:
+                reported = snapshot.scanned
+                yield snapshot
+
+    scans: Scans = request.state.scans
+    snapshot = await scans.latest(key, merge_small_batches)
+    if "stopped" in request.query_params:
+        scans.suspend(key)
+    return snapshot
+
+
+def _row(listed: ListedJob, redactor: Redactor) -> _Row:
+    job = listed.record
+    last = job.attempts[-1] if job.attempts else None
+    return _Row(
+        job_id=job.job_id,
+        queue=job.queue,
+        state=listed.state,
+        task=job.task,
+        lane=job.lane and clip(job.lane, 128),
+        priority=job.priority,
+        tags=tuple(clip(tag, MAX_TAG_LENGTH) for tag in job.tags[:MAX_TAGS]),
+        arguments=summarize_arguments(job, redactor),
+        error=clip(redactor.text(job.task, "error", (job.error or "").strip().partition("\n")[0]), 160),
+        attempts=job.attempt_count,
+        time=job.finished_at or listed.due_at or listed.lease_expires_at or job.enqueued_at,
+        run_time=None if last is None else (last.finished_at - last.started_at).total_seconds(),
+    )

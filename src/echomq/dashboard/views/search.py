@@ -1,0 +1,109 @@
+"""The pages that list the jobs that a filter selects, and group them by error."""
+
+from dataclasses import replace
+from http import HTTPStatus
+from typing import Final
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
+from starlette.routing import Route
+
+from echomq._utils.clock import from_unix_ms
+from echomq.client import ErrorGroup
+from echomq.dashboard.listing import read_errors, read_jobs
+from echomq.dashboard.web import get_app, paginate, read_each, render, text_param, url
+from echomq.errors import ValidationError
+from echomq.protocol.ids import JobId
+from echomq.tasks.filters import JobFilter
+from echomq.tasks.serialization.celery_calls import is_celery_id
+
+__all__ = ["routes"]
+
+_GROUPS_PER_PAGE: Final = 50
+
+
+async def _jobs_page(request: Request) -> Response:
+    """List the matches of the search box, or go to the job or workflow whose id it contains."""
+    text = text_param(request.query_params, "q") or ""
+    is_id = text != "" and not {":", "="} & {*text}
+    if is_id and text.startswith("JOB"):
+        return await _redirect_to_id(request, JobId.parse(text))
+    try:
+        wanted = JobFilter(external_id=text) if is_id else JobFilter.parse(text)
+        listing = await read_jobs(request, wanted)
+        if is_id and listing.is_complete and not listing.rows:
+            if is_celery_id(text):
+                message = f"No job has the Celery id {text}. It was not sent, was deleted, or is not in the history."
+                raise HTTPException(HTTPStatus.NOT_FOUND, message)
+            JobFilter.parse(text)  # Explains the syntax.
+    except ValidationError as error:
+        return _reject(request, "jobs.html", text, error)
+    if is_id and listing.rows:  # An unfinished job comes first, and then the most recent.
+        return _redirect(request, "job", job_id=listing.rows[0].job_id, queue=listing.rows[0].queue)
+    return await _render(request, "jobs.html", text, wanted, listing=listing)
+
+
+async def _errors_page(request: Request) -> Response:
+    """List the error groups of the matching jobs, largest first."""
+    text = text_param(request.query_params, "q") or ""
+    try:
+        wanted = JobFilter.parse(text)
+    except ValidationError as error:
+        return _reject(request, "errors.html", text, error)
+    wanted = replace(wanted, states=wanted.states or ["failed"])
+    names = wanted.queues or await request.state.registry.queues(request)
+    found, unreachable = await read_each(names, lambda queue: read_errors(request, replace(wanted, queues=[queue])))
+    groups = sorted((group for summary in found.values() for group in summary.groups), key=lambda group: -group.count)
+    page, next_page = paginate(request.query_params, groups, _GROUPS_PER_PAGE)
+
+    def select(group: ErrorGroup) -> JobFilter:
+        return replace(wanted, queues=[group.queue], states=[group.state], group=group.key)
+
+    return await _render(
+        request,
+        "errors.html",
+        text,
+        wanted,
+        summaries=list(found.values()),
+        unreachable=unreachable,
+        groups=[(group, select(group)) for group in page],
+        grouped=sum(group.count for group in groups),
+        next_page=next_page,
+    )
+
+
+async def _redirect_to_id(request: Request, job_id: JobId) -> Response:
+    inspector = get_app(request).ainspector()
+    if (workflow := await inspector.workflow(job_id)) is not None:
+        return _redirect(request, "workflow", workflow_id=workflow.workflow_id, queue=workflow.queue)
+    if (job := await inspector.job(job_id)) is None:
+        message = f"There is no job {job_id} in any queue. It was deleted, or it completed and is not in the history."
+        raise HTTPException(HTTPStatus.NOT_FOUND, message)
+    return _redirect(request, "job", job_id=job_id, queue=job.record.queue)
+
+
+def _redirect(request: Request, route_name: str, **params: object) -> Response:
+    return RedirectResponse(url(request, route_name, **params), HTTPStatus.SEE_OTHER)
+
+
+async def _render(request: Request, template: str, text: str, wanted: JobFilter, **context: object) -> Response:
+    return render(
+        request,
+        template,
+        now=from_unix_ms(await get_app(request).session_manager.anow_ms()),
+        live="stopped" not in request.query_params,
+        text=text,
+        filter=wanted,
+        with_states=lambda *states: replace(wanted, states=states),
+        problem=None,
+        **context,
+    )
+
+
+def _reject(request: Request, template: str, text: str, error: ValidationError) -> Response:
+    """Show the problem next to the filter, so that it can be corrected."""
+    return render(request, template, status_code=HTTPStatus.BAD_REQUEST, live=False, text=text, problem=str(error))
+
+
+routes = [Route("/jobs", _jobs_page, name="jobs"), Route("/errors", _errors_page, name="errors")]

@@ -1,0 +1,128 @@
+"""Transitions that search for jobs and maintain the tag index. See docs/protocol/search.md."""
+
+from collections.abc import Sequence
+from itertools import chain
+from typing import Final
+
+from echomq._utils.validation import check_number
+from echomq.protocol.call import Call, Reply, Transition
+from echomq.protocol.decoding import (
+    MalformedReplyError,
+    decode_count_reply,
+    decode_fields,
+    decode_int,
+    decode_list,
+    decode_score,
+)
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.search.records import JobEstimate, ScannedBatch, ScannedJob, ScanPosition, ScanSource
+from echomq.protocol.validation import check_limit
+
+__all__ = [
+    "COUNT_RETRYING",
+    "ESTIMATE_JOBS",
+    "SCAN_JOBS",
+    "SWEEP_TAGS",
+    "count_retrying",
+    "estimate_jobs",
+    "scan_jobs",
+    "sweep_tags",
+]
+
+_MAX_RECHECK_MS: Final = 10**12
+
+SCAN_JOBS = Transition(
+    name="scan_jobs",
+    keys=("base",),
+    args=("source", "tag", "group", "limit", "backwards", "after_group", "after_score", "after_id"),
+    more_args=("text", "binary"),
+    idempotent=True,
+)
+
+
+def scan_jobs(
+    keys: QueueKeys,
+    source: ScanSource,
+    *,
+    tag: str = "",
+    lane: str = "",
+    limit: int = 1000,
+    backwards: bool = False,
+    after: ScanPosition | None = None,
+    contains: Sequence[tuple[bytes, bytes]] = (),
+) -> Call[ScannedBatch]:
+    """Examine up to `limit` jobs, and return those that may match. Read-only.
+
+    Args:
+        keys: The queue's keys.
+        source: The jobs to examine.
+        tag: The tag to look up, if that is the source.
+        lane: Only return the jobs of this lane.
+        limit: The maximum number of jobs and lanes to examine.
+        backwards: Use descending order within each set.
+        after: The `after` of the previous batch, or the `position` of one of its jobs.
+        contains: Only return jobs whose payload contains one part of each pair, or may be compressed.
+    """
+    selection = (source.encode(), tag.encode(), lane.encode(errors="replace"))
+    order = (check_limit(limit), b"1" if backwards else b"", *(after or ScanPosition()))
+    return SCAN_JOBS.for_queue(keys, (*selection, *order, *chain.from_iterable(contains)), _decode_scan_jobs)
+
+
+def _decode_scan_jobs(reply: Reply) -> ScannedBatch:
+    match reply:
+        case [int(examined), after, jobs]:
+            position = None if after == [] else _decode_position(after)
+            return ScannedBatch(tuple(decode_list(_decode_job, jobs)), examined, position)
+    raise MalformedReplyError
+
+
+def _decode_job(entry: Reply) -> ScannedJob:
+    match entry:
+        case [after, int(examined), at, row]:
+            position = _decode_position(after)
+            job_id = JobId.from_server(position.job_id)
+            return ScannedJob(job_id, position, examined, decode_score(at), decode_fields(row))
+    raise MalformedReplyError
+
+
+def _decode_position(reply: Reply) -> ScanPosition:
+    match reply:
+        case [bytes(lane), bytes(score), bytes(job_id)]:
+            return ScanPosition(lane, score, job_id)
+    raise MalformedReplyError
+
+
+ESTIMATE_JOBS = Transition(name="estimate_jobs", keys=("base",), args=("group",), idempotent=True)
+
+
+def estimate_jobs(keys: QueueKeys, *, lane: str = "") -> Call[JobEstimate]:
+    """Tell roughly how many jobs a scan has to examine. `lane` restricts the pending ones. Read-only."""
+    return ESTIMATE_JOBS.for_queue(keys, (lane.encode(errors="replace"),), _decode_estimate_jobs)
+
+
+def _decode_estimate_jobs(reply: Reply) -> JobEstimate:
+    if len(sizes := decode_list(decode_int, reply)) != len(JobEstimate._fields):
+        raise MalformedReplyError
+    return JobEstimate(*sizes)
+
+
+COUNT_RETRYING = Transition(name="count_retrying", keys=("base",), args=("start", "count"), idempotent=True)
+
+
+def count_retrying(keys: QueueKeys, *, start: int = 0, count: int = 1000) -> Call[int]:
+    """Count the retries among `count` scheduled jobs from the rank `start` on. Exact for up to 1,000. Read-only."""
+    args = (check_number("start", start), check_number("count", count, minimum=1))
+    return COUNT_RETRYING.for_queue(keys, args, decode_count_reply)
+
+
+SWEEP_TAGS = Transition(name="sweep_tags", keys=("base",), args=("recheck_ms", "limit"), idempotent=True)
+
+
+def sweep_tags(keys: QueueKeys, *, recheck_ms: int, limit: int = 100) -> Call[int]:
+    """Check up to `limit` tagged jobs, unindex those that cannot be found any more, and return how many were checked.
+
+    Jobs that still exist are checked again after `recheck_ms`. Safe to retry.
+    """
+    args = (check_number("recheck_ms", recheck_ms, minimum=1, maximum=_MAX_RECHECK_MS), check_limit(limit))
+    return SWEEP_TAGS.for_queue(keys, args, decode_count_reply)

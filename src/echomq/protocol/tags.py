@@ -1,0 +1,32 @@
+"""The tags of a job, which are the first field of its payload. See docs/protocol/search.md."""
+
+import re
+from collections.abc import Callable
+from operator import methodcaller
+from typing import Final
+
+from echomq.errors import InvalidOptionError
+
+__all__ = ["INVALID_TAG_CHARACTER", "MAX_TAGS", "MAX_TAG_LENGTH", "TAGS_FIELD", "check_tags", "has_tags"]
+
+MAX_TAGS: Final = 8
+MAX_TAG_LENGTH: Final = 128
+TAGS_FIELD: Final = "$tags"
+
+# JSON would escape some of these, and the server reads the tags without decoding the payload.
+INVALID_TAG_CHARACTER: Final = re.compile(r'[\s"\\{}\x00-\x1f\x7f-\x9f\ud800-\udfff]')
+
+
+def check_tags(tags: object) -> tuple[str, ...]:
+    """Return a list of valid tags without duplicates, or raise `InvalidOptionError`."""
+    if not isinstance(tags, list | tuple | set | frozenset) or len(tags) > MAX_TAGS:
+        raise InvalidOptionError("tags", tags, f'a list of at most {MAX_TAGS} tags, such as ["order:12345"]')
+    for tag in tags:
+        if not isinstance(tag, str) or not 1 <= len(tag) <= MAX_TAG_LENGTH or INVALID_TAG_CHARACTER.search(tag):
+            rule = f"1 to {MAX_TAG_LENGTH} characters without spaces, double quotes, braces or backslashes"
+            raise InvalidOptionError("a tag", tag, f"{rule}, such as order:12345")
+    return tuple(dict.fromkeys(tags))
+
+
+has_tags: Final[Callable[[bytes], bool]] = methodcaller("startswith", TAGS_FIELD.encode(), 2)
+"""Returns whether a payload starts with tags, whose key has the same offset in JSON and in msgpack."""
