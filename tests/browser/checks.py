@@ -64,6 +64,8 @@ _RUN_AXE: Final = """async () => {
 _NEXT_PAINT: Final = "new Promise((resolve) => requestAnimationFrame(() => requestAnimationFrame(resolve)))"
 _FIND_OVERFLOW: Final = """() => {
   const {clientWidth, scrollWidth} = document.documentElement;
+  const table = [...document.querySelectorAll(".table-scroll")].find((e) => e.scrollWidth > e.clientWidth);
+  if (table) return [table.scrollWidth, [table.cloneNode().outerHTML]];
   if (scrollWidth <= clientWidth) return null;
   const outside = [...document.querySelectorAll("body *")].filter((e) => e.getBoundingClientRect().right > clientWidth);
   return [scrollWidth, outside.slice(0, 8).map((element) => element.cloneNode().outerHTML.slice(0, 120))];
@@ -125,7 +127,7 @@ def assert_accessible(page: Page) -> None:
 
 
 def assert_fits_phone(page: Page) -> None:
-    """Assert that the page does not scroll sideways at a width of 390 pixels. Elements inside it may."""
+    """Assert that neither the page nor one of its tables scrolls sideways at a width of 390 pixels."""
     with _emulating(page, viewport=PHONE):
         overflow = page.evaluate(_FIND_OVERFLOW)
     assert overflow is None, f"{page.url} is {overflow[0]} pixels wide on a phone:\n" + "\n".join(overflow[1])

@@ -145,6 +145,19 @@ def test_undeclared_schedule_is_flagged(page: Page, server: RealServer, app: Ech
     expect(page.get_by_text("Undeclared", exact=True)).to_be_in_viewport(ratio=1)
 
 
+def test_phone_shows_every_column_with_its_name(page: Page, deployment: Deployment, dashboard: Serve) -> None:
+    page.set_viewport_size(PHONE)
+    page.goto(f"{dashboard(deployment.app)}/schedules")
+    digest = row(page, "daily-digest")
+    labels = digest.locator("td").evaluate_all("(cells) => cells.map((e) => getComputedStyle(e, '::before').content)")
+    assert labels == ['"Status"', '"Queue"', '"Trigger"', '"Next runs"', '"Last run"', '"Runs"', "none"]
+    expect(digest.get_by_role("button", name="Run now")).to_be_in_viewport(ratio=1)
+
+    page.get_by_role("link", name="Tasks").click()
+    page.get_by_role("link", name="Failed attempts").click()
+    expect(page.get_by_role("rowheader").first).to_have_text("shop.charge_card")
+
+
 def test_schedules_are_paginated_and_can_disappear(
     new_page: Callable[..., Page], app: EchoMQ, dashboard: Serve
 ) -> None:

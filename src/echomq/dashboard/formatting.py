@@ -1,13 +1,16 @@
 """Template filters that format numbers, durations and untrusted text."""
 
+import re
 from datetime import datetime
 from typing import Final
+
+from markupsafe import Markup, escape
 
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.redaction import redact
 from echomq._utils.text import ellipsize, format_rough_duration, pluralize
 
-__all__ = ["FILTERS", "clip", "duration", "number", "percent", "relative", "size", "split_error"]
+__all__ = ["FILTERS", "clip", "duration", "label_cells", "number", "percent", "relative", "size", "split_error"]
 
 MISSING: Final = "–"
 _MAX_TRACEBACK_LENGTH: Final = 20_000
@@ -72,7 +75,28 @@ def split_error(error: str) -> tuple[str, str]:
     return clip(summary, 1000), traceback.strip("\n")
 
 
+def label_cells(table: Markup) -> Markup:
+    """Copy a table's column names to the `data-label` of its cells, which a phone shows in place of the header.
+
+    A pattern is enough to find the cells, because the template has escaped every `<` that is not its own.
+    """
+    head, separator, body = str(table).partition("</thead>")
+    columns = re.findall(r"<th\b[^>]*>(.*?)</th>", head, flags=re.DOTALL)
+    labels = ["" if "visually-hidden" in column else Markup(column).striptags() for column in columns]  # noqa: S704
+
+    def label_row(row: str) -> str:
+        start, *cells = re.split(r"(?=<t[dh]\b)", row)
+        if len(cells) != len(labels):  # A cell spans several columns.
+            return row
+        return start + "".join(
+            cell.replace("<td", f'<td data-label="{escape(label)}"') if label else cell
+            for cell, label in zip(cells, labels, strict=True)
+        )
+
+    return Markup(head + separator + "</tr>".join(map(label_row, body.split("</tr>"))))  # noqa: S704
+
+
 FILTERS: Final = {
     function.__name__: function
-    for function in (clip, duration, from_unix_ms, number, percent, pluralize, redact, relative, size)
+    for function in (clip, duration, from_unix_ms, label_cells, number, percent, pluralize, redact, relative, size)
 }

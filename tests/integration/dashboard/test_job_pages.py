@@ -594,6 +594,6 @@ async def test_priorities_are_shown_only_where_a_job_has_one(app: EchoMQ, client
     urgent = await app.ajobs("mail").enqueue(payload(), priority=42)
 
     assert "Priority" not in (await visit(client, "/queues/other")).text
-    assert 'data-label="Priority">42<' in (await visit(client, "/queues/mail")).response.text
+    assert 'data-label="Priority" class="number">42<' in (await visit(client, "/queues/mail")).response.text
     assert "Priority 42" in (await visit(client, f"/jobs/{urgent.job_id}", queue="mail")).text
     assert "1 with a higher priority" in (await visit(client, f"/jobs/{ordinary}", queue="mail")).text
