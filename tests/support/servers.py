@@ -98,6 +98,8 @@ class RealServer:
     def freeze(self) -> None:
         """Suspend the process until `thaw`, leaving its connections open."""
         os.kill(self.pid, signal.SIGSTOP)
+        if not self.is_frozen:
+            os.waitpid(self.pid, os.WUNTRACED)  # `kill` returns before the process has stopped.
         self.is_frozen = True
 
     def thaw(self) -> None:

@@ -40,7 +40,7 @@ def run_python(*arguments: str, **environ: str) -> list[str]:
         timeout=WAIT_TIMEOUT_S,
         check=False,
     )
-    assert (result.returncode, result.stderr) == (0, "")
+    assert (result.returncode, result.stderr) == (0, ""), f"exit code {result.returncode}, stderr:\n{result.stderr}"
     return result.stdout.splitlines()
 
 

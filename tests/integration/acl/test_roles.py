@@ -14,7 +14,7 @@ from echomq.errors import JobFailedError, NoPermissionError
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
 from echomq.protocol.states import CountName
-from echomq.tasks import LaneLimitOptions
+from echomq.tasks import JobLogged, LaneLimitOptions
 from tests.faults.runtime.helpers import start_worker
 from tests.integration.acl.tasks import create_app
 from tests.support.acl import SERVER_NAME
@@ -94,7 +94,9 @@ async def produce(app: EchoMQ) -> str:
     await later.acancel()
     running = await hang.aenqueue()
     async with aclosing(running.aevents()) as events:
-        await anext(events)
+        async for event in events:  # Cancelling a job that is still pending would delete it.
+            if isinstance(event, JobLogged):
+                break
     await running.acancel()
     failed = await fail.aenqueue()
     for job in (running, failed):

@@ -22,7 +22,8 @@ import sys
 from echomq import ConnectionOptions, EchoMQ
 from echomq.errors import ReplyTimeoutError, ResultTimeoutError
 
-app = EchoMQ(sys.argv[1])
+# 100 threads wait for one connection, which takes longer than the default timeout on a busy machine.
+app = EchoMQ(sys.argv[1], connection=ConnectionOptions(connect_timeout=100, reply_timeout=100))
 double = app.task_by_name("double")
 
 def request(number):
