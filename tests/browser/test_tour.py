@@ -37,7 +37,7 @@ def test_arrow_key_leads_through_every_step_to_the_next_chapter(page: Page, tour
         page.keyboard.press("ArrowLeft")
         page.wait_for_url(f"{tour}/{slug}/{steps}")
     else:
-        page.wait_for_url(f"{tour}/")
+        page.wait_for_url(f"{tour}/play")
 
 
 def test_contents_start_the_tour(page: Page, tour: str) -> None:
@@ -89,3 +89,29 @@ def test_own_run_is_escaped_survives_navigation_and_leaves_other_tabs_alone(
 
     other_tab.reload()
     assert other_tab.locator(".tour-panels").inner_text() == original
+
+
+def test_free_play_fences_a_worker_whose_lease_has_expired(page: Page, tour: str) -> None:
+    def press(label: str, outcome: str) -> None:
+        page.get_by_role("button", name=label, exact=True).click()
+        expect(page.get_by_role("heading", level=1)).to_have_text(outcome)
+
+    page.goto(tour)
+    page.get_by_role("link", name="Free play").click()
+    check_page(page, "empty")
+    press("Enqueue", "Enqueued")
+    press("Enqueue again", "Duplicate")
+    press("Wrong kind", "Wrong kind")
+    press("Claim", "Claimed")
+    press("Expire", "Reaped")
+    press("Claim", "Claimed")
+    expect(page.locator("#claims li")).to_contain_text(["token 1", "token 2"])
+    press("Complete", "Stale")
+    expect(page.locator("#reply")).to_contain_text("EMQSTALE")
+    check_page(page)
+
+    expect(page.get_by_role("button", name="Complete")).to_be_focused()
+    page.keyboard.press("Enter")
+    expect(page.locator('[data-set="active"] .removed')).to_be_visible()
+    page.go_back()
+    press("Expire", "Reaped")

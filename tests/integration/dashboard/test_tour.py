@@ -22,6 +22,7 @@ from echomq.dashboard.tour import Tour
 from echomq.dashboard.tour import app as tour_app
 from echomq.dashboard.tour.chapters import CHAPTERS
 from echomq.dashboard.tour.listing import Mark, build_listings
+from echomq.dashboard.tour.play import ACTIONS, PlayState, advance
 from echomq.dashboard.tour.scratch import KEY_TTL_MS, ScratchQueue
 from echomq.dashboard.tour.steps import Step, record
 from echomq.protocol import Claimed
@@ -300,6 +301,69 @@ async def test_chapter_that_failed_runs_again_when_the_server_is_back() -> None:
             async with asyncio.timeout(WAIT_TIMEOUT_S):
                 while (await client.get("/enqueue/1")).status_code != 200:  # The short timeout can expire under load.
                     pass
+
+
+# Free play
+
+
+async def press(client: httpx.AsyncClient, page: httpx.Response, action: str) -> httpx.Response:
+    return await client.post(page.url, data={"csrf_token": client.cookies["echomq_csrf"], "action": action})
+
+
+def outcome_of(page: httpx.Response) -> tuple[str, str]:
+    """Return the heading and the name of the decoded verdict."""
+    return re.findall(r"<h1>(.+?)</h1>", page.text)[0], re.findall(r'verdict \w+"><strong>(\w+)', page.text)[0]
+
+
+@pytest.mark.parametrize(
+    ("actions", "titles"),
+    [
+        ("complete expire claim wrong_kind enqueue_again", "Gone, Nothing to reap, Empty, Wrong kind, Enqueued"),
+        (
+            "enqueue complete enqueue_again claim complete enqueue_again",
+            "Enqueued, Stale, Duplicate, Claimed, Completed, Enqueued",
+        ),
+        ("enqueue claim expire claim complete complete", "Enqueued, Claimed, Reaped, Claimed, Stale, Completed"),
+        ("enqueue claim expire complete claim", "Enqueued, Claimed, Reaped, Completed, Empty"),
+    ],
+    ids=["empty queue", "duplicates", "fenced", "late completion"],
+)
+async def test_free_play_reports_the_verdict_and_leaves_no_keys(
+    client: httpx.AsyncClient, server: RealServer, actions: str, titles: str
+) -> None:
+    verdicts = {"Nothing to reap": "Reaped", "Wrong kind": "IdNamespaceError"}
+    page = await client.get("/play")
+    for action, title in zip(actions.split(), titles.split(", "), strict=True):
+        page = await press(client, page, action)
+        assert outcome_of(page) == (title, verdicts.get(title, title))
+        assert queue_keys(server) == []
+
+
+@pytest.mark.slow
+async def test_free_play_restores_exactly_the_keys_that_it_shows(server: RealServer) -> None:
+    """The worker role is enough, and each transition finds what the previous one left."""
+    call(server, "ACL", "SETUSER", "reader", *role_rules(Role.WORKER))
+    options, state = ConnectionOptions(url=server.tcp_url.replace("//", "//reader:secret@")), PlayState()
+    for name in ("enqueue", "enqueue", "enqueue", "claim", "claim", "complete", "expire", "claim"):
+        state = await advance(state, ACTIONS[name], options, None)
+        assert (await advance(state, ACTIONS["wrong_kind"], options, None)).snapshot == state.snapshot
+    assert [job.token for job in state.claims] == [1, 2]
+
+
+async def test_earlier_page_of_free_play_can_be_continued_concurrently(client: httpx.AsyncClient) -> None:
+    enqueued = await press(client, await client.get("/play"), "enqueue")
+    pages = await asyncio.gather(*(press(client, enqueued, "claim") for _ in range(3)))
+    assert [outcome_of(page)[1] for page in pages] == ["Claimed"] * 3
+
+
+async def test_free_play_is_bounded(client: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tour_app, "MAX_RERUNS", 1)
+    monkeypatch.setattr(tour_app, "MAX_ACTIONS", 2)
+    first = await press(client, await client.get("/play"), "enqueue")
+    assert (await press(client, first, "obliterate")).status_code == 400
+    second = await press(client, first, "claim")
+    assert outcome_of(await press(client, second, "complete")) == outcome_of(second)
+    assert "no longer available" in (await press(client, first, "claim")).text
 
 
 # The command

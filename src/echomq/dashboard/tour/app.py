@@ -1,9 +1,10 @@
 """The tour's ASGI application."""
 
 import asyncio
+import secrets
 from collections.abc import Mapping
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -16,13 +17,16 @@ from echomq.dashboard.security import SecurityMiddleware
 from echomq.dashboard.tour import figures
 from echomq.dashboard.tour.chapters import CHAPTERS
 from echomq.dashboard.tour.listing import build_listings, highlight_lines
-from echomq.dashboard.tour.steps import Chapter, Recording, record
-from echomq.dashboard.web import create_site, int_param, render, url
+from echomq.dashboard.tour.play import ACTIONS, MAX_ACTIONS, PlayState, advance
+from echomq.dashboard.tour.steps import Chapter, Recording, Step, record
+from echomq.dashboard.web import choice_param, create_site, int_param, render, url
 
 __all__ = ["MAX_RERUNS", "Tour"]
 
+T = TypeVar("T")
+
 MAX_RERUNS: Final = 50
-"""How many of the reader's own runs keep their address."""
+"""How many of the reader's own runs keep their address, and how many pages of free play."""
 
 
 class Tour:
@@ -42,8 +46,11 @@ class Tour:
         self._first_runs: dict[str, Recording] = {}
         self._reruns: dict[str, Recording] = {}
         self._locks = {chapter.slug: asyncio.Lock() for chapter in CHAPTERS}
+        self._plays: dict[str, PlayState] = {}
+        self._play_lock = asyncio.Lock()
         routes = [
             Route("/", self._show_contents, name="contents"),
+            Route("/play", self._play, methods=["GET", "POST"], name="play"),
             Route("/{chapter}/{step:int}", self._show_step, name="step"),
             Route("/{chapter}/last", self._go_to_last_step, name="last_step"),
             Route("/{chapter}/runs", self._run_again, methods=["POST"], name="runs"),
@@ -55,7 +62,7 @@ class Tour:
         await self._site(scope, receive, send)
 
     async def _show_contents(self, request: Request) -> Response:
-        return render(request, "tour/contents.html", chapters=CHAPTERS, server=self._server)
+        return self._render(request, "tour/contents.html", None, queue_keys=None)
 
     async def _show_step(self, request: Request) -> Response:
         chapter, number = _find_chapter(request), request.path_params["step"]
@@ -68,21 +75,44 @@ class Tour:
         if not 1 <= number <= len(recording.steps):
             raise HTTPException(HTTPStatus.NOT_FOUND, f"This chapter has steps 1 to {len(recording.steps)}.")
         step = recording.steps[number - 1]
-        transition = step.exchange.transition
-        return render(
+        return self._render(
             request,
             "tour/step.html",
-            chapters=CHAPTERS,
-            server=self._server,
+            step,
+            queue_keys=recording.keys,
             chapter=chapter,
             recording=recording,
             run=run,
             number=number,
-            step=step,
-            listings=[] if transition is None else build_listings(transition, step.marks),
             history=[exchange for past in recording.steps[:number] for exchange in (*past.lead_up, past.exchange)],
+        )
+
+    async def _play(self, request: Request) -> Response:
+        """Show a state of free play, or apply the submitted action to it and redirect to the new state."""
+        run = request.query_params.get("run")
+        if (state := PlayState() if run is None else self._plays.get(run)) is None:
+            return RedirectResponse(url(request, "play", expired=1), HTTPStatus.SEE_OTHER)
+        is_full = len(state.log) >= MAX_ACTIONS
+        if request.method != "POST" or is_full:
+            context = {"state": state, "run": run, "actions": ACTIONS, "is_full": is_full, "queue_keys": state.keys}
+            return self._render(request, "tour/play.html", state.step, **context)
+        async with request.form(max_files=0) as form, self._play_lock:
+            state = await advance(state, ACTIONS[choice_param(form, "action", ACTIONS)], self._options, self._namespace)
+        _remember(self._plays, run := secrets.token_hex(4), state)
+        return RedirectResponse(url(request, "play", run=run), HTTPStatus.SEE_OTHER)
+
+    def _render(self, request: Request, template: str, step: Step | None, **context: Any) -> Response:
+        transition = step.exchange.transition if step else None
+        return render(
+            request,
+            template,
+            chapters=CHAPTERS,
+            server=self._server,
+            step=step,
+            listings=build_listings(transition, step.marks) if step and transition else [],
             figures=figures,
             highlight_lines=highlight_lines,
+            **context,
         )
 
     async def _go_to_last_step(self, request: Request) -> Response:
@@ -94,9 +124,7 @@ class Tour:
         async with request.form(max_files=0) as form:
             number = int_param(form, "step", minimum=1, maximum=100, default=1)
             recording = await self._record(chapter, form)
-        self._reruns[recording.keys.queue] = recording
-        if len(self._reruns) > MAX_RERUNS:
-            del self._reruns[next(iter(self._reruns))]
+        _remember(self._reruns, recording.keys.queue, recording)
         return _redirect(request, recording, number, run=recording.keys.queue)
 
     async def _first_run(self, chapter: Chapter) -> Recording:
@@ -107,6 +135,12 @@ class Tour:
 
     async def _record(self, chapter: Chapter, inputs: Mapping[str, Any]) -> Recording:
         return await record(chapter, self._options, namespace=self._namespace, inputs=inputs)
+
+
+def _remember(runs: dict[str, T], name: str, run: T) -> None:
+    runs[name] = run
+    if len(runs) > MAX_RERUNS:
+        del runs[next(iter(runs))]
 
 
 def _find_chapter(request: Request) -> Chapter:

@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from echomq._utils.text import pluralize
+from echomq.dashboard.tour import marks
 from echomq.dashboard.tour.listing import Mark
 from echomq.dashboard.tour.scratch import Exchange, ScratchQueue
 from echomq.dashboard.tour.steps import Chapter, NumberInput, Step, TextInput
@@ -25,29 +26,6 @@ _PAYLOAD: Final = b"welcome email"
 _OTHER_PAYLOAD: Final = b"resize avatar"
 _PENDING_AND_ACTIVE: Final = ("pending", "active")
 _ALL_SETS: Final = ("pending", "active", "schedule", "dead")
-
-_KIND_GATE: Final = Mark(
-    "lib/create_job.lua", "string.sub(id, 1, 3)", "Any other kind of id is rejected here.", last="end"
-)
-_DUPLICATE_CHECK: Final = Mark(
-    "lib/create_job.lua", "'HEXISTS', job_key, 'attempts'", "A row with `attempts` is a job. Reply 0.", last="end"
-)
-_CHECK_RESULT: Final = Mark(
-    "enqueue.lua", "local reply, fields", "If a check produced a reply, return it before any write.", last="end"
-)
-_ADD_TO_PENDING: Final = Mark("enqueue.lua", "'ZADD', pending_key", "The default score is 0: id order.")
-_CREATE_ROW: Final = Mark("enqueue.lua", "create_job(job_key, fields", "Write the row.")
-_READ_OLDEST: Final = Mark("claim.lua", "'ZRANGE', pending_key", "Read the smallest id, which is the oldest job.")
-_NEXT_TOKEN: Final = Mark("claim.lua", "attempt_count + 1", "The reply: id, payload and the next attempt number.")
-_DEADLINE: Final = Mark("claim.lua", "now_ms() + lease", "The deadline comes from the server's clock.")
-_WRITE_LEASE: Final = Mark(
-    "lib/lease_jobs.lua", "'state', 'active')", "Store the token, and score the id with its deadline.", last="'ZADD'"
-)
-_LEAVE_PENDING: Final = Mark("claim.lua", "'ZREM', pending_key", "Remove the ids that were read from `pending`.")
-_READ_ROW: Final = Mark("claim.lua", "'HMGET', job_key", "For a ghost, every field comes back empty.")
-_CONSUME_ID: Final = Mark("claim.lua", "consumed[#consumed + 1]", "The id will be removed whether or not it has a row.")
-_FENCE: Final = Mark("complete.lua", "attempts ~= token", "The fence: one comparison, before any write.", last="end")
-_ATTEMPTS_LEFT: Final = Mark("retry.lua", "= attempts_exhausted(", "Compare the attempts so far with the limit.")
 
 
 async def _enqueue(queue: ScratchQueue, *, payload: str) -> AsyncIterator[Step]:
@@ -75,7 +53,7 @@ async def _enqueue(queue: ScratchQueue, *, payload: str) -> AsyncIterator[Step]:
         The script accepts only ids that start with `JOB`. This one does, so it continues. Nothing has been written
         yet.""",
         exchange,
-        [_KIND_GATE, _CHECK_RESULT],
+        [marks.KIND_GATE, marks.CHECK_RESULT],
     )
     yield Step(
         "Move 2: the duplicate check",
@@ -85,7 +63,7 @@ async def _enqueue(queue: ScratchQueue, *, payload: str) -> AsyncIterator[Step]:
         Both checks come before the first write. A script that fails is not rolled back, so it has to be sure before
         it starts.""",
         exchange,
-        [Mark("lib/create_job.lua", "'HLEN', job_key", "No fields means no row."), _DUPLICATE_CHECK],
+        [Mark("lib/create_job.lua", "'HLEN', job_key", "No fields means no row."), marks.DUPLICATE_CHECK],
         focus=[row],
     )
     yield Step(
@@ -96,21 +74,22 @@ async def _enqueue(queue: ScratchQueue, *, payload: str) -> AsyncIterator[Step]:
         Keep an eye on `attempts`. It has a second purpose, which the chapter on leases explains.""",
         exchange,
         [
-            _CREATE_ROW,
+            marks.CREATE_ROW,
             Mark("lib/create_job.lua", "'HSET', job_key", "The three fields, and any options."),
         ],
         focus=[row],
     )
     yield Step(
         "Move 4: the pending entry",
-        """The id goes into the sorted set `pending`, where workers find it. Every score is 0, so the set sorts by id.
-        Ids start with their timestamp, which makes that order oldest first.
+        """The id goes into the sorted set `pending`, where workers find it. The score is 0 only at the default
+        priority. In general it is the negated priority, so a job with priority 5 has the score -5 and comes first.
+        Equal scores sort by id, and ids start with their timestamp, which makes that order oldest first.
 
         The protocol lists this move last, but the script makes it just before the row: if `pending` cannot be written,
         no row is left behind. From outside, the two happen at the same instant.""",
         exchange,
         [
-            _ADD_TO_PENDING,
+            marks.ADD_TO_PENDING,
             Mark("enqueue.lua", "if wake_length == 0", "Idle workers block on `wake`. This wakes one.", last="end"),
         ],
         focus=["pending"],
@@ -124,7 +103,7 @@ async def _verdicts(queue: ScratchQueue, *, kind: str) -> AsyncIterator[Step]:
         """An enqueue has three verdicts, and this chapter produces each of them. The first is the usual one. The id
         passes both checks, the script writes the job and replies `1`, and the handle turns that into `Enqueued`.""",
         await queue.run(enqueue, job_id, _PAYLOAD),
-        [_ADD_TO_PENDING, _CREATE_ROW, Mark("enqueue.lua", "return 1", "The reply.")],
+        [marks.ADD_TO_PENDING, marks.CREATE_ROW, Mark("enqueue.lua", "return 1", "The reply.")],
     )
     yield Step(
         "Duplicate",
@@ -134,14 +113,14 @@ async def _verdicts(queue: ScratchQueue, *, kind: str) -> AsyncIterator[Step]:
         `Duplicate` is a success. A producer that lost its connection cannot know whether its job arrived, so it sends
         the same id again. That is safe for as long as the job exists.""",
         await queue.run(enqueue, job_id, _OTHER_PAYLOAD),
-        [_DUPLICATE_CHECK, _CHECK_RESULT],
+        [marks.DUPLICATE_CHECK, marks.CHECK_RESULT],
         focus=[f"job:{job_id}"],
     )
     other_id = JobId.from_server((kind + queue.mint()[3:]).encode())
     exchange = await queue.run(enqueue, other_id, _OTHER_PAYLOAD)
     if isinstance(exchange.verdict, Enqueued):
         text = "You chose `JOB`, the one kind that the gate accepts. Run the chapter with other letters to see it fail."
-        yield Step("The right kind after all", text, exchange, [_KIND_GATE])
+        yield Step("The right kind after all", text, exchange, [marks.KIND_GATE])
         return
     yield Step(
         "Wrong kind",
@@ -151,7 +130,7 @@ async def _verdicts(queue: ScratchQueue, *, kind: str) -> AsyncIterator[Step]:
         The server stops it at the kind gate with the error `EMQKIND`. This one is a bug in the caller, so the handle
         raises an exception. Again, no key changes.""",
         exchange,
-        [_KIND_GATE, _CHECK_RESULT],
+        [marks.KIND_GATE, marks.CHECK_RESULT],
         focus=["pending"],
     )
 
@@ -163,7 +142,7 @@ async def _claim(queue: ScratchQueue, *, lease_ms: int) -> AsyncIterator[Step]:
         """Two sorted sets say what a queue is doing. `pending` holds the jobs that are ready to run, and `active` holds
         those that a worker has. After two enqueues, both jobs are pending, oldest first.""",
         await queue.run(enqueue, queue.mint(), _OTHER_PAYLOAD),
-        [_ADD_TO_PENDING],
+        [marks.ADD_TO_PENDING],
         sets=_PENDING_AND_ACTIVE,
     )
     exchange = await queue.run(claim, lease_ms=lease_ms)
@@ -175,9 +154,13 @@ async def _claim(queue: ScratchQueue, *, lease_ms: int) -> AsyncIterator[Step]:
 
         The score in `active` is no longer 0. It is `{_score(exchange, "active", job.job_id)}`: the server's time plus
         {lease_ms:,} ms. That deadline is the *lease*. The job belongs to this worker until then, and a live worker
-        keeps extending it.""",
+        keeps extending it.
+
+        The base protocol takes the id with `ZPOPMIN` and looks at its row afterwards. Scripts are not rolled back, so
+        a corrupt row would stop that script with the id in neither set, and the job would be lost. Ours reads with
+        `ZRANGE`, checks, and only then removes with `ZREM`. For a healthy job, the result is the same.""",
         exchange,
-        [_READ_OLDEST, _NEXT_TOKEN, _LEAVE_PENDING, _DEADLINE, _WRITE_LEASE],
+        marks.CLAIM,
         sets=_PENDING_AND_ACTIVE,
     )
     yield Step(
@@ -232,7 +215,7 @@ async def _paused(queue: ScratchQueue) -> AsyncIterator[Step]:
         await queue.run(take, lease_ms=_LEASE_MS, size=1),
         [
             Mark("take.lua", "'HMGET', meta_key, 'paused'", "The field is gone, so the script continues."),
-            _WRITE_LEASE,
+            marks.WRITE_LEASE,
         ],
         sets=_PENDING_AND_ACTIVE,
     )
@@ -258,9 +241,9 @@ async def _ghosts(queue: ScratchQueue) -> AsyncIterator[Step]:
         so the verdict is `Empty`.""",
         await queue.run(claim, lease_ms=_LEASE_MS),
         [
-            _READ_ROW,
-            _CONSUME_ID,
-            Mark("claim.lua", "if not served then", "No job was found: reply with an empty array.", last="end"),
+            marks.READ_ROW,
+            marks.CONSUME_ID,
+            marks.NOTHING_TO_CLAIM,
         ],
         sets=_PENDING_AND_ACTIVE,
     )
@@ -275,7 +258,7 @@ async def _ghosts(queue: ScratchQueue) -> AsyncIterator[Step]:
 
         The search stops after 1,000 ids. The server runs one script at a time, so every loop has a limit.""",
         await queue.run(claim, lease_ms=_LEASE_MS),
-        [Mark("claim.lua", "while from < 1000", "Continue until a job is found."), _READ_ROW, _CONSUME_ID],
+        [Mark("claim.lua", "while from < 1000", "Continue until a job is found."), marks.READ_ROW, marks.CONSUME_ID],
         sets=_PENDING_AND_ACTIVE,
     )
 
@@ -292,7 +275,7 @@ async def _leases(queue: ScratchQueue, *, lease_ms: int) -> AsyncIterator[Step]:
 
         Then A stalls. Perhaps its machine is suspended, or its network is down.""",
         exchange,
-        [_NEXT_TOKEN, _DEADLINE, _WRITE_LEASE],
+        [marks.NEXT_TOKEN, marks.DEADLINE, marks.WRITE_LEASE],
         sets=_PENDING_AND_ACTIVE,
     )
     deadline_ms = _score(exchange, "active", first.job_id)
@@ -313,11 +296,7 @@ async def _leases(queue: ScratchQueue, *, lease_ms: int) -> AsyncIterator[Step]:
 
         The job returns to `pending`. Its `attempts` field does not change.""",
         await queue.run(reap),
-        [
-            Mark("lib/reap_expired.lua", "'ZRANGE', active_key", "Every deadline up to now."),
-            Mark("lib/reap_expired.lua", "'ZREM', active_key", "End those leases."),
-            Mark("lib/make_ready.lua", "'ZADD', base .. 'pending'", "Make the job ready again.", last="'HSET'"),
-        ],
+        marks.REAP,
         sets=_PENDING_AND_ACTIVE,
     )
     exchange = await queue.run(claim, lease_ms=_LEASE_MS)
@@ -327,7 +306,7 @@ async def _leases(queue: ScratchQueue, *, lease_ms: int) -> AsyncIterator[Step]:
         f"""This is an ordinary claim. It raises `attempts` to {second.token}, and that is B's token. Two workers now
         believe that they hold the job: A with token {first.token}, and B with token {second.token}.""",
         exchange,
-        [_NEXT_TOKEN, _DEADLINE, _WRITE_LEASE],
+        [marks.NEXT_TOKEN, marks.DEADLINE, marks.WRITE_LEASE],
         sets=_PENDING_AND_ACTIVE,
     )
     yield Step(
@@ -339,7 +318,7 @@ async def _leases(queue: ScratchQueue, *, lease_ms: int) -> AsyncIterator[Step]:
         Fencing protects the queue, not the outside world. Both workers may have sent the email, which is why tasks
         should be idempotent.""",
         await queue.run(complete, first.job_id, first.token),
-        [_FENCE, Mark("lib/stale_error.lua", "redis.error_reply", "The handle decodes this as `Stale`.")],
+        [marks.FENCE, Mark("lib/stale_error.lua", "redis.error_reply", "The handle decodes this as `Stale`.")],
         focus=[row],
         sets=_PENDING_AND_ACTIVE,
     )
@@ -347,7 +326,7 @@ async def _leases(queue: ScratchQueue, *, lease_ms: int) -> AsyncIterator[Step]:
         "Worker B completes it",
         f"""The same call with token {second.token} passes the fence. The job was claimed twice and completed once.""",
         await queue.run(complete, second.job_id, second.token),
-        [_FENCE, Mark("complete.lua", "if not end_lease(", "End the lease and delete the job.", last="'DEL'")],
+        [marks.FENCE, marks.DELETE_JOB],
         sets=_PENDING_AND_ACTIVE,
     )
 
@@ -371,7 +350,7 @@ async def _retries(queue: ScratchQueue, *, max_attempts: int) -> AsyncIterator[S
             `{due_ms}` is the time when it is due.""",
             exchange,
             [
-                _ATTEMPTS_LEFT,
+                marks.ATTEMPTS_LEFT,
                 Mark(
                     "retry.lua", "'state', 'scheduled'", "Keep the error, and schedule the job.", "return 'scheduled'"
                 ),
@@ -398,13 +377,16 @@ async def _retries(queue: ScratchQueue, *, max_attempts: int) -> AsyncIterator[S
         The row stays, with its payload and last error. You can inspect it, fix the cause and run it again with
         `echomq job retry`.""",
         exchange,
-        [_ATTEMPTS_LEFT, Mark("retry.lua", "'state', 'dead'", "Dead-letter the job and count it.", "return 'dead'")],
+        [
+            marks.ATTEMPTS_LEFT,
+            Mark("retry.lua", "'state', 'dead'", "Dead-letter the job and count it.", "return 'dead'"),
+        ],
         sets=_ALL_SETS,
     )
 
 
 async def _native(queue: ScratchQueue) -> AsyncIterator[Step]:
-    job_id, marks = queue.mint(), [_READ_OLDEST, _NEXT_TOKEN, _DEADLINE, _WRITE_LEASE]
+    job_id = queue.mint()
     await queue.run(enqueue, job_id, _PAYLOAD)
     script = await queue.run(claim, lease_ms=_LEASE_MS)
     yield Step(
@@ -412,9 +394,11 @@ async def _native(queue: ScratchQueue) -> AsyncIterator[Step]:
         """The protocol defines what a transition does to the keys, not the code that does it. The tour has used Lua so
         far, which works on every server. `EVALSHA` names the script by its SHA-1 and says how many keys follow.
 
-        Here is a claim once more, for comparison.""",
+        Here is a claim once more, for comparison. Like this script, the native claim checks before it pops: it reads
+        the first id, makes sure that its row exists and is a hash, and only then removes the id from `pending`. A
+        claim that fails has changed nothing.""",
         script,
-        marks,
+        marks.CLAIM,
         sets=_PENDING_AND_ACTIVE,
     )
     await queue.clear()
@@ -428,7 +412,7 @@ async def _native(queue: ScratchQueue) -> AsyncIterator[Step]:
         The reply is the same, and the deadline differs only because this claim ran a moment later. The module also
         notes the time in `claimed_at`, a field that no transition depends on. It uses ordinary keys, so it can be
         loaded or removed at any time."""
-        yield Step("Claim with EMQ.CLAIM", text, exchange, marks, compare_with=script)
+        yield Step("Claim with EMQ.CLAIM", text, exchange, marks.CLAIM, compare_with=script)
     else:
         text = """This step calls the same handle and lets the connector use `EMQ.CLAIM`, a command of echomq's native
         module. But this connection cannot use the module, so there is no native reply to show. Most managed servers
@@ -436,7 +420,7 @@ async def _native(queue: ScratchQueue) -> AsyncIterator[Step]:
 
         The connector sent the script instead, as it does for your application. To see the comparison, run
         `echomq tour` without a server URL. The embedded server loads the module if your installation includes it."""
-        yield Step("EMQ.CLAIM is not available", text, exchange, marks, sets=_PENDING_AND_ACTIVE)
+        yield Step("EMQ.CLAIM is not available", text, exchange, marks.CLAIM, sets=_PENDING_AND_ACTIVE)
 
 
 async def _lanes(queue: ScratchQueue, **backlogs: int) -> AsyncIterator[Step]:
@@ -493,13 +477,13 @@ def _turn(number: int, exchange: Exchange[object], lanes: list[str]) -> Step:
         text += f"With {pluralize(len(left.entries), 'job')} left, it goes to the tail and waits for the other lanes."
     else:
         text += "No other lane has work, so it is next again. Fairness never leaves a worker idle."
-    marks = [
+    lines = [
         Mark("gclaim.lua", "= claim_turn(", "One turn, of one job.", last="end"),
         Mark("lib/claim_turn.lua", "= serve_oldest(", "Serve the lane at the head."),
         Mark("lib/claim_turn.lua", "lane.on_ring = is_serviceable", "It stays only if it has more work.", "tail["),
         Mark("lib/rotate_ring.lua", "'LPOP', ring_key", "Off the head, and onto the tail if it stays.", "'RPUSH'"),
     ]
-    return Step(f"Turn {number}: {lane}", text, exchange, marks, focus=["ring"], lanes=lanes)
+    return Step(f"Turn {number}: {lane}", text, exchange, lines, focus=["ring"], lanes=lanes)
 
 
 def _claimed(exchange: Exchange[object]) -> Claimed:

@@ -134,8 +134,8 @@ class ScratchQueue:
         exchanges: Every command so far, in order.
     """
 
-    def __init__(self, options: ConnectionOptions, namespace: str | None) -> None:
-        self.keys = QueueKeys(f"tour-{secrets.token_hex(4)}", namespace)
+    def __init__(self, options: ConnectionOptions, keys: QueueKeys) -> None:
+        self.keys = keys
         self.exchanges: list[Exchange[object]] = []
         self._sent: list[bytes] = []
         self._lua, self._native = (
@@ -172,6 +172,13 @@ class ScratchQueue:
         while (remaining_ms := time_ms - _to_ms(reply := await self._command("TIME"))) >= 0:  # noqa: ASYNC110
             await asyncio.sleep((remaining_ms + 1) / 1000)
         return await self._record(None, None, "TIME", (), reply, None)
+
+    async def restore(self, snapshot: Snapshot) -> None:
+        """Give the queue the keys of a snapshot."""
+        self._known_keys |= {name: (state.type, state.purpose) for name, state in snapshot.items()}
+        await self.clear()  # An action that lost its connection may have left some.
+        await asyncio.gather(*(self._write(name, state) for name, state in snapshot.items()))
+        self._snapshot = snapshot
 
     async def clear(self) -> None:
         """Delete all of the queue's keys."""
@@ -234,14 +241,25 @@ class ScratchQueue:
         entries = zip(values, cycle([""])) if key_type == "list" else zip(values[::2], values[1::2], strict=True)
         return KeyState(key_type, purpose, tuple(entries))
 
+    async def _write(self, name: str, state: KeyState) -> None:
+        """Create a key, and set it to expire."""
+        command, columns = {"hash": ("HSET", (0, 1)), "sorted set": ("ZADD", (1, 0)), "list": ("RPUSH", (0,))}[
+            state.type
+        ]
+        key = self.keys.base + name.encode()
+        await self._command(command, key, *(entry[column] for entry in state.entries for column in columns))
+        await self._command("PEXPIRE", key, KEY_TTL_MS)
+
     async def _command(self, *parts: bytes | str | int) -> Any:
         return await self._lua.command(*parts, key=self.keys.base)
 
 
 @asynccontextmanager
-async def open_scratch_queue(options: ConnectionOptions, namespace: str | None = None) -> AsyncIterator[ScratchQueue]:
-    """Create a scratch queue, and delete its keys on exit."""
-    queue = ScratchQueue(options, namespace)
+async def open_scratch_queue(
+    options: ConnectionOptions, namespace: str | None = None, *, keys: QueueKeys | None = None
+) -> AsyncIterator[ScratchQueue]:
+    """Create a scratch queue, and delete its keys on exit. Pass the `keys` of an earlier one to reuse its name."""
+    queue = ScratchQueue(options, keys or QueueKeys(f"tour-{secrets.token_hex(4)}", namespace))
     try:
         yield queue
     finally:
