@@ -66,6 +66,35 @@ def test_overview_counts_jobs_and_follows_changes(page: Page, deployment: Deploy
     assert len(plotted(page, "throughput")[0]) == 15
 
 
+def test_axes_have_round_ticks_and_start_with_the_data(page: Page, app: EchoMQ, dashboard: Serve) -> None:
+    def ticks(chart: str, *series: list[float | None]) -> dict[str, list[str]]:
+        """Plot an hour that ends at 12:07 with these values, and return the labels of each axis."""
+        script = """(element, series) => {
+          const spec = JSON.parse(element.dataset.chart);
+          spec.times = spec.times.map((_, index) => Date.UTC(2030, 0, 1, 11, 8 + index));
+          series.forEach((values, i) => (spec.series[i].values = Array(60 - values.length).fill(null).concat(values)));
+          element.dataset.chart = JSON.stringify(spec);
+          document.dispatchEvent(new Event("echomq:theme"));
+          const axes = Object.values(Chart.getChart(element.querySelector("canvas")).scales);
+          return Object.fromEntries(axes.map((axis) => [axis.id, axis.ticks.map((tick) => tick.label)]));
+        }"""
+        labels: dict[str, list[str]] = page.locator(f"#{chart}").evaluate(script, series)
+        return labels
+
+    app.jobs("mail").enqueue(b"payload")
+    wait_until(app.inspector().queues)
+    page.goto(dashboard(app))
+    assert ticks("throughput", [1130] * 60, [170] * 60) == {
+        "x": ["11:15", "11:30", "11:45", "12:00"],
+        "y0": ["0", "500", "1K", "1.5K"],
+    }
+    assert ticks("latency", [20, 1000, None], [0.3, 1.7, 0.2]) == {
+        "x": ["12:00", "12:05"],
+        "y0": ["0", "5m", "10m", "15m", "20m"],
+        "y1": ["0", "500ms", "1s", "1.5s", "2s"],
+    }
+
+
 def test_tasks_can_be_sorted_and_selected(page: Page, deployment: Deployment, dashboard: Serve) -> None:
     page.goto(f"{dashboard(deployment.app)}/tasks")
     expect(row(page, "shop.charge_card")).to_contain_text("6 (100%)")

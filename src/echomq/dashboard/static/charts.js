@@ -7,6 +7,10 @@
 // A rate chart receives one reading of each counter per refresh, and plots their increase per second.
 (() => {
   const RATE_POINTS = 60;
+  const MIN_MINUTES = 10;
+  const INTERVALS = 4; // Between the ticks of an axis, at most.
+  const CLOCK_STEPS = [5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200]; // Seconds
+  const TIME_UNITS = [["d", 86400], ["h", 3600], ["m", 60], ["s", 1]];
   const charts = new Map(); // element -> {chart, readings}
 
   // Canvas cannot resolve CSS variables or light-dark().
@@ -18,11 +22,71 @@
     return resolved;
   }
 
-  function formatValue(value, unit) {
+  // The ticks of an axis pass their step, so that they share a unit.
+  function formatValue(value, unit, step = value / 2) {
     const round = (number) => number.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 });
     if (unit !== "seconds" || value === 0) return round(value);
     if (value < 1) return `${round(value * 1000)}ms`;
-    return value <= 600 ? `${round(value)}s` : value < 7200 ? `${round(value / 60)}m` : `${round(value / 3600)}h`;
+    const [name, length] = TIME_UNITS.find(([, length]) => length <= Math.max(step, 1));
+    return round(value / length) + name;
+  }
+
+  function formatTime(time, hasSeconds) {
+    return new Date(time).toLocaleTimeString([], { hour: "2-digit", minute: "2-digit", second: hasSeconds ? "2-digit" : undefined, hourCycle: "h23" });
+  }
+
+  // The smallest round number, or round duration, that is at least `minimum`.
+  function roundStep(minimum, unit) {
+    if (unit === "seconds" && minimum > 5) return CLOCK_STEPS.find((step) => step >= minimum) ?? 86400 * Math.ceil(minimum / 86400);
+    const magnitude = 10 ** Math.floor(Math.log10(minimum));
+    return [1, 2, 5, 10].map((factor) => factor * magnitude).find((step) => step >= minimum);
+  }
+
+  function ticksBetween(first, last, step) {
+    return Array.from({ length: Math.floor((last - first) / step + 1e-9) + 1 }, (_, index) => ({ value: first + index * step }));
+  }
+
+  // Leaves out the minutes before the first job, so that a new deployment is not squeezed into the right edge.
+  function timeRange({ kind, times, series }) {
+    const last = times.at(-1) ?? Date.now();
+    if (kind === "rate") return { min: Math.min(times[0] ?? last, last - 20_000), max: last };
+    const first = times.find((_, index) => series.some(({ values }) => values[index])) ?? times[0];
+    return { min: Math.min(first, times.at(-MIN_MINUTES) ?? first) - 30_000, max: last + 30_000 };
+  }
+
+  function timeAxis(spec, ticks) {
+    const { min, max } = timeRange(spec);
+    const step = 1000 * roundStep((max - min - (spec.kind === "rate" ? 0 : 60_000)) / 1000 / INTERVALS, "seconds");
+    const zone = new Date(max).getTimezoneOffset() * 60_000;
+    return {
+      type: "linear",
+      min,
+      max,
+      offset: false,
+      stacked: spec.kind === "bars",
+      grid: { display: false, offset: false },
+      border: { color: color("border") },
+      afterBuildTicks: (axis) => (axis.ticks = ticksBetween(Math.ceil((min - zone) / step) * step + zone, max, step)),
+      ticks: { ...ticks, maxRotation: 0, callback: (time) => formatTime(time, step < 60_000) },
+    };
+  }
+
+  function valueAxis({ kind, unit }, ticks, position) {
+    return {
+      position,
+      stacked: kind === "bars",
+      bounds: "data",
+      min: 0,
+      suggestedMax: { bars: INTERVALS, lines: INTERVALS / 1000, rate: 1 }[kind],
+      grid: { color: color("border"), display: position === "left" },
+      border: { display: false },
+      afterBuildTicks(axis) {
+        const step = roundStep(axis.max / INTERVALS, unit);
+        axis.max = step * (kind === "lines" ? INTERVALS : Math.ceil(axis.max / step)); // Two axes share their grid lines.
+        axis.ticks = ticksBetween(0, axis.max, step);
+      },
+      ticks: { ...ticks, autoSkip: false, callback: (value, _, all) => formatValue(value, unit, all[1].value) },
+    };
   }
 
   function toRates(spec, readings) {
@@ -40,32 +104,24 @@
     };
   }
 
-  function options({ kind, unit, series }) {
-    const ticks = { color: color("muted"), font: { size: 11 } };
-    const stacked = kind === "bars";
+  function options(spec) {
+    const { kind, unit, series } = spec;
+    const ticks = (tone = "muted") => ({ color: color(tone), font: { size: 11 } });
+    const title = ([item]) => formatTime(item.parsed.x, kind === "rate");
     const label = (item) => ` ${item.dataset.label}: ${formatValue(item.parsed.y, unit)}`;
-    const valueAxis = (position, tone) => ({
-      position,
-      stacked,
-      beginAtZero: true,
-      suggestedMax: unit === "count" ? 4 : 0.004,
-      grid: { color: color("border"), display: position === "left" },
-      border: { display: false },
-      ticks: { ...ticks, color: color(tone), maxTicksLimit: 5, callback: (value) => formatValue(value, unit) },
-    });
     return {
       animation: false,
       maintainAspectRatio: false,
       interaction: { mode: "index", intersect: false },
       scales: {
-        x: { stacked, grid: { display: false }, border: { color: color("border") }, ticks: { ...ticks, maxTicksLimit: 4, maxRotation: 0 } },
+        x: timeAxis(spec, ticks()),
         ...(kind === "lines"
-          ? { y0: valueAxis("left", series[0].tone), y1: valueAxis("right", series[1].tone) }
-          : { y0: valueAxis("left", "muted") }),
+          ? { y0: valueAxis(spec, ticks(series[0].tone), "left"), y1: valueAxis(spec, ticks(series[1].tone), "right") }
+          : { y0: valueAxis(spec, ticks(), "left") }),
       },
       plugins: {
-        legend: { position: "bottom", labels: { color: ticks.color, usePointStyle: true, boxWidth: 7, boxHeight: 7 } },
-        tooltip: { callbacks: { label } },
+        legend: { position: "bottom", labels: { color: color("muted"), usePointStyle: true, boxWidth: 7, boxHeight: 7 } },
+        tooltip: { callbacks: { title, label } },
       },
     };
   }
@@ -95,9 +151,8 @@
     }
     const { chart, readings } = charts.get(element);
     if (spec.kind === "rate") spec = toRates(spec, readings);
-    const format = { hour: "2-digit", minute: "2-digit", second: spec.kind === "rate" ? "2-digit" : undefined, hourCycle: "h23" };
     chart.options = options(spec);
-    chart.data.labels = spec.times.map((time) => new Date(time).toLocaleTimeString([], format));
+    chart.data.labels = spec.times;
     // Keeping the dataset objects preserves which series the user has hidden.
     chart.data.datasets = spec.series.map((series, index) => Object.assign(chart.data.datasets[index] ?? {}, dataset(spec.kind, series, index)));
     chart.update();
