@@ -1,8 +1,8 @@
 """Lay out the stages of a workflow as a drawing that reads from top to bottom. Units are CSS pixels."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import count, pairwise
 from statistics import fmean
 from typing import Final, NamedTuple
 
@@ -11,11 +11,11 @@ from echomq.protocol.workflows.records import Trigger
 
 __all__ = ["Box", "Drawing", "Edge", "draw"]
 
-_BOX_WIDTH: Final = 208
-_BOX_HEIGHT: Final = 54
-_LANE_WIDTH: Final = 16
-_COLUMN_GAP: Final = 20
-_ROW_GAP: Final = 40
+_BOX_WIDTH: Final = 168
+_BOX_HEIGHT: Final = 48
+_LANE_WIDTH: Final = 0
+_COLUMN_GAP: Final = 12
+_ROW_GAP: Final = 36
 _MARGIN: Final = 4
 _MAX_EDGES: Final = 500
 
@@ -49,10 +49,10 @@ class Drawing(NamedTuple):
 class _Cell:
     """A place in a row: a box, or a narrow lane through which an edge passes between the boxes."""
 
-    def __init__(self, row: int, width: int, above: list["_Cell"]) -> None:
+    def __init__(self, row: int, width: int) -> None:
         self.row = row
         self.width = width
-        self.above = above
+        self.above: set[_Cell] = set()
         self.center = 0.0
 
     @property
@@ -60,25 +60,35 @@ class _Cell:
         return _MARGIN + self.row * (_BOX_HEIGHT + _ROW_GAP)
 
 
-def draw(stages: Sequence[Stage]) -> Drawing:
-    """Put each stage one row below its last dependency, and order each row by the mean position of the cells above."""
+def draw(stages: Sequence[Stage], *, columns: int) -> Drawing:
+    """Put each stage in the first row below its dependencies that has fewer than `columns` boxes.
+
+    Each row is ordered by the mean position of the cells above it.
+    """
     rows: defaultdict[int, list[_Cell]] = defaultdict(list)
+    boxes_in_row: Counter[int] = Counter()
     cells: list[_Cell] = []
-    lanes: dict[tuple[int, int], _Cell] = {}  # The edges that leave one stage share their lanes.
+    lanes: dict[tuple[object, int], _Cell] = {}
     routes: list[tuple[list[_Cell], Trigger]] = []
+    # Stages with the same dependents share their lanes, so a wide fan-in or fan-out needs only one.
+    dependents = [tuple(stage.after.get(position) for stage in stages) for position in range(len(stages))]
     for stage in stages:
-        cell = _Cell(max((cells[other].row + 1 for other in stage.after), default=0), _BOX_WIDTH, [])
+        first_row = max((cells[other].row + 1 for other in stage.after), default=0)
+        cell = _Cell(next(row for row in count(first_row) if boxes_in_row[row] < columns), _BOX_WIDTH)
         for other, trigger in stage.after.items():
             route = [cells[other]]
             for row in range(cells[other].row + 1, cell.row):
-                if (other, row) not in lanes:
-                    lanes[other, row] = _Cell(row, _LANE_WIDTH, [route[-1]])
-                    rows[row].append(lanes[other, row])
-                route.append(lanes[other, row])
-            cell.above.append(route[-1])
-            routes.append(([*route, cell], trigger))
+                if (key := (dependents[other], row)) not in lanes:
+                    lanes[key] = _Cell(row, _LANE_WIDTH)
+                    rows[row].append(lanes[key])
+                route.append(lanes[key])
+            route.append(cell)
+            for above, below in pairwise(route):
+                below.above.add(above)
+            routes.append((route, trigger))
         cells.append(cell)
         rows[cell.row].append(cell)
+        boxes_in_row[cell.row] += 1
     width = max(map(_row_width, rows.values()), default=0) + 2 * _MARGIN
     for row in range(len(rows)):
         left = (width - _row_width(rows[row])) / 2

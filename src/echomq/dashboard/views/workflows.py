@@ -86,7 +86,7 @@ async def _workflow(request: Request) -> Response:
         cancel_reason=info.cancel_reason,
         failed=failed[0] if failed else None,
         outline=outline,
-        drawing=draw(outline.stages),
+        drawings={"wide": draw(outline.stages, columns=5), "narrow": draw(outline.stages, columns=2)},
         steps=[step for step in await client.steps(workflow_id, indexes) if step.job_id is not None],
         next_page=next_page,
         split_error=split_error,
