@@ -23,6 +23,8 @@ from echomq.protocol.ids import JobId
 if TYPE_CHECKING:
     from rich.progress import Progress
 
+    from echomq.tasks.status import WaitReason
+
 __all__ = [
     "JsonValue",
     "Record",
@@ -41,6 +43,7 @@ __all__ = [
     "output_failure",
     "print_json",
     "print_lines",
+    "print_reasons",
     "print_record",
     "print_table",
     "print_url",
@@ -104,6 +107,12 @@ def progress_bar(label: str) -> Iterator[Callable[[int, int], None]]:
 
     with contextlib.ExitStack() as stack:
         yield report
+
+
+def print_reasons(reasons: Iterable["WaitReason"]) -> None:
+    """Print why a job or a lane is waiting, with the hints."""
+    for reason in reasons:
+        print_lines([f"- {reason.message}", *([f"  hint: {reason.hint}"] if reason.hint else [])])
 
 
 def print_record(record: Mapping[str, JsonValue], *, json: bool, multiline: Collection[str] = ()) -> None:

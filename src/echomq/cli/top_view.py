@@ -16,7 +16,14 @@ __all__ = ["live_view", "print_view"]
 Tables = Mapping[str, Sequence[Record]]
 
 _UNLIMITED_WIDTH: Final = 1000
-_STATE_STYLES: Final = {"ok": "green", "running": "green", "paused": "yellow", "stopping": "yellow", "no worker": "red"}
+_STATE_STYLES: Final = {
+    "ok": "green",
+    "running": "green",
+    "paused": "yellow",
+    "lanes paused": "yellow",
+    "stopping": "yellow",
+    "no worker": "red",
+}
 _DURATION_COLUMNS: Final = frozenset({"oldest", "time", "memory", "busy"})
 _NAME_COLUMNS: Final = frozenset({"queue", "queues", "task", "lane", "worker"})
 

@@ -148,9 +148,41 @@ def test_show_unknown_lane_suggests_similar_name() -> None:
     assert (result.stdout, result.notices) == ("", [TYPO_WARNING])
 
 
+@pytest.mark.usefixtures("two_lanes")
+@pytest.mark.parametrize(
+    ("cause", "code"),
+    [
+        ("lane pause mail acme", "lane_paused"),
+        ("lane pause mail acme --for 1h", "lane_timed_pause"),
+        ("lane limit mail acme --concurrency 1", "lane_limit"),
+        ("queue limit mail --lane-concurrency 1", "lane_limit"),
+        ("queue limit mail --concurrency 1", "queue_limit"),
+        ("queue pause mail", "queue_paused"),
+    ],
+)
+def test_two_commands_explain_a_late_tenant(cause: str, code: str) -> None:
+    cli(cause)
+    slowest = cli("lane list mail --sort age --json").data["lanes"][0]["lane"]
+    obstacle, backlog = cli(f"lane why mail {slowest} --json").data["reasons"]
+    assert (slowest, obstacle["code"], backlog["code"], backlog["hint"]) == ("acme", code, "lane_backlog", None)
+    assert obstacle["hint"] in cli("lane why mail acme").stdout
+
+
+@pytest.mark.usefixtures("two_lanes")
+def test_why_describes_a_lane_that_nothing_holds_back() -> None:
+    assert "echomq lane weight mail acme" in cli("lane why mail acme").stdout
+    result = cli("lane why mail acem --json")
+    assert (column(result.data["reasons"], "code"), result.notices) == (["lane_empty"], [TYPO_WARNING])
+
+
+def test_why_tolerates_an_id_written_by_another_client(app: FakeApp, lanes: Lanes) -> None:
+    app.database.execute("ZADD", lanes.keys.base + b"g:acme:pending", 0, b"not an id")
+    assert column(cli("lane why mail acme --json").data["reasons"], "code") == ["lane_backlog"]
+
+
 @pytest.mark.parametrize("lane", ["", "a b", "{x}", "x" * 129])
 def test_rejects_invalid_lane_name(lane: str) -> None:
-    for name in ("show", "pause", "resume"):
+    for name in ("show", "why", "pause", "resume"):
         assert "lane name" in cli(f"lane {name} mail '{lane}'", code=ExitCode.USAGE).stderr
 
 

@@ -28,6 +28,7 @@ def test_counts(jobs: Jobs) -> None:
         "failed": 0,
         "lanes": 0,
         "pending_in_lanes": 0,
+        "pending_in_paused_lanes": 0,
         "runnable": 1,
         "oldest_wait": mock.ANY,
         "concurrency": None,

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import asdict
 from enum import StrEnum
 from itertools import islice
 from typing import Annotated, Final
@@ -37,9 +38,13 @@ from echomq.cli.output import (
     confirm,
     format_created_at,
     format_limit,
+    format_seconds,
     format_timestamp,
     notice,
     notice_truncated,
+    print_json,
+    print_lines,
+    print_reasons,
     print_record,
     print_table,
 )
@@ -63,6 +68,7 @@ __all__ = [
     "set_limits",
     "set_weight",
     "show",
+    "why",
 ]
 
 
@@ -162,6 +168,28 @@ def show(
         if (limit := settings.concurrency) is not None and settings.active >= limit:
             notice(f"the queue is at its concurrency limit of {limit:,}; see `echomq queue limit {queue}`")
     return ExitCode.OK
+
+
+@command(group, examples=["echomq lane why mail acme", "echomq lane why mail acme --json"])
+def why(
+    queue: QueueArgument,
+    lane: LaneArgument,
+    *,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Explain why a lane's jobs are late, and what to do about it."""
+    with open_app(url, namespace) as app:
+        inspector = app.inspector()
+        wait, reasons = inspector.lane(queue, lane).oldest_wait, inspector.why_lane(queue, lane)
+        warn_if_lane_unknown(app, queue, app.lanes(queue).get(lane))
+    if json:
+        print_json({"queue": queue, "lane": lane, "oldest_wait": wait, "reasons": [*map(asdict, reasons)]})
+        return
+    state = "is not waiting" if wait is None else f"has waited {format_seconds(wait)}"
+    print_lines([f"lane {lane} of queue {queue} {state}"])
+    print_reasons(reasons)
 
 
 @command(group, examples=["echomq lane pause mail acme", "echomq lane pause mail acme --for 10m"])

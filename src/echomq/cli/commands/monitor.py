@@ -23,7 +23,7 @@ from echomq.cli.output import (
     print_table,
     terminal_width,
 )
-from echomq.client import Inspector, RunningJob, WorkerInfo
+from echomq.client import RunningJob, WorkerInfo
 from echomq.errors import EchoMQError, ValidationError
 
 __all__ = ["TOP_EXAMPLES", "WORKERS_EXAMPLES", "top", "workers"]
@@ -149,7 +149,7 @@ def _read(app: EchoMQ, queues: Sequence[str]) -> _Snapshot:
     rows, errors = [], []
     for queue in queues or inspector.queues():
         try:
-            rows.append(_read_queue(inspector, queue, found))
+            rows.append(_read_queue(app, queue, found))
         except ValidationError:
             raise
         except EchoMQError as error:  # One failed cluster node should not hide the queues of the others.
@@ -159,15 +159,17 @@ def _read(app: EchoMQ, queues: Sequence[str]) -> _Snapshot:
     return _Snapshot(app.server, _server_time(app), rows, found, jobs, errors)
 
 
-def _read_queue(inspector: Inspector, queue: str, found: Sequence[WorkerInfo]) -> Record:
+def _read_queue(app: EchoMQ, queue: str, found: Sequence[WorkerInfo]) -> Record:
+    inspector = app.inspector()
     info, (previous, current) = inspector.queue_info(queue), inspector.series(queue, minutes=2)
     backlog = inspector.backlog(queue)
     # The last 60 seconds consist of the current minute and this share of the previous one.
     share = 1 - min(max((info.now - current.minute).total_seconds() / 60, 0), 1)
     return {
         "queue": queue,
-        "paused": info.paused,
+        "paused": info.paused or app.jobs(queue).get_limits().paused_until_ms is not None,
         "pending": backlog.pending,
+        "pending_in_paused_lanes": backlog.pending_in_paused_lanes,
         "runnable": backlog.runnable,
         "oldest_wait": backlog.oldest_wait,
         "active": info.active,
@@ -182,7 +184,6 @@ def _read_queue(inspector: Inspector, queue: str, found: Sequence[WorkerInfo]) -
 
 def _queue_row(queue: Record) -> Record:
     wait = queue["oldest_wait"]
-    is_unserved = queue["runnable"] and not queue["workers"]
     return {
         "queue": queue["queue"],
         "pending": queue["pending"],
@@ -193,8 +194,16 @@ def _queue_row(queue: Record) -> Record:
         "dead": queue["dead"],
         "done/min": queue["completed_per_minute"],
         "fail/min": queue["failed_per_minute"],
-        "state": "paused" if queue["paused"] else "no worker" if is_unserved else "ok",
+        "state": _queue_state(queue),
     }
+
+
+def _queue_state(queue: Record) -> str:
+    if queue["paused"]:
+        return "paused"
+    if queue["runnable"] and not queue["workers"]:
+        return "no worker"
+    return "lanes paused" if queue["pending_in_paused_lanes"] else "ok"
 
 
 def _worker_row(worker: WorkerInfo, now: datetime) -> Record:

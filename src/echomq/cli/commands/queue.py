@@ -99,6 +99,7 @@ def show_counts(
     with open_app(url, namespace) as app:
         info, backlog = _read_queue(app, queue)
         record = _queue_row(info, backlog)
+        record["pending_in_paused_lanes"] = backlog.pending_in_paused_lanes
         record |= {"runnable": backlog.runnable, "oldest_wait": format_seconds(backlog.oldest_wait, json=json)}
         record |= {"concurrency": format_limit(info.concurrency, json=json), "paused": info.paused}
         limits = describe_limits(app.jobs(queue).get_limits(), json=True)

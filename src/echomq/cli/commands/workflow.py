@@ -184,7 +184,7 @@ def _summary(info: WorkflowInfo, *, json: bool) -> Record:
         "name": info.name,
         "queue": info.queue,
         "state": str(info.state),
-        "steps": counts if json else f"{status.counts[StepState.COMPLETED]}/{status.total} completed",
+        "steps": counts if json else status.summary,
         "created_at": format_timestamp(info.created_at_ms),
         "finished_at": format_timestamp(info.finished_at_ms),
     }

@@ -3,14 +3,15 @@
 from collections.abc import Iterable
 from contextlib import suppress
 
-from echomq.client.records.inspection import LaneStats
+from echomq._utils.text import pluralize
+from echomq.client.records.inspection import LaneStats, QueueInfo, WaitReason
 from echomq.errors import InvalidIdError
 from echomq.protocol import LaneInfo, WaitingLane
 from echomq.protocol.ids import JobId
 from echomq.protocol.limits.calls import UNLIMITED_CONCURRENCY
 from echomq.protocol.shards import merge_lane_info
 
-__all__ = ["earliest", "enqueued_at_ms", "lane_stats", "merge_by_name", "seconds_since"]
+__all__ = ["describe_backlog", "earliest", "enqueued_at_ms", "lane_stats", "merge_by_name", "seconds_since"]
 
 
 def merge_by_name(parts: Iterable[WaitingLane]) -> list[WaitingLane]:
@@ -35,6 +36,20 @@ def lane_stats(lane: WaitingLane, now_ms: int) -> LaneStats:
         limit=None if info.limit == UNLIMITED_CONCURRENCY else info.limit,
         paused=info.paused,
     )
+
+
+def describe_backlog(queue: QueueInfo, lane: LaneInfo, *, is_blocked: bool) -> WaitReason:
+    """Describe what a lane has waiting. The hint is left out if something else is known to hold it back."""
+    if not lane.depth:
+        hint = "its jobs may be delayed, retrying or dead, or were never enqueued"
+        return WaitReason("lane_empty", f"the lane has no pending jobs, and {lane.in_flight:,} active", hint)
+    message = f"the lane has {pluralize(lane.depth, 'pending job')} and {lane.in_flight:,} active"
+    hint = "add workers"
+    if queue.lanes > 1:
+        others = pluralize(queue.lanes - 1, "other lane")
+        message += f", and takes turns with {others} at {pluralize(lane.weight, 'job')} per turn"
+        hint += f", or give it a larger share with `echomq lane weight {queue.name} {lane.lane} N`"
+    return WaitReason("lane_backlog", message, None if is_blocked else f"to clear them sooner, {hint}")
 
 
 def enqueued_at_ms(info: LaneInfo) -> int | None:

@@ -101,6 +101,7 @@ class Backlog(Struct, frozen=True, kw_only=True):
     Attributes:
         pending: The number of pending jobs, with or without a lane.
         pending_in_lanes: The part of `pending` that has a lane.
+        pending_in_paused_lanes: The part of `pending` whose lanes are paused until someone resumes them.
         runnable: The amount of work for a worker that started now: pending jobs outside paused lanes, due scheduled
             jobs, jobs whose leases have expired, and due schedules. It is 0 while the queue is paused. A queue or lane
             with a rate limit or timed pause adds only the jobs that may start within a second, but at least one.
@@ -116,6 +117,7 @@ class Backlog(Struct, frozen=True, kw_only=True):
 
     pending: int
     pending_in_lanes: int
+    pending_in_paused_lanes: int
     runnable: int
     oldest_wait: float | None
     lanes_scanned: int
@@ -123,6 +125,11 @@ class Backlog(Struct, frozen=True, kw_only=True):
     largest_lanes: tuple[LaneStats, ...]
     slowest_lanes: tuple[LaneStats, ...]
     is_complete: bool
+
+    @property
+    def is_all_in_paused_lanes(self) -> bool:
+        """Whether jobs are pending, but only in paused lanes."""
+        return self.is_complete and self.pending == self.pending_in_paused_lanes > 0
 
 
 class JobDetails(Struct, frozen=True, kw_only=True):

@@ -54,6 +54,7 @@ async def _lanes_page(request: Request) -> Response:
         lanes = await asyncio.gather(*(_refresh(inspector, queue, lane) for lane in ranked))
         lanes.sort(key=lambda lane: lane.pending if order == "largest" else lane.oldest_wait or 0, reverse=True)
     names = [name for name in (*(lane.lane for lane in lanes), edit) if name and is_lane_name(name)]
+    is_explained = prefix is not None and is_lane_name(prefix) and (prefix in names or not (lanes or next_page))
     return render(
         request,
         "lanes.html",
@@ -69,6 +70,7 @@ async def _lanes_page(request: Request) -> Response:
         prefix=prefix,
         lanes=lanes,
         next_page=next_page,
+        reasons=await inspector.why_lane(queue, prefix) if prefix and is_explained else (),
         # The backlog can be older than the rows, or incomplete.
         total=max(backlog.pending, sum(lane.pending for lane in lanes), 1),
         edited=None if edit is None else await inspector.lane(queue, edit),

@@ -10,7 +10,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from echomq.client import Backlog, QueueInfo
+from echomq.client import Backlog, QueueInfo, QueueLimitInfo
 from echomq.dashboard.charts import PERIODS, latency_chart, period_param, rate_chart, throughput_chart
 from echomq.dashboard.listing import read_retrying
 from echomq.dashboard.web import get_app, paginate, read_backlog, read_each, render
@@ -25,6 +25,7 @@ class _QueueRow:
     info: QueueInfo
     backlog: Backlog
     retrying: int
+    limits: QueueLimitInfo
 
 
 async def _overview(request: Request) -> Response:
@@ -33,8 +34,8 @@ async def _overview(request: Request) -> Response:
 
     async def read_row(queue: str) -> _QueueRow:
         backlog = await read_backlog(request, queue)
-        info = await inspector.queue_info(queue)
-        return _QueueRow(info, backlog, await read_retrying(request, info))
+        info, limits = await asyncio.gather(inspector.queue_info(queue), get_app(request).ajobs(queue).get_limits())
+        return _QueueRow(info, backlog, await read_retrying(request, info), limits)
 
     registry = request.state.registry
     queues, workers = await asyncio.gather(registry.queues(request), registry.workers(request))

@@ -119,10 +119,21 @@ class WorkflowStatus:
         """The fraction of the steps that have finished, from 0 to 1."""
         return self.finished / self.total if self.total else 1.0
 
+    @property
+    def summary(self) -> str:
+        """The progress in words, such as `2 of 4 steps completed, 1 failed`.
+
+        A completed workflow has nothing left to do, even if it has skipped its error callbacks, so it shows no total.
+        """
+        completed = self.counts[StepState.COMPLETED]
+        if self.state is WorkflowState.COMPLETED:
+            steps, others = pluralize(completed, "step"), [StepState.FAILED, StepState.SKIPPED]
+        else:
+            steps, others = f"{completed:,} of {pluralize(self.total, 'step')}", [StepState.FAILED]
+        return ", ".join([f"{steps} completed", *(f"{self.counts[s]:,} {s}" for s in others if self.counts[s])])
+
     def __str__(self) -> str:
-        failed = self.counts[StepState.FAILED]
-        summary = f"{self.state}: {self.counts[StepState.COMPLETED]} of {pluralize(self.total, 'step')} completed"
-        return f"{summary}, {failed} failed" if failed else summary
+        return f"{self.state}: {self.summary}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ from echomq.cli.output import (
     notice,
     print_json,
     print_lines,
+    print_reasons,
     print_record,
 )
 from echomq.protocol import (
@@ -170,8 +171,7 @@ def why(
     else:
         subject, state = f"job {job_id} ({job.task or 'raw payload'})", job.state.replace("_", " ")
     print_lines([f"{subject} in queue {job.queue} is {state}"])
-    for reason in details.reasons:
-        print_lines([f"- {reason.message}", *([f"  hint: {reason.hint}"] if reason.hint else [])])
+    print_reasons(details.reasons)
 
 
 @command(group, examples=["echomq job logs JOB0NgWefAEJfs", "echomq job logs mail JOB0NgWefAEJfs --limit 5"])

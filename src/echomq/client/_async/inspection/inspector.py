@@ -26,6 +26,7 @@ from echomq.client._async.queue.workflows import AsyncWorkflows, find_workflow
 from echomq.client._async.runner import AsyncCallRunner, run_or_raise
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.client.records.activity import WorkerInfo
+from echomq.client.records.backlog import describe_backlog
 from echomq.client.records.inspection import (
     Backlog,
     JobDetails,
@@ -36,7 +37,7 @@ from echomq.client.records.inspection import (
 )
 from echomq.client.records.outline import OutlineBuilder, WorkflowOutline
 from echomq.client.records.search import ErrorGrouper, ErrorSummary, JobScan, ListedJob, ScanCursor
-from echomq.errors import EchoMQError
+from echomq.errors import EchoMQError, InvalidIdError
 from echomq.protocol import MiscountedLane
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
@@ -128,6 +129,21 @@ class AsyncInspector(AsyncActivityReader):
     async def lane(self, queue: str, name: LaneName) -> LaneStats:
         """Return a lane's jobs and settings. An unknown lane has no jobs and the default settings."""
         return await (await self._backlog_reader(queue)).lane(name, await self._now_ms())
+
+    async def why_lane(self, queue: str, name: LaneName) -> list[WaitReason]:
+        """Explain why a lane's jobs are late.
+
+        Returns:
+            Whatever holds back the lane's next job, as in `why`, followed by a description of its backlog. The code of
+            that is `lane_backlog`, or `lane_empty` if the lane has no pending jobs.
+        """
+        reader = await self._backlog_reader(queue)
+        lane, obstacles = await reader.lane_info(name), []
+        with suppress(InvalidIdError):  # Other implementations can store any id.
+            details = None if lane.oldest is None else await self.job(str(lane.oldest), queue=queue)
+            if details is not None and details.status.state is JobState.PENDING:
+                obstacles = [reason for reason in details.reasons if reason.hint]
+        return [*obstacles, describe_backlog(await reader.queue_info(), lane, is_blocked=bool(obstacles))]
 
     async def miscounted_lanes(self, queue: str) -> list[MiscountedLane]:
         """Return lanes whose count of active jobs is wrong, which other client implementations can cause.

@@ -77,7 +77,7 @@ class SyncBacklogReader:
         flat, total = sum(part.pending for part in parts.values()), sum(part.lanes for part in parts.values())
         ready = {keys: part.pending + part.due + part.expired + part.due_schedules for keys, part in parts.items()}
         since_ms = earliest(part.since_ms for part in parts.values())
-        in_lanes = scanned = 0
+        in_lanes = paused = scanned = 0
         ranked: list[WaitingLane] = []
         cursors: dict[QueueKeys, bytes | None] = {keys: None for keys, part in parts.items() if part.lanes}
         while True:
@@ -86,6 +86,7 @@ class SyncBacklogReader:
             batches = dict(zip(cursors, run_or_raise(self._runner, calls), strict=True))
             for keys, batch in batches.items():
                 in_lanes += batch.count
+                paused += batch.paused
                 scanned += batch.lanes
                 ready[keys] += batch.count - batch.paused - batch.limited
                 since_ms = earliest([since_ms, batch.since_ms])
@@ -98,6 +99,7 @@ class SyncBacklogReader:
             yield Backlog(
                 pending=flat + in_lanes,
                 pending_in_lanes=in_lanes,
+                pending_in_paused_lanes=paused,
                 runnable=sum(_count_runnable(parts[keys], count) for keys, count in ready.items()),
                 oldest_wait=seconds_since(since_ms, now_ms),
                 lanes_scanned=scanned,
@@ -112,10 +114,15 @@ class SyncBacklogReader:
     def lane(self, name: LaneName, now_ms: int) -> LaneStats:
         """Read one lane from every shard that may hold a part of it."""
         shards, after = self._layout.for_lane(name), _just_before(check_lane(name))
-        info = merge_lane_info(run_or_raise(self._runner, [get_lane(keys, name) for keys in shards]))
+        info = self.lane_info(name)
         batches = run_or_raise(self._runner, [waiting(keys, after=after, limit=1, top=1) for keys in shards])
         since_ms = earliest(lane.since_ms for batch in batches for lane in batch.top if lane.info.lane == info.lane)
         return lane_stats(WaitingLane(info, since_ms or enqueued_at_ms(info)), now_ms)
+
+    def lane_info(self, name: LaneName) -> LaneInfo:
+        """Return a lane's counts, settings and first job."""
+        calls = [get_lane(keys, name) for keys in self._layout.for_lane(name)]
+        return merge_lane_info(run_or_raise(self._runner, calls))
 
     def lanes(self, prefix: str, cursor: str | None, limit: int, now_ms: int) -> LaneStatsPage:
         """List the lanes with jobs, and then the others. A cursor is `live:<name>` or `<shard>:<its cursor>`."""

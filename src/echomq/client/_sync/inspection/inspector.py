@@ -27,6 +27,7 @@ from echomq.client._sync.queue.workflows import Workflows, find_workflow
 from echomq.client._sync.runner import SyncCallRunner, run_or_raise
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.client.records.activity import WorkerInfo
+from echomq.client.records.backlog import describe_backlog
 from echomq.client.records.inspection import (
     Backlog,
     JobDetails,
@@ -37,7 +38,7 @@ from echomq.client.records.inspection import (
 )
 from echomq.client.records.outline import OutlineBuilder, WorkflowOutline
 from echomq.client.records.search import ErrorGrouper, ErrorSummary, JobScan, ListedJob, ScanCursor
-from echomq.errors import EchoMQError
+from echomq.errors import EchoMQError, InvalidIdError
 from echomq.protocol import MiscountedLane
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
@@ -128,6 +129,21 @@ class Inspector(SyncActivityReader):
     def lane(self, queue: str, name: LaneName) -> LaneStats:
         """Return a lane's jobs and settings. An unknown lane has no jobs and the default settings."""
         return (self._backlog_reader(queue)).lane(name, self._now_ms())
+
+    def why_lane(self, queue: str, name: LaneName) -> list[WaitReason]:
+        """Explain why a lane's jobs are late.
+
+        Returns:
+            Whatever holds back the lane's next job, as in `why`, followed by a description of its backlog. The code of
+            that is `lane_backlog`, or `lane_empty` if the lane has no pending jobs.
+        """
+        reader = self._backlog_reader(queue)
+        lane, obstacles = reader.lane_info(name), []
+        with suppress(InvalidIdError):  # Other implementations can store any id.
+            details = None if lane.oldest is None else self.job(str(lane.oldest), queue=queue)
+            if details is not None and details.status.state is JobState.PENDING:
+                obstacles = [reason for reason in details.reasons if reason.hint]
+        return [*obstacles, describe_backlog(reader.queue_info(), lane, is_blocked=bool(obstacles))]
 
     def miscounted_lanes(self, queue: str) -> list[MiscountedLane]:
         """Return lanes whose count of active jobs is wrong, which other client implementations can cause.
