@@ -52,6 +52,7 @@ nav:
           - how-to/serialization.md
           - how-to/results.md
           - how-to/workflows.md
+          - how-to/durable-tasks.md
           - how-to/retries.md
           - how-to/timeouts.md
           - how-to/dependencies.md
@@ -136,6 +137,7 @@ nav:
       - protocol/unique.md
       - protocol/moves.md
       - protocol/workflows.md
+      - protocol/steps.md
       - protocol/events.md
       - protocol/notices.md
       - protocol/history.md

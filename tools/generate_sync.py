@@ -46,7 +46,7 @@ def generate() -> dict[str, str]:
         unasync.unasync_files([str(path) for path in SOURCE.rglob("*.py")], [rule])
         for name, source in read_modules(Path(directory)).items():
             Path(directory, name).write_text(HEADER.format(name=name) + AWAITABLE.sub(r"\1", source), "utf-8")
-        for command in (["check", "--select=I,F401,UP028,RUF022", "--fix-only", "--unsafe-fixes"], ["format"]):
+        for command in (["check", "--select=I,F401,UP028,C416,RUF022", "--fix-only", "--unsafe-fixes"], ["format"]):
             options = ["--quiet", "--no-cache", "--config=pyproject.toml"]
             subprocess.run([sys.executable, "-m", "ruff", *command, *options, directory], check=True, cwd=ROOT)
         return read_modules(Path(directory))

@@ -48,6 +48,9 @@ STATE_CHANGES = [
     (JobState.ACTIVE, "delay", JobState.SCHEDULED),
     (JobState.ACTIVE, "await_workflow", JobState.AWAITING_CHILDREN),
     (JobState.ACTIVE, "await_workflow", JobState.PENDING),  # the workflow has already ended
+    (JobState.ACTIVE, "suspend", JobState.SCHEDULED),
+    (JobState.ACTIVE, "suspend", JobState.PENDING),  # the wait may already be over
+    (JobState.SCHEDULED, "send_signal", JobState.PENDING),
     (JobState.ACTIVE, "extend", JobState.ACTIVE),
     (JobState.ACTIVE, "extend_many", JobState.ACTIVE),
     (JobState.ACTIVE, "reap", JobState.PENDING),
@@ -182,6 +185,7 @@ FAMILY_TITLES = {
     "enqueue": "Enqueuing",
     "claim": "Claiming",
     "attempt": "During an attempt",
+    "steps": "Steps and signals",
     "ack": "Acknowledging",
     "maintenance": "Maintenance",
     "moves": "Moving jobs",

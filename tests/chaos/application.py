@@ -86,7 +86,7 @@ class Application:
 
         @self.app.task(name="parent", backoff=0.05)
         async def parent(ctx: Context, inputs: list[int | None], number: int) -> int:
-            result = await ctx.await_for(build_children(partial(self._step, workflow_of(number) or 0)))
+            result = await ctx.await_for("children", build_children(partial(self._step, workflow_of(number) or 0)))
             self.history.append(Received(number, [result], at=time.time()))
             return await self._work(ctx, number)
 

@@ -16,7 +16,6 @@ from echomq.protocol.attempt.calls import (
     get_attempt_info,
     has_dependents,
     mark_started,
-    save_checkpoint,
     update_progress,
 )
 from echomq.protocol.call import Call
@@ -129,6 +128,8 @@ from echomq.protocol.search.calls import count_retrying, estimate_jobs, scan_job
 from echomq.protocol.search.records import ScanSource
 from echomq.protocol.shared.calls import add_markers, campaign, get_election, get_markers, reserve_token
 from echomq.protocol.states import CountName, JobState, SetName
+from echomq.protocol.steps.calls import load_journal, save_step, send_signal, suspend
+from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
 from echomq.protocol.timing import Every, FiringPlan, MisfirePolicy
 from echomq.protocol.workflows import calls as workflows
 from echomq.protocol.workflows.records import InstructionBatch, WorkflowState
@@ -330,6 +331,7 @@ def _moving(case: Case) -> Seed:
 
 _THREE = Token(3)
 _ONE = Token(1)
+_NAP = NewRecord("nap", RecordKind.SLEEP, delay_ms=HOUR)
 
 SAMPLES: Final = (
     Sample("enqueue", lambda c: (c.seed().pending(J2), enqueue(c.keys, J1, b"x", max_attempts=2))),
@@ -425,12 +427,23 @@ SAMPLES: Final = (
     ),
     Sample("bury", lambda c: (_child(c), bury(c.keys, J1, _ONE, error="e"))),
     Sample(
-        "save_checkpoint",
-        lambda c: (_child(c, checkpoint=b"a"), save_checkpoint(c.keys, J1, _ONE, b"b")),
+        "save_step checkpoint",
+        lambda c: (
+            _child(c, checkpoint=b"a"),
+            save_step(c.keys, J1, _ONE, NewRecord("checkpoint", RecordKind.CHECKPOINT, b"b")),
+        ),
     ),
     Sample("has_dependents", lambda c: (_child(c), has_dependents(c.keys, [J2, J1]))),
     Sample("mark_started", lambda c: (_child(c, 3, prefetched=b"3"), mark_started(c.keys, [(J1, Token(3))]))),
-    Sample("save_checkpoint late", lambda c: (c.seed().pending(J1, 1), save_checkpoint(c.keys, J1, _ONE, b"b"))),
+    Sample("save_step late", lambda c: (c.seed().pending(J1, 1), save_step(c.keys, J1, _ONE, _NAP))),
+    Sample("save_step", lambda c: (_child(c, steps=b"1 5"), save_step(c.keys, J1, _ONE, _NAP))),
+    Sample("load_journal", lambda c: (_child(c, signals=b"1 5"), load_journal(c.keys, J1))),
+    Sample("suspend", lambda c: (_child(c), suspend(c.keys, J1, _ONE, Suspension("a", 10**14, ("go",))))),
+    Sample("suspend due", lambda c: (_child(c), suspend(c.keys, J1, _ONE, Suspension("a")))),
+    Sample(
+        "send_signal",
+        lambda c: (c.seed().scheduled(J1, 1, due=1, suspended=b"1\na\ngo"), send_signal(c.keys, J1, "go", b"1")),
+    ),
     Sample(
         "get_attempt_info",
         lambda c: (
@@ -720,7 +733,7 @@ SAMPLES: Final = (
         "await_workflow",
         lambda c: (
             seed_of(c.keys, draft(c.keys, _CHAIN)).active(J6, 3, expires=1, unspent=1),
-            workflows.await_workflow(c.keys, J6, _THREE, WORKFLOW, b"t"),
+            workflows.await_workflow(c.keys, J6, _THREE, "a", WORKFLOW, b"t"),
         ),
     ),
     Sample("cancel_workflow", lambda c: (_workflow(c), workflows.cancel_workflow(c.keys, WORKFLOW, "why"))),

@@ -6,7 +6,7 @@ import pytest
 
 from echomq.protocol import Token
 from echomq.protocol.ack.calls import complete, retry
-from echomq.protocol.attempt.calls import mark_started, save_checkpoint
+from echomq.protocol.attempt.calls import mark_started
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, claim_many, take
 from echomq.protocol.jobs.calls import cancel, remove, reprocess_many
@@ -15,6 +15,8 @@ from echomq.protocol.maintenance.calls import promote, purge, reap, repair
 from echomq.protocol.queries.calls import browse
 from echomq.protocol.queues.calls import drain, obliterate
 from echomq.protocol.states import SetName
+from echomq.protocol.steps.calls import save_step
+from echomq.protocol.steps.records import NewRecord, RecordKind
 from tests.support.case import Case
 from tests.support.lua_body import LuaBody
 from tests.support.state import HOUR, Seed, make_job_id
@@ -99,7 +101,7 @@ BY_ID: list[tuple[str, str, Callable[[QueueKeys], Call[object]]]] = [
     ("remove", "dead", lambda keys: remove(keys, make_job_id(5))),
     ("cancel", "pending", lambda keys: cancel(keys, make_job_id(5))),
     ("cancel", "active", lambda keys: cancel(keys, make_job_id(5))),
-    ("save_checkpoint", "active", lambda keys: save_checkpoint(keys, make_job_id(5), Token(1), b"c")),
+    ("save_step", "active", lambda keys: save_step(keys, make_job_id(5), Token(1), NewRecord("a", RecordKind.RESULT))),
     ("mark_started", "active", lambda keys: mark_started(keys, [(make_job_id(5), Token(1))])),
     ("complete", "active", lambda keys: complete(keys, make_job_id(5), Token(1))),
     ("retry", "active", lambda keys: retry(keys, make_job_id(5), Token(1), delay_ms=1, max_attempts=3, error="e")),

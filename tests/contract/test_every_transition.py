@@ -362,7 +362,7 @@ NEEDS_MEMORY = frozenset(
         "add_markers",
         "reserve_token",
         "campaign",
-        "save_checkpoint",
+        "send_signal",
         "lease_node",
         "register_queues",
         "report_worker",

@@ -14,6 +14,7 @@ from echomq.errors import InvalidIdError, InvalidNameError, ValidationError
 from echomq.protocol import Completion, NewJob, Token, UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
 
 INVALID_NAMES = ["a:b", "a:b:c", "{x}", "", "x" * 300, "é", " ", "\n", "a\n", "\x00", "a b", "a/b"]
 INVALID_IDS = [
@@ -36,11 +37,12 @@ VALID_ARGUMENTS: dict[str, object] = {
     "error": "e",
     "progress": b"p",
     "line": b"l",
-    "checkpoint": b"c",
+    "record": NewRecord("a", RecordKind.RESULT),
+    "wait": Suspension("a"),
+    "name": "go",
     "failures": b"f",
     "listener": "l",
     "key": UniqueKey("k"),
-    "workflow_id": "JOB0KHTOWnGLuC",
     "lane": "acme",
     "duration_ms": 1000,
     "held_ms": 1000,

@@ -18,7 +18,6 @@ from echomq.protocol.attempt.calls import (
     extend_many,
     get_attempt_info,
     mark_started,
-    save_checkpoint,
     update_progress,
 )
 from echomq.protocol.call import Call
@@ -33,6 +32,8 @@ from echomq.protocol.queries.calls import browse, counts, get_job, get_state, ge
 from echomq.protocol.queues.calls import drain, pause, resume
 from echomq.protocol.results.calls import get_result, watch_many
 from echomq.protocol.states import SetName
+from echomq.protocol.steps.calls import save_step
+from echomq.protocol.steps.records import NewRecord, RecordKind
 from tests.property import foreign
 from tests.property.combination_rules import CombinationRules
 from tests.property.invariants import QueueView
@@ -158,7 +159,7 @@ class LockStep(CombinationRules, ScheduleRules):
 
     @rule(choice=holders, end=st.booleans())
     def checkpoint_and_bury(self, choice: tuple[int, int], end: bool) -> None:
-        self.step(save_checkpoint(self.keys, *self.holder(choice), b"half"))
+        self.step(save_step(self.keys, *self.holder(choice), NewRecord("checkpoint", RecordKind.CHECKPOINT, b"half")))
         if end:
             self.step(bury(self.keys, *self.holder(choice), error="fatal"))
 

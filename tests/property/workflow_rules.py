@@ -73,7 +73,7 @@ class WorkflowRules(Machine):
             job = JobId(running[pick % len(running)])
             token = Token(max(int(jobs[job.encode()][b"attempts"]), 1) + offset)
             self.submit_workflow(pick, graph, b"t", commits=False)
-            self.step(workflows.await_workflow(self.keys, job, token, WORKFLOWS[pick % len(WORKFLOWS)], b"t"))
+            self.step(workflows.await_workflow(self.keys, job, token, "a", WORKFLOWS[pick % len(WORKFLOWS)], b"t"))
             self.step(get_attempt_info(self.keys, [job]))
             self.pump(limit)
 

@@ -99,6 +99,7 @@ _TIMESTAMP_FIELDS = (
     "next_lane_ms",
     "created_at_ms",
     "finished_at_ms",
+    "saved_at_ms",
 )
 
 

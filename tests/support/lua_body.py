@@ -21,8 +21,8 @@ from tests.support.state import (
     State,
     Value,
     is_time_scored,
-    is_timestamp,
     is_watch,
+    map_field_times,
     map_watch_deadline,
 )
 
@@ -98,7 +98,7 @@ class LuaBody:
                 return frozenset(parts)
             case b"hash":
                 return {
-                    name: self._format_hours(int(text)) if is_timestamp(name, text) else text
+                    name: map_field_times(name, text, self._hours)
                     for name, text in zip(parts[::2], parts[1::2], strict=True)
                 }
             case b"zset":
@@ -111,9 +111,6 @@ class LuaBody:
 
     def _hours(self, server_ms: float) -> int:
         return hours(server_ms + self._offset_ms, self.start_ms)
-
-    def _format_hours(self, server_ms: float) -> bytes:
-        return b"%d" % self._hours(server_ms)
 
     def load(self, state: State) -> None:
         commands: list[list[CommandPart]] = []
@@ -137,7 +134,7 @@ class LuaBody:
         if entry.kind == "hash":
             flat: list[CommandPart] = []
             for name, text in cast("dict[bytes, bytes]", value).items():
-                flat += [name, self.at_ms(int(text)) if is_timestamp(name, text) else text]
+                flat += [name, map_field_times(name, text, self.at_ms)]
             return [[b"HSET", key, *flat]]
         timed = is_time_scored(key)
         scores = cast("dict[bytes, int]", value).items()

@@ -22,8 +22,8 @@ from tests.support.state import (
     State,
     Value,
     is_time_scored,
-    is_timestamp,
     is_watch,
+    map_field_times,
     map_watch_deadline,
 )
 
@@ -131,9 +131,7 @@ class MemoryBody:
             case set():
                 return frozenset(value)
             case dict():
-                return {
-                    n: b"%d" % self._hours(int(text)) if is_timestamp(n, text) else text for n, text in value.items()
-                }
+                return {n: map_field_times(n, text, self._hours) for n, text in value.items()}
             case SortedSet():
                 timed = is_time_scored(key)
                 return {member: self._hours(score) if timed else int(score) for score, member in value.order}
@@ -156,7 +154,7 @@ class MemoryBody:
             return list(value) if entry.kind == "list" else set(value)
         if entry.kind == "hash":
             pairs = cast("dict[bytes, bytes]", value).items()
-            return {n: b"%d" % self.at_ms(int(t)) if is_timestamp(n, t) else t for n, t in pairs}
+            return {n: map_field_times(n, t, self.at_ms) for n, t in pairs}
         zset, timed = SortedSet(), is_time_scored(key)
         for member, score in cast("dict[bytes, int]", value).items():
             zset.add(member, score if not timed else inf if score == NEVER else self.at_ms(score))

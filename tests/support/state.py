@@ -6,6 +6,7 @@ speed.
 """
 
 import copy
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Self
@@ -24,9 +25,9 @@ __all__ = [
     "State",
     "Value",
     "is_time_scored",
-    "is_timestamp",
     "is_watch",
     "make_job_id",
+    "map_field_times",
     "map_watch_deadline",
     "to_bytes",
     "to_reply",
@@ -56,6 +57,8 @@ TIME_FIELDS = frozenset(
     }
 )
 """Hash fields that hold a timestamp."""
+
+_JOURNAL_RECORD = re.compile(rb"(\d+) ([a-z]+) (-?\d+) (-?\d+) (.*)", re.DOTALL)
 
 Value = bytes | Mapping[bytes, bytes] | tuple[bytes, ...] | frozenset[bytes] | Mapping[bytes, int]
 
@@ -93,9 +96,14 @@ def is_time_scored(key: bytes) -> bool:
     )
 
 
-def is_timestamp(field: bytes, text: bytes) -> bool:
-    """Return whether a hash field holds a valid timestamp."""
-    return field in TIME_FIELDS and len(text) <= 15 and text.lstrip(b"-").isdigit()
+def map_field_times(field: bytes, text: bytes, change: Callable[[int], int]) -> bytes:
+    """Apply `change` to the valid timestamps in a hash field."""
+    if field.startswith((b"step:", b"signal:")) and (record := _JOURNAL_RECORD.fullmatch(text)):
+        number, kind, saved_at, due, value = record.groups()
+        due = b"%d" % change(int(due)) if kind in (b"sleep", b"wait") else due
+        return b"%b %b %d %b %b" % (number, kind, change(int(saved_at)), due, value)
+    is_timestamp = field in TIME_FIELDS and len(text) <= 15 and text.lstrip(b"-").isdigit()
+    return b"%d" % change(int(text)) if is_timestamp else text
 
 
 def is_watch(key: bytes) -> bool:

@@ -1,14 +1,18 @@
 """The waits that differ between asyncio and threads. `_async/` uses one class, and the generated `_sync/` the other."""
 
 import asyncio
+import inspect
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from typing import Any
 
 from echomq._utils.aio import run_in_thread
 from echomq.client.node_lease import LEASE_WAIT_MS, LeaseFuture
 from echomq.client.registrar import QueueRegistrar
+from echomq.tasks.retry import Fail
 
 __all__ = ["AsyncWaits", "SyncWaits"]
 
@@ -20,6 +24,15 @@ class SyncWaits:
     def sleep(seconds: float) -> None:
         """Wait for a number of seconds."""
         time.sleep(seconds)
+
+    @staticmethod
+    def call(function: Callable[[], Any]) -> Any:
+        """Return the result of the function of a step."""
+        result = function()
+        if inspect.iscoroutine(result):
+            result.close()
+            raise Fail("`ctx.step` cannot run an async function. Use `await ctx.astep(...)` in an async task.")
+        return result
 
     @staticmethod
     def for_lease(future: "Future[None]") -> None:
@@ -43,6 +56,12 @@ class AsyncWaits:
     async def sleep(seconds: float) -> None:
         """See `SyncWaits.sleep`."""
         await asyncio.sleep(seconds)
+
+    @staticmethod
+    async def call(function: Callable[[], Any]) -> Any:
+        """See `SyncWaits.call`. The function may be async."""
+        result = function()
+        return await result if inspect.isawaitable(result) else result
 
     @staticmethod
     async def for_lease(future: "Future[None]") -> None:

@@ -6,8 +6,6 @@ from echomq._utils.aio import BlockingCallGuard
 from echomq.client._async.tasks.graphs import AsyncGraphClient
 from echomq.client._sync.tasks.graphs import SyncGraphClient
 from echomq.tasks.middleware import MiddlewareStack
-from echomq.tasks.workflows.builder import Workflow
-from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest
 
 __all__ = ["ClientWorkflowBackend"]
@@ -33,13 +31,13 @@ class ClientWorkflowBackend:
         submit = in_thread(self.sync.submit) if in_thread else self.aio.submit
         return WorkflowHandle(await submit(request), request.queue, self)
 
-    def wait_for(self, children: ChildWorkflows, workflow: Workflow[Any], queue: str, shard: int) -> Any:
-        """Return the result of a job's next child workflow, or raise `AwaitWorkflow`."""
+    def wait_for(self, *arguments: Any, continues: bool) -> Any:
+        """Return the result of a job's child workflow, or raise `Suspend`. Takes the graph client's arguments."""
         self._guard.check("wait_for", "await_for")
-        return self.sync.wait_for(children, workflow, queue, shard)
+        return self.sync.wait_for(*arguments, continues=continues)
 
-    async def await_for(self, children: ChildWorkflows, workflow: Workflow[Any], queue: str, shard: int) -> Any:
+    async def await_for(self, *arguments: Any, continues: bool) -> Any:
         """Asynchronous version of `wait_for`."""
         in_thread = self._middleware.in_thread
         wait_for = in_thread(self.sync.wait_for) if in_thread else self.aio.wait_for
-        return await wait_for(children, workflow, queue, shard)
+        return await wait_for(*arguments, continues=continues)

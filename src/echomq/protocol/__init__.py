@@ -106,6 +106,7 @@ from echomq.protocol.schedules.records import (
     StoredSchedule,
 )
 from echomq.protocol.states import CountName, JobState, SetName
+from echomq.protocol.steps.records import JournalFull, SignalSent
 from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfireMode, MisfirePolicy, Trigger
 
 __all__ = [
@@ -151,6 +152,7 @@ __all__ = [
     "JobOptions",
     "JobState",
     "JobSummary",
+    "JournalFull",
     "LaneInfo",
     "LanePage",
     "LaneUpdated",
@@ -211,6 +213,7 @@ __all__ = [
     "ScheduleResumed",
     "Scheduled",
     "SetName",
+    "SignalSent",
     "Stale",
     "StaleReferenceTime",
     "StoredJob",

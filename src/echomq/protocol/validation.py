@@ -5,7 +5,13 @@ from collections.abc import Sequence
 from typing import Final
 
 from echomq._utils.validation import MAX_SAFE_INTEGER, check_number
-from echomq.errors import InvalidOptionError, InvalidPayloadError, InvalidTokenError, PayloadTooLargeError
+from echomq.errors import (
+    InvalidNameError,
+    InvalidOptionError,
+    InvalidPayloadError,
+    InvalidTokenError,
+    PayloadTooLargeError,
+)
 from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
@@ -29,6 +35,8 @@ __all__ = [
     "check_max_attempts",
     "check_priority",
     "check_progress",
+    "check_signal_name",
+    "check_step_name",
     "check_token",
     "check_watcher",
     "check_weight",
@@ -60,7 +68,9 @@ MAX_PRIORITY = 100
 """The highest job priority. The lowest is its negative."""
 
 _MAX_CURSOR_DIGITS = 20
+_MAX_STEP_NAME_LENGTH = 200
 
+_SIGNAL_NAME: Final = re.compile(r"[\w.@+:/=-]{1,128}")
 _WATCHER_PATTERN: Final = re.compile(r"[!-~]{1,64}")
 
 
@@ -91,6 +101,22 @@ def check_checkpoint(value: bytes) -> bytes:
     if len(check_bytes("checkpoint", value)) > MAX_CHECKPOINT_BYTES:
         raise PayloadTooLargeError("checkpoint", len(value), MAX_CHECKPOINT_BYTES)
     return value
+
+
+def check_step_name(name: str) -> str:
+    """Validate the name of a durable step."""
+    if not isinstance(name, str) or not 1 <= len(name) <= _MAX_STEP_NAME_LENGTH or not name.isprintable():
+        raise InvalidNameError(
+            "step name", name, f"1 to {_MAX_STEP_NAME_LENGTH} printable characters, such as 'charge'"
+        )
+    return name
+
+
+def check_signal_name(name: str) -> str:
+    """Return a valid signal name, or raise `InvalidNameError`."""
+    if not isinstance(name, str) or _SIGNAL_NAME.fullmatch(name) is None:
+        raise InvalidNameError("signal name", name, "1 to 128 letters, digits and . _ @ + - : / =, such as 'approved'")
+    return name
 
 
 def check_max_attempts(max_attempts: int) -> int:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from echomq._utils.lazy import lazy_exports
 from echomq.protocol.notices.records import DiscardReason
 from echomq.tasks.batch import BatchItem
-from echomq.tasks.context import Context, Depends
+from echomq.tasks.context import Context, Depends, Signal
 from echomq.tasks.decorator import BatchTaskDecorator, TaskDecorator
 from echomq.tasks.definition import TaskDefaults, TaskDefinition, TaskKind, TaskOptions
 from echomq.tasks.handle import CancelResult, HandleBackend, JobHandle, unwrap_result
@@ -74,6 +74,7 @@ __all__ = [
     "RetryPolicy",
     "ScheduleDecorator",
     "ScheduleOptions",
+    "Signal",
     "Snooze",
     "Task",
     "TaskBackend",

@@ -1,17 +1,21 @@
 """The `Context` passed to a running task, and the `Depends` marker for dependency injection."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from time import monotonic
-from typing import Any, Literal, NoReturn, Protocol, TypeVar, cast
+from types import UnionType
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NoReturn, ParamSpec, Protocol, TypeVar, cast, overload
+from uuid import UUID, uuid5
 
 import msgspec
 
 from echomq._utils.blocking import blocking, blocking_wait
-from echomq._utils.validation import Duration
+from echomq._utils.validation import Duration, to_ms, to_unix_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
+from echomq.protocol.validation import MAX_TIMESTAMP_MS, check_signal_name, check_step_name
 from echomq.tasks.retry import Fail, Retry, Snooze
 
 __all__ = [
@@ -21,19 +25,71 @@ __all__ = [
     "Dependency",
     "DependencyOverrides",
     "Depends",
+    "Signal",
+    "StepRunner",
     "UpdateKind",
     "WorkflowLike",
     "encode_progress",
     "find_resource",
 ]
 
+P = ParamSpec("P")
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
+if TYPE_CHECKING:
+    import typing_extensions
 
-UpdateKind = Literal["progress", "log", "checkpoint"]
+    V = typing_extensions.TypeVar("V", default=Any)  # `typing` only has defaults from Python 3.13.
+else:
+    V = TypeVar("V")
+
+UpdateKind = Literal["progress", "log"]
+
+_KEY_NAMESPACE: Final = UUID("6f1c3a52-0d7e-4b8a-9c35-e2a4b7d91f60")
+_MAX_AWAITED_SIGNALS: Final = 100
 
 DependencyOverrides = dict[Callable[..., object], Callable[..., object]]
 """Maps providers that were passed to `Depends` to those that a test uses instead."""
+
+
+@dataclass(frozen=True, slots=True)
+class Signal(Generic[T_co]):
+    """A signal that a task has received from `Context.wait_for_signal`.
+
+    Attributes:
+        name: Which of the awaited signals it is.
+        value: What the sender passed, converted to the requested type.
+    """
+
+    name: str
+    value: T_co
+
+
+class StepRunner(Protocol):
+    """Runs the durable steps of one attempt. `Context` documents them. The asyncio runner returns awaitables.
+
+    A wait ends after `delay_ms` if that is set, and otherwise at `due_ms`.
+    """
+
+    def step(self, name: str, function: Callable[[], Any], /) -> Any:
+        """Return the step's result."""
+
+    def sleep(self, name: str, delay_ms: int | None, due_ms: int, /) -> Any:
+        """Return once the sleep is over."""
+
+    def wait_for_signal(
+        self, name: str, signals: tuple[str, ...], hint: object, delay_ms: int | None, due_ms: int, /
+    ) -> Any:
+        """Return the signal, or None after the timeout."""
+
+    def wait_for(self, name: str, workflow: Any, /) -> Any:
+        """Return the workflow's result."""
+
+    def iterate(self, name: str, items: Any, /) -> Any:
+        """Return an iterator over the remaining items."""
+
+    def checkpoint(self, data: bytes, /) -> Any:
+        """Replace the checkpoint."""
 
 
 class _HasResult(Protocol[T_co]):
@@ -131,19 +187,19 @@ class ContextBackend(Protocol):
         ...
 
     def update(self, job: Any, kind: UpdateKind, data: bytes) -> None:
-        """Store an encoded progress report, log line or checkpoint."""
+        """Store an encoded progress report or log line."""
         ...
 
     async def aupdate(self, job: Any, kind: UpdateKind, data: bytes) -> None:
         """Asynchronous version of `update`."""
         ...
 
-    def wait_for(self, job: Any, workflow: Any) -> Any:
-        """Return the result of a child workflow, or end the attempt to wait for it."""
+    def steps(self, job: Any) -> StepRunner:
+        """Return the synchronous runner of the job's steps."""
         ...
 
-    async def await_for(self, job: Any, workflow: Any) -> Any:
-        """Asynchronous version of `wait_for`."""
+    def asteps(self, job: Any) -> StepRunner:
+        """Return the asynchronous runner of the job's steps."""
         ...
 
 
@@ -338,6 +394,8 @@ class Context:
     def checkpoint(self, value: object) -> None:
         """Save a value that later attempts can read from `checkpoint_value`, replacing the previous one.
 
+        Like a step, it waits out an outage of the server for as long as the attempt lasts.
+
         Args:
             value: A JSON-serializable value of at most 64 KiB.
 
@@ -345,33 +403,147 @@ class Context:
             InvalidOptionError: `value` is not JSON-serializable.
             EchoMQError: The checkpoint could not be stored.
         """
-        self._backend.update(self._job, "checkpoint", _encode_checkpoint(value))
+        self._backend.steps(self._job).checkpoint(_encode_checkpoint(value))
 
     async def acheckpoint(self, value: object) -> None:
         """Asynchronous version of `checkpoint`."""
-        await self._backend.aupdate(self._job, "checkpoint", _encode_checkpoint(value))
+        await self._backend.asteps(self._job).checkpoint(_encode_checkpoint(value))
 
     @blocking_wait
-    def wait_for(self, workflow: WorkflowLike[T]) -> T:
-        """Run a workflow and return its result, without occupying a slot in the meantime.
+    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call a function and store its result with the job. Later attempts get that result without calling it.
 
-        The first call starts the workflow and ends this attempt, which is not counted. When the workflow has ended,
-        **the task runs again from the top**, and the same call returns. Calls are matched by their order, so a task
-        must make the same calls on every run, one at a time. The `workflow` of a repeated call is ignored.
+        The step that is in progress when a worker crashes runs again, so pass `idempotency_key(name)` to external
+        APIs. An exception is not stored, and the step may then be repeated.
+
+        Args:
+            name: Identifies the step within the job, in up to 200 characters. Sleeps, waits and iterations are steps
+                too, and no two can have the same name.
+            function: Its return annotation determines how the result is serialized.
+            *args: Passed to the function.
+            **kwargs: Passed to the function.
+
+        Raises:
+            Fail: The name is used twice, the result cannot be serialized or no longer matches its annotation, or the
+                job would exceed 2,000 steps or 1 MiB of results. The job is dead even if the task catches this.
+            asyncio.CancelledError: The job was cancelled, timed out or lost its lease, or the worker has stopped.
+        """
+        return cast("T", self._backend.steps(self._job).step(name, partial(function, *args, **kwargs)))
+
+    @overload
+    async def astep(
+        self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    async def astep(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def astep(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Asynchronous version of `step`. A function that is not async is called on the event loop."""
+        return cast("T", await self._backend.asteps(self._job).step(name, partial(function, *args, **kwargs)))
+
+    def idempotency_key(self, name: str) -> str:
+        """Return a UUID for the step of this name. It is the same in every attempt, and differs between jobs."""
+        return str(uuid5(_KEY_NAMESPACE, f"{self.job_id}:{check_step_name(name)}"))
+
+    @blocking_wait
+    def sleep(self, name: str, duration: Duration | datetime) -> None:
+        """Wait without occupying a slot or using an attempt.
+
+        This ends the attempt by raising an exception that `except Exception` does not catch. Afterwards **the task
+        runs again from the top**, its finished steps return their results, and this call returns.
+
+        Args:
+            name: The name of this step. See `step`.
+            duration: Seconds or a timedelta from the first call, or a timezone-aware datetime to sleep until. If
+                that time has passed, the call returns at once.
+        """
+        self._backend.steps(self._job).sleep(name, *_to_due("duration", duration))
+
+    async def asleep(self, name: str, duration: Duration | datetime) -> None:
+        """Asynchronous version of `sleep`."""
+        await self._backend.asteps(self._job).sleep(name, *_to_due("duration", duration))
+
+    @blocking_wait
+    def wait_for_signal(
+        self,
+        name: str,
+        signals: Sequence[str] = (),
+        *,
+        timeout: Duration | datetime,
+        value_type: type[V] | UnionType | None = None,
+    ) -> Signal[V] | None:
+        """Wait for a signal from `JobHandle.signal`, the CLI or the dashboard. The task is suspended as in `sleep`.
+
+        Signals are kept until a wait receives them, oldest first, and each is received by one wait.
+
+        Args:
+            name: The name of this step. See `step`.
+            signals: The names of up to 100 signals, any of which ends the wait. Defaults to the step's name.
+            timeout: Seconds or a timedelta from the first call, or a timezone-aware datetime.
+            value_type: The annotation of the value. Defaults to `Any`. A signal of another type is logged and ignored.
+
+        Returns:
+            The signal, or None if none arrived in time.
+        """
+        names, due = _signal_names(name, signals), _to_due("timeout", timeout)
+        return cast(
+            "Signal[V] | None", self._backend.steps(self._job).wait_for_signal(name, names, value_type or Any, *due)
+        )
+
+    async def await_for_signal(
+        self,
+        name: str,
+        signals: Sequence[str] = (),
+        *,
+        timeout: Duration | datetime,  # noqa: ASYNC109 - it outlasts the coroutine
+        value_type: type[V] | UnionType | None = None,
+    ) -> Signal[V] | None:
+        """Asynchronous version of `wait_for_signal`."""
+        names, due = _signal_names(name, signals), _to_due("timeout", timeout)
+        return cast(
+            "Signal[V] | None",
+            await self._backend.asteps(self._job).wait_for_signal(name, names, value_type or Any, *due),
+        )
+
+    @blocking_wait
+    def wait_for(self, name: str, workflow: WorkflowLike[T]) -> T:
+        """Run a workflow and return its result. The task is suspended as in `sleep`.
 
         Cancelling the job cancels the workflow. Unless the task catches `WorkflowFailedError`, the job is dead at once.
-        Retrying the dead job continues its last workflow from the failed steps. Automatic retries never do.
+        If this was its last step, retrying the dead job continues the workflow. Automatic retries never do.
+
+        Args:
+            name: The name of this step. See `step`.
+            workflow: What to run. It is ignored if an earlier attempt has started this step.
 
         Raises:
             WorkflowFailedError: The workflow failed or was cancelled.
             WorkflowNotFoundError: The workflow was deleted.
-            InvalidWorkflowError: The workflow is invalid, calls overlap, or the job has made 1,000 calls.
+            InvalidWorkflowError: The workflow is invalid.
         """
-        return cast("T", self._backend.wait_for(self._job, workflow))
+        return cast("T", self._backend.steps(self._job).wait_for(name, workflow))
 
-    async def await_for(self, workflow: WorkflowLike[T]) -> T:
+    async def await_for(self, name: str, workflow: WorkflowLike[T]) -> T:
         """Asynchronous version of `wait_for`."""
-        return cast("T", await self._backend.await_for(self._job, workflow))
+        return cast("T", await self._backend.asteps(self._job).wait_for(name, workflow))
+
+    def iterate(self, name: str, items: Iterable[T]) -> Iterator[T]:
+        """Yield the items that no attempt has finished yet. An item is finished when the loop asks for the next one.
+
+        If the worker is shutting down, the attempt ends between two items, and another worker continues.
+
+        Args:
+            name: The name of this step. See `step`. An iteration is one step, however many items it has.
+            items: A sequence, or a Django QuerySet, which is read in pages in the order of its primary key. If the
+                finished part of a sequence differs in a later attempt, the iteration starts again.
+
+        Raises:
+            InvalidOptionError: `items` is something else, or a QuerySet that is ordered, sliced or yields values.
+        """
+        return cast("Iterator[T]", self._backend.steps(self._job).iterate(name, items))
+
+    def aiterate(self, name: str, items: Iterable[T]) -> AsyncIterator[T]:
+        """Asynchronous version of `iterate`, for `async for`."""
+        return cast("AsyncIterator[T]", self._backend.asteps(self._job).iterate(name, items))
 
     def snooze(self, delay: Duration) -> NoReturn:
         """Raise `Snooze` to run the job again later, without counting this attempt.
@@ -441,6 +613,19 @@ def encode_progress(fraction: float | None, message: str | None) -> bytes:
     if message is not None:
         fields["message"] = str(message)
     return msgspec.json.encode(fields)
+
+
+def _to_due(option: str, value: Duration | datetime) -> tuple[int | None, int]:
+    if isinstance(value, datetime):
+        return None, to_unix_ms(option, value)
+    return (min(to_ms(option, value), MAX_TIMESTAMP_MS), 0)
+
+
+def _signal_names(step: str, signals: Sequence[str]) -> tuple[str, ...]:
+    names = (signals,) if isinstance(signals, str) else tuple(signals) or (step,)
+    if len(names) > _MAX_AWAITED_SIGNALS:
+        raise InvalidOptionError("the number of signals", len(names), f"at most {_MAX_AWAITED_SIGNALS}")
+    return tuple(map(check_signal_name, names))
 
 
 def _encode_log_line(line: str) -> bytes:

@@ -14,6 +14,7 @@ from echomq.protocol.ids import JobId
 from echomq.tasks.definition import TaskDefinition
 
 if TYPE_CHECKING:
+    from echomq.protocol.steps.calls import SignalResult
     from echomq.tasks.status import JobEvent, JobStatus
 
 __all__ = ["CancelResult", "DeferredHandle", "HandleBackend", "JobHandle", "unwrap_result"]
@@ -113,6 +114,31 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         """Asynchronous version of `cancel`."""
         return await self._require_backend().aio.cancel(self, reason)
 
+    @blocking
+    def signal(self, name: str, value: object = None) -> "SignalResult":
+        """Send a signal to `Context.wait_for_signal`. It is stored with the job until the task waits for it.
+
+        Idempotent: the same name and value count once. To send equal values repeatedly, include an id in them.
+
+        Args:
+            name: 1 to 128 letters, digits and `. _ @ + - : / =`.
+            value: Anything that a task can take as an argument, up to 64 KiB. The task validates it.
+
+        Returns:
+            `SignalSent`, or `Duplicate` if the job already has this signal. The signal was not stored if the verdict
+            is `Gone` (the job has completed or does not exist), `JournalFull` (it has 2,000 signals or 1 MiB of them)
+            or `Locked` (it is being moved to another queue).
+
+        Raises:
+            ValidationError: The name is invalid, or the value cannot be serialized or is too large.
+            NotCommittedError: The job is waiting for the caller's own transaction.
+        """
+        return cast("SignalResult", self._require_backend().sync.signal(self, name, value))
+
+    async def asignal(self, name: str, value: object = None) -> "SignalResult":
+        """Asynchronous version of `signal`."""
+        return cast("SignalResult", await self._require_backend().aio.signal(self, name, value))
+
     def events(self) -> Generator["JobEvent", None, None]:
         """Stream the job's state changes, progress and log lines until it finishes.
 
@@ -177,6 +203,7 @@ class _HandleClient(Protocol[_Status_co, _Cancel_co]):
     def result(self, handle: JobHandle[Any], timeout_ms: int | None, /) -> Any: ...
     def status(self, handle: JobHandle[Any], /) -> _Status_co: ...
     def cancel(self, handle: JobHandle[Any], reason: str, /) -> _Cancel_co: ...
+    def signal(self, handle: JobHandle[Any], name: str, value: object, /) -> Any: ...
 
 
 class HandleBackend(Protocol):

@@ -18,6 +18,8 @@ from echomq.protocol.validation import check_max_attempts
 
 if TYPE_CHECKING:
     from email import utils as email_utils
+
+    from echomq.protocol.steps.records import Suspension
 else:
     email_utils = LazyModule("email.utils")
 
@@ -31,6 +33,7 @@ __all__ = [
     "RetryPolicy",
     "RetryStrategy",
     "Snooze",
+    "Suspend",
     "decide_retry",
     "find_control_flow",
 ]
@@ -142,6 +145,17 @@ class Snooze(ControlFlow):
         return f"snoozed for {self.delay_ms / 1000:g}s"
 
 
+class Suspend(Snooze):
+    """Ends an attempt until the wait of a durable step is over. To middleware, it is a snooze."""
+
+    def __init__(self, wait: "Suspension", now_ms: int = 0) -> None:
+        super().__init__(max(wait.due_ms - now_ms, 0) / 1000)
+        self.wait = wait
+
+    def __str__(self) -> str:
+        return str(self.wait)
+
+
 class RateLimited(Snooze):
     """Pause the job's lane on all workers, or its queue if it has no lane, for example after an HTTP 429 response.
 
@@ -243,11 +257,11 @@ def decide_retry(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
 
 
 def find_control_flow(error: BaseException) -> ControlFlow | None:
-    """Return the control-flow exception in `error`, unwrapping the single-member groups that `TaskGroup` raises."""
+    """Return the control-flow exception in `error`, unwrapping the groups of one exception that `TaskGroup` raises."""
     for _ in range(_MAX_GROUP_DEPTH):
         if isinstance(error, ControlFlow):
             return error
-        if not isinstance(error, BaseExceptionGroup) or len(error.exceptions) != 1:
+        if not isinstance(error, BaseExceptionGroup) or len(set(map(id, error.exceptions))) != 1:
             return None
         error = error.exceptions[0]
     return None

@@ -1,7 +1,7 @@
 """Job status snapshots, progress reports and the events of `JobHandle.events`."""
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple, assert_never
 
 import msgspec
@@ -12,6 +12,7 @@ from echomq._utils.text import ellipsize, pluralize
 from echomq.errors import parse_dead_reason
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
+from echomq.protocol.steps.records import Journal, Suspension
 from echomq.protocol.workflows.records import StepState, WorkflowInfo, WorkflowState
 
 __all__ = [
@@ -91,6 +92,9 @@ class JobStatus:
         unknown_task_count: How many times in a row a worker deferred the job for an unknown task or argument.
         unique_rule: For a unique job, how long it blocks duplicates: `finished`, `started` or `debounce`.
         duplicates: How many enqueues have returned this job instead of creating one.
+        journal: The job's durable steps and signals, undecoded.
+        waiting_step: The name of the step in which a scheduled job is sleeping or waiting for a signal.
+        awaited_signals: The names of the signals that end that wait.
         awaited_workflow: The id of the workflow that the job is waiting for in `Context.wait_for`.
         awaits_commit: Whether a pending job has not been sent yet, because a transaction of this process is open.
     """
@@ -131,6 +135,9 @@ class JobStatus:
     unknown_task_count: int = 0
     unique_rule: str | None = None
     duplicates: int = 0
+    journal: Journal = field(default_factory=Journal, repr=False)
+    waiting_step: str | None = None
+    awaited_signals: tuple[str, ...] = ()
     awaited_workflow: str | None = None
     awaits_commit: bool = False
 
@@ -289,6 +296,8 @@ def _describe_unfinished(status: JobStatus) -> WaitReason:
         message = f"scheduled for {_format_time(status.due_at_ms)}"
         if overdue_s is not None:
             return WaitReason("overdue", f"{message}, overdue by {overdue_s}s")
+        if status.waiting_step is not None:
+            return _describe_suspension(status, status.waiting_step)
         return WaitReason("retry_backoff" if status.attempts and status.error is not None else "delayed", message)
     if overdue_s is not None:
         message = f"the lease of attempt {status.attempts} expired {overdue_s}s ago"
@@ -299,6 +308,14 @@ def _describe_unfinished(status: JobStatus) -> WaitReason:
         return WaitReason("batch_waiting", f"waiting{batch}", hint)
     since = "" if status.started_at_ms is None else f" since {_format_time(status.started_at_ms)}"
     return WaitReason("running", f"running attempt {status.attempts}{batch}{since}")
+
+
+def _describe_suspension(status: JobStatus, step: str) -> WaitReason:
+    wait = Suspension(step, signals=status.awaited_signals)
+    message = f"{wait} until {_format_time(status.due_at_ms)}"
+    if not wait.signals:
+        return WaitReason("sleeping", message)
+    return WaitReason("awaiting_signal", message, f"send it with `echomq job signal {status.job_id} {wait.signals[0]}`")
 
 
 def _describe_dead(status: JobStatus) -> WaitReason:

@@ -1,16 +1,21 @@
 """A fake job, for tests that call a task function directly."""
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
+from echomq.client.records.iteration import check_iterable
+from echomq.client.waits import AsyncWaits
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
-from echomq.tasks.context import Context, UpdateKind
+from echomq.protocol.validation import check_step_name
+from echomq.tasks.context import Context, Signal, StepRunner, UpdateKind
+from echomq.tasks.retry import Fail
 from echomq.tasks.workflows.builder import Workflow, build_graph
 
 __all__ = ["FakeJob"]
@@ -49,7 +54,10 @@ class FakeJob:
         resources: The objects that `Context.get` can return.
         progress_updates: The `(fraction, message)` pairs that the task reported.
         logs: The lines that the task logged.
-        workflow_results: What successive calls of `Context.wait_for` return. An exception is raised instead.
+        steps: The results of durable steps by name. A step that is listed here is not run, and others are added.
+            List the result of each `Context.wait_for`. An exception is raised instead.
+        signals: The signals that `Context.wait_for_signal` can receive. A wait that finds none times out at once.
+        sleeps: The names of the task's sleeps, which return at once.
         workflows: The workflows that the task passed to `wait_for`.
     """
 
@@ -70,7 +78,9 @@ class FakeJob:
     resources: tuple[object, ...] = ()
     progress_updates: list[tuple[float | None, str | None]] = field(default_factory=list)
     logs: list[str] = field(default_factory=list)
-    workflow_results: list[object] = field(default_factory=list)
+    steps: dict[str, object] = field(default_factory=dict)
+    signals: list[Signal[object]] = field(default_factory=list)
+    sleeps: list[str] = field(default_factory=list)
     workflows: list[Workflow[Any]] = field(default_factory=list)
     started_at: float | None = field(default_factory=monotonic, init=False, repr=False, compare=False)
 
@@ -91,7 +101,7 @@ class FakeJob:
 
     @property
     def context(self) -> Context:
-        """The context to pass to the task."""
+        """The context to pass to the task. Each one stands for a new attempt, in which step names are unused."""
         return Context(self, _RecordingBackend(self))
 
     def observe_abort(self) -> str | None:
@@ -104,6 +114,7 @@ class _RecordingBackend:
 
     def __init__(self, job: FakeJob) -> None:
         self._job = job
+        self._steps = _FakeSteps(job)
 
     @property
     def stopping(self) -> bool:
@@ -113,19 +124,11 @@ class _RecordingBackend:
     def lifespan_resources(self) -> Mapping[type, object]:
         return {type(resource): resource for resource in self._job.resources}
 
-    async def await_for(self, job: FakeJob, workflow: Workflow[Any]) -> object:
-        return self.wait_for(job, workflow)
+    def steps(self, _job: FakeJob) -> StepRunner:
+        return self._steps
 
-    def wait_for(self, job: FakeJob, workflow: Workflow[Any]) -> object:
-        build_graph(workflow)
-        job.workflows.append(workflow)
-        if len(job.workflows) > len(job.workflow_results):
-            expected = "a list with one result per call of `wait_for`"
-            raise InvalidOptionError("workflow_results", job.workflow_results, expected)
-        result = job.workflow_results[len(job.workflows) - 1]
-        if isinstance(result, BaseException):
-            raise result
-        return result
+    def asteps(self, _job: FakeJob) -> StepRunner:
+        return cast("StepRunner", _AsyncSteps(self._steps))
 
     async def aupdate(self, job: FakeJob, kind: UpdateKind, data: bytes) -> None:
         self.update(job, kind, data)
@@ -134,7 +137,82 @@ class _RecordingBackend:
         if kind == "progress":
             progress = msgspec.json.decode(data)
             job.progress_updates.append((progress.get("fraction"), progress.get("message")))
-        elif kind == "log":
-            job.logs.append(data.decode())
         else:
-            job.checkpoint = msgspec.json.decode(data)
+            job.logs.append(data.decode())
+
+
+class _FakeSteps:
+    """A `StepRunner` that never suspends the task, and keeps results without serializing them."""
+
+    def __init__(self, job: FakeJob) -> None:
+        self.job = job
+        self._used: set[str] = set()
+
+    def step(self, name: str, function: Callable[[], object]) -> object:
+        with self._claim(name):
+            if name not in self.job.steps:
+                self.job.steps[name] = function()
+            if isinstance(result := self.job.steps[name], BaseException):
+                raise result
+            return result
+
+    def sleep(self, name: str, *_due: object) -> None:
+        with self._claim(name):
+            self.job.sleeps.append(name)
+
+    def wait_for_signal(self, name: str, signals: tuple[str, ...], *_options: object) -> object:
+        def receive() -> Signal[object] | None:
+            if (signal := next((each for each in self.job.signals if each.name in signals), None)) is not None:
+                self.job.signals.remove(signal)
+            return signal
+
+        return self.step(name, receive)
+
+    def wait_for(self, name: str, workflow: Workflow[Any]) -> object:
+        def reject() -> None:
+            raise InvalidOptionError("steps", self.job.steps, f"a dict with the result of the workflow {name!r}")
+
+        build_graph(workflow)
+        self.job.workflows.append(workflow)
+        return self.step(name, reject)
+
+    def iterate(self, name: str, items: Any) -> Iterator[object]:
+        check_iterable(items)
+        with self._claim(name):
+            yield from items
+
+    def checkpoint(self, data: bytes) -> None:
+        self.job.checkpoint = msgspec.json.decode(data)
+
+    @contextmanager
+    def _claim(self, name: str) -> Iterator[None]:
+        if check_step_name(name) in self._used:
+            raise Fail(f"Step {name!r} is used twice. Give each call its own name.")
+        self._used.add(name)
+        try:
+            yield
+        except Exception:
+            self._used.remove(name)
+            raise
+
+
+class _AsyncSteps:
+    """The asynchronous version of `_FakeSteps`."""
+
+    def __init__(self, steps: _FakeSteps) -> None:
+        self._steps = steps
+
+    def __getattr__(self, method: str) -> Callable[..., object]:
+        async def call(*args: object) -> object:
+            return getattr(self._steps, method)(*args)
+
+        return call
+
+    async def step(self, name: str, function: Callable[[], object]) -> object:
+        result = None if name in self._steps.job.steps else await AsyncWaits.call(function)
+        return self._steps.step(name, lambda: result)
+
+    async def iterate(self, name: str, items: Any) -> AsyncIterator[object]:
+        check_iterable(items)
+        for item in self._steps.iterate(name, items if isinstance(items, Sequence) else [row async for row in items]):
+            yield item

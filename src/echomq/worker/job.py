@@ -18,6 +18,7 @@ from echomq.app import EchoMQ
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.client._sync.queue.jobs import Jobs
+from echomq.client.records.replay import Replay
 from echomq.errors import DecodeError
 from echomq.protocol import Claimed, Token
 from echomq.protocol.ids import JobId
@@ -26,7 +27,6 @@ from echomq.protocol.shards import ShardLayout
 from echomq.tasks.batch import BatchItem
 from echomq.tasks.registry import TaskRequest
 from echomq.tasks.serialization.envelope import StepLink, decode_envelope
-from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.attempt.lease import Lease
 from echomq.worker.attempt.outcome import AckAction, BuryAction, RetryAction
@@ -100,8 +100,8 @@ class ActiveJob(AttemptState):
     """The event loop time at which the job expires unless it has started."""
     step: StepLink | None = None
     """Set if the job is a step of a workflow."""
-    children: ChildWorkflows | None = None
-    """Set if the job has called `Context.wait_for`, in this or an earlier attempt."""
+    replay: Replay | None = None
+    """Set once the handler has used a durable step or a checkpoint."""
     is_suspect: bool = False
     """Whether the job runs alone, because it may have crashed a worker."""
     batch: "ActiveBatch | None" = None
@@ -209,6 +209,16 @@ class ActiveJob(AttemptState):
             return msgspec.json.decode(self.checkpoint_data)
         except msgspec.DecodeError:
             return self.checkpoint_data
+
+    @property
+    def is_leased(self) -> bool:
+        """Whether the worker is still renewing the job's lease. That has ended by the time its hooks run."""
+        return not self.is_resolved
+
+    @property
+    def has_journal(self) -> bool:
+        """Whether the code that is running may use steps: the handler of a job that is not in a batch."""
+        return self.is_leased and self.batch is None and type(self) is ActiveJob
 
     @property
     def members(self) -> "Collection[ActiveJob]":

@@ -308,8 +308,8 @@ def log_ack(job: ActiveJob, action: AckAction, verdict: Completed | Scheduled | 
             log_job_event(logging.WARNING, "retrying", job, message, delay, summary)
         else:
             log_job_event(logging.WARNING, "retrying", job, message, delay, summary, error=job.error, details=details)
-    elif isinstance(action, DeferAction) and action.workflow_id is not None:
-        log_job_event(logging.INFO, "deferred", job, "Job is waiting for workflow %s", action.workflow_id)
+    elif isinstance(action, DeferAction) and action.wait is not None:
+        log_job_event(logging.INFO, "deferred", job, "Job is %s", action.wait)
     elif isinstance(action, DeferAction) and action.pauses_lane:
         scope, delay = "queue" if job.lane is None else "lane", action.delay_ms / 1000
         log_job_event(logging.INFO, "deferred", job, "Job is rate limited, pausing its %s for %gs", scope, delay)

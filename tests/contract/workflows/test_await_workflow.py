@@ -15,6 +15,8 @@ from echomq.protocol.jobs.calls import cancel, remove, reprocess
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queries.calls import get_state
 from echomq.protocol.states import JobState
+from echomq.protocol.steps.calls import load_journal
+from echomq.protocol.steps.records import RecordKind
 from echomq.protocol.workflows.calls import await_workflow, get_workflow, pump, retry_workflow, sweep_workflows
 from echomq.protocol.workflows.records import WorkflowState
 from tests.support.case import Case
@@ -44,7 +46,7 @@ def settle(case: Case) -> tuple[JobState, WorkflowState | None]:
 
 
 def start(case: Case) -> None:
-    assert case.body.run(await_workflow(case.keys, PARENT, ONE, WORKFLOW, b"t")) == Delayed(PARENT)
+    assert case.body.run(await_workflow(case.keys, PARENT, ONE, "a", WORKFLOW, b"t")) == Delayed(PARENT)
     assert settle(case) == (JobState.AWAITING_CHILDREN, WorkflowState.RUNNING)
 
 
@@ -60,18 +62,17 @@ def test_job_returns_to_its_lane_when_the_workflow_ends(case: Case, state: Workf
     assert case.keys.group_active not in case.body.dump()
     run_step(case, fails=state is WorkflowState.FAILED)
     assert settle(case) == (JobState.PENDING, state)
-    case.assert_no_change(await_workflow(case.keys, PARENT, ONE, WORKFLOW, b"t"), Stale(PARENT))
+    case.assert_no_change(await_workflow(case.keys, PARENT, ONE, "a", WORKFLOW, b"t"), Stale(PARENT))
     assert case.body.run(gclaim(case.keys, lease_ms=HOUR)) == Claimed(PARENT, b"x", TWO, RED)
-    info = AttemptInfo(PARENT, uncounted=1, workflows=(WORKFLOW,))
+    info = AttemptInfo(PARENT, uncounted=1)
     assert case.body.run(get_attempt_info(case.keys, [PARENT])) == (info,)
+    (recorded,) = case.body.run(load_journal(case.keys, PARENT)).steps
+    assert (recorded.name, recorded.kind, recorded.value) == ("a", RecordKind.WORKFLOW, WORKFLOW.encode())
 
 
 def test_job_counts_as_revived_from_a_reprocess_until_it_waits_again(case: Case) -> None:
     def is_revived() -> bool:
-        (info,) = case.body.run(get_attempt_info(case.keys, [PARENT]))
-        assert isinstance(info, AttemptInfo)
-        assert info.workflows == (WORKFLOW,)
-        return info.is_revived
+        return case.body.run(load_journal(case.keys, PARENT)).revived_workflow == WORKFLOW.encode()
 
     start(case)
     run_step(case, fails=True)
@@ -82,23 +83,23 @@ def test_job_counts_as_revived_from_a_reprocess_until_it_waits_again(case: Case)
     case.body.run(reprocess(case.keys, PARENT))
     case.body.run(gclaim(case.keys, lease_ms=HOUR))
     assert is_revived()
-    case.body.run(await_workflow(case.keys, PARENT, Token(3), WORKFLOW))
+    case.body.run(await_workflow(case.keys, PARENT, Token(3), "a", WORKFLOW))
     assert not is_revived()
 
 
 def test_stale_worker_starts_nothing(case: Case) -> None:
-    case.assert_no_change(await_workflow(case.keys, PARENT, TWO, WORKFLOW, b"t"), Stale(PARENT))
-    case.assert_no_change(await_workflow(case.keys, J1, ONE, WORKFLOW, b"t"), Gone(J1))
+    case.assert_no_change(await_workflow(case.keys, PARENT, TWO, "a", WORKFLOW, b"t"), Stale(PARENT))
+    case.assert_no_change(await_workflow(case.keys, J1, ONE, "a", WORKFLOW, b"t"), Gone(J1))
 
 
 def test_job_runs_again_if_the_draft_workflow_is_not_its_own(case: Case) -> None:
-    case.body.run(await_workflow(case.keys, PARENT, ONE, WORKFLOW, b"other"))
+    case.body.run(await_workflow(case.keys, PARENT, ONE, "a", WORKFLOW, b"other"))
     assert settle(case) == (JobState.PENDING, None)
 
 
 def test_job_that_was_asked_to_cancel_starts_nothing(case: Case) -> None:
     case.body.run(cancel(case.keys, PARENT))
-    case.body.run(await_workflow(case.keys, PARENT, ONE, WORKFLOW, b"t"))
+    case.body.run(await_workflow(case.keys, PARENT, ONE, "a", WORKFLOW, b"t"))
     assert settle(case) == (JobState.PENDING, None)
 
 
@@ -111,12 +112,12 @@ def test_job_can_wait_again_for_a_retried_workflow(case: Case, ends_first: bool)
     case.body.run(retry_workflow(case.keys, WORKFLOW))
     settle(case)
     if not ends_first:
-        case.body.run(await_workflow(case.keys, PARENT, TWO, WORKFLOW))
+        case.body.run(await_workflow(case.keys, PARENT, TWO, "a", WORKFLOW))
         assert settle(case) == (JobState.AWAITING_CHILDREN, WorkflowState.RUNNING)
     run_step(case)
     settle(case)
     if ends_first:
-        case.body.run(await_workflow(case.keys, PARENT, TWO, WORKFLOW))
+        case.body.run(await_workflow(case.keys, PARENT, TWO, "a", WORKFLOW))
     assert settle(case) == (JobState.PENDING, WorkflowState.COMPLETED)
 
 

@@ -1,4 +1,4 @@
-"""Tests for progress, log lines and checkpoints while the server cannot store them."""
+"""Tests for progress and log lines while the server cannot store them."""
 
 import asyncio
 import json
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from echomq import Context, EchoMQ, EchoMQError, Worker
+from echomq import Context, EchoMQ, Worker
 from echomq.protocol import Finished
 from tests.integration.worker.helpers import enqueue, poll_until, wait_for_result
 from tests.support.servers import valkey_server
@@ -26,13 +26,8 @@ def report(ctx: Context, directory: str) -> str:
     hand_over(directory, "started")
     ctx.log("working")
     ctx.progress(0.5)
-    try:
-        ctx.checkpoint(1)
-    except EchoMQError:
-        return "checkpoint failed"
-    finally:
-        hand_over(directory, "reported")
-    return "checkpoint saved"
+    hand_over(directory, "reported")
+    return "done"
 
 
 @tasks.task(name="thread", max_attempts=1)
@@ -50,19 +45,14 @@ async def coroutine(ctx: Context, directory: str) -> str:
     await asyncio.to_thread(hand_over, directory, "started")
     await ctx.alog("working")
     await ctx.aprogress(0.5)
-    try:
-        await ctx.acheckpoint(1)
-    except EchoMQError:
-        return "checkpoint failed"
-    finally:
-        await asyncio.to_thread(hand_over, directory, "reported")
-    return "checkpoint saved"
+    await asyncio.to_thread(hand_over, directory, "reported")
+    return "done"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["coroutine", "thread", "process"])
 @pytest.mark.parametrize("outage", ["out of memory", pytest.param("stopped", marks=pytest.mark.extended)])
-async def test_log_lines_and_progress_are_dropped_but_checkpoints_raise(kind: str, outage: str, tmp_path: Path) -> None:
+async def test_log_lines_and_progress_are_dropped(kind: str, outage: str, tmp_path: Path) -> None:
     with valkey_server(persistent=True, exclusive=True) as server:
         async with EchoMQ(server.url) as app:
             app.registry.add(task := tasks.registry.get(kind))
@@ -82,5 +72,5 @@ async def test_log_lines_and_progress_are_dropped_but_checkpoints_raise(kind: st
                 await poll_until(lambda: worker.stats.completed + worker.stats.dead > 0)
                 result = await wait_for_result(app, "q", job_id)
     assert isinstance(result, Finished)
-    assert json.loads(result.result) == "checkpoint failed"
+    assert json.loads(result.result) == "done"
     assert worker.stats.dropped_updates == 2

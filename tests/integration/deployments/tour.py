@@ -13,6 +13,7 @@ from echomq import Context, EchoMQ, Worker
 from echomq.errors import QueueFullError
 from echomq.protocol import Completion, Counts, FlowJob, NewSchedule, Retention, UniqueKey
 from echomq.protocol.notices.records import Subscription
+from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
 from echomq.protocol.timing import Every
 from echomq.protocol.workflows.records import NewStep, StepJob
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
@@ -130,7 +131,9 @@ class Tour:
         await jobs.consumer.update_progress(job_id, b"1", token=token)
         await jobs.update_data(job_id, b"y", token=token)
         await jobs.consumer.add_log(job_id, b"line", token=token)
-        await jobs.consumer.save_checkpoint(job_id, token, b"1")
+        await jobs.consumer.save_step(job_id, token, NewRecord("a", RecordKind.RESULT))
+        await jobs.consumer.load_journal(job_id)
+        await jobs.signal(job_id, "go")
         await jobs.consumer.save_failures(job_id, token, b"")
         await jobs.watch_job(job_id, listener="tour")
         await jobs.watch_many([job_id], listener="tour")
@@ -300,7 +303,10 @@ class Tour:
         await workflows.draft(draft_id, steps, name="draft", retention_ms=HOUR_MS)
         await self.jobs.enqueue(b"parent")
         parent = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
-        await self.jobs.consumer.await_workflow(parent.job_id, parent.token, draft_id, b"another submission")
+        await self.jobs.consumer.suspend(parent.job_id, parent.token, Suspension("nap"))
+        parent = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
+        wait = Suspension("children", workflow_id=str(draft_id), submission=b"another submission")
+        await self.jobs.consumer.suspend(parent.job_id, parent.token, wait)
         await self.jobs.remove(parent.job_id)
         await workflows.submit(workflow_id, steps, name="chain", retention_ms=HOUR_MS)
         claimed = await self.jobs.consumer.claim(lease_ms=LEASE_MS)

@@ -26,6 +26,7 @@ def connections_received(server: RealServer) -> int:
         "manage.py test cases.runner --parallel=2",
         "manage.py test cases.backend --shuffle",
         "manage.py test cases.tracking",
+        "manage.py test cases.iteration",
         "-m pytest --ds=settings -p no:randomly -p no:hypothesispytest cases/with_pytest.py",
     ],
 )

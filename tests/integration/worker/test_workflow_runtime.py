@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, Fail, JobFailedError, Task, Worker
+from echomq import Context, EchoMQ, Fail, Task, Worker
 from echomq.errors import WorkflowFailedError
 from echomq.protocol import Children, FlowJob, Taken
 from echomq.protocol.states import JobState
@@ -132,8 +132,8 @@ async def test_waiting_jobs_need_no_slot_and_no_attempts(app: EchoMQ, queue: str
 
     @app.task(name="count_leaves", queue=queue, max_attempts=1)
     def count_leaves(ctx: Context, depth: int) -> int:
-        below = ctx.wait_for(group(count_leaves.step(depth - 1) for _ in range(2 if depth else 0)))
-        return ctx.wait_for(add.step(sum(below), 0 if depth else 1))
+        below = ctx.wait_for("children", group(count_leaves.step(depth - 1) for _ in range(2 if depth else 0)))
+        return ctx.wait_for("total", add.step(sum(below), 0 if depth else 1))
 
     job = await count_leaves.options(lane="acme").aenqueue(3)
     async with running_worker(Worker(app, queue, options=fast_options(concurrency=1))):
@@ -154,7 +154,7 @@ async def test_retry_of_the_dead_job_continues_its_failed_workflow(app: EchoMQ, 
     @app.task(name="parent", queue=queue, max_attempts=2, backoff=0)
     async def parent(ctx: Context) -> list[str]:
         try:
-            return await ctx.await_for(group(child.step("solid"), child.step("flaky")))
+            return await ctx.await_for("children", group(child.step("solid"), child.step("flaky")))
         except WorkflowFailedError:
             calls.append("raised")
             raise
@@ -180,7 +180,7 @@ async def test_release_of_a_resumed_job_does_not_retry_its_failed_workflow(app: 
     @app.task(name="parent", queue=queue)
     async def parent(ctx: Context) -> None:
         with pytest.raises(WorkflowFailedError):
-            await ctx.await_for(child.step())
+            await ctx.await_for("children", child.step())
 
     async def release_unstarted() -> None:
         """Do what a worker does with a prefetched job that gets no slot."""
@@ -217,7 +217,7 @@ async def test_cancelling_a_waiting_job_interrupts_its_children(app: EchoMQ, que
 
     @app.task(name="parent", queue=queue)
     async def parent(ctx: Context) -> None:
-        await ctx.await_for(child.step())
+        await ctx.await_for("children", child.step())
 
     job = await parent.aenqueue()
     async with running_worker(Worker(app, queue, options=fast_options())):
@@ -236,14 +236,13 @@ async def test_cancelling_a_waiting_job_interrupts_its_children(app: EchoMQ, que
         assert (await workflow.astatus()).state is WorkflowState.CANCELLED
 
 
-async def test_overlapping_calls_are_rejected(app: EchoMQ, queue: str) -> None:
+async def test_overlapping_calls_run_one_after_another(app: EchoMQ, queue: str) -> None:
     add = define_add(app, queue)
 
     @app.task(name="parent", queue=queue, max_attempts=1)
-    async def parent(ctx: Context) -> None:
-        await asyncio.gather(ctx.await_for(add.step(1, 1)), ctx.await_for(add.step(2, 2)))
+    async def parent(ctx: Context) -> int:
+        return sum(await asyncio.gather(ctx.await_for("a", add.step(1, 1)), ctx.await_for("b", add.step(2, 2))))
 
     job = await parent.aenqueue()
     async with running_worker(Worker(app, queue, options=fast_options())):
-        with pytest.raises(JobFailedError, match="InvalidWorkflowError"):
-            await job.aresult(WAIT_TIMEOUT_S)
+        assert await job.aresult(WAIT_TIMEOUT_S) == 6

@@ -42,9 +42,10 @@ UNBOUNDED = {
 }
 ALLOWED_UNBOUNDED = {
     "get_children": {"full collection"},  # Rejects hashes with more than 10,000 fields.
-    "export_job": {"full collection"},  # a row has about ten fields
-    "get_job": {"full collection"},  # a row has about ten fields
     "scan_jobs": {"full collection"},  # likewise
+    "export_job": {"full collection"},  # one row, whose journal plan_record limits
+    "load_journal": {"full collection"},  # one row, whose journal plan_record limits
+    "get_job": {"full collection"},  # one row, whose journal plan_record limits
     "lanes": {"key scan"},  # one batch per call
     "find_unindexed_lanes": {"key scan"},  # one batch per call
     "recount_lanes": {"key scan"},  # a limited number of batches

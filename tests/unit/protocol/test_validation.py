@@ -24,7 +24,6 @@ from echomq.protocol.attempt.calls import (
     get_attempt_info,
     has_dependents,
     mark_started,
-    save_checkpoint,
     update_progress,
 )
 from echomq.protocol.call import Call
@@ -59,6 +58,8 @@ from echomq.protocol.schedules.calls import (
 )
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import SetName
+from echomq.protocol.steps.calls import save_step
+from echomq.protocol.steps.records import NewRecord, RecordKind
 from echomq.protocol.timing import Cron, Every, FiringPlan
 from echomq.protocol.validation import (
     MAX_ATTEMPTS_LIMIT,
@@ -85,7 +86,7 @@ TOKENS: dict[str, CallBuilder] = {
     "retry": lambda token: retry(KEYS, JOB, Token(token), delay_ms=0, max_attempts=0, error=""),
     "update_data": lambda token: update_data(KEYS, JOB, b"", token=Token(token)),
     "bury": lambda token: bury(KEYS, JOB, Token(token), error=""),
-    "save_checkpoint": lambda token: save_checkpoint(KEYS, JOB, Token(token), b""),
+    "save_step": lambda token: save_step(KEYS, JOB, Token(token), NewRecord("checkpoint", RecordKind.CHECKPOINT, b"")),
     "mark_started": lambda token: mark_started(KEYS, [(JOB, Token(token))]),
     "update_progress": lambda token: update_progress(KEYS, JOB, b"", token=Token(token)),
 }
@@ -208,7 +209,7 @@ BYTES: dict[str, Callable[[bytes], Call[object]]] = {
     "return_node": lambda value: return_node(value, 0, last_ms=0),
     "register_schedule": lambda value: register(payload=value),
     "update_data": lambda value: update_data(KEYS, JOB, value),
-    "save_checkpoint": lambda value: save_checkpoint(KEYS, JOB, TOKEN, value),
+    "save_step": lambda value: save_step(KEYS, JOB, TOKEN, NewRecord("checkpoint", RecordKind.CHECKPOINT, value)),
     "update_progress": lambda value: update_progress(KEYS, JOB, value),
 }
 
@@ -424,9 +425,9 @@ def test_retry_rejects_non_string_error(error: object) -> None:
 
 
 def test_enforces_checkpoint_size_limit() -> None:
-    save_checkpoint(KEYS, JOB, TOKEN, b"x" * MAX_CHECKPOINT_BYTES)
+    save_step(KEYS, JOB, TOKEN, NewRecord("checkpoint", RecordKind.CHECKPOINT, b"x" * MAX_CHECKPOINT_BYTES))
     with pytest.raises(PayloadTooLargeError, match=r"65,?536"):
-        save_checkpoint(KEYS, JOB, TOKEN, b"x" * (MAX_CHECKPOINT_BYTES + 1))
+        save_step(KEYS, JOB, TOKEN, NewRecord("checkpoint", RecordKind.CHECKPOINT, b"x" * (MAX_CHECKPOINT_BYTES + 1)))
 
 
 def test_enforces_progress_size_limit() -> None:

@@ -295,7 +295,7 @@ def test_steps_of_a_duplicate_workflow_are_discarded(test: MemoryApp, rows: Trac
 def test_steps_that_a_task_waits_for(test: MemoryApp, rows: Tracking, echo: Echo) -> None:
     @test.app.task
     def parent(ctx: Context) -> str:
-        return f"got {ctx.wait_for(chain(echo.step('a')))}"
+        return f"got {ctx.wait_for('children', chain(echo.step('a')))}"
 
     parent.enqueue()
     test.drain()

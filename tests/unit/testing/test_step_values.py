@@ -100,7 +100,9 @@ def test_every_route_delivers_the_same_value(
 
     @pair.app.task
     def parent(ctx: Context) -> None:
-        pair.consume_all.enqueue([ctx.wait_for(produce.step()), *ctx.wait_for(group(produce.step()))])
+        pair.consume_all.enqueue(
+            [ctx.wait_for("children", produce.step()), *ctx.wait_for("group", group(produce.step()))]
+        )
 
     with memory_app(pair.app) as test:
         consume.enqueue(value)

@@ -26,7 +26,7 @@ def refuse() -> None:
 @app.task(queue="wide")
 def total(ctx: Context, count: int) -> int:
     try:
-        return sum(ctx.wait_for(group(add.options(queue="wide").step(n, 1) for n in range(count))))
+        return sum(ctx.wait_for("children", group(add.options(queue="wide").step(n, 1) for n in range(count))))
     except WorkflowFailedError:
         return -1
 
@@ -47,11 +47,11 @@ def test_delayed_step_follows_the_fake_clock() -> None:
 
 
 def test_fake_job_supplies_the_outcomes_of_workflows() -> None:
-    job = FakeJob(workflow_results=[[1, 2], WorkflowFailedError("id")])
-    assert [total(job.context, 2), total(job.context, 2)] == [3, -1]
-    assert len(job.workflows) == 2
+    succeeding, failing = FakeJob(steps={"children": [1, 2]}), FakeJob(steps={"children": WorkflowFailedError("id")})
+    assert [total(succeeding.context, 2), total(failing.context, 2)] == [3, -1]
+    assert len(succeeding.workflows) == len(failing.workflows) == 1
     with pytest.raises(InvalidOptionError):
-        total(job.context, 2)
+        total(FakeJob().context, 2)
 
 
 def test_only_workflows_with_a_failure_or_a_retention_are_kept_beyond_an_hour() -> None:
@@ -113,7 +113,7 @@ def test_only_an_explicit_retry_revives_an_awaited_step(child_error: BaseExcepti
     @shop.task(max_attempts=3, backoff=1)
     def order(ctx: Context) -> None:
         try:
-            ctx.wait_for(charge.step())
+            ctx.wait_for("children", charge.step())
         except WorkflowFailedError as error:
             if reaction == "snooze" and ctx.attempt == 2:
                 ctx.snooze(1)
@@ -142,7 +142,7 @@ def test_retry_of_a_workflow_reaches_the_steps_that_its_steps_wait_for() -> None
 
     @nested.task
     def parent(ctx: Context) -> int:
-        return ctx.wait_for(child.step())
+        return ctx.wait_for("children", child.step())
 
     is_fixed = False
     with memory_app(nested) as jobs:

@@ -78,7 +78,7 @@ class AsyncSessionRunner:
     async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls with the policy of the first, and return a verdict or an exception for each, in order."""
         session = self._sessions.current
-        if calls and calls[0].transition.registry == "adds":
+        if calls and (calls[0].transition.registry == "adds" or calls[0].transition.confirm == "always"):
             return await AsyncRetrier(session, time.monotonic()).write(calls)
         if calls and calls[0].transition.confirm == "instructions" and session.aio_writer is not session.aio:
             return await self._run_pumps(calls)

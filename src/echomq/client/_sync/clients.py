@@ -31,11 +31,13 @@ from echomq.protocol import Cancelled, Finished, Gone, Removed, StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.states import JobState
+from echomq.protocol.steps.calls import SignalResult
 from echomq.tasks import CancelResult, HandleBackend, JobHandle, JobStatus, Message
 from echomq.tasks.definition import define_reference
 from echomq.tasks.handle import unwrap_result
 from echomq.tasks.middleware import DiscardedJob
 from echomq.tasks.serialization.envelope import check_task
+from echomq.tasks.serialization.steps import encode_signal
 from echomq.tasks.workflows.handle import WorkflowStatus
 
 __all__ = ["SyncClients"]
@@ -199,6 +201,16 @@ class SyncClients:
         verdict = self.jobs_for(handle).cancel(handle.job_id, reason=reason)
         if isinstance(verdict, Gone) and (moved := self.follow_move(handle)):
             return self.jobs_for(moved).cancel(handle.job_id, reason=reason)
+        return verdict
+
+    def signal(self, handle: JobHandle[Any], name: str, value: object) -> SignalResult:
+        """Send a signal to the job."""
+        encoded = encode_signal(value, handle.definition.schema.types)
+        self._backend.deferred_jobs.wait(handle.job_id)
+        self.check_task(handle)
+        verdict = self.jobs_for(handle).signal(handle.job_id, name, encoded)
+        if isinstance(verdict, Gone) and (moved := self.follow_move(handle)):
+            return self.jobs_for(moved).signal(handle.job_id, name, encoded)
         return verdict
 
     def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:

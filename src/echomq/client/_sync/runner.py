@@ -77,7 +77,7 @@ class SyncSessionRunner:
     def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls with the policy of the first, and return a verdict or an exception for each, in order."""
         session = self._sessions.current
-        if calls and calls[0].transition.registry == "adds":
+        if calls and (calls[0].transition.registry == "adds" or calls[0].transition.confirm == "always"):
             return SyncRetrier(session, time.monotonic()).write(calls)
         if calls and calls[0].transition.confirm == "instructions" and session.sync_writer is not session.sync:
             return self._run_pumps(calls)

@@ -161,7 +161,8 @@ class JobDetails(Struct, frozen=True, kw_only=True):
         attempts = tuple(replace(attempt, error=hide(attempt.error)) for attempt in job.attempts)
         status = replace(status, error=hide(status.error), cancel_reason=hide(status.cancel_reason))
         job = replace(job, error=hide(job.error), attempts=attempts)
-        return structs.replace(self, record=job, status=status, reasons=status.reasons)
+        reasons = replace(status, waiting_step=redactor.text(job.task, "step", status.waiting_step)).reasons
+        return structs.replace(self, record=job, status=status, reasons=reasons)
 
 
 class BulkProgress(Struct, frozen=True, kw_only=True):

@@ -6,6 +6,7 @@ from typing import Final
 from echomq.protocol import Position, StoredJob
 from echomq.protocol.limits.records import QueueLimits
 from echomq.protocol.states import JobState
+from echomq.protocol.steps.records import parse_journal
 from echomq.tasks import JobStatus
 from echomq.tasks.serialization.envelope import peek_task_name
 
@@ -47,6 +48,9 @@ def status_from_row(queue: str, row: StoredJob, state: JobState) -> JobStatus:
     """Return the part of the status that the job's row shows."""
     claimed_at = row.extra.get(b"claimed_at", b"")  # Only the native module writes this field.
     _token, *awaited = row.extra.get(b"awaited", b"").decode(errors="replace").split(" ")
+    token, *wait = row.extra.get(b"suspended", b"").decode(errors="replace").split("\n")
+    if state is not JobState.SCHEDULED or token != str(row.attempts):
+        wait = []
     return JobStatus(
         job_id=row.job_id,
         state=state,
@@ -62,6 +66,9 @@ def status_from_row(queue: str, row: StoredJob, state: JobState) -> JobStatus:
         unknown_task_count=_unknown_task_count(row),
         unique_rule=row.unique_rule,
         duplicates=row.duplicates,
+        journal=parse_journal(row.extra),
+        waiting_step=wait[0] if wait else None,
+        awaited_signals=tuple(wait[1:]),
         awaited_workflow=awaited[-1] if awaited and state is JobState.AWAITING_CHILDREN else None,
     )
 

@@ -1,1 +1,1 @@
-"""What a running attempt does: lease renewal, checkpoints, progress and logs."""
+"""What a running attempt does: lease renewal, progress and logs."""

@@ -1,4 +1,4 @@
-"""Transitions used during an attempt: lease renewal, checkpoints, progress and logs.
+"""Transitions used during an attempt: lease renewal, progress and logs.
 
 After `Stale` or `Gone`, the caller no longer holds the job and should stop it without acknowledging.
 """
@@ -25,7 +25,6 @@ from echomq.protocol.records import Corrupt, Gone, Stale, Token, Updated
 from echomq.protocol.validation import (
     check_batch,
     check_bytes,
-    check_checkpoint,
     check_lease,
     check_progress,
     check_token,
@@ -38,7 +37,6 @@ __all__ = [
     "GET_ATTEMPT_INFO",
     "HAS_DEPENDENTS",
     "MARK_STARTED",
-    "SAVE_CHECKPOINT",
     "UPDATE_PROGRESS",
     "add_log",
     "extend",
@@ -46,7 +44,6 @@ __all__ = [
     "get_attempt_info",
     "has_dependents",
     "mark_started",
-    "save_checkpoint",
     "update_progress",
 ]
 
@@ -143,8 +140,7 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
         case b"broken":
             return Corrupt(job_id)
         case [uncounted, checkpoint, cancel, unknown, started, unstarted_claims, crashes, failures, *optional]:
-            limit, awaited, unbatched, *_ = *optional, None, None, None
-            awaited_token, *workflows = decode_bytes(awaited or b"0").split(b" ")
+            limit, unbatched, *_ = *optional, None, None
             reason = None if cancel is None else decode_bytes(cancel).decode("utf-8", "replace")
             checkpoint_data = None if checkpoint is None else decode_bytes(checkpoint)
             return AttemptInfo(
@@ -158,31 +154,10 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
                 decode_int(crashes),
                 None if failures is None else decode_bytes(failures),
                 None if limit is None else decode_int(limit),
-                tuple(map(JobId.from_server, workflows)),
-                bool(workflows) and decode_int(awaited_token) == 0,
                 unbatched is not None,
             )
         case _:
             raise MalformedReplyError
-
-
-SAVE_CHECKPOINT = Transition(
-    name="save_checkpoint",
-    keys=("active", "job", "base"),
-    args=("id", "token", "checkpoint"),
-    idempotent=True,
-)
-
-
-def save_checkpoint(keys: QueueKeys, job_id: JobId, token: Token, checkpoint: bytes) -> Call[Updated | Gone | Stale]:
-    """Replace the job's checkpoint (at most 64 KiB), which later attempts read with `get_attempt_info`.
-
-    The checkpoint lasts until the job is deleted. Fails if the server is at `maxmemory`. Safe to retry.
-    """
-    args = (job_id, check_token(token), check_checkpoint(checkpoint))
-    return SAVE_CHECKPOINT.for_job(
-        keys, job_id, args, status_decoder(job_id, {b"saved": Updated, b"gone": Gone, b"stale": Stale})
-    )
 
 
 UPDATE_PROGRESS = Transition(

@@ -10,7 +10,7 @@
 -- The status is "gone" or "broken". `checkpoint`, `cancel` and `failures` may be null; missing counters are "0".
 -- `unknown` is also "0" unless the previous attempt was deferred for an unknown task.
 --
--- The fields `max_attempts`, `awaited` and `unbatched` follow, up to the last one that the job has.
+-- The fields `max_attempts` and `unbatched` follow, up to the last one that the job has.
 --
 -- The reply stops after 4 MiB of checkpoints and failures, with at least one entry; request the rest again.
 --@use parse_counter
@@ -28,13 +28,13 @@ end
 
 local fields = {
   'attempts', 'unspent', 'checkpoint', 'cancel', 'unknown', 'started', 'unstarted_claims', 'crashes', 'failures',
-  'max_attempts', 'awaited', 'unbatched',
+  'max_attempts', 'unbatched',
 }
 
 return map_rows('get_attempt_info', base_key, more_args_at, fields, function(row)
   local deferrals = unknown_deferrals(row[1], row[5])
   local entry = { count(row[2]), row[3], row[4], deferrals, count(row[6]), count(row[7]), count(row[8]), row[9] }
-  entry[9], entry[10], entry[11] = row[10] and count(row[10]), row[11], row[12]
+  entry[9], entry[10] = row[10] and count(row[10]), row[11]
   while #entry > 8 and not entry[#entry] do
     entry[#entry] = nil
   end

@@ -32,8 +32,6 @@ class AttemptInfo(Struct, frozen=True):
         failures: The encoded record of failed attempts.
         crashes: Attempts that were running when their lease expired or their process crashed.
         max_attempts: The job's own attempt limit, if it has one.
-        workflows: The workflows that the job has started with `await_workflow`, in order.
-        is_revived: Whether the job has been dead and was retried since it last waited for one of those workflows.
         is_unbatched: Whether the job must run in a batch of its own.
     """
 
@@ -47,8 +45,6 @@ class AttemptInfo(Struct, frozen=True):
     crashes: int = 0
     failures: bytes | None = None
     max_attempts: int | None = None
-    workflows: tuple[JobId, ...] = ()
-    is_revived: bool = False
     is_unbatched: bool = False
 
 

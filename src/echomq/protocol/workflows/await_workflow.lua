@@ -7,6 +7,7 @@
 -- Args:
 --   id          job id
 --   token       fencing token from the claim
+--   step        the name of the step that waits
 --   workflow    workflow id
 --   submission  the token that the workflow was drafted with, or empty if the job has awaited it before
 -- Reply:
@@ -15,9 +16,9 @@
 --   `EMQSTALE`: the caller does not hold the job
 --   `WRONGTYPE`: a key has the wrong type
 --
--- A draft workflow is committed, unless the job has been asked to cancel or has already started 1000. The row's
--- `awaited` field holds this attempt's token minus `unstarted_claims`, followed by the ids of all workflows that the
--- job has started. Retrying the dead job resets that number to 0.
+-- A draft workflow is committed and recorded as the step, unless the job has been asked to cancel or its journal is
+-- full. The row's `awaited` field holds this attempt's token minus `unstarted_claims`, and the workflow's id. Retrying
+-- the dead job resets that number to 0.
 --@use stale_error
 --@use read_row
 --@use or_raise
@@ -30,6 +31,7 @@
 --@use load_workflow
 --@use check_workflow_keys
 --@use start_workflow
+--@use plan_record
 --@use flush_lanes
 
 local call, base = redis.call, base_key
@@ -39,7 +41,7 @@ if not row then
 elseif not row[1] then
   return redis.error_reply('EMQSTALE job gone')
 end
-local last_attempt, awaited = string.match(row[5] or '', '^([^ ]*)(.*)$')
+local last_attempt = string.match(row[5] or '', '^[^ ]*')
 local attempts, unstarted_claims = parse_counter(token), parse_counter(row[6] or '0')
 local attempt = attempts and unstarted_claims and string.format('%.0f', attempts - unstarted_claims) or token
 if row[1] ~= token or token == '0' or last_attempt == attempt then
@@ -58,9 +60,9 @@ call('HLEN', job_key .. ':unsuccessful') -- type check
 call('GET', job_key .. ':dependencies') -- type check
 call('GET', child_key .. ':dependencies') -- type check
 local has_row = call('HEXISTS', child_key, 'attempts') == 1
-local is_new = child and not has_row and #awaited < 15000 and is_complete_draft(child, submission)
-local is_running = child and has_row and child.fields.state == 'running'
-  and string.find(awaited .. ' ', ' ' .. workflow .. ' ', 1, true)
+local record_step = plan_record(job_key, 'step', step, 'workflow', 0, workflow)
+local is_new = child and not has_row and record_step and is_complete_draft(child, submission)
+local is_running = child and has_row and child.fields.state == 'running' and get_field(child, 'parent') == id
 
 -- end_lease only writes if it finds the job, so it is both the last check and the first write.
 if not end_lease(active_key, base, id, group, lane) then
@@ -73,7 +75,7 @@ else
     start_workflow(child)
     set_field(child, 'parent', id)
     save_workflows()
-    awaited = awaited .. ' ' .. workflow
+    record_step()
   end
   -- A retry gives the workflow a new row, and makes it report again.
   call('HSET', child_key, 'parent', id, 'parent_policy', 'id')
@@ -82,6 +84,6 @@ else
   call('SET', job_key .. ':dependencies', 1)
   call('HSET', job_key, 'state', 'awaiting_children')
 end
-call('HSET', job_key, 'unspent', uncounted + 1, 'awaited', attempt .. awaited)
+call('HSET', job_key, 'unspent', uncounted + 1, 'awaited', attempt .. ' ' .. workflow)
 flush_lanes(base)
 return 1

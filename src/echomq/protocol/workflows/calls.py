@@ -30,6 +30,7 @@ from echomq.protocol.validation import (
     check_limit,
     check_max_attempts,
     check_priority,
+    check_step_name,
     check_token,
     truncate_utf8,
 )
@@ -56,7 +57,6 @@ __all__ = [
     "GET_STEPS",
     "GET_WORKFLOW",
     "LIST_WORKFLOWS",
-    "MAX_AWAITED_WORKFLOWS",
     "MAX_STEPS",
     "PUMP",
     "PUMP_BATCH_SIZE",
@@ -225,16 +225,13 @@ def commit_workflow(
 AWAIT_WORKFLOW = Transition(
     name="await_workflow",
     keys=("job", "active", "base"),
-    args=("id", "token", "workflow", "submission"),
+    args=("id", "token", "step", "workflow", "submission"),
     idempotent=True,
 )
 
-MAX_AWAITED_WORKFLOWS: Final = 1000
-"""How many workflows one job can start with `await_workflow`."""
-
 
 def await_workflow(
-    keys: QueueKeys, job_id: JobId, token: Token, workflow_id: JobId, submission: bytes = b""
+    keys: QueueKeys, job_id: JobId, token: Token, step: str, workflow_id: JobId, submission: bytes = b""
 ) -> Call[Delayed | Gone | Stale]:
     """End an attempt without counting it, and run the job again once a workflow on its shard has ended.
 
@@ -244,10 +241,12 @@ def await_workflow(
         keys: The queue's keys.
         job_id: The job that waits.
         token: The fencing token from the claim.
+        step: The name of the step that waits.
         workflow_id: A draft workflow, or one that the job has started before.
         submission: The token that commits a draft workflow.
     """
-    args = (job_id, check_token(token), JobId.parse(workflow_id), check_bytes("submission", submission))
+    name = check_step_name(step).encode()
+    args = (job_id, check_token(token), name, JobId.parse(workflow_id), check_bytes("submission", submission))
     decode = partial(decode_delay, job_id)
     return AWAIT_WORKFLOW.for_job(keys, job_id, args, decode)
 

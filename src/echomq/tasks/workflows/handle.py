@@ -11,7 +11,6 @@ from echomq._utils.validation import Duration, to_ms, to_timeout_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.workflows.records import StepState, WorkflowInfo, WorkflowState
-from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.tasks.workflows.graph import Graph
 
 __all__ = ["WorkflowBackend", "WorkflowHandle", "WorkflowHandleBackend", "WorkflowRequest", "WorkflowStatus"]
@@ -250,10 +249,10 @@ class WorkflowBackend(Protocol):
         """Asynchronous version of `submit`."""
         ...
 
-    def wait_for(self, children: ChildWorkflows, workflow: Any, queue: str, shard: int) -> Any:
-        """Return the result of a job's next child workflow, or raise `AwaitWorkflow`."""
+    def wait_for(self, *arguments: Any, continues: bool) -> Any:
+        """Return the result of a job's child workflow, or raise `Suspend`."""
         ...
 
-    async def await_for(self, children: ChildWorkflows, workflow: Any, queue: str, shard: int) -> Any:
+    async def await_for(self, *arguments: Any, continues: bool) -> Any:
         """Asynchronous version of `wait_for`."""
         ...

@@ -38,6 +38,7 @@ from echomq.errors import (
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Delayed, Gone, Released, Scheduled, Stale
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.steps.records import Suspension
 from echomq.worker.ack.delay import MAX_ACK_DELAY_S, AckDelay
 from echomq.worker.ack.history import HistoryWriter
 from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
@@ -112,7 +113,8 @@ class AckListener(Protocol):
 def involves_workflow(acks: Sequence[PendingAck]) -> bool:
     """Return whether any of the acks reports to a workflow or starts one."""
     for ack in acks:
-        if ack.job.step is not None or (type(ack.action) is DeferAction and ack.action.workflow_id is not None):
+        action = ack.action
+        if ack.job.step is not None or (type(action) is DeferAction and action.wait and action.wait.workflow_id):
             return True
     return False
 
@@ -398,8 +400,8 @@ async def _send_action(jobs: AsyncConsumerClient, ack: PendingAck, history: Hist
             )
         case ReleaseAction():
             return await jobs.release(job_id, token, unstarted=not ack.job.has_started, held_ms=ack.job.lease.held_ms())
-        case DeferAction(workflow_id=str(workflow_id)):
-            return await jobs.await_workflow(job_id, token, workflow_id, action.submission)
+        case DeferAction(wait=Suspension() as wait):
+            return await jobs.suspend(job_id, token, wait)
         case DeferAction(delay_ms, pauses_lane=True):
             return await jobs.pause_and_release(job_id, token, lane=ack.job.lane, duration_ms=delay_ms)
         case DeferAction(delay_ms, deferrals):

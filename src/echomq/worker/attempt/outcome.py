@@ -14,6 +14,7 @@ from echomq.errors import (
     UnknownTaskError,
 )
 from echomq.protocol import Completion
+from echomq.protocol.steps.records import Suspension
 from echomq.tasks.retry import (
     Backoff,
     ControlFlow,
@@ -21,10 +22,10 @@ from echomq.tasks.retry import (
     RateLimited,
     RetryPolicy,
     Snooze,
+    Suspend,
     decide_retry,
     find_control_flow,
 )
-from echomq.tasks.workflows.children import AwaitWorkflow
 from echomq.worker.tracebacks import format_error, truncate
 
 __all__ = [
@@ -70,10 +71,8 @@ class DeferAction(Struct, frozen=True, tag=True):
     delay_ms: int
     unknown_task_count: int | None = None
     """How many consecutive claims did not recognize the task, if that is the reason for deferring."""
-    workflow_id: str | None = None
-    """If set, the job runs again when this workflow has ended instead."""
-    submission: bytes = b""
-    """The token that starts that workflow, if it is new."""
+    wait: Suspension | None = None
+    """What a durable step waits for, if that is the reason. The job may then run earlier or later."""
     pauses_lane: bool = False
     """Whether the job keeps its place, and its lane (or else its queue) is paused for the delay instead."""
     unbatched: bool = False
@@ -123,8 +122,8 @@ def action_for_error(
     max_attempts = policy.max_attempts or defaults.max_attempts
     try:
         decision = decide_retry(policy, error, attempt)
-        if isinstance(decision, AwaitWorkflow):
-            return DeferAction(0, workflow_id=str(decision.workflow_id), submission=decision.submission)
+        if isinstance(decision, Suspend):
+            return DeferAction(decision.delay_ms, wait=decision.wait)
         if isinstance(decision, Snooze):
             return DeferAction(decision.delay_ms, pauses_lane=isinstance(decision, RateLimited))
         # The traceback of an invalid result would only show echomq's own frames.

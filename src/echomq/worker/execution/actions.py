@@ -48,6 +48,8 @@ class ActionChooser:
         """Return the action for a return value, or raise `InvalidResultError`."""
         if type(job) is ActiveBatch:  # Only marks the call as successful. Its jobs get their own actions.
             return Completion(job.job_id, job.token, None, None)
+        if job.replay is not None:
+            job.replay.check_finished()
         if value is None and job.has_seen_stop:  # `if ctx.cancelled: return` does not complete the job.
             return self.for_stop(job)
         job.result = value

@@ -1,19 +1,24 @@
-"""The `Context` backends, which deliver a job's progress, log lines and checkpoints to the server."""
+"""The `Context` backends, which deliver a job's progress, log lines and steps to the server."""
 
 import asyncio
 import logging
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from time import monotonic
-from typing import Any, Final
+from typing import Final
 
 from echomq._utils.log_throttle import LogThrottle
-from echomq.errors import ConnectionFailedError, EchoMQError, InvalidWorkflowError, OutcomeUnknownError, ServerError
+from echomq.client._async.tasks import steps as async_steps
+from echomq.client._sync.tasks import steps as sync_steps
+from echomq.client.records.replay import JournalReply, Replay
+from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ServerError
 from echomq.protocol import Gone, Stale
-from echomq.tasks.context import UpdateKind
-from echomq.tasks.workflows.builder import Workflow
-from echomq.tasks.workflows.children import ChildWorkflows
+from echomq.protocol.steps.records import NewRecord
+from echomq.tasks.context import StepRunner, UpdateKind
+from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.attempt.state import Event
 from echomq.worker.execution.ipc import UpdateReply, UpdateRequest
@@ -24,16 +29,55 @@ from echomq.worker.stats import WorkerStats
 __all__ = ["IpcContextBackend", "LocalContextBackend"]
 
 _SLOW_FAILURE_S: Final = 1.0
+_NO_TYPES: Final = TypeRegistry()
 
 
-class LocalContextBackend:
+class _StepBackend(ABC):
+    """Creates the step runners. Subclasses decide how their requests reach the server."""
+
+    def __init__(self, workflow_backend: WorkflowBackend, shard: int) -> None:
+        self._workflow_backend = workflow_backend
+        self._shard = shard
+        self._lock = threading.Lock()
+
+    @property
+    @abstractmethod
+    def stopping(self) -> bool:
+        """Whether the worker is shutting down."""
+
+    def steps(self, job: ActiveJob) -> StepRunner:
+        """Return the synchronous runner of a job's steps."""
+        wait_for = partial(self._workflow_backend.wait_for, job.queue, self._shard)
+        request = partial(self._request_journal, job)
+        return sync_steps.SyncStepRunner(self._replay(job), request, wait_for, lambda: self.stopping)
+
+    def asteps(self, job: ActiveJob) -> StepRunner:
+        """Return the asynchronous runner of a job's steps."""
+        wait_for = partial(self._workflow_backend.await_for, job.queue, self._shard)
+        request = partial(self._arequest_journal, job)
+        return async_steps.AsyncStepRunner(self._replay(job), request, wait_for, lambda: self.stopping)
+
+    def _replay(self, job: ActiveJob) -> Replay:
+        with self._lock:
+            if job.replay is None:
+                job.replay = Replay(job, _NO_TYPES if job.request is None else job.request.definition.schema.types)
+            return job.replay
+
+    @abstractmethod
+    def _request_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply: ...
+
+    @abstractmethod
+    async def _arequest_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply: ...
+
+
+class LocalContextBackend(_StepBackend):
     """The backend for jobs in the worker process. It sends updates directly to the server."""
 
     def __init__(self, queue: QueueResources, lifespan_resources: Mapping[type, object], stats: WorkerStats) -> None:
+        super().__init__(queue.workflow_backend, queue.jobs.keys.shard)
         self.lifespan_resources = lifespan_resources
         self._queue = queue
         self._stats = stats
-        self._lock = threading.Lock()
         self._log_throttle = LogThrottle(initial=10, maximum=60)
         self._retry_at = 0.0
 
@@ -47,12 +91,8 @@ class LocalContextBackend:
         if isinstance(job, ActiveBatch):
             for member in job.members:
                 self.update(member, kind, data)
-            return
-        jobs = self._queue.sync_jobs().consumer
-        if kind == "checkpoint":
-            _check_lease(job, jobs.save_checkpoint(job.job_id, job.token, data))
-            job.checkpoint_data = data
         elif not self._is_backing_off():
+            jobs = self._queue.sync_jobs().consumer
             send = jobs.update_progress if kind == "progress" else jobs.add_log
             with self._drop_on_outage(job):
                 _check_lease(job, send(job.job_id, data, token=job.token))
@@ -61,33 +101,37 @@ class LocalContextBackend:
         """Asynchronous version of `update`."""
         if isinstance(job, ActiveBatch):
             await asyncio.gather(*(self.aupdate(member, kind, data) for member in job.members))
-            return
-        jobs = self._queue.jobs.consumer
-        if kind == "checkpoint":
-            _check_lease(job, await jobs.save_checkpoint(job.job_id, job.token, data))
-            job.checkpoint_data = data
         elif not self._is_backing_off():
+            jobs = self._queue.jobs.consumer
             send = jobs.update_progress if kind == "progress" else jobs.add_log
             with self._drop_on_outage(job):
                 _check_lease(job, await send(job.job_id, data, token=job.token))
 
-    def wait_for(self, job: ActiveJob, workflow: Workflow[Any]) -> Any:
-        """Return the result of a child workflow, or end the attempt to wait for it."""
-        queue = self._queue
-        return queue.workflow_backend.wait_for(_children(job), workflow, job.queue, queue.jobs.keys.shard)
-
-    async def await_for(self, job: ActiveJob, workflow: Workflow[Any]) -> Any:
-        """Asynchronous version of `wait_for`."""
-        queue = self._queue
-        return await queue.workflow_backend.await_for(_children(job), workflow, job.queue, queue.jobs.keys.shard)
-
     async def forward_update(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
         """Send an update on behalf of a task process."""
+        journal: JournalReply = "lost"
         try:
-            await self.aupdate(job, request.kind, request.data)
+            if request.kind == "journal":
+                journal = await self._arequest_journal(job, request.record)
+            else:
+                await self.aupdate(job, request.kind, request.data)
         except EchoMQError as error:
             return UpdateReply(error=str(error))
-        return UpdateReply(stop_message=job.stop_message)
+        return UpdateReply(stop_message=job.stop_message, journal=journal, is_stopping=self.stopping)
+
+    def _request_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
+        jobs = self._queue.sync_jobs().consumer
+        reply: JournalReply = "lost"
+        for member in job.members:  # The checkpoint of a batch is that of each of its jobs.
+            _check_lease(member, reply := sync_steps.request_journal(jobs, member, record))
+        return reply
+
+    async def _arequest_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
+        jobs = self._queue.jobs.consumer
+        reply: JournalReply = "lost"
+        for member in job.members:
+            _check_lease(member, reply := await async_steps.request_journal(jobs, member, record))
+        return reply
 
     def _is_backing_off(self) -> bool:
         """Count an update as dropped if the last one has only just failed."""
@@ -116,50 +160,51 @@ class LocalContextBackend:
                 log_job_event(logging.WARNING, "update_dropped", job, message, self._stats.dropped_updates, error)
 
 
-class IpcContextBackend:
-    """The backend for one job in a task process. It sends updates through the worker."""
+class IpcContextBackend(_StepBackend):
+    """The backend for one job in a task process. It sends updates through the worker.
+
+    The asynchronous methods are for a task that runs its own event loop, which they block until the worker replies.
+    Only child workflows use this process's own connection.
+    """
 
     def __init__(
         self, run_id: int, send: Callable[[UpdateRequest], UpdateReply], workflow_backend: WorkflowBackend, shard: int
     ) -> None:
-        # Lifespan resources and the shutdown state exist only in the worker process.
-        self.lifespan_resources: Mapping[type, object] = {}
-        self.stopping = False
+        super().__init__(workflow_backend, shard)
+        self.lifespan_resources: Mapping[type, object] = {}  # They exist only in the worker process.
         self._run_id = run_id
         self._send = send
-        self._workflow_backend = workflow_backend
-        self._shard = shard
+        self._is_stopping = False
 
-    async def await_for(self, job: ActiveJob, workflow: Workflow[Any]) -> Any:
-        """Like `wait_for`, for a task that runs its own event loop."""
-        return await self._workflow_backend.await_for(_children(job), workflow, job.queue, self._shard)
-
-    def wait_for(self, job: ActiveJob, workflow: Workflow[Any]) -> Any:
-        """Return the result of a child workflow, or end the attempt. Uses this process's own connection."""
-        return self._workflow_backend.wait_for(_children(job), workflow, job.queue, self._shard)
-
-    async def aupdate(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
-        """Send an update from a task that runs its own event loop. Blocks that loop until the worker replies."""
-        self.update(job, kind, data)
+    @property
+    def stopping(self) -> bool:
+        """Whether the worker was shutting down when it last replied."""
+        return self._is_stopping
 
     def update(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
         """Send an update and wait for the worker's reply."""
-        reply = self._send(UpdateRequest(self._run_id, kind, data))
+        self._exchange(job, UpdateRequest(self._run_id, kind, data))
+
+    async def aupdate(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
+        """Asynchronous version of `update`."""
+        self.update(job, kind, data)
+
+    def _request_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
+        return self._exchange(job, UpdateRequest(self._run_id, "journal", record=record)).journal
+
+    async def _arequest_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
+        return self._request_journal(job, record)
+
+    def _exchange(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
+        reply = self._send(request)
         if reply.error is not None:
             raise EchoMQError(reply.error)
         if reply.stop_message is not None:
             job.record_stop(Event.CANCEL, reply.stop_message)
-        if kind == "checkpoint":
-            job.checkpoint_data = data
-
-
-def _children(job: ActiveJob) -> ChildWorkflows:
-    if job.batch is not None or isinstance(job, ActiveBatch) or job.is_resolved:
-        raise InvalidWorkflowError("`wait_for` cannot be used in a batch task or a hook. Enqueue the workflow instead.")
-    job.children = job.children or ChildWorkflows([])
-    return job.children
+        self._is_stopping = reply.is_stopping
+        return reply
 
 
 def _check_lease(job: ActiveJob, verdict: object) -> None:
-    if isinstance(verdict, Gone | Stale) and job.lease.lost_reason is None:
+    if (isinstance(verdict, Gone | Stale) or verdict == "lost") and job.lease.lost_reason is None:
         job.lease.lost_reason = "the server rejected an update because the job was removed or claimed again"

@@ -387,7 +387,7 @@ class Executor:
         except BaseException as error:
             if not job.has_started:
                 raise
-            action = self.actions.for_error(job, error)
+            action = self.actions.for_exception(job, error)
         finally:
             job.thread_id = 0
             if job.timeout_ms is not None and job not in self.stuck:

@@ -4,7 +4,7 @@
     RunRequest  ------------->                  with `preload`, before the process's first job of each task
                 <-------------  RunResult       the task is imported
     RunRequest  ------------->                  the attempt and its timeout start
-                <-------------  UpdateRequest   progress, log or checkpoint; any number of times
+                <-------------  UpdateRequest   progress, log or step; any number of times
     UpdateReply ------------->
                 <-------------  WaitReport      the task is waiting for a result; any number of times
     UpdateReply ------------->
@@ -16,12 +16,13 @@ process carries the `run_id` of its request, so a late message cannot be attribu
 
 import socket
 from enum import IntEnum
-from typing import Final, Self
+from typing import Final, Literal, Self
 
 import msgspec
 
+from echomq.client.records.replay import JournalReply
+from echomq.protocol.steps.records import NewRecord
 from echomq.tasks.context import UpdateKind
-from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.worker.attempt.outcome import BuryAction, DeferAction, RetryAction, RetryDefaults
 from echomq.worker.execution.remote_errors import ExceptionInfo
 from echomq.worker.job import ActiveJob
@@ -75,7 +76,6 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     started_token: int = 0
     max_attempts: int | None = None
     shard: int = 0
-    children: ChildWorkflows | None = None
     needs_result: bool = False
     """Whether a hook receives the return value, even if it is not stored."""
     run_id: int = 0
@@ -108,17 +108,17 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
             started_token=job.last_started_token,
             max_attempts=job.max_attempts,
             shard=shard,
-            children=job.children,
             needs_result=needs_result,
         )
 
 
 class UpdateRequest(msgspec.Struct, frozen=True, tag=True):
-    """Asks the worker to send progress, a log line or a checkpoint to the server."""
+    """Asks the worker to send progress or a log line, to store a step, or to load the journal."""
 
     run_id: int
-    kind: UpdateKind
-    data: bytes
+    kind: Literal[UpdateKind, "journal"]
+    data: bytes = b""
+    record: NewRecord | None = None
 
 
 class WaitReport(msgspec.Struct, frozen=True, tag=True):
@@ -136,6 +136,10 @@ class UpdateReply(msgspec.Struct, frozen=True, tag=True):
     error: str | None = None
     exhausted_resource: str | None = None
     """Set if a `WaitReport` revealed a deadlock."""
+    journal: JournalReply = "lost"
+    """The reply to a request that concerns the journal."""
+    is_stopping: bool = False
+    """Whether the worker is shutting down."""
 
 
 class RunResult(msgspec.Struct, tag=True, omit_defaults=True):

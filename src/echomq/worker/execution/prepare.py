@@ -24,7 +24,6 @@ from echomq.protocol import AttemptInfo, StoredJob
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.retry import Backoff
 from echomq.tasks.serialization.envelope import StepLink, peek_step, peek_task_name
-from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.worker.attempt.outcome import (
     BuryAction,
     DeferAction,
@@ -242,8 +241,6 @@ class JobPreparer:
             )
             job.max_attempts = info.max_attempts
             job.checkpoint_data = info.checkpoint
-            if info.workflows:
-                job.children = ChildWorkflows([*map(str, info.workflows)], is_revived=info.is_revived)
         return info
 
     async def _load_expiry(self, job: ActiveJob) -> int | None:

@@ -249,7 +249,6 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
         ),
         max_attempts=request.max_attempts,
         checkpoint_data=request.checkpoint,
-        children=request.children,
         started_at=monotonic(),
     )
     CURRENT_JOB.set(job)
@@ -261,6 +260,8 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
         raise JobTimeoutError(job.observe_abort())
 
     def encode_result(value: object) -> bytes | None:
+        if job.replay is not None:
+            job.replay.check_finished()
         if value is None and job.has_seen_stop:  # As in the worker, giving up does not complete the job.
             raise JobTimeoutError(job.stop_message)
         encoded = invoker.encode_result(job, value)

@@ -20,7 +20,6 @@ from echomq.protocol import (
     Stale,
     Taken,
     Token,
-    Updated,
 )
 from echomq.protocol.ack.calls import bury, complete, complete_many, delay, release, retry
 from echomq.protocol.attempt.calls import (
@@ -29,7 +28,6 @@ from echomq.protocol.attempt.calls import (
     get_attempt_info,
     has_dependents,
     mark_started,
-    save_checkpoint,
 )
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.claim.calls import claim, claim_many, take, take_blocking, wake
@@ -172,14 +170,6 @@ CASES: tuple[CallCase, ...] = (
         (b"dead", Dead(JOB)),
         (JOB_GONE, Gone(JOB)),
         (STALE, Stale(JOB)),
-    ),
-    call_case(
-        save_checkpoint(KEYS, JOB, TOKEN, b"\x00"),
-        "active $ .",
-        (JOB, 3, b"\x00"),
-        ([b"saved"], Updated(JOB)),
-        ([b"gone"], Gone(JOB)),
-        ([b"stale"], Stale(JOB)),
     ),
     call_case(
         mark_started(KEYS, [(JOB, TOKEN)]),

@@ -13,6 +13,7 @@ from tests.unit.protocol.cases import (
     schedules,
     search,
     shared,
+    steps,
     workflows,
 )
 from tests.unit.protocol.cases import enqueue as admission
@@ -38,5 +39,6 @@ CASES: tuple[CallCase, ...] = (
     *schedules.CASES,
     *search.CASES,
     *shared.CASES,
+    *steps.CASES,
     *workflows.CASES,
 )

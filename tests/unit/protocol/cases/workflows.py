@@ -71,9 +71,9 @@ CASES: tuple[CallCase, ...] = (
     ),
     call_case(workflows.commit_workflow(KEYS, JOB, b"t"), ".", (JOB, b"t"), *_SUBMISSIONS),
     call_case(
-        workflows.await_workflow(KEYS, JOB, TOKEN, OTHER_JOB, b"t"),
+        workflows.await_workflow(KEYS, JOB, TOKEN, "a", OTHER_JOB, b"t"),
         "$ active .",
-        (JOB, TOKEN, OTHER_JOB, b"t"),
+        (JOB, TOKEN, b"a", OTHER_JOB, b"t"),
         (1, Delayed(JOB)),
         (STALE, Stale(JOB)),
         (JOB_GONE, Gone(JOB)),

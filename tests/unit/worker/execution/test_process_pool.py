@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from echomq.client import AsyncConsumerClient
-from echomq.errors import DisconnectedError, JobTimeoutError, TaskProcessExitedError
+from echomq.errors import JobTimeoutError, ServerError, TaskProcessExitedError
 from echomq.worker.attempt.outcome import (
     BuryAction,
     DeferAction,
@@ -148,23 +148,23 @@ class TestUpdates:
         async with open_pool() as pool:
             result = await run(pool, request_for(cpu_tasks.report, checkpoint=b"[1]", token=4, lane="acme"), updates)
         assert result == [[1], {"row": 7}, JOB_ID, 4, "acme", "q", "report"]
-        assert [(update.kind, update.data) for update in updates] == [
+        assert [(update.kind, update.record.value if update.record else update.data) for update in updates] == [
             ("progress", b'{"fraction":0.5,"message":"half"}'),
             ("log", b"a line"),
-            ("checkpoint", b'{"row":7}'),
+            ("journal", b'{"row":7}'),
         ]
 
     @pytest.mark.slow
     async def test_failed_checkpoint_raises_in_task(
         self, harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        async def save_checkpoint(*_args: object, **_kwargs: object) -> None:
-            raise DisconnectedError("connection lost")
+        async def save_step(*_args: object, **_kwargs: object) -> None:
+            raise ServerError("ERR rejected", operation="save_step")
 
-        monkeypatch.setattr(AsyncConsumerClient, "save_checkpoint", save_checkpoint)
+        monkeypatch.setattr(AsyncConsumerClient, "save_step", save_step)
         action = await harness.run(harness.register(cpu_tasks.report))
         assert isinstance(action, RetryAction)
-        assert "connection lost" in action.error
+        assert "ERR rejected" in action.error
 
     @pytest.mark.slow
     async def test_updates_from_concurrent_threads_are_serialized(self) -> None:

@@ -41,7 +41,6 @@ from echomq.protocol.attempt.calls import (
     extend,
     extend_many,
     mark_started,
-    save_checkpoint,
     update_progress,
 )
 from echomq.protocol.claim.calls import claim, take, wake
@@ -51,6 +50,8 @@ from echomq.protocol.limits.calls import pause_for, reserve_start
 from echomq.protocol.queues.calls import is_paused
 from echomq.protocol.results.calls import save_failures
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, split_batches
+from echomq.protocol.steps.calls import load_journal, save_step, suspend
+from echomq.protocol.steps.records import Journal, JournalFull, NewRecord, Suspension
 from echomq.protocol.workflows.calls import await_workflow
 
 __all__ = ["AsyncConsumerClient"]
@@ -232,18 +233,12 @@ class AsyncConsumerClient(AsyncQueueBase):
         """
         return await self._run_for_job(reserve_start, job_id, token, held_ms=held_ms)
 
-    async def await_workflow(
-        self, job_id: JobId | str, token: Token, workflow_id: JobId | str, submission: bytes = b""
-    ) -> Delayed | Gone | Stale:
-        """End an attempt without counting it, and run the job again once a workflow has ended.
-
-        Args:
-            job_id: The job that waits.
-            token: The fencing token from the claim.
-            workflow_id: A workflow that was drafted on the job's shard, or one that the job has started before.
-            submission: The token returned by `draft`, to start the workflow with.
-        """
-        return await self._run_for_job(await_workflow, job_id, token, JobId.parse(workflow_id), submission)
+    async def suspend(self, job_id: JobId | str, token: Token, wait: Suspension) -> Delayed | Gone | Stale:
+        """End an attempt without counting it, and run the job again once the wait of one of its steps is over."""
+        if wait.workflow_id is None:
+            return await self._run_for_job(suspend, job_id, token, wait)
+        workflow_id = JobId.parse(wait.workflow_id)
+        return await self._run_for_job(await_workflow, job_id, token, wait.step, workflow_id, wait.submission)
 
     async def pause_and_release(
         self, job_id: JobId | str, token: Token, *, lane: str | None, duration_ms: int
@@ -325,18 +320,15 @@ class AsyncConsumerClient(AsyncQueueBase):
         ]
         return NotExtended(tuple(job_id for batch in await self._run_all(calls) for job_id in batch.job_ids))
 
-    async def save_checkpoint(self, job_id: JobId | str, token: Token, checkpoint: bytes) -> Updated | Gone | Stale:
-        """Store a checkpoint for later attempts, replacing any previous one.
+    async def save_step(
+        self, job_id: JobId | str, token: Token, record: NewRecord
+    ) -> Journal | Updated | JournalFull | Gone | Stale:
+        """Store a step for later attempts, and return a journal with only that step, or `Updated` for a checkpoint."""
+        return await self._run_for_job(save_step, job_id, token, record)
 
-        Args:
-            job_id: The active job.
-            token: The fencing token from the claim.
-            checkpoint: The data to store, at most 64 KiB.
-
-        Raises:
-            PayloadTooLargeError: The checkpoint is too large.
-        """
-        return await self._run_for_job(save_checkpoint, job_id, token, checkpoint)
+    async def load_journal(self, job_id: JobId | str) -> Journal:
+        """Return the steps and signals of a job."""
+        return await self._run_for_job(load_journal, job_id)
 
     async def mark_started(self, jobs: Sequence[tuple[JobId, Token]]) -> list[JobId]:
         """Record that attempts claimed with `prefetch` have started, and return the jobs that are no longer held."""

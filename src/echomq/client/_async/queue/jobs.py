@@ -78,6 +78,7 @@ from echomq.protocol.results.calls import get_result, read_history, watch_job, w
 from echomq.protocol.shards import ShardLayout, merge_pages
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.states import COUNT_NAMES, CountName, JobState, SetName
+from echomq.protocol.steps.calls import SignalResult, send_signal
 from echomq.tasks.limits import LimitOptions, check_queue_limits
 
 __all__ = ["AsyncJobs"]
@@ -138,6 +139,10 @@ class AsyncJobs(AsyncFlowEnqueuer):
         """Replace a job's payload. If `token` is given, it must belong to the current attempt."""
         check_size("payload", payload, self._max_payload_bytes)
         return await self._run_for_job(update_data, job_id, payload, token=token)
+
+    async def signal(self, job_id: JobId | str, name: str, value: bytes = b"null") -> SignalResult:
+        """Send a signal whose value is encoded as JSON. `JobHandle.signal` documents the verdicts."""
+        return await self._run_for_job(send_signal, job_id, name, value)
 
     async def logs(self, job_id: JobId | str, *, start: int = 0, count: int = MAX_BATCH_SIZE) -> Logs | Gone:
         """Return up to `count` log lines from index `start`, where 0 is the oldest line."""

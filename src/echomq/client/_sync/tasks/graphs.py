@@ -24,13 +24,14 @@ from echomq.errors import (
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import check_sizes
+from echomq.protocol.steps.records import Suspension
 from echomq.protocol.workflows.records import NewStep, StepInfo, StepState, Trigger, WorkflowInfo, WorkflowState
 from echomq.tasks import Message, TaskRegistry
 from echomq.tasks.middleware import Deferral, MiddlewareStack, id_of
+from echomq.tasks.retry import Suspend
 from echomq.tasks.serialization.envelope import StepLink
 from echomq.tasks.serialization.results import decode_stored_result
 from echomq.tasks.workflows.builder import Workflow, build_graph
-from echomq.tasks.workflows.children import AwaitWorkflow, ChildWorkflows
 from echomq.tasks.workflows.graph import Graph
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest, WorkflowStatus
 from echomq.tasks.workflows.inputs import (
@@ -206,22 +207,35 @@ class SyncGraphClient:
         info = self.get(handle.queue, handle.workflow_id)
         return self._get_workflows(info.queue).retry(handle.workflow_id)
 
-    def wait_for(self, children: ChildWorkflows, workflow: Workflow[Any], queue: str, shard: int) -> Any:
-        """Implement `Context.wait_for` for a job on this queue and shard, which also stores the workflow."""
-        workflows = self._get_workflows(queue).shard(shard)
-        with children.next_call() as workflow_id:
-            if workflow_id is None:
-                raise self._draft(workflows, workflow)
-            if (info := workflows.get(workflow_id)) is None:
-                raise WorkflowNotFoundError(str(workflow_id), queue)
-            is_retried = info.state is WorkflowState.FAILED and children.retries_failure
-            if is_retried:
-                workflows.retry(workflow_id)
-            if is_retried or info.state is WorkflowState.RUNNING:
-                raise AwaitWorkflow(workflow_id)
-            return load_result(workflows, info, self._registry)
+    def wait_for(
+        self, queue: str, shard: int, step: str, workflow: Workflow[Any], started: JobId | None, *, continues: bool
+    ) -> Any:
+        """Return the result of a job's child workflow, or raise `Suspend`.
 
-    def _draft(self, workflows: Workflows, workflow: Workflow[Any]) -> AwaitWorkflow:
+        A new workflow is only drafted. The acknowledgement commits it and ends the attempt in one fenced transition,
+        so a worker that has lost the job starts nothing.
+
+        Args:
+            queue: The job's queue, which also stores the workflow.
+            shard: The job's shard.
+            step: The name of the step that waits.
+            workflow: What to start, unless an earlier attempt has.
+            started: The workflow that an earlier attempt has started.
+            continues: Whether to retry that workflow if it has failed.
+        """
+        workflows = self._get_workflows(queue).shard(shard)
+        if started is None:
+            raise Suspend(self._draft(workflows, step, workflow))
+        if (info := workflows.get(started)) is None:
+            raise WorkflowNotFoundError(str(started), queue)
+        is_retried = info.state is WorkflowState.FAILED and continues
+        if is_retried:
+            workflows.retry(started)
+        if is_retried or info.state is WorkflowState.RUNNING:
+            raise Suspend(Suspension(step, workflow_id=str(started)))
+        return load_result(workflows, info, self._registry)
+
+    def _draft(self, workflows: Workflows, step: str, workflow: Workflow[Any]) -> Suspension:
         """Store a workflow for the job's acknowledgement to start."""
         request = WorkflowRequest.create(build_graph(workflow), None, None, None)
         # Nothing starts before the task has exited, so there is no need to defer.
@@ -237,7 +251,7 @@ class SyncGraphClient:
                 output=request.graph.output,
             )
             sent_ids.extend(map(id_of, messages))
-        return AwaitWorkflow(workflow_id, submission or b"")
+        return Suspension(step, workflow_id=str(workflow_id), submission=submission or b"")
 
     def _run_enqueue_hooks(self, graph: Graph, queue: str) -> tuple[JobId, list[Message[Any]], Deferral | None]:
         """Return a new workflow id, the messages with their ids and final headers, and any deferral."""

@@ -39,7 +39,7 @@ def step() -> str:
 
 @app.task
 async def parent(ctx: Context) -> str:
-    return await ctx.await_for(step.step())
+    return await ctx.await_for("children", step.step())
 
 
 class TrackingTests(TransactionTestCase):

@@ -1,17 +1,25 @@
-"""`save_checkpoint`: store progress for later attempts."""
+"""`save_step` with a checkpoint, which stays in the row field that earlier releases read and write."""
 
 import pytest
 from msgspec.structs import replace
 
 from echomq.protocol import Gone, Stale, Token, Updated
 from echomq.protocol.ack.calls import delay, retry
-from echomq.protocol.attempt.calls import save_checkpoint
+from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.steps.calls import save_step
+from echomq.protocol.steps.records import NewRecord, RecordKind
 from echomq.protocol.validation import MAX_CHECKPOINT_BYTES
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, RED
 from tests.support.state import HOUR
+
+
+def save_checkpoint(keys: QueueKeys, job_id: JobId, token: Token, value: bytes) -> Call[object]:
+    return save_step(keys, job_id, token, NewRecord("checkpoint", RecordKind.CHECKPOINT, value))
 
 
 @pytest.mark.parametrize("value", [b"", b"\x00\xff", b"x" * MAX_CHECKPOINT_BYTES], ids=len)
@@ -65,14 +73,14 @@ def test_missing_or_partial_row_is_gone(case: Case) -> None:
 def test_token_zero_is_stale(case: Case) -> None:
     case.given(case.seed().pending(J1, 0))
     call = save_checkpoint(case.keys, J1, Token(1), b"x")
-    case.assert_reply(replace(call, args=(J1, 0, b"x")), [b"stale"])
+    case.assert_reply(replace(call, args=(J1, 0, *call.args[2:])), [b"stale"])
     case.assert_state(case.seed().pending(J1, 0))
 
 
 def test_server_enforces_size_limit(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1))
     call = save_checkpoint(case.keys, J1, Token(1), b"x")
-    case.assert_error_code(replace(call, args=(J1, 1, b"x" * (MAX_CHECKPOINT_BYTES + 1))), "ERR")
+    case.assert_reply(replace(call, args=(*call.args[:-1], b"x" * (MAX_CHECKPOINT_BYTES + 1))), [b"full"])
 
 
 def test_corrupt_row_raises_with_job_id(case: Case) -> None:

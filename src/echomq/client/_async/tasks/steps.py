@@ -1,0 +1,170 @@
+"""Run the durable steps of an attempt. `Context` documents the methods, and `Replay` holds their state and rules."""
+
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, Final
+
+from echomq.client._async.queue.consumer import AsyncConsumerClient
+from echomq.client.records.iteration import check_iterable, next_page, resume_sequence
+from echomq.client.records.replay import Attempt, JournalReply, Replay
+from echomq.client.waits import AsyncWaits
+from echomq.errors import EchoMQError, WorkflowFailedError
+from echomq.protocol import Updated
+from echomq.protocol.ids import JobId
+from echomq.protocol.steps.records import Journal, JournalFull, NewRecord, Record, RecordKind, Suspension
+from echomq.protocol.validation import check_checkpoint
+from echomq.tasks.context import Signal
+from echomq.tasks.retry import Snooze, Suspend
+from echomq.tasks.serialization.steps import return_hint
+
+__all__ = ["AsyncStepRunner", "request_journal"]
+
+_RETRY_DELAY_S: Final = 0.1
+_SETTLE_INTERVAL_S: Final = 0.005
+_REPLIES: Final[dict[type, JournalReply]] = {Updated: Journal(), JournalFull: "full"}
+
+_log: Final = logging.getLogger("echomq.worker")
+
+
+async def request_journal(jobs: AsyncConsumerClient, attempt: Attempt, record: NewRecord | None) -> JournalReply:
+    """Store a step or load the journal. The step's work is done, so wait out an outage while the attempt lasts."""
+    while True:
+        try:
+            if record is None:
+                return await jobs.load_journal(attempt.job_id)
+            verdict = await jobs.save_step(attempt.job_id, attempt.token, record)
+        except EchoMQError as error:
+            if not (error.is_transient and attempt.is_leased) or attempt.observe_abort() is not None:
+                raise
+            _log.debug("Job %s: failed to reach its journal, retrying: %s", attempt.job_id, error)
+            await AsyncWaits.sleep(_RETRY_DELAY_S)
+        else:
+            return verdict if isinstance(verdict, Journal) else _REPLIES.get(type(verdict), "lost")
+
+
+class AsyncStepRunner:
+    """Implements `StepRunner`.
+
+    Args:
+        replay: The state of the attempt's steps.
+        request: Stores a step, or loads the journal if given None.
+        run_workflow: Returns the result of a child workflow, or raises `Suspend`.
+        is_stopping: Returns whether the worker is shutting down.
+    """
+
+    def __init__(
+        self,
+        replay: Replay,
+        request: Callable[[NewRecord | None], Awaitable[JournalReply]],
+        run_workflow: Callable[..., Awaitable[Any]],
+        is_stopping: Callable[[], bool],
+    ) -> None:
+        self._replay = replay
+        self._request = request
+        self._run_workflow = run_workflow
+        self._is_stopping = is_stopping
+
+    async def step(self, name: str, function: Callable[[], Any]) -> Any:
+        """Return the stored result, after calling the function if there is none."""
+        replay = self._replay
+        async with self._enter(name, RecordKind.RESULT) as record:
+            codec = replay.codec(name, return_hint(function))
+            if record is not None:
+                return replay.decode(name, codec, record.value)
+            result = replay.encode(name, codec, await AsyncWaits.call(function))
+            await self._save(NewRecord(name, RecordKind.RESULT, result))
+            return replay.decode(name, codec, result)  # Every attempt gets the same value.
+
+    async def sleep(self, name: str, delay_ms: int | None, due_ms: int) -> None:
+        """Return if the sleep is over, or else suspend the job."""
+        async with self._enter(name, RecordKind.SLEEP) as stored:
+            sleep = stored or await self._save(NewRecord(name, RecordKind.SLEEP, b"", delay_ms, due_ms))
+            if stored is not None and sleep.due_ms > self._replay.now_ms:
+                await self._load(name)  # Other steps may have taken long.
+            if sleep.due_ms > self._replay.now_ms:
+                raise Suspend(Suspension(name, sleep.due_ms), self._replay.now_ms)
+
+    async def wait_for_signal(
+        self, name: str, signals: tuple[str, ...], hint: object, delay_ms: int | None, due_ms: int
+    ) -> Signal[Any] | None:
+        """Return the signal or None if the wait is over, or else suspend the job."""
+        replay = self._replay
+        async with self._enter(name, RecordKind.WAIT) as stored:
+            codec = replay.codec(name, hint)
+            wait = stored or await self._save(NewRecord(name, RecordKind.WAIT, b"", delay_ms, due_ms))
+            if wait.kind is RecordKind.WAIT:
+                if (signal := replay.take_signal(wait, signals, codec)) is None:
+                    journal = await self._load(name)
+                    signal = replay.take_signal(wait, signals, codec)
+                    if signal is None and wait.due_ms > journal.now_ms:
+                        raise Suspend(Suspension(name, wait.due_ms, signals, journal.signal_count), journal.now_ms)
+                wait = await self._save(NewRecord(name, RecordKind.RECEIVED, signal.name.encode() if signal else b""))
+            signal = replay.signals.get(wait.value.decode(errors="replace"))
+            return None if signal is None else Signal(signal.signal_name, replay.decode(name, codec, signal.value))
+
+    async def wait_for(self, name: str, workflow: Any) -> Any:
+        """Return the result of a child workflow, or else suspend the job."""
+        async with self._enter(name, RecordKind.WORKFLOW) as record:
+            started = None if record is None else JobId.from_server(record.value)
+            continues = record is not None and self._replay.continues_workflow(record)
+            try:
+                return await self._run_workflow(name, workflow, started, continues=continues)
+            except WorkflowFailedError as error:
+                error.is_awaited = True
+                raise
+
+    async def iterate(self, name: str, items: Any) -> AsyncIterator[Any]:
+        """Yield the remaining items, and store the position after each."""
+        replay = self._replay
+        check_iterable(items)
+        async with self._enter(name, RecordKind.CURSOR) as record:
+            codec = replay.codec(name, Any)
+        if record is not None and not record.value:
+            return
+        start = None if record is None else replay.decode(name, codec, record.value)
+        is_first = True
+        async for item, position in self._resume(items, start):
+            replay.check_stop()
+            if self._is_stopping() and not is_first:
+                raise replay.interrupt(Snooze(0))  # Another worker continues.
+            is_first = False
+            yield item
+            await self._save(NewRecord(name, RecordKind.CURSOR, replay.encode(name, codec, position)))
+        await self._save(NewRecord(name, RecordKind.CURSOR))
+
+    async def checkpoint(self, data: bytes) -> None:
+        """Replace the checkpoint. A lost lease only shows in `Context.cancelled`."""
+        await self._request(NewRecord("checkpoint", RecordKind.CHECKPOINT, check_checkpoint(data)))
+        self._replay.attempt.checkpoint_data = data
+
+    async def _resume(self, items: Any, start: object) -> AsyncIterator[tuple[Any, object]]:
+        if isinstance(items, Sequence):
+            for pair in resume_sequence(items, start, self._replay.types):
+                yield pair
+            return
+        while page := [row async for row in next_page(items, start)]:
+            for row in page:
+                start = row.pk  # Deleting the row clears it.
+                yield row, start
+
+    @asynccontextmanager
+    async def _enter(self, name: str, kind: RecordKind) -> AsyncIterator[Record | None]:
+        """Yield what an earlier attempt has stored under this name."""
+        replay = self._replay
+        try:
+            with replay.track(name, kind):
+                if replay.journal is None:
+                    await self._load(name)
+                yield replay.find(name, kind)
+        except Suspend:
+            while replay.running:  # Concurrent steps could not store their results once the attempt has ended.
+                await AsyncWaits.sleep(_SETTLE_INTERVAL_S)
+            raise
+
+    async def _load(self, name: str) -> Journal:
+        self._replay.journal = journal = self._replay.apply(name, await self._request(None))
+        return journal
+
+    async def _save(self, record: NewRecord) -> Record:
+        return self._replay.apply(record.name, await self._request(record)).steps[0]

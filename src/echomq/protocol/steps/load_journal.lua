@@ -1,0 +1,23 @@
+-- load_journal: Read a job's steps and signals.
+--
+-- Keys:
+--   job  job row (hash)
+-- Reply:
+--   `[now_ms, [field, value, ...]]`: the server's time, and the [journal's fields](steps.md#records) and `awaited`
+--   `WRONGTYPE`: the row is not a hash
+--
+-- A job that does not exist has no fields.
+--@use read_row
+--@use now_ms
+
+local _, row_err = read_row(job_key, 'attempts')
+if row_err then
+  return row_err
+end
+local row, fields = redis.call('HGETALL', job_key), {}
+for i = 1, #row, 2 do
+  if string.find(row[i], '^step:') or string.find(row[i], '^signal[:s]') or row[i] == 'awaited' then
+    fields[#fields + 1], fields[#fields + 2] = row[i], row[i + 1]
+  end
+end
+return { now_ms(), fields }

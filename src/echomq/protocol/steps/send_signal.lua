@@ -1,0 +1,54 @@
+-- send_signal: Store a signal in a job's journal, and make the job ready if it is waiting for it.
+--
+-- Keys:
+--   job       job row (hash)
+--   schedule  scheduled jobs by due time (zset)
+--   base      the queue's key prefix
+-- Args:
+--   id        job id
+--   name      signal name
+--   digest    identifies the value among those sent under this name
+--   value     the signal's value
+-- Reply:
+--   `["sent"]`: stored
+--   `["duplicate"]`: the job already has a signal with this name and digest
+--   `["full"]`: the job's signals would exceed their limit
+--   `["locked"]`: the job is being moved to another queue
+--   `["gone"]`: the job does not exist
+--   `WRONGTYPE`: a key has the wrong type
+--@use read_row
+--@use plan_record
+--@use load_destination
+--@use make_ready
+--@use now_ms
+--@use flush_lanes
+
+local call, key = redis.call, name .. ' ' .. digest
+local row, row_err = read_row(job_key, 'attempts', 'group', 'state', 'suspended', 'signal:' .. key)
+if row_err then
+  return row_err
+elseif not row[1] then
+  return { 'gone' }
+elseif row[5] then
+  return { 'duplicate' }
+elseif row[3] == 'moving' then
+  return { 'locked' }
+end
+local write = plan_record(job_key, 'signal', key, 'signal', 0, value)
+if not write then
+  return { 'full' }
+end
+local token, awaited = string.match(row[4] or '', '^(%d+)\n[^\n]*(.*)$')
+local wakes = token == row[1] and string.find(awaited .. '\n', '\n' .. name .. '\n', 1, true)
+  and call('ZSCORE', schedule_key, id)
+local group = row[2] or nil
+local lane = wakes and load_destination(base_key, group)
+
+write()
+if wakes then
+  call('ZREM', schedule_key, id)
+  make_ready(base_key, id, job_key, group, lane)
+  call('HSET', job_key, 'ready_at', now_ms())
+  flush_lanes(base_key)
+end
+return { 'sent' }

@@ -1,0 +1,159 @@
+"""Durable steps in each executor, while the server is full or down and while the worker stops."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from echomq import Context, EchoMQ, Worker
+from tests.integration.worker.helpers import enqueue, poll_until, wait_for_result
+from tests.support.servers import RealServer, valkey_server
+from tests.support.workers import fast_options, running_worker, wait_for_counts
+
+tasks = EchoMQ("valkey://127.0.0.1:1")
+KINDS = ["coroutine", "thread", pytest.param("process", marks=pytest.mark.slow)]
+
+
+def act(directory: str, name: str) -> str:
+    """Record a side effect. If the test has created a file of this name, wait until it deletes that."""
+    with Path(directory, "effects").open("a") as file:
+        file.write(name)
+    while Path(directory, name).exists():
+        time.sleep(0.01)
+    return name
+
+
+def run(ctx: Context, directory: str) -> str:
+    first = ctx.step("first", act, directory, "a")
+    for item in ctx.iterate("items", "xy"):
+        act(directory, item)
+    signal = ctx.wait_for_signal("go", timeout=600, value_type=str)
+    ctx.sleep("nap", 0.001)
+    return f"{first} {signal and signal.value}"
+
+
+tasks.task(name="thread", max_attempts=1)(run)
+
+
+@tasks.task(name="process", max_attempts=1, executor="process")
+def process(ctx: Context, directory: str) -> str:
+    return run(ctx, directory)
+
+
+@tasks.task(name="coroutine", max_attempts=1)
+async def coroutine(ctx: Context, directory: str) -> str:
+    first = await ctx.astep("first", asyncio.to_thread, act, directory, "a")
+    async for item in ctx.aiterate("items", "xy"):
+        await asyncio.to_thread(act, directory, item)
+    signal = await ctx.await_for_signal("go", timeout=600, value_type=str)
+    await ctx.asleep("nap", 0.001)
+    return f"{first} {signal and signal.value}"
+
+
+class Scenario:
+    def __init__(self, server: RealServer, app: EchoMQ, directory: Path) -> None:
+        self.server, self.app, self.directory = server, app, directory
+        self.jobs = app.ajobs("q")
+
+    def worker(self) -> Worker:
+        return Worker(self.app, "q", options=fast_options(lease=600, shutdown_timeout=600))
+
+    def effects(self) -> str:
+        return (self.directory / "effects").read_text()
+
+    async def start(self, kind: str, *, held_at: str) -> None:
+        self.app.registry.add(task := tasks.registry.get(kind))
+        for name in ("effects", held_at):
+            (self.directory / name).touch()
+        self.job_id = await enqueue(self.app, "q", task, str(self.directory))
+
+    async def reach(self, effect: str) -> None:
+        await poll_until(lambda: effect in self.effects())
+
+    def release(self, effect: str) -> None:
+        (self.directory / effect).unlink()
+
+    async def finish(self) -> None:
+        await wait_for_counts(self.jobs, scheduled=1, active=0)
+        await self.jobs.signal(self.job_id, "go", b'"ada"')
+        result = await wait_for_result(self.app, "q", self.job_id)
+        assert (getattr(result, "result", result), self.effects()) == (b'"a ada"', "axy")
+
+
+@pytest.fixture
+async def scenario(tmp_path: Path) -> AsyncIterator[Scenario]:
+    with valkey_server(persistent=True, exclusive=True) as server:
+        async with EchoMQ(server.url) as app:
+            yield Scenario(server, app, tmp_path)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_steps_are_stored_at_maxmemory(scenario: Scenario, kind: str) -> None:
+    await scenario.start(kind, held_at="a")
+    async with running_worker(worker := scenario.worker()):
+        await scenario.reach("a")
+        scenario.server.execute("CONFIG", "SET", "maxmemory", "1")
+        scenario.release("a")
+        await poll_until(lambda: worker.stats.deferred + worker.stats.dead > 0)
+        scenario.server.execute("CONFIG", "SET", "maxmemory", "0")
+        await scenario.finish()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "kind", ["thread", *(pytest.param(k, marks=pytest.mark.extended) for k in ("coroutine", "process"))]
+)
+async def test_step_waits_out_an_outage(scenario: Scenario, kind: str, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("DEBUG", "echomq.worker")
+    await scenario.start(kind, held_at="a")
+    async with running_worker(scenario.worker()):
+        await scenario.reach("a")
+        scenario.server.stop()
+        scenario.release("a")
+        await poll_until(lambda: any(record.funcName == "request_journal" for record in caplog.records))
+        scenario.server.start()
+        await scenario.reach("y")
+        async with EchoMQ(scenario.server.url) as scenario.app:  # The test's own connection may still be down.
+            scenario.jobs = scenario.app.ajobs("q")
+            await scenario.finish()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_iteration_moves_to_another_worker_at_a_shutdown(scenario: Scenario, kind: str) -> None:
+    await scenario.start(kind, held_at="x")
+    async with running_worker(worker := scenario.worker()) as running:
+        await scenario.reach("x")
+        worker.stop()
+        await poll_until(lambda: worker.is_stopping)
+        scenario.release("x")
+        await running
+    assert scenario.effects() == "ax"
+    async with running_worker(scenario.worker()):
+        await scenario.reach("y")
+        await scenario.finish()
+
+
+async def test_cancelled_sync_task_stops_before_its_next_step_and_can_clean_up(scenario: Scenario) -> None:
+    directory, stopping = str(scenario.directory), []
+
+    @scenario.app.task(name="cancelled", queue="q")
+    def cancelled(ctx: Context) -> None:
+        stopping.append(ctx._job)
+        try:
+            ctx.step("first", act, directory, "a")
+            ctx.step("second", act, directory, "b")
+        finally:
+            ctx.step("clean up", act, directory, "c")
+
+    for name in ("effects", "a"):
+        (scenario.directory / name).touch()
+    job = await cancelled.aenqueue()
+    async with running_worker(scenario.worker()):
+        await scenario.reach("a")
+        await job.acancel()
+        await poll_until(lambda: getattr(stopping[0], "stop_message", None) is not None)
+        scenario.release("a")
+        await wait_for_counts(scenario.jobs, dead=1)
+    assert (scenario.effects(), (await job.astatus()).reasons[0].code) == ("ac", "cancelled")

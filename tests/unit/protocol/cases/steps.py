@@ -1,0 +1,62 @@
+"""Cases for durable steps and signals."""
+
+from echomq.protocol import Delayed, Duplicate, Gone, JournalFull, Locked, SignalSent, Stale, Updated
+from echomq.protocol.steps.calls import load_journal, save_step, send_signal, suspend
+from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind, Suspension
+from tests.unit.protocol.cases.base import JOB, JOB_GONE, KEYS, STALE, TOKEN, CallCase, call_case
+
+__all__ = ["CASES"]
+
+_SLEEP = Record("nap", 2, RecordKind.SLEEP, 10, 15, b"\x00")
+_RESULT = Record("a b", 1, RecordKind.RESULT, 9, 0, b"1 2")
+_SIGNAL = Record("go 1f", 1, RecordKind.SIGNAL, 11, 0, b"null")
+_FIELDS = {
+    b"step:nap": b"2 sleep 10 15 \x00",
+    b"step:a b": b"1 result 9 0 1 2",
+    b"step:malformed": b"3 result",
+    b"step:newer": b"4 unknown 9 0 ",
+    b"signal:go 1f": b"1 signal 11 0 null",
+    b"signals": b"2 8",
+    b"awaited": b"0 JOB",
+}
+
+CASES: tuple[CallCase, ...] = (
+    call_case(
+        save_step(KEYS, JOB, TOKEN, NewRecord("nap", RecordKind.SLEEP, b"\x00", delay_ms=5)),
+        "active $ .",
+        (JOB, 3, b"nap", b"sleep", b"in", 5, b"\x00"),
+        ([b"saved", b"2 sleep 10 15 "], Journal(10, (_SLEEP,))),
+        ([b"saved"], Updated(JOB)),
+        ([b"full"], JournalFull(JOB)),
+        ([b"gone"], Gone(JOB)),
+        ([b"stale"], Stale(JOB)),
+    ),
+    call_case(
+        load_journal(KEYS, JOB),
+        "$",
+        (),
+        ([12, []], Journal(12)),
+        (
+            [12, [part for pair in _FIELDS.items() for part in pair]],
+            Journal(12, (_RESULT, _SLEEP), (_SIGNAL,), 2, b"JOB"),
+        ),
+    ),
+    call_case(
+        suspend(KEYS, JOB, TOKEN, Suspension("review", 15, ("yes", "no"), 2)),
+        "$ active schedule .",
+        (JOB, 3, b"review", 15, b"\nyes\nno", 2),
+        (1, Delayed(JOB)),
+        (STALE, Stale(JOB)),
+        (JOB_GONE, Gone(JOB)),
+    ),
+    call_case(
+        send_signal(KEYS, JOB, "yes", b""),
+        "$ schedule .",
+        (JOB, b"yes", b"e3b0c44298fc1c149afbf4c8", b""),
+        ([b"sent"], SignalSent(JOB)),
+        ([b"duplicate"], Duplicate(JOB)),
+        ([b"full"], JournalFull(JOB)),
+        ([b"locked"], Locked(JOB)),
+        ([b"gone"], Gone(JOB)),
+    ),
+)

@@ -1,0 +1,376 @@
+"""Durable steps, sleeps, signals and iterations, run by the worker's executor against the in-memory server."""
+
+import asyncio
+import contextlib
+import inspect
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from typing import Any
+
+import pytest
+
+from echomq import BatchItem, Context, EchoMQ, Fail, JobHandle, Signal
+from echomq.errors import InvalidNameError, InvalidOptionError, InvalidTaskError, WorkflowFailedError
+from echomq.protocol import Duplicate, Gone, SignalSent
+from echomq.protocol.states import JobState
+from echomq.testing import FakeJob, MemoryApp, memory_app
+
+DAY = 86_400
+
+
+@dataclass
+class Payment:
+    amount: Decimal
+    at: datetime
+
+
+PAYMENT = Payment(Decimal("1.50"), datetime(2030, 1, 1, tzinfo=UTC))
+
+
+def pay() -> Payment:
+    return PAYMENT
+
+
+@pytest.fixture
+def jobs() -> Iterator[MemoryApp]:
+    with memory_app(EchoMQ()) as started:
+        yield started
+
+
+def enqueue(jobs: MemoryApp, body: Callable[[Context], Any], **options: Any) -> JobHandle[Any]:
+    async def coroutine(ctx: Context) -> Any:
+        return await body(ctx)
+
+    def function(ctx: Context) -> Any:
+        return body(ctx)
+
+    decorator = jobs.app.task(name="task", **{"max_attempts": 1, "backoff": 0, **options})
+    return (decorator(coroutine) if inspect.iscoroutinefunction(body) else decorator(function)).enqueue()
+
+
+def fail_once(ctx: Context) -> None:
+    if ctx.retries == 0:
+        raise OSError
+
+
+def test_later_attempts_get_the_typed_result_and_the_same_key(jobs: MemoryApp) -> None:
+    calls, seen = [], []
+
+    def body(ctx: Context) -> None:
+        ctx.step("log", lambda: calls.append("log"))
+        seen.append((ctx.step("pay", pay), ctx.step("plain", lambda: {1: (PAYMENT.at,)}), ctx.idempotency_key("pay")))
+        assert ctx.idempotency_key("pay") not in (ctx.idempotency_key("log"), FakeJob().context.idempotency_key("pay"))
+        ctx.step("flaky", fail_once, ctx)
+
+    job = enqueue(jobs, body, max_attempts=2)
+    jobs.drain(raise_errors=False)
+    assert (job.status().state, calls) == (JobState.COMPLETED, ["log"])
+    assert seen == [(PAYMENT, {1: (PAYMENT.at,)}, seen[0][2])] * 2
+
+
+def test_steps_are_matched_by_name_after_a_deploy(jobs: MemoryApp) -> None:
+    names, calls = ["a", "b", "removed"], []
+
+    def run(name: str) -> str:
+        calls.append(name)
+        return name
+
+    def body(ctx: Context) -> list[str]:
+        with ThreadPoolExecutor(3) as pool:
+            results = list(pool.map(lambda name: ctx.step(name, run, name), names))
+        ctx.sleep("deploy", 1)
+        return results
+
+    job = enqueue(jobs, body)
+    jobs.drain()
+    names = ["new", "b", "a"]
+    jobs.run_for(1)
+    assert (job.result(0), sorted(calls)) == (names, ["a", "b", "new", "removed"])
+
+
+def test_step_that_raised_can_be_repeated(jobs: MemoryApp) -> None:
+    def body(ctx: Context) -> int:
+        with contextlib.suppress(OSError):
+            ctx.step("a", fail_once, ctx)
+        return ctx.step("a", lambda: 1)
+
+    job = enqueue(jobs, body)
+    jobs.drain()
+    assert job.result(0) == 1
+
+
+def unserializable() -> ThreadPoolExecutor:
+    pytest.fail("The annotation is checked before the call.")
+
+
+MISTAKES: dict[str, Callable[[Context], object]] = {
+    "duplicate name": lambda ctx: [ctx.step("a", int), ctx.sleep("a", 0)],
+    "unserializable result": lambda ctx: ctx.step("a", lambda: object()),  # noqa: PLW0108 - a class is an annotation
+    "unserializable annotation": lambda ctx: ctx.step("a", unserializable),
+    "too large": lambda ctx: ctx.step("a", lambda: "x" * 2**20),
+    "nested wait": lambda ctx: ctx.step("outer", ctx.sleep, "a", 1),
+}
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_mistake_is_fatal_even_if_the_task_catches_it(jobs: MemoryApp, mistake: str) -> None:
+    def body(ctx: Context) -> str:
+        with contextlib.suppress(Fail):
+            MISTAKES[mistake](ctx)
+        return "wrong"
+
+    job = enqueue(jobs, body, max_attempts=5)
+    assert len(jobs.drain()) == 1
+    assert job.status().state is JobState.DEAD
+    assert "'a'" in (job.status().error or "")
+
+
+@pytest.mark.parametrize("changed", [lambda ctx: ctx.step("a", pay), lambda ctx: ctx.sleep("a", 0)])
+def test_incompatible_deploy_is_fatal_until_it_is_reverted(
+    jobs: MemoryApp, changed: Callable[[Context], object]
+) -> None:
+    def original(ctx: Context) -> object:
+        return [ctx.step("a", lambda: ctx.attempt), ctx.sleep("deploy", 1)]
+
+    version: Callable[[Context], object] = original
+    job = enqueue(jobs, lambda ctx: version(ctx), max_attempts=5)  # noqa: PLW0108 - the version changes
+    jobs.drain()
+    version = changed
+    jobs.run_for(1)
+    assert job.status().state is JobState.DEAD
+    version = original
+    jobs.app.jobs("default").reprocess(job.job_id)
+    jobs.drain()
+    assert job.result(0) == [1, None]
+
+
+def test_sleep_uses_no_attempt_and_is_not_shortened_by_running_the_job(jobs: MemoryApp) -> None:
+    job = enqueue(jobs, lambda ctx: ctx.sleep("nap", timedelta(days=3)))
+    jobs.run_for(DAY)
+    due_at_ms = job.status().due_at_ms
+    jobs.app.jobs("default").promote_now(job.job_id)
+    jobs.run_for(2 * DAY - 1)
+    status = job.status()
+    assert (status.waiting_step, status.due_at_ms, status.reasons[0].code) == ("nap", due_at_ms, "sleeping")
+    jobs.run_for(1)
+    assert job.status().state is JobState.COMPLETED
+
+
+def test_sleep_whose_time_has_passed_does_not_suspend(jobs: MemoryApp) -> None:
+    def body(ctx: Context) -> None:
+        ctx.sleep("zero", 0)
+        ctx.sleep("past", jobs.clock.now - timedelta(seconds=1))
+        if ctx.attempt == 2:
+            ctx.step("slow", jobs.clock.advance, DAY)
+        ctx.sleep("nap", DAY)
+
+    job = enqueue(jobs, body)
+    assert len(jobs.drain()) == 1
+    jobs.app.jobs("default").promote_now(job.job_id)
+    assert len(jobs.drain()) == 1
+    assert job.status().state is JobState.COMPLETED
+
+
+@pytest.mark.parametrize("caught", [Exception, BaseException])
+def test_suspension_cannot_be_swallowed(jobs: MemoryApp, caught: type[BaseException]) -> None:
+    attempts = []
+
+    def body(ctx: Context) -> int:
+        with contextlib.suppress(caught):
+            try:
+                ctx.sleep("nap", 1)
+            finally:
+                ctx.step("clean up", lambda: attempts.append(ctx.attempt))
+        return ctx.attempt
+
+    job = enqueue(jobs, body)
+    jobs.run_for(1)
+    assert (job.result(0), attempts) == (2, [2])
+
+
+@pytest.mark.parametrize("uses_task_group", [False, True])
+def test_concurrent_steps_finish_before_a_suspension(jobs: MemoryApp, uses_task_group: bool) -> None:
+    calls = []
+
+    async def body(ctx: Context) -> None:
+        async def slow() -> None:
+            calls.append("slow")
+            while (await jobs.app.ajobs("default").consumer.load_journal(ctx.job_id)).steps == ():  # noqa: ASYNC110
+                await asyncio.sleep(0)
+            for _ in range(100):  # Long enough for an attempt that did not wait to end.
+                await asyncio.sleep(0)
+            await ctx.astep("nested", calls.append, "nested")
+
+        branches = [ctx.astep("slow", slow), ctx.asleep("short", 1), ctx.asleep("long", 2)]
+        if uses_task_group:
+            async with asyncio.TaskGroup() as group:
+                for branch in branches:
+                    group.create_task(branch)
+        else:
+            await asyncio.gather(*branches)
+
+    job = enqueue(jobs, body)
+    jobs.run_for(1)
+    assert job.status().waiting_step == "long"
+    jobs.run_for(2)
+    assert (job.status().state, calls) == (JobState.COMPLETED, ["slow", "nested"])
+
+
+@pytest.mark.parametrize("moment", ["early", "during the attempt", "while waiting"])
+def test_signal_is_received_once(jobs: MemoryApp, moment: str) -> None:
+    verdicts: list[type] = []
+    received: list[object] = []
+
+    def send(now: str) -> None:
+        if now == moment:
+            verdicts.extend(type(job.signal("rejected", PAYMENT)) for _ in range(2))
+
+    def body(ctx: Context) -> None:
+        ctx.step("work", send, "during the attempt")
+        first = ctx.wait_for_signal("first", ["approved", "rejected"], timeout=DAY, value_type=Payment)
+        verdicts.append(type(job.signal("rejected", PAYMENT)))
+        received.append((first, ctx.wait_for_signal("second", ["rejected"], timeout=DAY)))
+
+    job = enqueue(jobs, body)
+    send("early")
+    jobs.drain()
+    send("while waiting")
+    jobs.run_for(DAY)
+    assert received == [(Signal("rejected", PAYMENT), None)]
+    assert verdicts == [SignalSent, Duplicate, Duplicate, Duplicate]
+    assert job.signal("rejected") == Gone(job.job_id)
+
+
+def test_signals_are_received_in_order_and_invalid_ones_are_ignored(jobs: MemoryApp) -> None:
+    async def body(ctx: Context) -> list[object]:
+        signals = [await ctx.await_for_signal(f"bid {n}", ["bid"], timeout=DAY, value_type=int) for n in range(3)]
+        return [signal and signal.value for signal in signals]
+
+    job = enqueue(jobs, body)
+    for value in (30, "typo", 10):
+        job.signal("bid", value)
+    jobs.drain()
+    status = job.status()
+    assert (status.waiting_step, status.awaited_signals) == ("bid 2", ("bid",))
+    assert status.reasons[0].code == "awaiting_signal"
+    job.signal("bid", 20)
+    jobs.drain()
+    assert job.result(0) == [30, 10, 20]
+
+
+def test_signal_after_the_timeout_is_kept_for_a_later_wait(jobs: MemoryApp) -> None:
+    job = enqueue(jobs, lambda ctx: [bool(ctx.wait_for_signal(name, ["go"], timeout=1)) for name in "ab"])
+    jobs.drain()
+    jobs.clock.advance(2)
+    job.signal("go")
+    jobs.drain()
+    assert job.result(0) == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("second", "expected"),
+    [("abcd", "abcd"), ("abxcd", "abxcd"), ("cd", "abcd"), ("xabcd", "abxabcd"), ("", "ab")],
+    ids=["same", "insertion ahead", "finished items removed", "insertion behind", "empty"],
+)
+def test_iteration_skips_no_item_of_a_changed_sequence(jobs: MemoryApp, second: str, expected: str) -> None:
+    seen = []
+
+    def body(ctx: Context) -> None:
+        for item in ctx.iterate("letters", list(second if ctx.retries else "abcd")):
+            if item == "c":
+                fail_once(ctx)
+            seen.append(item)
+
+    enqueue(jobs, body, max_attempts=2)
+    jobs.drain(raise_errors=False)
+    assert "".join(seen) == expected
+
+
+def test_finished_iteration_is_not_repeated(jobs: MemoryApp) -> None:
+    async def body(ctx: Context) -> list[int]:
+        seen = [item async for item in ctx.aiterate("numbers", range(ctx.attempt * 3))]
+        await ctx.asleep("nap", 1)
+        return seen
+
+    job = enqueue(jobs, body)
+    jobs.run_for(1)
+    assert job.result(0) == []
+
+
+@pytest.mark.parametrize(
+    ("call", "error"),
+    [
+        (lambda ctx: ctx.step("", int), InvalidNameError),
+        (lambda ctx: ctx.step("a\nb", int), InvalidNameError),
+        (lambda ctx: ctx.wait_for_signal("two words", timeout=1), InvalidNameError),
+        (lambda ctx: ctx.sleep("a", datetime(2030, 1, 1)), InvalidOptionError),  # noqa: DTZ001 - the mistake
+        (lambda ctx: list(ctx.iterate("a", {1, 2})), InvalidOptionError),
+    ],
+)
+def test_invalid_call_stores_nothing(
+    jobs: MemoryApp, call: Callable[[Context], object], error: type[Exception]
+) -> None:
+    job = enqueue(jobs, call)
+    with pytest.raises(error):
+        jobs.drain()
+    assert job.status().journal.steps == ()
+
+
+def test_batch_task_cannot_use_steps(jobs: MemoryApp) -> None:
+    @jobs.app.batch_task(max_attempts=1)
+    def batch(ctx: Context, _items: list[BatchItem[int]]) -> None:
+        ctx.step("a", int)
+
+    batch.enqueue(1)
+    with pytest.raises(InvalidTaskError):
+        jobs.drain()
+
+
+def test_task_stops_once_its_result_is_rejected(jobs: MemoryApp) -> None:
+    calls: list[str] = []
+
+    def body(ctx: Context) -> None:
+        with contextlib.suppress(BaseException):
+            ctx.step("a", lambda: bool(jobs.app.jobs("default").remove(ctx.job_id)))
+        ctx.step("b", calls.append, "b")
+
+    enqueue(jobs, body)
+    assert ([attempt.outcome for attempt in jobs.drain(raise_errors=False)], calls) == (["lost"], [])
+
+
+def test_retry_does_not_continue_a_workflow_whose_failure_was_compensated(jobs: MemoryApp) -> None:
+    calls = []
+
+    @jobs.app.task
+    def ship() -> None:
+        calls.append("ship")
+        raise Fail("no stock")
+
+    def body(ctx: Context) -> None:
+        try:
+            ctx.wait_for("ship", ship.step())
+        except WorkflowFailedError:
+            ctx.step("refund", lambda: calls.append("refund"))
+            raise
+
+    job = enqueue(jobs, body)
+    jobs.drain(raise_errors=False)
+    jobs.app.jobs("default").reprocess(job.job_id)
+    jobs.drain(raise_errors=False)
+    assert (job.status().state, calls) == (JobState.DEAD, ["ship", "refund"])
+
+
+async def test_fake_job_supplies_steps_and_signals() -> None:
+    job = FakeJob(steps={"pay": "earlier"}, signals=[Signal("go", 1)])
+    ctx = job.context
+    assert [await ctx.astep("pay", pytest.fail), await ctx.astep("new", asyncio.sleep, 0, 2)] == ["earlier", 2]
+    assert await ctx.await_for_signal("go", timeout=1) == Signal("go", 1)
+    assert await ctx.await_for_signal("again", ["go"], timeout=1) is None
+    await ctx.asleep("nap", DAY)
+    assert [item async for item in ctx.aiterate("items", [1, 2])] == [1, 2]
+    assert (job.steps["new"], job.sleeps) == (2, ["nap"])
+    with pytest.raises(Fail):
+        ctx.step("nap", int)
