@@ -13,6 +13,7 @@ from starlette.routing import Route
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.redaction import Redactor
 from echomq.client import AsyncJobs, JobDetails
+from echomq.client.records.timeline import describe_journal
 from echomq.dashboard.formatting import split_error
 from echomq.dashboard.job_data import format_value, job_data
 from echomq.dashboard.web import ActionResult, action, get_app, int_param, render, text_param, url
@@ -21,16 +22,20 @@ from echomq.protocol import (
     AlreadyDead,
     Cancelled,
     CancelRequested,
+    Duplicate,
     Gone,
+    JournalFull,
     Locked,
     Logs,
     NotDead,
     NotScheduled,
     Promoted,
     Reprocessed,
+    SignalSent,
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
+from echomq.tasks.serialization.steps import signal_from_json
 from echomq.tasks.status import parse_progress
 
 __all__ = ["routes"]
@@ -43,6 +48,8 @@ _NO_EFFECT: Final[dict[type, str]] = {
     Gone: "has completed or was deleted",
     NotDead: "is not dead; it may have been retried already",
     NotScheduled: "is not scheduled; it may have started already",
+    Duplicate: "already has this signal with the same value",
+    JournalFull: "cannot store more signals",
     AlreadyDead: "is already dead",
     Locked: "is locked by another client; try again after the lock expires",
 }
@@ -80,6 +87,8 @@ def _render_job(request: Request, details: JobDetails, log: _LogPage, **context:
         group=group,
         error=None if job.error is None or job.state is JobState.COMPLETED else split_error(job.error),
         attempts=[(attempt, attempt.error and split_error(attempt.error)) for attempt in job.attempts],
+        steps=describe_journal(details.status, redact),
+        format_value=format_value,
         has_expired=reason is not None and reason.kind == EXPIRED,
         data=job_data(job, redact),
         fraction=None if progress.fraction is None else min(max(progress.fraction, 0), 1),
@@ -117,6 +126,16 @@ async def _cancel_job(request: Request, form: FormData) -> ActionResult:
         return _changed(request, jobs, f"Cancelled job {job_id}. It was deleted and will not run.", state="pending")
     if isinstance(verdict, CancelRequested):
         return _changed(request, jobs, f"Asked the worker to stop job {job_id}. It is marked dead once it has stopped.")
+    return _no_effect(request, jobs, verdict)
+
+
+async def _signal_job(request: Request, form: FormData) -> ActionResult:
+    """Send a signal whose value is given as JSON."""
+    jobs, job_id = _target(request, form)
+    name = text_param(form, "signal") or ""
+    verdict = await jobs.signal(job_id, name, signal_from_json(str(form.get("signal_value", ""))))
+    if isinstance(verdict, SignalSent):
+        return _changed(request, jobs, f"Sent the signal {name} to job {job_id}.")
     return _no_effect(request, jobs, verdict)
 
 
@@ -170,5 +189,6 @@ routes = [
     action("/jobs/{job_id}/retry", _retry_job, name="retry_job"),
     action("/jobs/{job_id}/run", _run_job, name="run_job"),
     action("/jobs/{job_id}/cancel", _cancel_job, name="cancel_job"),
+    action("/jobs/{job_id}/signal", _signal_job, name="signal_job"),
     action("/jobs/{job_id}/delete", _delete_job, name="delete_job"),
 ]

@@ -3,6 +3,8 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 
+from msgspec import structs
+
 from echomq._utils.redaction import Redactor
 from echomq.cli.base import command
 from echomq.cli.commands.job.common import duration_s, find_job, get_state, group, has_completed, resolve_target
@@ -28,6 +30,7 @@ from echomq.cli.output import (
     print_reasons,
     print_record,
 )
+from echomq.client.records.timeline import TimelineEntry, describe_journal
 from echomq.protocol import (
     Logs,
     StoredJob,
@@ -48,7 +51,7 @@ def show(
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Show a job in any state, with its attempts."""
+    """Show a job in any state, with its attempts and durable steps."""
     redactor = None if reveal else Redactor()
     with open_app(url, namespace) as app:
         queue, job_id = resolve_target(app, target)
@@ -94,13 +97,28 @@ def show(
                 **value_fields("progress", job.progress, found.task, redactor),
                 **payload,
             }
+    steps = [_step_fields(entry) for entry in describe_journal(details.status, redactor)]
     if json:
-        print_json({**record, "attempt_log": [_attempt_fields(attempt) for attempt in found.attempts]})
+        attempt_log = [_attempt_fields(attempt) for attempt in found.attempts]
+        print_json({**record, "attempt_log": attempt_log, **({"steps": steps} if steps else {})})
         return
     if found.attempts and record.get("last_error") == found.attempts[-1].error:
         record["last_error"] = None  # It is printed with the attempt.
     print_record(record, json=False, multiline=["last_error"])
     print_lines(_describe_attempts(found.attempts))
+    if steps:
+        print_lines(["", *map(_describe_step, steps)])
+
+
+def _step_fields(entry: TimelineEntry) -> Record:
+    times = {"at": format_datetime(entry.at), "until": format_datetime(entry.until)}
+    return {**structs.asdict(entry), **times, "value": json_value(entry.value)}
+
+
+def _describe_step(step: Record) -> str:
+    until = f" until {step['until']}" if step["is_waiting"] else ""
+    value = "" if step["value"] is None else f": {step['value']!r:.200}"
+    return f"{step['at']}  {step['kind']} {step['name']!r} {step['summary']}{until}{value}"
 
 
 def _format_arguments(job: JobRecord, redactor: Redactor) -> str:

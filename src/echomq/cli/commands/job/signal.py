@@ -1,0 +1,54 @@
+"""`echomq job signal`."""
+
+from typing import Annotated
+
+import typer
+
+from echomq.cli.base import command
+from echomq.cli.commands.job.common import find_job, group, resolve_target
+from echomq.cli.exit_codes import CommandError
+from echomq.cli.lookup import open_app
+from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
+from echomq.cli.output import print_record
+from echomq.errors import ValidationError
+from echomq.protocol import Duplicate, Gone, JournalFull, Locked
+from echomq.tasks.serialization.steps import signal_from_json
+
+__all__ = ["signal"]
+
+_REFUSALS = {
+    Gone: "has completed or was removed",
+    JournalFull: "cannot store more signals",
+    Locked: "is being moved to another queue; try again",
+}
+
+
+@command(
+    group,
+    examples=[
+        "echomq job signal JOB0NgWefAEJfs approved",
+        """echomq job signal orders JOB0NgWefAEJfs rejected --value '{"by": "ada"}'""",
+    ],
+)
+def signal(
+    target: Annotated[
+        list[str], typer.Argument(metavar="[QUEUE] ID NAME", help="The job, and the name of the signal.")
+    ],
+    *,
+    value: Annotated[str, typer.Option(help="The signal's value as JSON.", metavar="JSON")] = "null",
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Send a signal to a job. It is kept until the task waits for it, and a repetition has no effect."""
+    if len(target) not in (2, 3):
+        raise ValidationError("expected a job id and a signal name, as in `echomq job signal JOB0NgWefAEJfs approved`")
+    name, encoded = target[-1], signal_from_json(value)
+    with open_app(url, namespace) as app:
+        queue, job_id = resolve_target(app, target[:-1])
+        queue = find_job(app, queue, job_id).record.queue
+        verdict = app.jobs(queue).signal(job_id, name, encoded)
+        if refusal := _REFUSALS.get(type(verdict)):
+            raise CommandError(f"the signal was not sent: job {job_id} {refusal}")
+        status = "duplicate" if isinstance(verdict, Duplicate) else "sent"
+        print_record({"queue": queue, "job_id": str(job_id), "signal": name, "status": status}, json=json)

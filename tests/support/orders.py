@@ -1,0 +1,32 @@
+"""A job that is waiting for a signal, after steps whose names and values contain secrets and markup."""
+
+from datetime import timedelta
+
+from echomq import Context, EchoMQ, JobHandle, Worker
+from tests.support.subprocesses import wait_until
+from tests.support.workers import fast_options
+
+__all__ = ["SECRET", "waiting_order"]
+
+SECRET = "hunter2"
+
+
+def waiting_order(app: EchoMQ, note: str = "fragile") -> JobHandle[str]:
+    """Run the job until it waits for `approved` or `rejected`. Its result is that signal's name and value."""
+
+    @app.task(name="shop.fulfil", queue="orders", backoff=0)
+    def fulfil(ctx: Context) -> str:
+        ctx.step(f"reserve {note}", lambda: {"note": note, "api_key": SECRET})
+        if ctx.retries == 0:
+            raise ConnectionError("the payment gateway refused the connection")
+        ctx.step("token", lambda: SECRET)
+        ctx.sleep("settle", 0)
+        step = f"review https://ada:{SECRET}@example.com"
+        review = ctx.wait_for_signal(step, ["approved", "rejected"], timeout=timedelta(days=2))
+        return "timed out" if review is None else f"{review.name} {review.value}"
+
+    job = fulfil.enqueue()
+    job.signal("comment", {"password": SECRET, "note": note})
+    with Worker(app, "orders", options=fast_options()):
+        wait_until(lambda: bool(job.status().awaited_signals))
+    return job
