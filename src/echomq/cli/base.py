@@ -10,6 +10,7 @@ from typing import Final, NoReturn, TypeVar
 
 import typer
 
+from echomq._utils.redaction import redact
 from echomq.cli.exit_codes import CommandError, ExitCode
 from echomq.cli.output import discard_stdout, notice
 from echomq.errors import EchoMQError, OutcomeUnknownError, ValidationError
@@ -87,8 +88,8 @@ def run_command(function: Callable[[], int | None]) -> int:
     except BrokenPipeError:
         discard_stdout()
         return ExitCode.BROKEN_PIPE
-    except (EchoMQError, OSError) as error:
-        message, code = str(error), ExitCode.FAILED
+    except (EchoMQError, OSError) as error:  # An unexpected reply is quoted, and can contain a job's data.
+        message, code = redact(str(error)), ExitCode.FAILED
     except KeyboardInterrupt:
         message, code = "interrupted", ExitCode.INTERRUPTED
     except _Terminated:

@@ -9,7 +9,7 @@ from celery import VERSION, chord
 from celery.exceptions import Reject, SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from kombu.exceptions import ContentDisallowed
 
-from tests.support.celery import CeleryProject, celery_project
+from tests.support.celery import CeleryProject, CeleryWorker, celery_project
 from tests.support.search import find_jobs
 from tests.support.servers import RealServer
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
@@ -21,8 +21,14 @@ SINCE_5_7 = pytest.mark.skipif(VERSION < (5, 7), reason="Celery has this feature
 
 @pytest.fixture(scope="module")
 def project(server: RealServer) -> Iterator[CeleryProject]:
-    with celery_project(server) as project, project.worker(broker_transport_options={"app": "shop:mq"}):
+    with celery_project(server) as project:
         yield project
+
+
+@pytest.fixture(scope="module", autouse=True)
+def worker(project: CeleryProject) -> Iterator[CeleryWorker]:
+    with project.worker(broker_transport_options={"app": "shop:mq"}) as running:
+        yield running
 
 
 def send(project: CeleryProject, name: str, *args: object, **options: Any) -> Any:
@@ -59,6 +65,13 @@ def test_failed_task_is_a_dead_job_with_its_exception(project: CeleryProject) ->
     record = project.wait_for_dead(result.id)
     assert (record.task, record.error_type) == ("shop.fail", "ValueError")
     assert project.events(result.id) == ["errback", "task_failure ValueError"]
+
+
+def test_log_hides_the_secrets_in_an_error(project: CeleryProject, worker: CeleryWorker) -> None:
+    send(project, "fail", "GET /orders?api_key=TopSecret")
+    worker.wait_for_log("raised unexpected: ValueError('GET /orders?api_key=[redacted]')")
+    worker.wait_for_log("Job failed permanently: ValueError: GET /orders?api_key=[redacted]")
+    assert "TopSecret" not in worker.log
 
 
 def test_expired_task_is_revoked(project: CeleryProject) -> None:

@@ -37,7 +37,8 @@ class _Call(msgspec.Struct, forbid_unknown_fields=True):
 
 def read_celery_id(arguments: bytes | msgspec.Raw, encoding: Encoding) -> str:
     """Return the Celery id in encoded arguments. Those of any other job raise a msgspec error at their first value."""
-    return (msgspec.json if encoding == "json" else msgspec.msgpack).decode(arguments, type=_Call).celery_id
+    call: _Call = (msgspec.json if encoding == "json" else msgspec.msgpack).decode(arguments, type=_Call)
+    return call.celery_id
 
 
 def is_celery_call(arguments: Mapping[str, object]) -> bool:

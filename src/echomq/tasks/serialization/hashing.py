@@ -126,7 +126,7 @@ def _split_map(encoded: bytes | Raw, encoding: Encoding) -> list[Raw]:
     view = memoryview(encoded)
     start = {0xDE: 3, 0xDF: 5}.get(view[0], 1)
     length = int.from_bytes(view[1:start]) if start > 1 else view[0] & 0x0F
-    return msgspec.msgpack.decode(b"\xdd%b%b" % ((2 * length).to_bytes(4), view[start:]), type=list[Raw])
+    return msgspec.msgpack.decode(b"\xdd" + (2 * length).to_bytes(4) + view[start:], type=list[Raw])
 
 
 def _decode_msgpack_key(key: Raw) -> object:
