@@ -19,7 +19,17 @@ SOURCE = ROOT / "src" / "echomq" / "client" / "_async"
 TARGET = SOURCE.with_name("_sync")
 HEADER = "# Generated from client/_async/{name} by tools/generate_sync.py. Do not edit.\n"
 # The public clients have the short name, like the sync method of every pair.
-PUBLIC = ("ConsumerClient", "History", "Inspector", "Jobs", "Lanes", "Schedules", "SharedState", "Workflows")
+PUBLIC = (
+    "AuditLog",
+    "ConsumerClient",
+    "History",
+    "Inspector",
+    "Jobs",
+    "Lanes",
+    "Schedules",
+    "SharedState",
+    "Workflows",
+)
 # Members of objects that serve both kinds of caller.
 MEMBERS = {
     "aio": "sync",

@@ -53,6 +53,7 @@ from echomq.tasks.periodic import build_schedule, build_trigger
 
 if TYPE_CHECKING:
     from echomq.client import (
+        AsyncAuditLog,
         AsyncHistory,
         AsyncInspector,
         AsyncJobs,
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
         AsyncSharedState,
         AsyncSubscription,
         AsyncWorkflows,
+        AuditLog,
         EventGap,
         History,
         Inspector,
@@ -733,6 +735,17 @@ class EchoMQ:
     def ashared(self) -> AsyncSharedState:
         """Asynchronous version of `shared`."""
         return self._backend.aio.shared
+
+    def audit_log(self) -> AuditLog:
+        """Return the client for the log of operators' actions. Does not contact the server.
+
+        The client is thread-safe.
+        """
+        return self._backend.sync.audit_log
+
+    def aaudit_log(self) -> AsyncAuditLog:
+        """Asynchronous version of `audit_log`."""
+        return self._backend.aio.audit_log
 
     def workflow_handle(self, workflow_id: JobId | str, *, queue: str | None = None) -> WorkflowHandle[Any]:
         """Return a handle for an existing workflow. Does not contact the server.

@@ -7,6 +7,7 @@ import typer
 from echomq.cli.base import command, format_examples, run_command
 from echomq.cli.commands import (
     acl,
+    audit,
     celery,
     dashboard,
     demo,
@@ -63,6 +64,7 @@ command(app, examples=exporter.EXAMPLES)(exporter.exporter)
 command(app, examples=server.EXAMPLES)(server.server)
 command(app, examples=doctor.EXAMPLES)(doctor.doctor)
 command(app, examples=events.EXAMPLES)(events.events)
+command(app, examples=audit.EXAMPLES)(audit.audit)
 command(app, examples=demo.EXAMPLES)(demo.demo)
 command(app, examples=tour.EXAMPLES)(tour.tour)
 command(app, examples=info.VERSION_EXAMPLES)(info.version)

@@ -3,7 +3,8 @@
 Queues and lanes are created implicitly, so a command on a mistyped name succeeds without affecting the intended target.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from difflib import get_close_matches
 from itertools import islice
 from typing import Final
@@ -11,6 +12,7 @@ from typing import Final
 from echomq.app import EchoMQ
 from echomq.cli.exit_codes import CommandError
 from echomq.cli.output import notice
+from echomq.client.records.audit import ACTOR, Actor, use
 from echomq.errors import EchoMQError
 from echomq.protocol import LaneInfo
 from echomq.protocol.ids import JobId
@@ -21,9 +23,11 @@ __all__ = ["job_not_found", "open_app", "suggestion", "warn_if_lane_unknown", "w
 _MAX_COMPARED_LANES: Final = 5_000  # Reading and comparing this many takes about 250 ms.
 
 
-def open_app(url: str | None, namespace: str | None) -> EchoMQ:
-    """Connect to the server. Commands have no application, so they adopt the stored shard counts."""
-    return EchoMQ(url, namespace=namespace, shards="stored").open()
+@contextmanager
+def open_app(url: str | None, namespace: str | None) -> Iterator[EchoMQ]:
+    """Connect to the server as an operator. Commands have no application, so they adopt the stored shard counts."""
+    with EchoMQ(url, namespace=namespace, shards="stored").open() as app, use(ACTOR, Actor.local("cli")):
+        yield app
 
 
 def suggestion(name: str, candidates: Iterable[str]) -> str:

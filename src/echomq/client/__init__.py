@@ -4,6 +4,7 @@ Get instances from the application, for example with `app.jobs(queue)` or `app.a
 """
 
 from echomq._utils.blocking import blocking_client
+from echomq.client._async.audit import AsyncAuditLog
 from echomq.client._async.inspection.history import AsyncHistory
 from echomq.client._async.inspection.inspector import AsyncInspector
 from echomq.client._async.queue.consumer import AsyncConsumerClient
@@ -12,6 +13,7 @@ from echomq.client._async.queue.lanes import AsyncLanes
 from echomq.client._async.queue.schedules import AsyncSchedules
 from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.client._async.shared import AsyncSharedState
+from echomq.client._sync.audit import AuditLog
 from echomq.client._sync.inspection.history import History
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.queue.consumer import ConsumerClient
@@ -22,6 +24,7 @@ from echomq.client._sync.queue.workflows import Workflows
 from echomq.client._sync.shared import SharedState
 from echomq.client.events import AsyncSubscription, EventGap, Subscription
 from echomq.client.records.activity import MinuteStats, RunningJob, TaskStats, Timing, WorkerInfo
+from echomq.client.records.audit import AuditAction, AuditEntry, AuditPage
 from echomq.client.records.inspection import (
     Backlog,
     BulkProgress,
@@ -38,6 +41,7 @@ from echomq.protocol.events import EventType, QueueEvent
 from echomq.protocol.shared.records import Election
 
 __all__ = [
+    "AsyncAuditLog",
     "AsyncConsumerClient",
     "AsyncHistory",
     "AsyncInspector",
@@ -47,6 +51,10 @@ __all__ = [
     "AsyncSharedState",
     "AsyncSubscription",
     "AsyncWorkflows",
+    "AuditAction",
+    "AuditEntry",
+    "AuditLog",
+    "AuditPage",
     "Backlog",
     "BulkProgress",
     "ConsumerClient",
@@ -82,6 +90,7 @@ __all__ = [
     "Workflows",
 ]
 
+blocking_client(AuditLog, AsyncAuditLog, "aaudit_log")
 blocking_client(ConsumerClient, AsyncConsumerClient, "ajobs")
 blocking_client(History, AsyncHistory, "ahistory")
 blocking_client(Inspector, AsyncInspector, "ainspector")

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
 
 from echomq._utils.aio import run_in_thread
@@ -33,6 +33,11 @@ class SyncWaits:
             result.close()
             raise Fail("`ctx.step` cannot run an async function. Use `await ctx.astep(...)` in an async task.")
         return result
+
+    @staticmethod
+    def limit(_seconds: float) -> AbstractContextManager[None]:
+        """Do nothing. A thread cannot be interrupted, so the connection's timeouts are the limit."""
+        return nullcontext()
 
     @staticmethod
     def for_lease(future: "Future[None]") -> None:
@@ -62,6 +67,11 @@ class AsyncWaits:
         """See `SyncWaits.call`. The function may be async."""
         result = function()
         return await result if inspect.isawaitable(result) else result
+
+    @staticmethod
+    def limit(seconds: float) -> asyncio.Timeout:
+        """Raise `TimeoutError` if a block takes longer than this."""
+        return asyncio.timeout(seconds)
 
     @staticmethod
     async def for_lease(future: "Future[None]") -> None:

@@ -21,6 +21,7 @@ from starlette.staticfiles import StaticFiles
 
 from echomq.app import EchoMQ
 from echomq.client import Backlog
+from echomq.client.records.audit import IS_IN_ACTION, MAX_TARGET_FIELDS, use
 from echomq.dashboard import audit
 from echomq.dashboard.formatting import FILTERS, clip
 from echomq.dashboard.scans import Scans
@@ -220,14 +221,15 @@ async def read_each(
 async def _run_action(request: Request, form: FormData, name: str, handler: ActionHandler) -> ActionResult:
     fields = {**request.path_params, **form, **request.path_params}  # The path comes first, and wins a conflict.
     target = {key: value for key, value in fields.items() if key not in ("csrf_token", "next") and value != ""}
-    if len(target) > audit.MAX_TARGET_FIELDS:  # Extra fields could push the real target out of the entry.
+    if len(target) > MAX_TARGET_FIELDS:  # Extra fields could push the real target out of the entry.
         raise HTTPException(HTTPStatus.BAD_REQUEST, "The form has too many fields.")
     record = functools.partial(audit.record, request, name, target)
     if request.state.read_only:
         await record("denied", "Read-only access.")
         raise HTTPException(HTTPStatus.FORBIDDEN, "You have read-only access to this dashboard.")
     try:
-        result = await handler(request, form)
+        with use(IS_IN_ACTION, True):  # noqa: FBT003 - the value
+            result = await handler(request, form)
     except (HTTPException, EchoMQError) as error:
         message = error.detail if isinstance(error, HTTPException) else str(error)
         await record("unknown" if isinstance(error, OutcomeUnknownError) else "failed", message)

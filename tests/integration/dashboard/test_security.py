@@ -15,7 +15,8 @@ from starlette.routing import Route
 
 from echomq import EchoMQ
 from echomq.client import session
-from echomq.dashboard import BasicAuth, Dashboard, User, audit
+from echomq.client.records import audit
+from echomq.dashboard import BasicAuth, Dashboard, User
 from echomq.dashboard.security import CSRF_COOKIE, MAX_BODY_BYTES
 from echomq.dashboard.views import routes
 from echomq.errors import ValidationError
@@ -56,7 +57,7 @@ def requests(*methods: str) -> list[tuple[str, str]]:
 
 
 async def stored_entries(app: EchoMQ) -> list[audit.AuditEntry]:
-    return (await audit.read_entries(app, start=0, count=100))[1]
+    return (await app.aaudit_log().read()).entries
 
 
 @pytest.mark.parametrize("auth", [None, False, "", "TopSecret", ("admin", "TopSecret")])
@@ -259,8 +260,8 @@ async def test_audit_log_is_bounded_and_paginated(
 ) -> None:
     execute(server, "RPUSH", "{emq}:audit", *["corrupt"] * audit.MAX_ENTRIES)
     await client.post(form.action, data=form.fields)
-    total, entries = await audit.read_entries(app, start=0, count=50)
-    assert (total, len(entries)) == (audit.MAX_ENTRIES, 1)
+    page = await app.aaudit_log().read(count=50)
+    assert (page.total, len(page.entries)) == (audit.MAX_ENTRIES, 1)
     assert "/audit?start=50" in Document(await client.get("/audit")).links
     assert "/audit?start=1000" not in Document(await client.get("/audit?start=950")).links
 

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, Self, TypeVar
 
+from echomq.client._sync.audit import AuditLog
 from echomq.client._sync.inspection.history import History
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.inspection.status import SyncStatusReader
@@ -49,6 +50,9 @@ class FakeApp:
 
     def jobs(self, queue: str) -> Jobs:
         return Jobs(queue, self, lambda: self.node_lease, max_payload_bytes=MAX_PAYLOAD_BYTES)
+
+    def audit_log(self) -> AuditLog:
+        return AuditLog(self, None)
 
     def lanes(self, queue: str) -> Lanes:
         return Lanes(queue, self)

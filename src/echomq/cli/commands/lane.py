@@ -256,7 +256,8 @@ def set_limits(
     added = {name: "default" for name, value in changes.items() if value is not None}
     undo = f"echomq lane limit {queue} {lane} {to_options(added)}" if added else None
     with _change_setting(url, namespace, queue, lane, undo=undo) as lanes:
-        lanes.set_limits(lane, **changes)
+        if changes:
+            lanes.set_limits(lane, **changes)
         _print_setting(lanes, lane, describe_limits(lanes.get_limits(lane), json=json), json=json)
 
 
@@ -321,7 +322,9 @@ def drain(
             confirm(f"delete {pluralize(count, 'pending job')} from lane {lane} of queue {queue}", yes=yes)
         else:
             warn_if_lane_unknown(app, queue, lanes.get(lane))
-        drained = drain_batches(lambda: lanes.drain(lane), count)
+        with app.audit_log().action("drain_lane", queue=queue, lane=lane) as action:
+            drained = drain_batches(lambda: lanes.drain(lane), count)
+            action.message = f"Deleted {pluralize(drained, 'job')}."
     print_record({"queue": queue, "lane": lane, "drained": drained}, json=json)
 
 

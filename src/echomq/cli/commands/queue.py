@@ -181,7 +181,8 @@ def set_limits(
     with open_app(url, namespace) as app:
         jobs, is_unknown = app.jobs(queue), warn_if_queue_unknown(app, queue)
         active = jobs.counts()["active"]
-        jobs.set_limits(**changes)
+        if changes:
+            jobs.set_limits(**changes)
         limits = jobs.get_limits()
     state: Record = {"throttled_lanes": limits.throttled_lanes, "active": active}
     print_record({"queue": queue, **describe_limits(limits, json=json), **state}, json=json)
@@ -244,8 +245,10 @@ def drain(
             confirm(f"delete {pluralize(total, noun)}{detail} from queue {queue}", yes=yes)
         else:
             warn_if_queue_unknown(app, queue)
-        drained = drain_batches(partial(jobs.drain, schedule=scheduled), others)
-        drained += sum(drain_batches(partial(lanes.drain, lane), depth) for lane, depth in depths.items())
+        with app.audit_log().action("drain_queue", queue=queue, scheduled=scheduled) as action:
+            drained = drain_batches(partial(jobs.drain, schedule=scheduled), others)
+            drained += sum(drain_batches(partial(lanes.drain, lane), depth) for lane, depth in depths.items())
+            action.message = f"Deleted {pluralize(drained, 'job')}."
         print_record({"queue": queue, "drained": drained}, json=json)
 
 
@@ -287,10 +290,12 @@ def obliterate(
         detail = f" ({in_lanes:,} in lanes)" if in_lanes else ""
         confirm(f"delete queue {queue} with {pluralize(total, 'job')}{detail} and all results and counters", yes=yes)
 
-        jobs.pause()
-        verdict = jobs.obliterate(force=force)
-        while isinstance(verdict, MoreToObliterate):
-            verdict = jobs.obliterate(force=force, cursor=verdict.cursor)
+        with app.audit_log().action("obliterate_queue", queue=queue, force=force) as action:
+            jobs.pause()
+            verdict = jobs.obliterate(force=force)
+            while isinstance(verdict, MoreToObliterate):
+                verdict = jobs.obliterate(force=force, cursor=verdict.cursor)
+            action.record_verdict(verdict)
     if isinstance(verdict, HasActiveJobs):
         raise CommandError(f"queue {queue} is now paused but has new active jobs; wait for them or pass --force")
     if isinstance(verdict, NotPaused):

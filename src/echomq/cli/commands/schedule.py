@@ -215,7 +215,7 @@ def add(
         misfire=MisfirePolicy(misfire, parse_duration_ms("--misfire-grace", misfire_grace), max_catch_up),
         overlaps=not no_overlap,
     )
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace) as app, app.audit_log().action("add_schedule", queue=queue, name=name):
         (verdict,) = app.schedules(queue).register_many([schedule])
     next_at = format_timestamp(verdict.next_at_ms)
     print_record({"queue": queue, "schedule": name, "status": str(verdict.change), "next_at": next_at}, json=json)

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from functools import cache, partial
 from typing import Any, Protocol
 
+from echomq.client._async.audit import AsyncAuditLog
 from echomq.client._async.inspection.history import AsyncHistory, find_completed
 from echomq.client._async.inspection.inspector import AsyncInspector
 from echomq.client._async.inspection.status import AsyncStatusReader
@@ -74,6 +75,7 @@ class AsyncClients:
             directory=directory,
             publishes_events=settings.publishes_events,
         )
+        self.audit_log = AsyncAuditLog(runner, namespace)
         self.shared = AsyncSharedState(runner, namespace)
         self.lanes = partial(AsyncLanes, runner=runner, namespace=namespace, directory=directory)
         self.workflows = cache(partial(AsyncWorkflows, runner=runner, namespace=namespace, directory=directory))

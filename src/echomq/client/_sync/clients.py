@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from functools import cache, partial
 from typing import Any, Protocol
 
+from echomq.client._sync.audit import AuditLog
 from echomq.client._sync.inspection.history import History, find_completed
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.inspection.status import SyncStatusReader
@@ -75,6 +76,7 @@ class SyncClients:
             directory=directory,
             publishes_events=settings.publishes_events,
         )
+        self.audit_log = AuditLog(runner, namespace)
         self.shared = SharedState(runner, namespace)
         self.lanes = partial(Lanes, runner=runner, namespace=namespace, directory=directory)
         self.workflows = cache(partial(Workflows, runner=runner, namespace=namespace, directory=directory))

@@ -6,7 +6,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from echomq.dashboard.audit import MAX_ENTRIES, read_entries
+from echomq.client.records.audit import MAX_ENTRIES
 from echomq.dashboard.web import get_app, int_param, render
 
 __all__ = ["routes"]
@@ -16,9 +16,9 @@ _PAGE_SIZE: Final = 50
 
 async def _audit_log(request: Request) -> Response:
     start = int_param(request.query_params, "start", minimum=0, maximum=MAX_ENTRIES, default=0)
-    total, entries = await read_entries(get_app(request), start=start, count=_PAGE_SIZE)
-    next_start = start + _PAGE_SIZE if start + _PAGE_SIZE < min(total, MAX_ENTRIES) else None
-    return render(request, "audit.html", entries=entries, next_start=next_start, max_entries=MAX_ENTRIES)
+    page = await get_app(request).aaudit_log().read(start=start, count=_PAGE_SIZE)
+    next_start = start + _PAGE_SIZE if start + _PAGE_SIZE < min(page.total, MAX_ENTRIES) else None
+    return render(request, "audit.html", entries=page.entries, next_start=next_start, max_entries=MAX_ENTRIES)
 
 
 routes = [Route("/audit", _audit_log, name="audit")]

@@ -226,7 +226,9 @@ def _decode_pairs(flat: Reply) -> dict[str, bytes]:
 
 _SUBJECT: Final = "the audit log"
 
-APPEND_AUDIT = Transition(name="append_audit", keys=("audit",), args=("entry", "keep"), idempotent=False)
+APPEND_AUDIT = Transition(
+    name="append_audit", keys=("audit",), args=("entry", "keep"), idempotent=False, fails_fast=True
+)
 
 
 def append_audit(namespace: str | None, entry: bytes, *, keep: int) -> Call[int]:

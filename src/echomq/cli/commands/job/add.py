@@ -61,7 +61,7 @@ def add(
         jobs, data = app.jobs(queue), read_payload(payload)
         job_id = jobs.mint() if raw_id is None else JobId.parse(raw_id)
         verdict: Enqueued | Scheduled | Duplicate
-        with suggest_idempotent_retry(job_id):
+        with suggest_idempotent_retry(job_id), app.audit_log().action("add_job", queue=queue, job_id=job_id, lane=lane):
             if delay_ms is None:
                 verdict = jobs.enqueue(data, job_id=job_id, lane=lane, max_attempts=max_attempts, priority=priority)
             else:

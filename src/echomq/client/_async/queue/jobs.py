@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import cached_property, partial
 from typing import Self, TypeVar, Unpack
 
+from echomq.client._async.audit import audited
 from echomq.client._async.events import publish
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client._async.queue.flows import AsyncFlowEnqueuer
@@ -185,6 +186,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
 
     # Managing jobs
 
+    @audited("reschedule_job", routine=True)
     async def reschedule(
         self, job_id: JobId | str, *, delay_ms: int | None = None, at_ms: int | None = None
     ) -> Rescheduled | NotScheduled | Gone:
@@ -195,6 +197,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         """Make up to `limit` due jobs pending, most overdue first. Workers do this automatically."""
         return await self._run_on_only_shard(promote, limit=limit)
 
+    @audited("run_job", routine=True)
     async def promote_now(self, job_id: JobId | str) -> Promoted | NotScheduled | Gone:
         """Make a scheduled job pending immediately."""
         return await self._run_for_job(promote_now, job_id)
@@ -217,10 +220,12 @@ class AsyncJobs(AsyncFlowEnqueuer):
         """
         return await self._run_on_only_shard(reap, limit=limit, max_attempts=max_attempts, max_crashes=max_crashes)
 
+    @audited("delete_job", routine=True)
     async def remove(self, job_id: JobId | str, *, dedup_id: str | None = None) -> Removed | Gone | Locked:
         """Delete a job in any state, with its logs, its result and the deduplication key `dedup_id`."""
         return await self._run_for_job(remove, job_id, dedup_id=dedup_id)
 
+    @audited("cancel_job", routine=True)
     async def cancel(
         self, job_id: JobId | str, *, reason: str = ""
     ) -> Cancelled | CancelRequested | AlreadyDead | Gone | Locked:
@@ -246,6 +251,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         """Renew the subscription of one shard, and take up to `limit` notices of each kind. Workers do this."""
         return await self._run_on_only_shard(take_notices, subscription, limit=limit)
 
+    @audited("retry_job", routine=True)
     async def reprocess(self, job_id: JobId | str, *, reset_attempts: bool = False) -> Reprocessed | NotDead | Gone:
         """Make a dead job pending again. With `reset_attempts`, earlier attempts no longer count."""
         return await self._run_for_job(reprocess, job_id, reset_attempts=reset_attempts)
@@ -420,14 +426,17 @@ class AsyncJobs(AsyncFlowEnqueuer):
 
     # Queue control
 
+    @audited("pause_queue")
     async def pause(self) -> Paused:
         """Stop jobs from being claimed. Active jobs keep running. Idempotent."""
         return (await self._run_on_shards(pause))[0]
 
+    @audited("pause_queue", routine=True)
     async def pause_for(self, *, duration_ms: int) -> PausedUntil:
         """Stop jobs from being claimed for a time. A longer timed pause is kept, unless the duration is 0."""
         return (await self._run_on_shards(lambda keys: pause_for(keys, duration_ms=duration_ms)))[0]
 
+    @audited("resume_queue")
     async def resume(self) -> Resumed:
         """Resume a paused queue, and end its timed pause. Idempotent."""
         await self.pause_for(duration_ms=0)
@@ -437,6 +446,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         """Return whether the queue is paused, on all of its shards."""
         return all(await self._run_on_shards(is_paused))
 
+    @audited("limit_queue")
     async def set_limits(self, **limits: Unpack[LimitOptions]) -> None:
         """Change the given limits for all workers, and keep the others. None removes a limit. Idempotent.
 
@@ -456,6 +466,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         """Return the queue's limits and the defaults for its lanes."""
         return await AsyncLimitStore(self._runner, await self._layout()).read_queue()
 
+    @audited("drain_queue")
     async def drain(self, *, schedule: bool = False, limit: int = MAX_BATCH_SIZE) -> Drained:
         """Delete a batch of pending jobs that have no lane. Repeat while the verdict has `more` set.
 
@@ -466,6 +477,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         parts = await self._run_on_shards(lambda keys: drain(keys, schedule=schedule, limit=limit))
         return Drained(sum(part.count for part in parts), any(part.more for part in parts))
 
+    @audited("register_queue", routine=True)
     async def register(self) -> bool:
         """Add the queue to the registry, from which `queues` of the inspector, the CLI and the dashboard list it.
 
@@ -477,6 +489,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         """
         return bool(await self._runner.run(register_queues([self._keys])))
 
+    @audited("obliterate_queue")
     async def obliterate(
         self, *, force: bool = False, budget: int = MAX_BATCH_SIZE, cursor: str | None = None
     ) -> Obliterated | MoreToObliterate | NotPaused | HasActiveJobs:

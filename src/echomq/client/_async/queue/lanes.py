@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator, Sequence
 from typing import Unpack
 
+from echomq.client._async.audit import audited
 from echomq.client._async.base import AsyncQueueBase
 from echomq.client._async.queue.limits import AsyncLimitStore
 from echomq.client._async.queue.reconcile import AsyncLaneIndexer
@@ -55,10 +56,12 @@ class AsyncLanes(AsyncQueueBase):
 
     # Settings
 
+    @audited("weight_lane")
     async def set_weight(self, lane: LaneName, weight: int | None) -> LaneUpdated:
         """Set the number of jobs served per turn, from 1 to 1000. None restores the default of 1. Idempotent."""
         return (await self._run_for_lane(lane, lambda keys: gweight(keys, lane, weight)))[0]
 
+    @audited("limit_lane")
     async def set_limits(self, lane: LaneName, **limits: Unpack[LaneLimitOptions]) -> None:
         """Change the given limits of a lane, and keep the others. Idempotent.
 
@@ -81,6 +84,7 @@ class AsyncLanes(AsyncQueueBase):
         """Like `get_limits`, for several lanes. The keys are their names as strings."""
         return await AsyncLimitStore(self._runner, await self._layout()).read_lanes(lanes)
 
+    @audited("pause_lane")
     async def pause(self, lane: LaneName) -> LaneUpdated:
         """Stop the lane's jobs from being claimed. Idempotent.
 
@@ -89,10 +93,12 @@ class AsyncLanes(AsyncQueueBase):
         """
         return (await self._run_for_lane(lane, lambda keys: gpause(keys, lane)))[0]
 
+    @audited("pause_lane", routine=True)
     async def pause_for(self, lane: LaneName, *, duration_ms: int) -> PausedUntil:
         """Pause the lane for a time. A longer timed pause is kept, unless the duration is 0."""
         return (await self._run_for_lane(lane, lambda keys: pause_for(keys, duration_ms=duration_ms, lane=lane)))[0]
 
+    @audited("resume_lane")
     async def resume(self, lane: LaneName) -> LaneUpdated:
         """Resume a paused lane, and end its timed pause. Idempotent."""
         await self.pause_for(lane, duration_ms=0)
@@ -100,6 +106,7 @@ class AsyncLanes(AsyncQueueBase):
 
     # Managing jobs
 
+    @audited("move_job", routine=True)
     async def reassign(self, job_id: JobId | str, lane: LaneName) -> Reassigned | AlreadyInLane | NotInLane | Gone:
         """Move a pending job from its lane to another, where it is ordered by id. Idempotent.
 
@@ -118,6 +125,7 @@ class AsyncLanes(AsyncQueueBase):
             raise InvalidOptionError("lane", lane, f"a lane on the job's shard ({keys.shard})", hint=hint)
         return await self._runner.run(greassign(keys, JobId.parse(job_id), lane))
 
+    @audited("drain_lane")
     async def drain(self, lane: LaneName, *, limit: int = MAX_BATCH_SIZE) -> Drained:
         """Delete up to `limit` pending jobs, in run order. Repeat while the verdict has `more` set."""
         parts = await self._run_for_lane(lane, lambda keys: gdrain(keys, lane, limit=limit))

@@ -7,6 +7,7 @@ to be copied and schedules moved.
 from typing import Final
 
 from echomq._utils.validation import check_number
+from echomq.client._async.audit import audited
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.lanes import AsyncLanes
 from echomq.client._async.queue.limits import AsyncLimitStore
@@ -41,10 +42,12 @@ class AsyncResharder:
     ) -> None:
         self._runner = runner
         self._directory = directory
+        self._keys = jobs.keys
         self._jobs = jobs
         self._lanes = lanes
         self._schedules = schedules
 
+    @audited("shard_queue")
     async def grow(self, count: int) -> int:
         """Raise the number of shards to `count` and return the previous number. A rerun finishes what is left."""
         queue = self._jobs.queue

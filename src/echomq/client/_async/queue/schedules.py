@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
+from echomq.client._async.audit import audited
 from echomq.client._async.base import AsyncQueueBase
 from echomq.client._async.events import publish
 from echomq.client._async.queue.enqueue import MAX_COLLISION_RETRIES
@@ -163,6 +164,7 @@ class AsyncSchedules(AsyncQueueBase):
         moved = await self._remove_other_copies(new)
         return [replace(verdict, next_at_ms=None) if moved.get(verdict.name) else verdict for verdict in registered]
 
+    @audited("delete_schedule", routine=True)
     async def remove(self, name: str) -> ScheduleRemoved | ScheduleGone:
         """Delete a schedule, but not the jobs it has enqueued.
 
@@ -170,10 +172,12 @@ class AsyncSchedules(AsyncQueueBase):
         """
         return await self._runner.run(remove_schedule(await self._locate_schedule(name), name))
 
+    @audited("pause_schedule")
     async def pause(self, name: str) -> SchedulePaused | ScheduleGone:
         """Pause a schedule until `resume`, even if it is registered again. Ticks during the pause are skipped."""
         return await self._runner.run(pause_schedule(await self._locate_schedule(name), name))
 
+    @audited("resume_schedule")
     async def resume(self, name: str) -> ScheduleResumed | ScheduleGone:
         """Resume a schedule at its next tick. An interval keeps its original phase."""
         keys = await self._locate_schedule(name)
@@ -217,6 +221,7 @@ class AsyncSchedules(AsyncQueueBase):
 
     # Firing
 
+    @audited("run_schedule", routine=True)
     async def run_now(
         self, name: str, *, job_id: JobId | str | None = None, tick_ms: int | None = None
     ) -> Occurrence | Duplicate | ScheduleGone:

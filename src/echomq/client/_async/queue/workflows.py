@@ -9,6 +9,7 @@ from itertools import count
 from types import NoneType
 from typing import Any, Final
 
+from echomq.client._async.audit import audited
 from echomq.client._async.base import AsyncQueueBase
 from echomq.client.records.pump import PumpState
 from echomq.errors import EchoMQError, InvalidOptionError, ShardCountError
@@ -220,6 +221,7 @@ class AsyncWorkflows(AsyncQueueBase):
 
     # Managing
 
+    @audited("cancel_workflow", routine=True)
     async def cancel(self, workflow_id: JobId | str, reason: str = "") -> bool:
         """Cancel the unfinished steps of a workflow. Waiting jobs are deleted, and running ones are asked to stop.
 
@@ -230,6 +232,7 @@ class AsyncWorkflows(AsyncQueueBase):
         keys = await self._locate_workflow(parsed)
         return await self._change(keys, parsed, cancel_workflow(keys, parsed, reason))
 
+    @audited("retry_workflow", routine=True)
     async def retry(self, workflow_id: JobId | str) -> bool:
         """Run a failed or cancelled workflow again. Completed steps keep their results and do not run again.
 
@@ -240,6 +243,7 @@ class AsyncWorkflows(AsyncQueueBase):
         keys = await self._locate_workflow(parsed)
         return await self._change(keys, parsed, retry_workflow(keys, parsed))
 
+    @audited("delete_workflow", routine=True)
     async def delete(self, workflow_id: JobId | str) -> bool:
         """Delete a workflow and its results, after cancelling it if it is running. Dead jobs stay in their queues.
 

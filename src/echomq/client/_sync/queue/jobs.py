@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from typing import Self, TypeVar, Unpack
 
+from echomq.client._sync.audit import audited
 from echomq.client._sync.events import publish
 from echomq.client._sync.queue.consumer import ConsumerClient
 from echomq.client._sync.queue.flows import SyncFlowEnqueuer
@@ -184,6 +185,7 @@ class Jobs(SyncFlowEnqueuer):
 
     # Managing jobs
 
+    @audited("reschedule_job", routine=True)
     def reschedule(
         self, job_id: JobId | str, *, delay_ms: int | None = None, at_ms: int | None = None
     ) -> Rescheduled | NotScheduled | Gone:
@@ -194,6 +196,7 @@ class Jobs(SyncFlowEnqueuer):
         """Make up to `limit` due jobs pending, most overdue first. Workers do this automatically."""
         return self._run_on_only_shard(promote, limit=limit)
 
+    @audited("run_job", routine=True)
     def promote_now(self, job_id: JobId | str) -> Promoted | NotScheduled | Gone:
         """Make a scheduled job pending immediately."""
         return self._run_for_job(promote_now, job_id)
@@ -216,10 +219,12 @@ class Jobs(SyncFlowEnqueuer):
         """
         return self._run_on_only_shard(reap, limit=limit, max_attempts=max_attempts, max_crashes=max_crashes)
 
+    @audited("delete_job", routine=True)
     def remove(self, job_id: JobId | str, *, dedup_id: str | None = None) -> Removed | Gone | Locked:
         """Delete a job in any state, with its logs, its result and the deduplication key `dedup_id`."""
         return self._run_for_job(remove, job_id, dedup_id=dedup_id)
 
+    @audited("cancel_job", routine=True)
     def cancel(
         self, job_id: JobId | str, *, reason: str = ""
     ) -> Cancelled | CancelRequested | AlreadyDead | Gone | Locked:
@@ -245,6 +250,7 @@ class Jobs(SyncFlowEnqueuer):
         """Renew the subscription of one shard, and take up to `limit` notices of each kind. Workers do this."""
         return self._run_on_only_shard(take_notices, subscription, limit=limit)
 
+    @audited("retry_job", routine=True)
     def reprocess(self, job_id: JobId | str, *, reset_attempts: bool = False) -> Reprocessed | NotDead | Gone:
         """Make a dead job pending again. With `reset_attempts`, earlier attempts no longer count."""
         return self._run_for_job(reprocess, job_id, reset_attempts=reset_attempts)
@@ -419,14 +425,17 @@ class Jobs(SyncFlowEnqueuer):
 
     # Queue control
 
+    @audited("pause_queue")
     def pause(self) -> Paused:
         """Stop jobs from being claimed. Active jobs keep running. Idempotent."""
         return (self._run_on_shards(pause))[0]
 
+    @audited("pause_queue", routine=True)
     def pause_for(self, *, duration_ms: int) -> PausedUntil:
         """Stop jobs from being claimed for a time. A longer timed pause is kept, unless the duration is 0."""
         return (self._run_on_shards(lambda keys: pause_for(keys, duration_ms=duration_ms)))[0]
 
+    @audited("resume_queue")
     def resume(self) -> Resumed:
         """Resume a paused queue, and end its timed pause. Idempotent."""
         self.pause_for(duration_ms=0)
@@ -436,6 +445,7 @@ class Jobs(SyncFlowEnqueuer):
         """Return whether the queue is paused, on all of its shards."""
         return all(self._run_on_shards(is_paused))
 
+    @audited("limit_queue")
     def set_limits(self, **limits: Unpack[LimitOptions]) -> None:
         """Change the given limits for all workers, and keep the others. None removes a limit. Idempotent.
 
@@ -455,6 +465,7 @@ class Jobs(SyncFlowEnqueuer):
         """Return the queue's limits and the defaults for its lanes."""
         return SyncLimitStore(self._runner, self._layout()).read_queue()
 
+    @audited("drain_queue")
     def drain(self, *, schedule: bool = False, limit: int = MAX_BATCH_SIZE) -> Drained:
         """Delete a batch of pending jobs that have no lane. Repeat while the verdict has `more` set.
 
@@ -465,6 +476,7 @@ class Jobs(SyncFlowEnqueuer):
         parts = self._run_on_shards(lambda keys: drain(keys, schedule=schedule, limit=limit))
         return Drained(sum(part.count for part in parts), any(part.more for part in parts))
 
+    @audited("register_queue", routine=True)
     def register(self) -> bool:
         """Add the queue to the registry, from which `queues` of the inspector, the CLI and the dashboard list it.
 
@@ -476,6 +488,7 @@ class Jobs(SyncFlowEnqueuer):
         """
         return bool(self._runner.run(register_queues([self._keys])))
 
+    @audited("obliterate_queue")
     def obliterate(
         self, *, force: bool = False, budget: int = MAX_BATCH_SIZE, cursor: str | None = None
     ) -> Obliterated | MoreToObliterate | NotPaused | HasActiveJobs:

@@ -4,6 +4,7 @@
 from collections.abc import Iterator, Sequence
 from typing import Unpack
 
+from echomq.client._sync.audit import audited
 from echomq.client._sync.base import SyncQueueBase
 from echomq.client._sync.queue.limits import SyncLimitStore
 from echomq.client._sync.queue.reconcile import SyncLaneIndexer
@@ -56,10 +57,12 @@ class Lanes(SyncQueueBase):
 
     # Settings
 
+    @audited("weight_lane")
     def set_weight(self, lane: LaneName, weight: int | None) -> LaneUpdated:
         """Set the number of jobs served per turn, from 1 to 1000. None restores the default of 1. Idempotent."""
         return (self._run_for_lane(lane, lambda keys: gweight(keys, lane, weight)))[0]
 
+    @audited("limit_lane")
     def set_limits(self, lane: LaneName, **limits: Unpack[LaneLimitOptions]) -> None:
         """Change the given limits of a lane, and keep the others. Idempotent.
 
@@ -82,6 +85,7 @@ class Lanes(SyncQueueBase):
         """Like `get_limits`, for several lanes. The keys are their names as strings."""
         return SyncLimitStore(self._runner, self._layout()).read_lanes(lanes)
 
+    @audited("pause_lane")
     def pause(self, lane: LaneName) -> LaneUpdated:
         """Stop the lane's jobs from being claimed. Idempotent.
 
@@ -90,10 +94,12 @@ class Lanes(SyncQueueBase):
         """
         return (self._run_for_lane(lane, lambda keys: gpause(keys, lane)))[0]
 
+    @audited("pause_lane", routine=True)
     def pause_for(self, lane: LaneName, *, duration_ms: int) -> PausedUntil:
         """Pause the lane for a time. A longer timed pause is kept, unless the duration is 0."""
         return (self._run_for_lane(lane, lambda keys: pause_for(keys, duration_ms=duration_ms, lane=lane)))[0]
 
+    @audited("resume_lane")
     def resume(self, lane: LaneName) -> LaneUpdated:
         """Resume a paused lane, and end its timed pause. Idempotent."""
         self.pause_for(lane, duration_ms=0)
@@ -101,6 +107,7 @@ class Lanes(SyncQueueBase):
 
     # Managing jobs
 
+    @audited("move_job", routine=True)
     def reassign(self, job_id: JobId | str, lane: LaneName) -> Reassigned | AlreadyInLane | NotInLane | Gone:
         """Move a pending job from its lane to another, where it is ordered by id. Idempotent.
 
@@ -119,6 +126,7 @@ class Lanes(SyncQueueBase):
             raise InvalidOptionError("lane", lane, f"a lane on the job's shard ({keys.shard})", hint=hint)
         return self._runner.run(greassign(keys, JobId.parse(job_id), lane))
 
+    @audited("drain_lane")
     def drain(self, lane: LaneName, *, limit: int = MAX_BATCH_SIZE) -> Drained:
         """Delete up to `limit` pending jobs, in run order. Repeat while the verdict has `more` set."""
         parts = self._run_for_lane(lane, lambda keys: gdrain(keys, lane, limit=limit))

@@ -8,6 +8,7 @@ to be copied and schedules moved.
 from typing import Final
 
 from echomq._utils.validation import check_number
+from echomq.client._sync.audit import audited
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.limits import SyncLimitStore
@@ -42,10 +43,12 @@ class SyncResharder:
     ) -> None:
         self._runner = runner
         self._directory = directory
+        self._keys = jobs.keys
         self._jobs = jobs
         self._lanes = lanes
         self._schedules = schedules
 
+    @audited("shard_queue")
     def grow(self, count: int) -> int:
         """Raise the number of shards to `count` and return the previous number. A rerun finishes what is left."""
         queue = self._jobs.queue

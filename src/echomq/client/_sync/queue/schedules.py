@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
+from echomq.client._sync.audit import audited
 from echomq.client._sync.base import SyncQueueBase
 from echomq.client._sync.events import publish
 from echomq.client._sync.queue.enqueue import MAX_COLLISION_RETRIES
@@ -164,6 +165,7 @@ class Schedules(SyncQueueBase):
         moved = self._remove_other_copies(new)
         return [replace(verdict, next_at_ms=None) if moved.get(verdict.name) else verdict for verdict in registered]
 
+    @audited("delete_schedule", routine=True)
     def remove(self, name: str) -> ScheduleRemoved | ScheduleGone:
         """Delete a schedule, but not the jobs it has enqueued.
 
@@ -171,10 +173,12 @@ class Schedules(SyncQueueBase):
         """
         return self._runner.run(remove_schedule(self._locate_schedule(name), name))
 
+    @audited("pause_schedule")
     def pause(self, name: str) -> SchedulePaused | ScheduleGone:
         """Pause a schedule until `resume`, even if it is registered again. Ticks during the pause are skipped."""
         return self._runner.run(pause_schedule(self._locate_schedule(name), name))
 
+    @audited("resume_schedule")
     def resume(self, name: str) -> ScheduleResumed | ScheduleGone:
         """Resume a schedule at its next tick. An interval keeps its original phase."""
         keys = self._locate_schedule(name)
@@ -217,6 +221,7 @@ class Schedules(SyncQueueBase):
 
     # Firing
 
+    @audited("run_schedule", routine=True)
     def run_now(
         self, name: str, *, job_id: JobId | str | None = None, tick_ms: int | None = None
     ) -> Occurrence | Duplicate | ScheduleGone:

@@ -10,6 +10,7 @@ from itertools import count
 from types import NoneType
 from typing import Any, Final
 
+from echomq.client._sync.audit import audited
 from echomq.client._sync.base import SyncQueueBase
 from echomq.client.records.pump import PumpState
 from echomq.errors import EchoMQError, InvalidOptionError, ShardCountError
@@ -219,6 +220,7 @@ class Workflows(SyncQueueBase):
 
     # Managing
 
+    @audited("cancel_workflow", routine=True)
     def cancel(self, workflow_id: JobId | str, reason: str = "") -> bool:
         """Cancel the unfinished steps of a workflow. Waiting jobs are deleted, and running ones are asked to stop.
 
@@ -229,6 +231,7 @@ class Workflows(SyncQueueBase):
         keys = self._locate_workflow(parsed)
         return self._change(keys, parsed, cancel_workflow(keys, parsed, reason))
 
+    @audited("retry_workflow", routine=True)
     def retry(self, workflow_id: JobId | str) -> bool:
         """Run a failed or cancelled workflow again. Completed steps keep their results and do not run again.
 
@@ -239,6 +242,7 @@ class Workflows(SyncQueueBase):
         keys = self._locate_workflow(parsed)
         return self._change(keys, parsed, retry_workflow(keys, parsed))
 
+    @audited("delete_workflow", routine=True)
     def delete(self, workflow_id: JobId | str) -> bool:
         """Delete a workflow and its results, after cancelling it if it is running. Dead jobs stay in their queues.
 

@@ -1,0 +1,179 @@
+"""The entries of the audit log, and who is acting in the current context. Nothing here contacts the server."""
+
+import getpass
+import logging
+import socket
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from datetime import UTC, datetime
+from typing import Annotated, Final, Literal, Self, TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from echomq._utils.text import ellipsize
+from echomq.protocol import (
+    AlreadyDead,
+    AlreadyInLane,
+    Drained,
+    Gone,
+    HasActiveJobs,
+    Locked,
+    MoreToObliterate,
+    NotDead,
+    NotInLane,
+    NotPaused,
+    NotScheduled,
+    ScheduleGone,
+)
+
+__all__ = [
+    "ACTOR",
+    "IS_IN_ACTION",
+    "LOG",
+    "MAX_ENTRIES",
+    "MAX_TARGET_FIELDS",
+    "Actor",
+    "AuditAction",
+    "AuditEntry",
+    "AuditPage",
+    "Outcome",
+    "create_entry",
+    "log_entry",
+    "use",
+]
+
+T = TypeVar("T")
+
+MAX_ENTRIES: Final = 1_000
+MAX_TARGET_FIELDS: Final = 12
+
+Outcome = Literal["done", "no effect", "failed", "unknown", "denied"]
+Source = Literal["dashboard", "cli", "python"]
+
+LOG: Final = logging.getLogger("echomq.audit")
+
+_REFUSALS: Final = (
+    *(Gone, Locked, AlreadyDead, NotDead, NotScheduled),
+    *(AlreadyInLane, NotInLane, NotPaused, HasActiveJobs, ScheduleGone),
+)
+
+
+class AuditEntry(Struct, frozen=True, kw_only=True):
+    """One action of an operator.
+
+    Attributes:
+        time: When the action ended, on the clock of the process that took it.
+        source: `dashboard`, `cli` or `python`.
+        user: The dashboard's user, or else the operating system's. None if there is none.
+        address: The browser's address, or else the host name.
+        action: What was done, such as `pause_queue`.
+        target: The action's parameters.
+        outcome: `done`, `no effect`, `failed`, or `unknown` if the action was interrupted or got no reply.
+        message: Details of the outcome, if any.
+    """
+
+    time: Annotated[datetime, msgspec.Meta(tz=True)]
+    source: Source = "dashboard"
+    user: str | None
+    address: str | None
+    action: str
+    target: dict[str, str]
+    outcome: Outcome
+    message: str
+
+
+class AuditPage(Struct, frozen=True):
+    """A range of the audit log.
+
+    Attributes:
+        total: The number of stored entries.
+        entries: The entries in the range, newest first. Corrupt ones are left out.
+    """
+
+    total: int
+    entries: list[AuditEntry]
+
+
+class AuditAction(Struct):
+    """An action in progress. Set its attributes to describe how it ended.
+
+    Attributes:
+        outcome: `done`, unless you change it to `no effect`, or to None to write no entry.
+        message: Details, such as the number of affected jobs.
+    """
+
+    outcome: Outcome | None = "done"
+    message: str = ""
+
+    def record_verdict(self, verdict: object) -> None:
+        """Take the outcome from what a client method returned. Of several batches, only the last is recorded."""
+        if isinstance(verdict, MoreToObliterate) or (isinstance(verdict, Drained) and verdict.more):
+            self.outcome = None
+        elif verdict is False or isinstance(verdict, _REFUSALS):
+            self.outcome, self.message = "no effect", type(verdict).__name__ if verdict else ""
+
+
+class Actor(Struct, frozen=True):
+    """Who takes an action, and through what."""
+
+    source: Source
+    user: str | None
+    address: str | None
+
+    @classmethod
+    def local(cls, source: Source) -> Self:
+        """Return the user who runs this process."""
+        try:
+            user = getpass.getuser()
+        except (OSError, KeyError):  # A container can run under a user id that has no name.
+            user = None
+        return cls(source, user, socket.gethostname())
+
+
+ACTOR: Final[ContextVar[Actor | None]] = ContextVar("echomq_actor", default=None)
+"""The operator behind the CLI command or dashboard request. None in the application's own code."""
+
+IS_IN_ACTION: Final = ContextVar("echomq_is_in_action", default=False)
+"""Whether an enclosing action writes the entry, so that its steps write none."""
+
+
+@contextmanager
+def use(variable: ContextVar[T], value: T) -> Iterator[None]:
+    """Set a context variable for the duration of a block."""
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        variable.reset(token)
+
+
+def create_entry(action: str, target: Mapping[str, object], outcome: Outcome, message: str) -> AuditEntry:
+    """Return an entry of bounded size for the current actor."""
+    actor = ACTOR.get() or Actor.local("python")
+    return AuditEntry(
+        time=datetime.now(UTC),
+        source=actor.source,
+        user=actor.user and _clean(actor.user, 150),
+        address=actor.address and _clean(actor.address, 50),
+        action=_clean(action, 50),
+        target={_clean(name, 30): _clean(value, 150) for name, value in list(target.items())[:MAX_TARGET_FIELDS]},
+        outcome=outcome,
+        message=_clean(message, 300),
+    )
+
+
+def log_entry(entry: AuditEntry, namespace: str | None) -> None:
+    """Pass an entry to the `echomq.audit` logger. Other callers than the dashboard report failures themselves."""
+    is_problem = entry.source == "dashboard" and entry.outcome not in ("done", "no effect")
+    LOG.log(
+        logging.WARNING if is_problem else logging.INFO,
+        "user=%r address=%r action=%s target=%r outcome=%r message=%r",
+        *(entry.user, entry.address, entry.action, entry.target, entry.outcome, entry.message),
+        extra={"audit": {**msgspec.to_builtins(entry), "namespace": namespace}},
+    )
+
+
+def _clean(value: object, limit: int) -> str:
+    return ellipsize(str(value), limit).encode(errors="replace").decode()
