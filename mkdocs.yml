@@ -78,6 +78,7 @@ nav:
       - Operate:
           - how-to/worker-command.md
           - how-to/workers.md
+          - how-to/worker-control.md
           - how-to/deployment.md
           - how-to/access-control.md
           - how-to/secrets.md

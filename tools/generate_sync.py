@@ -28,6 +28,7 @@ PUBLIC = (
     "Lanes",
     "Schedules",
     "SharedState",
+    "Workers",
     "Workflows",
 )
 # Members of objects that serve both kinds of caller.

@@ -61,6 +61,7 @@ if TYPE_CHECKING:
         AsyncSchedules,
         AsyncSharedState,
         AsyncSubscription,
+        AsyncWorkers,
         AsyncWorkflows,
         AuditLog,
         EventGap,
@@ -71,6 +72,7 @@ if TYPE_CHECKING:
         Schedules,
         SharedState,
         Subscription,
+        Workers,
         Workflows,
     )
     from echomq.client._async.clients import AsyncClients
@@ -782,6 +784,17 @@ class EchoMQ:
     def ainspector(self) -> AsyncInspector:
         """Asynchronous version of `inspector`."""
         return self._backend.aio.inspector()
+
+    def workers(self) -> Workers:
+        """Return the client for pausing, draining and inspecting running workers. Does not contact the server.
+
+        The client is thread-safe.
+        """
+        return self._backend.sync.workers()
+
+    def aworkers(self) -> AsyncWorkers:
+        """Asynchronous version of `workers`."""
+        return self._backend.aio.workers()
 
     def schedules(self, queue: str) -> Schedules:
         """Return the client for the schedules of `queue`. Does not contact the server.

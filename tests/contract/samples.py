@@ -75,12 +75,15 @@ from echomq.protocol.monitoring.calls import (
     list_workers,
     publish_events,
     read_audit,
+    read_control,
     read_reports,
     read_series,
     record_series,
     register_queues,
     remove_worker,
     report_worker,
+    set_control,
+    store_stacks,
     unregister_queue,
 )
 from echomq.protocol.moves import calls as moves
@@ -714,6 +717,9 @@ SAMPLES: Final = (
             remove_worker(None, "w"),
         ),
     ),
+    Sample("set_control", lambda c: (c.seed(), set_control(c.keys, "w", "paused", 1))),
+    Sample("read_control", lambda c: (c.seed().fields(c.keys.control("w"), stop=b"1"), read_control(c.keys, "w"))),
+    Sample("store_stacks", lambda c: (c.seed(), store_stacks(c.keys, "w", b"{}"))),
     Sample("list_workers", lambda c: (c.seed().member(b"{emq}:workers", b"w", 1), list_workers(None))),
     Sample("read_reports", lambda c: (c.seed().string(b"{emq}:worker:w", b"{}"), read_reports([b"{emq}:worker:w"]))),
     Sample(

@@ -170,6 +170,8 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
         "register_queues",
         "report_worker",
         "record_series",
+        "set_control",
+        "store_stacks",
         *("declare", "hand_over_schedule"),
         *("add_markers", "reserve_token", "campaign"),
     ):
@@ -367,6 +369,8 @@ NEEDS_MEMORY = frozenset(
         "register_queues",
         "report_worker",
         "record_series",
+        "set_control",
+        "store_stacks",
         "repair",
         "register_schedule",
         "run_schedule",

@@ -4,12 +4,14 @@ from echomq.protocol.keys import QUEUES_KEY, QueueKeys
 from echomq.protocol.monitoring.calls import (
     list_queues,
     list_workers,
+    read_control,
     read_reports,
     read_series,
     record_series,
     register_queues,
     remove_worker,
     report_worker,
+    set_control,
     unregister_queue,
 )
 from echomq.protocol.series import MAX_TASKS
@@ -63,6 +65,16 @@ def test_expired_workers_are_not_listed_and_the_next_report_drops_them(case: Cas
     assert case.body.run(list_workers(None)) == {}
     case.body.run(report_worker("shop", "w", b"report", ttl_ms=HOUR, digest="d"))
     assert case.body.dump()[WORKERS].value == {b"live": 1, b"w": 1}
+
+
+def test_desired_state_keeps_its_other_fields_and_its_revision_rises(case: Case) -> None:
+    first = case.body.run(set_control(case.keys, "w", "paused", 1))
+    second = case.body.run(set_control(case.keys, "w", "concurrency", 4))
+    assert second > first > 10**12
+    expected = {"revision": b"%d" % second, "paused": b"1", "concurrency": b"4"}
+    assert case.body.run(read_control(case.keys, "w")) == expected
+    assert case.body.run(read_control(case.keys, "other")) == {}
+    case.assert_error_code(with_args(set_control(case.keys, "w", "stop", 1), b"w", b"revision", b"0"), "ERR")
 
 
 def test_remove_worker_keeps_the_shared_task_list(case: Case) -> None:

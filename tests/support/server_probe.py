@@ -13,7 +13,16 @@ from tests.support.workers import eventually
 
 __all__ = ["ServerProbe", "open_probe", "record_commands"]
 
-_PERIODIC = {"purge", "shard_counts", "register_queues", "report_worker", "remove_worker", "record_series", "TIME"}
+_PERIODIC = {
+    "purge",
+    "shard_counts",
+    "register_queues",
+    "report_worker",
+    "remove_worker",
+    "record_series",
+    "read_control",
+    "TIME",
+}
 _PERIODIC |= {"declared_limits", "index_lanes", "recount_lanes", "list_features"}
 _PERIODIC |= {"declare", "confirm_schedules"}
 _PERIODIC |= {"has_dependents"}  # Sent about once per second while jobs complete.

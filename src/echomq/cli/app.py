@@ -23,6 +23,7 @@ from echomq.cli.commands import (
     server,
     tour,
     worker,
+    workers,
     workflow,
 )
 
@@ -57,7 +58,6 @@ def _global_options(
 
 
 command(app, examples=worker.EXAMPLES)(worker.worker)
-command(app, examples=monitor.WORKERS_EXAMPLES)(monitor.workers)
 command(app, examples=monitor.TOP_EXAMPLES)(monitor.top)
 command(app, examples=dashboard.EXAMPLES)(dashboard.dashboard)
 command(app, examples=exporter.EXAMPLES)(exporter.exporter)
@@ -68,6 +68,7 @@ command(app, examples=audit.EXAMPLES)(audit.audit)
 command(app, examples=demo.EXAMPLES)(demo.demo)
 command(app, examples=tour.EXAMPLES)(tour.tour)
 command(app, examples=info.VERSION_EXAMPLES)(info.version)
+app.add_typer(workers.group)
 app.add_typer(queue.group)
 app.add_typer(job.group)
 app.add_typer(lane.group)

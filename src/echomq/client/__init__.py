@@ -13,6 +13,7 @@ from echomq.client._async.queue.lanes import AsyncLanes
 from echomq.client._async.queue.schedules import AsyncSchedules
 from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.client._async.shared import AsyncSharedState
+from echomq.client._async.workers import AsyncWorkers
 from echomq.client._sync.audit import AuditLog
 from echomq.client._sync.inspection.history import History
 from echomq.client._sync.inspection.inspector import Inspector
@@ -22,9 +23,11 @@ from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.client._sync.queue.workflows import Workflows
 from echomq.client._sync.shared import SharedState
+from echomq.client._sync.workers import Workers
 from echomq.client.events import AsyncSubscription, EventGap, Subscription
 from echomq.client.records.activity import MinuteStats, RunningJob, TaskStats, Timing, WorkerInfo
 from echomq.client.records.audit import AuditAction, AuditEntry, AuditPage
+from echomq.client.records.control import ControlOutcome, JobStack, StackDump
 from echomq.client.records.inspection import (
     Backlog,
     BulkProgress,
@@ -50,6 +53,7 @@ __all__ = [
     "AsyncSchedules",
     "AsyncSharedState",
     "AsyncSubscription",
+    "AsyncWorkers",
     "AsyncWorkflows",
     "AuditAction",
     "AuditEntry",
@@ -58,6 +62,7 @@ __all__ = [
     "Backlog",
     "BulkProgress",
     "ConsumerClient",
+    "ControlOutcome",
     "Election",
     "ErrorGroup",
     "ErrorSummary",
@@ -67,6 +72,7 @@ __all__ = [
     "Inspector",
     "JobDetails",
     "JobScan",
+    "JobStack",
     "Jobs",
     "LaneLimitInfo",
     "LaneStats",
@@ -80,12 +86,14 @@ __all__ = [
     "RunningJob",
     "Schedules",
     "SharedState",
+    "StackDump",
     "Stage",
     "Subscription",
     "TaskStats",
     "Timing",
     "WaitReason",
     "WorkerInfo",
+    "Workers",
     "WorkflowOutline",
     "Workflows",
 ]
@@ -98,5 +106,6 @@ blocking_client(Jobs, AsyncJobs, "ajobs")
 blocking_client(Lanes, AsyncLanes, "alanes")
 blocking_client(Schedules, AsyncSchedules, "aschedules")
 blocking_client(SharedState, AsyncSharedState, "ashared")
+blocking_client(Workers, AsyncWorkers, "aworkers")
 blocking_client(Workflows, AsyncWorkflows, "aworkflows")
 blocking_client(Subscription, AsyncSubscription, "aevents", runs=False)

@@ -216,6 +216,7 @@ class QueueKeys:
         "bulk",
         "bulk_lock",
         "cancels",
+        "controls",
         "dead",
         "events",
         "flow_outbox",
@@ -284,6 +285,7 @@ class QueueKeys:
         self.flow_outbox: bytes = base + b"flow:outbox"
         self.events: bytes = base + b"events"
         self.cancels: bytes = base + b"cancels"
+        self.controls: bytes = base + b"controls"
         self.ring: bytes = base + b"ring"
         self.paused: bytes = base + b"paused"
         self.group_limit: bytes = base + b"glimit"
@@ -334,6 +336,14 @@ class QueueKeys:
         if not isinstance(job_id, JobId):
             raise InvalidIdError(job_id, "expected a JobId; convert strings with JobId.parse")
         return self._job_prefix + job_id.encode()
+
+    def control(self, control_id: str) -> bytes:
+        """Return the key of a worker's desired state."""
+        return b"%bcontrol:%b" % (self.base, control_id.encode())
+
+    def stacks(self, worker_id: str) -> bytes:
+        """Return the key of the stacks that a worker has stored."""
+        return b"%bstacks:%b" % (self.base, worker_id.encode())
 
     def job_logs(self, job_id: JobId) -> bytes:
         """Return the key of a job's log."""

@@ -82,6 +82,8 @@ class JobStatus:
         workers: The number of workers subscribed to the queue. Set under the same condition.
         workers_with_task: How many of the queue's workers know the job's task. Only the inspector sets this.
         free_slots: How many more jobs those workers can start. Only the inspector sets this.
+        paused_workers: How many of those workers are paused. Only the inspector sets this.
+        worker: The `host:pid` of the worker that has reported running the job. Only the inspector sets this.
         batch_size: The number of jobs in the batch of an active job. Only the inspector sets this.
         awaits_batch: Whether that batch has yet to start. Only the inspector sets this.
         workflow: The summary of the workflow, if the id is that of a workflow rather than a job.
@@ -125,6 +127,8 @@ class JobStatus:
     workers: int | None = None
     workers_with_task: int | None = None
     free_slots: int | None = None
+    paused_workers: int = 0
+    worker: str | None = None
     batch_size: int | None = None
     awaits_batch: bool = False
     workflow: WorkflowInfo | None = None
@@ -303,11 +307,15 @@ def _describe_unfinished(status: JobStatus) -> WaitReason:
         message = f"the lease of attempt {status.attempts} expired {overdue_s}s ago"
         return WaitReason("lease_expired", message, "its worker crashed or hangs; another worker will recover the job")
     batch = "" if status.batch_size is None else f" in a batch of {pluralize(status.batch_size, 'job')}"
+    place = "" if status.worker is None else f" on worker {status.worker}"
     if status.awaits_batch:
         hint = "it starts when it is full or `max_wait` has passed, and its worker has a free slot"
-        return WaitReason("batch_waiting", f"waiting{batch}", hint)
+        return WaitReason("batch_waiting", f"waiting{batch}{place}", hint)
     since = "" if status.started_at_ms is None else f" since {_format_time(status.started_at_ms)}"
-    return WaitReason("running", f"running attempt {status.attempts}{batch}{since}")
+    message = f"running attempt {status.attempts}{batch}{place}{since}"
+    return WaitReason(
+        "running", message, status.worker and f"see what it is doing with `echomq workers stacks {status.worker}`"
+    )
 
 
 def _describe_suspension(status: JobStatus, step: str) -> WaitReason:
@@ -380,6 +388,9 @@ def _worker_problems(status: JobStatus) -> Iterator[WaitReason]:
     elif status.workers_with_task == 0:
         message = f"no worker of queue {status.queue} knows the task {status.task}"
         yield WaitReason("unknown_task", message, "import the task in the workers' application and restart them")
+    elif status.free_slots == 0 and status.paused_workers:
+        message = f"no worker of queue {status.queue} has a free slot, with {status.paused_workers:,} of them paused"
+        yield WaitReason("workers_paused", message, f"resume them with `echomq workers resume --queue {status.queue}`")
     elif status.free_slots == 0:
         message = f"all workers of queue {status.queue} are busy"
         yield WaitReason("workers_busy", message, "wait, add workers or raise their `--concurrency`")

@@ -189,7 +189,7 @@ class QueueConsumer:
             is_idle=fetch.is_queue_empty and not (has_jobs or self._pump.is_busy or self._notices.is_busy),
             crash="" if self._crash is None else repr(self._crash),
             stuck=stuck,
-            slots=self._options.concurrency,
+            slots=self.run_queue.concurrency,
         )
 
     def current_report(self) -> ShutdownReport:
@@ -211,7 +211,7 @@ class QueueConsumer:
                 "Worker started on queue %s (using %s, concurrency %d%s)%s",
                 keys.queue,
                 self._app.server,
-                self._options.concurrency,
+                self.run_queue.concurrency,
                 f", {shard_count} shards" if shard_count > 1 else "",
                 self._task_summary,
             )
@@ -238,6 +238,11 @@ class QueueConsumer:
             self._graceful.set()
         if phase is ShutdownPhase.IMMEDIATE:
             self._immediate.set()
+
+    def set_capacity(self, concurrency: int, *, is_paused: bool) -> None:
+        """Change the number of slots, and stop or resume fetching."""
+        self.run_queue.set_capacity(concurrency, is_paused=is_paused)
+        self._fetcher.end_long_poll()
 
     def _on_lease_lost(self, job: ActiveJob) -> None:
         self.executor.stop(job, Event.LOSE_LEASE, job.lease.lost_reason or "")

@@ -100,6 +100,12 @@ class ConsumerSet:
         """Return the combined shutdown report so far. Thread-safe."""
         return merge_reports([consumer.current_report() for consumer in self.consumers])
 
+    def set_capacity(self, concurrency: int, *, is_paused: bool) -> None:
+        """Change the total number of slots, and stop or resume fetching."""
+        self._pool.resize(concurrency)
+        for consumer in self.consumers:
+            consumer.set_capacity(concurrency, is_paused=is_paused)
+
     def stop(self, phase: ShutdownPhase) -> None:
         """Begin shutting down all consumers."""
         for consumer in self.consumers:

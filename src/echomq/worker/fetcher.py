@@ -176,6 +176,10 @@ class Fetcher(Service):
         if not self.is_stopping:
             self._due_timer.add(delay_ms)
 
+    def end_long_poll(self) -> None:
+        """Stop waiting for as many jobs as there was capacity for when the wait began."""
+        self._waiter.interrupt()
+
     def stop(self) -> None:
         """Stop fetching and interrupt any wait."""
         super().stop()

@@ -52,6 +52,7 @@ class RunQueue:
         events: Publishes the starts of jobs, if events are enabled.
 
     Attributes:
+        concurrency: The worker's current number of slots.
         slots: As above.
         executor: Runs the jobs.
         batcher: Collects the jobs of batch tasks.
@@ -85,6 +86,8 @@ class RunQueue:
         self._uses_processes = TaskKind.PROCESS in self._kinds and resources.processes is not None
         self._is_short_of_processes = False
         self._only_batches = {task.batch is not None for task in tasks} == {True}
+        self._is_paused = False
+        self.concurrency = options.concurrency
         self.slots = slots
         self.waiting: OrderedDict[ActiveJob, None] = OrderedDict()  # A dict is slow to drain from the front.
         self.executor = Executor(resources, queue, self, events)
@@ -116,7 +119,7 @@ class RunQueue:
                 # The acker drops acks that are past the deadline. The fencing token makes a late release safe.
                 job.lease.deadline_ms = now_ms + self._options.lease_ms
         self._queue.active.add(jobs)
-        allowed = 0 if is_expired or self._queue.is_stopping else len(jobs)
+        allowed = 0 if is_expired or self._is_paused or self._queue.is_stopping else len(jobs)
         if self._job_limit is not None:
             allowed = self._job_limit.take(allowed)
         if allowed < len(jobs):
@@ -200,7 +203,7 @@ class RunQueue:
         if slots.is_shared:
             slots.release()  # This starts a job of any queue, or wakes the right fetchers.
             return
-        if self.waiting:
+        if self.waiting and not slots.is_overdrawn():
             slots.discard_waiting()
             self.start_next()
         else:
@@ -210,9 +213,18 @@ class RunQueue:
 
     # Capacity
 
+    def set_capacity(self, concurrency: int, *, is_paused: bool) -> None:
+        """Apply an operator's change. The jobs that were claimed for the former capacity are released."""
+        self.concurrency = self.slots.prefetch.concurrency = concurrency
+        self._is_paused = is_paused
+        self.slots.resize(concurrency)
+        self.capacity.resize(concurrency)
+        self.release(self.waiting)
+        self.wake_fetcher()
+
     @property
     def is_blocked(self) -> bool:
-        """Whether fetching has to wait for acknowledgements, hooks or a job that runs alone."""
+        """Whether fetching is paused, or has to wait for acknowledgements, hooks or a job that runs alone."""
         return self._ack_capacity() <= 0
 
     @property
@@ -241,10 +253,10 @@ class RunQueue:
 
     def _ack_capacity(self) -> int:
         # A fetch could overtake a pause and start more jobs of that lane.
-        if self._acker.is_pausing or self._isolation.suspect is not None:
+        if self._acker.is_pausing or self._isolation.suspect is not None or self._is_paused:
             return 0
         pending = self._acker.pending_count + len(self.executor.hooks.pending)
-        return MAX_PENDING_ACKS + self._options.concurrency - pending
+        return MAX_PENDING_ACKS + self.concurrency - pending
 
     def _limit(self, free_slots: int) -> int:
         free = min(free_slots - len(self.batcher.preparing), self._ack_capacity())

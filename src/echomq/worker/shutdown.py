@@ -18,7 +18,7 @@ class ShutdownPhase(IntEnum):
     """The argument of a callback registered with `Worker.add_shutdown_callback`. Phases only advance."""
 
     DRAINING = auto()
-    """The worker is being recycled. It has stopped fetching, and running jobs may take as long as they need."""
+    """The worker is being recycled or drained. It has stopped fetching, and running jobs have no deadline."""
     GRACEFUL = auto()
     """`stop()` was called. Running jobs have `shutdown_timeout` to finish."""
     IMMEDIATE = auto()

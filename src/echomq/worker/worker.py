@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import os
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
@@ -18,12 +17,13 @@ from echomq._utils.signals import STOP_SIGNALS, InterruptCounter, respect_nohup
 from echomq._utils.text import pluralize
 from echomq._utils.validation import check_number
 from echomq.app import EchoMQ, Lifespan
+from echomq.client.records.control import DesiredState, ReportedControl
 from echomq.client.results.diagnostics import DEADLOCK_CHECK
 from echomq.errors import AlreadyRunningError, InvalidOptionError, ShardCountError
 from echomq.protocol import Token
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
-from echomq.tasks.definition import TaskDefinition, TaskKind
+from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.worker.consumer import QueueConsumer
 from echomq.worker.consumer_set import ConsumerSet
@@ -40,13 +40,15 @@ from echomq.worker.fetch.prefetch import PrefetchLimit
 from echomq.worker.fetch.slots import JobLimit, SlotAllocation, check_weights
 from echomq.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.worker.job_table import JobTable
-from echomq.worker.log import LOG, enable_loggers, finish_logging_setup, log_stack
+from echomq.worker.log import LOG, enable_loggers, finish_logging_setup
 from echomq.worker.monitoring.metrics import MetricsRecorder, TaskMetrics
-from echomq.worker.monitoring.reporter import Reporter, SeriesWriter, StatusReporter, run_reporters
+from echomq.worker.monitoring.reporter import SeriesWriter, StatusReporter, run_reporters
+from echomq.worker.monitoring.stacks import StackReader
 from echomq.worker.options import WorkerOptions
 from echomq.worker.programs import PROGRAMS
 from echomq.worker.service import OutageLogger
 from echomq.worker.services.cancellation import CancellationListener
+from echomq.worker.services.control import RemoteControl
 from echomq.worker.services.declarations import Declarations
 from echomq.worker.services.heartbeat import Heartbeat
 from echomq.worker.services.maintenance import warn_about_eviction
@@ -54,7 +56,6 @@ from echomq.worker.shards import list_shards, poll_scale
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.worker.stats import ConsumerHealth, WorkerStats
 from echomq.worker.subprocesses import default_signals_in_forks
-from echomq.worker.tracebacks import format_task_stack, format_thread_stack
 
 __all__ = ["Supervision", "Worker", "arun_until_signal", "run_until_signal"]
 
@@ -72,12 +73,16 @@ class Supervision:
         on_started: Awaited when the lifespans have been entered, before the first fetch.
         on_stuck: Called when a handler is still running in this process after its hard timeout.
         replacement: Used when a job has to run alone for long. If None, the other jobs wait for it.
+        control: The control id that this process shares with those that it replaces, and their desired state.
+        on_control: Called with each new desired state, from any thread.
     """
 
     table: JobTable
     app_target: str
     on_started: Callable[[], Awaitable[None]]
     on_stuck: Callable[[], None]
+    control: ReportedControl
+    on_control: Callable[[DesiredState], None]
     replacement: Replacement | None = None
 
 
@@ -154,11 +159,12 @@ class Worker:
         self._report = ShutdownReport()
         self._phase: ShutdownPhase | None = None
         self._phase_lock = threading.RLock()  # Reentrant for signal handlers.
+        self._desired = DesiredState()
         # Set only while the worker is running.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._consumers: ConsumerSet | None = None
         self._declarations: Declarations | None = None
-        self._processes: ProcessPool | None = None
+        self._stacks: StackReader | None = None
         self._background: _BackgroundRun | None = None
         self._thread: _BackgroundThread | None = None
         self._error: KeyboardInterrupt | ShardCountError | None = None
@@ -220,6 +226,16 @@ class Worker:
     def running(self) -> int:
         """The number of jobs currently running."""
         return 0 if self._consumers is None else self._consumers.running
+
+    @property
+    def concurrency(self) -> int:
+        """The number of slots: `options.concurrency`, unless an operator has changed it."""
+        return self._desired.concurrency or self._options.concurrency
+
+    @property
+    def is_dismissed(self) -> bool:
+        """Whether an operator has drained or stopped the worker's latest run."""
+        return self._desired.is_ending
 
     @property
     def is_stopping(self) -> bool:
@@ -295,18 +311,18 @@ class Worker:
         if self._loop is not None:
             raise AlreadyRunningError(self._name)
         self._loop = asyncio.get_running_loop()
+        self._desired = DesiredState()
         try:
             if self._raw_invoker is None:
                 _check_tasks(self._app, checks_imports=self._use_subprocesses and self._supervision is None)
             weights = self._weights or _queue_weights(sorted(self._app.registry.queues))
             async with contextlib.AsyncExitStack() as stack:
-                resources = await self._open_resources(stack, ctrl_c_raises=ctrl_c_raises)
+                resources, processes = await self._open_resources(stack, ctrl_c_raises=ctrl_c_raises)
                 outage = OutageLogger(self._clock)
                 self._declarations = self._create_declarations(weights, outage)
                 await stack.enter_async_context(self._declarations)
                 stack.callback(asyncio.create_task(warn_about_eviction(self._app.session)).cancel)
-                self._consumers = await self._create_consumers(stack, resources, weights, outage)
-                await stack.enter_async_context(run_reporters(self._create_reporters(self._consumers, weights)))
+                self._consumers = await self._start_services(stack, resources, processes, weights, outage)
                 stack.callback(self._notify_shutdown, ShutdownPhase.CLEANUP)
                 self._forward_stop()
                 if self._supervision is not None:
@@ -318,7 +334,7 @@ class Worker:
                     raise self._error
             return self._report
         finally:
-            self._loop = self._consumers = self._declarations = self._processes = self._error = self._phase = None
+            self._loop = self._consumers = self._declarations = self._stacks = self._error = self._phase = None
 
     def stop(self) -> None:
         """Request a shutdown without waiting for it. Safe to call from any thread or from a signal handler.
@@ -346,19 +362,10 @@ class Worker:
 
     def log_stacks(self) -> None:
         """Log the stack of each running job. Call it on the worker's event loop, or in a signal handler there."""
-        jobs = [] if self._consumers is None else self._consumers.running_jobs()
-        LOG.warning("Running %s", pluralize(len(jobs), "job"))
-        for job in jobs:
-            task = job.asyncio_task
-            if task is None:
-                log_stack(job, format_thread_stack(job.thread_id))
-            elif task is asyncio.current_task(self._loop):
-                log_stack(job, format_thread_stack(threading.get_ident()))
-            elif job.request is None or job.request.definition.kind is not TaskKind.PROCESS:
-                log_stack(job, format_task_stack(task))
-        for pid in [] if self._processes is None else self._processes.pids:  # Each logs its own job.
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGUSR1)
+        if self._stacks is None:
+            LOG.warning("Running 0 jobs")
+        else:
+            self._stacks.log()
 
     def __enter__(self) -> Self:
         """Run the worker in a background thread until the block ends, then shut it down gracefully.
@@ -398,7 +405,9 @@ class Worker:
             self.stop()
         await background.join(block_raised=exc_type is not None)
 
-    async def _open_resources(self, stack: contextlib.AsyncExitStack, *, ctrl_c_raises: bool) -> WorkerResources:
+    async def _open_resources(
+        self, stack: contextlib.AsyncExitStack, *, ctrl_c_raises: bool
+    ) -> tuple[WorkerResources, ProcessPool]:
         app, options = self._app, self._options
         stack.enter_context(app.session_manager.keep_open())  # A task that uses `with app:` must not close it.
         stack.enter_context(default_signals_in_forks())
@@ -411,7 +420,7 @@ class Worker:
         stack.callback(threads.close)
         hook_threads = ThreadPool(options.concurrency, "echomq-hook")
         stack.callback(hook_threads.close)
-        processes = self._processes = ProcessPool(
+        processes = ProcessPool(
             options.process_pool_size or available_cpus(),
             app_target=locate_app(app) if self._supervision is None else self._supervision.app_target,
             max_jobs=options.max_jobs_per_child,
@@ -434,7 +443,7 @@ class Worker:
             isolation=Isolation(None if self._supervision is None else self._supervision.replacement),
             on_stuck=None if self._supervision is None else self._supervision.on_stuck,
             on_interrupt=self._handle_interrupt if ctrl_c_raises and is_main_thread else None,
-        )
+        ), processes
 
     def _create_declarations(self, weights: Mapping[str, int], outage: OutageLogger) -> Declarations:
         list_shards(self._app, weights)  # Rejects too many shards before anything is stored.
@@ -448,24 +457,71 @@ class Worker:
             on_mismatch=self._handle_shard_mismatch,
         )
 
-    async def _create_consumers(
+    async def _start_services(
         self,
         stack: contextlib.AsyncExitStack,
         resources: WorkerResources,
+        processes: ProcessPool,
         weights: Mapping[str, int],
         outage: OutageLogger,
     ) -> ConsumerSet:
-        app, supervision, is_raw = self._app, self._supervision, self._raw_invoker is not None
-        shards = list_shards(app, weights)
+        """Create the consumers, and start what runs beside them."""
+        app, supervision = self._app, self._supervision
         options = _scale_poll_interval(self._options, queue_count=len(weights), scale=poll_scale(app, weights))
-        assert self._declarations is not None
-        schedule_filters = self._declarations.filters
-        heartbeat = Heartbeat(options, self._stats, clock=self._clock, session=app.session)
         resources = replace(resources, options=options)
-        table = None if supervision is None else supervision.table
+        heartbeat = Heartbeat(options, self._stats, clock=self._clock, session=app.session)
         pool_size = options.concurrency if resources.processes is None else resources.processes.size
         deadlocks = DeadlockDetector(concurrency=options.concurrency, pool_size=pool_size)
         stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(deadlocks))  # The jobs inherit this context.
+        consumers = self._create_consumers(resources, weights, outage, heartbeat, deadlocks)
+        self._stacks = StackReader(consumers.running_jobs, processes)
+
+        def set_capacity(concurrency: int, is_paused: bool) -> None:  # noqa: FBT001 - called by the event loop
+            state = "paused" if is_paused else "fetching"
+            LOG.info("An operator has changed this worker: %s, concurrency %d", state, concurrency)
+            resources.threads.size = resources.hook_threads.size = deadlocks.concurrency = concurrency
+            if options.process_pool_size == options.concurrency:  # As in Celery's prefork pool.
+                deadlocks.pool_size = processes.size = max(concurrency, options.concurrency)
+            consumers.set_capacity(concurrency, is_paused=is_paused)
+
+        status, series = self._create_reporters(consumers, weights)
+        initial = status.control if supervision is None else supervision.control
+        self._desired = initial.applied
+        if initial.applied.paused or initial.applied.concurrency:
+            set_capacity(self.concurrency, initial.applied.paused)
+        keys, apply = app.ajobs(next(iter(weights))).keys, partial(self._apply_desired_state, set_capacity)
+        control = RemoteControl(keys, app.session, status, self._stacks, initial=initial, apply=apply)
+        heartbeat.while_blocked = control.serve_while_blocked
+        trackers = [consumer.cancellations for consumer in consumers.consumers]
+        await stack.enter_async_context(CancellationListener(trackers, app.session, control))
+        await stack.enter_async_context(run_reporters([status, *series]))
+        await stack.enter_async_context(control)
+        return consumers
+
+    def _apply_desired_state(self, set_capacity: Callable[[int, bool], None], state: DesiredState) -> None:
+        """Carry out an operator's request. Thread-safe."""
+        previous, self._desired = self._desired, state
+        if self._supervision is not None:
+            self._supervision.on_control(state)
+        if (state.concurrency, state.paused) != (previous.concurrency, previous.paused) and self._loop is not None:
+            self._loop.call_soon_threadsafe(set_capacity, self.concurrency, state.paused)
+        if state.is_ending and (state.drain, state.stop) != (previous.drain, previous.stop):
+            LOG.info("An operator has asked this worker to %s", "stop" if state.stop else "drain")
+            self.shut_down(ShutdownPhase.GRACEFUL if state.stop else ShutdownPhase.DRAINING)
+
+    def _create_consumers(
+        self,
+        resources: WorkerResources,
+        weights: Mapping[str, int],
+        outage: OutageLogger,
+        heartbeat: Heartbeat,
+        deadlocks: DeadlockDetector,
+    ) -> ConsumerSet:
+        app, options, is_raw = self._app, resources.options, self._raw_invoker is not None
+        shards = list_shards(app, weights)
+        assert self._declarations is not None
+        schedule_filters = self._declarations.filters
+        table = None if self._supervision is None else self._supervision.table
         prefetch = PrefetchLimit(options.max_prefetch if self._can_prefetch() else 0, concurrency=options.concurrency)
 
         def new_consumer(queue: str, shard: int, slots: SlotAllocation) -> QueueConsumer:
@@ -486,7 +542,7 @@ class Worker:
                 task_summary="" if is_raw else _describe_tasks(app, queue),
             )
 
-        consumers = ConsumerSet(
+        return ConsumerSet(
             weights,
             new_consumer,
             heartbeat,
@@ -495,15 +551,14 @@ class Worker:
             shard_counts={queue: app.shard_count(queue) for queue in weights},
             prefetch=prefetch,
         )
-        trackers = [consumer.cancellations for consumer in consumers.consumers]
-        await stack.enter_async_context(CancellationListener(trackers, app.session))
-        return consumers
 
     def _can_prefetch(self) -> bool:
         """Return whether jobs may be claimed ahead of the free slots."""
         return self._raw_invoker is None and self._job_limit is None  # `max_jobs` counts claims, not starts.
 
-    def _create_reporters(self, consumers: ConsumerSet, weights: Mapping[str, int]) -> list[Reporter]:
+    def _create_reporters(
+        self, consumers: ConsumerSet, weights: Mapping[str, int]
+    ) -> tuple[StatusReporter, list[SeriesWriter]]:
         app, options, is_raw = self._app, self._options, self._raw_invoker is not None
         queues = [app.ajobs(queue).keys for queue in weights]
         tasks = [] if is_raw else [task.definition for task in app.registry]
@@ -518,10 +573,7 @@ class Worker:
             consumers=consumers,
         )
         recorded = queues if options.record_metrics else []
-        return [
-            status,
-            *(SeriesWriter(app.session, options, keys, self._metrics.queues[keys.queue]) for keys in recorded),
-        ]
+        return status, [SeriesWriter(app.session, options, keys, self._metrics.queues[keys.queue]) for keys in recorded]
 
     def _handle_shard_mismatch(self, error: ShardCountError) -> None:
         LOG.error("Shutting down: %s", error)

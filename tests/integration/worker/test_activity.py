@@ -183,7 +183,7 @@ async def test_worker_registers_again_after_the_server_lost_its_data(app: EchoMQ
 async def test_idle_worker_sends_every_fourth_report(app: EchoMQ, monkeypatch: pytest.MonkeyPatch) -> None:
     sent_in: list[int] = []
 
-    async def store(self: reporter.StatusReporter, _report: object) -> None:
+    async def store(self: reporter.StatusReporter, _report: object, _runner: object) -> None:
         sent_in.append(self._intervals)
 
     async def has_sent_three() -> bool:

@@ -1,16 +1,17 @@
-"""The `echomq workers` and `echomq top` commands."""
+"""The `echomq top` command."""
 
 import contextlib
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Annotated, Final, cast
 
 import typer
 
 from echomq._utils.text import pluralize
 from echomq.app import EchoMQ
+from echomq.cli.commands.workers import format_age, server_time, worker_fields, worker_row
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.lookup import open_app, warn_if_queue_unknown
 from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
@@ -18,40 +19,17 @@ from echomq.cli.output import (
     Record,
     format_datetime,
     format_seconds,
-    notice,
     print_json,
-    print_table,
     terminal_width,
 )
 from echomq.client import RunningJob, WorkerInfo
 from echomq.errors import EchoMQError, ValidationError
 
-__all__ = ["TOP_EXAMPLES", "WORKERS_EXAMPLES", "top", "workers"]
+__all__ = ["TOP_EXAMPLES", "top"]
 
-WORKERS_EXAMPLES: Final = ["echomq workers", "echomq workers --queue mail --json | jq '.workers[].tasks'"]
 TOP_EXAMPLES: Final = ["echomq top", "echomq top mail reports --once"]
 
 _REST_FACTOR: Final = 3  # Reading a queue with very many lanes takes at most a quarter of the time.
-
-
-def workers(
-    *,
-    queue: Annotated[str | None, typer.Option(help="Only workers that consume this queue.")] = None,
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
-) -> None:
-    """List the running worker processes.
-
-    A worker that was killed stays listed for about 20 seconds. --json adds each worker's tasks and running jobs.
-    """
-    with open_app(url, namespace) as app:
-        found = app.inspector().workers(queue)
-        now = _server_time(app)
-        rows = [_worker_fields(worker) if json else _worker_row(worker, now) for worker in found]
-        print_table("workers", rows, {}, json=json, fit_last_column=True)
-        if not found:
-            notice(f"no workers{'' if queue is None else f' of queue {queue}'} are running on {app.server}")
 
 
 def top(
@@ -102,12 +80,12 @@ class _Snapshot:
         return f"{self.server}  {self.now:%H:%M:%S} UTC  {load}"
 
     def to_json(self) -> Record:
-        found = [_worker_fields(worker) for worker in self.workers]
+        found = [worker_fields(worker) for worker in self.workers]
         return {"now": format_datetime(self.now), "queues": self.queues, "workers": found, "errors": self.errors}
 
     def tables(self) -> dict[str, list[Record]]:
         columns = ("worker", "state", "busy", "completed", "failed", "memory", "queues")
-        rows = [_worker_row(worker, self.now) for worker in self.workers]
+        rows = [worker_row(worker, self.now) for worker in self.workers]
         return {
             "queues": [_queue_row(queue) for queue in self.queues],
             "workers": [{name: row[name] for name in columns} for row in rows],
@@ -118,8 +96,8 @@ class _Snapshot:
                     "queue": job.queue,
                     "lane": job.lane,
                     "try": job.attempt,
-                    "time": _age(job.started_at, self.now),
-                    "worker": f"{worker.host}:{worker.pid}",
+                    "time": format_age(job.started_at, self.now),
+                    "worker": worker.label,
                 }
                 for job, worker in self.jobs
             ],
@@ -156,7 +134,7 @@ def _read(app: EchoMQ, queues: Sequence[str]) -> _Snapshot:
             errors.append(f"queue {queue}: {error}")
     jobs = [(job, worker) for worker in found for job in worker.jobs if not queues or job.queue in queues]
     jobs.sort(key=lambda pair: pair[0].started_at)
-    return _Snapshot(app.server, _server_time(app), rows, found, jobs, errors)
+    return _Snapshot(app.server, server_time(app), rows, found, jobs, errors)
 
 
 def _read_queue(app: EchoMQ, queue: str, found: Sequence[WorkerInfo]) -> Record:
@@ -204,43 +182,3 @@ def _queue_state(queue: Record) -> str:
     if queue["runnable"] and not queue["workers"]:
         return "no worker"
     return "lanes paused" if queue["pending_in_paused_lanes"] else "ok"
-
-
-def _worker_row(worker: WorkerInfo, now: datetime) -> Record:
-    return {
-        "worker": f"{worker.host}:{worker.pid}",
-        "state": worker.state,
-        "busy": f"{worker.active}/{worker.concurrency}",
-        "completed": worker.completed,
-        "failed": worker.failed,
-        "memory": f"{worker.rss_bytes / 2**20:,.0f} MiB",
-        "uptime": _age(worker.started_at, now),
-        "seen": f"{_age(worker.last_seen_at, now)} ago",
-        "version": worker.version,
-        "queues": ",".join(worker.queues),
-    }
-
-
-def _worker_fields(worker: WorkerInfo) -> Record:
-    names = ("id", "name", "host", "pid", "state", "version", "python", "queues", "tasks", "concurrency", "active")
-    return {
-        **{name: getattr(worker, name) for name in (*names, "completed", "failed", "rss_bytes")},
-        "started_at": format_datetime(worker.started_at),
-        "last_seen_at": format_datetime(worker.last_seen_at),
-        "jobs": [
-            {
-                "job_id": str(job.job_id),
-                **{name: getattr(job, name) for name in ("queue", "task", "lane", "attempt")},
-                "started_at": format_datetime(job.started_at),
-            }
-            for job in worker.jobs
-        ],
-    }
-
-
-def _server_time(app: EchoMQ) -> datetime:
-    return datetime.fromtimestamp(app.session_manager.now_ms() / 1000, UTC)
-
-
-def _age(moment: datetime, now: datetime) -> str:
-    return str(format_seconds(max((now - moment).total_seconds(), 0)))

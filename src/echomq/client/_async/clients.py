@@ -23,6 +23,7 @@ from echomq.client._async.shared import AsyncSharedState
 from echomq.client._async.tasks.graphs import AsyncGraphClient
 from echomq.client._async.tasks.hooks import AsyncHookedProducer
 from echomq.client._async.tasks.producer import AsyncProducer
+from echomq.client._async.workers import AsyncWorkers
 from echomq.client.deferred import DeferredSends
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
@@ -149,6 +150,10 @@ class AsyncClients:
         """Return a client for finding jobs and listing finished ones."""
         registry = self._settings.registry
         return AsyncHistory(self.jobs, self.inspector(), lambda: registry.used_queues, self._sessions.anow_ms)
+
+    def workers(self) -> AsyncWorkers:
+        """Return a client for controlling workers."""
+        return AsyncWorkers(self.runner, self.inspector().workers, self._sessions.namespace)
 
     def resharder(self, queue: str) -> AsyncResharder:
         """Return a client for adding shards to a queue."""

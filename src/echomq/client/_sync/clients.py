@@ -24,6 +24,7 @@ from echomq.client._sync.shared import SharedState
 from echomq.client._sync.tasks.graphs import SyncGraphClient
 from echomq.client._sync.tasks.hooks import SyncHookedProducer
 from echomq.client._sync.tasks.producer import SyncProducer
+from echomq.client._sync.workers import Workers
 from echomq.client.deferred import DeferredSends
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
@@ -150,6 +151,10 @@ class SyncClients:
         """Return a client for finding jobs and listing finished ones."""
         registry = self._settings.registry
         return History(self.jobs, self.inspector(), lambda: registry.used_queues, self._sessions.now_ms)
+
+    def workers(self) -> Workers:
+        """Return a client for controlling workers."""
+        return Workers(self.runner, self.inspector().workers, self._sessions.namespace)
 
     def resharder(self, queue: str) -> SyncResharder:
         """Return a client for adding shards to a queue."""

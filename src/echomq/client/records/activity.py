@@ -7,6 +7,7 @@ from typing import Annotated, Final, Literal, TypedDict
 import msgspec
 from msgspec import Struct
 
+from echomq.client.records.control import DesiredState, ReportedControl
 from echomq.protocol.ids import JobId
 from echomq.protocol.series import BUCKET_BOUNDS, COMPLETED, DEAD, FAILED, MINUTE_MS, RUN, WAIT, Columns, merge_records
 
@@ -24,6 +25,8 @@ __all__ = [
     "task_stats",
     "worker_info",
 ]
+
+WorkerState = Literal["running", "paused", "draining", "stopping", "blocked"]
 
 
 class RunningJob(Struct, frozen=True, kw_only=True):
@@ -65,7 +68,9 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         aliases: The former names under which it also accepts these tasks.
         is_raw: Whether it passes every job to one handler, whatever the task.
         concurrency: The maximum number of jobs that it runs at the same time.
-        state: `running`, or `stopping` once it has stopped fetching.
+        configured_concurrency: The number that it was started with, if an operator has set another.
+        state: `running`, `paused`, `draining` at an operator's request, `stopping` for any other shutdown, or `blocked`
+            while its event loop does not respond.
         started_at: When the worker started, on its own clock.
         last_seen_at: When the server received this report.
         rss_bytes: The resident memory of the process, without its task processes.
@@ -74,6 +79,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         active: The number of running jobs.
         publishes_events: Whether it publishes the life-cycle events of its jobs.
         jobs: Up to 100 of the running jobs, oldest first.
+        control_id: Names its desired state. None if it runs a release without remote control.
     """
 
     id: str
@@ -87,7 +93,8 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
     aliases: tuple[str, ...] = ()
     is_raw: bool = False
     concurrency: int
-    state: Literal["running", "stopping"]
+    configured_concurrency: int | None = None
+    state: WorkerState
     started_at: datetime
     last_seen_at: datetime
     rss_bytes: int
@@ -96,6 +103,12 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
     active: int
     publishes_events: bool
     jobs: tuple[RunningJob, ...]
+    control_id: str | None = None
+
+    @property
+    def label(self) -> str:
+        """`<host>:<pid>`, as listings show the worker."""
+        return f"{self.host}:{self.pid}"
 
 
 class Timing(Struct, frozen=True, kw_only=True):
@@ -191,6 +204,9 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     active: int
     events: bool
     jobs: tuple[ReportedJob, ...]
+    control: ReportedControl | None = None
+    configured_concurrency: int | None = None
+    blocked: bool = False
 
 
 _REPORT_DECODER: Final = msgspec.json.Decoder(WorkerReport)
@@ -229,7 +245,9 @@ def worker_info(
         aliases=task_list[1],
         is_raw=report.raw,
         concurrency=report.concurrency,
-        state=report.state,
+        configured_concurrency=report.configured_concurrency,
+        control_id=None if report.control is None else report.control.id,
+        state=_worker_state(report),
         started_at=_to_datetime(report.started_at),
         last_seen_at=_to_datetime(expires_at_ms - report.ttl_ms),
         rss_bytes=report.rss_bytes,
@@ -251,6 +269,17 @@ def worker_info(
             for job in report.jobs
         ),
     )
+
+
+def _worker_state(report: WorkerReport) -> WorkerState:
+    applied = DesiredState() if report.control is None else report.control.applied
+    if report.blocked:
+        return "blocked"
+    if applied.drain and not applied.stop:
+        return "draining"
+    if applied.stop or report.state == "stopping":
+        return "stopping"
+    return "paused" if applied.paused else "running"
 
 
 def minute_stats(minute: int, records: Iterable[bytes]) -> MinuteStats:

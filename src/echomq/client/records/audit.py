@@ -12,6 +12,7 @@ from typing import Annotated, Final, Literal, Self, TypeVar
 import msgspec
 from msgspec import Struct
 
+from echomq._utils.redaction import redact
 from echomq._utils.text import ellipsize
 from echomq.protocol import (
     AlreadyDead,
@@ -152,13 +153,14 @@ def use(variable: ContextVar[T], value: T) -> Iterator[None]:
 def create_entry(action: str, target: Mapping[str, object], outcome: Outcome, message: str) -> AuditEntry:
     """Return an entry of bounded size for the current actor."""
     actor = ACTOR.get() or Actor.local("python")
+    fields = {name: str(value) for name, value in list(target.items())[:MAX_TARGET_FIELDS]}
     return AuditEntry(
         time=datetime.now(UTC),
         source=actor.source,
         user=actor.user and _clean(actor.user, 150),
         address=actor.address and _clean(actor.address, 50),
         action=_clean(action, 50),
-        target={_clean(name, 30): _clean(value, 150) for name, value in list(target.items())[:MAX_TARGET_FIELDS]},
+        target={_clean(name, 30): _clean(value, 150) for name, value in redact(fields).items()},
         outcome=outcome,
         message=_clean(message, 300),
     )
@@ -176,4 +178,4 @@ def log_entry(entry: AuditEntry, namespace: str | None) -> None:
 
 
 def _clean(value: object, limit: int) -> str:
-    return ellipsize(str(value), limit).encode(errors="replace").decode()
+    return ellipsize(redact(str(value)), limit).encode(errors="replace").decode()

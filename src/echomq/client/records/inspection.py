@@ -186,12 +186,13 @@ def describe_job(record: JobRecord, status: JobStatus, workers: Sequence[WorkerI
         status = replace(status, workers_with_task=len(able))
         if status.active_jobs is not None:  # The job is ready, and nothing is paused.
             free_slots = sum(max(w.concurrency - w.active, 0) for w in able if w.state == "running")
-            status = replace(status, workers=len(workers), free_slots=free_slots)
+            paused = sum(w.state == "paused" for w in able)
+            status = replace(status, workers=len(workers), free_slots=free_slots, paused_workers=paused)
     attempt = (record.job_id, status.attempts) if status.state is JobState.ACTIVE else None
     reports = ((w, job) for w in workers for job in w.jobs if (job.job_id, job.attempt) == attempt)
     worker, running = next(reports, (None, None))
-    if running is not None:
-        status = replace(status, batch_size=running.batch_size, awaits_batch=running.awaits_batch)
+    if worker is not None and running is not None:
+        status = replace(status, worker=worker.label, batch_size=running.batch_size, awaits_batch=running.awaits_batch)
     return JobDetails(
         record=replace(record, state=status.state),
         status=status,

@@ -1,18 +1,24 @@
-"""The workers page."""
+"""The pages of all workers and of one, and their controls."""
 
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
+from starlette.datastructures import FormData
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
-from echomq.dashboard.web import get_app, paginate, render, text_param
+from echomq.client import AsyncWorkers, ControlOutcome
+from echomq.client.records.control import MAX_CONCURRENCY, describe_outcomes
+from echomq.dashboard.web import ActionResult, action, get_app, int_param, paginate, render, text_param, url
 
 __all__ = ["routes"]
 
 _WORKERS_PER_PAGE: Final = 50
 _MAX_JOBS: Final = 100
+_CONFIRMATION_TIMEOUT_S: Final = 5
 
 
 async def _workers(request: Request) -> Response:
@@ -35,4 +41,45 @@ async def _workers(request: Request) -> Response:
     )
 
 
-routes = [Route("/workers", _workers, name="workers")]
+async def _worker(request: Request) -> Response:
+    """Show one worker, with the stacks that it has last stored. The page stays open when the worker exits."""
+    app, worker_id = get_app(request), request.path_params["worker_id"]
+    worker = next((worker for worker in await app.ainspector().workers() if worker.id == worker_id), None)
+    dump = worker and await app.aworkers().get_stacks(worker)
+    return render(
+        request,
+        "worker.html",
+        now=from_unix_ms(await app.session_manager.anow_ms()),
+        worker=worker,
+        dump=dump and dump.redacted(request.state.redact),
+        max_concurrency=MAX_CONCURRENCY,
+    )
+
+
+async def _control(
+    send: Callable[..., Awaitable[dict[str, ControlOutcome]]], request: Request, form: FormData, **options: object
+) -> ActionResult:
+    """Send a request to the form's worker, or with `all` to those of its queue or of every queue."""
+    app, queue, worker_id = get_app(request), text_param(form, "queue"), text_param(form, "worker")
+    found = [worker for worker in await app.ainspector().workers(queue) if "all" in form or worker.id == worker_id]
+    outcomes = await send(app.aworkers(), found, timeout=_CONFIRMATION_TIMEOUT_S, **options)
+    is_sent = any(outcome is not ControlOutcome.UNSUPPORTED for outcome in outcomes.values())
+    message = describe_outcomes(outcomes) or "No such worker is running."
+    return ActionResult(message, url(request, "workers", queue=queue), ok=is_sent)
+
+
+async def _resize(request: Request, form: FormData) -> ActionResult:
+    concurrency = int_param(form, "concurrency", minimum=1, maximum=MAX_CONCURRENCY)
+    return await _control(AsyncWorkers.set_concurrency, request, form, concurrency=concurrency)
+
+
+routes = [
+    Route("/workers", _workers, name="workers"),
+    Route("/worker/{worker_id}", _worker, name="worker"),
+    action("/workers/pause", partial(_control, AsyncWorkers.pause), name="pause_workers"),
+    action("/workers/resume", partial(_control, AsyncWorkers.resume), name="resume_workers"),
+    action("/workers/drain", partial(_control, AsyncWorkers.drain), name="drain_workers"),
+    action("/workers/stop", partial(_control, AsyncWorkers.stop), name="stop_workers"),
+    action("/workers/stacks", partial(_control, AsyncWorkers.request_stacks), name="request_stacks"),
+    action("/workers/concurrency", _resize, name="resize_workers"),
+]

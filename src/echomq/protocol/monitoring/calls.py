@@ -1,8 +1,8 @@
-"""Transitions for the queue and worker registries, the series, life-cycle events and the audit log."""
+"""Transitions for the queue and worker registries, worker control, the series, life-cycle events and the audit log."""
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, Literal, TypeAlias
 
 from echomq._utils.validation import check_number
 from echomq.protocol.call import Call, Reply, Transition
@@ -28,24 +28,31 @@ __all__ = [
     "MAX_REPORT_TTL_MS",
     "PUBLISH_EVENTS",
     "READ_AUDIT",
+    "READ_CONTROL",
     "READ_REPORTS",
     "READ_SERIES",
     "RECORD_SERIES",
     "REGISTER_QUEUES",
     "REMOVE_WORKER",
     "REPORT_WORKER",
+    "SET_CONTROL",
+    "STORE_STACKS",
     "UNREGISTER_QUEUE",
+    "ControlField",
     "append_audit",
     "list_queues",
     "list_workers",
     "publish_events",
     "read_audit",
+    "read_control",
     "read_reports",
     "read_series",
     "record_series",
     "register_queues",
     "remove_worker",
     "report_worker",
+    "set_control",
+    "store_stacks",
     "unregister_queue",
 ]
 
@@ -175,6 +182,42 @@ def _decode_read_reports(count: int, reply: Reply) -> list[bytes | None]:
             return [decode_bytes(value) or None for value in values]
         case _:
             raise MalformedReplyError
+
+
+ControlField: TypeAlias = Literal["paused", "concurrency", "drain", "stop", "stacks"]
+
+SET_CONTROL = Transition(name="set_control", keys=("base", "control"), args=("id", "field", "value"), idempotent=True)
+
+
+def set_control(keys: QueueKeys, control_id: str, field: ControlField, value: int) -> Call[int]:
+    """Set a field of a worker's desired state, given its first queue, and return the revision. Safe to retry."""
+    args = (control_id.encode(), field.encode(), check_number("value", value))
+    return SET_CONTROL.for_queue(keys, args, decode_count_reply, control=keys.control(control_id))
+
+
+READ_CONTROL = Transition(name="read_control", keys=("control",), args=(), idempotent=True, fails_fast=True)
+
+
+def read_control(keys: QueueKeys, control_id: str) -> Call[dict[str, bytes]]:
+    """Return the fields of a worker's desired state. Read-only."""
+    return READ_CONTROL.for_queue(keys, (), _decode_read_control, control=keys.control(control_id))
+
+
+def _decode_read_control(reply: Reply) -> dict[str, bytes]:
+    match reply:
+        case [b"control", list(flat)]:
+            return _decode_pairs(flat)
+        case _:
+            raise MalformedReplyError
+
+
+STORE_STACKS = Transition(name="store_stacks", keys=("stacks",), args=("dump",), idempotent=True, fails_fast=True)
+
+
+def store_stacks(keys: QueueKeys, worker_id: str, dump: bytes) -> Call[int]:
+    """Store the encoded stacks of a worker's jobs for `read_reports`, and return 1. Safe to retry."""
+    args = (check_bytes("dump", dump),)
+    return STORE_STACKS.for_queue(keys, args, decode_count_reply, stacks=keys.stacks(worker_id))
 
 
 RECORD_SERIES = Transition(

@@ -26,8 +26,8 @@ class DeadlockDetector:
     """
 
     def __init__(self, *, concurrency: int, pool_size: int) -> None:
-        self._concurrency = concurrency
-        self._pool_size = pool_size
+        self.concurrency = concurrency
+        self.pool_size = pool_size
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, tuple[AsyncJobs, list[ActiveJobSet]]] = {}
 
@@ -61,10 +61,10 @@ class DeadlockDetector:
         """Describe what the waiting jobs have used up, if anything."""
         since = monotonic() - 2 * diagnostics.DEADLOCK_CHECK_INTERVAL_S
         waiting = [job for job in self._running() if job.last_wait_at is not None and job.last_wait_at > since]
-        if len(waiting) >= self._concurrency:
-            return f"slot (concurrency={self._concurrency})"
-        if sum(job.interrupt_process is not None for job in waiting) >= self._pool_size:
-            return f"task process (process_pool_size={self._pool_size})"
+        if len(waiting) >= self.concurrency:
+            return f"slot (concurrency={self.concurrency})"
+        if sum(job.interrupt_process is not None for job in waiting) >= self.pool_size:
+            return f"task process (process_pool_size={self.pool_size})"
         return None
 
     def _running(self) -> set[ActiveJob]:

@@ -29,6 +29,7 @@ from echomq.worker.job import ActiveJob
 
 __all__ = [
     "RECV_BYTES",
+    "SHARED_STACK",
     "TASK_PROCESS_HOOKS",
     "FrameBuffer",
     "Preload",
@@ -168,6 +169,12 @@ class SharedFlag(IntEnum):
     """Cleared by the worker and set by the process. After a crash, it shows whether the job can be the cause."""
     HAS_TIMED_OUT = 1
     """Set by the worker, because its signal may arrive before the process can handle it."""
+    WANTS_STACK = 2
+    """Set by the worker before SIGUSR1, and cleared by the process when it has written to `SHARED_STACK`."""
+
+
+SHARED_STACK: Final = slice(len(SharedFlag), 8192)
+"""The rest of that memory: the running job's id, a newline and its stack, padded with zeros."""
 
 
 def encode_frame(message: object) -> bytes:

@@ -43,6 +43,7 @@ from echomq.worker.execution.context import IpcContextBackend
 from echomq.worker.execution.hooks import ProcessHooks
 from echomq.worker.execution.invoke import MiddlewareChain, TaskResolver
 from echomq.worker.execution.ipc import (
+    SHARED_STACK,
     TASK_PROCESS_HOOKS,
     FrameBuffer,
     Preload,
@@ -119,13 +120,14 @@ def main(
     exit_with_parent(liveness_fd)
     # Shutdown signals may reach this process too, but the worker decides how long a job gets to finish.
     handle_signals([*CONTROL_SIGNALS, TIMEOUT_SIGNAL], ignore_signal)
-    handle_signals(STACK_SIGNALS, _log_stack)
+    flags = mmap.mmap(flags_fd, 0)
+    os.close(flags_fd)
+    handle_signals(STACK_SIGNALS, lambda _: _report_stack(flags))
     unblock_signals()
     _run_setup_hook()
     keep_sessions_open()  # A task that uses `with app:` must not close the app for the next task.
     with socket.socket(fileno=socket_fd) as sock, default_signals_in_forks():
-        channel = _WorkerChannel(sock, mmap.mmap(flags_fd, 0), reports_memory=reports_memory)
-        os.close(flags_fd)
+        channel = _WorkerChannel(sock, flags, reports_memory=reports_memory)
         DEADLOCK_CHECK.set(channel)
         tasks = _TaskCache(ModuleLoader(main_file, main_package, app_target))
         while (request := channel.receive_request()) is not None:
@@ -197,9 +199,15 @@ class _TaskCache:
         self.loaded[name] = _LoadedTask(task, TaskResolver(registry, {}), MiddlewareChain(task.middleware))
 
 
-def _log_stack(_signum: int) -> None:
-    if (job := CURRENT_JOB.get(None)) is not None:
-        log_stack(job, format_thread_stack(threading.get_ident()))
+def _report_stack(flags: mmap.mmap) -> None:
+    """Pass the running job's stack to the worker if that has asked for it, and otherwise log it."""
+    job, stack = CURRENT_JOB.get(None), format_thread_stack(threading.get_ident())
+    if flags[SharedFlag.WANTS_STACK]:
+        size, text = len(flags[SHARED_STACK]), "" if job is None else f"{job.job_id}\n{stack}"
+        flags[SHARED_STACK] = text.encode(errors="replace")[:size].ljust(size, b"\0")
+        flags[SharedFlag.WANTS_STACK] = False
+    elif job is not None:
+        log_stack(job, stack)
 
 
 def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> RunResult:

@@ -30,6 +30,7 @@ from echomq.tasks.definition import TaskKind
 from echomq.tasks.registry import TaskRegistry
 from echomq.worker.attempt.outcome import BuryAction, DeferAction, EndAttempt, ReleaseAction
 from echomq.worker.execution.ipc import (
+    SHARED_STACK,
     FrameBuffer,
     Preload,
     ProcessMessage,
@@ -64,6 +65,7 @@ _LIVENESS_INTERVAL_S: Final = 0.5
 _SPAWN_RETRY_DELAY_S: Final = 1.0
 """How long a job keeps its slot after a failed spawn, so that the worker does not defer a whole queue at once."""
 _NO_PROCESS_DEFER_MS: Final = 5_000
+_STACK_TIMEOUT_S: Final = 1.0
 _MAX_KILL_PASSES: Final = 20
 _FETCH_PAUSE_S: Final = 1.0
 """How long a worker with a full pool leaves a mixed queue to other workers after releasing a process job."""
@@ -132,6 +134,12 @@ class ProcessPool:
     def pids(self) -> list[int]:
         """The ids of the pool's processes."""
         return [process.pid for process in self._processes]
+
+    async def read_stacks(self) -> dict[str, str]:
+        """Return the stacks of the running jobs by job id. Can be awaited in any thread."""
+        busy = [process for process in self._processes.copy() if process.job_count and process not in self._idle]
+        replies = await asyncio.gather(*(process.read_stack() for process in busy))
+        return {job_id: stack for job_id, _, stack in (reply.partition("\n") for reply in replies)}
 
     def add_listener(self, callback: Callable[[], None]) -> None:
         """Register a function to call whenever `fetch_limit` may have increased."""
@@ -355,7 +363,7 @@ class TaskProcess(asyncio.Protocol):
         with contextlib.ExitStack() as stack:
             flags_fd = create_anonymous_file("echomq-task-process")
             stack.callback(os.close, flags_fd)
-            os.ftruncate(flags_fd, len(SharedFlag))
+            os.ftruncate(flags_fd, SHARED_STACK.stop)
             flags = mmap.mmap(flags_fd, 0)
             child = ChildInterpreter(main, PROCESS_MARKER, {**kwargs, "flags_fd": flags_fd}, pass_fds=[flags_fd])
         with contextlib.ExitStack() as on_failure:
@@ -457,9 +465,23 @@ class TaskProcess(asyncio.Protocol):
     def interrupt(self) -> None:
         """Raise `JobTimeoutError` in the task."""
         self.flags[SharedFlag.HAS_TIMED_OUT] = True
+        self._signal(TIMEOUT_SIGNAL)
+
+    async def read_stack(self) -> str:
+        """Return the contents of `SHARED_STACK`, or nothing if native code keeps the process from responding."""
+        self.flags[SharedFlag.WANTS_STACK] = True
+        self._signal(signal.SIGUSR1)
+        deadline = time.monotonic() + _STACK_TIMEOUT_S
+        while self.flags[SharedFlag.WANTS_STACK]:
+            if time.monotonic() > deadline:
+                return ""
+            await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
+        return self.flags[SHARED_STACK].rstrip(b"\0").decode(errors="replace")
+
+    def _signal(self, signum: int) -> None:
         if self._popen.returncode is None:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(self.pid, TIMEOUT_SIGNAL)
+                os.kill(self.pid, signum)
 
     async def _exits_within(self, seconds: float) -> bool:
         deadline = time.monotonic() + seconds

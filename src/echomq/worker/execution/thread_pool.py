@@ -38,7 +38,7 @@ class ThreadPool:
     """
 
     def __init__(self, size: int, name: str) -> None:
-        self._size = size
+        self.size = size
         self._name = name
         self._loop = asyncio.get_running_loop()
         self._context_vars = copy_context()
@@ -106,7 +106,7 @@ class ThreadPool:
             if self._idle:
                 self._is_waking = True
                 self._idle.pop().release()
-            elif self._thread_count < self._size and not self._is_retry_scheduled:
+            elif self._thread_count < self.size and not self._is_retry_scheduled:
                 self._start_thread()
 
     def _start_thread(self) -> None:

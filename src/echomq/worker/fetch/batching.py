@@ -43,14 +43,19 @@ class Capacity:
         self, free: Callable[[], int], *, concurrency: int, batch_window_ms: int, max_batch: int | None = None
     ) -> None:
         self.free = free
-        self.min_batch = max(1, concurrency // 4)
-        self.max_batch = max_batch or min(
-            MAX_BATCH_SIZE, concurrency if concurrency < _MIN_SLOTS_TO_SPLIT else concurrency // 2
-        )
+        self._fixed_max_batch = max_batch
+        self.resize(concurrency)
         self._batch_window_s = batch_window_ms / 1000
         self._changed = asyncio.Event()
         self._batch_ready = asyncio.Event()
         self.is_collecting = False
+
+    def resize(self, concurrency: int) -> None:
+        """Derive the batch sizes from the worker's number of slots."""
+        self.min_batch = max(1, concurrency // 4)
+        self.max_batch = self._fixed_max_batch or min(
+            MAX_BATCH_SIZE, concurrency if concurrency < _MIN_SLOTS_TO_SPLIT else concurrency // 2
+        )
 
     def slot_freed(self, *, is_last: bool) -> None:
         """Record a freed slot. `is_last` means that no job is running, so no more slots will follow."""

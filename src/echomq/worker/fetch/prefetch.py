@@ -32,7 +32,7 @@ class PrefetchLimit:
 
     def __init__(self, maximum: int = 0, *, concurrency: int = 1, now_s: Callable[[], float] = monotonic) -> None:
         self._maximum = maximum
-        self._concurrency = concurrency
+        self.concurrency = concurrency
         self._now_s = now_s
         self._sampled_at_s = self._resumes_at_s = now_s()
         self._limit = 0
@@ -47,7 +47,7 @@ class PrefetchLimit:
         now_s = self._now_s()
         if (elapsed_s := now_s - self._sampled_at_s) >= _SAMPLE_S:
             jobs = int(self.finished / elapsed_s * _BUFFER_S)
-            is_worthwhile = jobs >= self._concurrency and now_s >= self._resumes_at_s
+            is_worthwhile = jobs >= self.concurrency and now_s >= self._resumes_at_s
             self._limit = min(jobs, self._maximum) if is_worthwhile else 0
             self._sampled_at_s, self.finished = now_s, 0
 

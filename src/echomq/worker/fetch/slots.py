@@ -163,6 +163,11 @@ class SlotPool:
         self.running += 1
         return True
 
+    def resize(self, concurrency: int) -> None:
+        """Change the number of slots. `free` is negative while more than that are in use."""
+        self.concurrency = concurrency
+        self._cached_shares = None
+
     def release(self) -> None:
         """Return a slot to the pool."""
         self.running -= 1
@@ -293,6 +298,13 @@ class SlotAllocation(ABC):
         """Let other queues use this queue's share until it fetches again."""
         self.fetch_finished(is_backlogged=False)
 
+    def resize(self, concurrency: int) -> None:  # noqa: B027 - shared slots follow their pool
+        """Change the worker's number of slots."""
+
+    def is_overdrawn(self) -> bool:
+        """Return whether a slot must not be passed on, because there are now fewer than are in use."""
+        return False
+
     @abstractmethod
     def acquire(self) -> bool:
         """Take a slot for a job. Return False if the job has to wait for one."""
@@ -313,7 +325,7 @@ class ExclusiveSlots(SlotAllocation):
     max_unreserved_size = MAX_BATCH_SIZE
 
     def __init__(self, concurrency: int, prefetch: PrefetchLimit | None = None) -> None:
-        self._free = concurrency
+        self._free = self._concurrency = concurrency
         self.prefetch = prefetch or PrefetchLimit()
         self._waiting = 0
         self._is_backlogged = False
@@ -334,9 +346,18 @@ class ExclusiveSlots(SlotAllocation):
         self._is_backlogged = is_backlogged
         self.prefetch.update()
 
+    def resize(self, concurrency: int) -> None:
+        """Change the number of slots."""
+        self._free += concurrency - self._concurrency
+        self._concurrency = concurrency
+
+    def is_overdrawn(self) -> bool:
+        """Return whether more slots are in use than there are."""
+        return self._free < 0
+
     def acquire(self) -> bool:
         """Take a slot, or count the job as waiting."""
-        if not self._free:
+        if self._free <= 0:
             self._waiting += 1
             return False
         self._free -= 1

@@ -19,14 +19,16 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import cache, partial
 from operator import sub
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 import msgspec
 
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client.records.activity import ReportedJob, WorkerReport
+from echomq.client.records.control import DesiredState, ReportedControl
 from echomq.client.session import Session
 from echomq.errors import EchoMQError, NoPermissionError, OutcomeUnknownError
+from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import record_series, register_queues, remove_worker, report_worker
 from echomq.protocol.series import (
@@ -48,7 +50,9 @@ from echomq.worker.options import WorkerOptions
 from echomq.worker.service import Service
 from echomq.worker.stats import WorkerStats, rss_bytes
 
-__all__ = ["Consumers", "Reporter", "SeriesWriter", "StatusReporter", "run_reporters"]
+__all__ = ["CallRunner", "Consumers", "Reporter", "SeriesWriter", "StatusReporter", "run_reporters"]
+
+T = TypeVar("T")
 
 _MISSED_REPORTS: Final = 10
 _INTERVALS_PER_REGISTRATION: Final = 10
@@ -87,6 +91,13 @@ class Reporter(Service):
             await self._sleep(self._options.report_interval_ms)
 
 
+class CallRunner(Protocol):
+    """The connection of the current thread."""
+
+    async def run(self, call: Call[T], /) -> T:
+        """Run a call and return its verdict."""
+
+
 class Consumers(Protocol):
     """What a report shows of a worker's consumers."""
 
@@ -115,6 +126,10 @@ class StatusReporter(Reporter):
         aliases: The former names of these tasks.
         publishes_events: Whether the worker publishes life-cycle events.
         consumers: Provides the jobs, and whether the worker is draining.
+
+    Attributes:
+        id: The worker's id in the registry.
+        control: The desired state that the reports confirm.
     """
 
     def __init__(
@@ -137,7 +152,9 @@ class StatusReporter(Reporter):
         self._publishes_events = publishes_events
         self._consumers = consumers
         self._host = socket.gethostname()
-        self._id = f"{self._host}:{os.getpid()}:{secrets.token_hex(3)}"
+        self.id = f"{self._host}:{os.getpid()}:{secrets.token_hex(3)}"
+        self.control = ReportedControl(self.id, DesiredState())
+        self._is_confirmed = True
         self._started_at_ms = int(time.time() * 1000)
         self._ttl_ms = options.report_interval_ms * _MISSED_REPORTS
         self._intervals = self._next_registration = self._next_repeat = 0
@@ -145,9 +162,16 @@ class StatusReporter(Reporter):
         self._task_list = msgspec.json.encode([sorted(tasks or ()), sorted(aliases)])
         self._digest = hashlib.sha256(self._task_list).hexdigest()[:24]
 
+    async def confirm(self, runner: CallRunner, control: ReportedControl, *, is_blocked: bool) -> None:
+        """Report at once if that is news. With `is_blocked`, this is called from another thread."""
+        if (control != self.control or is_blocked or not self._is_confirmed) and not self.is_stopping:
+            self.control, self._is_confirmed = control, False
+            await self._store(self._build_report(is_blocked=is_blocked), runner)
+            self._is_confirmed = not is_blocked
+
     async def _send(self) -> None:
         if self.is_stopping:
-            await self._session.aio.run(remove_worker(self._namespace, self._id))
+            await self._session.aio.run(remove_worker(self._namespace, self.id))
             return
         self._intervals += 1
         if self._intervals >= self._next_registration and not self._consumers.is_stopping:
@@ -156,7 +180,7 @@ class StatusReporter(Reporter):
         activity = (report.state, report.completed, report.failed, report.jobs)
         if report.jobs or activity != self._last_activity or self._intervals >= self._next_repeat:
             self._last_activity = None  # The server may store this report even if the call fails.
-            await self._store(report)
+            await self._store(report, self._session.aio)
             self._last_activity, self._next_repeat = activity, self._intervals + _INTERVALS_PER_UNCHANGED_REPORT
 
     async def _register_queues(self) -> None:
@@ -164,16 +188,17 @@ class StatusReporter(Reporter):
             await self._session.aio.run(register_queues(self._queues[start : start + MAX_BATCH_SIZE]))
         self._next_registration = self._intervals + _INTERVALS_PER_REGISTRATION
 
-    async def _store(self, report: WorkerReport) -> None:
-        encoded, run = msgspec.json.encode(report), self._session.aio.run
-        call = partial(report_worker, self._namespace, self._id, encoded, ttl_ms=self._ttl_ms, digest=self._digest)
+    async def _store(self, report: WorkerReport, runner: CallRunner) -> None:
+        encoded, run = msgspec.json.encode(report), runner.run
+        call = partial(report_worker, self._namespace, self.id, encoded, ttl_ms=self._ttl_ms, digest=self._digest)
         if not await run(call()):
             await run(call(task_list=self._task_list))
             self._next_registration = 0  # The server may have lost its data.
 
-    def _build_report(self) -> WorkerReport:
+    def _build_report(self, *, is_blocked: bool = False) -> WorkerReport:
         running, now = self._consumers.running_jobs(), time.monotonic()
-        origin = time.time() - now
+        origin, configured = time.time() - now, self._options.concurrency
+        concurrency = self.control.applied.concurrency or configured
         held = [*(member for job in running for member in job.members), *self._consumers.collected_jobs()]
         oldest = heapq.nsmallest(_MAX_REPORTED_JOBS, held, key=lambda job: job.started_at or now)
         return WorkerReport(
@@ -185,7 +210,10 @@ class StatusReporter(Reporter):
             queues=tuple(keys.queue for keys in self._queues),
             tasks=self._digest,
             raw=self._is_raw,
-            concurrency=self._options.concurrency,
+            concurrency=concurrency,
+            configured_concurrency=None if concurrency == configured else configured,
+            control=self.control,
+            blocked=is_blocked,
             state="stopping" if self._consumers.is_stopping else "running",
             started_at=self._started_at_ms,
             ttl_ms=self._ttl_ms,

@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 
 from echomq._utils.aio import in_background
+from echomq.client.records.control import DesiredState, ReportedControl
 from echomq.connector.credentials import Credentials
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.execution.ipc import RECV_BYTES, FrameBuffer, encode_frame
@@ -92,6 +93,8 @@ class ChildProcess:
         environ: Mapping[str, str],
         *,
         lock_fd: int,
+        control: ReportedControl,
+        on_control: Callable[[int, DesiredState], None],
         on_ready: Callable[["ChildProcess"], None],
         on_metrics: Callable[["ChildProcess", MetricsReport], None],
     ) -> None:
@@ -99,6 +102,7 @@ class ChildProcess:
         self.report: ExitReport | None = None
         self.watchdog: Watchdog | None = None
         self.config = config
+        self._on_control = on_control
         self._on_ready = on_ready
         self._on_metrics = on_metrics
         self._state = self._last_live_state = ProcessState.STARTING
@@ -113,6 +117,7 @@ class ChildProcess:
         capacity = 2 * MAX_WORKER_SHARDS * (MAX_PENDING_ACKS + 2 * concurrency)
         self._table = JobTable.create(capacity + concurrency * MAX_BATCH_SIZE)  # A slot can hold a batch.
         kwargs = {"table_fd": self._table.fd, "lock_fd": lock_fd, "config_json": msgspec.json.encode(config).decode()}
+        kwargs["control_json"] = msgspec.json.encode(control).decode()
         try:
             self._interpreter = ChildInterpreter(
                 process.main, "echomq-worker", kwargs, pass_fds=[self._table.fd, lock_fd], environ=environ
@@ -323,6 +328,8 @@ class ChildProcess:
                 LOG.info("%s started", self)
             case CredentialsUpdate(credentials):
                 self._credentials = credentials
+            case DesiredState() as state:
+                self._on_control(self.number, state)
             case MetricsReport() as metrics:
                 self._on_metrics(self, metrics)
             case WorkerFailed():

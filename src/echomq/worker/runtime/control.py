@@ -4,6 +4,7 @@
                 <-------------  WorkerReady
     Handover ---------------->                  once before the first fetch, and whenever a process was replaced
                 <-------------  CredentialsUpdate   regularly, if the application has a credentials callback
+                <-------------  DesiredState    whenever an operator has changed it
     ShutdownRequest --------->                  for each phase, so that a signal always comes from someone else
     HealthRequest ----------->
                 <-------------  HealthReport
@@ -23,6 +24,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from echomq.client.records.control import DesiredState
 from echomq.connector.credentials import Credentials
 from echomq.connector.options import ConnectionOptions
 from echomq.worker.execution.ipc import FrameBuffer, encode_frame
@@ -98,7 +100,9 @@ class CredentialsUpdate(msgspec.Struct, frozen=True, tag=True):
 
 
 SupervisorMessage: TypeAlias = HealthRequest | Handover | ShutdownRequest
-WorkerMessage: TypeAlias = WorkerReady | CredentialsUpdate | HealthReport | MetricsReport | ExitReport | WorkerFailed
+WorkerMessage: TypeAlias = (
+    WorkerReady | CredentialsUpdate | DesiredState | HealthReport | MetricsReport | ExitReport | WorkerFailed
+)
 
 
 class ControlChannel:

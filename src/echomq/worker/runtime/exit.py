@@ -24,6 +24,7 @@ from echomq.worker.worker import Worker
 
 __all__ = [
     "REASON_IDLE",
+    "REASON_OPERATOR",
     "REASON_SIGNAL",
     "REASON_STUCK",
     "ExitReason",
@@ -37,6 +38,7 @@ __all__ = [
 
 REASON_SIGNAL: Final = "signal received"
 REASON_IDLE: Final = "no jobs left"
+REASON_OPERATOR: Final = "requested by an operator"
 REASON_STUCK: Final = "a job is stuck"
 
 # How long non-daemon threads and atexit hooks may take after a graceful and after an immediate shutdown.
@@ -78,7 +80,9 @@ class ExitReason:
         return ExitReport.from_shutdown(self.message, self._worker.current_report(), self._worker.stats)
 
     def _on_shutdown(self, phase: ShutdownPhase) -> None:
-        if phase is ShutdownPhase.DRAINING and self._worker.reached_max_jobs and self.code is WorkerExitCode.OK:
+        if self._worker.is_dismissed:
+            self.message = REASON_OPERATOR
+        elif phase is ShutdownPhase.DRAINING and self._worker.reached_max_jobs and self.code is WorkerExitCode.OK:
             self.message, self.code = "job limit reached", WorkerExitCode.LIMIT_REACHED
 
 

@@ -67,7 +67,7 @@ class MetricsReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
             tasks=list(tasks.values()),
             counts=dict(counts),
             running=sum(worker.running for worker in workers),
-            slots=sum(worker.options.concurrency for worker in workers),
+            slots=sum(worker.concurrency for worker in workers),
             processes=1,
             rss_bytes=rss_bytes(),
         )

@@ -27,6 +27,7 @@ from echomq._utils.signals import (
     unblock_signals,
 )
 from echomq.app import EchoMQ
+from echomq.client.records.control import ReportedControl
 from echomq.connector.credentials import fetch_credentials
 from echomq.connector.options import ConnectionOptions
 from echomq.errors import CredentialsError, EchoMQError, InvalidOptionError
@@ -69,7 +70,7 @@ _METRICS_INTERVAL_S: Final = 1.0
 _GC_OBJECTS_PER_SLOT: Final = 20
 
 
-def main(socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, config_json: str) -> int:
+def main(socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, config_json: str, control_json: str) -> int:
     """Run until shutdown, send the exit report and return the exit code.
 
     Args:
@@ -78,6 +79,7 @@ def main(socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, config_j
         table_fd: The file that holds the `JobTable`.
         lock_fd: The file for `Replacement`.
         config_json: The `RuntimeConfig`.
+        control_json: The `ReportedControl` to start with.
     """
     exit_with_parent(liveness_fd)
     for fd in (table_fd, lock_fd):
@@ -92,7 +94,8 @@ def main(socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, config_j
     channel = ControlChannel(socket_fd)
     code: int = WorkerExitCode.FAILED
     try:
-        code = _WorkerProcess(config, timer, channel, JobTable(table_fd), lock_fd).run()
+        control = msgspec.json.decode(control_json, type=ReportedControl)
+        code = _WorkerProcess(config, timer, channel, JobTable(table_fd), lock_fd=lock_fd, control=control).run()
     except BaseException as error:
         channel.send(WorkerFailed())
         if not isinstance(error, EchoMQError | OSError):
@@ -109,7 +112,14 @@ class _WorkerProcess:
     """Connects one `Worker` to signals, monitors and the supervisor."""
 
     def __init__(
-        self, config: RuntimeConfig, timer: ForceExitTimer, channel: ControlChannel, table: JobTable, lock_fd: int
+        self,
+        config: RuntimeConfig,
+        timer: ForceExitTimer,
+        channel: ControlChannel,
+        table: JobTable,
+        *,
+        lock_fd: int,
+        control: ReportedControl,
     ) -> None:
         self._app, config = load_worker(config)
         self._config = config
@@ -120,7 +130,13 @@ class _WorkerProcess:
         retire = partial(self._retire, "a job has to run alone")
         replacement = Replacement(retire, lock_fd) if config.max_draining and not config.burst else None
         supervision = Supervision(
-            table, config.app, on_started=self._report_ready, on_stuck=self._retire, replacement=replacement
+            table,
+            config.app,
+            on_started=self._report_ready,
+            on_stuck=self._retire,
+            control=control,
+            on_control=channel.send,
+            replacement=replacement,
         )
         self._worker = create_worker(self._app, self._queues, config, supervision)
         self._health = HealthMonitor(

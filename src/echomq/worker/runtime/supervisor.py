@@ -3,12 +3,16 @@
 The supervisor never imports the application, so no task can block it.
 
 A credentials callback is user code too, so worker processes call it and send the result over the control channel.
+
+What an operator asks of a process also holds for its replacements. They share a control id, and each starts with the
+desired state that the last one has passed on, which the server may have lost.
 """
 
 import asyncio
 import contextlib
 import logging
 import os
+import secrets
 import signal
 from collections.abc import Callable
 from functools import partial
@@ -30,12 +34,13 @@ from echomq._utils.signals import (
     respect_nohup,
     unblock_signals,
 )
+from echomq.client.records.control import DesiredState, ReportedControl
 from echomq.errors import ValidationError
 from echomq.worker.job_table import create_anonymous_file
 from echomq.worker.runtime.child import ChildProcess, ProcessState
 from echomq.worker.runtime.config import RuntimeConfig
 from echomq.worker.runtime.control import Handover, TimedOutJob
-from echomq.worker.runtime.exit import REASON_IDLE, REASON_SIGNAL, ExitReport, WorkerExitCode
+from echomq.worker.runtime.exit import REASON_IDLE, REASON_OPERATOR, REASON_SIGNAL, ExitReport, WorkerExitCode
 from echomq.worker.runtime.health import HealthReport, serve_health
 from echomq.worker.runtime.log_config import LOG
 from echomq.worker.runtime.metrics import MetricsRenderer, serve_metrics
@@ -80,6 +85,7 @@ class Supervisor:
         self._metrics = MetricsAggregator()
         self._children: set[ChildProcess] = set()
         self._timed_out: dict[TimedOutJob, ChildProcess | None] = {}  # With the process that was asked to fail each.
+        self._desired = dict.fromkeys(range(1, config.processes + 1), DesiredState())
         self._stopping = asyncio.Event()
         self._out_of_time = asyncio.Event()
         self._is_quiet = False
@@ -136,7 +142,8 @@ class Supervisor:
         """Keep one process serving until shutdown, while those that it has replaced drain."""
         backoff = ExponentialBackoff(SYSTEM_RANDOM, initial_ms=_INITIAL_RESTART_DELAY_MS, max_ms=_MAX_RESTART_DELAY_MS)
         retired: set[asyncio.Task[None]] = set()
-        while not (self._stopping.is_set() or self._is_quiet):
+        control_id = secrets.token_hex(8)
+        while not (self._stopping.is_set() or self._is_out_of_service(number)):
             wakeup = self._wakeup  # Captured first, so that a change during a failing startup is not missed.
             try:
                 child = ChildProcess(
@@ -144,6 +151,8 @@ class Supervisor:
                     self._config,
                     self._environ,
                     lock_fd=lock_fd,
+                    control=ReportedControl(control_id, self._desired[number]),
+                    on_control=self._handle_control,
                     on_ready=self._handle_ready,
                     on_metrics=self._metrics.update,
                 )
@@ -170,6 +179,20 @@ class Supervisor:
                 break
         await asyncio.gather(*retired)
 
+    def _is_out_of_service(self, number: int) -> bool:
+        """Return whether a process is not to be replaced, and so may drain for as long as it needs."""
+        return self._is_quiet or self._desired[number].is_ending
+
+    def _handle_control(self, number: int, state: DesiredState) -> None:
+        self._desired[number] = state
+        if not state.is_ending:
+            return
+        if not self._stopping.is_set():
+            self._reason = REASON_OPERATOR
+        for child in self._children:
+            if child.number == number:
+                child.shut_down(ShutdownPhase.GRACEFUL if state.stop else ShutdownPhase.DRAINING)
+
     def _draining(self, number: int) -> list[ChildProcess]:
         children = [child for child in self._children if child.number == number]
         return [child for child in children if child.is_retired and child.state is not ProcessState.EXITED]
@@ -181,11 +204,11 @@ class Supervisor:
         """
         timeout_s = self._config.drain_timeout
         while len(draining := self._draining(number)) > limit:
-            if limit and not (self._stopping.is_set() or self._is_quiet):
+            if limit and not (self._stopping.is_set() or self._is_out_of_service(number)):
                 pids = ", ".join(str(child.pid) for child in draining)
                 LOG.warning("Reached --max-draining: process %d is replaced when one of pids %s exits", number, pids)
             await wait_for_any(*(child.wait_until(ProcessState.EXITED) for child in draining), timeout_s=timeout_s)
-            if len(self._draining(number)) == len(draining) and not self._is_quiet:
+            if len(self._draining(number)) == len(draining) and not self._is_out_of_service(number):
                 for child in draining:
                     child.end_draining()
 
@@ -274,11 +297,12 @@ class Supervisor:
             await wait_event(wakeup, delay_s)
 
     def _collect_report(self, child: ChildProcess) -> None:
-        is_final = child.has_finished_burst or self._stopping.is_set()
+        is_stopped = self._stopping.is_set() or self._desired[child.number].is_ending
+        is_final = child.has_finished_burst or is_stopped
         if is_final and child.exit_code == WorkerExitCode.FAILED:
             self._exit_code = self._exit_code or WorkerExitCode.FAILED
         report = child.report
-        if report is None and child.has_started and self._stopping.is_set():
+        if report is None and child.has_started and is_stopped:
             report = ExitReport(killed=[child.pid])
         if report is None:
             return

@@ -2,7 +2,7 @@
 
 One pub/sub connection per primary serves the queues and shards that it owns, so a failed node affects no others.
 The listener polls once after each reconnect for requests that it missed. If pub/sub is unavailable (RESP2, or no ACL
-permission for the channel), it polls periodically.
+permission for the channel), it polls periodically. Notifications for `RemoteControl` take the same path.
 """
 
 import asyncio
@@ -25,6 +25,7 @@ from echomq.worker.execution.executor import Executor
 from echomq.worker.job import ActiveJob, QueueResources
 from echomq.worker.log import LOG
 from echomq.worker.service import Service
+from echomq.worker.services.control import RemoteControl
 
 __all__ = ["CancellationListener", "CancellationTracker"]
 
@@ -128,10 +129,16 @@ class CancellationTracker:
 
 
 class CancellationListener(Service):
-    """Subscribes to the cancellation channels of all trackers. Runs for the duration of an `async with` block."""
+    """Subscribes to the cancellation channels of all trackers. Runs for the duration of an `async with` block.
 
-    def __init__(self, trackers: Iterable[CancellationTracker], session: Session) -> None:
+    `control` must belong to the queue of the first tracker, whose connection it shares.
+    """
+
+    def __init__(
+        self, trackers: Iterable[CancellationTracker], session: Session, control: RemoteControl | None = None
+    ) -> None:
         super().__init__("cancellation listener")
+        self._control = control
         self._session = session
         self._owners: dict[CancellationTracker, Address | None] = dict.fromkeys(trackers)
         self._subscribers: dict[tuple[CancellationTracker, ...], _Subscriber] = {}
@@ -161,7 +168,8 @@ class CancellationListener(Service):
                 by_owner.setdefault(owner, []).append(tracker)
             groups = {tuple(trackers) for trackers in by_owner.values()}
             for group in groups - self._subscribers.keys():
-                self._subscribers[group] = _Subscriber(group, self._session)
+                control = self._control if next(iter(self._owners)) in group else None
+                self._subscribers[group] = _Subscriber(group, self._session, control)
                 self._subscribers[group].start()
             for group in self._subscribers.keys() - groups:
                 await _stop_all([self._subscribers[group]])
@@ -186,8 +194,11 @@ async def _stop_all(subscribers: Sequence[Service]) -> None:
 class _Subscriber(Service):
     """Listens for the trackers whose keys are on one primary."""
 
-    def __init__(self, trackers: Sequence[CancellationTracker], session: Session) -> None:
+    def __init__(
+        self, trackers: Sequence[CancellationTracker], session: Session, control: RemoteControl | None
+    ) -> None:
         super().__init__("cancellation subscriber")
+        self._control = control
         self._trackers = trackers
         self._session = session
         self._log_throttle = LogThrottle()
@@ -226,13 +237,15 @@ class _Subscriber(Service):
         """Stay subscribed, and poll after each reconnect for requests that were published in between."""
         for tracker in self._trackers:
             pubsub.add_handler(tracker.channel, tracker.handle_message)
+        if self._control is not None:
+            pubsub.add_handler(self._control.channel, self._control.handle_message)
         disconnected = asyncio.Event()
         pubsub.add_disconnect_handler(disconnected.set)
         polled_generation = 0
         while True:
             disconnected.clear()
             generation = await pubsub.subscribe()
-            if generation != polled_generation and await self._for_each_tracker(CancellationTracker.poll):
+            if generation != polled_generation and await self._poll():
                 polled_generation = generation
             if any(tracker.has_missed for tracker in self._trackers):
                 await self._for_each_tracker(CancellationTracker.promote_missed)
@@ -243,8 +256,13 @@ class _Subscriber(Service):
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _PUBSUB_RETRY_INTERVAL_S
         while not self.is_stopping and loop.time() < deadline:
-            await self._for_each_tracker(CancellationTracker.poll)
+            await self._poll()
             await self._sleep(_POLL_INTERVAL_MS)
+
+    async def _poll(self) -> bool:
+        if self._control is not None:
+            self._control.refresh()
+        return await self._for_each_tracker(CancellationTracker.poll)
 
     async def _for_each_tracker(self, operation: Callable[[CancellationTracker], Awaitable[None]]) -> bool:
         """Run an operation on all trackers and return whether it succeeded. Only fatal errors are raised."""

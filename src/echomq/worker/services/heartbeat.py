@@ -10,7 +10,7 @@ handler is cancelled and its result is discarded.
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -60,10 +60,15 @@ class Heartbeat(Service):
 
     Each queue has at most one renewal in flight and waits for no other queue, so a failed cluster node only affects its
     own queues. The connection coalesces the renewals of one tick into a single write.
+
+    Attributes:
+        while_blocked: Awaited in the heartbeat thread, once per `report_interval`, while the event loop is blocked.
     """
 
     def __init__(self, options: WorkerOptions, stats: WorkerStats, *, clock: Clock, session: Session) -> None:
         super().__init__("heartbeat")
+        self.while_blocked: Callable[[AsyncConnector], Awaitable[None]] | None = None
+        self._report_interval_ms = options.report_interval_ms
         self._lease_ms = options.lease_ms
         self._stats = stats
         self._clock = clock
@@ -133,6 +138,7 @@ class Heartbeat(Service):
         woken = asyncio.Event()
         self._wake_thread = partial(asyncio.get_running_loop().call_soon_threadsafe, woken.set)
         connecting = asyncio.create_task(self._connect(connector))
+        standing_in = asyncio.create_task(self._stand_in(connector))
         renewals: dict[_QueueLeases, asyncio.Task[None]] = {}
         try:
             while not self._is_thread_stopping and not await wait_event(woken, self._tick_ms / 1000):
@@ -147,7 +153,7 @@ class Heartbeat(Service):
                     else:
                         self._check_deadlines(queue)
         finally:
-            tasks = [connecting, *renewals.values()]
+            tasks = [connecting, standing_in, *renewals.values()]
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
@@ -157,6 +163,12 @@ class Heartbeat(Service):
         """Connect before the first renewal is due. If this fails, that renewal tries again."""
         with suppress(EchoMQError):
             await connector.run(is_paused(self._queues[0].keys), reply_timeout_ms=self._reply_timeout_ms)
+
+    async def _stand_in(self, connector: AsyncConnector) -> None:
+        while self.while_blocked is not None:
+            await asyncio.sleep(self._report_interval_ms / 1000)
+            if self._lag_monitor.is_blocked:
+                await self.while_blocked(connector)
 
     def _due_jobs(self, queue: _QueueLeases) -> list[ActiveJob]:
         # Include the leases that would pass the one-third mark before the next tick.
@@ -235,6 +247,11 @@ class LoopLagMonitor:
         self._pong_ms: int | None = None
         self._next_warning_ms = threshold_ms
         self._last_stack = ""
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the event loop has not responded since the last warning."""
+        return self._pong_ms is None and self._next_warning_ms > self._threshold_ms
 
     def check(self, jobs: Iterable[ActiveJob]) -> None:
         """Warn if the previous ping is overdue, naming the culprit among `jobs`, or else send a new one."""

@@ -6,12 +6,15 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import (
     list_queues,
     list_workers,
+    read_control,
     read_reports,
     read_series,
     record_series,
     register_queues,
     remove_worker,
     report_worker,
+    set_control,
+    store_stacks,
     unregister_queue,
 )
 from tests.unit.protocol.cases.base import KEYS, CallCase
@@ -37,6 +40,13 @@ CASES: tuple[CallCase, ...] = (
         ((0, 0),),
     ),
     CallCase(remove_worker(None, "w"), (b"{emq}:workers", b"{emq}:worker:w"), (b"w",), ((1, 1),)),
+    CallCase(
+        set_control(KEYS, "w", "stop", 1), (b"emq:{mail}:", b"emq:{mail}:control:w"), (b"w", b"stop", 1), ((7, 7),)
+    ),
+    CallCase(
+        read_control(KEYS, "w"), (b"emq:{mail}:control:w",), (), (([b"control", [b"stop", b"1"]], {"stop": b"1"}),)
+    ),
+    CallCase(store_stacks(KEYS, "w", b"{}"), (b"emq:{mail}:stacks:w",), (b"{}",), ((1, 1),)),
     CallCase(list_workers(None), (b"{emq}:workers",), (), (([b"workers", [b"w", b"7"]], {"w": 7}),)),
     CallCase(read_reports([b"a", b"b"]), (b"a", b"b"), (), (([b"reports", [b"{}", b""]], [b"{}", None]),)),
     CallCase(

@@ -79,6 +79,7 @@ def show(
             if found.state is JobState.SCHEDULED:
                 record["due_at"] = format_datetime(details.due_at)
             elif found.state is JobState.ACTIVE:
+                record["worker"] = details.status.worker
                 record["lease_expires_at"] = format_datetime(details.lease_expires_at)
             is_cancelling = details.status.cancel_reason is not None
             record |= {

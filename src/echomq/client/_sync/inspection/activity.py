@@ -62,8 +62,8 @@ class SyncActivityReader:
     def workers(self, queue: str | None = None) -> list[WorkerInfo]:
         """Return the live workers in the application's namespace, sorted by host and process id.
 
-        Workers report every `report_interval`, by default 2 seconds. One that was killed, or whose event loop is
-        blocked, is listed until it has missed ten reports.
+        Workers report every `report_interval`, by default 2 seconds. One that was killed is listed until it has
+        missed ten reports.
 
         Args:
             queue: Only return the workers that consume this queue.

@@ -1,0 +1,278 @@
+"""The `echomq workers` commands."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from functools import partial
+from typing import Annotated, Any
+
+import typer
+from typer.core import TyperGroup
+
+from echomq._utils.redaction import Redactor
+from echomq._utils.text import pluralize
+from echomq.app import EchoMQ
+from echomq.cli.base import command, command_group
+from echomq.cli.exit_codes import CommandError, ExitCode
+from echomq.cli.lookup import open_app
+from echomq.cli.options import JsonOption, NamespaceOption, UrlOption, YesOption
+from echomq.cli.output import (
+    Record,
+    confirm,
+    format_datetime,
+    format_seconds,
+    notice,
+    print_json,
+    print_lines,
+    print_table,
+)
+from echomq.client import ControlOutcome, StackDump, WorkerInfo, Workers
+from echomq.client.records.control import describe_outcomes
+from echomq.errors import InvalidOptionError
+
+__all__ = ["format_age", "group", "server_time", "worker_fields", "worker_row"]
+
+
+class _ListByDefault(TyperGroup):
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        has_verb = bool(args) and (args[0] in ctx.help_option_names or not args[0].startswith("-"))
+        return super().parse_args(ctx, args if has_verb else ["list", *args])
+
+
+group = command_group("workers", "List and control the running workers. Without a command, list them.")
+group.info.cls = _ListByDefault
+
+_Names = Annotated[
+    list[str] | None,
+    typer.Argument(metavar="[WORKER]...", help="HOST:PID as listed, a worker's name, or a host for all its workers."),
+]
+_QueueOption = Annotated[str | None, typer.Option(help="Only workers that consume this queue.")]
+_AllOption = Annotated[bool, typer.Option("--all", help="All workers in the namespace.")]
+_TimeoutOption = Annotated[float, typer.Option(min=0, help="Seconds to wait for the workers to confirm.")]
+_DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Only list the selected workers.")]
+
+
+@command(group, "list", examples=["echomq workers list", "echomq workers list --queue mail --json"])
+def list_workers(
+    *, queue: _QueueOption = None, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
+) -> None:
+    """List the running worker processes.
+
+    A worker that was killed stays listed for about 20 seconds. --json adds each worker's tasks and running jobs.
+    """
+    with open_app(url, namespace) as app:
+        _print_workers(app, found := app.inspector().workers(queue), json=json)
+        if not found:
+            notice(f"no workers{'' if queue is None else f' of queue {queue}'} are running on {app.server}")
+
+
+@command(group, examples=["echomq workers pause web-1:4242", "echomq workers pause --queue mail"])
+def pause(
+    names: _Names = None,
+    *,
+    queue: _QueueOption = None,
+    everyone: _AllOption = False,
+    timeout: _TimeoutOption = 10,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> ExitCode:
+    """Make workers stop fetching jobs. Their running jobs continue."""
+    with _select(url, namespace, names, queue, everyone=everyone) as (app, found):
+        return _print_outcomes(found, app.workers().pause(found, timeout=timeout), json=json)
+
+
+@command(group, examples=["echomq workers resume web-1:4242", "echomq workers resume --all"])
+def resume(
+    names: _Names = None,
+    *,
+    queue: _QueueOption = None,
+    everyone: _AllOption = False,
+    timeout: _TimeoutOption = 10,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> ExitCode:
+    """Make paused workers fetch jobs again."""
+    with _select(url, namespace, names, queue, everyone=everyone) as (app, found):
+        return _print_outcomes(found, app.workers().resume(found, timeout=timeout), json=json)
+
+
+def _add_shutdown_command(verb: str, request: Callable[..., dict[str, ControlOutcome]], help_text: str) -> None:
+    def shut_down(
+        names: _Names = None,
+        *,
+        queue: _QueueOption = None,
+        everyone: _AllOption = False,
+        timeout: _TimeoutOption = 10,
+        yes: YesOption = False,
+        dry_run: _DryRunOption = False,
+        url: UrlOption = None,
+        namespace: NamespaceOption = None,
+        json: JsonOption = False,
+    ) -> ExitCode:
+        with _select(url, namespace, names, queue, everyone=everyone) as (app, found):
+            if dry_run:
+                _print_workers(app, found, json=json)
+                return ExitCode.OK
+            jobs = pluralize(sum(worker.active for worker in found), "running job")
+            confirm(f"{verb} {pluralize(len(found), 'worker')} with {jobs}, which cannot be undone", yes=yes)
+            return _print_outcomes(found, request(app.workers(), found, timeout=timeout), json=json)
+
+    shut_down.__doc__ = help_text
+    command(group, verb, examples=[f"echomq workers {verb} web-1:4242", f"echomq workers {verb} web-1 --yes"])(
+        shut_down
+    )
+
+
+_add_shutdown_command("drain", Workers.drain, "Make workers finish their running jobs without a deadline, and exit.")
+_add_shutdown_command("stop", Workers.stop, "Shut workers down as SIGTERM does, within their --shutdown-timeout.")
+
+
+@command(group, examples=["echomq workers concurrency web-1:4242 20", "echomq workers concurrency --all none"])
+def concurrency(
+    arguments: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="[WORKER]... N|none", help="The workers, and 1 to 10000, or `none` for the configured number."
+        ),
+    ],
+    *,
+    queue: _QueueOption = None,
+    everyone: _AllOption = False,
+    timeout: _TimeoutOption = 10,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> ExitCode:
+    """Change how many jobs each worker runs at a time. Lowering it interrupts no job."""
+    *names, text = arguments
+    try:
+        count = None if text == "none" else int(text)
+    except ValueError:
+        expected = "a number or 'none', as in `echomq workers concurrency web-1:4242 20`"
+        raise InvalidOptionError("the last argument", text, expected) from None
+    with _select(url, namespace, names, queue, everyone=everyone) as (app, found):
+        return _print_outcomes(found, app.workers().set_concurrency(found, count, timeout=timeout), json=json)
+
+
+@command(group, examples=["echomq workers stacks web-1:4242", "echomq workers stacks --queue mail --json"])
+def stacks(
+    names: _Names = None,
+    *,
+    queue: _QueueOption = None,
+    everyone: _AllOption = False,
+    timeout: _TimeoutOption = 10,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> ExitCode:
+    """Show the line of code that each running job is on, and how it got there."""
+    with _select(url, namespace, names, queue, everyone=everyone) as (app, found):
+        outcomes, redactor = app.workers().request_stacks(found, timeout=timeout), Redactor()
+        answered = [worker for worker in found if outcomes[worker.id] is ControlOutcome.APPLIED]
+        dumps = {w.id: dump.redacted(redactor) for w in answered if (dump := app.workers().get_stacks(w))}
+    if json:
+        print_json({"workers": [_outcome_row(w, outcomes) | _dump_fields(dumps.get(w.id)) for w in found]})
+    else:
+        print_lines(line for worker in found for line in _describe_dump(worker, outcomes, dumps.get(worker.id)))
+    return _exit_code(outcomes)
+
+
+@contextmanager
+def _select(
+    url: str | None, namespace: str | None, names: Sequence[str] | None, queue: str | None, *, everyone: bool
+) -> Iterator[tuple[EchoMQ, list[WorkerInfo]]]:
+    """Connect, and find the workers that a command's arguments select."""
+    if everyone == bool(names or queue):
+        message = "name the workers, as in `web-1:4242` or `--queue mail`, or else pass --all"
+        raise CommandError(message, ExitCode.USAGE)
+    with open_app(url, namespace) as app:
+        found = app.workers().find(names) if names else app.inspector().workers(queue)
+        if not (found := [worker for worker in found if queue is None or queue in worker.queues]):
+            raise CommandError(f"no such workers are running on {app.server}; `echomq workers` lists those that are")
+        yield app, found
+
+
+def _print_workers(app: EchoMQ, workers: Sequence[WorkerInfo], *, json: bool) -> None:
+    describe = worker_fields if json else partial(worker_row, now=server_time(app))
+    print_table("workers", [describe(worker) for worker in workers], {}, json=json, fit_last_column=True)
+
+
+def _print_outcomes(workers: Sequence[WorkerInfo], outcomes: Mapping[str, ControlOutcome], *, json: bool) -> ExitCode:
+    print_table("workers", [_outcome_row(worker, outcomes) for worker in workers], {}, json=json)
+    return _exit_code(outcomes)
+
+
+def _outcome_row(worker: WorkerInfo, outcomes: Mapping[str, ControlOutcome]) -> Record:
+    return {"worker": worker.label, "outcome": str(outcomes[worker.id])}
+
+
+def _exit_code(outcomes: Mapping[str, ControlOutcome]) -> ExitCode:
+    if set(outcomes.values()) == {ControlOutcome.APPLIED}:
+        return ExitCode.OK
+    notice(describe_outcomes(outcomes))
+    return ExitCode.FAILED
+
+
+def _dump_fields(dump: StackDump | None) -> Record:
+    names = ("job_id", "queue", "task", "running_for", "blocks_loop", "stack")
+    jobs = [{name: getattr(job, name) for name in names} for job in (dump.jobs if dump else ())]
+    return {"jobs": jobs, "loop_stack": dump.loop_stack if dump else ""}
+
+
+def _describe_dump(worker: WorkerInfo, outcomes: Mapping[str, ControlOutcome], dump: StackDump | None) -> Iterator[str]:
+    yield f"worker {worker.label}: {pluralize(len(dump.jobs), 'running job') if dump else outcomes[worker.id]}"
+    if dump and dump.loop_stack:
+        yield from ("", "the event loop is blocked", *dump.loop_stack.splitlines())
+    for job in dump.jobs if dump else ():
+        activity = "blocking the event loop" if job.blocks_loop else "running"
+        subject = f"job {job.job_id} ({job.task or 'raw payload'}) in queue {job.queue}"
+        yield from ("", f"{subject} is {activity}, started {format_seconds(job.running_for)} ago")
+        yield from job.stack.splitlines() or ["  (no stack: it is starting, or busy in a C extension)"]
+    yield ""
+
+
+def worker_row(worker: WorkerInfo, now: datetime) -> Record:
+    """Return a worker's row in a table."""
+    return {
+        "worker": worker.label,
+        "state": worker.state,
+        "busy": f"{worker.active}/{worker.concurrency}",
+        "completed": worker.completed,
+        "failed": worker.failed,
+        "memory": f"{worker.rss_bytes / 2**20:,.0f} MiB",
+        "uptime": format_age(worker.started_at, now),
+        "seen": f"{format_age(worker.last_seen_at, now)} ago",
+        "version": worker.version,
+        "queues": ",".join(worker.queues),
+    }
+
+
+def worker_fields(worker: WorkerInfo) -> Record:
+    """Return a worker's JSON object."""
+    names = ("id", "name", "host", "pid", "state", "version", "python", "queues", "tasks", "concurrency", "active")
+    return {
+        **{name: getattr(worker, name) for name in (*names, "completed", "failed", "rss_bytes")},
+        "configured_concurrency": worker.configured_concurrency,
+        "started_at": format_datetime(worker.started_at),
+        "last_seen_at": format_datetime(worker.last_seen_at),
+        "jobs": [
+            {
+                "job_id": str(job.job_id),
+                **{name: getattr(job, name) for name in ("queue", "task", "lane", "attempt")},
+                "started_at": format_datetime(job.started_at),
+            }
+            for job in worker.jobs
+        ],
+    }
+
+
+def server_time(app: EchoMQ) -> datetime:
+    """Return the time on the server's clock."""
+    return datetime.fromtimestamp(app.session_manager.now_ms() / 1000, UTC)
+
+
+def format_age(moment: datetime, now: datetime) -> str:
+    """Return how long ago a moment was."""
+    return str(format_seconds(max((now - moment).total_seconds(), 0)))

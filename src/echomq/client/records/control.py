@@ -1,0 +1,128 @@
+"""Records of what operators have asked of a worker, and of its answers. Nothing here performs I/O."""
+
+from collections import Counter
+from collections.abc import Mapping
+from datetime import datetime
+from enum import StrEnum
+from typing import Annotated, Final, Self
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import asdict, replace
+
+from echomq._utils.redaction import Redactor
+from echomq._utils.text import pluralize
+
+__all__ = [
+    "MAX_CONCURRENCY",
+    "ControlOutcome",
+    "DesiredState",
+    "JobStack",
+    "ReportedControl",
+    "StackDump",
+    "describe_outcomes",
+]
+
+MAX_CONCURRENCY: Final = 10_000
+
+
+class DesiredState(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """The fields of a worker's `control` key.
+
+    Attributes:
+        revision: Rises with every change.
+        paused: Whether to stop fetching.
+        concurrency: The number of slots, or 0 for the number that the worker was started with.
+        drain: Whether to exit once the running jobs have finished.
+        stop: Whether to shut down as on SIGTERM.
+        stacks: Changes with every request for the stacks of the running jobs.
+    """
+
+    revision: int = 0
+    paused: bool = False
+    concurrency: Annotated[int, msgspec.Meta(ge=0, le=MAX_CONCURRENCY)] = 0
+    drain: bool = False
+    stop: bool = False
+    stacks: int = 0
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the worker is to exit, and not to be replaced."""
+        return self.drain or self.stop
+
+    def updated(self, fields: Mapping[str, bytes]) -> Self:
+        """Apply the stored fields. Missing ones keep their value, since the server may have lost its data.
+
+        Raises:
+            msgspec.ValidationError: A field is malformed.
+        """
+        stored = {name: value.decode(errors="replace") for name, value in fields.items()}
+        return msgspec.convert(asdict(self) | stored, type(self), strict=False)
+
+
+class ReportedControl(Struct, frozen=True):
+    """The part of a worker's report that says where its desired state is stored, and which one it has applied."""
+
+    id: str
+    applied: DesiredState
+
+
+class ControlOutcome(StrEnum):
+    """How a worker has responded to a request."""
+
+    APPLIED = "applied"
+    """It has confirmed the request."""
+    PENDING = "pending"
+    """It has not responded in time. The request is stored, and applies when the worker reads it."""
+    UNSUPPORTED = "unsupported"
+    """It runs a release without remote control. Nothing was stored."""
+
+
+def describe_outcomes(outcomes: Mapping[str, ControlOutcome]) -> str:
+    """Summarize how workers have responded."""
+    counts = Counter(outcomes.values())
+    sentences = {
+        ControlOutcome.APPLIED: "Confirmed by {}.",
+        ControlOutcome.PENDING: "Not yet confirmed by {}: the request is stored, and applies once it is read.",
+        ControlOutcome.UNSUPPORTED: "Not sent to {} of a release without remote control: send a signal instead.",
+    }
+    return " ".join(text.format(pluralize(counts[key], "worker")) for key, text in sentences.items() if counts[key])
+
+
+class JobStack(Struct, frozen=True, kw_only=True):
+    """Where a running job is.
+
+    Attributes:
+        job_id: The id of the job, or of the first job of a batch.
+        queue: The queue name.
+        task: The task name, which is empty for a raw job.
+        running_for: The seconds since the attempt started.
+        blocks_loop: Whether the job is running on the event loop without yielding.
+        stack: Up to 12 frames, innermost last, formatted like a traceback. Empty if they could not be read.
+    """
+
+    job_id: str
+    queue: str
+    task: str
+    running_for: float
+    blocks_loop: bool
+    stack: str
+
+
+class StackDump(Struct, frozen=True, kw_only=True):
+    """What a worker was doing when it was asked.
+
+    Attributes:
+        taken_at: When the stacks were read, on the worker's clock.
+        jobs: Up to 100 running jobs. One that blocks the event loop comes first, and then the oldest.
+        loop_stack: The stack of the event loop if something other than a job blocks it, such as a hook.
+    """
+
+    taken_at: Annotated[datetime, msgspec.Meta(tz=True)]
+    jobs: tuple[JobStack, ...]
+    loop_stack: str = ""
+
+    def redacted(self, redactor: Redactor) -> Self:
+        """Return a copy without the secrets that the lines of source code may contain."""
+        jobs = tuple(replace(job, stack=redactor.text(job.task, "error", job.stack)) for job in self.jobs)
+        return replace(self, jobs=jobs, loop_stack=redactor.text("", "error", self.loop_stack))

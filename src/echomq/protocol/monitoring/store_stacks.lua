@@ -1,0 +1,12 @@
+-- store_stacks: Store the stacks of a worker's running jobs for 10 minutes.
+--
+-- Keys:
+--   stacks  the worker's stacks (string)
+-- Args:
+--   dump    opaque bytes
+-- Reply:
+--   `1`: stored
+
+redis.call('GET', stacks_key) -- type check
+redis.call('SET', stacks_key, dump, 'PX', '600000')
+return 1

@@ -1,0 +1,57 @@
+"""The runbook's drills for workers. Each starts on the overview and takes at most three clicks."""
+
+from collections.abc import Callable
+
+import pytest
+from playwright.sync_api import Locator, Page, expect
+
+from echomq import Worker
+from echomq.dashboard.views import workers
+from tests.browser.checks import check_page
+from tests.browser.deployment import Deployment, running
+from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
+from tests.support.workers import fast_options
+
+
+@pytest.fixture
+def main(page: Page, deployment: Deployment, dashboard: Callable[..., str], monkeypatch: pytest.MonkeyPatch) -> Locator:
+    """The content of the page after the first click."""
+    monkeypatch.setattr(workers, "_CONFIRMATION_TIMEOUT_S", WAIT_TIMEOUT_S)
+    page.goto(dashboard(deployment.app))
+    page.get_by_role("navigation").get_by_role("link", name="Workers").click()
+    return page.get_by_role("main")
+
+
+def test_see_what_a_stuck_worker_is_doing(page: Page, main: Locator, deployment: Deployment) -> None:
+    main.get_by_role("rowheader").get_by_role("link").click()
+    main.get_by_role("button", name="Show stacks").click()
+    expect(main.get_by_role("group", name=f"Stack of job {deployment.active}")).to_contain_text("in import_catalog")
+    check_page(page)
+
+
+def test_drain_a_worker(page: Page, main: Locator, deployment: Deployment) -> None:
+    main.get_by_role("button", name="Drain").click()
+    page.get_by_role("dialog").get_by_role("button", name="Drain").click()
+    expect(main.get_by_text("Draining")).to_be_visible()
+    entry = deployment.app.audit_log().read().entries[0]
+    assert (entry.source, entry.action, entry.message) == ("dashboard", "drain_workers", "Confirmed by 1 worker.")
+
+
+def test_change_the_concurrency(main: Locator, deployment: Deployment) -> None:
+    main.get_by_role("rowheader").get_by_role("link").click()
+    main.get_by_label("Slots").fill("37")
+    main.get_by_label("Slots").press("Enter")
+    expect(main.locator("#details")).to_contain_text("of 37")
+    assert deployment.app.inspector().workers()[0].concurrency == 37
+
+
+def test_pause_and_resume_all_workers(page: Page, main: Locator, deployment: Deployment) -> None:
+    with running(Worker(deployment.app, "reports", options=fast_options())):
+        wait_until(lambda: len(deployment.app.inspector().workers()) == 2)
+        page.reload()
+        main.get_by_role("button", name="Pause all").click()
+        page.get_by_role("dialog").get_by_role("button", name="Pause all").click()
+        expect(main.get_by_text("Paused", exact=True)).to_have_count(2)
+        check_page(page)
+        main.get_by_role("button", name="Resume all").click()
+        expect(main.get_by_text("Running", exact=True)).to_have_count(2)

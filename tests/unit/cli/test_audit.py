@@ -1,0 +1,101 @@
+"""What commands and Python calls write to the audit log, and `echomq audit`."""
+
+import asyncio
+
+import pytest
+
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.lanes import Lanes
+from echomq.errors import InvalidOptionError, NoPermissionError, OutcomeUnknownError
+from echomq.testing import memory_app
+from tests.support.cli import cli
+from tests.unit.cli.helpers import UNKNOWN_ID, FakeApp, dead_job, pending_job
+
+pytestmark = pytest.mark.usefixtures("app")
+
+
+def recorded(app: FakeApp) -> list[tuple[str, str]]:
+    return [(entry.action, entry.outcome) for entry in reversed(app.audit_log().read().entries)]
+
+
+def test_each_change_by_a_command_is_one_entry(app: FakeApp, jobs: Jobs) -> None:
+    dead, waiting, other = dead_job(jobs), pending_job(jobs, lane="acme"), pending_job(jobs)
+    commands = {
+        "job add mail secret-payload": "add_job",
+        f"job retry mail {dead}": "retry_job",
+        f"job remove mail {other} --yes": "delete_job",
+        f"lane move mail {waiting} zoo": "move_job",
+        f"job cancel mail {waiting}": "cancel_job",
+        "lane pause mail acme --for 1m": "pause_lane",
+        "lane resume mail acme": "resume_lane",
+        "lane limit mail acme --rate 1/s": "limit_lane",
+        "lane weight mail acme 2": "weight_lane",
+        "lane drain mail acme --yes": "drain_lane",
+        "schedule add mail daily --every 1d --payload secret-payload": "add_schedule",
+        "schedule pause mail daily": "pause_schedule",
+        "schedule resume mail daily": "resume_schedule",
+        "schedule run mail daily": "run_schedule",
+        "schedule remove mail daily --yes": "delete_schedule",
+        "queue pause mail": "pause_queue",
+        "queue resume mail": "resume_queue",
+        "queue limit mail --concurrency 3": "limit_queue",
+        "queue drain mail --yes": "drain_queue",
+        "queue obliterate mail --yes": "obliterate_queue",
+        "queue register mail": "register_queue",
+    }
+    for command in commands:
+        cli(command)
+    assert recorded(app) == [(action, "done") for action in commands.values()]
+
+    output = cli("audit --json")
+    assert {entry["source"] for entry in output.data["entries"]} == {"cli"}
+    assert {"queue": "mail", "job_id": waiting, "lane": "zoo"} in [entry["target"] for entry in output.data["entries"]]
+    assert "secret-payload" not in output.stdout
+    assert cli("audit --limit 1").words[1][-3:] == ["register_queue", "done", "queue=mail"]
+
+
+def test_commands_that_change_nothing_add_no_entry(app: FakeApp, jobs: Jobs) -> None:
+    pending_job(jobs, lane="acme")
+    for command in ("queue limit mail", "lane limit mail acme", "queue drain mail", "lane weight mail acme 0"):
+        cli(command, code=None)
+    assert recorded(app) == []
+
+
+def test_outcomes(app: FakeApp, jobs: Jobs) -> None:
+    cli(f"lane move mail {UNKNOWN_ID} zoo", code=None)
+    app.denied, app.lose_replies_to = {"gpause"}, {"pause"}
+    with pytest.raises(NoPermissionError):
+        app.lanes("mail").pause("acme")
+    with pytest.raises(OutcomeUnknownError):
+        jobs.pause()
+    with pytest.raises(InvalidOptionError):
+        jobs.set_limits(concurrency=-1)
+    assert recorded(app) == [("move_job", "no effect"), ("pause_lane", "failed"), ("pause_queue", "unknown")]
+
+
+def test_python_records_settings_but_not_the_work_of_an_application(app: FakeApp, jobs: Jobs, lanes: Lanes) -> None:
+    jobs.enqueue_many([b"x"] * 4)
+    jobs.cancel(pending_job(jobs))
+    lanes.pause_for("acme", duration_ms=1000)
+    assert "append_audit" not in app.round_trips
+
+    while jobs.drain(limit=1).more:
+        pass
+    with app.audit_log().action("suspend", url="https://bob:hunter2@host/", api_key="hunter2", unused=None):
+        lanes.pause("acme")
+    assert recorded(app) == [("drain_queue", "done"), ("suspend", "done")]
+    entry = app.audit_log().read().entries[0]
+    assert (entry.source, list(entry.target), "hunter2" in str(entry)) == ("python", ["url", "api_key"], False)
+
+
+def test_action_stands_if_its_entry_cannot_be_stored(app: FakeApp, jobs: Jobs) -> None:
+    app.denied = {"append_audit"}
+    jobs.pause()
+    assert jobs.is_paused()
+
+
+async def test_concurrent_actions_are_recorded_separately() -> None:
+    with memory_app() as test:
+        await asyncio.gather(*(test.app.ajobs(queue).pause() for queue in "ab"))
+        entries = (await test.app.aaudit_log().read()).entries
+    assert sorted(entry.target["queue"] for entry in entries) == ["a", "b"]
