@@ -85,7 +85,9 @@ def applied(info: WorkerInfo) -> dict[str, ControlOutcome]:
 async def test_paused_worker_leaves_its_long_poll_and_claims_nothing(
     app: EchoMQ, probe: ServerProbe, queues: list[str], polls: int
 ) -> None:
-    task = app.task(name="noop", queue=queues[-1])(lambda: None)
+    @app.task(queue=queues[-1])
+    def task() -> None: ...
+
     async with controlled(app, queues, lease=60) as (worker, info):
         await probe.wait_for_blocked(polls)
         assert await app.aworkers().pause(info, **WAIT) == applied(info)
@@ -119,8 +121,8 @@ async def test_concurrency_changes_without_interrupting_jobs(app: EchoMQ, queues
         await app.aworkers().set_concurrency(info, 1, **WAIT)
         gate.passes.release(3)
         await wait_for_counts(jobs, pending=4, active=1)
-        info = await listed(app)
-        assert (info.concurrency, info.configured_concurrency, worker.running, worker.stats.claimed) == (1, 2, 1, 4)
+        now = await listed(app)
+        assert (now.concurrency, now.configured_concurrency, worker.running, worker.stats.claimed) == (1, 2, 1, 4)
 
         await app.aworkers().set_concurrency(info, None, **WAIT)
         await gate.wait_for_running(2)
@@ -171,8 +173,8 @@ async def test_worker_keeps_its_state_when_the_server_loses_it(app: EchoMQ, serv
         await app.aworkers().pause(info, **WAIT)
         assert execute(server, "DEL", app.ajobs("mail").keys.control(str(info.control_id))) == 1
         assert await app.aworkers().set_concurrency(info, 3, **WAIT) == applied(info)
-        info = await listed(app)
-        assert (info.state, info.concurrency) == ("paused", 3)
+        now = await listed(app)
+        assert (now.state, now.concurrency) == ("paused", 3)
 
 
 async def test_worker_without_pubsub_polls(app: EchoMQ, server: RealServer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -189,8 +191,7 @@ async def test_worker_of_an_older_release_is_reported_as_such(app: EchoMQ, serve
     await app.session.aio.run(report_worker(app.namespace, "old", old, ttl_ms=600_000, digest=report["tasks"]))
 
     assert await app.aworkers().stop("old") == {"old": ControlOutcome.UNSUPPORTED}
-    result = await asyncio.to_thread(lambda: app.audit_log().read().entries)
-    assert [entry.outcome for entry in result] == ["no effect"]
+    assert [entry.outcome for entry in (await app.aaudit_log().read()).entries] == ["no effect"]
     assert cli("workers pause --all --json", code=ExitCode.FAILED).data["workers"][0]["outcome"] == "unsupported"
 
 

@@ -230,6 +230,7 @@ def test_lane_lookup_cost_is_bounded(app: FakeApp, jobs: Jobs) -> None:
         "overview",
         "lanes",
         "set_lane_limits",
+        "append_audit",
         "pipeline",
         "depth",
     ]

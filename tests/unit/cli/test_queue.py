@@ -158,7 +158,7 @@ def test_obliterate_prompts_with_count(app: FakeApp, jobs: Jobs, job_lanes: list
         pending_job(jobs, lane=lane)
     result = cli("queue obliterate mail", reply="y")
     assert result.prompts == [f"Delete queue mail with {count} and all results and counters?"]
-    assert app.body.dump() == {}
+    assert list(app.body.dump()) == [b"{emq}:audit"]
 
 
 def test_obliterate_with_active_jobs_requires_force(app: FakeApp, jobs: Jobs) -> None:
@@ -168,7 +168,7 @@ def test_obliterate_with_active_jobs_requires_force(app: FakeApp, jobs: Jobs) ->
     assert app.body.dump() == before
 
     cli("queue obliterate mail --yes --force")
-    assert app.body.dump() == {}
+    assert list(app.body.dump()) == [b"{emq}:audit"]
 
 
 def test_list_includes_queues_without_jobs(app: FakeApp, jobs: Jobs) -> None:
