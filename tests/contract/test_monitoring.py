@@ -67,14 +67,15 @@ def test_expired_workers_are_not_listed_and_the_next_report_drops_them(case: Cas
     assert case.body.dump()[WORKERS].value == {b"live": 1, b"w": 1}
 
 
-def test_desired_state_keeps_its_other_fields_and_its_revision_rises(case: Case) -> None:
-    first = case.body.run(set_control(case.keys, "w", "paused", 1))
-    second = case.body.run(set_control(case.keys, "w", "concurrency", 4))
-    assert second > first > 10**12
-    expected = {"revision": b"%d" % second, "paused": b"1", "concurrency": b"4"}
-    assert case.body.run(read_control(case.keys, "w")) == expected
+def test_desired_state_keeps_its_other_fields(case: Case) -> None:
+    key = case.keys.control("w")
+    case.given(case.seed().fields(key, paused=b"1"))
+    after = case.seed().fields(key, paused=b"1", concurrency=b"4")
+    after.ttls[key] = 24
+    case.assert_step(set_control(case.keys, "w", "concurrency", 4), 1, after)
+    case.assert_no_change(read_control(case.keys, "w"), {"paused": b"1", "concurrency": b"4"})
     assert case.body.run(read_control(case.keys, "other")) == {}
-    case.assert_error_code(with_args(set_control(case.keys, "w", "stop", 1), b"w", b"revision", b"0"), "ERR")
+    case.assert_error_code(with_args(set_control(case.keys, "w", "stop", 1), b"w", b"other", b"0"), "ERR")
 
 
 def test_remove_worker_keeps_the_shared_task_list(case: Case) -> None:

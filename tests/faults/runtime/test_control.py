@@ -47,7 +47,7 @@ async def test_stacks_of_every_kind_of_job_and_a_drain_that_ends_the_command(
         await asyncio.to_thread(gate.touch)
         assert await command.exit_code() == 0
     assert [await job.aresult(timeout=0) for job in jobs] == [1, 1, 1]
-    assert command.out[-1].startswith("Worker stopped (requested by an operator): 3 completed")
+    assert "Worker stopped (requested by an operator): 3 completed, 0 retried, 0 dead" in command.out
     assert sum(line.endswith(") started") for line in command.log) == 1
 
 

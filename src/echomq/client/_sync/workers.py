@@ -121,24 +121,24 @@ class Workers:
         calls = {w.id: set_control(self._keys(w), w.control_id, field, value) for w in workers if w.control_id}
         log, labels = AuditLog(self._runner, self._namespace), ", ".join(worker.label for worker in workers)
         with log.action(name, workers=labels, concurrency=concurrency) as action:
-            revisions = dict(zip(calls, run_or_raise(self._runner, list(calls.values())), strict=True))
+            run_or_raise(self._runner, list(calls.values()))
             deadline = time.monotonic() + wait_s
             pending = list(calls)
             while pending and time.monotonic() < deadline:
                 SyncWaits.sleep(_POLL_INTERVAL_S)
-                pending = self._unconfirmed(pending, revisions, may_exit=field in ("drain", "stop"))
+                pending = self._unconfirmed(pending, field, value)
             outcomes = {w.id: ControlOutcome.APPLIED if w.id in calls else ControlOutcome.UNSUPPORTED for w in workers}
             outcomes |= dict.fromkeys(pending, ControlOutcome.PENDING)
             action.outcome, action.message = "done" if calls else "no effect", describe_outcomes(outcomes)
         return outcomes
 
-    def _unconfirmed(self, ids: Sequence[str], revisions: dict[str, int], *, may_exit: bool) -> list[str]:
-        """Return the workers whose reports do not show their revision yet."""
+    def _unconfirmed(self, ids: Sequence[str], field: ControlField, value: int) -> list[str]:
+        """Return the workers whose reports do not show the value yet. One that was to exit may have no report."""
         stored = run_or_raise(self._runner, [read_reports([worker_key(worker_id)]) for worker_id in ids])
         pending = []
         for worker_id, (data,) in zip(ids, stored, strict=True):
             control = report.control if (report := decode_report(data)) else None
-            if not (may_exit if control is None else control.applied.revision >= revisions[worker_id]):
+            if not (field in ("drain", "stop") if control is None else getattr(control.applied, field) == value):
                 pending.append(worker_id)
         return pending
 

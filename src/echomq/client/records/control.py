@@ -30,7 +30,6 @@ class DesiredState(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     """The fields of a worker's `control` key.
 
     Attributes:
-        revision: Rises with every change.
         paused: Whether to stop fetching.
         concurrency: The number of slots, or 0 for the number that the worker was started with.
         drain: Whether to exit once the running jobs have finished.
@@ -38,7 +37,6 @@ class DesiredState(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
         stacks: Changes with every request for the stacks of the running jobs.
     """
 
-    revision: int = 0
     paused: bool = False
     concurrency: Annotated[int, msgspec.Meta(ge=0, le=MAX_CONCURRENCY)] = 0
     drain: bool = False

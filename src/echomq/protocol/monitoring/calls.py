@@ -190,7 +190,7 @@ SET_CONTROL = Transition(name="set_control", keys=("base", "control"), args=("id
 
 
 def set_control(keys: QueueKeys, control_id: str, field: ControlField, value: int) -> Call[int]:
-    """Set a field of a worker's desired state, given its first queue, and return the revision. Safe to retry."""
+    """Set a field of a worker's desired state, given its first queue, and return 1. Safe to retry."""
     args = (control_id.encode(), field.encode(), check_number("value", value))
     return SET_CONTROL.for_queue(keys, args, decode_count_reply, control=keys.control(control_id))
 

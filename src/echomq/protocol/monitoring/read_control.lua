@@ -5,4 +5,11 @@
 -- Reply:
 --   `["control", [field, value, ...]]`: the fields that have been set
 
-return { 'control', redis.call('HGETALL', control_key) }
+local names, fields = { 'paused', 'concurrency', 'drain', 'stop', 'stacks' }, {}
+for index, value in ipairs(redis.call('HMGET', control_key, unpack(names))) do
+  if value then
+    fields[#fields + 1] = names[index]
+    fields[#fields + 1] = value
+  end
+end
+return { 'control', fields }

@@ -8,23 +8,15 @@
 --   field    `paused`, `concurrency`, `drain`, `stop` or `stacks`
 --   value    a non-negative integer
 -- Reply:
---   `revision`: a number that is higher than that of every earlier change
---
--- The revision is at least the time in Unix ms, so it keeps rising after the key has expired or was lost.
+--   `1`: stored, for a day
 --@use parse_int
---@use parse_counter
---@use now_ms
 --@use format_int
 
 local FIELDS = { paused = true, concurrency = true, drain = true, stop = true, stacks = true }
 if not FIELDS[field] then
   return redis.error_reply('ERR field must be paused, concurrency, drain, stop or stacks')
 end
-local number = parse_int('value', value, 0)
-local previous = parse_counter(redis.call('HGET', control_key, 'revision') or '0') or 0
-local revision = math.max(now_ms(), previous + 1)
-
-redis.call('HSET', control_key, 'revision', format_int(revision), field, format_int(number))
+redis.call('HSET', control_key, field, format_int(parse_int('value', value, 0)))
 redis.call('PEXPIRE', control_key, '86400000')
 redis.pcall('PUBLISH', base_key .. 'controls', id)
-return revision
+return 1

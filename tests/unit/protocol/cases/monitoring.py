@@ -41,7 +41,7 @@ CASES: tuple[CallCase, ...] = (
     ),
     CallCase(remove_worker(None, "w"), (b"{emq}:workers", b"{emq}:worker:w"), (b"w",), ((1, 1),)),
     CallCase(
-        set_control(KEYS, "w", "stop", 1), (b"emq:{mail}:", b"emq:{mail}:control:w"), (b"w", b"stop", 1), ((7, 7),)
+        set_control(KEYS, "w", "stop", 1), (b"emq:{mail}:", b"emq:{mail}:control:w"), (b"w", b"stop", 1), ((1, 1),)
     ),
     CallCase(
         read_control(KEYS, "w"), (b"emq:{mail}:control:w",), (), (([b"control", [b"stop", b"1"]], {"stop": b"1"}),)
