@@ -95,7 +95,9 @@ def add_schedule(app: EchoMQ) -> None:
     message = app.task_by_name("report", queue="mail").message()
     app.jobs("mail").enqueue(b"x")
     app.schedule("daily", message, every=86_400)
-    app.schedules("mail").resume("daily")
+    with app.audit_log().action("set_up") as action:
+        action.outcome = None  # The tests expect an empty log.
+        app.schedules("mail").resume("daily")
 
 
 def is_schedule_paused(app: EchoMQ) -> bool:

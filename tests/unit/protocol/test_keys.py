@@ -45,6 +45,7 @@ FIXED_KEYS = {
     "flow_outbox": b"flow:outbox",
     "events": b"events",
     "cancels": b"cancels",
+    "controls": b"controls",
     "ring": b"ring",
     "paused": b"paused",
     "group_limit": b"glimit",
