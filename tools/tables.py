@@ -119,6 +119,8 @@ EXTENSION_KEYS = [
     ("history", "list", "Index of the [history](history.md) of completed jobs; has a TTL"),
     ("history:<number>", "string", "The records of one batch of completed jobs; has a TTL"),
     ("receipts:<prefix>", "string", "[Receipts](history.md#receipts) for jobs that store no result; has a TTL"),
+    ("control:<control id>", "hash", "The [desired state](monitoring.md#worker-control) of a worker; has a TTL"),
+    ("stacks:<worker id>", "string", "The stacks of a worker's jobs, as JSON; has a TTL"),
     ("series:<period>", "hash", "[Statistics](monitoring.md#series) of a minute or hour by task; has a TTL"),
     ("workflow:<id>", "hash", "A [workflow](workflows.md#storage) and its steps"),
     ("workflows", "zset", "`<state>:<id>` of every committed workflow; score 0"),
@@ -147,6 +149,7 @@ EXTENSION_KEYS = [
     ("lua_only", "hash", "Features in use that make [module commands](connections.md#module-commands) decline"),
     ("barrier", "string", "Written so that a following `WAIT` covers the writes of other connections; has a TTL"),
     ("cancels", "channel", "Cancellation requests"),
+    ("controls", "channel", "The control id of a worker whose desired state has changed"),
     ("done:<listener>", "channel", "Result notifications"),
 ]
 INTEROP_KEYS = [
@@ -166,7 +169,7 @@ INTEROP_KEYS = [
 ]
 GLOBAL_KEYS = [
     (keys.VERSION_KEY.decode(), "string", "The protocol version"),
-    ("{emq}:audit[:<namespace>]", "list", "Dashboard actions as JSON objects, newest first (extension)"),
+    ("{emq}:audit[:<namespace>]", "list", "Operators' actions as JSON objects, newest first (extension)"),
     (keys.NODES_KEY.decode(), "zset", "[Node ids](ids.md#node-id-leases); score is the lease expiry (extension)"),
     (keys.NODE_OWNERS_KEY.decode(), "hash", "`<owner> <mark>` per node id (extension)"),
     (keys.QUEUES_KEY.decode(), "zset", "[Registered queues](monitoring.md#queues); score is the last use (extension)"),
