@@ -43,7 +43,6 @@ from echomq.worker.job_table import JobTable
 from echomq.worker.log import LOG, enable_loggers, finish_logging_setup
 from echomq.worker.monitoring.metrics import MetricsRecorder, TaskMetrics
 from echomq.worker.monitoring.reporter import SeriesWriter, StatusReporter, run_reporters
-from echomq.worker.monitoring.stacks import StackReader
 from echomq.worker.options import WorkerOptions
 from echomq.worker.programs import PROGRAMS
 from echomq.worker.service import OutageLogger
@@ -52,6 +51,7 @@ from echomq.worker.services.control import RemoteControl
 from echomq.worker.services.declarations import Declarations
 from echomq.worker.services.heartbeat import Heartbeat
 from echomq.worker.services.maintenance import warn_about_eviction
+from echomq.worker.services.stacks import StackReader
 from echomq.worker.shards import list_shards, poll_scale
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.worker.stats import ConsumerHealth, WorkerStats

@@ -24,8 +24,8 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import read_control, store_stacks
 from echomq.worker.log import LOG
 from echomq.worker.monitoring.reporter import CallRunner, StatusReporter
-from echomq.worker.monitoring.stacks import StackReader
 from echomq.worker.service import Service
+from echomq.worker.services.stacks import StackReader
 
 __all__ = ["RemoteControl"]
 
