@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
+from typing import Final
 
 import msgspec
 
@@ -13,6 +14,8 @@ from echomq.tasks.serialization.results import decode_stored_result
 from echomq.tasks.serialization.values import decode_stored_arguments, decode_stored_value
 
 __all__ = ["json_value", "payload_fields", "value_fields"]
+
+_MAX_DEPTH: Final = 100
 
 
 def payload_fields(payload: bytes | None, redactor: Redactor | None) -> Record:
@@ -55,12 +58,14 @@ def value_fields(name: str, data: bytes | None, task: str | None, redactor: Reda
     return bytes_fields(name, shown.encode(errors="replace")) if isinstance(shown, str) else {name: _to_json(shown)}
 
 
-def json_value(value: object) -> JsonValue:
-    """Convert redacted data, whose depth is limited, to JSON's types. Other values become their text."""
+def json_value(value: object, depth: int = 0) -> JsonValue:
+    """Convert decoded data to JSON's types. Other values become their text."""
+    if depth > _MAX_DEPTH:
+        return "…"
     if isinstance(value, Mapping):
-        return {str(json_value(key)): json_value(item) for key, item in value.items()}
+        return {str(json_value(key, depth + 1)): json_value(item, depth + 1) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
-        return [json_value(item) for item in value]
+        return [json_value(item, depth + 1) for item in value]
     if isinstance(value, int) and value.bit_length() > 4096:  # Python does not format thousands of digits.
         return "<large int>"
     if value is None or isinstance(value, int | float):

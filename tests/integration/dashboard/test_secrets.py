@@ -16,7 +16,7 @@ from echomq.protocol.events import QueueEvent
 from echomq.workflows import chain
 from tests.support.cli import cli
 from tests.support.servers import RealServer
-from tests.support.web import asgi_client
+from tests.support.web import Document, asgi_client
 from tests.support.workers import fast_options, running_worker
 
 SECRET = "TopSecret"
@@ -42,6 +42,7 @@ def app(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[EchoMQ]
 async def test_no_view_shows_a_secret(app: EchoMQ, encoding: Any, caplog: pytest.LogCaptureFixture) -> None:
     @app.task(name="call", max_attempts=1, encoding=encoding, result_ttl=60)
     async def call(ctx: Context, headers: list[tuple[str, str]], to: str, fails: bool) -> dict[str, str]:
+        await ctx.astep("fetch", lambda: {"token": SECRET, "to": to})
         await ctx.alog(f"GET {URL} for {to}")
         await ctx.aprogress(0.5, f"calling {URL}")
         if fails:
@@ -66,13 +67,23 @@ async def test_no_view_shows_a_secret(app: EchoMQ, encoding: Any, caplog: pytest
         f"job show {done.job_id}",
         f"workflow show {flow.workflow_id}",
         "schedule show default daily",
+        "job list",
     ]:
         shown |= {command + option: cli(command + option).stdout for option in ("", " --json")}
     dashboard = Dashboard(app, auth="none")
     async with asgi_client(dashboard) as client:
-        for path in (f"/jobs/{failed.job_id}", f"/jobs/{done.job_id}", f"/workflows/{flow.workflow_id}"):
+        for path in (f"/jobs/{failed.job_id}", f"/jobs/{done.job_id}", f"/workflows/{flow.workflow_id}", "/jobs"):
             shown[path] = (await client.get(path)).text
+        (link,) = [link for link in Document(await client.get(f"/jobs/{failed.job_id}")).links if "group=" in link]
+        assert str(failed.job_id) in (await client.get(link)).text
+        groups = (await client.get("/errors")).text + cli("job errors --json").stdout
     await dashboard.aclose()
+    assert (groups.count("ConnectionError") >= 2, SECRET in groups, EMAIL in groups) == (True, False, False)
+    assert [cli(f"job count {term}").stdout for term in (f"error:{SECRET}", f"to={EMAIL}", "error:host")] == [
+        "0\n",
+        "0\n",
+        "2\n",
+    ]
     assert not {view: text for view, text in shown.items() if SECRET in text or EMAIL in text or "_base64" in text}
     assert not [view for view, text in shown.items() if REDACTED not in text]
 

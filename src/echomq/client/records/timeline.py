@@ -94,5 +94,8 @@ def _show_value(name: str, stored: bytes, task: str | None, redact: Redactor | N
     if len(stored) <= _MAX_DECODED_BYTES:
         with suppress(DecodeError):
             value = decode_stored_result(stored)
-            return value if value is None or redact is None else redact.value(task, name, value)
+            if value is None or redact is None:
+                return value
+            # The name can mark the value as a secret, and a hook that hides results must hide it too.
+            return redact.value(task, "result", redact.value(task, name, value))
     return f"<{len(stored):,} bytes>"

@@ -35,6 +35,8 @@ from echomq.protocol import (
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
+from echomq.tasks.filters import summarize_error
+from echomq.tasks.history import error_group
 from echomq.tasks.serialization.steps import signal_from_json
 from echomq.tasks.status import parse_progress
 
@@ -75,7 +77,8 @@ async def _job_page(request: Request) -> Response:
 
 def _render_job(request: Request, details: JobDetails, log: _LogPage, **context: object) -> Response:
     redact: Redactor = request.state.redact
-    group, reason = details.record.group, parse_dead_reason(details.record.error or "")
+    group = error_group(details.record.task, summarize_error(details.record, redact))
+    reason = parse_dead_reason(details.record.error or "")
     details = details.with_redacted_errors(redact)
     job, progress = details.record, parse_progress(details.status.progress)
     return render(
