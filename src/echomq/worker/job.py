@@ -213,7 +213,7 @@ class ActiveJob(AttemptState):
     @property
     def is_leased(self) -> bool:
         """Whether the worker is still renewing the job's lease. That has ended by the time its hooks run."""
-        return not self.is_resolved
+        return not self.is_resolved and self.lease.lost_reason is None
 
     @property
     def has_journal(self) -> bool:

@@ -159,6 +159,15 @@ def test_sleep_uses_no_attempt_and_is_not_shortened_by_running_the_job(jobs: Mem
     assert job.status().state is JobState.COMPLETED
 
 
+def test_job_that_sleeps_after_a_failure_is_not_retrying(jobs: MemoryApp) -> None:
+    enqueue(jobs, lambda ctx: [fail_once(ctx), ctx.sleep("nap", DAY)], max_attempts=2, backoff=1)
+    inspector = jobs.app.inspector()
+    jobs.drain(raise_errors=False)
+    assert inspector.count("state:retrying") == 1
+    jobs.run_for(1)
+    assert (inspector.count("state:retrying"), inspector.count("state:delayed")) == (0, 1)
+
+
 def test_sleep_whose_time_has_passed_does_not_suspend(jobs: MemoryApp) -> None:
     def body(ctx: Context) -> None:
         ctx.sleep("zero", 0)
@@ -339,6 +348,22 @@ def test_task_stops_once_its_result_is_rejected(jobs: MemoryApp) -> None:
 
     enqueue(jobs, body)
     assert ([attempt.outcome for attempt in jobs.drain(raise_errors=False)], calls) == (["lost"], [])
+
+
+def test_task_that_has_seen_a_lost_lease_starts_no_step(jobs: MemoryApp) -> None:
+    calls: list[str] = []
+
+    def body(ctx: Context) -> None:
+        jobs.app.jobs("default").remove(ctx.job_id)
+        ctx.log("rejected")
+        assert ctx.cancelled
+        with pytest.raises(asyncio.CancelledError):
+            ctx.step("a", calls.append, "a")
+        calls.append("stopped")
+
+    enqueue(jobs, body)
+    jobs.drain()
+    assert calls == ["stopped"]
 
 
 def test_retry_does_not_continue_a_workflow_whose_failure_was_compensated(jobs: MemoryApp) -> None:

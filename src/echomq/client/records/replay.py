@@ -112,6 +112,8 @@ class Replay:
         """Reserve a name, and count its step as running. After an ordinary error, the task may repeat the call."""
         check_step_name(name)
         if not self.attempt.has_journal:
+            if (message := self.attempt.observe_abort()) is not None:
+                raise asyncio.CancelledError(message)
             raise InvalidTaskError(self.attempt.task_name, "steps and waits cannot be used in a batch task or a hook")
         is_nested = _enclosing.get() is self
         if self.interruption is not None and not (is_nested and isinstance(self.interruption, Suspend)):

@@ -5,8 +5,9 @@ from unittest import mock
 from django.test import TransactionTestCase
 
 from demo.models import Note
-from echomq import Context, InvalidOptionError
+from echomq import Context
 from echomq.contrib.django import app
+from echomq.errors import InvalidOptionError
 from echomq.testing import FakeJob, memory_app
 
 seen = []
