@@ -22,7 +22,6 @@ def test_operator_sees_the_steps_and_sends_a_signal(page: Page, app: EchoMQ, das
         "Enqueued",
         "Signal comment",
         "Step reserve",
-        "Attempt 1 failed",
         "token",
         "settle",
         "waiting",
@@ -35,6 +34,8 @@ def test_operator_sees_the_steps_and_sends_a_signal(page: Page, app: EchoMQ, das
 
     page.locator("#signal").get_by_role("combobox").select_option("rejected")
     page.get_by_label("Value").fill(f'"{SECRET}"')
+    job.signal("reminder")
+    expect(page.locator("#timeline")).to_contain_text("Signal reminder")  # The refresh keeps the form's contents.
     page.get_by_role("button", name="Send").click()
     expect(page.locator("#timeline")).to_contain_text("Signal rejected")
     with running(Worker(app, "orders", options=fast_options())):

@@ -47,6 +47,7 @@ T = TypeVar("T")
 _STATIC: Final = Path(__file__).with_name("static")
 _FLASH_COOKIE: Final = "echomq_flash"
 _MAX_FLASH_LENGTH: Final = 300
+_UNRECORDED_FIELDS: Final = ("csrf_token", "next", "signal_value")  # Job data does not belong in the audit log.
 _MAX_PARAM_LENGTH: Final = 1000
 _MAX_PAGE: Final = 1_000_000
 
@@ -220,7 +221,7 @@ async def read_each(
 
 async def _run_action(request: Request, form: FormData, name: str, handler: ActionHandler) -> ActionResult:
     fields = {**request.path_params, **form, **request.path_params}  # The path comes first, and wins a conflict.
-    target = {key: value for key, value in fields.items() if key not in ("csrf_token", "next") and value != ""}
+    target = {key: value for key, value in fields.items() if key not in _UNRECORDED_FIELDS and value != ""}
     if len(target) > MAX_TARGET_FIELDS:  # Extra fields could push the real target out of the entry.
         raise HTTPException(HTTPStatus.BAD_REQUEST, "The form has too many fields.")
     record = functools.partial(audit.record, request, name, target)

@@ -34,6 +34,8 @@ def test_operator_explains_and_ends_a_wait(app: EchoMQ) -> None:
         cli(f"job signal {job.job_id} {mistake}", code=ExitCode.USAGE)
     send = f"""job signal {job.job_id} rejected --value '{{"by": "ada"}}' --json"""
     assert [cli(send).data["status"] for _ in range(2)] == ["sent", "duplicate"]
+    entries = [(entry.action, entry.source, entry.outcome) for entry in app.audit_log().read().entries]
+    assert entries == [("signal_job", "cli", "no effect"), ("signal_job", "cli", "done")]  # Not the application's.
     with Worker(app, "orders", options=fast_options()):
         assert job.result(WAIT_TIMEOUT_S) == "rejected {'by': 'ada'}"
     cli(f"job signal orders {job.job_id} approved", code=ExitCode.PRECONDITION_FAILED)

@@ -18,8 +18,10 @@ from echomq.protocol import (
     AlreadyDead,
     AlreadyInLane,
     Drained,
+    Duplicate,
     Gone,
     HasActiveJobs,
+    JournalFull,
     Locked,
     MoreToObliterate,
     NotDead,
@@ -56,6 +58,8 @@ Source = Literal["dashboard", "cli", "python"]
 LOG: Final = logging.getLogger("echomq.audit")
 
 _REFUSALS: Final = (
+    Duplicate,
+    JournalFull,
     *(Gone, Locked, AlreadyDead, NotDead, NotScheduled),
     *(AlreadyInLane, NotInLane, NotPaused, HasActiveJobs, ScheduleGone),
 )

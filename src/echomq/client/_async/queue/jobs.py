@@ -141,6 +141,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         check_size("payload", payload, self._max_payload_bytes)
         return await self._run_for_job(update_data, job_id, payload, token=token)
 
+    @audited("signal_job", routine=True)
     async def signal(self, job_id: JobId | str, name: str, value: bytes = b"null") -> SignalResult:
         """Send a signal whose value is encoded as JSON. `JobHandle.signal` documents the verdicts."""
         return await self._run_for_job(send_signal, job_id, name, value)
