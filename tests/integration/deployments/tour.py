@@ -270,6 +270,7 @@ class Tour:
 
         task = _Recorded(self, double_sync if self.is_sync else double)
         cancelled, kept = (_Recorded(self, handle) for handle in await task.enqueue_many([(1,), (2,)]))
+        await cancelled.signal("go")
         await cancelled.cancel()
         assert (await kept.status()).workers == 0
         async with running_worker(Worker(self._app, options=fast_options())):
