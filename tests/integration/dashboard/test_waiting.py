@@ -57,9 +57,13 @@ async def test_timed_pause_of_a_queue_is_a_pause(app: EchoMQ) -> None:
 async def test_lane_is_explained_when_the_search_names_it(app: EchoMQ) -> None:
     async with dashboard_client(app) as client:
         exact, prefix, idle = [await visit(client, "/queues/mail/lanes", q=name) for name in ("acme", "ac", "zoo")]
+        later = await app.ajobs("mail").enqueue_in(b"x", lane="zoo", delay_ms=3_600_000)
+        assert (await idle.click("Jobs that are not ready")).job_ids == [later.job_id]
     assert "15 pending jobs" in exact.text
     assert "Status of lane" not in prefix.text
     assert "no pending jobs" in idle.text
+    (reason,) = cli("lane why mail zoo --json").data["reasons"]
+    assert str(later.job_id) in cli(reason["hint"].split("`")[1].removeprefix("echomq ")).stdout
 
 
 async def test_workflow_that_skipped_its_error_callback_is_complete(app: EchoMQ) -> None:

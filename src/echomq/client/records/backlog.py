@@ -41,7 +41,7 @@ def lane_stats(lane: WaitingLane, now_ms: int) -> LaneStats:
 def describe_backlog(queue: QueueInfo, lane: LaneInfo, *, is_blocked: bool) -> WaitReason:
     """Describe what a lane has waiting. The hint is left out if something else is known to hold it back."""
     if not lane.depth:
-        hint = "its jobs may be delayed, retrying or dead, or were never enqueued"
+        hint = f"look for retrying, delayed, blocked or dead jobs with `echomq job list {queue.name} lane:{lane.lane}`"
         return WaitReason("lane_empty", f"the lane has no pending jobs, and {lane.in_flight:,} active", hint)
     message = f"the lane has {pluralize(lane.depth, 'pending job')} and {lane.in_flight:,} active"
     hint = "add workers"
