@@ -41,7 +41,7 @@ async def test_top_and_workers_show_what_is_running(app: EchoMQ) -> None:
     running = await send.aenqueue(wait=True)
     await app.ajobs("reports").enqueue(b"x", lane="acme")
     # The commands block the event loop, so the worker's report and lease must last.
-    worker = Worker(app, options=WorkerOptions(concurrency=1))
+    worker = Worker(app, options=WorkerOptions(concurrency=1, loop_lag_threshold=600))
     async with asyncio.timeout(WAIT_TIMEOUT_S), running_worker(worker):
         await reported_job(app, running.job_id)
         try:

@@ -19,7 +19,7 @@ from echomq.errors import InvalidOptionError, NoPermissionError
 from echomq.protocol.keys import worker_key
 from echomq.protocol.monitoring.calls import read_control, report_worker
 from echomq.testing import memory_app
-from echomq.worker.services import cancellation
+from echomq.worker.services import cancellation, heartbeat
 from tests.support.acl import role_rules
 from tests.support.cli import cli
 from tests.support.connection import execute
@@ -242,6 +242,7 @@ async def test_works_in_memory() -> None:
 def test_runbook_commands(server: RealServer, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ECHOMQ_URL", server.url)
     monkeypatch.setenv("ECHOMQ_NAMESPACE", queue)
+    monkeypatch.setattr(heartbeat, "_MIN_BLOCKED_MS", 0)
     app, is_blocking, unblock = EchoMQ(server.url), threading.Event(), threading.Event()
     gate, label, wait = Gate(app), f"{socket.gethostname()}:{os.getpid()}", f"--timeout {WAIT_TIMEOUT_S}"
 

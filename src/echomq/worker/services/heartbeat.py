@@ -38,6 +38,7 @@ __all__ = ["Heartbeat", "LoopLagMonitor", "renewal_timeout_ms"]
 
 _MAX_TICK_MS: Final = 500
 _MAX_REPLY_TIMEOUT_MS: Final = 5_000
+_MIN_BLOCKED_MS: Final = 2_000
 
 _MAX_LOGGED_JOBS: Final = 10
 
@@ -250,8 +251,10 @@ class LoopLagMonitor:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether the event loop has not responded since the last warning."""
-        return self._pong_ms is None and self._next_warning_ms > self._threshold_ms
+        """Whether the event loop has not responded for so long that a busy machine does not explain it."""
+        if self._ping_ms is None or self._pong_ms is not None:
+            return False
+        return self._clock.monotonic_ms() - self._ping_ms >= max(self._threshold_ms, _MIN_BLOCKED_MS)
 
     def check(self, jobs: Iterable[ActiveJob]) -> None:
         """Warn if the previous ping is overdue, naming the culprit among `jobs`, or else send a new one."""
