@@ -53,5 +53,8 @@ def test_pause_and_resume_all_workers(page: Page, main: Locator, deployment: Dep
         page.get_by_role("dialog").get_by_role("button", name="Pause all").click()
         expect(main.get_by_text("Paused", exact=True)).to_have_count(2)
         check_page(page)
+        page.get_by_role("navigation").get_by_role("link", name="Overview").click()
+        expect(main.locator("#queue-default")).to_contain_text("Workers paused")
+        page.go_back()
         main.get_by_role("button", name="Resume all").click()
         expect(main.get_by_text("Running", exact=True)).to_have_count(2)

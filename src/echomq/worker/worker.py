@@ -479,7 +479,8 @@ class Worker:
         def set_capacity(concurrency: int, is_paused: bool) -> None:  # noqa: FBT001 - called by the event loop
             state = "paused" if is_paused else "fetching"
             LOG.info("An operator has changed this worker: %s, concurrency %d", state, concurrency)
-            resources.threads.size = resources.hook_threads.size = deadlocks.concurrency = concurrency
+            hook_threads = resources.hook_threads or resources.threads
+            resources.threads.size = hook_threads.size = deadlocks.concurrency = concurrency
             if options.process_pool_size == options.concurrency:  # As in Celery's prefork pool.
                 deadlocks.pool_size = processes.size = max(concurrency, options.concurrency)
             consumers.set_capacity(concurrency, is_paused=is_paused)

@@ -50,6 +50,27 @@ def test_revocation_outlasts_the_absence_of_workers(project: CeleryProject) -> N
     assert project.celery.AsyncResult("before-start").state == "REVOKED"
 
 
+def test_worker_is_controlled_by_its_node_name(project: CeleryProject) -> None:
+    workers = project.mq.workers()
+    (worker,) = workers.find(NODE)
+    held = [signature(project, "hold") for _ in range(worker.concurrency + 1)]
+    workers.set_concurrency(NODE, len(held), timeout=WAIT_TIMEOUT_S)
+    for task in held:
+        task.delay()
+    wait_until(lambda: all(project.events(task.id) for task in held))
+
+    def has_every_stack() -> bool:
+        workers.request_stacks(NODE, timeout=WAIT_TIMEOUT_S)
+        dump = workers.get_stacks(worker)
+        return dump is not None and sum("in hold" in job.stack for job in dump.jobs) == len(held)
+
+    wait_until(has_every_stack)
+    workers.set_concurrency(NODE, None, timeout=WAIT_TIMEOUT_S)
+    for task in held:
+        project.mq.session.sync.command("SET", f"release:{task.id}", 1)
+    wait_until(lambda: not project.mq.jobs("celery").counts()["active"])
+
+
 def test_later_member_of_a_chain_is_revoked(project: CeleryProject) -> None:
     first, second = signature(project, "mark"), signature(project, "mark")
     project.celery.control.revoke(second.id)

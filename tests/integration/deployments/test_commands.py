@@ -6,18 +6,19 @@ import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
 
-from echomq import EchoMQ
+from echomq import EchoMQ, Worker, WorkerOptions
 from echomq.protocol import Claimed
 from echomq.protocol.keys import QueueKeys
 from echomq.workflows import chain
 from tests.support.cli import ROOT_COMMAND, cli
-from tests.support.subprocesses import WAIT_TIMEOUT_S
+from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 from tests.support.topologies import ClusterDeployment
 from tests.support.web import Document, add_schedule, is_schedule_paused, web_process
 
@@ -28,6 +29,10 @@ TESTED_SEPARATELY = {"celery", "dashboard", "demo", "doctor", "events", "exporte
 def command_names(command: Any = ROOT_COMMAND, path: str = "") -> Iterator[str]:
     for name, child in getattr(command, "commands", {}).items():
         yield from command_names(child, f"{path}{name} ") if hasattr(child, "commands") else [path + name]
+
+
+def is_listed(app: EchoMQ, name: str) -> bool:
+    return any(worker.name == name for worker in app.inspector().workers())
 
 
 def run_process(cluster: ClusterDeployment, *arguments: str) -> None:
@@ -66,7 +71,7 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     assert [group["example"] for group in run(f"job errors {queue}")["groups"]] == [str(job.job_id)]
     assert [reason["code"] for reason in run(f"job why {job.job_id}")["reasons"]] == ["dead"]
     assert [row["dead"] for row in run("top")["queues"]] == [0, 0, 1]
-    assert run("workers")["workers"] == []
+    assert run("workers list")["workers"] == []
     run(f"job retry {job.job_id}")
     assert run(f"job state {job.job_id}")["state"] == "pending"
     run(f"job remove {job.job_id} --yes")
@@ -107,6 +112,15 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     ]
     run(f"workflow delete {workflow_id} --queue {queue} --yes")
     assert run("workflow list")["workflows"] == []
+
+    for commands in (["pause {}", "concurrency {} 3", "stacks {}", "resume {}", "drain {} --yes"], ["stop {} --yes"]):
+        name = commands[0].split()[0]
+        with EchoMQ(cluster.url) as app, Worker(app, "controlled", options=WorkerOptions(name=name)):
+            wait_until(partial(is_listed, app, name))
+            for command in commands:
+                run(f"workers {command.format(name)} --timeout {WAIT_TIMEOUT_S}")
+    run("queue obliterate controlled --yes")
+    assert [entry["action"] for entry in run("audit")["entries"][:2]] == ["obliterate_queue", "stop_workers"]
 
     run(f"queue shard {queue} 6 --yes")
     sharded_ids = [run(f"job add {queue} x --lane {lane}")["job_id"] for lane in "abcdef"]

@@ -185,7 +185,7 @@ async def test_worker_without_pubsub_polls(app: EchoMQ, server: RealServer, monk
 
 async def test_worker_of_an_older_release_is_reported_as_such(app: EchoMQ, server: RealServer) -> None:
     async with controlled(app, "mail") as (_, info):
-        report = msgspec.json.decode(bytes(execute(server, "GET", worker_key(info.id))))  # type: ignore[call-overload]
+        report = msgspec.json.decode(execute(server, "GET", worker_key(info.id)))
     del report["control"]
     old = msgspec.json.encode(report)
     await app.session.aio.run(report_worker(app.namespace, "old", old, ttl_ms=600_000, digest=report["tasks"]))

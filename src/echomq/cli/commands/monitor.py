@@ -156,7 +156,7 @@ def _read_queue(app: EchoMQ, queue: str, found: Sequence[WorkerInfo]) -> Record:
         "dead": info.dead,
         "completed_per_minute": current.completed + round(previous.completed * share),
         "failed_per_minute": current.failed + round(previous.failed * share),
-        "workers": sum(queue in worker.queues for worker in found),
+        "workers": sum(queue in worker.queues and worker.state != "paused" for worker in found),
     }
 
 

@@ -56,6 +56,7 @@ async def _overview(request: Request) -> Response:
         unreachable=unreachable,
         workers=workers or [],
         knows_workers=workers is not None,
+        fetched_queues={queue for worker in workers or () if worker.state != "paused" for queue in worker.queues},
         workers_by_queue=Counter(queue for worker in workers or () for queue in worker.queues),
         minutes=minutes,
         rate=rate_chart(
