@@ -89,6 +89,7 @@ nav:
           - how-to/durability.md
           - how-to/sharding.md
           - how-to/inspection.md
+          - how-to/search.md
           - how-to/history.md
           - how-to/dashboard.md
           - how-to/events.md
@@ -142,6 +143,7 @@ nav:
       - protocol/events.md
       - protocol/notices.md
       - protocol/history.md
+      - protocol/search.md
       - protocol/monitoring.md
       - protocol/envelope.md
       - protocol/transitions.md

@@ -63,7 +63,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} jobs in queue {{ $labels.queue }} have failed and wait for a retry. See `echomq job errors`."
+          summary: "{{ $value }} jobs in queue {{ $labels.queue }} have failed and wait for a retry."
 
       - alert: EchoMQJobsDeadLettered
         expr: max by (job, queue) (increase(echomq_queue_dead_lettered_total[15m])) > 0

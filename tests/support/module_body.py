@@ -55,7 +55,7 @@ def _usage(arguments: Reply) -> str:
 
 def runs_natively(commands: frozenset[str], call: Call[object]) -> bool:
     """Return whether a call can use a native command, which requires all of the transition's keys."""
-    return call.transition.name in commands and len(call.keys) == len(call.transition.keys)
+    return call.transition.name in commands and len(call.keys) == len(call.transition.keys) and not call.needs_script
 
 
 def is_declined(reply: Reply) -> bool:

@@ -17,7 +17,7 @@ from echomq.dashboard import REDACTED, Dashboard
 from tests.support.acl import role_rules
 from tests.support.celery import CeleryProject, celery_project
 from tests.support.cli import cli
-from tests.support.search import afind_jobs
+from tests.support.search import afind_jobs, find_jobs
 from tests.support.servers import RealServer
 from tests.support.web import asgi_client
 from tests.support.workers import eventually
@@ -133,3 +133,31 @@ def test_producer_that_is_limited_to_its_queue_can_revoke(project: CeleryProject
         result = project.celery.send_task("export")
         result.revoke(terminate=True)
         assert result.state == "REVOKED"
+
+
+def test_arguments_are_searchable_unless_they_are_hidden(project: CeleryProject) -> None:
+    def charge(order_id: int, card: str, **_: object) -> None: ...
+
+    task = project.celery.task(charge, name="charge", shared=False, lazy=False)
+    shown = task.apply_async((12345, "4111"), {"note": "it's due"}, serializer="pickle").id
+    task.apply_async((12345, "4242"), argsrepr="(<hidden>,)")
+    for text in ("order_id=12345", 'note="it\'s due"', "card=4111"):
+        assert [job.external_id for job in find_jobs(project.mq, text)] == [shown]
+    assert not find_jobs(project.mq, "card=4242")
+
+
+def test_task_that_called_retry_is_retrying(project: CeleryProject) -> None:
+    def charge(self: Any) -> None:
+        try:
+            int("twelve")
+        except ValueError as error:
+            self.retry(exc=error, countdown=3600, throw=False)
+
+    task = project.celery.task(charge, name="charge", bind=True, shared=False, lazy=False)
+    task.apply_async(countdown=3600)
+    task.push_request(id="order-7", args=[], kwargs={}, called_directly=False, delivery_info={"routing_key": "celery"})
+    task.run()
+
+    (job,) = find_jobs(project.mq, "state:retrying")
+    assert (job.external_id, job.error) == ("order-7", "ValueError: invalid literal for int() with base 10: 'twelve'")
+    assert project.mq.inspector().count_retrying("celery") == 1

@@ -71,6 +71,15 @@ def test_live_view_fits_the_screen_and_survives_an_outage(app: EchoMQ) -> None:
     assert "queue00" in result.stdout.partition("not up to date")[2]
 
 
+def test_top_shows_retrying_jobs_apart_from_delayed_ones(app: EchoMQ) -> None:
+    later = app.task_by_name("send").options(delay=60)
+    later.enqueue_many([()] * 2)
+    later.options(last_error="failed").enqueue()
+    header, row = (line for line in cli("top").words if line[:1] in (["QUEUE"], ["mail"]))
+    assert row[header.index("RETRY")] == "1"
+    assert [(queue["scheduled"], queue["retrying"]) for queue in cli("top --json").data["queues"]] == [(3, 1)]
+
+
 def test_why_prints_reasons_with_hints(app: EchoMQ) -> None:
     job_id = app.jobs("mail").enqueue(b"x", lane="acme").job_id
     app.lanes("mail").pause("acme")

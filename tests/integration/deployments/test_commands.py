@@ -69,6 +69,7 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     assert "line" in str(run(f"job logs {job.job_id}"))
     assert [row["job_id"] for row in run(f"job list {queue} dead")["jobs"]] == [str(job.job_id)]
     assert [group["example"] for group in run(f"job errors {queue}")["groups"]] == [str(job.job_id)]
+    assert run(f"job count {queue} dead")["count"] == 1
     assert [reason["code"] for reason in run(f"job why {job.job_id}")["reasons"]] == ["dead"]
     assert [row["dead"] for row in run("top")["queues"]] == [0, 0, 1]
     assert run("workers list")["workers"] == []

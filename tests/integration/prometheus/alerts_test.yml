@@ -98,6 +98,19 @@ tests:
             exp_annotations: {summary: Jobs in queue new have failed permanently in the last 15 minutes.}
       - {alertname: EchoMQJobsDeadLettered, eval_time: 30m}
 
+  - name: retrying jobs
+    interval: 1m
+    input_series:
+      - {series: 'echomq_queue_retrying_jobs{queue="broken"}', values: 5000x10}
+      - {series: 'echomq_queue_retrying_jobs{queue="flaky"}', values: 20x10}
+      - {series: 'echomq_queue_retrying_jobs{queue="recovered"}', values: 5000x2 0x8}
+    alert_rule_test:
+      - alertname: EchoMQJobsRetrying
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, queue: broken}
+            exp_annotations: {summary: 5000 jobs in queue broken have failed and wait for a retry.}
+
   - name: failures must be both frequent and a large share
     interval: 1m
     input_series:

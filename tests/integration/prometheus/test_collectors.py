@@ -74,13 +74,15 @@ def test_reports_states_settings_and_totals(app: EchoMQ) -> None:
     for job in claimed[:3]:
         jobs.consumer.complete(job.job_id, job.token)
     jobs.consumer.bury(claimed[3].job_id, claimed[3].token, error="failed")
-    enqueue(app, "mail", 5, delay=3600)
+    enqueue(app, "mail", 4, delay=3600)
+    enqueue(app, "mail", 1, delay=3600, last_error="failed")
     jobs.set_limits(concurrency=7)
 
     metrics = read(app, "unused")
 
     assert metrics.by("state", "queue_jobs", queue="mail") == {"pending": 4, "active": 2, "scheduled": 5, "dead": 1}
     assert metrics.by("queue", "queue_runnable_jobs") == {"mail": 4, "unused": 0}
+    assert metrics.by("queue", "queue_retrying_jobs") == {"mail": 1, "unused": 0}
     assert metrics.by("queue", "queue_completed_total") == {"mail": 3, "unused": 0}
     assert metrics.by("queue", "queue_dead_lettered_total") == {"mail": 1, "unused": 0}
     assert metrics.by("queue", "queue_concurrency_limit") == {"mail": 7}

@@ -5,7 +5,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Annotated, Final, cast
+from typing import Annotated, Final
 
 import typer
 
@@ -167,8 +167,7 @@ def _queue_row(queue: Record) -> Record:
         "pending": queue["pending"],
         "oldest": format_seconds(wait) if isinstance(wait, float) else None,
         "active": queue["active"],
-        "delayed": cast("int", queue["scheduled"]) - cast("int", queue["retrying"]),
-        "retrying": queue["retrying"],
+        "retry": queue["retrying"],
         "dead": queue["dead"],
         "done/min": queue["completed_per_minute"],
         "fail/min": queue["failed_per_minute"],

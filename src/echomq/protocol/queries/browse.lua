@@ -12,6 +12,14 @@
 --
 -- The cursor stays valid if its member is removed.
 --@use parse_limit
---@use read_page
+--@use find_page
 
-return read_page(set_key, parse_limit('limit', limit, 100), newest_first == '1', after_score, after_id)
+local backwards = newest_first == '1'
+local from, stop = find_page(set_key, parse_limit('limit', limit, 100), backwards, after_score, after_id)
+local flat = redis.call('ZRANGE', set_key, from, stop, 'WITHSCORES')
+local page, page_size = {}, #flat / 2
+for i = 1, page_size do
+  local target = backwards and page_size + 1 - i or i
+  page[target] = { flat[2 * i - 1], flat[2 * i] }
+end
+return page

@@ -5,7 +5,7 @@
 -- Args:
 --   source        `pending`, `active`, `dead`, `tag`, `schedule`, or one of `retrying`, `delayed` and `blocked`
 --   tag           the tag to look up if that is the source, or empty
---   group         only jobs of this lane, or empty
+--   group         only jobs of this lane, or empty; ignored for `tag`
 --   limit         maximum jobs and lanes to examine, 1 to 1000
 --   backwards     1 for descending order within each set, or empty
 --   after_group   the position from the previous reply, or empty
@@ -24,77 +24,92 @@
 -- ends early after 4 MiB have been read.
 --@use parse_limit
 --@use try_read
---@use read_page
+--@use find_page
 --@use is_retrying
 
-local find, row_prefix, is_backwards = string.find, base_key .. 'job:', backwards == '1'
+local pcall, find, row_prefix, is_backwards = redis.pcall, string.find, base_key .. 'job:', backwards == '1'
 local jobs_left, bytes_left = parse_limit('limit', limit, 1000), 4194304
 local examined, found = 0, {}
-local has_conditions = group ~= '' or #ARGV >= more_args_at
+local needles, first_needle, last_needle = ARGV, more_args_at, #ARGV
+local is_split, has_needles = source == 'retrying' or source == 'delayed', last_needle >= first_needle
 
+-- This runs for every job, so it reads only what it needs.
 local function may_match(job_key)
-  local row = redis.pcall('HMGET', job_key, 'payload', 'group')
-  local payload = row[1]
-  if not payload then
+  if is_split and is_retrying(job_key) ~= (source == 'retrying') then
+    return false
+  end
+  if group ~= '' and source ~= 'tag' and pcall('HGET', job_key, 'group') ~= group then
+    return false
+  end
+  if not has_needles then
+    return true
+  end
+  local payload = pcall('HGET', job_key, 'payload')
+  if type(payload) ~= 'string' then
     return source == 'tag' -- The job may be in the history.
   end
   bytes_left = bytes_left - #payload
-  for pos = more_args_at, #ARGV, more_args_width do
-    local text, binary = ARGV[pos], ARGV[pos + 1]
-    if not (find(payload, text, 1, true) or (binary ~= text and find(payload, binary, 1, true))
-      or find(payload, 'zlib', 1, true)) then
-      return false
+  for pos = first_needle, last_needle, more_args_width do
+    if not (find(payload, needles[pos], 1, true) or find(payload, needles[pos + 1], 1, true)) then
+      return find(payload, 'zlib', 1, true)
     end
   end
-  return group == '' or row[2] == group
+  return true
 end
 
-local function examine(lane, id, score)
-  local job_key = row_prefix .. id
-  examined, jobs_left = examined + 1, jobs_left - 1
-  if (source == 'retrying' or source == 'delayed') and is_retrying(job_key) ~= (source == 'retrying') then
-    return
-  end
-  if has_conditions and not may_match(job_key) then
-    return
-  end
-  local row, at = try_read('HGETALL', job_key) or {}, score
+local function position_of(set_key, lane, id)
+  return { lane, set_key and redis.call('ZSCORE', set_key, id) or '0', id }
+end
+
+local function add_job(position, id)
+  local row, at = try_read('HGETALL', row_prefix .. id) or {}, position[2]
   for i = 2, #row, 2 do
-    -- With conditions the payload has been counted. Counting it again would reveal that it contains the text.
-    bytes_left = bytes_left - (has_conditions and row[i - 1] == 'payload' and 0 or #row[i])
+    -- Counting the payload again would reveal that it contains the text.
+    bytes_left = bytes_left - (has_needles and row[i - 1] == 'payload' and 0 or #row[i])
   end
   if source == 'tag' then
     at = try_read('ZSCORE', base_key .. 'schedule', id) or try_read('ZSCORE', base_key .. 'active', id) or '0'
   end
-  found[#found + 1] = { { lane, score, id }, examined, at, row }
+  found[#found + 1] = { position, examined, at, row }
 end
 
--- Examine a page that has one more job than is left. Returns the position if the batch ends before the page does.
-local function examine_page(lane, page)
-  for i = 1, #page do
-    examine(lane, page[i][1], page[i][2])
-    if i < #page and (jobs_left <= 0 or bytes_left <= 0) then
-      return { lane, page[i][2], page[i][1] }
+-- Examine a page of a set, or of the tag index without one. It may have one job more than is left, which shows that
+-- the scan continues. In that case, this returns the position.
+local function examine(set_key, lane, ids)
+  local first, last, step = 1, #ids, 1
+  if is_backwards and set_key then
+    first, last, step = last, first, -1
+  end
+  for i = first, last, step do
+    local id = ids[i]
+    examined, jobs_left = examined + 1, jobs_left - 1
+    if may_match(row_prefix .. id) then
+      add_job(position_of(set_key, lane, id), id)
+    end
+    if (jobs_left <= 0 or bytes_left <= 0) and i ~= last then
+      return position_of(set_key, lane, id)
     end
   end
   return nil
 end
 
 local function scan_set(name, lane)
-  local score = lane == after_group and after_score or ''
-  local page = read_page(base_key .. name, jobs_left + 1, is_backwards, score, after_id)
-  jobs_left = jobs_left - (#page == 0 and lane ~= '' and 1 or 0)
-  return examine_page(lane, page)
+  local set_key, score = base_key .. name, lane == after_group and after_score or ''
+  local ids = redis.call('ZRANGE', set_key, find_page(set_key, jobs_left + 1, is_backwards, score, after_id))
+  jobs_left = jobs_left - (#ids == 0 and lane ~= '' and 1 or 0)
+  return examine(set_key, lane, ids)
 end
 
 local function scan_schedule()
-  local is_blocked = source == 'blocked'
+  local set_key, is_blocked = base_key .. 'schedule', source == 'blocked'
+  local size, boundary = redis.call('ZCARD', set_key), redis.call('ZCOUNT', set_key, '-inf', '(+inf')
   local score = after_score == '' and is_blocked ~= is_backwards and 'inf' or after_score
-  local page = read_page(base_key .. 'schedule', jobs_left + 1, is_backwards, score, after_id)
-  for i = #page, 1, -1 do
-    page[i] = (page[i][2] == 'inf') == is_blocked and page[i] or nil
+  local from, stop = find_page(set_key, jobs_left + 1, is_backwards, score, after_id)
+  if stop < 0 then
+    from, stop = from + size, stop + size
   end
-  return examine_page('', page)
+  from, stop = math.max(from, is_blocked and boundary or 0), math.min(stop, (is_blocked and size or boundary) - 1)
+  return examine(set_key, '', from <= stop and redis.call('ZRANGE', set_key, from, stop) or {})
 end
 
 local function scan_lanes()
@@ -117,9 +132,9 @@ local function scan_tag()
   from = after_id == '' and from or '(' .. tag .. ' ' .. after_id
   local page = redis.call('ZRANGE', base_key .. 'tags', from, to, 'BYLEX', 'LIMIT', 0, jobs_left + 1, unpack(order))
   for i = 1, #page do
-    page[i] = { string.sub(page[i], #tag + 2), '0' }
+    page[i] = string.sub(page[i], #tag + 2)
   end
-  return examine_page('', page)
+  return examine(nil, '', page)
 end
 
 local position

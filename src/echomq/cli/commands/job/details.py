@@ -61,6 +61,7 @@ def show(
         record: Record = {"queue": queue, "job_id": str(job_id), "task": found.task}
         record |= {"created_at": format_created_at(job_id), "state": str(found.state)}
         record["workflow_id"] = found.workflow_id
+        record["tags"] = found.tags if json else " ".join(found.tags) or None
         if (celery_id := found.external_id) is not None:
             record["celery_id"] = celery_id
         if celery_id is None or redactor is None:
