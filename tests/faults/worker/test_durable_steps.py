@@ -7,7 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from echomq import Context, EchoMQ, Worker
+from echomq import Context, Durability, EchoMQ, Worker
+from echomq.errors import NotEnoughReplicasError
+from echomq.protocol import Claimed
+from echomq.protocol.steps.records import NewRecord, RecordKind
 from tests.integration.worker.helpers import enqueue, poll_until, wait_for_result
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import fast_options, running_worker, wait_for_counts
@@ -157,3 +160,15 @@ async def test_cancelled_sync_task_stops_before_its_next_step_and_can_clean_up(s
         scenario.release("a")
         await wait_for_counts(scenario.jobs, dead=1)
     assert (scenario.effects(), (await job.astatus()).reasons[0].code) == ("ac", "cancelled")
+
+
+async def test_steps_and_signals_need_the_durability_level(scenario: Scenario) -> None:
+    await scenario.jobs.enqueue(b"x")
+    job = await scenario.jobs.consumer.claim(lease_ms=600_000)
+    assert isinstance(job, Claimed)
+    durability = Durability("replicated", timeout=0.01)
+    async with EchoMQ(scenario.server.url, durability=durability, retry_timeout=0) as app:
+        with pytest.raises(NotEnoughReplicasError):
+            await app.ajobs("q").consumer.save_step(job.job_id, job.token, NewRecord("a", RecordKind.RESULT))
+        with pytest.raises(NotEnoughReplicasError):
+            await app.ajobs("q").signal(job.job_id, "go")
