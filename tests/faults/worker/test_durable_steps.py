@@ -167,7 +167,7 @@ async def test_steps_and_signals_need_the_durability_level(scenario: Scenario) -
     job = await scenario.jobs.consumer.claim(lease_ms=600_000)
     assert isinstance(job, Claimed)
     durability = Durability("replicated", timeout=0.01)
-    async with EchoMQ(scenario.server.url, durability=durability, retry_timeout=0) as app:
+    async with EchoMQ(scenario.server.url, durability=durability, enqueue_retry_timeout=0) as app:
         with pytest.raises(NotEnoughReplicasError):
             await app.ajobs("q").consumer.save_step(job.job_id, job.token, NewRecord("a", RecordKind.RESULT))
         with pytest.raises(NotEnoughReplicasError):

@@ -113,7 +113,7 @@ def administer(url: str, dead_id: str) -> None:
     job_id, other_id = (cli("job add mail x --lane acme --json", **environ).data["job_id"] for _ in range(2))  # type: ignore[arg-type]
     lines = f"""
         job add mail x --delay 1h; job show {job_id}; job state {job_id}; job logs {job_id}; job list mail completed
-        job why {job_id}; job errors mail; job count mail
+        job why {job_id}; job errors mail; job count mail; job signal {other_id} go
         job list mail dead; job retry {dead_id}; job retry mail --error ValueError --yes; job cancel {other_id}
         job why {job_id}; job errors mail; job remove mail --all-dead --yes; queue register mail
         lane list mail; lane show mail acme; lane why mail acme; lane pause mail acme; lane resume mail acme

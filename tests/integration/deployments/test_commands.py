@@ -70,6 +70,7 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     assert [row["job_id"] for row in run(f"job list {queue} dead")["jobs"]] == [str(job.job_id)]
     assert [group["example"] for group in run(f"job errors {queue}")["groups"]] == [str(job.job_id)]
     assert run(f"job count {queue} dead")["count"] == 1
+    assert run(f"job signal {job.job_id} go")["status"] == "sent"
     assert [reason["code"] for reason in run(f"job why {job.job_id}")["reasons"]] == ["dead"]
     assert [row["dead"] for row in run("top")["queues"]] == [0, 0, 1]
     assert run("workers list")["workers"] == []
