@@ -86,6 +86,7 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     assert [row["lane"] for row in run(f"lane list {queue} --paused")["lanes"]] == ["blue"]
     run(f"lane resume {queue} blue")
     assert run(f"lane show {queue} blue")["pending"] == 1
+    assert run(f"lane why {queue} blue")["reasons"][-1]["code"] == "lane_backlog"
     assert run(f"lane drain {queue} blue --yes")["drained"] == 1
 
     run(f"schedule add {queue} daily --every 1d --task report")
