@@ -91,6 +91,7 @@ nav:
           - how-to/inspection.md
           - how-to/search.md
           - how-to/history.md
+          - how-to/bulk-actions.md
           - how-to/dashboard.md
           - how-to/events.md
           - how-to/cli.md

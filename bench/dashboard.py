@@ -61,7 +61,9 @@ QUERIES: Final = {
     "lanes": ("", "order=slowest", "order=name", "q=tenant-9", "q=missing"),
     "job": ("", "queue=" + QUEUE),
     "jobs": ("", "q={waiting_id}", "q=tag:order:7", "q=order_id%3D-1", "q=state:dead+group:{group}"),
-    "bulk_preview": ("operation=delete", "operation=retry&group={group}"),
+    "bulk_preview": tuple(
+        f"{query}&before={2**42}" for query in ("action=remove&q=state:dead", "action=retry&q=group:{group}")
+    ),
 }
 
 MAX_PASS_S: Final = 20  # A search through the whole large backlog takes many minutes.
@@ -212,7 +214,7 @@ async def compare_sizes(large_size: Size, rounds: int) -> float:
         await large.clear_cache()
         with pinging(large.server) as samples:
             start = time.perf_counter()
-            deleted = await large.app.ahistory().delete_dead(QUEUE)
+            deleted = (await large.app.abulk().remove(f"queue:{QUEUE} state:dead")).changed
             elapsed_s = time.perf_counter() - start
         assert deleted == large_size.dead, deleted
         print(f"deleting {deleted:,} dead jobs: {elapsed_s:.1f} s, {describe_pings(samples)}")

@@ -79,14 +79,14 @@ def main() -> None:
     parser.add_argument("--pending", type=int, default=1_000_000, help="the number of jobs in the large queue")
     options = parser.parse_args()
     with valkey_server() as server, EchoMQ(server.url) as app:
-        inspector, history, size = app.inspector(), app.history(), options.size
+        inspector, bulk, size = app.inspector(), app.bulk(), options.size
         fill(server, app, "lanes", "lanes", size)
         measure(server, f"count the jobs in {size:,} lanes", app.lanes("lanes").waiting)
         measure(server, f"backlog of {size:,} lanes", lambda: inspector.backlog("lanes"))
         fill(server, app, "dead", "dead", size)
         measure(server, f"group {size:,} dead jobs", lambda: list(inspector.scan_errors("queue:dead")))
-        measure(server, "retry half of them", lambda: history.retry_dead("dead", limit=size // 2))
-        measure(server, "delete the rest", lambda: history.delete_dead("dead"))
+        measure(server, "retry half of them", lambda: bulk.retry("queue:dead", limit=size // 2))
+        measure(server, "delete the rest", lambda: bulk.remove("queue:dead"))
         for queue, count in (("small", 1000), ("large", options.pending)):
             fill(server, app, queue, "pending", count)
 

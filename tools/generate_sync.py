@@ -21,6 +21,7 @@ HEADER = "# Generated from client/_async/{name} by tools/generate_sync.py. Do no
 # The public clients have the short name, like the sync method of every pair.
 PUBLIC = (
     "AuditLog",
+    "Bulk",
     "ConsumerClient",
     "History",
     "Inspector",

@@ -54,6 +54,7 @@ from echomq.tasks.periodic import build_schedule, build_trigger
 if TYPE_CHECKING:
     from echomq.client import (
         AsyncAuditLog,
+        AsyncBulk,
         AsyncHistory,
         AsyncInspector,
         AsyncJobs,
@@ -64,6 +65,7 @@ if TYPE_CHECKING:
         AsyncWorkers,
         AsyncWorkflows,
         AuditLog,
+        Bulk,
         EventGap,
         History,
         Inspector,
@@ -678,6 +680,17 @@ class EchoMQ:
     def ahistory(self) -> AsyncHistory:
         """Asynchronous version of `history`."""
         return self._backend.aio.history()
+
+    def bulk(self) -> Bulk:
+        """Return the client that changes all jobs that match a filter. Does not contact the server.
+
+        The client is thread-safe.
+        """
+        return self._backend.sync.bulk()
+
+    def abulk(self) -> AsyncBulk:
+        """Asynchronous version of `bulk`."""
+        return self._backend.aio.bulk()
 
     def events(
         self, *queues: str, types: Iterable[str] | None = None, on_gap: Callable[[EventGap], object] | None = None

@@ -3,13 +3,14 @@
 import asyncio
 import re
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 from playwright.sync_api import Page, expect
 
 from echomq import EchoMQ, JobId, JobState
-from echomq.client import AsyncJobs
+from echomq.client import AsyncBulk
 from echomq.protocol import Claimed
 from tests.browser.checks import HOSTILE, HOSTILE_STRINGS, PageMonitor, check_page
 from tests.browser.deployment import HOSTILE_LANE, Deployment
@@ -167,7 +168,7 @@ def test_job_actions(page: Page, deployment: Deployment, url: str, monitor: Page
 
 
 def test_groups_are_retried_and_deleted_after_a_preview(page: Page, deployment: Deployment, url: str) -> None:
-    page.goto(f"{url}/dead")
+    page.goto(f"{url}/errors?q=state:dead")
     page.get_by_role("row", name="ConnectionError").get_by_role("link", name="Retry…").click()
     expect(page.get_by_role("link", name=str(deployment.dead[0]))).to_be_visible()
     check_page(page, "retry")
@@ -176,9 +177,12 @@ def test_groups_are_retried_and_deleted_after_a_preview(page: Page, deployment: 
     expect(page.get_by_role("heading", name="Retried 3 jobs")).to_be_visible()
     wait_until(lambda: all(state_of(deployment, job_id) is JobState.COMPLETED for job_id in deployment.dead))
 
+    page.goto(f"{url}/errors?q=state:dead")
     page.get_by_role("link", name="Delete all…").click()
     check_page(page, "delete")
     press(page, "Delete 1 job")
+    expect(page.get_by_role("heading", name="Deleted 1 job")).to_be_visible()
+    page.goto(f"{url}/errors?q=state:dead")
     expect(page.get_by_text("No dead jobs")).to_be_visible()
     check_page(page, "empty")
 
@@ -186,34 +190,34 @@ def test_groups_are_retried_and_deleted_after_a_preview(page: Page, deployment: 
 def test_bulk_run_survives_its_tab_and_can_be_stopped(
     new_page: Callable[..., Page], app: EchoMQ, dashboard: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    allowed, purge_each = threading.Semaphore(0), AsyncJobs.purge_each
+    allowed, change = threading.Semaphore(0), AsyncBulk._change
 
-    async def wait_and_purge(self: AsyncJobs, job_ids: Sequence[JobId]) -> int:
+    async def wait_and_change(*arguments: Any) -> list[str | None]:
         while not allowed.acquire(blocking=False):  # noqa: ASYNC110 - released by another thread
             await asyncio.sleep(0.01)
-        return await purge_each(self, job_ids)
+        return await change(*arguments)
 
-    monkeypatch.setattr(AsyncJobs, "purge_each", wait_and_purge)
+    monkeypatch.setattr(AsyncBulk, "_change", wait_and_change)
     jobs = app.jobs("mail")
     app.task_by_name("send", queue="mail").enqueue_many([()] * 1500)
     while isinstance(claimed := jobs.consumer.claim(lease_ms=600_000), Claimed):
         jobs.consumer.bury(claimed.job_id, claimed.token, error=HOSTILE_STRINGS[1])
     url, first = dashboard(app), new_page()
-    first.goto(f"{url}/dead")
+    first.goto(f"{url}/errors?q=state:dead")
     first.get_by_role("link", name="Delete…").click()
     press(first, "Delete 1,500 jobs")
-    expect(first.get_by_role("heading", name="Deleting dead jobs")).to_be_visible()
+    expect(first.get_by_role("heading", name="Bulk action")).to_be_visible()
     first.close()
 
     allowed.release()
     page = new_page()
-    page.goto(f"{url}/dead")
-    expect(page.get_by_text("Examined 250 of 1,500")).to_be_visible()
+    page.goto(f"{url}/bulk")
+    expect(page.get_by_text("Processed 250 of 1,500")).to_be_visible()
     check_page(page)
     press(page, "Stop")
-    expect(page.locator("#bulk-mail").get_by_role("status")).to_have_text("Stopping")
+    expect(page.locator("#bulk-run").get_by_role("status")).to_have_text("Stopping")
     allowed.release(5)
-    expect(page.locator("#bulk-mail").get_by_role("status")).to_have_text("Stopped")
+    expect(page.locator("#bulk-run").get_by_role("status")).to_have_text("Stopped")
     assert 0 < jobs.counts()["dead"] < 1250
 
 

@@ -33,7 +33,7 @@ from echomq.protocol.enqueue.calls import (
     sweep_unique,
 )
 from echomq.protocol.enqueue.records import FlowNode
-from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reprocess_many, reschedule, update_data
+from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule, update_data
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import (
     depth,
@@ -64,7 +64,6 @@ from echomq.protocol.maintenance.calls import (
     list_features,
     promote,
     purge,
-    purge_jobs,
     reap,
     recount_lanes,
     repair,
@@ -97,7 +96,6 @@ from echomq.protocol.queries.calls import (
     get_job,
     get_position,
     get_state,
-    get_summaries,
     logs,
     metrics,
     overview,
@@ -184,7 +182,6 @@ TOLERATES_CORRUPT_ROWS: Final = frozenset(
         "complete_recorded",
         "extend_many",
         "mark_started",
-        "reprocess_many",
         *("begin_move", "accept_move", "finish_move", "read_move"),
         "purge",
         "drain",
@@ -192,7 +189,6 @@ TOLERATES_CORRUPT_ROWS: Final = frozenset(
         "repair",
         "get_attempt_info",
         "has_dependents",
-        "get_summaries",
         "watch_many",
         "gclaim",
         "gwclaim",
@@ -218,7 +214,6 @@ ISOLATES_FAILURES: Final = frozenset(
         "promote",
         "reap",
         "greap_group",
-        "reprocess_many",
         "begin_move",
         "accept_move",
         "remove",
@@ -515,14 +510,12 @@ SAMPLES: Final = (
     Sample("remove waiting", lambda c: (_family(c).pending(J1, **CHILD), remove(c.keys, J1))),
     Sample("reprocess", lambda c: (_dead_child(c), reprocess(c.keys, J1, reset_attempts=True))),
     Sample("reprocess flat", lambda c: (c.seed().dead(J1, 3), reprocess(c.keys, J1))),
-    Sample("reprocess_many", lambda c: (_dead_child(c).dead(J2, 3), reprocess_many(c.keys))),
     Sample("purge", lambda c: (_with_subkeys(_dead_child(c)), purge(c.keys, age_ms=HOUR))),
     Sample("repair", lambda c: (c.seed().row(J1, state=b"active", attempts=1).row(J2, state=b"dead"), repair(c.keys))),
     Sample("index_lanes", lambda c: (_lanes(c).live_lanes(RED, "emptied"), index_lanes(c.keys))),
     Sample("list_features", lambda c: (_lanes(c), list_features(c.keys))),
     Sample("recount_lanes", lambda c: (_lanes(c).in_flight(BLUE, 3), recount_lanes(c.keys, max_active=10))),
     Sample("counts", lambda c: (c.seed().pending(J1).completed(1).failed(1), counts(c.keys))),
-    Sample("purge ids", lambda c: (_with_subkeys(_dead_child(c)), purge_jobs(c.keys, [J1, J2]))),
     Sample("overview", lambda c: (c.seed().pending(J1).scheduled(J2, due=-1).concurrency(2), overview(c.keys))),
     Sample("get_position", lambda c: (c.seed().pending(J1), get_position(c.keys, SetName.PENDING, J1))),
     Sample("scan_jobs", lambda c: (_lanes(c), scan_jobs(c.keys, ScanSource.PENDING, contains=[(b"p", b"q")]))),
@@ -532,9 +525,6 @@ SAMPLES: Final = (
     Sample("enqueue tagged", lambda c: (c.seed(), enqueue(c.keys, J1, b'{"$tags":"a b"}'))),
     Sample("get_job", lambda c: (c.seed().pending(J1), get_job(c.keys, J1))),
     Sample("get_state", lambda c: (c.seed().pending(J1, group=RED.encode()), get_state(c.keys, J1))),
-    Sample(
-        "get_summaries", lambda c: (_dead_child(c), get_summaries(c.keys, [J1, J2], error_bytes=9, payload_bytes=9))
-    ),
     Sample("get_result", lambda c: (c.seed().dead(J1, 1, last_error=b"e"), get_result(c.keys, J1))),
     Sample("metrics", lambda c: (c.seed().failed(1), metrics(c.keys, CountName.FAILED))),
     Sample("pause", lambda c: (c.seed(), pause(c.keys))),

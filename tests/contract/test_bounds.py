@@ -9,7 +9,7 @@ from echomq.protocol.ack.calls import complete, retry
 from echomq.protocol.attempt.calls import mark_started
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, claim_many, take
-from echomq.protocol.jobs.calls import cancel, remove, reprocess_many
+from echomq.protocol.jobs.calls import cancel, remove
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import promote, purge, reap, repair
 from echomq.protocol.queries.calls import browse
@@ -50,7 +50,6 @@ BULK: list[tuple[str, str, Callable[[QueueKeys], Call[object]]]] = [
     ("claim_many", "pending", lambda keys: claim_many(keys, lease_ms=HOUR, size=1000)),
     ("promote", "scheduled", lambda keys: promote(keys, limit=1000)),
     ("reap", "active", lambda keys: reap(keys, limit=1000, max_attempts=1)),
-    ("reprocess_many", "dead", lambda keys: reprocess_many(keys, limit=1000)),
     ("purge", "dead", lambda keys: purge(keys, age_ms=0, limit=1000)),
     ("obliterate", "pending", lambda keys: obliterate(keys, budget=500)),
     ("repair", "lost", lambda keys: repair(keys, budget=500)),

@@ -14,14 +14,13 @@ from echomq.protocol import (
     PromotedMany,
     Reaped,
     Removed,
-    ReprocessedMany,
     Stale,
     Token,
 )
 from echomq.protocol.ack.calls import complete, complete_many, delay, release, retry
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.claim.calls import claim, claim_many
-from echomq.protocol.jobs.calls import promote_now, remove, reprocess, reprocess_many
+from echomq.protocol.jobs.calls import promote_now, remove, reprocess
 from echomq.protocol.maintenance.calls import promote, purge, reap, repair
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, PARENT, RED
@@ -228,23 +227,6 @@ def test_claim_many_dead_letters_job_with_invalid_attempts(case: Case, value: by
     assert [item.job_id for item in verdict.jobs] == [J2]
     assert verdict.corrupt == (J1,)
     case.assert_state(seed.copy().dead(J1, last_error=text, died_at=0).active(J2, 1, expires=1))
-
-
-@lane_corruptions
-def test_reprocess_many_skips_corrupt_lane(case: Case, corruption: Corruption) -> None:
-    seed = corruption.apply(case.seed().dead(J1, 3, group=red).dead(J2, 3).dead(J3, HUGE).in_flight(RED, 1))
-    case.given(seed)
-    case.assert_step(
-        reprocess_many(case.keys), ReprocessedMany(1, None), with_wakeup(seed.copy().ready(J2), corruption)
-    )
-
-
-@invalid_integers
-@pytest.mark.sample(2)
-def test_reprocess_many_skips_invalid_attempts(case: Case, value: bytes) -> None:
-    seed = case.seed().dead(J1, value).dead(J2, 3)
-    case.given(seed)
-    case.assert_step(reprocess_many(case.keys), ReprocessedMany(1, None), seed.copy().ready(J2).wake_tokens(1))
 
 
 @lane_corruptions

@@ -11,7 +11,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, take
 from echomq.protocol.enqueue.calls import enqueue, enqueue_in, enqueue_many, enqueue_uniform, genqueue
 from echomq.protocol.ids import JobId
-from echomq.protocol.jobs.calls import promote_now, reprocess, reprocess_many
+from echomq.protocol.jobs.calls import promote_now, reprocess
 from echomq.protocol.lanes.calls import get_lane, greassign, waiting
 from echomq.protocol.maintenance.calls import promote, reap, repair
 from echomq.protocol.queries.calls import browse, get_job, get_position, overview
@@ -179,7 +179,6 @@ PATHS: dict[str, _Path] = {
     ),
     "promote_now": lambda c, s: (s.scheduled(J1, due=1), [promote_now(c.keys, J1)]),
     "reprocess": lambda c, s: (s.dead(J1, 1), [reprocess(c.keys, J1)]),
-    "reprocess_many": lambda c, s: (s.dead(J1, 1), [reprocess_many(c.keys)]),
     "repair": lambda c, s: (s.row(J1, state=b"pending"), [repair(c.keys)]),
     "last-child": lambda c, s: (_waiting_for_child(s), [complete(c.keys, J2, T1)]),
     "last-child-in-a-batch": lambda c, s: (_waiting_for_child(s), [complete_many(c.keys, [Completion(J2, T1)])]),

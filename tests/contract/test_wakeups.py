@@ -9,7 +9,7 @@ from echomq.protocol.ack.calls import complete, complete_many, delay, release, r
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, claim_many, gclaim
 from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_in, enqueue_many, genqueue
-from echomq.protocol.jobs.calls import promote_now, remove, reprocess, reprocess_many
+from echomq.protocol.jobs.calls import promote_now, remove, reprocess
 from echomq.protocol.lanes.calls import glimit, gresume
 from echomq.protocol.maintenance.calls import promote, reap, repair
 from tests.support.base_protocol import without_extensions
@@ -43,7 +43,6 @@ FLAT: dict[str, tuple[Build, int]] = {
     "promote_now": (lambda c: (c.seed().scheduled(J1, due=1), promote_now(c.keys, J1)), 1),
     "reap": (lambda c: (c.seed().active(J1, 1, expires=-1).active(J2, 3, expires=-1), reap(c.keys, max_attempts=3)), 1),
     "reprocess": (lambda c: (c.seed().dead(J1), reprocess(c.keys, J1)), 1),
-    "reprocess_many": (lambda c: (c.seed().dead(J1).dead(J2).dead(J3), reprocess_many(c.keys)), 3),
     "repair": (lambda c: (c.seed().row(J1, state=b"active"), repair(c.keys)), 1),
     "a parent released": (
         lambda c: (

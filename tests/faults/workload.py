@@ -13,11 +13,13 @@ from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
 from echomq.protocol.enqueue.calls import enqueue, enqueue_many, genqueue
 from echomq.protocol.ids import JobId
-from echomq.protocol.jobs.calls import reprocess_many
+from echomq.protocol.jobs.calls import reprocess
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import glimit, gweight
 from echomq.protocol.maintenance.calls import promote, reap
+from echomq.protocol.queries.calls import browse
 from echomq.protocol.queues.calls import set_concurrency
+from echomq.protocol.states import SetName
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.state import make_job_id
 
@@ -93,7 +95,8 @@ class Workload:
                 return
             self.client.run(promote(self.keys))
             self.client.run(reap(self.keys))
-            self.client.run(reprocess_many(self.keys, reset_attempts=True))
+            for dead in self.client.run(browse(self.keys, SetName.DEAD)).jobs:
+                self.client.run(reprocess(self.keys, dead.job_id, reset_attempts=True))
             taken = self.client.run(take(self.keys, lease_ms=_LONG_MS, size=50))
             assert isinstance(taken, Taken)
             self._record_leases(taken.jobs)

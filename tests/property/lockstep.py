@@ -24,11 +24,11 @@ from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, claim_many
 from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_in, enqueue_many
 from echomq.protocol.ids import JobId
-from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reprocess_many, reschedule, update_data
+from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule, update_data
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import waiting
 from echomq.protocol.maintenance.calls import promote, purge, reap
-from echomq.protocol.queries.calls import browse, counts, get_job, get_state, get_summaries, logs
+from echomq.protocol.queries.calls import browse, counts, get_job, get_state, logs
 from echomq.protocol.queues.calls import drain, pause, resume
 from echomq.protocol.results.calls import get_result, watch_many
 from echomq.protocol.states import SetName
@@ -234,15 +234,6 @@ class LockStep(CombinationRules, ScheduleRules):
     def reprocess(self, pick: int, fresh: bool) -> None:
         self.step(reprocess(self.keys, self.one_of(self.keys.dead, pick), reset_attempts=fresh))
 
-    @rule(limit=limits, pick=picks, fresh=st.booleans())
-    def reprocess_many(self, limit: int, pick: int, fresh: bool) -> None:
-        skip_reasons = ("cancelled",) if pick % 2 else ()
-        self.step(
-            reprocess_many(
-                self.keys, limit=limit, after=self.cursor(pick), reset_attempts=fresh, skip_reasons=skip_reasons
-            )
-        )
-
     @rule(age=hours, limit=limits, pick=picks)
     def purge(self, age: int, limit: int, pick: int) -> None:
         dead = self.members(self.keys.dead)
@@ -309,7 +300,6 @@ class LockStep(CombinationRules, ScheduleRules):
             get_state(self.keys, job),
             get_result(self.keys, job),
             logs(self.keys, job),
-            get_summaries(self.keys, [job, self.job(pick)], error_bytes=5, payload_bytes=1),
         ):
             self.step(cast("Call[object]", call))
         self.step(counts(self.keys))

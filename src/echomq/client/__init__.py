@@ -5,6 +5,7 @@ Get instances from the application, for example with `app.jobs(queue)` or `app.a
 
 from echomq._utils.blocking import blocking_client
 from echomq.client._async.audit import AsyncAuditLog
+from echomq.client._async.bulk import AsyncBulk
 from echomq.client._async.inspection.history import AsyncHistory
 from echomq.client._async.inspection.inspector import AsyncInspector
 from echomq.client._async.queue.consumer import AsyncConsumerClient
@@ -15,6 +16,7 @@ from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.client._async.shared import AsyncSharedState
 from echomq.client._async.workers import AsyncWorkers
 from echomq.client._sync.audit import AuditLog
+from echomq.client._sync.bulk import Bulk
 from echomq.client._sync.inspection.history import History
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.queue.consumer import ConsumerClient
@@ -27,10 +29,10 @@ from echomq.client._sync.workers import Workers
 from echomq.client.events import AsyncSubscription, EventGap, Subscription
 from echomq.client.records.activity import MinuteStats, RunningJob, TaskStats, Timing, WorkerInfo
 from echomq.client.records.audit import AuditAction, AuditEntry, AuditPage
+from echomq.client.records.bulk import BulkAction, BulkOptions, BulkPhase, BulkProgress
 from echomq.client.records.control import ControlOutcome, JobStack, StackDump
 from echomq.client.records.inspection import (
     Backlog,
-    BulkProgress,
     JobDetails,
     LaneStats,
     LaneStatsPage,
@@ -45,6 +47,7 @@ from echomq.protocol.shared.records import Election
 
 __all__ = [
     "AsyncAuditLog",
+    "AsyncBulk",
     "AsyncConsumerClient",
     "AsyncHistory",
     "AsyncInspector",
@@ -60,6 +63,10 @@ __all__ = [
     "AuditLog",
     "AuditPage",
     "Backlog",
+    "Bulk",
+    "BulkAction",
+    "BulkOptions",
+    "BulkPhase",
     "BulkProgress",
     "ConsumerClient",
     "ControlOutcome",
@@ -99,6 +106,7 @@ __all__ = [
 ]
 
 blocking_client(AuditLog, AsyncAuditLog, "aaudit_log")
+blocking_client(Bulk, AsyncBulk, "abulk")
 blocking_client(ConsumerClient, AsyncConsumerClient, "ajobs")
 blocking_client(History, AsyncHistory, "ahistory")
 blocking_client(Inspector, AsyncInspector, "ainspector")

@@ -22,6 +22,7 @@ from starlette.staticfiles import StaticFiles
 from echomq.app import EchoMQ
 from echomq.client import Backlog
 from echomq.client.records.audit import IS_IN_ACTION, MAX_TARGET_FIELDS, use
+from echomq.client.records.bulk import suitable_actions
 from echomq.dashboard import audit
 from echomq.dashboard.formatting import FILTERS, clip
 from echomq.dashboard.scans import Scans
@@ -60,6 +61,7 @@ _templates: Final = jinja2.Environment(
     lstrip_blocks=True,
 )
 _templates.filters.update(FILTERS)
+_templates.globals["suitable_actions"] = suitable_actions
 _templates.globals["has_libraries"] = (_STATIC / "vendor" / "htmx.min.js").exists()
 
 

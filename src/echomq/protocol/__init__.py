@@ -46,7 +46,6 @@ from echomq.protocol.jobs.records import (
     Promoted,
     Removed,
     Reprocessed,
-    ReprocessedMany,
     Rescheduled,
 )
 from echomq.protocol.keys import QueueKeys
@@ -65,7 +64,6 @@ from echomq.protocol.nodes.records import NodeLeased, NodeNotHeld, NodeReturned,
 from echomq.protocol.queries.records import (
     BrowsedJob,
     Counts,
-    JobSummary,
     Logs,
     Metrics,
     Overview,
@@ -151,7 +149,6 @@ __all__ = [
     "JobId",
     "JobOptions",
     "JobState",
-    "JobSummary",
     "JournalFull",
     "LaneInfo",
     "LanePage",
@@ -196,7 +193,6 @@ __all__ = [
     "Repaired",
     "RepeatsFired",
     "Reprocessed",
-    "ReprocessedMany",
     "Rescheduled",
     "Resumed",
     "Retention",

@@ -137,7 +137,7 @@ def declaration_keys(namespace: str | None) -> tuple[bytes, ...]:
 
 
 def shared_key(kind: str, namespace: str | None, name: str) -> bytes:
-    """Return the key of a set of markers, a named rate limit or an election. Raises `InvalidNameError`."""
+    """Return the key of a marker set, a rate limit, an election or a bulk action. Raises `InvalidNameError`."""
     if not isinstance(name, str) or _DEDUP_PATTERN.fullmatch(name) is None:
         raise InvalidNameError("name", name, DEDUP_ID_RULE)
     return ":".join(filter(None, ["{emq}", kind, check_namespace(namespace), name])).encode()
@@ -213,8 +213,6 @@ class QueueKeys:
         "barrier",
         "base",
         "bucket",
-        "bulk",
-        "bulk_lock",
         "cancels",
         "controls",
         "dead",
@@ -307,8 +305,6 @@ class QueueKeys:
         self.history: bytes = base + b"history"
         self.backlog: bytes = base + b"backlog"
         self.barrier: bytes = base + b"barrier"
-        self.bulk: bytes = base + b"bulk"
-        self.bulk_lock: bytes = base + b"bulk:lock"
         self.moves: bytes = base + b"moves"
         self.moved_to: bytes = base + b"moved_to"
         self.workflows: bytes = base + b"workflows"

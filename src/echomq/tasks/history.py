@@ -16,7 +16,7 @@ from echomq._utils.clock import from_unix_ms
 from echomq._utils.redaction import redact
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import DecodeError
-from echomq.protocol import Finished, HistoryBatch, JobSummary, StoredJob
+from echomq.protocol import Finished, HistoryBatch, StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.results.calls import MAX_FAILURES_BYTES
 from echomq.protocol.states import JobState
@@ -41,7 +41,6 @@ __all__ = [
     "record_from_completion",
     "record_from_result",
     "record_from_row",
-    "record_from_summary",
 ]
 
 T = TypeVar("T")
@@ -319,21 +318,6 @@ def record_from_row(queue: str, row: StoredJob) -> JobRecord:
         is_retrying=row.state is JobState.SCHEDULED
         and row.last_error is not None
         and row.extra.get(b"delayed") != b"%d" % row.attempts,
-    )
-
-
-def record_from_summary(queue: str, summary: JobSummary) -> JobRecord:
-    """Describe a dead job with only the fields that filters use."""
-    return JobRecord(
-        job_id=summary.job_id,
-        queue=queue,
-        state=JobState.DEAD,
-        task=peek_task_name(summary.payload),
-        lane=summary.lane,
-        payload=summary.payload,
-        error=summary.error,
-        enqueued_at=None if summary.died_at_ms else _enqueued_at(summary.job_id),
-        finished_at=from_unix_ms(summary.died_at_ms or None),
     )
 
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from echomq.errors import ServerError
 from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Dead, Gone, Locked, Reprocessed, Token
 from echomq.protocol.ack.calls import bury
-from echomq.protocol.jobs.calls import MAX_REASON_BYTES, cancel, reprocess, reprocess_many
+from echomq.protocol.jobs.calls import MAX_REASON_BYTES, cancel, reprocess
 from echomq.protocol.maintenance.calls import reap
 from tests.support.case import Case
 from tests.support.features import needs
@@ -107,13 +107,9 @@ def test_worker_can_bury_cancelled_job(case: Case) -> None:
     assert case.body.run(bury(case.keys, J1, Token(1), error="cancelled: r")) == Dead(J1)
 
 
-@pytest.mark.parametrize("many", [False, True])
-def test_reprocess_clears_cancellation_request(case: Case, *, many: bool) -> None:
+def test_reprocess_clears_cancellation_request(case: Case) -> None:
     case.given(case.seed().dead(J1, 1, cancel=b"r", last_error=b"cancelled: r", died_at=0))
-    if many:
-        case.body.run(reprocess_many(case.keys))
-    else:
-        assert case.body.run(reprocess(case.keys, J1)) == Reprocessed(J1)
+    assert case.body.run(reprocess(case.keys, J1)) == Reprocessed(J1)
     case.assert_state(case.seed().pending(J1, 1, ready_at=0).wake_tokens(1))
 
 

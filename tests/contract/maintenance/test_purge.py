@@ -5,7 +5,7 @@ import pytest
 from echomq.errors import ValidationError
 from echomq.protocol import Purged
 from echomq.protocol.ids import JobId
-from echomq.protocol.maintenance.calls import purge, purge_jobs
+from echomq.protocol.maintenance.calls import purge
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4
 from tests.support.state import HOUR
@@ -86,9 +86,3 @@ def test_raw_reply(case: Case) -> None:
 def test_rejects_limit_out_of_range(case: Case, limit: int) -> None:
     with pytest.raises(ValidationError):
         purge(case.keys, age_ms=0, limit=limit)
-
-
-def test_purge_jobs_deletes_only_the_named_jobs_that_are_dead(case: Case) -> None:
-    seed = case.seed().dead(J1, 1, died_at=1).dead(J2, 1).pending(J3, 1)
-    case.given(seed)
-    case.assert_step(purge_jobs(case.keys, [J1, J1, J3, J4]), Purged(1, None), seed.copy().delete_job(J1))

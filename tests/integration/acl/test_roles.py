@@ -114,9 +114,10 @@ def administer(url: str, dead_id: str) -> None:
     lines = f"""
         job add mail x --delay 1h; job show {job_id}; job state {job_id}; job logs {job_id}; job list mail completed
         job why {job_id}; job errors mail; job count mail; job signal {other_id} go
-        job list mail dead; job retry {dead_id}; job retry mail --error ValueError --yes; job cancel {other_id}
-        job why {job_id}; job errors mail; job remove mail --all-dead --yes; queue register mail
+        job list mail dead; job retry {dead_id}; job retry mail error:ValueError --yes; job cancel {other_id}
+        job why {job_id}; job errors mail; job remove mail dead --yes; queue register mail
         lane list mail; lane show mail acme; lane why mail acme; lane pause mail acme; lane resume mail acme
+        job run mail --yes; job move {job_id} --to slow; job move slow --to mail --yes
         lane limit mail acme --concurrency 1 --rate 5/s --max-backlog 9
         lane weight mail acme 2; lane move mail {job_id} acme; job remove {job_id} --yes; lane drain mail acme --yes
         schedule add mail tidy --every 1h --task notify; schedule list mail; schedule show mail tidy

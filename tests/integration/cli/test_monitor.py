@@ -96,14 +96,13 @@ def test_dead_jobs_are_removed_by_group_after_confirmation(app: EchoMQ) -> None:
         jobs.consumer.bury(job.job_id, job.token, error=error)
     jobs.enqueue(b"x")
     largest, _ = cli("job errors mail --json").data["groups"]
-    command = f"job remove mail --group {largest['group']}"
+    command = f"job remove mail group:{largest['group']}"
 
     assert (largest["jobs"], largest["error"]) == (2, "OSError: port …")
-    cli("job remove mail", code=ExitCode.USAGE)
     cli(command, code=ExitCode.NOT_CONFIRMED)
-    assert cli(f"{command} --dry-run --json").data == {"queue": "mail", "matched": 2, "removed": 0}
-    assert cli(command, reply="y").prompts == ["Delete 2 dead jobs in queue mail?"]
-    assert cli("job remove mail --all-dead --yes --json").data["removed"] == 1
+    assert cli(f"{command} --dry-run --json").data == {"selected": 2, "changed": None, "skipped": {}}
+    assert cli(command, reply="y").prompts[0].startswith("Delete 2 jobs matching `queue:mail state:dead group:")
+    assert cli("job remove mail --yes --json").data["changed"] == 1
     assert (jobs.counts()["dead"], jobs.counts()["pending"]) == (0, 1)
 
 

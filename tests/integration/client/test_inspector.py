@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, Rate, Worker
-from echomq.client import BulkProgress
 from echomq.protocol import Claimed, Taken
 from echomq.testing import memory_app
 from tests.support.servers import RealServer
@@ -132,7 +131,7 @@ def test_lanes_are_listed_by_name_before_those_with_only_settings(app: EchoMQ, l
 
 
 def test_dead_jobs_are_retried_and_deleted_by_group(app: EchoMQ) -> None:
-    inspector, history = app.inspector(), app.history()
+    inspector, bulk = app.inspector(), app.bulk()
     bury(app, "charge", [f"LookupError: order {number} not found\n  File x" for number in range(4)])
     bury(app, "charge", ["KeyError: 'email'"] * 2)
     bury(app, "refund", ["LookupError: order 9 not found"])
@@ -147,11 +146,9 @@ def test_dead_jobs_are_retried_and_deleted_by_group(app: EchoMQ) -> None:
     listed = inspector.jobs(f"group:{orders.key}").jobs
     assert tuple(job.record.job_id for job in listed) == orders.sample_ids
 
-    progress: list[BulkProgress] = []
-    assert history.delete_dead(QUEUE, dry_run=True) == 7
-    assert history.retry_dead(QUEUE, group=orders.key, on_progress=progress.append) == 4
-    assert history.delete_dead(QUEUE, group=emails.key) == 2
-    assert progress == [BulkProgress(scanned=7, total=7, affected=4)]
+    assert bulk.remove(f"queue:{QUEUE}", dry_run=True).selected == 7
+    assert bulk.retry(f"group:{orders.key}").changed == 4
+    assert bulk.remove(f"group:{emails.key}").changed == 2
     assert [rest.groups for rest in inspector.scan_errors()] == [(refunds,)]
     assert inspector.backlog(QUEUE).pending == 4
 

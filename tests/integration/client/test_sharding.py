@@ -139,7 +139,7 @@ def test_invalid_declaration_is_rejected(shards: object) -> None:
 async def test_bulk_enqueue_keeps_order_and_uses_every_shard(app: EchoMQ, jobs: Jobs, queue: str) -> None:
     payloads = [b"%d" % number for number in range(7000)]
     verdicts = await app.ajobs(queue).enqueue_many(payloads)
-    rows = jobs.get_summaries([verdict.job_id for verdict in verdicts], payload_bytes=10)
+    rows = jobs.get_jobs([verdict.job_id for verdict in verdicts])
     assert [getattr(row, "payload", None) for row in rows] == payloads
     assert all(shard.counts()["pending"] > 900 for shard in jobs.shards())
     assert jobs.counts()["pending"] == len(payloads)
@@ -411,7 +411,7 @@ def test_commands_use_the_stored_count(server: RealServer, jobs: Jobs, queue: st
         jobs.consumer.bury(job.job_id, job.token, error="boom")
     assert len(run(f"job list {queue} dead")["jobs"]) == SHARDS
     assert run(f"job retry {ids[0]}")["retried"]
-    assert run(f"job retry {queue} --all --yes")["retried"] == SHARDS - 1
+    assert run(f"job retry {queue} --yes")["changed"] == SHARDS - 1
     assert run(f"queue drain {queue} --yes")["drained"] == SHARDS
     run(f"queue obliterate {queue} --yes")
     assert queue not in [row["queue"] for row in run("queue list")["queues"]]

@@ -4,7 +4,7 @@ import asyncio
 import html
 import json
 import re
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Every, JobId, JobState, Retry, Worker
-from echomq.client import AsyncJobs
+from echomq.client import AsyncBulk
 from echomq.dashboard import REDACTED, Dashboard
 from echomq.dashboard.bulk import BulkRun, BulkRuns
 from echomq.protocol import NewSchedule, StoredJob, Taken
@@ -23,6 +23,7 @@ from tests.support.web import Document, asgi_client
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
 LANE = "a/b:c=d+e@f"
+DEAD = "/errors?q=state:dead"
 HOSTILE = "<img data-injected>"
 
 
@@ -93,6 +94,10 @@ async def add_dead(app: EchoMQ, error: str, count: int = 1, data: bytes = payloa
     return job_ids
 
 
+async def preview_deletion(client: httpx.AsyncClient, count: str) -> Page:
+    return await (await (await visit(client, DEAD)).click("Delete all…")).until(f"Delete {count} jobs")
+
+
 async def counts(app: EchoMQ) -> tuple[int, int]:
     found = await app.ajobs("mail").counts()
     return found["pending"], found["dead"]
@@ -114,13 +119,13 @@ async def client(app: EchoMQ) -> AsyncIterator[httpx.AsyncClient]:
 @pytest.fixture
 def batches(monkeypatch: pytest.MonkeyPatch) -> asyncio.Semaphore:
     """Lets a bulk deletion process its first batch, and one more for each release."""
-    allowed, purge_each = asyncio.Semaphore(1), AsyncJobs.purge_each
+    allowed, change = asyncio.Semaphore(1), AsyncBulk._change
 
-    async def wait_and_purge(self: AsyncJobs, job_ids: Sequence[JobId]) -> int:
+    async def wait_and_change(*arguments: Any) -> list[str | None]:
         await allowed.acquire()
-        return await purge_each(self, job_ids)
+        return await change(*arguments)
 
-    monkeypatch.setattr(AsyncJobs, "purge_each", wait_and_purge)
+    monkeypatch.setattr(AsyncBulk, "_change", wait_and_change)
     return allowed
 
 
@@ -184,6 +189,8 @@ async def test_pauses_resumes_and_limits_a_queue(app: EchoMQ, client: httpx.Asyn
     ("path", "status"),
     [
         ("/queues/a{b}", 400),
+        ("/bulk/preview?action=drop&q=state:dead", 400),
+        ("/bulk/preview?action=cancel", 400),
         ("/queues/mail?state=failed", 400),
         ("/queues/mail?cursor=x", 400),
         ("/queues/mail/lanes?order=x", 400),
@@ -394,20 +401,19 @@ async def test_delete_keeps_a_job_that_was_retried_meanwhile(app: EchoMQ, client
     assert await counts(app) == (1, 0)
 
 
-# Dead jobs
+# Bulk actions
 
 
 @pytest.mark.slow
 async def test_retries_only_the_previewed_jobs_of_a_group(app: EchoMQ, client: httpx.AsyncClient) -> None:
     await add_dead(app, "KeyError: 'to'")
     timeouts = await add_dead(app, "TimeoutError: order {}", 3)
-    page = await visit(client, "/dead")
+    page = await visit(client, DEAD)
     assert sorted((await page.click("3 jobs")).job_ids) == sorted(timeouts)
     preview = await page.click("Retry…")
     assert sorted(preview.job_ids) == sorted(timeouts)
     assert await counts(app) == (0, 4)
 
-    await asyncio.sleep(0.5)  # The cutoff is only as precise as the estimate of the server's clock.
     await add_dead(app, "TimeoutError: order {}")
     await (await preview.click("Retry 3 jobs")).until("Retried 3 jobs")
     assert await counts(app) == (3, 2)
@@ -418,32 +424,44 @@ async def test_bulk_retry_resets_attempts_on_request(
     app: EchoMQ, client: httpx.AsyncClient, checkbox: str, uncounted: int
 ) -> None:
     (job_id,) = await add_dead(app, "ValueError")
-    preview = await (await visit(client, "/dead")).click("Retry…")
+    preview = await (await visit(client, DEAD)).click("Retry…")
     await (await preview.click("Retry 1 job", reset_attempts=checkbox)).until("Retried 1 job")
     job = await app.ajobs("mail").get_job(job_id)
     assert isinstance(job, StoredJob)
     assert job.uncounted == uncounted
 
 
-async def test_retries_cancelled_jobs_only_as_a_group_and_expired_ones_never(
+async def test_retries_cancelled_jobs_only_on_request_and_expired_ones_never(
     app: EchoMQ, client: httpx.AsyncClient
 ) -> None:
     for error, count in [("cancelled: sold out", 2), ("expired: too late", 4), ("ValueError", 1)]:
         await add_dead(app, error, count)
-    preview = await (await visit(client, "/dead")).click("Retry all…")
-    page = await (await preview.click("Retry 1 job")).until("Retried 1 job")
-    await (await (await page.click("Retry…")).click("Retry 2 jobs")).until("Retried 2 jobs")
+    preview = await (await visit(client, DEAD)).click("Retry all…")
+    assert "Retry 1 job? " in preview.text
+    assert "Skipped: 2 cancelled; 4 expired." in preview.text
+    await (await (await preview.click("Include cancelled jobs")).click("Retry 3 jobs")).until("Retried 3 jobs")
     assert await counts(app) == (3, 4)
+
+
+async def test_moves_the_jobs_of_a_search(app: EchoMQ, client: httpx.AsyncClient) -> None:
+    await add(app, 2, lane="acme")
+    await add(app)
+    asked = await (await visit(client, "/jobs", q="lane:acme")).click("Move all…")
+    preview = await visit(client, "/bulk/preview", **asked.response.url.params, to="slow")
+    assert "No queue is named slow yet" in preview.text
+    await (await preview.click("Move 2 jobs to slow")).until("Moved 2 jobs to slow")
+    assert (await counts(app), (await app.alanes("slow").get("acme")).depth) == ((1, 0), 2)
 
 
 @pytest.mark.slow
 async def test_counts_many_dead_jobs_in_the_background(app: EchoMQ, client: httpx.AsyncClient) -> None:
     await add_dead(app, "ValueError: {}", 1100)
-    page = await visit(client, "/dead")
+    page = await visit(client, DEAD)
     assert "1,000+ jobs" in page.text
-    preview = await (await page.until("1,100 jobs mail")).click("Delete…")
-    page = await (await preview.click("Delete 1,100 jobs")).until("Deleted 1,100 jobs")
-    assert "No dead jobs" in page.text
+    preview = await (await page.until("1,100 jobs Dead mail")).click("Delete…")
+    assert "Delete at least 1,000 jobs" in preview.text
+    await (await (await preview.until("Delete 1,100 jobs")).click("Delete 1,100 jobs")).until("Deleted 1,100 jobs")
+    assert "No dead jobs" in (await visit(client, DEAD)).text
 
 
 @pytest.mark.slow
@@ -452,18 +470,18 @@ async def test_another_process_sees_and_stops_a_bulk_run(
 ) -> None:
     stop_was_read, report = asyncio.Event(), BulkRuns._report
 
-    async def report_and_signal(self: BulkRuns, queue: str, run: BulkRun) -> bool:
-        if not (may_continue := await report(self, queue, run)):
+    async def report_and_signal(self: BulkRuns, run: BulkRun) -> bool:
+        if not (may_continue := await report(self, run)):
             stop_was_read.set()
         return may_continue
 
     await add_dead(app, "ValueError", 1500)
     async with dashboard_client(app) as other:
-        preview, other_preview = [await (await visit(each, "/dead")).click("Delete all…") for each in (client, other)]
+        preview, other_preview = [await preview_deletion(each, "1,500") for each in (client, other)]
         assert (await preview.click("Delete 1,500 jobs")).had_effect
         refused = await other_preview.click("Delete 1,500 jobs")
         assert not refused.had_effect
-        page = await refused.until("Deleted 250. Examined 250 of 1,500")
+        page = await refused.until("Processed 250 of 1,500")
         monkeypatch.setattr(BulkRuns, "_report", report_and_signal)
         assert "Stopping" in (await page.click("Stop")).text
         batches.release()  # The run reads the request after this batch. The others must not outrun that.
@@ -473,7 +491,7 @@ async def test_another_process_sees_and_stops_a_bulk_run(
         stopped = await page.until("Stopped")
         _, remaining = await counts(app)
         assert remaining > 0
-        assert f"Deleted {1500 - remaining:,} jobs in mail" in stopped.text
+        assert f"Deleted {1500 - remaining:,} jobs" in stopped.text
         assert not (await page.click("Stop")).had_effect
 
 
@@ -483,28 +501,29 @@ async def test_reports_a_bulk_run_whose_process_ended(
     app: EchoMQ, client: httpx.AsyncClient, server: RealServer, batches: asyncio.Semaphore, is_killed: bool
 ) -> None:
     await add_dead(app, "ValueError", 300)
-    key = app.ajobs("mail").keys.bulk
+    key = "{emq}:bulk:run"
     async with dashboard_client(app) as other:
-        preview = await (await visit(other, "/dead")).click("Delete all…")
-        await (await preview.click("Delete 300 jobs")).until("Deleted 250.")
+        preview = await (await visit(other, DEAD)).click("Delete all…")
+        await (await preview.click("Delete 300 jobs")).until("Processed 250")
         last_report = execute(server, "GET", key)
     if is_killed:  # It could not report its end, and its lock has expired.
         assert isinstance(last_report, bytes)
         execute(server, "SET", key, last_report)
-    page = await visit(client, "/dead")
-    assert "Deleted 250 jobs in mail Interrupted" in page.text
+    page = await visit(client, "/bulk")
+    assert "Deleted 250 jobs Interrupted" in page.text
     batches.release()
-    await (await (await page.click("Delete all…")).click("Delete 50 jobs")).until("No dead jobs")
+    await (await (await page.click("Continue…")).click("Delete 50 jobs")).until("Deleted 50 jobs")
 
 
 async def test_deletes_dead_jobs_when_the_server_is_out_of_memory(
     app: EchoMQ, client: httpx.AsyncClient, server: RealServer
 ) -> None:
     await add_dead(app, "ValueError", 3)
-    preview = await (await visit(client, "/dead")).click("Delete all…")
+    preview = await (await visit(client, DEAD)).click("Delete all…")
     server.execute("CONFIG", "SET", "maxmemory", "1")
     try:
-        await (await preview.click("Delete 3 jobs")).until("No dead jobs")
+        await preview.click("Delete 3 jobs")
+        await wait_for_counts(app.ajobs("mail"), dead=0)
     finally:
         server.execute("CONFIG", "SET", "maxmemory", "0")
     assert await counts(app) == (0, 0)
@@ -530,21 +549,16 @@ async def test_manages_another_applications_sharded_queue_on_a_cluster() -> None
             assert (await app.alanes("mail").get("t0")).paused
             for job_id, label in zip(dead, ("Retry", "Delete"), strict=False):
                 assert (await (await visit(client, "/jobs", q=str(job_id))).click(label)).had_effect
-            preview = await (await visit(client, "/dead")).click("Retry…")
+            preview = await (await visit(client, DEAD)).click("Retry…")
             await (await preview.click("Retry 10 jobs")).until("Retried 10 jobs")
             assert await counts(app) == (11, 0)
 
 
 @pytest.mark.slow
-async def test_group_deletion_spares_jobs_that_died_after_a_cached_count(
-    app: EchoMQ, client: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("echomq.dashboard.scans._MIN_REST_S", 600)
+async def test_group_deletion_spares_jobs_that_died_after_the_preview(app: EchoMQ, client: httpx.AsyncClient) -> None:
     await add_dead(app, "ValueError: {}", 1001)
-    page = await (await visit(client, "/dead")).until("1,001 jobs mail")
-    await asyncio.sleep(0.2)  # Longer than the error of the estimated server time.
+    preview = await preview_deletion(client, "1,001")
     await add_dead(app, "ValueError: {}", 5)
-    preview = await page.click("Delete…")
     assert "hx-get" not in preview.response.text
     await (await preview.click("Delete 1,001 jobs")).until("Finished")
     assert await counts(app) == (0, 5)

@@ -77,7 +77,10 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     run(f"job retry {job.job_id}")
     assert run(f"job state {job.job_id}")["state"] == "pending"
     run(f"job remove {job.job_id} --yes")
-    run(f"job cancel {run(f'job add {queue} x --delay 1h')['job_id']}")
+    delayed = run(f"job add {queue} x --delay 1h")["job_id"]
+    assert run(f"job move {delayed} --to {queues[0]}")["changed"] == 1
+    assert run(f"job run {queues[0]} delayed --yes")["changed"] == 1
+    run(f"job cancel {delayed}")
 
     in_lane = run(f"job add {queue} x --lane red")["job_id"]
     for arguments in (f"move {queue} {in_lane} blue", f"limit {queue} blue --rate 3/s", f"weight {queue} blue 2"):

@@ -86,8 +86,8 @@ class Tour:
             _Recorded(self, getattr(app, prefix + name)(queue)) for name in ("jobs", "lanes", "schedules")
         )
         self.workflows = _Recorded(self, getattr(app, prefix + "workflows")(queue))
-        self.history, self.inspector, self.shared = (
-            _Recorded(self, getattr(app, prefix + name)()) for name in ("history", "inspector", "shared")
+        self.bulk, self.history, self.inspector, self.shared = (
+            _Recorded(self, getattr(app, prefix + name)()) for name in ("bulk", "history", "inspector", "shared")
         )
 
     async def run(self) -> list[Outcome]:
@@ -139,7 +139,7 @@ class Tour:
         await jobs.watch_many([job_id], listener="tour")
         for read in (jobs.logs, jobs.get_job, jobs.get_state):
             await read(job_id)
-        for read in (jobs.get_jobs, jobs.get_summaries, jobs.get_attempt_info):
+        for read in (jobs.get_jobs, jobs.get_attempt_info):
             await read([job_id])
         assert (await self.inspector.job(job_id)).lease_expires_at
         await jobs.consumer.complete(job_id, token, result=b"1", result_ttl_ms=HOUR_MS)
@@ -175,17 +175,18 @@ class Tour:
         await inspector.count_retrying(queue)
         revivals: tuple[Callable[[], Any], ...] = (
             lambda: jobs.reprocess(soon),
-            lambda: jobs.reprocess_each([soon]),
-            jobs.reprocess_many,
-            lambda: self.history.retry_dead(queue),
+            lambda: self.bulk.retry(f"queue:{queue} state:dead"),
         )
         for revive in revivals:
             claimed = await jobs.consumer.claim(lease_ms=LEASE_MS)
             await jobs.consumer.bury(claimed.job_id, claimed.token, error="failed")
             await inspector.scan_errors(f"queue:{queue}")
             await revive()
-        await self.history.delete_dead(queue)
-        await jobs.purge_each([soon])
+        await self.bulk.move([soon], to=f"{queue}-moved")
+        await self.bulk.move([soon], to=queue)
+        await jobs.finish_moves()
+        for act in (self.bulk.run_now, self.bulk.cancel, self.bulk.remove):
+            await act(f"queue:{queue} tag:order:7")
         await jobs.purge(age_ms=HOUR_MS)
         await jobs.enqueue_unique(b"x", UniqueKey("k"), delay_ms=HOUR_MS)
         await jobs.sweep_unique()

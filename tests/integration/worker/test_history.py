@@ -102,7 +102,7 @@ async def test_attempts_survive_retrying_a_dead_job(app: EchoMQ, queue: str) -> 
             await job.aresult(WAIT_TIMEOUT_S)
         dead = found(await app.ahistory().get(job.job_id))
         assert (dead.state, dead.error_type, len(dead.attempts)) == (JobState.DEAD, "KeyError", 1)
-        assert await app.ahistory().retry_dead(queue, error="KeyError") == 1
+        assert (await app.abulk().retry(f"queue:{queue} error:KeyError")).changed == 1
         await job.aresult(WAIT_TIMEOUT_S)
         assert found(await app.ahistory().get(job.job_id)).attempts[0] == dead.attempts[0]
     assert ((await job.astatus()).state, (await job.astatus()).attempts) == (JobState.COMPLETED, 2)
@@ -307,7 +307,7 @@ def test_dead_jobs_are_listed_and_retried_by_task_lane_error_and_age() -> None:
         new = charge.enqueue().job_id
         shipped, cancelled, expired = (ship.enqueue(text).job_id for text in ("no stock", "cancelled: x", "expired: x"))
         test.drain(raise_errors=False)
-        history = app.history()
+        bulk = app.bulk()
 
         def dead(cursor: str | None = None, **conditions: Any) -> list[object]:
             wanted = JobFilter(states=["dead"], **conditions)
@@ -320,13 +320,11 @@ def test_dead_jobs_are_listed_and_retried_by_task_lane_error_and_age() -> None:
             dead(cursor=app.inspector().jobs("state:dead", limit=120, newest_first=False).cursor, lane="acme")
             == old[120:]
         )
-        assert history.retry_dead("default", dry_run=True) == 132
-        assert history.retry_dead("default", task="charge", limit=110) == 110
-        assert history.retry_dead("default", task="ship") == 1
-        assert history.retry_dead("default", task="ship", cancelled=True) == 1
+        assert bulk.retry("state:dead", dry_run=True).selected == 132
+        assert bulk.retry("task:charge", limit=110).changed == 110
+        assert bulk.retry("task:ship").changed == 1
+        assert bulk.retry("task:ship", cancelled=True).changed == 1
         assert dead() == [*old[110:], new, expired]
-        with pytest.raises(TypeError):
-            history.retry_dead("default", taks="ship")
 
 
 @pytest.mark.parametrize("lane", [0, 7, UUID(int=1)])

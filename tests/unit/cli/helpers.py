@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, Self, TypeVar
 
+from echomq.client import Bulk
 from echomq.client._sync.audit import AuditLog
 from echomq.client._sync.inspection.history import History
 from echomq.client._sync.inspection.inspector import Inspector
@@ -71,6 +72,9 @@ class FakeApp:
 
     def history(self) -> History:
         return History(self.jobs, self.inspector(), tuple, lambda: self.database.now_ms)
+
+    def bulk(self) -> Bulk:
+        return Bulk(self, self.jobs, self.inspector(), self.history(), namespace=None, publishes_events=False)
 
     def run(self, call: Call[T]) -> T:
         self.round_trips.append(call.transition.name)

@@ -200,7 +200,8 @@ def test_retry_by_id_accepts_only_dead_jobs(jobs: Jobs, error: str) -> None:
 def test_retry_all_prompts_with_count(jobs: Jobs) -> None:
     dead_job(jobs)
     dead_job(jobs)
-    assert cli("job retry mail --all --reset-attempts", reply="y").prompts == ["Retry 2 dead jobs in queue mail?"]
+    result = cli("job retry mail dead --reset-attempts", reply="y")
+    assert result.prompts == ["Retry 2 jobs matching `queue:mail state:dead`?"]
     assert (jobs.counts()["dead"], jobs.counts()["pending"]) == (0, 2)
 
 
@@ -208,28 +209,49 @@ def test_retry_all_skips_cancelled_and_expired_jobs(jobs: Jobs) -> None:
     for error in ("boom", "cancelled: by the customer", "cancelled", "expired: 5 ms too late", "cancelled by the bank"):
         dead_job(jobs, error)
 
-    result = cli("job retry mail --all", reply="y")
-    assert result.prompts == ["Retry 2 dead jobs in queue mail (skipping 2 cancelled and 1 expired)?"]
-    assert result.words[1:] == [["retried", "2"], ["skipped", "cancelled", "2"], ["skipped", "expired", "1"]]
+    result = cli("job retry mail dead", reply="y")
+    assert result.prompts == ["Retry 2 jobs matching `queue:mail state:dead` (skipping 2 cancelled, 1 expired)?"]
+    assert result.words[1:] == [["changed", "2"], ["skipped", "2", "cancelled,", "1", "expired"]]
     assert "--cancelled" in result.stderr
     assert (jobs.counts()["dead"], jobs.counts()["pending"]) == (3, 2)
 
-    result = cli("job retry mail --all --cancelled", reply="y")
-    assert result.prompts == ["Retry 2 dead jobs in queue mail, including 2 cancelled (skipping 1 expired)?"]
+    result = cli("job retry mail dead --cancelled", reply="y")
+    assert result.prompts == ["Retry 2 jobs matching `queue:mail state:dead` (skipping 1 expired)?"]
     assert (jobs.counts()["dead"], jobs.counts()["pending"]) == (1, 4)
 
-    result = cli("job retry mail --all --json")
-    assert result.data == {"queue": "mail", "retried": 0, "skipped_cancelled": 0, "skipped_expired": 1}
+    result = cli("job retry mail dead --json")
+    assert result.data == {"selected": 0, "changed": 0, "skipped": {"expired": 1}}
 
 
 def test_retry_all_spans_batches(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("echomq.cli.commands.job.actions.MAX_BATCH_SIZE", 10)
+    monkeypatch.setattr("echomq.client._sync.bulk._BATCH_SIZE", 10)
     for number in range(25):
         dead_job(jobs, "boom" if number % 10 else "cancelled")
 
-    result = cli("job retry mail --all --yes --json")
+    result = cli("job retry mail dead --yes --json")
 
-    assert result.data == {"queue": "mail", "retried": 22, "skipped_cancelled": 3, "skipped_expired": 0}
+    assert result.data == {"selected": 22, "changed": 22, "skipped": {"cancelled": 3}}
+
+
+@pytest.mark.parametrize("command", ["run mail retrying --yes", "retry mail --yes", "run {}", "retry {}"])
+def test_retrying_job_is_run_now(jobs: Jobs, command: str) -> None:
+    job_id = active_job(jobs)
+    jobs.consumer.retry(job_id, Token(1), delay_ms=3_600_000, max_attempts=9, error="boom")
+    cli(f"job {command.format(job_id)}")
+    assert jobs.get_state(job_id) is JobState.PENDING
+
+
+def test_move_takes_ids_and_fails_if_one_stays(app: FakeApp, jobs: Jobs) -> None:
+    active, pending = active_job(jobs), pending_job(jobs)
+    result = cli(f"job move mail {active} {pending} --to slow --yes --json", code=ExitCode.PRECONDITION_FAILED)
+    assert result.data == {"selected": 1, "changed": 1, "skipped": {"active": 1}}
+    assert app.jobs("slow").get_state(pending) is JobState.PENDING
+
+
+def test_cancel_by_filter_needs_confirmation(jobs: Jobs) -> None:
+    pending_job(jobs)
+    cli("job cancel mail", code=ExitCode.NOT_CONFIRMED)
+    assert cli("job cancel mail --yes --json").data["changed"] == 1
 
 
 @pytest.mark.parametrize("reason", ["", "wrong customer"])

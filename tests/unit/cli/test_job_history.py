@@ -85,16 +85,16 @@ def test_list_filters_finished_jobs(shop: Shop, state: str) -> None:
 
 def test_retry_by_filter_confirms_the_count_and_respects_the_limit(shop: Shop) -> None:
     job_ids = [shop.run(shop.charge, order) for order in range(6)]
-    command = "job retry billing --error ConnectionError:"
-    assert cli(f"{command} --dry-run --json").data == {"queue": "billing", "matched": 3, "retried": 0}
+    command = "job retry billing dead error:ConnectionError:"
+    assert cli(f"{command} --dry-run --json").data == {"selected": 3, "changed": None, "skipped": {}}
     cli(command, reply="n", code=ExitCode.NOT_CONFIRMED)
-    assert cli(f"{command} --limit 2", reply="y").prompts == ["Retry 2 dead jobs in queue billing?"]
+    assert cli(f"{command} --limit 2", reply="y").prompts[0].startswith("Retry 2 jobs matching `queue:billing")
     assert [str(job.job_id) for job in shop.test.enqueued()] == [job_ids[1], job_ids[3]]
 
 
 @pytest.mark.parametrize(
     "command",
-    [f"retry {UNKNOWN_ID} --task a", f"retry {UNKNOWN_ID} --dry-run", "list q completed --oldest-first", "show a b c"],
+    [f"retry {UNKNOWN_ID} task:a", f"cancel task:a {UNKNOWN_ID}", "list q completed --oldest-first", "show a b c"],
 )
 def test_conflicting_arguments_are_rejected(shop: Shop, command: str) -> None:
     cli(f"job {command}", code=ExitCode.USAGE)

@@ -36,7 +36,7 @@ class FakeExecutor:
         match call.transition.name:
             case "watch_many":
                 reply = [[b"gone"] for _ in jobs[: self.max_replies]]
-            case "get_attempt_info" | "get_summaries":
+            case "get_attempt_info":
                 reply = [b"gone" for _ in jobs[: self.max_replies]]
             case "complete_many":
                 reply = [b"completed" for _ in jobs]
@@ -63,15 +63,13 @@ def make_jobs(executor: FakeExecutor) -> Jobs:
     [(1_000, [1_000, 1_000, 500]), (900, [1_000, 1_000, 700]), (999, [1_000, 1_000, 502])],
 )
 def test_jobs_missing_from_a_reply_are_queried_again(max_replies: int, batch_sizes: list[int]) -> None:
-    for method in ("watch_many", "get_attempt_info", "get_summaries"):
+    for method in ("watch_many", "get_attempt_info"):
         executor = FakeExecutor(max_replies=max_replies)
         jobs = make_jobs(executor)
         results: Sequence[object]
         match method:
             case "get_attempt_info":
                 results = jobs.get_attempt_info(IDS)
-            case "get_summaries":
-                results = jobs.get_summaries(IDS)
             case _:
                 results = jobs.watch_many(IDS, listener="me")
         assert results == [Gone(job) for job in IDS]

@@ -5,7 +5,6 @@ from collections.abc import Iterator
 import pytest
 
 from echomq import EchoMQ
-from echomq.client import BulkProgress
 from echomq.client.records.search import ErrorGrouper, ListedJob
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Taken, Token
@@ -60,7 +59,7 @@ def test_delayed_job_waits_only_since_it_became_ready(memory: MemoryApp, app: Ec
 def test_retried_dead_job_waits_only_since_the_retry(memory: MemoryApp, app: EchoMQ) -> None:
     bury(app, 1)
     memory.clock.advance(DAY_S)
-    app.history().retry_dead(QUEUE)
+    app.bulk().retry(f"queue:{QUEUE}")
     memory.clock.advance(2)
     assert app.inspector().backlog(QUEUE).oldest_wait == 2
 
@@ -123,31 +122,6 @@ def test_invalid_cursor_is_rejected(app: EchoMQ, cursor: str) -> None:
             inspector.jobs(f"state:{state}", cursor=cursor)
     with pytest.raises(InvalidOptionError):
         inspector.lanes(QUEUE, cursor=cursor)
-
-
-def test_bulk_delete_reports_each_batch_and_can_be_stopped(app: EchoMQ) -> None:
-    bury(app, 600)
-    seen: list[BulkProgress] = []
-
-    def stop_after_two_batches(progress: BulkProgress) -> None:
-        seen.append(progress)
-        if len(seen) == 2:
-            raise InterruptedError
-
-    with pytest.raises(InterruptedError):
-        app.history().delete_dead(QUEUE, on_progress=stop_after_two_batches)
-
-    assert [(done.scanned, done.total, done.affected) for done in seen] == [(250, 600, 250), (500, 600, 500)]
-    assert app.inspector().queue_info(QUEUE).dead == 100
-
-
-def test_bulk_operation_ends_although_jobs_keep_dying(app: EchoMQ) -> None:
-    bury(app, 260)
-
-    def bury_more(_: BulkProgress) -> None:
-        bury(app, 250)
-
-    assert app.history().delete_dead(QUEUE, on_progress=bury_more) == 260
 
 
 @pytest.mark.parametrize(

@@ -58,8 +58,6 @@ FIXED_KEYS = {
     "group_backlog": b"gbacklog",
     "lua_only": b"lua_only",
     "barrier": b"barrier",
-    "bulk": b"bulk",
-    "bulk_lock": b"bulk:lock",
     "workflows": b"workflows",
     "lanes": b"lanes",
     "rota": b"rota",

@@ -30,7 +30,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, take_blocking, wake
 from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_in, enqueue_many, enqueue_uniform, genqueue
 from echomq.protocol.ids import MAX_ID_TIMESTAMP_MS, BrandedId, JobId
-from echomq.protocol.jobs.calls import MAX_REASON_BYTES, cancel, remove, reprocess_many, reschedule, update_data
+from echomq.protocol.jobs.calls import MAX_REASON_BYTES, cancel, remove, reschedule, update_data
 from echomq.protocol.lanes.calls import (
     depth,
     gdrain,
@@ -45,7 +45,7 @@ from echomq.protocol.lanes.calls import (
 )
 from echomq.protocol.maintenance.calls import greap_group, promote, purge, reap, repair
 from echomq.protocol.nodes.calls import lease_node, return_node
-from echomq.protocol.queries.calls import browse, counts, get_summaries, logs, metrics
+from echomq.protocol.queries.calls import browse, counts, logs, metrics
 from echomq.protocol.queues.calls import drain, obliterate, set_concurrency
 from echomq.protocol.results.calls import watch_job, watch_many
 from echomq.protocol.schedules.calls import (
@@ -154,8 +154,6 @@ NUMBERS: dict[str, tuple[CallBuilder, int, int]] = {
     "logs count": (lambda n: logs(KEYS, JOB, count=n), 1, MAX_BATCH_SIZE),
     "obliterate budget": (lambda n: obliterate(KEYS, budget=n), 1, MAX_BATCH_SIZE),
     "promote limit": (lambda n: promote(KEYS, limit=n), 1, MAX_BATCH_SIZE),
-    "get_summaries error": (lambda n: get_summaries(KEYS, [JOB], error_bytes=n, payload_bytes=0), 0, MAX_INT),
-    "get_summaries payload": (lambda n: get_summaries(KEYS, [JOB], error_bytes=0, payload_bytes=n), 0, MAX_INT),
     "purge age": (lambda n: purge(KEYS, age_ms=n), 0, MAX_INT),
     "purge limit": (lambda n: purge(KEYS, age_ms=0, limit=n), 1, MAX_BATCH_SIZE),
     "reap limit": (lambda n: reap(KEYS, limit=n), 1, MAX_BATCH_SIZE),
@@ -183,7 +181,6 @@ NUMBERS: dict[str, tuple[CallBuilder, int, int]] = {
         MAX_INT,
     ),
     "repair budget": (lambda n: repair(KEYS, budget=n), 1, MAX_BATCH_SIZE),
-    "reprocess_many limit": (lambda n: reprocess_many(KEYS, limit=n), 1, MAX_BATCH_SIZE),
     "reschedule in": (lambda n: reschedule(KEYS, JOB, delay_ms=n), 0, MAX_INT),
     "reschedule at": (lambda n: reschedule(KEYS, JOB, at_ms=n), 0, MAX_INT),
     "retry delay": (lambda n: retry(KEYS, JOB, TOKEN, delay_ms=n, max_attempts=0, error=""), 0, MAX_INT),
@@ -259,8 +256,6 @@ def test_rejects_empty_and_oversized_batches(size: int) -> None:
         extend_many(KEYS, [(JOB, TOKEN)] * size, lease_ms=1)
     with pytest.raises(InvalidOptionError):
         get_attempt_info(KEYS, [JOB] * size)
-    with pytest.raises(InvalidOptionError):
-        get_summaries(KEYS, [JOB] * size, error_bytes=0, payload_bytes=0)
     with pytest.raises(InvalidOptionError):
         watch_many(KEYS, "me", [JOB] * size)
 
@@ -374,12 +369,6 @@ def test_error_message_is_truncated_to_valid_utf8(error: str, sent: bytes) -> No
         assert call.args[call.transition.args.index("reason")] == sent
 
 
-@pytest.mark.parametrize("reasons", ["cancelled", ["two words"], [""], ["a:"], [b"cancelled"]], ids=repr)
-def test_rejects_invalid_skip_reasons(reasons: object) -> None:
-    with pytest.raises(InvalidOptionError, match=r"^skip_reasons "):
-        reprocess_many(KEYS, skip_reasons=cast("list[str]", reasons))
-
-
 def test_cancel_reason_is_validated_and_truncated() -> None:
     assert cancel(KEYS, JOB, reason="x" * 5000).args[1] == b"x" * MAX_REASON_BYTES
     assert cancel(KEYS, JOB, reason="\ud800").args[1] == b"?"
@@ -394,9 +383,7 @@ IDS: dict[str, Callable[[object], Call[object]]] = {
     "purge": lambda job_id: purge(KEYS, age_ms=0, after=cast("JobId", job_id)),
     "has_dependents": lambda job_id: has_dependents(KEYS, [cast("JobId", job_id)]),
     "get_attempt_info": lambda job_id: get_attempt_info(KEYS, [cast("JobId", job_id)]),
-    "get_summaries": lambda job_id: get_summaries(KEYS, [cast("JobId", job_id)], error_bytes=0, payload_bytes=0),
     "watch_many": lambda job_id: watch_many(KEYS, "me", [cast("JobId", job_id)]),
-    "reprocess_many": lambda job_id: reprocess_many(KEYS, after=cast("JobId", job_id)),
     "browse": lambda job_id: browse(KEYS, SetName.DEAD, after=BrowsedJob(cast("JobId", job_id), None)),
 }
 

@@ -199,6 +199,6 @@ def test_retried_dead_jobs_share_a_batch_again(test: MemoryApp) -> None:
     errors: dict[int, Exception] = {0: OSError(), 1: OSError()}
     calls = run_numbers(test, 2, errors, max_attempts=1)
     errors.clear()
-    test.app.history().retry_dead("default", reset_attempts=True)
+    test.app.bulk().retry("state:dead", reset_attempts=True)
     test.drain()
     assert calls[-1] == [0, 1]

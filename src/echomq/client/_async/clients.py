@@ -6,6 +6,7 @@ from functools import cache, partial
 from typing import Any, Protocol
 
 from echomq.client._async.audit import AsyncAuditLog
+from echomq.client._async.bulk import AsyncBulk
 from echomq.client._async.inspection.history import AsyncHistory, find_completed
 from echomq.client._async.inspection.inspector import AsyncInspector
 from echomq.client._async.inspection.status import AsyncStatusReader
@@ -154,6 +155,17 @@ class AsyncClients:
     def workers(self) -> AsyncWorkers:
         """Return a client for controlling workers."""
         return AsyncWorkers(self.runner, self.inspector().workers, self._sessions.namespace)
+
+    def bulk(self) -> AsyncBulk:
+        """Return a client for changing many jobs."""
+        return AsyncBulk(
+            self.runner,
+            self._jobs,
+            self.inspector(),
+            self.history(),
+            namespace=self._sessions.namespace,
+            publishes_events=self._settings.publishes_events,
+        )
 
     def resharder(self, queue: str) -> AsyncResharder:
         """Return a client for adding shards to a queue."""

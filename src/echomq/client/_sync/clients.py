@@ -7,6 +7,7 @@ from functools import cache, partial
 from typing import Any, Protocol
 
 from echomq.client._sync.audit import AuditLog
+from echomq.client._sync.bulk import Bulk
 from echomq.client._sync.inspection.history import History, find_completed
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.inspection.status import SyncStatusReader
@@ -155,6 +156,17 @@ class SyncClients:
     def workers(self) -> Workers:
         """Return a client for controlling workers."""
         return Workers(self.runner, self.inspector().workers, self._sessions.namespace)
+
+    def bulk(self) -> Bulk:
+        """Return a client for changing many jobs."""
+        return Bulk(
+            self.runner,
+            self._jobs,
+            self.inspector(),
+            self.history(),
+            namespace=self._sessions.namespace,
+            publishes_events=self._settings.publishes_events,
+        )
 
     def resharder(self, queue: str) -> SyncResharder:
         """Return a client for adding shards to a queue."""

@@ -17,7 +17,6 @@ from echomq.tasks.status import JobStatus, WaitReason
 __all__ = [
     "MAX_RANKED_LANES",
     "Backlog",
-    "BulkProgress",
     "JobDetails",
     "LaneStats",
     "LaneStatsPage",
@@ -163,20 +162,6 @@ class JobDetails(Struct, frozen=True, kw_only=True):
         job = replace(job, error=hide(job.error), attempts=attempts)
         reasons = replace(status, waiting_step=redactor.text(job.task, "step", status.waiting_step)).reasons
         return structs.replace(self, record=job, status=status, reasons=reasons)
-
-
-class BulkProgress(Struct, frozen=True, kw_only=True):
-    """The progress of retrying or deleting dead jobs.
-
-    Attributes:
-        scanned: The number of dead jobs examined.
-        total: The number of dead jobs to examine.
-        affected: The number of jobs retried or deleted. In a dry run, the number that would be.
-    """
-
-    scanned: int
-    total: int
-    affected: int
 
 
 def describe_job(record: JobRecord, status: JobStatus, workers: Sequence[WorkerInfo]) -> JobDetails:

@@ -1,6 +1,18 @@
 """The dashboard's pages. Each module exports its `routes`."""
 
-from echomq.dashboard.views import audit, jobs, lanes, overview, queues, schedules, search, tasks, workers, workflows
+from echomq.dashboard.views import (
+    audit,
+    bulk,
+    jobs,
+    lanes,
+    overview,
+    queues,
+    schedules,
+    search,
+    tasks,
+    workers,
+    workflows,
+)
 
 __all__ = ["routes"]
 
@@ -11,6 +23,7 @@ routes = [
     *schedules.routes,
     *workflows.routes,
     *audit.routes,
+    *bulk.routes,
     *queues.routes,
     *lanes.routes,
     *jobs.routes,

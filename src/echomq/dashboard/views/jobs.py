@@ -30,10 +30,13 @@ from echomq.protocol import (
     NotDead,
     NotScheduled,
     Promoted,
+    Removed,
     Reprocessed,
     SignalSent,
 )
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import remove_in_state
+from echomq.protocol.jobs.records import StateChanged
 from echomq.protocol.states import JobState
 from echomq.tasks.filters import summarize_error
 from echomq.tasks.history import error_group
@@ -49,11 +52,12 @@ _CANCEL_REASON: Final = "requested in the dashboard"
 _NO_EFFECT: Final[dict[type, str]] = {
     Gone: "has completed or was deleted",
     NotDead: "is not dead; it may have been retried already",
+    StateChanged: "is not dead; it may have been retried already",
     NotScheduled: "is not scheduled; it may have started already",
     Duplicate: "already has this signal with the same value",
     JournalFull: "cannot store more signals",
     AlreadyDead: "is already dead",
-    Locked: "is locked by another client; try again after the lock expires",
+    Locked: "is being moved, or is locked by another client; try again later",
 }
 
 
@@ -145,10 +149,11 @@ async def _signal_job(request: Request, form: FormData) -> ActionResult:
 async def _delete_job(request: Request, form: FormData) -> ActionResult:
     """Delete a dead job. One that was retried since its page was shown is kept."""
     jobs, job_id = _target(request, form)
-    if await jobs.purge_each([job_id]):
+    call = remove_in_state((await jobs.locate(job_id)).keys, job_id, JobState.DEAD)
+    verdict = await get_app(request).async_clients.runner.run(call)
+    if isinstance(verdict, Removed):
         return _changed(request, jobs, f"Deleted job {job_id}.", state="dead")
-    is_gone = await jobs.get_state(job_id) in (JobState.ABSENT, JobState.COMPLETED)
-    return _no_effect(request, jobs, Gone(job_id) if is_gone else NotDead(job_id))
+    return _no_effect(request, jobs, verdict)
 
 
 async def _find(request: Request, job_id: str, queue: str | None) -> JobDetails:

@@ -1,17 +1,13 @@
 """Transitions that manage existing jobs: cancel, remove, reprocess, reschedule and update."""
 
-import re
-from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Arg, Call, Reply, Transition
 from echomq.protocol.decoding import (
     UPDATE_VERDICTS,
     MalformedReplyError,
     StatusTable,
-    decode_id_cursor,
     decode_int,
     status_decoder,
 )
@@ -26,14 +22,13 @@ from echomq.protocol.jobs.records import (
     Promoted,
     Removed,
     Reprocessed,
-    ReprocessedMany,
     Rescheduled,
     StateChanged,
 )
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Gone, Stale, Token, Updated
 from echomq.protocol.states import JobState
-from echomq.protocol.validation import check_bytes, check_due, check_limit, check_token, truncate_utf8
+from echomq.protocol.validation import check_bytes, check_due, check_token, truncate_utf8
 
 __all__ = [
     "CANCEL",
@@ -41,7 +36,6 @@ __all__ = [
     "PROMOTE_NOW",
     "REMOVE",
     "REPROCESS",
-    "REPROCESS_MANY",
     "RESCHEDULE",
     "UPDATE_DATA",
     "cancel",
@@ -50,7 +44,6 @@ __all__ = [
     "remove",
     "remove_in_state",
     "reprocess",
-    "reprocess_many",
     "reschedule",
     "update_data",
 ]
@@ -152,51 +145,6 @@ def reprocess(keys: QueueKeys, job_id: JobId, *, reset_attempts: bool = False) -
     return REPROCESS.for_job(
         keys, job_id, args, status_decoder(job_id, {1: Reprocessed, -1: Gone, "EMQSTATE": NotDead})
     )
-
-
-REPROCESS_MANY = Transition(
-    name="reprocess_many",
-    keys=("dead", "base"),
-    args=("limit", "after", "fresh", "spared"),
-    optional_args=1,
-    idempotent=True,
-)
-
-_REASON_PATTERN: Final = re.compile(r"[a-z]+")
-
-
-def reprocess_many(
-    keys: QueueKeys,
-    *,
-    limit: int = 100,
-    after: JobId | None = None,
-    reset_attempts: bool = False,
-    skip_reasons: Sequence[str] = (),
-) -> Call[ReprocessedMany]:
-    """Reprocess one batch of dead jobs, oldest first.
-
-    Skips corrupt jobs and jobs whose error starts with `<reason>:` for one of `skip_reasons`. Pass the verdict's
-    `after` to the next call until it is None. Safe to retry.
-    """
-    args = (check_limit(limit), b"" if after is None else JobId.parse(after), b"1" if reset_attempts else b"")
-    skip_args = (_encode_skip_reasons(skip_reasons),) if skip_reasons else ()
-    return REPROCESS_MANY.for_queue(keys, (*args, *skip_args), _decode_reprocess_many)
-
-
-def _encode_skip_reasons(reasons: Sequence[str]) -> bytes:
-    if isinstance(reasons, str) or not all(
-        isinstance(word, str) and _REASON_PATTERN.fullmatch(word) for word in reasons
-    ):
-        raise InvalidOptionError("skip_reasons", reasons, "a sequence of lowercase words, such as ['cancelled']")
-    return " ".join(reasons).encode()
-
-
-def _decode_reprocess_many(reply: Reply) -> ReprocessedMany:
-    match reply:
-        case [b"reprocessed", int(count), after]:
-            return ReprocessedMany(count, decode_id_cursor(after))
-        case _:
-            raise MalformedReplyError
 
 
 RESCHEDULE = Transition(

@@ -14,7 +14,6 @@ __all__ = [
     "Promoted",
     "Removed",
     "Reprocessed",
-    "ReprocessedMany",
     "Rescheduled",
     "StateChanged",
 ]
@@ -85,10 +84,3 @@ class NotDead(Struct, frozen=True):
     """The job is not dead and was left unchanged."""
 
     job_id: JobId
-
-
-class ReprocessedMany(Struct, frozen=True):
-    """`count` dead jobs are ready again. Pass `after` to the next call until it is None."""
-
-    count: int
-    after: JobId | None

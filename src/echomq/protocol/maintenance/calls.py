@@ -3,7 +3,6 @@
 Each call processes one batch.
 """
 
-from collections.abc import Sequence
 from functools import partial
 
 from echomq._utils.validation import check_number
@@ -19,7 +18,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane
 from echomq.protocol.maintenance.records import LanesIndexed, MiscountedLane, PromotedMany, Purged, Reaped, Repaired
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.validation import check_batch, check_cursor, check_limit
+from echomq.protocol.validation import check_cursor, check_limit
 
 __all__ = [
     "GREAP_GROUP",
@@ -35,7 +34,6 @@ __all__ = [
     "list_features",
     "promote",
     "purge",
-    "purge_jobs",
     "reap",
     "recount_lanes",
     "repair",
@@ -129,7 +127,6 @@ PURGE = Transition(
     name="purge",
     keys=("dead", "base"),
     args=("age_ms", "limit", "after"),
-    more_args=("id",),
     idempotent=True,
 )
 
@@ -141,13 +138,6 @@ def purge(keys: QueueKeys, *, age_ms: int, limit: int = 100, after: JobId | None
     call until it is None. Safe to retry.
     """
     args = (check_number("age_ms", age_ms), check_limit(limit), b"" if after is None else JobId.parse(after))
-    return PURGE.for_queue(keys, args, _decode_purge)
-
-
-def purge_jobs(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[Purged]:
-    """Delete those of up to 1000 jobs that are dead. Safe to retry."""
-    check_batch("jobs", job_ids)
-    args: tuple[Arg, ...] = (0, MAX_BATCH_SIZE, b"", *map(JobId.parse, job_ids))
     return PURGE.for_queue(keys, args, _decode_purge)
 
 

@@ -7,7 +7,6 @@
 --   age_ms  minimum time since the job was dead-lettered
 --   limit   maximum ids to examine, 1 to 1000
 --   after   id from the previous reply, or empty
---   {id}    examine these ids instead of a range, whatever their age
 -- Reply:
 --   `["purged", count, next]`: pass `next` as `after` until it is empty
 --
@@ -26,19 +25,8 @@
 local max_count = parse_limit('limit', limit, 100)
 local cutoff = now_ms() - parse_int('age_ms', age_ms, 0)
 local row_prefix = base_key .. 'job:'
-local ids, next_after = {}, ''
-if #ARGV < more_args_at then
-  ids = redis.call('ZRANGE', dead_key, range_after(after), '+', 'BYLEX', 'LIMIT', 0, max_count)
-  next_after = #ids == max_count and ids[max_count] or ''
-else
-  cutoff = math.huge
-  local seen = {}
-  for pos = more_args_at, math.min(#ARGV, more_args_at + max_count - 1) do
-    if not seen[ARGV[pos]] and redis.call('ZSCORE', dead_key, ARGV[pos]) then
-      ids[#ids + 1], seen[ARGV[pos]] = ARGV[pos], true
-    end
-  end
-end
+local ids = redis.call('ZRANGE', dead_key, range_after(after), '+', 'BYLEX', 'LIMIT', 0, max_count)
+local next_after = #ids == max_count and ids[max_count] or ''
 local old = {}
 for i = 1, #ids do
   local id = ids[i]

@@ -13,6 +13,7 @@
 --@use parse_int
 --@use load_lane
 --@use place_job
+--@use index_tags
 --@use call_in_chunks
 --@use flush_lanes
 
@@ -49,6 +50,7 @@ while at <= #ARGV do
   end
   for i = 1, #job.fields, 2 do
     job.group = job.fields[i] == 'group' and job.fields[i + 1] or job.group
+    job.payload = job.fields[i] == 'payload' and job.fields[i + 1] or job.payload
   end
   job.lane = job.state == 'pending' and job.group and load_lane(base, job.group)
   if call('EXISTS', job.key, job.key .. ':logs') == 0 and not (job.lane and job.lane.corruption) then
@@ -61,6 +63,9 @@ for _, job in ipairs(jobs) do
   call_in_chunks('HSET', job.key, job.fields)
   call_in_chunks('RPUSH', job.key .. ':logs', job.lines)
   place_job(base, job)
+  if string.sub(job.payload or '', 3, 7) == '$tags' then
+    index_tags(job.key, job.payload)
+  end
 end
 flush_lanes(base)
 return accepted

@@ -72,7 +72,7 @@ def begin_move(
     check_number("the number of jobs", len(job_ids), minimum=1, maximum=MAX_MOVE_SIZE)
     if state not in (JobState.PENDING, JobState.SCHEDULED, JobState.DEAD):
         raise InvalidOptionError("state", state, "pending, scheduled or dead")
-    args = (token.encode(), target.wire_name.encode(), state.encode(), *job_ids)
+    args: tuple[Arg, ...] = (token.encode(), target.wire_name.encode(), state.encode(), *job_ids)
     return BEGIN_MOVE.for_queue(keys, args, partial(decode_per_job, _decode_entry, job_ids))
 
 

@@ -17,11 +17,9 @@ from echomq.protocol.decoding import (
     decode_job_id,
     decode_list,
     decode_optional_int,
-    decode_per_job,
     decode_priority,
     decode_score,
     decode_state,
-    decode_text,
     fixed_decoder,
 )
 from echomq.protocol.ids import JobId
@@ -29,7 +27,6 @@ from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.queries.records import (
     BrowsedJob,
     Counts,
-    JobSummary,
     Logs,
     Metrics,
     Overview,
@@ -37,10 +34,10 @@ from echomq.protocol.queries.records import (
     Position,
     StoredJob,
 )
-from echomq.protocol.records import Absent, Corrupt, Gone
+from echomq.protocol.records import Absent, Gone
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import COUNT_NAMES, SET_NAMES, CountName, JobState, SetName
-from echomq.protocol.validation import check_batch, check_limit
+from echomq.protocol.validation import check_limit
 
 __all__ = [
     "BROWSE",
@@ -48,7 +45,6 @@ __all__ = [
     "GET_JOB",
     "GET_POSITION",
     "GET_STATE",
-    "GET_SUMMARIES",
     "LOGS",
     "METRICS",
     "OVERVIEW",
@@ -59,7 +55,6 @@ __all__ = [
     "get_job",
     "get_position",
     "get_state",
-    "get_summaries",
     "logs",
     "metrics",
     "overview",
@@ -300,50 +295,6 @@ def get_state(keys: QueueKeys, job_id: JobId) -> Call[JobState]:
     completed, removed or never enqueued. Read-only.
     """
     return GET_STATE.for_job(keys, job_id, (job_id,), _decode_get_state)
-
-
-GET_SUMMARIES = Transition(
-    name="get_summaries",
-    keys=("base",),
-    args=("error_bytes", "payload_bytes"),
-    more_args=("id",),
-    idempotent=True,
-)
-
-_SummaryVerdict = JobSummary | Gone | Corrupt
-
-
-def get_summaries(
-    keys: QueueKeys, job_ids: Sequence[JobId], *, error_bytes: int, payload_bytes: int
-) -> Call[tuple[JobSummary | Gone | Corrupt, ...]]:
-    """Read the fields shown in job listings.
-
-    Errors are truncated to `error_bytes`, and payloads longer than `payload_bytes` are omitted. Verdicts are in input
-    order. The reply stops after 4 MiB, with at least one verdict; request the remaining jobs again. Read-only.
-    """
-    check_batch("jobs", job_ids)
-    parsed_ids = tuple([JobId.parse(job_id) for job_id in job_ids])
-    bounds = (check_number("error_bytes", error_bytes), check_number("payload_bytes", payload_bytes))
-    return GET_SUMMARIES.for_queue(keys, (*bounds, *parsed_ids), partial(decode_per_job, _decode_summary, parsed_ids))
-
-
-def _decode_summary(job_id: JobId, entry: Reply) -> _SummaryVerdict:
-    match entry:
-        case b"gone":
-            return Gone(job_id)
-        case b"broken":
-            return Corrupt(job_id)
-        case [attempts, group, died_at, error, payload]:
-            return JobSummary(
-                job_id,
-                decode_int(attempts),
-                None if group is None else decode_text(group),
-                None if died_at is None else decode_int(died_at),
-                None if error is None else decode_bytes(error).decode("utf-8", "replace"),
-                None if payload is None else decode_bytes(payload),
-            )
-        case _:
-            raise MalformedReplyError
 
 
 LOGS = Transition(

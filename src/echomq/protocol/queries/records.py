@@ -8,7 +8,7 @@ from msgspec import Struct
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import CountName, JobState, SetName
 
-__all__ = ["BrowsedJob", "Counts", "JobSummary", "Logs", "Metrics", "Overview", "Page", "Position", "StoredJob"]
+__all__ = ["BrowsedJob", "Counts", "Logs", "Metrics", "Overview", "Page", "Position", "StoredJob"]
 
 
 class Logs(Struct, frozen=True):
@@ -66,17 +66,6 @@ class StoredJob(Struct, frozen=True, kw_only=True):
     def started_attempts(self) -> int:
         """The attempt number that tasks and users see: `attempts` without `unstarted_claims`."""
         return self.attempts - self.unstarted_claims
-
-
-class JobSummary(Struct, frozen=True):
-    """The fields shown in job listings. `error` may be truncated, and `payload` is None if it was too large."""
-
-    job_id: JobId
-    attempts: int
-    lane: str | None = None
-    died_at_ms: int | None = None
-    error: str | None = None
-    payload: bytes | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,6 @@ from echomq.protocol import (
     Failed,
     Finished,
     Gone,
-    JobSummary,
     Logged,
     Logs,
     Metrics,
@@ -28,7 +27,6 @@ from echomq.protocol.queries.calls import (
     get_job,
     get_position,
     get_state,
-    get_summaries,
     logs,
     metrics,
     overview,
@@ -153,17 +151,6 @@ CASES: tuple[CallCase, ...] = (
         (4, 2),
         ([b"logs", 9, [b"a", b"b"]], Logs((b"a", b"b"), 9)),
         ([b"gone"], Gone(JOB)),
-    ),
-    call_case(
-        get_summaries(KEYS, [JOB, OTHER_JOB], error_bytes=7, payload_bytes=8),
-        ".",
-        (7, 8, JOB, OTHER_JOB),
-        (
-            [[b"2", b"red", b"99", b"\xff", b"\xff"], b"gone"],
-            (JobSummary(JOB, 2, "red", 99, "\ufffd", b"\xff"), Gone(OTHER_JOB)),
-        ),
-        ([[b"0", None, None, None, None], b"broken"], (JobSummary(JOB, 0), Corrupt(OTHER_JOB))),
-        ([b"gone"], (Gone(JOB),)),
     ),
     call_case(
         get_position(KEYS, SetName.SCHEDULE, JOB),

@@ -17,12 +17,11 @@ from echomq.protocol import (
     Removed,
     Repaired,
     Reprocessed,
-    ReprocessedMany,
     Rescheduled,
 )
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.ids import JobId
-from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reprocess_many, reschedule
+from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule
 from echomq.protocol.maintenance.calls import index_lanes, list_features, promote, purge, reap, recount_lanes, repair
 from tests.unit.protocol.cases.base import BASE, JOB, KEYS, OTHER_JOB, CallCase, call_case
 
@@ -107,17 +106,6 @@ CASES: tuple[CallCase, ...] = (
         (ErrorReply("EMQSTATE it is not dead"), NotDead(JOB)),
     ),
     call_case(reprocess(KEYS, JOB, reset_attempts=True), "$ dead pending", (JOB, b"1")),
-    call_case(
-        reprocess_many(KEYS),
-        "dead .",
-        (100, b"", b""),
-        ([b"reprocessed", 2, b""], ReprocessedMany(2, None)),
-        ([b"reprocessed", 2, OTHER_JOB], ReprocessedMany(2, OTHER_JOB)),
-    ),
-    call_case(reprocess_many(KEYS, limit=3, after=JOB, reset_attempts=True), "dead .", (3, JOB, b"1")),
-    call_case(
-        reprocess_many(KEYS, skip_reasons=["cancelled", "expired"]), "dead .", (100, b"", b"", b"cancelled expired")
-    ),
     call_case(
         reschedule(KEYS, JOB, at_ms=8),
         "$ schedule wake",

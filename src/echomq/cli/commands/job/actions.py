@@ -1,174 +1,272 @@
-"""The `echomq job` commands that change jobs."""
+"""The `echomq job` commands that change one job, several, or all that match a filter."""
 
-from collections import Counter
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
+from contextlib import ExitStack
 from typing import Annotated, Any, Final, assert_never
 
 import typer
 
 from echomq._utils.text import pluralize
+from echomq.app import EchoMQ
 from echomq.cli.base import command
 from echomq.cli.commands.job.common import find_job, get_state, group, has_completed, resolve_target
-from echomq.cli.commands.job.filters import (
-    ErrorOption,
-    GroupOption,
-    LaneFilterOption,
-    MaxAgeOption,
-    MinAgeOption,
-    TaskOption,
-    parse_filters,
-)
 from echomq.cli.exit_codes import CommandError
-from echomq.cli.lookup import job_not_found, open_app
-from echomq.cli.options import (
-    JobArgument,
-    JsonOption,
-    NamespaceOption,
-    UrlOption,
-    YesOption,
-)
-from echomq.cli.output import (
-    Record,
-    confirm,
-    notice,
-    print_record,
-    progress_bar,
-)
+from echomq.cli.filters import is_condition, parse_filter
+from echomq.cli.lookup import job_not_found, open_app, warn_if_queue_unknown
+from echomq.cli.options import JsonOption, NamespaceOption, UrlOption, YesOption
+from echomq.cli.output import Record, confirm, notice, print_record, progress_bar
 from echomq.client._sync.queue.jobs import Jobs
-from echomq.errors import CANCELLED, EXPIRED, InvalidIdError, ValidationError, parse_dead_reason
-from echomq.protocol import (
-    AlreadyDead,
-    BrowsedJob,
-    Cancelled,
-    CancelRequested,
-    Finished,
-    Gone,
-    JobSummary,
-    Locked,
-    NotDead,
-)
+from echomq.client.records.bulk import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
+from echomq.errors import CANCELLED, InvalidIdError, ValidationError
+from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Finished, Gone, Locked, Promoted, Reprocessed
 from echomq.protocol.ids import JobId
-from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.states import JobState, SetName
+from echomq.protocol.states import JobState
+from echomq.tasks.filters import JobFilter
 from echomq.tasks.serialization.celery_calls import is_celery_id
 
-__all__ = ["cancel", "remove", "retry"]
+__all__ = ["cancel", "move", "remove", "retry", "run"]
 
-_REASON_PREFIX_BYTES: Final = 32  # Enough to recognize the "cancelled:" and "expired:" prefixes.
+_Selection = Annotated[
+    list[str],
+    typer.Argument(metavar="JOBS...", help="Job ids, or a filter as in `echomq job list`: [QUEUE] [STATE] [TERM]..."),
+]
+_LimitOption = Annotated[int | None, typer.Option(min=1, help="Change at most this many jobs, oldest first.")]
+_DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Only count the jobs.")]
 
-_DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Only count the matching jobs.")]
+_PROMPTS: Final = {
+    BulkAction.RUN: "run {jobs} now",
+    BulkAction.RETRY: "retry {jobs}",
+    BulkAction.CANCEL: "cancel {jobs}",
+    BulkAction.REMOVE: "delete {jobs}",
+    BulkAction.MOVE: "move {jobs} to queue {to}",
+}
 
 
-@command(
-    group,
-    examples=["echomq job cancel JOB0NgWefAEJfs", "echomq job cancel mail JOB0NgWefAEJfs --reason 'sold out'"],
-)
-def cancel(
-    target: JobArgument,
+@command(group, examples=["echomq job run JOB0NgWefAEJfs", "echomq job run mail retrying error:TimeoutError"])
+def run(
+    jobs: _Selection,
     *,
-    reason: Annotated[str, typer.Option(help="Reason to record in the job's error.", show_default=False)] = "",
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
-) -> None:
-    """Cancel a job.
-
-    A waiting job is deleted. An active job is stopped by its worker and then marked dead.
-    """
-    with open_app(url, namespace) as app:
-        queue, job_id = resolve_target(app, target)
-        queue = queue or find_job(app, None, job_id).record.queue
-        jobs = app.jobs(queue)
-        match verdict := jobs.cancel(job_id, reason=reason):
-            case Cancelled():
-                status, detail = "cancelled", "the job was deleted and will not run"
-            case CancelRequested():
-                status, detail = "requested", "the job is active; it will be marked dead once its worker stops it"
-            case AlreadyDead():
-                raise CommandError(f"job {job_id} is already dead")
-            case Gone() if has_completed(jobs, job_id):
-                raise CommandError(f"job {job_id} has already completed")
-            case Gone():
-                raise job_not_found(app, queue, job_id)
-            case Locked():
-                raise _job_locked(job_id)
-            case _:
-                assert_never(verdict)
-    print_record({"queue": queue, "job_id": str(job_id), "status": status}, json=json)
-    notice(detail)
-
-
-@command(group, examples=["echomq job remove JOB0NgWefAEJfs", "echomq job remove mail --min-age 7d --yes"])
-def remove(
-    target: Annotated[list[str], typer.Argument(metavar="[QUEUE] [ID]", help="The id of a job, its queue, or both.")],
-    *,
-    all_dead: Annotated[bool, typer.Option("--all-dead", help="Delete all dead jobs.")] = False,
-    task: TaskOption = None,
-    lane: LaneFilterOption = None,
-    error: ErrorOption = None,
-    group_key: GroupOption = None,
-    min_age: MinAgeOption = None,
-    max_age: MaxAgeOption = None,
+    limit: _LimitOption = None,
     dry_run: _DryRunOption = False,
     yes: YesOption = False,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Delete one job in any state, or the dead jobs of a queue, with their logs and results.
+    """Run delayed or retrying jobs now."""
+    with open_app(url, namespace) as app:
+        _apply(app, BulkAction.RUN, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json)
 
-    To stop an active job promptly, use `echomq job cancel` instead. A completed job stays in the history.
+
+@command(group, examples=["echomq job retry JOB0NgWefAEJfs", "echomq job retry mail dead error:Timeout max_age:2h"])
+def retry(
+    jobs: _Selection,
+    *,
+    cancelled: Annotated[bool, typer.Option("--cancelled", help="Also retry cancelled jobs.")] = False,
+    reset_attempts: Annotated[
+        bool, typer.Option("--reset-attempts", help="Restore the full number of attempts of dead jobs.")
+    ] = False,
+    limit: _LimitOption = None,
+    dry_run: _DryRunOption = False,
+    yes: YesOption = False,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Retry dead jobs, and run retrying ones now.
+
+    Without --reset-attempts, a job that has exhausted its attempts gets one more. A filter skips expired jobs, and
+    cancelled ones unless you pass --cancelled.
     """
-    filters = parse_filters(task, lane, error, group_key, min_age, max_age)
-    if _names_one_job(target, filters, "--all-dead", select_all=all_dead, dry_run=dry_run):
-        _remove_one(target, yes=yes, url=url, namespace=namespace, json=json)
-        return
     with open_app(url, namespace) as app:
-        delete = partial(app.history().delete_dead, target[0], **filters)
-        matched, removed = _update_dead("delete", delete, target[0], limit=None, dry_run=dry_run, yes=yes)
-    print_record({"queue": target[0], "matched": matched, "removed": removed}, json=json)
+        if _is_one_job(jobs) and not dry_run:
+            print_record(_retry_one(app, *_locate(app, jobs), reset_attempts=reset_attempts), json=json)
+        else:
+            options = {"cancelled": cancelled, "reset_attempts": reset_attempts}
+            _apply(app, BulkAction.RETRY, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json, **options)
 
 
-def _names_one_job(
-    target: Sequence[str], filters: dict[str, Any], flag: str, *, select_all: bool, dry_run: bool
-) -> bool:
-    has_id = len(target) > 1 or _is_job_id(target[0]) or (is_celery_id(target[0]) and not select_all)
-    if has_id == (select_all or any(value is not None for value in filters.values())) or (has_id and dry_run):
-        raise ValidationError(f"specify either a job id, or a queue with {flag} or a filter such as --task")
-    return has_id
+@command(group, examples=["echomq job cancel JOB0NgWefAEJfs", "echomq job cancel tag:order:7 --reason 'sold out'"])
+def cancel(
+    jobs: _Selection,
+    *,
+    reason: Annotated[str, typer.Option(help="Reason to record in the job's error.", show_default=False)] = "",
+    limit: _LimitOption = None,
+    dry_run: _DryRunOption = False,
+    yes: YesOption = False,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Cancel jobs.
 
-
-def _update_dead(
-    verb: str, update: Callable[..., int], queue: str, *, limit: int | None, dry_run: bool, yes: bool
-) -> tuple[int, int]:
-    """Count the matching dead jobs, confirm, and update at most that many. Returns both numbers."""
-    with progress_bar("Counting") as report:
-        matched = update(limit=limit, dry_run=True, on_progress=lambda done: report(done.scanned, done.total))
-    if dry_run or not matched:
-        return matched, 0
-    confirm(f"{verb} {pluralize(matched, 'dead job')} in queue {queue}", yes=yes)
-    with progress_bar(verb.capitalize()) as report:
-        return matched, update(limit=matched, on_progress=lambda done: report(done.affected, matched))
-
-
-def _remove_one(target: Sequence[str], *, yes: bool, url: str | None, namespace: str | None, json: bool) -> None:
+    A waiting job is deleted. An active job is stopped by its worker and then marked dead.
+    """
     with open_app(url, namespace) as app:
-        queue, job_id = resolve_target(app, target)
-        queue = queue or find_job(app, None, job_id).record.queue
-        jobs = app.jobs(queue)
-        job_state = get_state(jobs, job_id)
-        if job_state == JobState.ABSENT:
-            raise job_not_found(app, queue, job_id)
-        if job_state == JobState.COMPLETED and not _has_stored_result(jobs, job_id):
-            raise CommandError(f"job {job_id} has completed; its record stays in the history until it expires")
-        confirm(f"delete {job_state} job {job_id} from queue {queue}", yes=yes)
-        verdict = jobs.remove(job_id)
-        if isinstance(verdict, Gone):
-            raise job_not_found(app, queue, job_id)
-        if isinstance(verdict, Locked):
+        if _is_one_job(jobs) and not dry_run:
+            _cancel_one(app, *_locate(app, jobs), reason=reason, json=json)
+        else:
+            _apply(app, BulkAction.CANCEL, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json, reason=reason)
+
+
+@command(group, examples=["echomq job remove JOB0NgWefAEJfs", "echomq job remove mail dead min_age:7d --yes"])
+def remove(
+    jobs: _Selection,
+    *,
+    limit: _LimitOption = None,
+    dry_run: _DryRunOption = False,
+    yes: YesOption = False,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Delete jobs with their logs.
+
+    A filter that names no state only selects dead jobs. To stop an active job promptly, use `echomq job cancel`
+    instead. A completed job stays in the history.
+    """
+    with open_app(url, namespace) as app:
+        if _is_one_job(jobs) and not dry_run:
+            _remove_one(app, *_locate(app, jobs), yes=yes, json=json)
+        else:
+            _apply(app, BulkAction.REMOVE, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json)
+
+
+@command(group, examples=["echomq job move JOB0NgWefAEJfs --to slow", "echomq job move mail lane:acme --to slow"])
+def move(
+    jobs: _Selection,
+    *,
+    to: Annotated[str, typer.Option(metavar="QUEUE", help="The queue that receives the jobs.")],
+    limit: _LimitOption = None,
+    dry_run: _DryRunOption = False,
+    yes: YesOption = False,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Move waiting and dead jobs to another queue.
+
+    They keep their id, state, lane and attempts. If the command is interrupted, run it again.
+    """
+    with open_app(url, namespace) as app:
+        warn_if_queue_unknown(app, to)
+        _apply(app, BulkAction.MOVE, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json, to=to)
+
+
+def _is_id(text: str) -> bool:
+    try:
+        JobId.parse(text)
+    except InvalidIdError:
+        return is_celery_id(text)
+    return True
+
+
+def _is_one_job(arguments: Sequence[str]) -> bool:
+    return [*map(_is_id, arguments)] in ([True], [False, True]) and not is_condition(arguments[0])
+
+
+def _locate(app: EchoMQ, arguments: Sequence[str]) -> tuple[Jobs, JobId]:
+    queue, job_id = resolve_target(app, arguments)
+    return app.jobs(queue or find_job(app, None, job_id).record.queue), job_id
+
+
+def _select(app: EchoMQ, action: BulkAction, arguments: Sequence[str]) -> JobFilter | tuple[JobId, ...]:
+    """Parse `[QUEUE] ID...` or a filter."""
+    ids = [text for text in arguments if _is_id(text)]
+    if not ids:
+        return parse_selection(action, parse_filter(arguments))
+    queue = [] if _is_id(arguments[0]) or is_condition(arguments[0]) else [arguments[0]]
+    if [*queue, *ids] != list(arguments):
+        raise ValidationError("specify either job ids or a filter, such as `mail dead task:shop.welcome`")
+    found = [find_job(app, *resolve_target(app, [*queue, text])) for text in ids]
+    return parse_selection(action, [details.record.job_id for details in found])
+
+
+def _apply(
+    app: EchoMQ, action: BulkAction, arguments: Sequence[str], *, dry_run: bool, yes: bool, json: bool, **options: Any
+) -> None:
+    """Count the jobs, confirm, change them and print the result."""
+    request = BulkRequest(action=action, jobs=_select(app, action, arguments), **options)
+    with ExitStack() as bar:
+        report = bar.enter_context(progress_bar("Finding jobs"))
+
+        def show(progress: BulkProgress) -> None:
+            is_changing = progress.phase is BulkPhase.CHANGING
+            report(*((progress.processed, progress.selected) if is_changing else (progress.scanned, progress.total)))
+
+        def ask(found: BulkProgress) -> bool:
+            nonlocal report
+            bar.close()
+            confirm(_describe(request, found), yes=yes or _is_one_job(arguments))
+            report = bar.enter_context(progress_bar("Changing jobs"))
+            return True
+
+        result = app.bulk().apply(request, dry_run=dry_run, confirm=ask, on_progress=show)
+
+    skipped = ", ".join(result.describe_skipped())
+    record: Record = {"selected": result.selected, "changed": None if dry_run else result.changed}
+    print_record(record | {"skipped": result.skipped if json else skipped or None}, json=json)
+    if CANCELLED in result.skipped:
+        notice("pass --cancelled to retry cancelled jobs too")
+    if not isinstance(request.jobs, JobFilter):
+        if result.skipped:
+            raise CommandError(f"not every job could be changed: {skipped}")
+    elif not result.selected:
+        for queue in request.jobs.queues:
+            warn_if_queue_unknown(app, queue)
+
+
+def _describe(request: BulkRequest, found: BulkProgress) -> str:
+    jobs = pluralize(found.selected, "job")
+    if isinstance(request.jobs, JobFilter):
+        jobs += f" matching `{request.jobs}`"
+    skipping = f" (skipping {', '.join(found.describe_skipped())})" if found.skipped else ""
+    return _PROMPTS[request.action].format(jobs=jobs, to=request.to) + skipping
+
+
+def _retry_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, reset_attempts: bool) -> Record:
+    is_retrying = jobs.get_state(job_id) is JobState.SCHEDULED and find_job(app, jobs.queue, job_id).record.is_retrying
+    verdict = jobs.promote_now(job_id) if is_retrying else jobs.reprocess(job_id, reset_attempts=reset_attempts)
+    if isinstance(verdict, Gone) and not has_completed(jobs, job_id):
+        raise job_not_found(app, jobs.queue, job_id)
+    if not isinstance(verdict, Promoted | Reprocessed):
+        raise CommandError(f"job {job_id} is {get_state(jobs, job_id)}; only dead and retrying jobs can be retried")
+    return {"queue": jobs.queue, "job_id": str(job_id), "retried": True}
+
+
+def _cancel_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, reason: str, json: bool) -> None:
+    match verdict := jobs.cancel(job_id, reason=reason):
+        case Cancelled():
+            status, detail = "cancelled", "the job was deleted and will not run"
+        case CancelRequested():
+            status, detail = "requested", "the job is active; it will be marked dead once its worker stops it"
+        case AlreadyDead():
+            raise CommandError(f"job {job_id} is already dead")
+        case Gone() if has_completed(jobs, job_id):
+            raise CommandError(f"job {job_id} has already completed")
+        case Gone():
+            raise job_not_found(app, jobs.queue, job_id)
+        case Locked():
             raise _job_locked(job_id)
-    print_record({"queue": queue, "job_id": str(job_id), "removed": True}, json=json)
+        case _:
+            assert_never(verdict)
+    print_record({"queue": jobs.queue, "job_id": str(job_id), "status": status}, json=json)
+    notice(detail)
+
+
+def _remove_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, yes: bool, json: bool) -> None:
+    job_state = get_state(jobs, job_id)
+    if job_state == JobState.ABSENT:
+        raise job_not_found(app, jobs.queue, job_id)
+    if job_state == JobState.COMPLETED and not _has_stored_result(jobs, job_id):
+        raise CommandError(f"job {job_id} has completed; its record stays in the history until it expires")
+    confirm(f"delete {job_state} job {job_id} from queue {jobs.queue}", yes=yes)
+    verdict = jobs.remove(job_id)
+    if isinstance(verdict, Gone):
+        raise job_not_found(app, jobs.queue, job_id)
+    if isinstance(verdict, Locked):
+        raise _job_locked(job_id)
+    print_record({"queue": jobs.queue, "job_id": str(job_id), "removed": True}, json=json)
     if job_state == JobState.ACTIVE:
         notice(
             "the job was active. An async task is cancelled at the next lease renewal; a sync task runs to completion"
@@ -176,124 +274,10 @@ def _remove_one(target: Sequence[str], *, yes: bool, url: str | None, namespace:
         )
 
 
-@command(group, examples=["echomq job retry JOB0NgWefAEJfs", "echomq job retry mail --error TimeoutError --max-age 2h"])
-def retry(
-    target: Annotated[
-        list[str], typer.Argument(metavar="[QUEUE] [ID]", help="The id of a dead job, its queue, or both.")
-    ],
-    *,
-    all_jobs: Annotated[
-        bool, typer.Option("--all", help="Retry all dead jobs except cancelled and expired ones.")
-    ] = False,
-    task: TaskOption = None,
-    lane: LaneFilterOption = None,
-    error: ErrorOption = None,
-    group_key: GroupOption = None,
-    min_age: MinAgeOption = None,
-    max_age: MaxAgeOption = None,
-    limit: Annotated[int | None, typer.Option(min=1, help="Retry at most this many jobs, oldest first.")] = None,
-    cancelled: Annotated[bool, typer.Option("--cancelled", help="Also retry cancelled jobs.")] = False,
-    reset_attempts: Annotated[
-        bool,
-        typer.Option("--reset-attempts", help="Restore the full number of attempts."),
-    ] = False,
-    dry_run: _DryRunOption = False,
-    yes: YesOption = False,
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
-) -> None:
-    """Retry one dead job, or the dead jobs of a queue.
-
-    Without --reset-attempts, a job that has exhausted its attempts gets one more.
-    """
-    filters = parse_filters(task, lane, error, group_key, min_age, max_age)
-    if _names_one_job(target, filters, "--all", select_all=all_jobs, dry_run=dry_run):
-        _retry_one(target, reset_attempts=reset_attempts, url=url, namespace=namespace, json=json)
-        return
-    queue = target[0]
-    with open_app(url, namespace) as app:
-        if not (dry_run or limit or any(value is not None for value in filters.values())):
-            skip_reasons = (EXPIRED,) if cancelled else (CANCELLED, EXPIRED)
-            _retry_all(app.jobs(queue), skip_reasons, reset_attempts=reset_attempts, yes=yes, json=json)
-            return
-        revive = partial(app.history().retry_dead, cancelled=cancelled, reset_attempts=reset_attempts, **filters)
-        matched, retried = _update_dead("retry", partial(revive, queue), queue, limit=limit, dry_run=dry_run, yes=yes)
-    print_record({"queue": queue, "matched": matched, "retried": retried}, json=json)
-
-
-def _retry_one(
-    target: Sequence[str], *, reset_attempts: bool, url: str | None, namespace: str | None, json: bool
-) -> None:
-    with open_app(url, namespace) as app:
-        queue, job_id = resolve_target(app, target)
-        queue = queue or find_job(app, None, job_id).record.queue
-        jobs = app.jobs(queue)
-        verdict = jobs.reprocess(job_id, reset_attempts=reset_attempts)
-        if isinstance(verdict, NotDead) or (isinstance(verdict, Gone) and has_completed(jobs, job_id)):
-            raise CommandError(f"job {job_id} is {get_state(jobs, job_id)}; only dead jobs can be retried")
-        if isinstance(verdict, Gone):
-            raise job_not_found(app, queue, job_id)
-    print_record({"queue": queue, "job_id": str(job_id), "retried": True}, json=json)
-
-
-def _retry_all(jobs: Jobs, skip_reasons: Sequence[str], *, reset_attempts: bool, yes: bool, json: bool) -> None:
-    eligible = _count_dead_by_reason(jobs)
-    skipped = {reason: eligible.pop(reason, 0) for reason in skip_reasons}
-    retried = 0
-    if eligible:
-        action = f"retry {pluralize(eligible.total(), 'dead job')} in queue {jobs.queue}"
-        if eligible[CANCELLED]:
-            action += f", including {eligible[CANCELLED]:,} cancelled"
-        if exclusions := [f"{count:,} {reason}" for reason, count in skipped.items() if count]:
-            action += f" (skipping {' and '.join(exclusions)})"
-        confirm(action, yes=yes)
-
-        # The server applies `skip_reasons`, so jobs cancelled since the prompt stay dead too.
-        with progress_bar("Retry") as report:
-            for shard in jobs.shards():
-                cursor: JobId | None = None
-                while True:
-                    batch = shard.reprocess_many(
-                        limit=MAX_BATCH_SIZE, after=cursor, reset_attempts=reset_attempts, skip_reasons=skip_reasons
-                    )
-                    retried += batch.count
-                    report(retried, eligible.total())
-                    if (cursor := batch.after) is None:
-                        break
-
-    record: Record = {"queue": jobs.queue, "retried": retried}
-    record |= {f"skipped_{reason}": count for reason, count in skipped.items() if count or json}
-    print_record(record, json=json)
-    if skipped.get(CANCELLED):
-        notice("pass --cancelled to retry cancelled jobs too")
-
-
-def _count_dead_by_reason(jobs: Jobs) -> Counter[str]:
-    counts = Counter[str]()
-    cursor: BrowsedJob | None = None
-    while True:
-        page = jobs.browse(SetName.DEAD, limit=MAX_BATCH_SIZE, newest_first=False, after=cursor)
-        for summary in jobs.get_summaries([entry.job_id for entry in page.jobs], error_bytes=_REASON_PREFIX_BYTES):
-            if isinstance(summary, JobSummary):
-                reason = parse_dead_reason(summary.error or "")
-                counts["failed" if reason is None else reason.kind] += 1
-        if (cursor := page.after) is None:
-            return counts
-
-
 def _has_stored_result(jobs: Jobs, job_id: JobId) -> bool:
     result = jobs.get_result(job_id)
     return isinstance(result, Finished) and result.completed_at_ms > 0
 
 
-def _is_job_id(text: str) -> bool:
-    try:
-        JobId.parse(text)
-    except InvalidIdError:
-        return False
-    return True
-
-
 def _job_locked(job_id: JobId) -> CommandError:
-    return CommandError(f"job {job_id} is locked by a worker; try again after the lock expires")
+    return CommandError(f"job {job_id} is locked by a worker or is being moved; try again later")

@@ -1,7 +1,7 @@
 """The low-level client for jobs. Each method runs a transition from `echomq.protocol`."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Self, TypeVar, Unpack
 
 from echomq.client._async.audit import audited
@@ -28,7 +28,6 @@ from echomq.protocol import (
     Gone,
     HasActiveJobs,
     HistoryBatches,
-    JobSummary,
     Locked,
     Logs,
     Metrics,
@@ -46,7 +45,6 @@ from echomq.protocol import (
     Removed,
     Repaired,
     Reprocessed,
-    ReprocessedMany,
     Rescheduled,
     Resumed,
     Stale,
@@ -55,9 +53,6 @@ from echomq.protocol import (
     Updated,
     Waiting,
 )
-from echomq.protocol.ack.calls import (
-    MAX_ERROR_BYTES,
-)
 from echomq.protocol.attempt.calls import (
     get_attempt_info,
 )
@@ -65,15 +60,15 @@ from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import sweep_unique
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
-from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reprocess_many, reschedule, update_data
+from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule, update_data
 from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.limits.calls import pause_for
 from echomq.protocol.limits.records import PausedUntil
-from echomq.protocol.maintenance.calls import promote, purge, purge_jobs, reap, repair
+from echomq.protocol.maintenance.calls import promote, purge, reap, repair
 from echomq.protocol.monitoring.calls import register_queues, unregister_queue
 from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Notices, Subscription
-from echomq.protocol.queries.calls import browse, counts, get_job, get_state, get_summaries, logs, metrics
+from echomq.protocol.queries.calls import browse, counts, get_job, get_state, logs, metrics
 from echomq.protocol.queues.calls import drain, is_paused, obliterate, pause, resume
 from echomq.protocol.results.calls import get_result, read_history, watch_job, watch_many
 from echomq.protocol.shards import ShardLayout, merge_pages
@@ -99,7 +94,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
     reply arrived) or `ServerError` (the server rejected it).
 
     For a sharded queue, methods that take a job id find its shard, and the queries and queue controls cover all shards.
-    `promote`, `reap`, `watch_many`, `reprocess_many`, `purge` and `read_history` need the client of one shard; see
+    `promote`, `reap`, `watch_many`, `purge` and `read_history` need the client of one shard; see
     `shard` and `shards`.
     """
 
@@ -257,37 +252,6 @@ class AsyncJobs(AsyncFlowEnqueuer):
         """Make a dead job pending again. With `reset_attempts`, earlier attempts no longer count."""
         return await self._run_for_job(reprocess, job_id, reset_attempts=reset_attempts)
 
-    async def reprocess_each(
-        self, job_ids: Sequence[JobId | str], *, reset_attempts: bool = False
-    ) -> list[Reprocessed | NotDead | Gone | Corrupt]:
-        """Pipeline `reprocess` for several jobs, and return the verdicts in order."""
-        return await self._search(
-            job_ids,
-            lambda keys, ids: self._run_each(
-                ids, lambda job_id: reprocess(keys, job_id, reset_attempts=reset_attempts)
-            ),
-        )
-
-    async def reprocess_many(
-        self,
-        *,
-        limit: int = 100,
-        after: JobId | None = None,
-        reset_attempts: bool = False,
-        skip_reasons: Sequence[str] = (),
-    ) -> ReprocessedMany:
-        """Make a batch of dead jobs pending again, oldest first.
-
-        Args:
-            limit: The batch size.
-            after: The `after` value of the previous batch.
-            reset_attempts: Stop counting earlier attempts.
-            skip_reasons: Leave jobs that are dead for these reasons, such as `("cancelled", "expired")`.
-        """
-        return await self._run_on_only_shard(
-            reprocess_many, limit=limit, after=after, reset_attempts=reset_attempts, skip_reasons=skip_reasons
-        )
-
     async def purge(self, *, age_ms: int, limit: int = 100, after: JobId | None = None) -> Purged:
         """Delete a batch of old dead jobs.
 
@@ -309,14 +273,6 @@ class AsyncJobs(AsyncFlowEnqueuer):
             The number of keys checked. Call again if it equals `limit`.
         """
         return await self._run_on_only_shard(sweep_unique, recheck_ms=recheck_ms, limit=limit)
-
-    async def purge_each(self, job_ids: Sequence[JobId | str]) -> int:
-        """Delete those of these jobs that are dead, and return how many were. Idempotent."""
-        ids, count = [JobId.parse(job_id) for job_id in job_ids], 0
-        for start in range(0, len(ids), MAX_BATCH_SIZE):
-            batch = partial(purge_jobs, job_ids=ids[start : start + MAX_BATCH_SIZE])
-            count += sum(part.count for part in await self._run_on_shards(batch))
-        return count
 
     async def finish_moves(self) -> int:
         """Complete interrupted moves to other queues, as workers do, and return the number of jobs. Idempotent."""
@@ -402,23 +358,6 @@ class AsyncJobs(AsyncFlowEnqueuer):
         """
         return await self._run_on_only_shard(
             read_history, limit=limit, before=before, job_ids=() if job_id is None else [job_id]
-        )
-
-    async def get_summaries(
-        self, job_ids: Sequence[JobId | str], *, error_bytes: int = MAX_ERROR_BYTES, payload_bytes: int = 0
-    ) -> list[JobSummary | Gone | Corrupt]:
-        """Return a summary of each job, in order.
-
-        Args:
-            job_ids: The jobs to read.
-            error_bytes: Truncate error messages to this size.
-            payload_bytes: Include payloads up to this size. By default none are included.
-        """
-        return await self._search(
-            job_ids,
-            lambda keys, ids: self._run_per_job(
-                ids, lambda batch: get_summaries(keys, batch, error_bytes=error_bytes, payload_bytes=payload_bytes)
-            ),
         )
 
     async def get_state(self, job_id: JobId | str) -> JobState:

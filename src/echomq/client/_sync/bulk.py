@@ -1,0 +1,266 @@
+# Generated from client/_async/bulk.py by tools/generate_sync.py. Do not edit.
+"""Change all jobs that match a filter.
+
+An action first collects the ids and then changes those jobs, each in its own atomic transition. It therefore ends even
+if the jobs that it has changed fail again and match once more, and a confirmation covers exactly the jobs it counted.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import cache
+from typing import Any, Final, NamedTuple, Unpack
+
+from echomq.client._sync.audit import AuditLog
+from echomq.client._sync.events import publish
+from echomq.client._sync.inspection.history import History
+from echomq.client._sync.inspection.inspector import Inspector
+from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.queue.moves import finish_moves, move_jobs
+from echomq.client._sync.runner import SyncCallRunner
+from echomq.client.records.bulk import (
+    BulkAction,
+    BulkOptions,
+    BulkPhase,
+    BulkProgress,
+    BulkRequest,
+    JobSelection,
+    parse_selection,
+)
+from echomq.client.records.search import JobScan, ListedJob
+from echomq.errors import EchoMQError, WrongTypeError
+from echomq.protocol import AlreadyDead, Cancelled, Gone, Locked, NotDead, NotScheduled
+from echomq.protocol.call import Call
+from echomq.protocol.events import EventType, encode_event
+from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import cancel_in_state, promote_now, remove_in_state, reprocess
+from echomq.protocol.jobs.records import StateChanged
+from echomq.protocol.keys import QueueKeys, is_lane_name
+from echomq.protocol.shards import ShardLayout
+from echomq.protocol.states import JobState
+from echomq.tasks.filters import JobFilter, ListedState
+
+__all__ = ["Bulk"]
+
+_BATCH_SIZE: Final = 250
+_REASONS: Final[dict[type, str]] = {
+    Gone: "gone",
+    Locked: "locked",
+    **dict.fromkeys((StateChanged, NotDead, NotScheduled, AlreadyDead), "changed"),
+}
+
+
+class _Route(NamedTuple):
+    """What the jobs of one batch have in common. `target` is only set for a move."""
+
+    source: QueueKeys
+    state: JobState
+    target: QueueKeys | None
+
+
+_Selected = defaultdict[_Route, dict[JobId, None]]  # The inner dicts are ordered sets.
+
+
+class Bulk:
+    """Changes many jobs at once. Returned by `EchoMQ.abulk` (asyncio) or `EchoMQ.bulk`.
+
+    Every method takes a `JobFilter`, the text of one, or a list of job ids, and the `BulkOptions`. It returns the final
+    `BulkProgress`. A job that has left the state in which it matched is skipped.
+
+    An action is not atomic as a whole. If it is interrupted, every job is intact and it can simply be repeated.
+    Methods raise a `ValidationError` before any change, and `ConnectionFailedError`, `OutcomeUnknownError` or
+    `ServerError` at any time.
+    """
+
+    def __init__(
+        self,
+        runner: SyncCallRunner,
+        get_jobs: Callable[[str], Jobs],
+        inspector: Inspector,
+        history: History,
+        *,
+        namespace: str | None,
+        publishes_events: bool,
+    ) -> None:
+        self._runner = runner
+        self._get_jobs = get_jobs
+        self._inspector = inspector
+        self._history = history
+        self._audit_log = AuditLog(runner, namespace)
+        self._keys = cache(lambda queue, shard: QueueKeys(queue, namespace, shard))
+        self._publishes_events = publishes_events
+
+    def run_now(self, jobs: JobSelection, **options: Unpack[BulkOptions]) -> BulkProgress:
+        """Make delayed and retrying jobs pending immediately."""
+        return self._start(BulkAction.RUN, jobs, options)
+
+    def retry(
+        self,
+        jobs: JobSelection,
+        *,
+        reset_attempts: bool = False,
+        cancelled: bool = False,
+        **options: Unpack[BulkOptions],
+    ) -> BulkProgress:
+        """Make dead and retrying jobs pending. A filter skips dead jobs that have expired or were cancelled.
+
+        Args:
+            jobs: The jobs to retry.
+            reset_attempts: Give dead jobs their full number of attempts. Otherwise those that have none left get one.
+            cancelled: Also retry cancelled jobs.
+            **options: See `BulkOptions`.
+        """
+        return self._start(BulkAction.RETRY, jobs, options, reset_attempts=reset_attempts, cancelled=cancelled)
+
+    def cancel(self, jobs: JobSelection, *, reason: str = "", **options: Unpack[BulkOptions]) -> BulkProgress:
+        """Delete waiting jobs, and ask workers to stop active ones, which become dead with `reason` in their error."""
+        return self._start(BulkAction.CANCEL, jobs, options, reason=reason)
+
+    def remove(self, jobs: JobSelection, **options: Unpack[BulkOptions]) -> BulkProgress:
+        """Delete jobs with their logs. A filter that names no state only selects dead jobs."""
+        return self._start(BulkAction.REMOVE, jobs, options)
+
+    def move(self, jobs: JobSelection, *, to: str, **options: Unpack[BulkOptions]) -> BulkProgress:
+        """Move waiting and dead jobs to the queue `to`, with their id, state, lane, priority, attempts and logs.
+
+        Active jobs are skipped, and so are those that a workflow, a schedule or a key binds to their queue. Earlier
+        moves out of the same queues are completed if they were interrupted.
+        """
+        return self._start(BulkAction.MOVE, jobs, options, to=to)
+
+    def preview(self, request: BulkRequest) -> Iterator[BulkProgress]:
+        """Yield the progress of a dry run. Internal."""
+        selected = _Selected(dict)
+        for progress in self._select(request, selected):
+            selected.clear()
+            yield progress
+
+    def apply(
+        self,
+        request: BulkRequest,
+        *,
+        dry_run: bool = False,
+        confirm: Callable[[BulkProgress], bool] | None = None,
+        on_progress: Callable[[BulkProgress], None] | None = None,
+    ) -> BulkProgress:
+        """Carry out a request. Internal."""
+        report, selected = on_progress or (lambda _: None), _Selected(dict)
+        if request.action is BulkAction.MOVE and not dry_run:
+            self._finish_moves(request.jobs)
+        for progress in self._select(request, selected):
+            report(progress)
+        if dry_run or (progress.selected and confirm is not None and not confirm(progress)):
+            return progress
+        with self._audit_log.action(f"bulk_{request.action}", **request.audit_target) as action:
+            for route, unique_ids in selected.items():
+                job_ids = list(unique_ids)
+                for start in range(0, len(job_ids), _BATCH_SIZE):
+                    reasons = self._change(request, route, job_ids[start : start + _BATCH_SIZE])
+                    progress = progress.after_changes(reasons)
+                    report(progress)
+            action.message, action.outcome = f"{progress.summary}.", "done" if progress.changed else "no effect"
+        return replace(progress, phase=BulkPhase.DONE)
+
+    def _start(self, action: BulkAction, jobs: JobSelection, options: BulkOptions, **arguments: Any) -> BulkProgress:
+        limit = options.pop("limit", None)
+        request = BulkRequest(action=action, jobs=parse_selection(action, jobs), limit=limit, **arguments)
+        return self.apply(request, **options)  # type: ignore[misc]  # `limit` was removed
+
+    def _select(self, request: BulkRequest, selected: _Selected) -> Iterator[BulkProgress]:
+        """Add the jobs to change to `selected`, and yield the progress after each batch."""
+        progress = BulkProgress(action=request.action)
+        target = None if request.to is None else self._target_layout(request.to)
+        for scan in self._scan(request):
+            jobs = [job for job in scan.jobs if not request.is_too_recent(job)]
+            routes = [self._route(job, target) for job in jobs]
+            reasons = self._check(request, jobs, routes)
+            chosen: list[ListedJob] = []
+            skipped = [] if isinstance(request.jobs, JobFilter) else ["gone"] * (len(request.jobs) - len(jobs))
+            for job, route, reason in zip(jobs, routes, reasons, strict=True):
+                if progress.selected + len(chosen) == request.limit:
+                    break
+                if reason is not None:
+                    skipped.append(reason)
+                elif job.record.job_id not in selected[route]:
+                    selected[route][job.record.job_id] = None
+                    chosen.append(job)
+            progress = progress.after_scan(scan, chosen, skipped)
+            if scan.is_complete or progress.selected == request.limit:
+                yield replace(progress, phase=BulkPhase.FOUND)
+                return
+            yield progress
+
+    def _scan(self, request: BulkRequest) -> Iterator[JobScan]:
+        if isinstance(request.jobs, JobFilter):
+            newest_first = request.limit is None  # In that order, arrivals cannot keep the scan from ending.
+            yield from self._inspector.scan(request.jobs, newest_first=newest_first, redactor=request.redactor)
+            return
+        jobs = []
+        for job_id in request.jobs:
+            if (record := self._history.get(job_id)) is not None and (state := ListedState.of(record)):
+                client = self._get_jobs(record.queue).with_layout(self._inspector.layout(record.queue))
+                jobs.append(ListedJob(record, state, (client.locate(job_id)).keys.shard))
+        yield JobScan(tuple(jobs), len(jobs), len(request.jobs), None)
+
+    def _route(self, job: ListedJob, target: ShardLayout | None) -> _Route:
+        record = job.record
+        lane = record.lane if record.lane is not None and is_lane_name(record.lane) else None
+        state = JobState.SCHEDULED if job.state is ListedState.BLOCKED else record.state  # As its row has it.
+        to = None if target is None else target.for_job(record.job_id, lane)
+        return _Route(self._keys(record.queue, job.shard), state, to)
+
+    def _check(self, request: BulkRequest, jobs: list[ListedJob], routes: list[_Route]) -> list[str | None]:
+        """Return why each job cannot be changed. Only the server knows what keeps a job from being moved."""
+        reasons = [request.skip_reason(job) for job in jobs]
+        positions = defaultdict[_Route, list[int]](list)
+        for index, route in enumerate(routes):
+            if reasons[index] is None and route.target is not None:
+                positions[route].append(index)
+        for (source, state, target), indexes in positions.items():
+            assert target is not None
+            job_ids = [jobs[index].record.job_id for index in indexes]
+            checked = move_jobs(self._runner, source, target, state, job_ids, dry_run=True)
+            for index, reason in zip(indexes, checked, strict=True):
+                reasons[index] = reason
+        return reasons
+
+    def _change(self, request: BulkRequest, route: _Route, job_ids: Sequence[JobId]) -> list[str | None]:
+        """Change one batch, and return for each job why it was skipped, or None."""
+        if route.target is not None:
+            return move_jobs(self._runner, route.source, route.target, route.state, job_ids)
+        verdicts = self._runner.run_all([_build_call(request, route, job_id) for job_id in job_ids])
+        if self._publishes_events:  # The worker of an active job publishes its own.
+            deleted = [verdict.job_id for verdict in verdicts if isinstance(verdict, Cancelled)]
+            publish(self._runner, {route.source: [encode_event(EventType.CANCELLED, id_) for id_ in deleted]})
+        return list(map(_reason_for, verdicts))
+
+    def _target_layout(self, queue: str) -> ShardLayout:
+        """The target may belong to another application, or be a sharded queue that has not been used yet."""
+        if (client := self._get_jobs(queue)).declared_shards not in (None, 1):
+            client.check_shards()
+        return self._inspector.layout(queue)
+
+    def _finish_moves(self, jobs: JobFilter | tuple[JobId, ...]) -> None:
+        """Parked jobs match no filter, and their queue may have no workers."""
+        for queue in (isinstance(jobs, JobFilter) and jobs.queues) or self._inspector.queues():
+            for keys in (self._inspector.layout(queue)).shards:
+                finish_moves(self._runner, keys)
+
+
+def _build_call(request: BulkRequest, route: _Route, job_id: JobId) -> Call[object]:
+    if request.action is BulkAction.CANCEL:
+        return cancel_in_state(route.source, job_id, route.state, reason=request.reason)
+    if request.action is BulkAction.REMOVE:
+        return remove_in_state(route.source, job_id, route.state)
+    if route.state is JobState.DEAD:
+        return reprocess(route.source, job_id, reset_attempts=request.reset_attempts)
+    return promote_now(route.source, job_id)
+
+
+def _reason_for(verdict: object) -> str | None:
+    """Return why a job was skipped. Raises an error that is not about this job alone."""
+    if not isinstance(verdict, EchoMQError):
+        return _REASONS.get(type(verdict))
+    if isinstance(verdict, WrongTypeError) or "is not a valid integer" in str(verdict):
+        return "corrupt"
+    raise verdict

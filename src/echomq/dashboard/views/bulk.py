@@ -1,0 +1,95 @@
+"""The preview and the progress of bulk actions."""
+
+from collections.abc import AsyncIterator, Mapping
+from http import HTTPStatus
+from typing import Any, NamedTuple
+
+from starlette.datastructures import FormData
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
+from starlette.routing import Route
+
+from echomq._utils.clock import from_unix_ms
+from echomq._utils.validation import MAX_SAFE_INTEGER
+from echomq.client.records.bulk import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
+from echomq.dashboard.web import ActionResult, action, choice_param, get_app, int_param, render, text_param, url
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.validation import MAX_TIMESTAMP_MS
+
+__all__ = ["routes"]
+
+
+class _Preview(NamedTuple):
+    progress: BulkProgress
+
+    @property
+    def is_complete(self) -> bool:
+        return self.progress.phase is not BulkPhase.FINDING
+
+
+async def _preview_page(request: Request) -> Response:
+    """Show which jobs an action would change, and ask for confirmation."""
+    app, params = get_app(request), request.query_params
+    bulk = _parse_request(request, params)
+    if bulk.before is None:  # In the URL, the time makes each visit count again, and keeps refreshes from doing so.
+        given = {name: params.get(name) for name in ("action", "q", "to", "cancelled")}
+        target = url(request, "bulk_preview", **given, before=await request.state.bulk_runs.now_ms())
+        return RedirectResponse(target, HTTPStatus.SEE_OTHER)
+
+    async def scan() -> AsyncIterator[_Preview]:
+        async for progress in app.abulk().preview(bulk):
+            preview = _Preview(progress)
+            if preview.is_complete or progress.scanned >= MAX_BATCH_SIZE:  # A small preview appears at once.
+                yield preview
+
+    run, is_move = await request.state.bulk_runs.latest(), bulk.action is BulkAction.MOVE
+    key = ("bulk", bulk.action, str(bulk.jobs), bulk.to, bulk.cancelled, bulk.before)
+    preview = None if is_move and bulk.to is None else await request.state.scans.latest(key, scan)
+    queues = await request.state.registry.queues(request) if is_move else []
+    return render(request, "bulk_preview.html", bulk=bulk, preview=preview, run=run, queues=queues)
+
+
+async def _run_page(request: Request) -> Response:
+    """Show the progress or the result of the latest action."""
+    return render(request, "bulk.html", run=await request.state.bulk_runs.latest())
+
+
+async def _start(request: Request, form: FormData) -> ActionResult:
+    """Start the action that a preview has shown."""
+    bulk = _parse_request(request, form)
+    if bulk.before is None or (bulk.action is BulkAction.MOVE and bulk.to is None):
+        raise HTTPException(HTTPStatus.BAD_REQUEST, "The form is incomplete. Start bulk actions from their preview.")
+    if await request.state.bulk_runs.start(bulk):
+        return ActionResult("Started the bulk action. It continues if you leave this page.", url(request, "bulk"))
+    return ActionResult("Another bulk action is running. Wait for it, or stop it.", url(request, "bulk"), ok=False)
+
+
+async def _stop(request: Request, form: FormData) -> ActionResult:
+    """Ask the running action to stop."""
+    if await request.state.bulk_runs.stop(text_param(form, "run") or ""):
+        return ActionResult("Stopping the bulk action.", url(request, "bulk"))
+    return ActionResult("Nothing was changed: the bulk action has already ended.", url(request, "bulk"), ok=False)
+
+
+def _parse_request(request: Request, params: Mapping[str, Any]) -> BulkRequest:
+    chosen = BulkAction(choice_param(params, "action", list(BulkAction)))
+    return BulkRequest(
+        action=chosen,
+        jobs=parse_selection(chosen, text_param(params, "q") or ""),
+        limit=int_param(params, "limit", minimum=1, maximum=MAX_SAFE_INTEGER),
+        before=from_unix_ms(int_param(params, "before", minimum=0, maximum=MAX_TIMESTAMP_MS)),
+        to=text_param(params, "to") if chosen is BulkAction.MOVE else None,
+        reason="requested in the dashboard",
+        reset_attempts=text_param(params, "reset_attempts") is not None,
+        cancelled=text_param(params, "cancelled") is not None,
+        redactor=request.state.redact,
+    )
+
+
+routes = [
+    Route("/bulk", _run_page, name="bulk"),
+    Route("/bulk/preview", _preview_page, name="bulk_preview"),
+    action("/bulk/start", _start, name="start_bulk"),
+    action("/bulk/stop", _stop, name="stop_bulk"),
+]
