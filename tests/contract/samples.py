@@ -90,6 +90,8 @@ from echomq.protocol.moves.records import JobCopy
 from echomq.protocol.nodes.calls import lease_node, return_node
 from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
+from echomq.protocol.outbox.calls import finish_relay, relay, store_call
+from echomq.protocol.outbox.records import MarkRule
 from echomq.protocol.queries.calls import (
     browse,
     counts,
@@ -330,6 +332,12 @@ def _moving(case: Case) -> Seed:
 _THREE = Token(3)
 _ONE = Token(1)
 _NAP = NewRecord("nap", RecordKind.SLEEP, delay_ms=HOUR)
+
+
+def _relay(keys: QueueKeys) -> Call[object]:
+    call = store_call(enqueue(keys, J1, b"p"))
+    return relay(keys, J1, call, token="t", deadline_ms=2**50, mark=MarkRule.CREATED)
+
 
 SAMPLES: Final = (
     Sample("enqueue", lambda c: (c.seed().pending(J2), enqueue(c.keys, J1, b"x", max_attempts=2))),
@@ -741,6 +749,11 @@ SAMPLES: Final = (
     Sample("get_workflow", lambda c: (_workflow(c), workflows.get_workflow(c.keys, WORKFLOW))),
     Sample("get_steps", lambda c: (_workflow(c), workflows.get_steps(c.keys, WORKFLOW, [0, 2]))),
     Sample("list_workflows", lambda c: (_workflow(c), workflows.list_workflows(c.keys, WorkflowState.RUNNING))),
+    Sample("relay", lambda c: (c.seed(), _relay(c.keys))),
+    Sample(
+        "finish_relay",
+        lambda c: (c.seed().string(c.keys.relay_marker("t"), b""), finish_relay(c.keys, ["t"], ttl_ms=HOUR)),
+    ),
     Sample("lease_node", lambda c: (c.seed(), lease_node(b"me", node=None, mark_ms=5, lease_ms=HOUR))),
     Sample("lease_node again", lambda c: (c.seed(), lease_node(b"me", node=0, mark_ms=5, lease_ms=HOUR))),
     Sample("return_node", lambda c: (c.seed(), return_node(b"me", 3, last_ms=5))),

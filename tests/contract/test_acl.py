@@ -37,6 +37,7 @@ ADMIN_TRANSITIONS = {"obliterate", "repair"}
 WORKER_TRANSITIONS = {
     *("claim", "claim_many", "gclaim", "gbclaim", "gwclaim", "take"),
     *("complete", "complete_many", "complete_recorded", "retry", "reap", "greap_group", "gpause", "pause_for"),
+    "finish_relay",
     *("report_worker", "record_series", "set_control", "campaign"),
 }
 # The commands that clients send directly, by the lowest role that does so.

@@ -79,6 +79,7 @@ def test_declared_key_of_wrong_type_is_never_overwritten(case: Case, sample: Sam
                     b"{emq}:bucket:",
                     case.keys.dedup("k"),
                     case.keys.move_receipt("t"),
+                    case.keys.relay_marker("t"),
                     case.keys.schedule_handover("s"),
                 )
             )
@@ -165,6 +166,7 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
         *("draft_workflow", "deliver"),
         "accept_move",
         "enqueue_unique",
+        "relay",
         "append_audit",
         "take_notices",
         "register_queues",
@@ -284,6 +286,7 @@ NUMBERS = frozenset(
         "period_ms",
         "max_delay_ms",
         "recheck_ms",
+        "deadline",
     ]
 )
 """Names of numeric arguments."""
@@ -377,6 +380,7 @@ NEEDS_MEMORY = frozenset(
         "fire_schedule",
         "fire_repeats",
         "draft_workflow",
+        "relay",
     ]
 )
 """Transitions that add data. All others must work when out of memory, or a full server could not be drained."""

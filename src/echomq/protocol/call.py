@@ -102,6 +102,7 @@ class Transition(Struct, frozen=True, kw_only=True):
         more_args: A trailing group of arguments that may repeat, starting at `ARGV[more_args_at]`.
         optional_args: How many of the last `args` may be omitted.
         optional_keys: How many of the last `keys` may be omitted.
+        wraps: The transitions that its script includes as functions.
         idempotent: Whether a call is safe to resend after a lost reply.
         blocking: Whether a call can block on the server, and so needs a dedicated connection.
         fails_fast: Whether a call fails during a failover or a slot migration, instead of being resent until it ends.
@@ -122,6 +123,7 @@ class Transition(Struct, frozen=True, kw_only=True):
     more_args: tuple[str, ...] = ()
     optional_args: int = 0
     optional_keys: int = 0
+    wraps: tuple["Transition", ...] = ()
     idempotent: bool
     blocking: bool = False
     fails_fast: bool = False

@@ -385,6 +385,10 @@ class QueueKeys:
         """Return the key that shows that the jobs of a move have arrived."""
         return b"%bmoved_in:%b" % (self.base, token.encode())
 
+    def relay_marker(self, token: str) -> bytes:
+        """Return the key that shows that a row of a transactional outbox has been sent."""
+        return b"%brelayed:%b" % (self.base, token.encode())
+
     def series(self, period: bytes) -> bytes:
         """Return the key of the statistics of one minute or hour."""
         return b"%bseries:%b" % (self.base, period)

@@ -10,6 +10,7 @@ A script consists of:
    worker that was started as a producer user would abort its scripts halfway and lose jobs.
 5. The body, `<family>/<name>.lua`, where `--@use <fragment>` includes a file from `<family>/lib/` or the shared
    `lib/`, unless it is already in scope. An indented directive is in scope until the end of its block.
+6. In place of `--@wrapped`, a function `wrapped.<name>(KEYS, ARGV)` for each transition that this one `wraps`.
 
 Lua creates a function each time that it reaches the definition, and five of them cost as much as a command. Fragments
 are therefore small, and rarely needed ones are included in the branch that uses them. A script can contain several
@@ -61,17 +62,19 @@ def load_script(transition: Transition, *, standalone: bool = False) -> Script:
     Raises:
         LookupError: A Lua file is missing.
     """
-    lines: list[str] = []
-    origins: list[str] = []
-    for number, line in enumerate(_prologue(transition), start=1):
-        lines.append(line)
-        origins.append(f"{transition.name} (prologue):{number}")
+    lines = _prologue(transition)
+    number = len(lines)
+    origins = [f"{transition.name} (prologue):{index + 1}" for index in range(number)]
     if not standalone:
         _append_file("lib/check_slot_stable.lua", lines, origins, seen=set())
         lines.append("do local rejection = check_slot_stable(KEYS[1]) if rejection then return rejection end end")
         origins.append(f"{transition.name} (prologue):{number + 1}")
     body_at = len(lines)
     _append_file(f"{transition.name}.lua", lines, origins, seen=set())
+    for inner in transition.wraps:
+        at, script = lines.index("--@wrapped"), load_script(inner, standalone=True)
+        lines[at:at] = [f"function wrapped.{inner.name}(KEYS, ARGV)", *script.text.decode().split("\n"), "end"]
+        origins[at:at] = [origins[at], *script.origins, origins[at]]
     if check := _permission_check("\n".join(lines[body_at:])):
         lines.insert(body_at, check)
         origins.insert(body_at, f"{transition.name} (prologue):{body_at + 1}")

@@ -261,6 +261,7 @@ def sample_keys(keys: QueueKeys) -> dict[str, bytes]:
         "schedules:<name>": keys.schedule_record("x"),
         "handover:<name>": keys.schedule_handover("x"),
         "workflow:<id>": keys.workflow(job_id),
+        "relayed:<token>": keys.relay_marker("x"),
         "series:<period>": keys.series(b"x"),
         "repeat:<name>": keys.repeatable(b"x"),
         "stream:<name>": keys.stream(b"x"),

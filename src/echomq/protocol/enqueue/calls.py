@@ -61,6 +61,7 @@ __all__ = [
     "genqueue",
     "get_children",
     "jobs_in",
+    "queue_full_error",
     "select_jobs",
     "sweep_unique",
     "verdict_for",
@@ -72,7 +73,7 @@ MAX_HOLD_MS: Final = 10**12
 """The longest period or debounce delay, about 31 years."""
 
 
-def _queue_full_error(transition: Transition, queue: str, subject: object, reply: Reply) -> QueueFullError:
+def queue_full_error(transition: Transition, queue: str, subject: object, reply: Reply) -> QueueFullError:
     """Decode the reply of an enqueue at a backlog limit."""
     match reply:
         case [b"full", bytes(group), int(backlog), int(limit)]:
@@ -206,7 +207,7 @@ def _decode_enqueue(
         return Duplicate(job_id)
     if transition is ENQUEUE_UNIQUE and isinstance(reply, bytes):
         return Duplicate(decode_job_id(reply))
-    raise _queue_full_error(transition, queue, job_id, reply)
+    raise queue_full_error(transition, queue, job_id, reply)
 
 
 # The handles of the individual transitions, which narrow the verdict.
@@ -305,7 +306,7 @@ def decode_enqueue_many(
         for job_id, status in zip(job_ids, reply, strict=True)
     ]
     if None in verdicts:
-        error = _queue_full_error(transition, queue, queue, reply[verdicts.index(None)])
+        error = queue_full_error(transition, queue, queue, reply[verdicts.index(None)])
         error.verdicts = [*verdicts]
         raise error
     return tuple(filter(None, verdicts))

@@ -19,7 +19,7 @@
 --
 -- A job is not added if it exists or has a stored result, or if its parent is in this queue and is not waiting for it.
 -- If such a job will never report to the parent, because it has finished or belongs to another parent, its outcome is
--- appended to the outbox.
+-- appended to the flow outbox.
 --@use parse_int
 --@use create_job
 --@use load_destination

@@ -3,7 +3,7 @@
 -- Keys:
 --   base  the queue's key prefix
 -- Reply:
---   `[name, ...]`: any of "lanes", "moves", "schedules", "tags" and "workflows", which includes the outbox of flows
+--   `[name, ...]`: any of "lanes", "moves", "schedules", "tags" and "workflows", which includes the flow outbox
 --
 -- For a queue that uses none of them, this replaces the checks with one command.
 

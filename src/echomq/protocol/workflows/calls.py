@@ -80,7 +80,7 @@ MAX_STEPS: Final = 999_999
 """The maximum number of steps in a workflow, including joins. Stored indexes have six digits."""
 
 PUMP_BATCH_SIZE: Final = 500
-"""The default number of outbox entries per `pump`."""
+"""The default number of flow outbox entries per `pump`."""
 
 _INDEX_WIDTH: Final = 6
 _MAX_NAME_BYTES: Final = 512
@@ -306,7 +306,7 @@ PUMP = Transition(
 
 
 def pump(keys: QueueKeys, *, delivered: Sequence[InstructionBatch] = (), limit: int = PUMP_BATCH_SIZE) -> Call[Pumped]:
-    """Deliver one batch of a shard's outbox and advance its workflows. Safe to retry and to run concurrently.
+    """Deliver one batch of a shard's flow outbox and advance its workflows. Safe to retry and to run concurrently.
 
     Pass each batch of the verdict to `deliver`, and then to the next `pump` as `delivered`. Until then it is returned
     again.
@@ -344,7 +344,7 @@ DELIVER = Transition(
 
 
 def deliver(keys: QueueKeys, source: QueueKeys, batch: InstructionBatch) -> Call[int]:
-    """Apply the instructions of `source` to their target. The verdict is the length of its outbox. Safe to retry."""
+    """Apply the instructions of `source` to their target. Returns the length of its flow outbox. Safe to retry."""
     args: tuple[Arg, ...] = (source.wire_name.encode(), batch.sequence, *batch.instructions)
     return DELIVER.for_queue(keys, args, decode_count_reply)
 

@@ -7,7 +7,7 @@
 --   sequence   the sequence number of the first instruction
 --   {instruction}  an instruction
 -- Reply:
---   `length`: the length of this queue's outbox; if it is not 0, `pump` this queue
+--   `length`: the length of this queue's flow outbox; if it is not 0, `pump` this queue
 --
 -- An instruction whose number has been seen is ignored, so a job is not enqueued again even after it has completed.
 --@use parse_int

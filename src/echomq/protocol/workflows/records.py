@@ -179,7 +179,7 @@ class Pumped(Struct, frozen=True, gc=False):
     """The verdict of `pump`.
 
     Attributes:
-        count: The number of outbox entries and units of work that were processed.
+        count: The number of flow outbox entries and units of work that were processed.
         more: Whether the shard has more of those.
         batches: The instructions to deliver to other shards.
     """

@@ -1,0 +1,96 @@
+"""Transitions that send a row of a transactional outbox at most once, however many clients try."""
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from echomq._utils.validation import check_number
+from echomq.protocol.call import Arg, Call, Reply, Transition, encode_args
+from echomq.protocol.decoding import decode_count_reply, decode_job_id
+from echomq.protocol.enqueue.calls import ENQUEUE, ENQUEUE_UNIQUE, GENQUEUE, SCHEDULE, queue_full_error
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.outbox.records import MarkRule, NotRelayed, Relayed, StoredCall
+from echomq.protocol.validation import check_batch
+from echomq.protocol.workflows.calls import COMMIT_WORKFLOW, DRAFT_WORKFLOW
+
+__all__ = ["FINISH_RELAY", "MARKER_TTL_MS", "RELAY", "SEND_WINDOW_MS", "finish_relay", "relay", "store_call"]
+
+SEND_WINDOW_MS: Final = 120_000
+"""How long after reading a row a client may still send it."""
+
+MARKER_TTL_MS: Final = 300_000
+"""How long a marker outlives its row. The difference to `SEND_WINDOW_MS` allows for the clocks of cluster nodes."""
+
+RELAY = Transition(
+    name="relay",
+    keys=("marker", "previous"),
+    args=("deadline", "mark", "transition"),
+    more_keys="key",
+    more_args=("argument",),
+    wraps=(ENQUEUE, GENQUEUE, SCHEDULE, ENQUEUE_UNIQUE, DRAFT_WORKFLOW, COMMIT_WORKFLOW),
+    idempotent=True,
+    confirm="created",
+    registry="adds",
+)
+
+
+def store_call(call: Call[object]) -> StoredCall:
+    """Encode a call for `relay`."""
+    assert call.transition in RELAY.wraps, f"`relay` cannot run {call.transition.name}"
+    return StoredCall(call.transition.name, [*call.keys], encode_args(call.args))
+
+
+def relay(
+    keys: QueueKeys,
+    job_id: JobId,
+    call: StoredCall,
+    *,
+    token: str,
+    previous: str | None = None,
+    deadline_ms: int,
+    mark: MarkRule,
+) -> Call[Relayed | NotRelayed]:
+    """Run a call unless its row has been sent before. Safe to retry, even after the job has completed.
+
+    Args:
+        keys: The keys of the shard that the call addresses.
+        job_id: The job or workflow that the call creates.
+        call: The call.
+        token: Identifies the row.
+        previous: The token of a row on the same shard that must have been sent first.
+        deadline_ms: The Unix time on the server clock after which the call is refused.
+        mark: Which replies mean that the row has been sent.
+    """
+    call_keys = (keys.relay_marker(token), keys.relay_marker(previous or token), *call.keys)
+    args: tuple[Arg, ...] = (
+        check_number("deadline_ms", deadline_ms),
+        mark.encode(),
+        call.transition.encode(),
+        *call.args,
+    )
+    return Call(RELAY, call_keys, args, partial(_decode_relay, keys.queue, job_id), job_id)
+
+
+def _decode_relay(queue: str, job_id: JobId, reply: Reply) -> Relayed | NotRelayed:
+    match reply:
+        case 1:
+            return Relayed(is_first=True)
+        case [b"relayed", bytes(other)]:
+            return Relayed(is_first=False, duplicate_of=decode_job_id(other) if other else None)
+        case [b"late" | b"blocked" as reason]:
+            return NotRelayed(reason.decode())
+        case 0 | -1:
+            return NotRelayed.ID_TAKEN
+        case _:
+            raise queue_full_error(RELAY, queue, job_id, reply)
+
+
+FINISH_RELAY = Transition(name="finish_relay", keys=("base",), args=("ttl_ms",), more_args=("token",), idempotent=True)
+
+
+def finish_relay(keys: QueueKeys, tokens: Sequence[str], *, ttl_ms: int = MARKER_TTL_MS) -> Call[int]:
+    """Let the markers of rows expire that no client can read any more, and return how many exist. Safe to retry."""
+    check_batch("tokens", tokens)
+    args: tuple[Arg, ...] = (check_number("ttl_ms", ttl_ms, minimum=1), *map(str.encode, tokens))
+    return FINISH_RELAY.for_queue(keys, args, decode_count_reply)

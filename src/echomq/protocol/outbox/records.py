@@ -1,0 +1,51 @@
+"""Records for relaying the rows of a transactional outbox."""
+
+from enum import StrEnum
+
+from msgspec import Struct
+
+from echomq.protocol.ids import JobId
+
+__all__ = ["MarkRule", "NotRelayed", "Relayed", "StoredCall"]
+
+
+class StoredCall(Struct, frozen=True, array_like=True):
+    """A call that has been encoded, so that any release can send it without knowing its options."""
+
+    transition: str
+    keys: list[bytes]
+    args: list[bytes]
+
+
+class MarkRule(StrEnum):
+    """Which replies of the inner transition mean that the row has been sent."""
+
+    NEVER = "never"
+    """None, because more calls follow."""
+    CREATED = "created"
+    """An existing id belongs to another job, because this one was newly minted."""
+    EXISTS = "exists"
+    """An existing id is this job, because the caller chose it."""
+
+
+class Relayed(Struct, frozen=True):
+    """The row has been sent.
+
+    Attributes:
+        is_first: Whether this call has created the job.
+        duplicate_of: The job that held the unique key, or had the id, when the row was first sent.
+    """
+
+    is_first: bool
+    duplicate_of: JobId | None = None
+
+
+class NotRelayed(StrEnum):
+    """Why a row has to be sent again."""
+
+    LATE = "late"
+    """The deadline has passed, so the row has to be read again."""
+    BLOCKED = "blocked"
+    """The row before it has not been sent."""
+    ID_TAKEN = "id_taken"
+    """Another job or workflow has its id."""

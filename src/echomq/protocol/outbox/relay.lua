@@ -1,0 +1,59 @@
+-- relay: Run a transition that creates a job or a workflow, unless its row of an outbox table has been sent before.
+--
+-- Keys:
+--   marker      exists once the row has been sent: the id of the job that it duplicated, or empty (string)
+--   previous    the marker of a row that must have been sent first, or `marker` again
+--   {key}       the keys of the transition
+-- Args:
+--   deadline    Unix time in ms after which the row must be read again
+--   mark        `created` if a reply of 0 is an id collision, `exists` if it is a success, or `never` to set no marker
+--   transition  `enqueue`, `genqueue`, `schedule`, `enqueue_unique`, `draft_workflow` or `commit_workflow`
+--   {argument}  the arguments of the transition
+-- Reply:
+--   `1`: created
+--   `["relayed", id]`: the row was sent before or is a duplicate; `id` is the value of the marker
+--   `["late"]`: the deadline has passed
+--   `["blocked"]`: the previous row has not been sent
+--   `reply`: any other reply of the transition; the row has not been sent
+--@use parse_int
+--@use now_ms
+
+local deadline_ms = parse_int('deadline', deadline, 0)
+if mark ~= 'created' and mark ~= 'exists' and mark ~= 'never' then
+  return redis.error_reply('ERR mark must be created, exists or never')
+end
+local duplicate_of = redis.call('GET', marker_key)
+if duplicate_of then
+  return { 'relayed', duplicate_of }
+elseif now_ms() > deadline_ms then
+  return { 'late' }
+elseif previous_key ~= marker_key and not redis.call('GET', previous_key) then
+  return { 'blocked' }
+end
+
+local wrapped = {}
+--@wrapped
+if not wrapped[transition] then
+  return redis.error_reply('ERR this release of echomq cannot relay ' .. transition)
+end
+local inner_keys, inner_args = {}, {}
+for i = more_keys_at, #KEYS do
+  inner_keys[#inner_keys + 1] = KEYS[i]
+end
+for i = more_args_at, #ARGV do
+  inner_args[#inner_args + 1] = ARGV[i]
+end
+local reply = wrapped[transition](inner_keys, inner_args)
+if mark == 'never' then
+  return reply
+elseif reply == 1 then
+  duplicate_of = ''
+elseif type(reply) == 'string' then
+  duplicate_of = reply
+elseif reply == 0 and mark == 'exists' then
+  duplicate_of = inner_args[1]
+else
+  return reply
+end
+redis.call('SET', marker_key, duplicate_of)
+return reply == 1 and 1 or { 'relayed', duplicate_of }
