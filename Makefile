@@ -6,6 +6,7 @@
 #   make test-servers  run the server-dependent tests on other Valkey and Redis versions
 #   make test-browser  run the dashboard tests in Chromium, which must be installed
 #   make test-postgres run the Django tests that need PostgreSQL, which must be installed
+#   make test-databases run the outbox tests on PostgreSQL and MariaDB, which must be installed
 #   make test-prometheus run the tests that need Prometheus and promtool, which must be installed
 #   make test-celery   run Celery's own task and canvas tests on echomq and on stock Celery (ARGS=--deterministic)
 #   make test-old-celery run our Celery tests on an older Celery (CELERY=5.4)
@@ -37,7 +38,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* `getconf _NPROCESSORS_ONLN`)
 
-.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-prometheus test-celery test-old-celery test-django6 test-all chaos soak fuzz coverage docs dist generate bench bench-page clean
+.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery test-django6 test-all chaos soak fuzz coverage docs dist generate bench bench-page clean
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
@@ -72,6 +73,9 @@ test-browser: $(DEV)
 
 test-postgres: $(DEV)
 	$(BIN)/python $(PYTEST) --postgres -m postgres tests/integration/django $(ARGS)
+
+test-databases: $(DEV)
+	$(BIN)/python $(PYTEST) --postgres --mariadb --extended -m "postgres or mariadb or extended" tests/integration/outbox $(ARGS)
 
 test-prometheus: $(DEV)
 	$(BIN)/python $(PYTEST) --prometheus -m prometheus tests/integration/prometheus $(ARGS)

@@ -39,7 +39,7 @@ hypothesis.settings.register_profile("default", _EXTENDED, max_examples=40)
 hypothesis.settings.register_profile("soak", _EXTENDED, max_examples=500, stateful_step_count=100)
 
 # Markers for tests that need a program which `make test` does not install.
-_PROGRAMS = {"postgres": "PostgreSQL", "browser": "Chromium", "prometheus": "Prometheus"}
+_PROGRAMS = {"postgres": "PostgreSQL", "mariadb": "MariaDB", "browser": "Chromium", "prometheus": "Prometheus"}
 _DATABASES = 16
 _numbers = itertools.count()
 

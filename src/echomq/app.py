@@ -80,6 +80,8 @@ if TYPE_CHECKING:
     from echomq.client._async.clients import AsyncClients
     from echomq.client.backend import ClientBackend
     from echomq.client.deferred import DeferredSends
+    from echomq.client.outbox.producer import OutboxProducer
+    from echomq.client.outbox.relay import Relay
     from echomq.client.session import Session, SessionManager
     from echomq.tasks import HistoryOptions, JobStatus
     from echomq.tasks.workflows.handle import WorkflowBackend, WorkflowHandle
@@ -533,6 +535,15 @@ class EchoMQ:
     def deferred_jobs(self) -> DeferredSends[JobStatus]:
         """The jobs that wait for a commit. Internal: used by the `django.tasks` backend."""
         return self._backend.deferred_jobs
+
+    @property
+    def outbox_producer(self) -> OutboxProducer | None:
+        """Stores jobs in the transactional outbox, if one is in use. Internal: used by the integrations."""
+        return self._backend.get_outbox()
+
+    def outbox_relays(self) -> list[Relay]:
+        """Return a new relay for each outbox table. Internal: used by workers and the command line."""
+        return self._backend.create_relays()
 
     def with_stored_shards(self) -> Self:
         """Return a view that can manage any queue, by following the server's shard counts. Internal: for the dashboard.

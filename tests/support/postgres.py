@@ -20,8 +20,9 @@ _USER = "nobody" if os.geteuid() == 0 else None
 class Postgres:
     """One cluster, reachable only through a Unix socket in its directory."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, durable: bool = False) -> None:
         self._directory = directory
+        self._fsync = "on" if durable else "off"
         self._binaries = _find_binaries()
 
     @property
@@ -29,11 +30,16 @@ class Postgres:
         """The variables that point libpq at the cluster."""
         return {"PGHOST": str(self._directory), "PGPORT": "5432", "PGUSER": "postgres", "PGDATABASE": "postgres"}
 
+    @property
+    def url(self) -> str:
+        """The URL of the `postgres` database."""
+        return f"postgresql://postgres@/postgres?host={self._directory}&port=5432"
+
     def create(self) -> None:
         self._run("initdb", "--no-sync", "--auth=trust", "--username=postgres", "--encoding=UTF8", "--no-locale")
 
     def start(self) -> None:
-        options = f"-k {self._directory} -p 5432 -c listen_addresses= -c fsync=off"
+        options = f"-k {self._directory} -p 5432 -c listen_addresses= -c fsync={self._fsync}"
         self._run("pg_ctl", "start", "--wait", "--log", str(self._directory / "log"), "--options", options)
 
     def stop(self) -> None:
@@ -68,12 +74,12 @@ class Postgres:
 
 
 @contextlib.contextmanager
-def postgres_cluster() -> Iterator[Postgres]:
-    """Run a new cluster for the duration of the block."""
+def postgres_cluster(*, durable: bool = False) -> Iterator[Postgres]:
+    """Run a new cluster for the duration of the block. Commits only wait for the disk if it is `durable`."""
     with tempfile.TemporaryDirectory(prefix="emq-pg-") as directory:
         if _USER is not None:
             shutil.chown(directory, _USER)
-        cluster = Postgres(Path(directory))
+        cluster = Postgres(Path(directory), durable=durable)
         cluster.create()
         cluster.start()
         try:

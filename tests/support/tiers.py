@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-_SLOW_MARKERS = ("slow", "smoke", "extended", "postgres", "browser", "prometheus")
+_SLOW_MARKERS = ("slow", "smoke", "extended", "postgres", "mariadb", "browser", "prometheus")
 _SLOW_SERVER_OPTIONS = {"--cluster-enabled", "--sentinel"}
 _started: list[str] = []
 

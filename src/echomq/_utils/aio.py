@@ -19,6 +19,7 @@ __all__ = [
     "in_background",
     "run_coroutine",
     "run_in_thread",
+    "run_into_future",
     "wait_event",
     "wait_for_any",
 ]
@@ -49,7 +50,7 @@ async def run_in_thread(function: Callable[[], T], *, defer_cancel: bool = False
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()  # Prevents cancellation before the thread has started.
     thread = threading.Thread(
-        target=copy_context().run, args=(_run_into_future, future, function), name="echomq-blocking-call"
+        target=copy_context().run, args=(run_into_future, future, function), name="echomq-blocking-call"
     )
     try:
         thread.start()
@@ -63,7 +64,8 @@ async def run_in_thread(function: Callable[[], T], *, defer_cancel: bool = False
             thread.join()
 
 
-def _run_into_future(future: "Future[T]", function: Callable[[], T]) -> None:
+def run_into_future(future: "Future[T]", function: Callable[[], T]) -> None:
+    """Call a function, and complete a future with its result or exception."""
     try:
         future.set_result(function())
     except BaseException as error:

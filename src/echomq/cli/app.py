@@ -18,6 +18,7 @@ from echomq.cli.commands import (
     job,
     lane,
     monitor,
+    outbox,
     queue,
     schedule,
     server,
@@ -74,6 +75,7 @@ app.add_typer(job.group)
 app.add_typer(lane.group)
 app.add_typer(schedule.group)
 app.add_typer(workflow.group)
+app.add_typer(outbox.group)
 app.add_typer(celery.group)
 app.add_typer(acl.group)
 app.add_typer(info.module_group)

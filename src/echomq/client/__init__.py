@@ -27,7 +27,7 @@ from echomq.client._sync.queue.workflows import Workflows
 from echomq.client._sync.shared import SharedState
 from echomq.client._sync.workers import Workers
 from echomq.client.events import AsyncSubscription, EventGap, Subscription
-from echomq.client.records.activity import MinuteStats, RunningJob, TaskStats, Timing, WorkerInfo
+from echomq.client.records.activity import MinuteStats, OutboxStatus, RunningJob, TaskStats, Timing, WorkerInfo
 from echomq.client.records.audit import AuditAction, AuditEntry, AuditPage
 from echomq.client.records.bulk import BulkAction, BulkOptions, BulkPhase, BulkProgress
 from echomq.client.records.control import ControlOutcome, JobStack, StackDump
@@ -87,6 +87,7 @@ __all__ = [
     "Lanes",
     "ListedJob",
     "MinuteStats",
+    "OutboxStatus",
     "QueueEvent",
     "QueueInfo",
     "QueueLimitInfo",

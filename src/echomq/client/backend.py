@@ -16,6 +16,9 @@ from echomq.client._sync.clients import SyncClients
 from echomq.client.deferred import DeferredSends
 from echomq.client.events import AsyncSubscription, Subscription
 from echomq.client.job_stream import astream_events, stream_events
+from echomq.client.outbox.producer import OutboxProducer
+from echomq.client.outbox.relay import Relay
+from echomq.client.outbox.sender import RowSender
 from echomq.client.results import diagnostics
 from echomq.client.results.common import MAX_POLL_INTERVAL_S, TerminalState
 from echomq.client.results.diagnostics import DEADLOCK_CHECK, LOOKUP_ERRORS, WaitDiagnostics, describe_lookup_error
@@ -32,6 +35,10 @@ from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 __all__ = ["ClientBackend"]
 
 R = TypeVar("R")
+
+
+def _any_on_commit(messages: Sequence[Message[Any]]) -> bool:
+    return any(message.options.on_commit for message in messages)
 
 
 class ClientBackend:
@@ -55,6 +62,8 @@ class ClientBackend:
         self.sync = SyncClients(sessions, settings, self)
         self.aio = AsyncClients(sessions, settings, self)
         self.workflow_backend = ClientWorkflowBackend(self.sync.graphs, self.aio.graphs, self.middleware)
+        self._row_sender = RowSender(self.sync, sessions, publishes_events=settings.publishes_events)
+        self._outbox = OutboxProducer(self._row_sender, sessions, self.sync)
         self.subscription = partial(Subscription, sessions)
         self.asubscription = partial(AsyncSubscription, sessions)
 
@@ -68,6 +77,15 @@ class ClientBackend:
         if workflow_id == EMPTY_WORKFLOW_ID:
             return empty_handle()
         return WorkflowHandle(workflow_id, home, self.workflow_backend)
+
+    def get_outbox(self) -> OutboxProducer | None:
+        """Return the transactional outbox, if any. Tests have none: a row left behind would run on the real server."""
+        return self._outbox if self.middleware.outbox_databases and not self.sessions.is_overridden else None
+
+    def create_relays(self) -> list[Relay]:
+        """Return a relay for each database with an outbox table."""
+        databases = self.middleware.outbox_databases if self.get_outbox() else ()
+        return [Relay(create(), self._row_sender, self.middleware, self.sessions.namespace) for create in databases]
 
     def send_deferred(
         self, messages: Sequence[Message[Any]], originals: Sequence[Message[Any] | None]
@@ -84,33 +102,32 @@ class ClientBackend:
     def send(self, message: Message[R]) -> JobHandle[R]:
         """Enqueue one job."""
         self._guard.check("enqueue", "aenqueue")
-        return (self.sync.hooked_producer if self.middleware.has_producer_hooks else self.sync.producer).enqueue(
-            message
-        )
+        has_hooks = self.middleware.has_producer_hooks or message.options.on_commit
+        return (self.sync.hooked_producer if has_hooks else self.sync.producer).enqueue(message)
 
     def send_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         """Enqueue several jobs."""
         self._guard.check("enqueue_many", "aenqueue_many")
-        return self.sync.select_producer().enqueue_many(messages)
+        return self.sync.select_producer(on_commit=_any_on_commit(messages)).enqueue_many(messages)
 
     def enqueue_uniform(
         self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
     ) -> list[JobHandle[Any]]:
         """Enqueue jobs that differ only in their arguments."""
         self._guard.check("enqueue_many", "aenqueue_many")
-        return self.sync.select_producer().enqueue_uniform(definition, arguments, options)
+        return self.sync.select_producer(on_commit=options.on_commit).enqueue_uniform(definition, arguments, options)
 
     def asend(self, message: Message[R]) -> Coroutine[Any, Any, JobHandle[R]]:
         """Asynchronous version of `send`."""
         if in_thread := self.middleware.in_thread:
             return in_thread(self.send)(message)
-        return self.aio.select_producer().enqueue(message)
+        return self.aio.select_producer(on_commit=message.options.on_commit).enqueue(message)
 
     def asend_many(self, messages: Sequence[Message[R]]) -> Coroutine[Any, Any, list[JobHandle[R]]]:
         """Asynchronous version of `send_many`."""
         if in_thread := self.middleware.in_thread:
             return in_thread(self.send_many)(messages)
-        return self.aio.select_producer().enqueue_many(messages)
+        return self.aio.select_producer(on_commit=_any_on_commit(messages)).enqueue_many(messages)
 
     def aenqueue_uniform(
         self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
@@ -118,7 +135,7 @@ class ClientBackend:
         """Asynchronous version of `enqueue_uniform`."""
         if in_thread := self.middleware.in_thread:
             return in_thread(self.enqueue_uniform)(definition, arguments, options)
-        return self.aio.select_producer().enqueue_uniform(definition, arguments, options)
+        return self.aio.select_producer(on_commit=options.on_commit).enqueue_uniform(definition, arguments, options)
 
     def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]:
         """Return a handle for an existing job."""

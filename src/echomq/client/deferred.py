@@ -8,15 +8,18 @@ import asyncio
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass, field
-from typing import Final, Generic, TypeVar
+from functools import partial
+from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
+from echomq.client.records.outbox import OutboxRow
 from echomq.errors import NotCommittedError, ResultTimeoutError
 from echomq.protocol.ids import JobId
+from echomq.protocol.shards import ShardLayout
 
-__all__ = ["DeferredSends", "Unsent"]
+__all__ = ["DeferredSend", "DeferredSends", "Outbox", "OutboxEntry", "Unsent"]
 
 T = TypeVar("T")
 
@@ -44,6 +47,64 @@ class Unsent(Generic[T]):
     sender: int | None = None
 
 
+class Outbox(Protocol):
+    """What an enqueue uses in place of the server if the application has a transactional outbox."""
+
+    def mint_many(self, queue: str, count: int) -> list[JobId]:
+        """Return new job ids. Blocks for a moment at most."""
+        ...
+
+    def server_time_ms(self) -> int:
+        """Return an estimate of the server's time. Blocks for a moment at most."""
+        ...
+
+    def layout(self, queue: str) -> ShardLayout:
+        """Return the shards that the application declares."""
+        ...
+
+
+class OutboxEntry(NamedTuple):
+    """The row of a job or workflow, and a function to call with the id of the job that it turns out to duplicate."""
+
+    row: OutboxRow
+    on_duplicate: Callable[[JobId], None] | None = None
+
+
+class DeferredSend:
+    """The function that a hook gets. It sends the jobs of one call, with the context variables of that call."""
+
+    def __init__(
+        self,
+        send: Callable[[], None],
+        to_outbox: Callable[[], Sequence[OutboxEntry]],
+        *,
+        on_begin: Callable[[], None],
+        forget: Callable[[], None],
+    ) -> None:
+        self._context = copy_context()  # By the time of the send, the caller may have left its span or request.
+        self._send = send
+        self._to_outbox = to_outbox
+        self._on_begin = on_begin
+        self._forget = weakref.finalize(self, forget)
+
+    def __call__(self) -> None:
+        """Send the jobs."""
+        self._on_begin()
+        try:
+            self._context.copy().run(self._send)
+        finally:
+            self._forget()
+
+    def to_outbox(self) -> Sequence[OutboxEntry]:
+        """Return the rows to store instead of sending the jobs, which can then no longer be cancelled locally."""
+        self._on_begin()
+        return self._context.copy().run(self._to_outbox)
+
+    def replace(self, send: Callable[[], None]) -> None:
+        """Have a call run this function, because the rows have been stored."""
+        self._send = send
+
+
 class DeferredSends(Generic[T]):
     """The unsent jobs, or workflows, of an application by id. Thread-safe."""
 
@@ -51,22 +112,21 @@ class DeferredSends(Generic[T]):
         self._unsent: dict[JobId, Unsent[T]] = {}
         self._lock = threading.Lock()
 
-    def add(self, entries: Mapping[JobId, Unsent[T]], send: Callable[[], None]) -> Callable[[], None]:
+    def add(
+        self,
+        entries: Mapping[JobId, Unsent[T]],
+        send: Callable[[], None],
+        to_outbox: Callable[[], Sequence[OutboxEntry]],
+    ) -> DeferredSend:
         """Return the function for the hook. The entries are kept until that has been called or dropped."""
-        context = copy_context()  # By the time of the send, the caller may have left its span or request.
 
-        def run() -> None:
+        def begin() -> None:
             with self._lock:
                 for entry in entries.values():
                     entry.sender = threading.get_ident()
-            try:
-                context.copy().run(send)
-            finally:
-                forget()
 
         self._unsent.update(entries)
-        forget = weakref.finalize(run, self._forget, entries)
-        return run
+        return DeferredSend(send, to_outbox, on_begin=begin, forget=partial(self._forget, entries))
 
     def find(self, job_id: JobId) -> Unsent[T] | None:
         """Return the entry of an id, or None if the server has the answer, as it does for the hooks of the send."""

@@ -162,8 +162,8 @@ class NodeIdLease:
             case _:
                 assert_never(verdict)
 
-    def proceed_unleased(self, request: LeaseRequest) -> None:
-        """Report that a request got no reply, and allow minting for one lease duration regardless."""
+    def proceed_unleased(self, request: LeaseRequest | None = None) -> None:
+        """Allow minting for one lease duration, because a request got no reply or the caller cannot wait for one."""
         state = self._state
         mark_ms = min(state.minter.logical_time_ms(self._clock.unix_ms()) + self._lease_ms, MAX_ID_TIMESTAMP_MS)
         state.apply(request, None, after_ms=0, mark_ms=mark_ms, renew_at_ms=mark_ms - self._lease_ms // 2)
@@ -258,11 +258,11 @@ class _ProcessState:
             return request
 
     def apply(
-        self, request: LeaseRequest, node_id: int | None, *, after_ms: int, mark_ms: int, renew_at_ms: int
+        self, request: LeaseRequest | None, node_id: int | None, *, after_ms: int, mark_ms: int, renew_at_ms: int
     ) -> None:
         """Start using a leased node id, or for None, the current or a random one without a lease."""
         with self._lock:
-            if request.generation == self._generation:
+            if request is None or request.generation == self._generation:
                 was_leased, self.is_leased = self.is_leased, node_id is not None
                 if node_id is None:
                     node_id = secrets.randbelow(MAX_NODE_ID + 1) if self.node_id is None else self.node_id
@@ -272,7 +272,8 @@ class _ProcessState:
                     self.minter.assign(node_id, after_ms=after_ms, mark_ms=mark_ms)
                     self.node_id = node_id
                 self.renew_at_ms, self._high_water_ms = renew_at_ms, mark_ms
-        self.finish(request, None)
+        if request is not None:
+            self.finish(request, None)
 
     def finish(self, request: LeaseRequest, error: EchoMQError | None) -> None:
         """Wake the waiting callers. Idempotent."""

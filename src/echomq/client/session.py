@@ -281,6 +281,11 @@ class SessionManager:
         self._scopes = 0
         self._close_done: threading.Event | None = None  # Present while the last scope is closing the session.
 
+    @property
+    def is_overridden(self) -> bool:
+        """Whether a test has replaced the server."""
+        return self._is_overridden
+
     def node_lease(self) -> NodeIdLease:
         """Return the node id lease of the current session."""
         return self.current.node_lease

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from echomq._utils.aio import run_in_thread
 from echomq.client.node_lease import LEASE_WAIT_MS, LeaseFuture
@@ -15,6 +15,8 @@ from echomq.client.registrar import QueueRegistrar
 from echomq.tasks.retry import Fail
 
 __all__ = ["AsyncWaits", "SyncWaits"]
+
+T = TypeVar("T")
 
 
 class SyncWaits:
@@ -38,6 +40,11 @@ class SyncWaits:
     def limit(_seconds: float) -> AbstractContextManager[None]:
         """Do nothing. A thread cannot be interrupted, so the connection's timeouts are the limit."""
         return nullcontext()
+
+    @staticmethod
+    def for_call(function: Callable[[], T]) -> T:
+        """Return the result of a blocking function."""
+        return function()
 
     @staticmethod
     def for_lease(future: "Future[None]") -> None:
@@ -72,6 +79,11 @@ class AsyncWaits:
     def limit(seconds: float) -> asyncio.Timeout:
         """Raise `TimeoutError` if a block takes longer than this."""
         return asyncio.timeout(seconds)
+
+    @staticmethod
+    async def for_call(function: Callable[[], T]) -> T:
+        """See `SyncWaits.for_call`."""
+        return await run_in_thread(function)
 
     @staticmethod
     async def for_lease(future: "Future[None]") -> None:

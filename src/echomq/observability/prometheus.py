@@ -15,6 +15,7 @@ from prometheus_client.utils import floatToGoString
 
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.app import EchoMQ
+from echomq.client import OutboxStatus
 from echomq.errors import InvalidOptionError
 from echomq.observability.queue_reader import QueueReader, QueueReading, Reading
 from echomq.protocol.keys import check_queue
@@ -182,6 +183,18 @@ def _queue_families(reading: Reading, max_queues: int) -> Iterator[Metric]:
         if worker.state == "running":
             workers.update({labels[name] for name in worker.queues if name in labels})
     yield _per_queue(GaugeMetricFamily, "workers", "Worker processes that consume the queue.", workers)
+    yield from _outbox_families([worker.outbox for worker in reading.workers or () if worker.outbox is not None])
+
+
+def _outbox_families(statuses: Sequence[OutboxStatus]) -> Iterator[Metric]:
+    """Report the worst of what the workers have read. There are no series without a transactional outbox."""
+    for name, description, values in (
+        ("errors", "Whether a worker cannot read the outbox table.", [it.error is not None for it in statuses]),
+        ("pending_rows", "Rows of the outbox that no worker has relayed.", [it.pending for it in statuses]),
+        ("failed_rows", "Pending rows that the server has rejected.", [it.failed for it in statuses]),
+        ("lag_seconds", "Age of the oldest pending row that has not failed.", [it.lag for it in statuses]),
+    ):
+        yield GaugeMetricFamily(f"echomq_outbox_{name}", description, max(values, default=None))
 
 
 def _measure(metric: _QueueMetric, label: str, queues: Sequence[QueueReading]) -> float | None:

@@ -196,6 +196,10 @@ class DeferredHandle(JobHandle[R], frozen=True, eq=False):
         """Follow the handle that the send returned."""
         self.targets.append(sent)
 
+    def resolve_duplicate(self, job_id: JobId) -> None:
+        """Follow the existing job that the send has found on this one's shard."""
+        self.resolve(JobHandle(job_id, self.definition, is_new=False, backend=self.backend, shard=self.shard))
+
 
 class _HandleClient(Protocol[_Status_co, _Cancel_co]):
     """The requests of a `JobHandle`, which documents them. The asyncio client returns awaitables."""

@@ -92,17 +92,17 @@ class EnqueueRequest:
         queue: The queue name.
         lane: The job's lane, or None if it has none.
         headers: The job's headers, which the hook can change. Keys and values must be strings.
-        on_commit: The `on_commit` option of the call or the task, or None if neither sets it.
         schedule: The name of the schedule that created the job, if any.
     """
 
     __slots__ = (
         "_decode_arguments",
         "_deferral",
+        "_ignores_on_commit",
+        "_on_commit",
         "headers",
         "job_id",
         "lane",
-        "on_commit",
         "queue",
         "schedule",
         "task",
@@ -125,10 +125,20 @@ class EnqueueRequest:
         self.queue = queue
         self.lane = lane
         self.headers: dict[str, str] = dict(headers or ())
-        self.on_commit = on_commit
+        self._on_commit = on_commit
+        self._ignores_on_commit = True
         self.schedule = schedule
         self._decode_arguments = decode_arguments
         self._deferral: Deferral | None = None
+
+    @property
+    def on_commit(self) -> bool | None:
+        """The `on_commit` option of the call or the task, or None if neither sets it.
+
+        True is an error unless an `on_enqueue` hook reads this or defers the job.
+        """
+        self._ignores_on_commit = False
+        return self._on_commit
 
     @property
     def arguments(self) -> dict[str, Any]:
@@ -158,6 +168,13 @@ class EnqueueRequest:
         """
         self._deferral = self._deferral or Deferral(schedule, schedule_async)
 
+    def _finish(self) -> Deferral | None:
+        """Return the deferral that the hooks have asked for, and check that they have not ignored `on_commit`."""
+        if self._on_commit and self._ignores_on_commit and self._deferral is None:
+            hint = "Use `echomq.contrib.django`, or call `echomq.contrib.sqlalchemy.install(app, engine)`."
+            raise InvalidOptionError("on_commit", True, "unset without a database integration", hint=hint)  # noqa: FBT003
+        return self._deferral
+
 
 class Middleware:
     """Base class for hooks. Override the ones you need, and register an instance with `EchoMQ.add_middleware`.
@@ -185,6 +202,10 @@ class Middleware:
 
     skips_schedules: ClassVar[bool] = False
     is_async_safe: ClassVar[bool] = False
+
+    def _outbox_databases(self) -> Sequence[Callable[[], Any]]:
+        """Return a factory of a `Database` for each table in which this middleware stores jobs. For integrations."""
+        return ()
 
     def _before_enqueue(self) -> None:
         """Run before an enqueue call first contacts the server. For the test isolation of integrations."""
@@ -270,6 +291,7 @@ class MiddlewareStack:
         "_send_hooks",
         "_thread_adapter",
         "has_producer_hooks",
+        "outbox_databases",
         "subscription",
     )
 
@@ -281,6 +303,7 @@ class MiddlewareStack:
         self._may_block = False
         self._thread_adapter: _ThreadAdapter | None = None
         self.has_producer_hooks = False
+        self.outbox_databases: list[Callable[[], Any]] = []
         self.subscription = Subscription()
         """The notices that the server has to keep for the hooks."""
 
@@ -297,6 +320,7 @@ class MiddlewareStack:
         self._items = Declaration.of(type(middleware)).add_to(self._items, middleware)
         self._enqueue_hooks, self._send_hooks = self.hooks("on_enqueue"), self.hooks("around_send")
         self._prepare_hooks = self.hooks("_before_enqueue")
+        self.find_outbox_databases()
         self.subscription = Subscription(ticks=bool(self._for_ticks()), discards=bool(self.hooks("on_discard")))
         self.has_producer_hooks = bool(
             self._prepare_hooks or self._enqueue_hooks or self._send_hooks or self.subscription.discards
@@ -304,6 +328,10 @@ class MiddlewareStack:
         self._may_block = any(
             _overrides(item, name) for item in self if not item.is_async_safe for name in _CALLER_HOOKS
         )
+
+    def find_outbox_databases(self) -> None:
+        """Update `outbox_databases`, the factories of the databases in which the middleware stores jobs."""
+        self.outbox_databases = [create for hook in self.hooks("_outbox_databases") for create in hook()]
 
     def set_thread_adapter(self, adapter: _ThreadAdapter) -> None:
         """Set a function like `sync_to_async`, for a framework that forbids blocking calls on the event loop."""
@@ -351,7 +379,7 @@ class MiddlewareStack:
 
     def run_enqueue_hooks(self, messages: Sequence[Message[R]]) -> tuple[list[Message[R]], Deferral | None]:
         """Return messages that have ids with their final headers, and the deferral if a hook requested one."""
-        if not self._enqueue_hooks:
+        if not self._enqueue_hooks and not any(message.options.on_commit for message in messages):
             return list(messages), None
         results: list[Message[R]] = []
         deferral = None
@@ -362,7 +390,7 @@ class MiddlewareStack:
                 request = _request_for(message)
                 for hook in self._enqueue_hooks:
                     hook(request)
-                deferral = deferral or request._deferral  # noqa: SLF001 - hidden from hooks, not from this module
+                deferral = request._finish() if deferral is None else deferral  # noqa: SLF001 - hidden from hooks only
                 results.append(_with_headers(message, request.headers))
         return results, deferral
 

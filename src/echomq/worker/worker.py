@@ -51,6 +51,7 @@ from echomq.worker.services.control import RemoteControl
 from echomq.worker.services.declarations import Declarations
 from echomq.worker.services.heartbeat import Heartbeat
 from echomq.worker.services.maintenance import warn_about_eviction
+from echomq.worker.services.outbox import OutboxRelays
 from echomq.worker.services.stacks import StackReader
 from echomq.worker.shards import list_shards, poll_scale
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport
@@ -485,7 +486,8 @@ class Worker:
                 deadlocks.pool_size = processes.size = max(concurrency, options.concurrency)
             consumers.set_capacity(concurrency, is_paused=is_paused)
 
-        status, series = self._create_reporters(consumers, weights)
+        relays = await stack.enter_async_context(OutboxRelays(app.outbox_relays(), self._rng))
+        status, series = self._create_reporters(consumers, weights, relays)
         initial = status.control if supervision is None else supervision.control
         self._desired = initial.applied
         if initial.applied.paused or initial.applied.concurrency:
@@ -558,7 +560,7 @@ class Worker:
         return self._raw_invoker is None and self._job_limit is None  # `max_jobs` counts claims, not starts.
 
     def _create_reporters(
-        self, consumers: ConsumerSet, weights: Mapping[str, int]
+        self, consumers: ConsumerSet, weights: Mapping[str, int], relays: OutboxRelays
     ) -> tuple[StatusReporter, list[SeriesWriter]]:
         app, options, is_raw = self._app, self._options, self._raw_invoker is not None
         queues = [app.ajobs(queue).keys for queue in weights]
@@ -572,6 +574,7 @@ class Worker:
             aliases=[alias for task in tasks for alias in task.aliases],
             publishes_events=self._app.publishes_events,
             consumers=consumers,
+            outbox_status=relays.status,
         )
         recorded = queues if options.record_metrics else []
         return status, [SeriesWriter(app.session, options, keys, self._metrics.queues[keys.queue]) for keys in recorded]

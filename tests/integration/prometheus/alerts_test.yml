@@ -111,6 +111,31 @@ tests:
           - exp_labels: {severity: warning, queue: broken}
             exp_annotations: {summary: 5000 jobs in queue broken have failed and wait for a retry.}
 
+  - name: an outbox that lags, cannot be read or has rejected rows
+    interval: 1m
+    input_series:
+      - {series: 'echomq_outbox_lag_seconds{job="late"}', values: 0+60x30}
+      - {series: 'echomq_outbox_lag_seconds{job="fine"}', values: 1 90 1x30}
+      - {series: 'echomq_outbox_errors{job="fine"}', values: 0x30}
+      - {series: 'echomq_outbox_errors{job="broken"}', values: 1x30}
+      - {series: 'echomq_outbox_failed_rows{job="fine"}', values: 0 5 5 0x30}
+      - {series: 'echomq_outbox_failed_rows{job="full"}', values: 2x30}
+    alert_rule_test:
+      - alertname: EchoMQOutboxLagging
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: late}
+            exp_annotations: &lagging
+              summary: Committed jobs are not leaving the outbox. `echomq doctor` and the workers' logs have the reason.
+          - exp_labels: {severity: critical, job: broken}
+            exp_annotations: *lagging
+      - alertname: EchoMQOutboxRowsRejected
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: full}
+            exp_annotations:
+              summary: The server keeps rejecting jobs in the outbox. `echomq outbox list --failed` has the reason.
+
   - name: failures must be both frequent and a large share
     interval: 1m
     input_series:

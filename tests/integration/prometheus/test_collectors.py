@@ -20,8 +20,9 @@ from prometheus_client import CollectorRegistry
 from echomq import EchoMQ, Worker
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.permissions import Role
+from echomq.client import OutboxStatus
 from echomq.errors import ValidationError
-from echomq.observability.prometheus import QueueCollector, WorkerCollector, worker_families
+from echomq.observability.prometheus import QueueCollector, WorkerCollector, _outbox_families, worker_families
 from echomq.protocol import Claimed
 from echomq.worker.runtime.metrics_report import MetricsAggregator, MetricsReport
 from tests.integration.prometheus.helpers import GUIDE, start_exporter
@@ -249,7 +250,8 @@ async def test_embedded_workers_are_added_up_and_every_metric_is_documented(app:
     supervised.update(1, MetricsReport.from_workers(*workers))
     exported = {
         f"{family.name}{'_total' * (family.type == 'counter')}": (family.type, set(family.samples[0].labels) - {"le"})
-        for family in [*queues.families, *worker_families(supervised.total())]
+        for family in [*queues.families, *_outbox_families([OutboxStatus()]), *worker_families(supervised.total())]
+        if family.samples
     }
     rows = re.findall(r"^\| `(echomq_\w+)` \| (\w+) \|([^|]*)\|", GUIDE, re.MULTILINE)
     assert {name: (kind, set(re.findall(r"\w+", labels))) for name, kind, labels in rows} == exported

@@ -4,12 +4,13 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final
 
-from echomq._utils.text import pluralize
+from echomq._utils.text import format_rough_duration, pluralize
 from echomq.app import EchoMQ
-from echomq.cli.doctor.snapshot import Finding, Level, Permission, note, problem
+from echomq.cli.doctor.snapshot import Finding, Level, Permission, note, ok, problem
 
-__all__ = ["can_read_queues", "check_lane_counts", "check_schedules"]
+__all__ = ["can_read_queues", "check_lane_counts", "check_outbox", "check_schedules"]
 
+_MAX_OUTBOX_LAG_S: Final = 60
 _MAX_SCHEDULES: Final = 10_000
 """How many schedules are read per queue. Those that do not fire are overdue, and so come first."""
 
@@ -38,6 +39,25 @@ def check_lane_counts(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
                 queue=name,
                 lanes=[lane.lane for lane in wrong],
             )
+
+
+def check_outbox(app: EchoMQ) -> Iterator[Finding]:
+    """Report the transactional outbox as the workers have read it, if they have one."""
+    if not (statuses := [worker.outbox for worker in app.inspector().workers() if worker.outbox is not None]):
+        return
+    error = next((status.error for status in statuses if status.error), None)
+    failed, lag_s = max(status.failed for status in statuses), max(status.lag for status in statuses)
+    lag = f"The oldest job in the outbox has waited for {format_rough_duration(int(lag_s))}."
+    if error is not None:
+        action = "Check that the database is reachable, and that the table's migration has been applied"
+        yield problem("outbox", f"A worker cannot use the outbox table: {error}", action, error=error)
+    if failed:
+        action = "See why: echomq outbox list --failed --app APP"
+        yield problem("outbox", f"The server rejects {pluralize(failed, 'job')} in the outbox.", action, failed=failed)
+    if lag_s > _MAX_OUTBOX_LAG_S:
+        yield problem("outbox", lag, "Check the workers' logs, and: echomq outbox list --app APP", lag=lag_s)
+    elif error is None and not failed:
+        yield ok("outbox", f"Workers relay the outbox, with a lag of {lag_s:.1f}s.", lag=lag_s)
 
 
 def check_schedules(app: EchoMQ, queue: str | None) -> Iterator[Finding]:

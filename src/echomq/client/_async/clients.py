@@ -25,7 +25,7 @@ from echomq.client._async.tasks.graphs import AsyncGraphClient
 from echomq.client._async.tasks.hooks import AsyncHookedProducer
 from echomq.client._async.tasks.producer import AsyncProducer
 from echomq.client._async.workers import AsyncWorkers
-from echomq.client.deferred import DeferredSends
+from echomq.client.deferred import DeferredSends, Outbox
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.errors import ResultTimeoutError, TaskMismatchError
@@ -51,6 +51,7 @@ class _Backend(HandleBackend, Protocol):
     deferred_jobs: DeferredSends[JobStatus]
     deferred_workflows: DeferredSends[WorkflowStatus]
 
+    def get_outbox(self) -> Outbox | None: ...
     async def await_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str: ...
     def send_deferred(
         self, messages: Sequence[Message[Any]], originals: Sequence[Message[Any] | None]
@@ -105,6 +106,7 @@ class AsyncClients:
             backend,
             backend.send_deferred,
             deferred=backend.deferred_jobs,
+            get_outbox=backend.get_outbox,
             subscribed_until=lambda: sessions.current.subscribed_until,
             max_payload_bytes=max_payload_bytes,
         )
@@ -117,12 +119,13 @@ class AsyncClients:
             wait=self._wait_for_workflow,
             send_deferred=backend.send_deferred_workflow,
             deferred=backend.deferred_workflows,
+            get_outbox=backend.get_outbox,
             max_payload_bytes=max_payload_bytes,
         )
 
-    def select_producer(self) -> AsyncProducer | AsyncHookedProducer:
-        """Return the producer for the next enqueue. Middleware can be added at any time."""
-        return self.hooked_producer if self._settings.middleware.has_producer_hooks else self.producer
+    def select_producer(self, *, on_commit: bool | None) -> AsyncProducer | AsyncHookedProducer:
+        """Return the producer for the next enqueue. The one with hooks rejects `on_commit` if none of them reads it."""
+        return self.hooked_producer if on_commit or self._settings.middleware.has_producer_hooks else self.producer
 
     def schedules(self, queue: str) -> AsyncSchedules:
         """Return a client for the schedules of a queue."""

@@ -26,7 +26,7 @@ from echomq.client._sync.tasks.graphs import SyncGraphClient
 from echomq.client._sync.tasks.hooks import SyncHookedProducer
 from echomq.client._sync.tasks.producer import SyncProducer
 from echomq.client._sync.workers import Workers
-from echomq.client.deferred import DeferredSends
+from echomq.client.deferred import DeferredSends, Outbox
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.errors import ResultTimeoutError, TaskMismatchError
@@ -52,6 +52,7 @@ class _Backend(HandleBackend, Protocol):
     deferred_jobs: DeferredSends[JobStatus]
     deferred_workflows: DeferredSends[WorkflowStatus]
 
+    def get_outbox(self) -> Outbox | None: ...
     def wait_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str: ...
     def send_deferred(
         self, messages: Sequence[Message[Any]], originals: Sequence[Message[Any] | None]
@@ -106,6 +107,7 @@ class SyncClients:
             backend,
             backend.send_deferred,
             deferred=backend.deferred_jobs,
+            get_outbox=backend.get_outbox,
             subscribed_until=lambda: sessions.current.subscribed_until,
             max_payload_bytes=max_payload_bytes,
         )
@@ -118,12 +120,13 @@ class SyncClients:
             wait=self._wait_for_workflow,
             send_deferred=backend.send_deferred_workflow,
             deferred=backend.deferred_workflows,
+            get_outbox=backend.get_outbox,
             max_payload_bytes=max_payload_bytes,
         )
 
-    def select_producer(self) -> SyncProducer | SyncHookedProducer:
-        """Return the producer for the next enqueue. Middleware can be added at any time."""
-        return self.hooked_producer if self._settings.middleware.has_producer_hooks else self.producer
+    def select_producer(self, *, on_commit: bool | None) -> SyncProducer | SyncHookedProducer:
+        """Return the producer for the next enqueue. The one with hooks rejects `on_commit` if none of them reads it."""
+        return self.hooked_producer if on_commit or self._settings.middleware.has_producer_hooks else self.producer
 
     def schedules(self, queue: str) -> Schedules:
         """Return a client for the schedules of a queue."""

@@ -13,6 +13,7 @@ from echomq.protocol.series import BUCKET_BOUNDS, COMPLETED, DEAD, FAILED, MINUT
 
 __all__ = [
     "MinuteStats",
+    "OutboxStatus",
     "ReportedJob",
     "RunningJob",
     "TaskStats",
@@ -53,6 +54,22 @@ class RunningJob(Struct, frozen=True, kw_only=True):
     awaits_batch: bool = False
 
 
+class OutboxStatus(Struct, frozen=True):
+    """The transactional outbox, as a worker has last read it.
+
+    Attributes:
+        pending: The rows that no worker has relayed yet, up to 100,000 per table.
+        failed: How many of those the server has rejected.
+        lag: The age in seconds of the oldest of the others.
+        error: Why a table could not be read, if it could not.
+    """
+
+    pending: int = 0
+    failed: int = 0
+    lag: float = 0
+    error: str | None = None
+
+
 class WorkerInfo(Struct, frozen=True, kw_only=True):
     """The latest report of a worker process, or of a `Worker` embedded in an application.
 
@@ -79,6 +96,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         active: The number of running jobs.
         publishes_events: Whether it publishes the life-cycle events of its jobs.
         jobs: Up to 100 of the running jobs, oldest first.
+        outbox: The state of the transactional outbox, if its application has one.
         control_id: Names its desired state. None if it runs a release without remote control.
     """
 
@@ -103,6 +121,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
     active: int
     publishes_events: bool
     jobs: tuple[RunningJob, ...]
+    outbox: OutboxStatus | None = None
     control_id: str | None = None
 
     @property
@@ -207,6 +226,7 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     control: ReportedControl | None = None
     configured_concurrency: int | None = None
     blocked: bool = False
+    outbox: OutboxStatus | None = None
 
 
 _REPORT_DECODER: Final = msgspec.json.Decoder(WorkerReport)
@@ -255,6 +275,7 @@ def worker_info(
         failed=report.failed,
         active=report.active,
         publishes_events=report.events,
+        outbox=report.outbox,
         jobs=tuple(
             RunningJob(
                 job_id=JobId.from_server(job.job_id.encode()),

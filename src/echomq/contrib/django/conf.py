@@ -24,7 +24,13 @@ __all__ = ["APP_NAME", "get_app", "get_project_credentials", "get_settings"]
 
 APP_NAME: Final = "echomq.contrib.django"
 
-_DEFAULTS: Final[Mapping[str, Any]] = {"AUTODISCOVER": True, "ENQUEUE_ON_COMMIT": True, "IMPORTS": (), "MIDDLEWARE": ()}
+_DEFAULTS: Final[Mapping[str, Any]] = {
+    "AUTODISCOVER": True,
+    "ENQUEUE_ON_COMMIT": True,
+    "IMPORTS": (),
+    "MIDDLEWARE": (),
+    "OUTBOX_DATABASES": ("default",),
+}
 _OPTION_CLASSES: Final = {"connection": ConnectionOptions, "durability": Durability, "history": HistoryOptions}
 _APP_KEYS: Final = tuple(name.upper() for name in inspect.signature(EchoMQ).parameters if name != "environ")
 
@@ -51,7 +57,7 @@ def get_settings() -> dict[str, Any]:
         if isinstance(_DEFAULTS.get(key), tuple) and not (
             isinstance(value, list | tuple) and all(isinstance(item, str) for item in value)
         ):
-            raise ImproperlyConfigured(f"ECHOMQ[{key!r}] must be a list of import paths.")
+            raise ImproperlyConfigured(f"ECHOMQ[{key!r}] must be a list of strings.")
     return {**_DEFAULTS, **configured}
 
 
@@ -69,10 +75,20 @@ def get_app() -> EchoMQ:
         raise ImproperlyConfigured(f"Invalid ECHOMQ setting: {error}") from error
     app.middleware.set_thread_adapter(sync_to_async)  # The ORM refuses to run on an event loop.
     # Added first, so that the project's own middleware can use the database.
-    app.add_middleware(DatabaseMiddleware(on_commit=config["ENQUEUE_ON_COMMIT"]))
+    app.add_middleware(DatabaseMiddleware(app, on_commit=config["ENQUEUE_ON_COMMIT"], outbox=_outbox_aliases(config)))
     app.add_middleware(IsolationMiddleware(app))
     app.add_middleware(LocaleMiddleware())
     return app
+
+
+def _outbox_aliases(config: Mapping[str, Any]) -> list[str]:
+    """Return the databases that have an outbox table. This can run before the app registry is ready."""
+    if not any(f"{entry}.".startswith(f"{APP_NAME}.outbox.") for entry in settings.INSTALLED_APPS):
+        return []
+    aliases = list(dict.fromkeys(config["OUTBOX_DATABASES"]))
+    if not aliases or not set(aliases) <= set(settings.DATABASES):
+        raise ImproperlyConfigured("ECHOMQ['OUTBOX_DATABASES'] must list aliases from DATABASES, such as ['default'].")
+    return aliases
 
 
 def get_project_credentials() -> str | tuple[str, str]:

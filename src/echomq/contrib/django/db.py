@@ -3,23 +3,30 @@
 import logging
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from asgiref.sync import AsyncToSync, ThreadSensitiveContext, sync_to_async
-from django.db import Error, connections, reset_queries
+from django.db import Error, connections, reset_queries, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
+from echomq.app import EchoMQ
 from echomq.contrib.django.isolation import is_under_test
 from echomq.errors import PartialEnqueueError, QueueFullError
 from echomq.tasks.context import Context
 from echomq.tasks.middleware import EnqueueRequest, Middleware
 
+if TYPE_CHECKING:
+    from echomq.client.deferred import DeferredSend
+    from echomq.client.outbox.table import Execute
+
 __all__ = ["DatabaseMiddleware"]
+
+T = TypeVar("T")
 
 _log: Final = logging.getLogger("echomq.django")
 
@@ -34,27 +41,34 @@ class DatabaseMiddleware(Middleware):
     """Gives each job the connection handling that Django gives a request, and defers enqueues until commit.
 
     Args:
+        app: The application.
         on_commit: Whether to defer jobs that do not set the `on_commit` option.
+        outbox: The aliases of the databases that have an outbox table.
     """
 
     skips_schedules = True
     is_async_safe = True
 
-    def __init__(self, *, on_commit: bool) -> None:
+    def __init__(self, app: EchoMQ, *, on_commit: bool, outbox: Sequence[str] = ()) -> None:
         self._on_commit = on_commit
+        self._outbox = _Outbox(app, outbox)
         connection_created.connect(_record_connection)
+
+    def _outbox_databases(self) -> Sequence[Callable[[], Any]]:
+        return [partial(_RelayDatabase, alias) for alias in self._outbox.aliases]
 
     def on_enqueue(self, request: EnqueueRequest) -> None:
         """Defer the job if the caller is in a transaction."""
         should_wait = self._on_commit if request.on_commit is None else request.on_commit
         if not should_wait:
             return
+        schedule = partial(_call_on_commit, self._outbox)
         if any(map(_will_commit, connections.all(initialized_only=True))):
-            request.defer(_call_on_commit)
+            request.defer(schedule)
         elif any(map(_will_commit, _parent_connections())):
             # That thread also runs the ORM calls of concurrent coroutines, whose rollbacks must not discard this job.
             # Between those calls, only transactions that enclose the caller are open.
-            request.defer(_call_on_commit, schedule_async=sync_to_async(_call_on_commit))
+            request.defer(schedule, schedule_async=sync_to_async(schedule))
 
     @contextmanager
     def around(self, ctx: Context) -> Iterator[None]:
@@ -122,7 +136,7 @@ def _will_commit(connection: BaseDatabaseWrapper) -> bool:
     return connection.in_atomic_block and connection.commit_on_exit
 
 
-def _call_on_commit(function: Callable[[], object]) -> None:
+def _call_on_commit(outbox: "_Outbox", function: Callable[[], object]) -> None:
     """Call a function once all of the caller's transactions have committed, or now if there are none."""
     pending = list(filter(_will_commit, [*connections.all(initialized_only=True), *_parent_connections()]))
     if not pending:
@@ -131,6 +145,7 @@ def _call_on_commit(function: Callable[[], object]) -> None:
     for connection in pending:
         if _test_depth(connection) and _commit_in_test not in connection.execute_wrappers:
             connection.execute_wrappers.insert(0, _commit_in_test)  # `execute_wrapper` blocks pop the last item.
+        outbox.watch(connection)
         connection.on_commit(_CommitCallback(connection.alias, remaining, function))
         if not isinstance(connection.run_on_commit, _Hooks):  # Rolling back to a savepoint replaces the list.
             connection.run_on_commit = _Hooks(connection.run_on_commit)
@@ -150,13 +165,14 @@ class _CommitCallback:
 
     Attributes:
         hooks: Returns the connection's list of callbacks, which Django detaches and consumes at the commit.
+        function: Sends the jobs.
     """
 
     def __init__(self, alias: str, remaining: set[str], function: Callable[[], object]) -> None:
         self.hooks: Callable[[], list[Any] | None] = lambda: None
         self._alias = alias
         self._remaining = remaining
-        self._function = function
+        self.function = function
 
     def __call__(self) -> None:
         if self._alias in self._remaining:
@@ -164,9 +180,14 @@ class _CommitCallback:
             if not self._remaining:
                 self._run()
 
+    @property
+    def is_last(self) -> bool:
+        """Whether the other databases have committed."""
+        return self._remaining == {self._alias}
+
     def _run(self) -> None:
         try:
-            self._function()
+            self.function()
         except (QueueFullError, PartialEnqueueError) as error:
             is_full = isinstance(error.cause if isinstance(error, PartialEnqueueError) else error, QueueFullError)
             hooks = self.hooks()
@@ -194,6 +215,67 @@ def _commit_in_test(execute: Callable[..., Any], sql: Any, params: Any, many: bo
             if isinstance(callback, _CommitCallback):
                 callback()
     return result
+
+
+# The transactional outbox
+
+
+class _Outbox:
+    """Stores the jobs that wait for a commit, as part of that commit."""
+
+    def __init__(self, app: EchoMQ, aliases: Sequence[str]) -> None:
+        self.aliases = aliases
+        self._app = app
+
+    def watch(self, connection: BaseDatabaseWrapper) -> None:
+        """Wrap the connection's `commit`, because Django has no hook that runs before it."""
+        if self.aliases and "commit" not in vars(connection):
+            vars(connection)["commit"] = partial(self._commit, ref(connection))
+
+    def _commit(self, get_connection: Callable[[], Any]) -> None:
+        connection = get_connection()
+        commit = partial(type(connection).commit, connection)
+        if connection.in_atomic_block:  # Django rejects this call.
+            commit()
+        hooks = [hook for _, hook, *_ in connection.run_on_commit if isinstance(hook, _CommitCallback)]
+        sends = [cast("DeferredSend", hook.function) for hook in hooks if hook.is_last]
+        if not sends or (producer := self._app.outbox_producer) is None:
+            commit()
+        elif connection.alias in self.aliases:
+            try:
+                producer.store(sends, partial(_execute, connection))
+            except BaseException:
+                with suppress(Error):
+                    connection.rollback()  # `atomic` only does this after a `DatabaseError`.
+                raise
+            commit()
+        else:  # Not atomic, but the jobs still survive an outage of the server.
+            commit()
+            with transaction.atomic(self.aliases[0]):
+                producer.store(sends, partial(_execute, connections[self.aliases[0]]))
+
+
+class _RelayDatabase:
+    """Implements `Database` with the calling thread's connection."""
+
+    def __init__(self, alias: str) -> None:
+        self._alias = alias
+
+    def run(self, work: "Callable[[Execute, str], T]") -> T:
+        connection = connections[self._alias]
+        if not connection.features.has_select_for_update_skip_locked:
+            return work(partial(_execute, connection), "")  # On SQLite, a transaction that has read may fail to write.
+        with transaction.atomic(self._alias):
+            return work(partial(_execute, connection), "FOR UPDATE SKIP LOCKED")
+
+    def close(self) -> None:
+        _release(connections[self._alias], keep_open=False)
+
+
+def _execute(connection: BaseDatabaseWrapper, statement: str, values: Sequence[Any]) -> Sequence[Sequence[Any]]:
+    with connection.cursor() as cursor:
+        cursor.execute(statement, values)
+        return cursor.fetchall() if cursor.description else []
 
 
 # Connection handling

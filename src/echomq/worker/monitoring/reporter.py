@@ -15,7 +15,7 @@ import secrets
 import socket
 import time
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import cache, partial
 from operator import sub
@@ -24,7 +24,7 @@ from typing import Final, Protocol, TypeVar
 import msgspec
 
 from echomq._utils.log_throttle import LogThrottle
-from echomq.client.records.activity import ReportedJob, WorkerReport
+from echomq.client.records.activity import OutboxStatus, ReportedJob, WorkerReport
 from echomq.client.records.control import DesiredState, ReportedControl
 from echomq.client.session import Session
 from echomq.errors import EchoMQError, NoPermissionError, OutcomeUnknownError
@@ -126,6 +126,7 @@ class StatusReporter(Reporter):
         aliases: The former names of these tasks.
         publishes_events: Whether the worker publishes life-cycle events.
         consumers: Provides the jobs, and whether the worker is draining.
+        outbox_status: Returns the state of the transactional outbox.
 
     Attributes:
         id: The worker's id in the registry.
@@ -143,6 +144,7 @@ class StatusReporter(Reporter):
         aliases: Sequence[str],
         publishes_events: bool,
         consumers: Consumers,
+        outbox_status: Callable[[], OutboxStatus | None] = lambda: None,
     ) -> None:
         super().__init__("worker report", session, options)
         self._stats = stats
@@ -151,6 +153,7 @@ class StatusReporter(Reporter):
         self._is_raw = tasks is None
         self._publishes_events = publishes_events
         self._consumers = consumers
+        self._outbox_status = outbox_status
         self._host = socket.gethostname()
         self.id = f"{self._host}:{os.getpid()}:{secrets.token_hex(3)}"
         self.control = ReportedControl(self.id, DesiredState())
@@ -177,7 +180,7 @@ class StatusReporter(Reporter):
         if self._intervals >= self._next_registration and not self._consumers.is_stopping:
             await self._register_queues()
         report = self._build_report()
-        activity = (report.state, report.completed, report.failed, report.jobs)
+        activity = (report.state, report.completed, report.failed, report.outbox, report.jobs)
         if report.jobs or activity != self._last_activity or self._intervals >= self._next_repeat:
             self._last_activity = None  # The server may store this report even if the call fails.
             await self._store(report, self._session.aio)
@@ -222,6 +225,7 @@ class StatusReporter(Reporter):
             failed=self._stats.retried + self._stats.dead,
             active=len(running),
             events=self._publishes_events,
+            outbox=self._outbox_status(),
             jobs=tuple(_describe_job(job, origin + (job.started_at or now)) for job in oldest),
         )
 

@@ -1,5 +1,6 @@
 """Submit workflows of tasks, and read their results. `workflows.py` is the client for encoded steps underneath."""
 
+import secrets
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
@@ -7,8 +8,9 @@ from typing import Any, Final
 
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.workflows import AsyncWorkflows, find_workflow
-from echomq.client._async.tasks.hooks import subscribe_to_discards
-from echomq.client.deferred import DeferredSends, Unsent
+from echomq.client._async.tasks.hooks import mint_ids, subscribe_to_discards
+from echomq.client.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
+from echomq.client.records.outbox import workflow_row
 from echomq.client.waits import AsyncWaits
 from echomq.errors import (
     DecodeError,
@@ -24,6 +26,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import check_sizes
 from echomq.protocol.steps.records import Suspension
+from echomq.protocol.workflows.calls import commit_workflow, draft_workflow
 from echomq.protocol.workflows.records import NewStep, StepInfo, StepState, Trigger, WorkflowInfo, WorkflowState
 from echomq.tasks import Message, TaskRegistry
 from echomq.tasks.middleware import Deferral, MiddlewareStack, id_of
@@ -59,6 +62,7 @@ class AsyncGraphClient:
         wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
         send_deferred: The synchronous client's `send`.
         deferred: Tracks the deferred workflows.
+        get_outbox: Returns the transactional outbox, if one is in use.
         max_payload_bytes: The size limit of each step's payload.
     """
 
@@ -73,6 +77,7 @@ class AsyncGraphClient:
         wait: Callable[[str, JobId, int | None], Awaitable[object]],
         send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]], str | None], None],
         deferred: DeferredSends[WorkflowStatus],
+        get_outbox: Callable[[], Outbox | None],
         max_payload_bytes: int,
     ) -> None:
         self._get_jobs = get_jobs
@@ -83,6 +88,7 @@ class AsyncGraphClient:
         self._wait = wait
         self._send_deferred = send_deferred
         self._deferred = deferred
+        self._get_outbox = get_outbox
         self._max_payload_bytes = max_payload_bytes
 
     async def submit(self, request: WorkflowRequest) -> JobId:
@@ -98,7 +104,9 @@ class AsyncGraphClient:
                 request.name, WorkflowStatus.unstarted(workflow_id, request.name, request.queue, len(messages))
             )
             send = self._deferred.add(
-                {workflow_id: entry}, lambda: self._send_deferred(request, workflow_id, messages, entry.cancel_reason)
+                {workflow_id: entry},
+                lambda: self._send_deferred(request, workflow_id, messages, entry.cancel_reason),
+                lambda: [self._to_outbox(request, workflow_id, messages, entry.cancel_reason)],
             )
             await deferral.aapply(send)
         return workflow_id
@@ -135,6 +143,30 @@ class AsyncGraphClient:
             is_duplicate = not is_new and request.workflow_id is not None
             sent_ids.extend(workflow_id if is_duplicate else id_of(message) for message in messages)
         await self._subscribe_to_discards(request, messages)
+
+    def _to_outbox(
+        self, request: WorkflowRequest, workflow_id: JobId, messages: Sequence[Message[Any]], cancel_reason: str | None
+    ) -> OutboxEntry:
+        """Like `send`, but return the calls as a row."""
+        outbox, token = self._get_outbox(), secrets.token_hex(8).encode()
+        assert outbox is not None
+        home = outbox.layout(request.queue).for_job(workflow_id, None)
+        with self._middleware.run_send_hooks(messages) as (final, sent_ids):
+            drafts = draft_workflow(
+                home,
+                workflow_id,
+                self._build_steps(request.graph, workflow_id, home, final),
+                token=token,
+                layouts={message.definition.queue: outbox.layout(message.definition.queue) for message in final},
+                name=request.name,
+                retention_ms=request.retention_ms,
+                success_retention_ms=request.success_retention_ms,
+                output=request.graph.output,
+            )
+            sent_ids.extend(map(id_of, messages))
+        calls = [*drafts, commit_workflow(home, workflow_id, token, cancel_reason=cancel_reason)]
+        has_chosen_id = request.workflow_id is not None
+        return OutboxEntry(workflow_row(home, workflow_id, calls, request.name, has_chosen_id=has_chosen_id))
 
     async def _subscribe_to_discards(self, request: WorkflowRequest, messages: Sequence[Message[Any]]) -> None:
         if self._middleware.subscription.discards:
@@ -238,7 +270,7 @@ class AsyncGraphClient:
         """Store a workflow for the job's acknowledgement to start."""
         request = WorkflowRequest.create(build_graph(workflow), None, None, None)
         # Nothing starts before the task has exited, so there is no need to defer.
-        workflow_id, messages, _ = await self._run_enqueue_hooks(request.graph, workflows.queue)
+        workflow_id, messages, _ = await self._run_enqueue_hooks(request.graph, workflows.queue, on_commit=False)
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
             steps = self._build_steps(request.graph, workflow_id, workflows.keys, final)
             submission = await workflows.draft(
@@ -252,12 +284,14 @@ class AsyncGraphClient:
             sent_ids.extend(map(id_of, messages))
         return Suspension(step, workflow_id=str(workflow_id), submission=submission or b"")
 
-    async def _run_enqueue_hooks(self, graph: Graph, queue: str) -> tuple[JobId, list[Message[Any]], Deferral | None]:
+    async def _run_enqueue_hooks(
+        self, graph: Graph, queue: str, **options: object
+    ) -> tuple[JobId, list[Message[Any]], Deferral | None]:
         """Return a new workflow id, the messages with their ids and final headers, and any deferral."""
         with self._middleware.minting(graph.messages):
-            workflow_id, *job_ids = await self._get_jobs(queue).mint_many(len(graph.messages) + 1)
+            workflow_id, *job_ids = await mint_ids(self._get_jobs(queue), len(graph.messages) + 1, self._get_outbox())
         pairs = zip(graph.messages, job_ids, strict=True)
-        messages = [message.with_options(job_id=job_id) for message, job_id in pairs]
+        messages = [message.with_options(job_id=job_id, **options) for message, job_id in pairs]
         return workflow_id, *self._middleware.run_enqueue_hooks(messages)
 
     def _build_steps(

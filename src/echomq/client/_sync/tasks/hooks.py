@@ -4,13 +4,17 @@
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from echomq.client._sync.queue.enqueue import MAX_COLLISION_RETRIES
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.tasks.producer import SyncProducer, shard_of
-from echomq.client.deferred import DeferredSends, Unsent
+from echomq.client.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
+from echomq.client.records.outbox import message_row
+from echomq.client.waits import SyncWaits
 from echomq.errors import EchoMQError
+from echomq.protocol.ids import JobId
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.sizes import check_sizes
 from echomq.protocol.states import JobState
@@ -18,7 +22,7 @@ from echomq.tasks import HandleBackend, JobHandle, JobStatus, Message, ResolvedO
 from echomq.tasks.handle import DeferredHandle
 from echomq.tasks.middleware import Deferral, MiddlewareStack, id_of
 
-__all__ = ["SyncHookedProducer", "subscribe_to_discards"]
+__all__ = ["SyncHookedProducer", "mint_ids", "subscribe_to_discards"]
 
 R = TypeVar("R")
 _Handles = list[JobHandle[R]]
@@ -39,6 +43,7 @@ class SyncHookedProducer:
         backend: Serves the handles of deferred jobs.
         send_deferred: The synchronous producer's `send`.
         deferred: Tracks the deferred jobs.
+        get_outbox: Returns the transactional outbox, if one is in use.
         subscribed_until: Returns the session's record of when `subscribe_to_discards` is due for each queue.
         max_payload_bytes: The size limit of each payload.
     """
@@ -52,6 +57,7 @@ class SyncHookedProducer:
         send_deferred: Callable[[Sequence[Message[Any]], Sequence[Message[Any] | None]], list[JobHandle[Any]]],
         *,
         deferred: DeferredSends[JobStatus],
+        get_outbox: Callable[[], Outbox | None],
         subscribed_until: Callable[[], dict[str, float]],
         max_payload_bytes: int,
     ) -> None:
@@ -61,6 +67,7 @@ class SyncHookedProducer:
         self._backend = backend
         self._send_deferred = send_deferred
         self._deferred = deferred
+        self._get_outbox = get_outbox
         self._subscribed_until = subscribed_until
         self._max_payload_bytes = max_payload_bytes
 
@@ -124,8 +131,7 @@ class SyncHookedProducer:
         unnamed = [message if message.options.job_id is None else None for message in originals]
         with self._middleware.minting(originals):
             jobs = self._get_jobs(originals[0].definition.queue)
-            count = len(unnamed) - unnamed.count(None)
-            ids = iter([jobs.mint()] if count == 1 else jobs.mint_many(count))  # `mint` is faster.
+            ids = iter(mint_ids(jobs, len(unnamed) - unnamed.count(None), self._get_outbox()))
         messages, deferral = self._middleware.run_enqueue_hooks(
             [message if message.options.job_id else message.with_options(job_id=next(ids)) for message in originals]
         )
@@ -159,16 +165,44 @@ class SyncHookedProducer:
                     handles[index].resolve(sent)
             is_sent = True
 
-        deferral.apply(self._deferred.add(entries, send))
+        outbox, now_ms = self._get_outbox(), 0
+        if outbox is not None and any(message.options.expires_in_ms for message in messages):
+            now_ms = SyncWaits.for_call(outbox.server_time_ms)
+
+        def to_outbox() -> list[OutboxEntry]:
+            assert outbox is not None
+            kept = [index for index, message in enumerate(messages) if entries[id_of(message)].cancel_reason is None]
+            if not kept:
+                return []
+            with self._middleware.run_send_hooks([messages[index] for index in kept]) as (final, job_ids):
+                layouts = [outbox.layout(message.definition.queue) for message in final]
+                rows = [
+                    message_row(message, layout, now_ms, has_chosen_id=originals[index] is None)
+                    for index, message, layout in zip(kept, final, layouts, strict=True)
+                ]
+                job_ids.extend(map(id_of, final))
+            return [OutboxEntry(row, handles[index].resolve_duplicate) for index, row in zip(kept, rows, strict=True)]
+
+        deferral.apply(self._deferred.add(entries, send, to_outbox))
         return [*handles]
 
     def _deferred_handle(self, message: Message[R]) -> DeferredHandle[R]:
         jobs, job = self._get_jobs(message.definition.queue), message.to_job(id_of(message), b"")
-        jobs.keys_for(job.job_id, job.lane, job.unique)  # Checks the shard count.
+        if self._get_outbox() is None:
+            jobs.keys_for(job.job_id, job.lane, job.unique)  # Checks the shard count.
         shard = shard_of(jobs, job, job.job_id)
         return DeferredHandle.expecting(
             JobHandle[R](job.job_id, message.definition, backend=self._backend, shard=shard)
         )
+
+
+def mint_ids(jobs: Jobs, count: int, outbox: Outbox | None) -> list[JobId]:
+    """Return new job ids. With an outbox, that works without the server."""
+    if count == 1 and (job_id := jobs.try_mint()):  # Faster than `mint_many`.
+        return [job_id]
+    if outbox is None or not count:
+        return jobs.mint_many(count)
+    return SyncWaits.for_call(partial(outbox.mint_many, jobs.queue, count))
 
 
 def _describe_unsent(message: Message[Any], payload: bytes) -> Unsent[JobStatus]:

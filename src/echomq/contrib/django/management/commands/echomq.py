@@ -49,6 +49,8 @@ class Command(BaseCommand):
             if not django_options.skip_checks:
                 self.check()
             environ, arguments = _worker_environ(), [_TARGET, *arguments]
+        elif command == "outbox":
+            environ = _worker_environ() | {"ECHOMQ_APP": _TARGET}
         else:
             environ = _server_environ()
         os.environ.update(environ)

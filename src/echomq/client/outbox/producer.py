@@ -1,0 +1,115 @@
+"""The application's side of the outbox, which never waits long for the server."""
+
+import os
+import threading
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from functools import cache, partial
+from typing import TypeVar
+
+from echomq._utils.aio import run_into_future
+from echomq._utils.log_throttle import LogThrottle
+from echomq.client._sync.clients import SyncClients
+from echomq.client.deferred import DeferredSend, OutboxEntry
+from echomq.client.outbox.sender import LOG, RowSender
+from echomq.client.outbox.table import Execute, OutboxTable, now_ms
+from echomq.client.session import Session, SessionManager
+from echomq.errors import EchoMQError, NodeLeaseExpiredError
+from echomq.protocol.ids import JobId
+from echomq.protocol.outbox.records import Relayed
+from echomq.protocol.shards import ShardLayout
+
+__all__ = ["OutboxProducer"]
+
+T = TypeVar("T")
+
+MAX_WAIT_S = 1.0
+"""How long a caller waits for the server."""
+
+PAUSE_S = 5.0
+"""How long the server is left alone after a failure."""
+
+
+class OutboxProducer:
+    """Stores the jobs of transactions, and tries to send them after the commit. Thread-safe.
+
+    It is a circuit breaker: after the server has failed or been slow, it is left alone for a few seconds.
+    """
+
+    def __init__(self, sender: RowSender, sessions: SessionManager, clients: SyncClients) -> None:
+        self._sender = sender
+        self._sessions = sessions
+        self._get_jobs = cache(clients.jobs)
+        self._directory = clients.directory
+        self._layouts: dict[str, ShardLayout] = {}
+        self._paused: tuple[int, Session, float] | None = None
+        self._log_throttle = LogThrottle()
+
+    def mint_many(self, queue: str, count: int) -> list[JobId]:
+        """Return new job ids, with a leased node id if the server grants one in time."""
+        if (ids := self._try(partial(self._get_jobs(queue).mint_many, count))) is not None:
+            return ids
+        lease = self._sessions.node_lease()
+        try:
+            return lease.mint_many(count)
+        except NodeLeaseExpiredError:
+            lease.proceed_unleased()
+            return lease.mint_many(count)
+
+    def server_time_ms(self) -> int:
+        """Return the server's time, or the local time if it cannot be read."""
+        clock = self._sessions.current.server_clock
+        return clock.cached_ms() or self._try(clock.now_ms) or now_ms()
+
+    def layout(self, queue: str) -> ShardLayout:
+        """Return the shards that the application declares. Whoever sends a row checks that its shard exists."""
+        if queue not in self._layouts:
+            self._layouts[queue] = self._directory.layout_of(queue, [self._directory.require_count(queue)])
+        return self._layouts[queue]
+
+    def store(self, sends: Sequence[DeferredSend], execute: Execute) -> None:
+        """Insert the rows of deferred jobs. After the commit, calling any of `sends` tries to send them all."""
+        read_at_ms = now_ms()
+        entries = [entry for send in sends for entry in send.to_outbox()]
+        OutboxTable(execute, self._sessions.namespace).insert([entry.row for entry in entries])
+        for send in sends:
+            send.replace(partial(self._send, entries, read_at_ms))
+
+    def _send(self, unsent: list[OutboxEntry], read_at_ms: int) -> None:
+        entries = unsent.copy()
+        unsent.clear()
+        if not entries:
+            return
+        outcomes = self._try(partial(self._sender.send, [entry.row for entry in entries], read_at_ms, is_durable=False))
+        for entry, outcome in zip(entries, outcomes or (), strict=False):
+            if isinstance(outcome, Relayed) and outcome.duplicate_of is not None and entry.on_duplicate is not None:
+                entry.on_duplicate(outcome.duplicate_of)
+        if errors := [error for error in outcomes or () if isinstance(error, EchoMQError) and error.is_transient]:
+            self._pause(errors[0])
+
+    def _try(self, operation: Callable[[], T]) -> T | None:
+        """Return the result of an operation, or None if the server is unavailable.
+
+        It runs in a thread, because resolving, connecting and each request have timeouts that add up to much more.
+        """
+        if (paused := self._paused) and paused[:2] == (os.getpid(), self._sessions.current):
+            if time.monotonic() < paused[2]:
+                return None
+            self._paused = None
+        future = Future[T]()
+        try:
+            threading.Thread(
+                target=run_into_future, args=(future, operation), name="echomq-outbox", daemon=True
+            ).start()
+            return future.result(MAX_WAIT_S)
+        except (EchoMQError, RuntimeError) as error:  # The latter means that no thread can be started.
+            self._pause(error)
+        except TimeoutError:
+            self._pause(f"no reply within {MAX_WAIT_S:g}s")
+        return None
+
+    def _pause(self, reason: object) -> None:
+        self._paused = os.getpid(), self._sessions.current, time.monotonic() + PAUSE_S
+        level = self._log_throttle.level("unavailable")
+        LOG.log(level, "The server is unavailable, so jobs wait in the outbox until a worker sends them: %s", reason)

@@ -1,0 +1,131 @@
+"""Send rows of the outbox to the server. Producers and relays may both send a row, and only the first has an effect."""
+
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from echomq.client._sync.clients import SyncClients
+from echomq.client._sync.events import publish_enqueued
+from echomq.client.outbox.table import now_ms
+from echomq.client.records.outbox import OutboxRow, RowData
+from echomq.client.session import SessionManager
+from echomq.errors import DecodeError, EchoMQError, InvalidNameError, ShardCountError
+from echomq.protocol import Enqueued, Scheduled
+from echomq.protocol.call import Call
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.outbox.calls import SEND_WINDOW_MS, finish_relay, relay
+from echomq.protocol.outbox.records import MarkRule, NotRelayed, Relayed
+from echomq.protocol.shards import ShardLayout
+from echomq.protocol.sizes import split_batches
+
+__all__ = ["LOG", "Outcome", "RowSender"]
+
+LOG: Final = logging.getLogger("echomq.outbox")
+
+Outcome = Relayed | NotRelayed | EchoMQError
+
+_DECODER: Final = msgspec.msgpack.Decoder(RowData)
+_MAX_PUMP_ROUNDS: Final = 5
+
+
+class RowSender:
+    """Sends rows, without retries. Thread-safe."""
+
+    def __init__(self, clients: SyncClients, sessions: SessionManager, *, publishes_events: bool) -> None:
+        self._clients = clients
+        self._sessions = sessions
+        self._publishes_events = publishes_events
+        self._shards: dict[bytes, QueueKeys] = {}
+
+    def send(self, rows: Sequence[OutboxRow], read_at_ms: int, *, is_durable: bool) -> list[Outcome]:
+        """Send rows in order, and return the outcome of each.
+
+        Args:
+            rows: The rows.
+            read_at_ms: A local time at which no relay had finished with them.
+            is_durable: Whether to wait for the application's durability level.
+
+        Raises:
+            EchoMQError: The server is unavailable.
+        """
+        deadline_ms = max(self._sessions.now_ms() - (now_ms() - read_at_ms) + SEND_WINDOW_MS, 0)
+        self._clients.limits.before_enqueue(row.queue for row in rows)
+        outcomes: dict[OutboxRow, Outcome] = {}
+        decoded: dict[OutboxRow, tuple[QueueKeys, RowData]] = {}
+        shard_errors: dict[QueueKeys, EchoMQError | None] = {}
+        for row in rows:
+            try:
+                keys, data = self._decode(row)
+            except DecodeError as error:
+                outcomes[row] = error
+                continue
+            if keys not in shard_errors:
+                shard_errors[keys] = self._check_shard(keys)
+            if (shard_error := shard_errors[keys]) is None:
+                decoded[row] = keys, data
+            else:
+                outcomes[row] = shard_error
+        calls = [(row, call) for row, target in decoded.items() for call in _relay_calls(row, *target, deadline_ms)]
+        run_all: Callable[[Sequence[Call[Relayed | NotRelayed]]], Sequence[Outcome]]
+        run_all = self._clients.runner.run_all if is_durable else self._sessions.current.sync.run_all
+        for batch in split_batches(calls, lambda item: sum(len(arg) for arg in item[1].args if isinstance(arg, bytes))):
+            for (row, _), outcome in zip(batch, run_all([call for _, call in batch]), strict=True):
+                if not isinstance(outcomes.get(row), EchoMQError):  # The later calls of a workflow hide the cause.
+                    outcomes[row] = outcome
+        self._announce([(row, *target) for row, target in decoded.items() if outcomes[row] == Relayed(is_first=True)])
+        return [outcomes[row] for row in rows]
+
+    def finish(self, rows: Sequence[OutboxRow]) -> set[OutboxRow]:
+        """Let the markers of up to 1,000 rows that are done expire, and return the rows that can be deleted."""
+        by_shard: dict[QueueKeys, list[OutboxRow]] = {}
+        for row in rows:
+            with suppress(DecodeError):  # Such a row has been dropped.
+                by_shard.setdefault(self._decode(row)[0], []).append(row)
+        calls = [finish_relay(keys, [row.token for row in group]) for keys, group in by_shard.items()]
+        results = zip(by_shard.values(), self._clients.runner.run_all(calls) if calls else [], strict=True)
+        return {*rows}.difference(*(group for group, result in results if isinstance(result, EchoMQError)))
+
+    def _decode(self, row: OutboxRow) -> tuple[QueueKeys, RowData]:
+        try:
+            data = _DECODER.decode(row.data)
+            base = data.calls[-1].keys[0].partition(b"}:")[0] + b"}:"
+            return self._shards.get(base) or self._shards.setdefault(base, QueueKeys.from_key(base)), data
+        except (msgspec.DecodeError, UnicodeError, IndexError, InvalidNameError) as error:
+            raise DecodeError(row.name, f"its row in the outbox is malformed: {error}") from error
+
+    def _check_shard(self, keys: QueueKeys) -> EchoMQError | None:
+        """Return an error unless the shard exists. It may not be the one that a new job would go to."""
+        directory = self._clients.directory
+        try:
+            try:
+                layout = directory.checked().get(keys.queue) or directory.load(keys.queue)
+            except ShardCountError:  # Another release or application has stored the row.
+                layout = directory.load_stored(keys.queue)
+        except EchoMQError as error:
+            return error
+        count = len(layout.shards)
+        return None if keys.shard < count else ShardCountError(keys.queue, keys.shard + 1, count)
+
+    def _announce(self, created: Sequence[tuple[OutboxRow, QueueKeys, RowData]]) -> None:
+        """Start new workflows and publish the events of new jobs."""
+        for home in {keys for _, keys, data in created if data.is_workflow}:
+            with suppress(EchoMQError):  # Workers pump too.
+                self._clients.workflows(home.queue).with_layout(ShardLayout([home])).pump(max_rounds=_MAX_PUMP_ROUNDS)
+        if self._publishes_events:
+            jobs = [
+                (keys, (Scheduled if data.is_scheduled else Enqueued)(row.job_id), data.calls[0].args[1], data.lane)
+                for row, keys, data in created
+                if not data.is_workflow
+            ]
+            publish_enqueued(self._clients.runner, jobs)
+
+
+def _relay_calls(row: OutboxRow, keys: QueueKeys, data: RowData, deadline_ms: int) -> list[Call[Relayed | NotRelayed]]:
+    marks = [MarkRule.NEVER] * (len(data.calls) - 1) + [MarkRule.EXISTS if data.has_chosen_id else MarkRule.CREATED]
+    return [
+        relay(keys, row.job_id, call, token=row.token, previous=row.previous, deadline_ms=deadline_ms, mark=mark)
+        for call, mark in zip(data.calls, marks, strict=True)
+    ]

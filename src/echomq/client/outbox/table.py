@@ -1,0 +1,180 @@
+"""The SQL of the outbox, which PostgreSQL, MySQL, MariaDB and SQLite all accept."""
+
+import time
+from collections.abc import Callable, Collection, Sequence
+from enum import StrEnum
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
+
+from echomq.client.records.activity import OutboxStatus
+from echomq.client.records.outbox import OutboxRow
+from echomq.protocol.ids import JobId
+from echomq.protocol.sizes import split_batches
+
+__all__ = ["TABLE_NAME", "ClaimedRow", "Database", "Execute", "ListedRow", "OutboxTable", "RowState", "now_ms"]
+
+T = TypeVar("T")
+
+TABLE_NAME: Final = "echomq_outbox"
+
+Execute = Callable[[str, Sequence[Any]], Sequence[Sequence[Any]]]
+"""Runs a statement that has `%s` placeholders, and returns its rows, if any."""
+
+_COLUMNS: Final = "token, job_id, queue, name, order_key, data"
+_MAX_COUNTED_ROWS: Final = 100_000
+
+
+class Database(Protocol):
+    """A database with an outbox table, as an integration presents it to relays. One thread uses it at a time."""
+
+    def run(self, work: Callable[[Execute, str], T]) -> T:
+        """Call `work` in a transaction, and pass it the clause that locks rows without waiting, or an empty string."""
+        ...
+
+    def close(self) -> None:
+        """Close the connection that `run` may have left open."""
+        ...
+
+
+class RowState(StrEnum):
+    """The state of a row. A `DONE` row is never sent again, and is deleted once its marker has been set to expire."""
+
+    PENDING = "pending"
+    DONE = "done"
+
+
+class ClaimedRow(NamedTuple):
+    """A row that a relay has read."""
+
+    id: int
+    state: RowState
+    failures: int
+    row: OutboxRow
+
+
+class ListedRow(NamedTuple):
+    """A pending row, for operators. `error` is the reason of the last of its `failures`."""
+
+    job_id: str
+    queue: str
+    name: str
+    created_at_ms: int
+    failures: int
+    error: str | None
+
+
+def now_ms() -> int:
+    """Return the local time. The table's times only schedule work and measure the lag, so skew cannot lose a job."""
+    return time.time_ns() // 1_000_000
+
+
+class OutboxTable:
+    """The rows of one namespace, within one transaction."""
+
+    def __init__(self, execute: Execute, namespace: str | None, lock_clause: str = "") -> None:
+        self._execute = execute
+        self._namespace = namespace or ""
+        self._lock_clause = lock_clause
+
+    def insert(self, rows: Sequence[OutboxRow]) -> None:
+        """Store rows, and set their `previous`."""
+        last: dict[str, str] = {}
+        for batch in split_batches(rows, lambda row: len(row.data)):
+            last |= self._last_pending({row.order_key for row in batch if row.order_key}.difference(last))
+            values: list[Any] = []
+            for row in batch:
+                if row.order_key:
+                    row.previous, last[row.order_key] = last.get(row.order_key), row.token
+                values += row.token, str(row.job_id), row.queue, row.name, row.order_key, row.data
+                values += self._namespace, now_ms()
+            tuples = ", ".join([f"({_placeholders(range(8))}, '{RowState.PENDING}', 0, 0)"] * len(batch))
+            columns = f"{_COLUMNS}, namespace, created_at_ms, state, due_at_ms, failures"
+            self._execute(f"INSERT INTO {TABLE_NAME} ({columns}) VALUES {tuples}", values)
+
+    def _last_pending(self, order_keys: Collection[str]) -> dict[str, str]:
+        if not order_keys:
+            return {}
+        found = self._execute(
+            f"SELECT order_key, token FROM {TABLE_NAME} JOIN (SELECT MAX(id) AS last_id FROM {TABLE_NAME}"
+            f" WHERE order_key IN ({_placeholders(order_keys)}) AND state = '{RowState.PENDING}' GROUP BY order_key)"
+            " latest ON id = last_id",
+            [*order_keys],
+        )
+        return {row[0]: row[1] for row in found}
+
+    def claim(self, limit: int, lease_ms: int) -> list[ClaimedRow]:
+        """Return the rows that are due, oldest first, and hide them from other relays for a while.
+
+        No lock is held while they are sent, so a relay that hangs delays neither other relays nor the application.
+        """
+        rows = self._read(f"due_at_ms <= %s ORDER BY due_at_ms, id LIMIT {limit} {self._lock_clause}", [now_ms()])
+        self._change(f"UPDATE {TABLE_NAME} SET due_at_ms = %s", [now_ms() + lease_ms], rows)
+        return rows
+
+    def failed(self, job_ids: Collection[str], *, after: int, limit: int) -> list[ClaimedRow]:
+        """Return a page of the pending rows that have failed, of these jobs or else of all."""
+        selected = f"AND job_id IN ({_placeholders(job_ids)})" if job_ids else ""
+        condition = f"state = '{RowState.PENDING}' AND failures > 0 AND id > %s {selected}"
+        return self._read(f"{condition} ORDER BY id LIMIT {limit}", [after, *job_ids])
+
+    def _read(self, condition: str, values: Sequence[Any]) -> list[ClaimedRow]:
+        previous = (
+            f"SELECT earlier.token FROM {TABLE_NAME} earlier WHERE earlier.order_key = own.order_key"
+            f" AND earlier.id < own.id AND earlier.state = '{RowState.PENDING}' ORDER BY earlier.id DESC LIMIT 1"
+        )
+        found = self._execute(
+            f"SELECT id, state, failures, {_COLUMNS}, CASE WHEN order_key IS NOT NULL THEN ({previous}) END"
+            f" FROM {TABLE_NAME} own WHERE namespace = %s AND {condition}",
+            [self._namespace, *values],
+        )
+        return sorted(
+            ClaimedRow(
+                id_,
+                RowState(state),
+                failures,
+                OutboxRow(token, JobId.from_server(job_id.encode()), queue, name, order_key, bytes(data), earlier),
+            )
+            for id_, state, failures, token, job_id, queue, name, order_key, data, earlier in found
+        )
+
+    def mark_done(self, rows: Sequence[ClaimedRow]) -> None:
+        """Keep rows from being sent again."""
+        self._change(f"UPDATE {TABLE_NAME} SET state = '{RowState.DONE}'", [], rows)
+
+    def mark_failed(self, rows: Sequence[ClaimedRow], error: str, delay_ms: int) -> None:
+        """Record why rows could not be sent, and when to try again."""
+        statement = f"UPDATE {TABLE_NAME} SET failures = failures + 1, error = %s, due_at_ms = %s"
+        self._change(statement, [error, now_ms() + delay_ms], rows)
+
+    def delete(self, rows: Sequence[ClaimedRow]) -> None:
+        """Delete rows."""
+        self._change(f"DELETE FROM {TABLE_NAME}", [], rows)
+
+    def _change(self, statement: str, values: Sequence[Any], rows: Sequence[ClaimedRow]) -> None:
+        """The id finds a row. The token confirms it, because a database can reuse ids after a failover."""
+        if rows:
+            listed = _placeholders(rows)
+            identities = [*(claimed.id for claimed in rows), *(claimed.row.token for claimed in rows)]
+            self._execute(f"{statement} WHERE id IN ({listed}) AND token IN ({listed})", [*values, *identities])
+
+    def pending(self, limit: int, *, failed_only: bool) -> list[ListedRow]:
+        """Return the oldest pending rows."""
+        found = self._execute(
+            f"SELECT job_id, queue, name, created_at_ms, failures, error FROM {TABLE_NAME} WHERE namespace = %s"
+            f" AND state = '{RowState.PENDING}' AND failures >= %s ORDER BY id LIMIT {limit}",
+            [self._namespace, int(failed_only)],
+        )
+        return [ListedRow(*row) for row in found]
+
+    def status(self) -> OutboxStatus:
+        """Summarize the oldest 100,000 pending rows."""
+        [(pending, failed, oldest_ms)] = self._execute(
+            "SELECT COUNT(*), COUNT(CASE WHEN failures > 0 THEN 1 END), MIN(CASE WHEN failures = 0 THEN created_at_ms"
+            f" END) FROM (SELECT failures, created_at_ms FROM {TABLE_NAME} WHERE namespace = %s"
+            f" AND state = '{RowState.PENDING}' ORDER BY id LIMIT {_MAX_COUNTED_ROWS}) oldest",
+            [self._namespace],
+        )
+        return OutboxStatus(pending, failed, 0 if oldest_ms is None else max(now_ms() - oldest_ms, 0) / 1000)
+
+
+def _placeholders(items: Collection[object]) -> str:
+    return ", ".join(["%s"] * len(items))

@@ -1,0 +1,1 @@
+"""The transactional outbox. Add `"echomq.contrib.django.outbox"` to `INSTALLED_APPS`, and run `manage.py migrate`."""

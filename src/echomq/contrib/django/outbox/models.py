@@ -1,0 +1,35 @@
+"""The schema of the outbox table, for migrations. `echomq.client.outbox.table` has the queries."""
+
+# mypy: disable-error-code="var-annotated"
+
+from django.db import models
+
+__all__ = ["Row"]
+
+
+class Row(models.Model):
+    """A job or workflow that waits for a worker to confirm that it has been sent."""
+
+    id = models.BigAutoField(primary_key=True)
+    token = models.CharField(max_length=32)
+    namespace = models.CharField(max_length=64)
+    job_id = models.CharField(max_length=14)
+    queue = models.CharField(max_length=128)
+    name = models.CharField(max_length=128)
+    order_key = models.CharField(max_length=32, null=True)
+    data = models.BinaryField()
+    state = models.CharField(max_length=16)
+    created_at_ms = models.BigIntegerField()
+    due_at_ms = models.BigIntegerField()
+    failures = models.IntegerField()
+    error = models.TextField(null=True)
+
+    class Meta:
+        """The table has the same name and indexes as with SQLAlchemy."""
+
+        db_table = "echomq_outbox"
+        default_permissions = ()
+        indexes = (
+            models.Index(fields=["due_at_ms", "id"], name="echomq_outbox_due"),
+            models.Index(fields=["order_key", "id"], name="echomq_outbox_order"),
+        )

@@ -1,0 +1,118 @@
+"""The outbox table, and its database as relays see it."""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import sqlalchemy as sa
+from sqlalchemy.util import greenlet_spawn
+
+if TYPE_CHECKING:
+    from echomq.client.outbox.table import Execute
+
+__all__ = ["RelayDatabase", "execute", "outbox_table"]
+
+T = TypeVar("T")
+
+_MAX_DATA_BYTES: Final = 2**32 - 1  # Selects LONGBLOB on MySQL, whose BLOB holds 64 KiB.
+
+
+def outbox_table(metadata: sa.MetaData) -> sa.Table:
+    """Add the outbox table to your metadata, so that Alembic or `create_all` creates it.
+
+    Example:
+        ```py
+        outbox_table(Base.metadata)
+        ```
+
+    Args:
+        metadata: The metadata of your models. The table is always in the connection's default schema.
+
+    Returns:
+        The table, `echomq_outbox`. Calling this again returns the same one.
+    """
+    if "echomq_outbox" in metadata.tables:
+        return metadata.tables["echomq_outbox"]
+    data_type = sa.LargeBinary().with_variant(sa.LargeBinary(_MAX_DATA_BYTES), "mysql", "mariadb")
+    return sa.Table(
+        "echomq_outbox",
+        metadata,
+        sa.Column("id", sa.BigInteger().with_variant(sa.Integer(), "sqlite"), primary_key=True),
+        sa.Column("token", sa.String(32), nullable=False),
+        sa.Column("namespace", sa.String(64), nullable=False),
+        sa.Column("job_id", sa.String(14), nullable=False),
+        sa.Column("queue", sa.String(128), nullable=False),
+        sa.Column("name", sa.String(128), nullable=False),
+        sa.Column("order_key", sa.String(32)),
+        sa.Column("data", data_type, nullable=False),
+        sa.Column("state", sa.String(16), nullable=False),
+        sa.Column("created_at_ms", sa.BigInteger(), nullable=False),
+        sa.Column("due_at_ms", sa.BigInteger(), nullable=False),
+        sa.Column("failures", sa.Integer(), nullable=False),
+        sa.Column("error", sa.Text()),
+        sa.Index("echomq_outbox_due", "due_at_ms", "id"),
+        sa.Index("echomq_outbox_order", "order_key", "id"),
+        schema=sa.BLANK_SCHEMA,
+    )
+
+
+def execute(connection: sa.Connection, statement: str, values: Sequence[Any]) -> Sequence[Sequence[Any]]:
+    """Run a statement that has `%s` placeholders, and return its rows, if any."""
+    result = connection.execute(_to_text(statement), {f"p{index}": value for index, value in enumerate(values)})
+    return result.all() if result.returns_rows else []
+
+
+@lru_cache(maxsize=64)
+def _to_text(statement: str) -> sa.TextClause:
+    return sa.text(statement % tuple(f":p{index}" for index in range(statement.count("%s"))))
+
+
+class RelayDatabase:
+    """Implements `Database` with a pool of its own, so that busy tasks cannot keep a relay from connecting.
+
+    The connections of an async engine belong to one event loop, so it also has its own loop.
+    """
+
+    def __init__(self, engine: sa.Engine) -> None:
+        self._engine = sa.Engine(
+            engine.pool.recreate(),
+            engine.dialect,
+            engine.url,
+            execution_options=engine.get_execution_options(),
+            hide_parameters=True,
+        )
+        self._runner: asyncio.Runner | None = None
+
+    def run(self, work: "Callable[[Execute, str], T]") -> T:
+        """Call `work` in a transaction."""
+        return self._call(partial(self._run, work))
+
+    def close(self) -> None:
+        """Close the connection."""
+        try:
+            self._call(self._engine.dispose)
+        finally:
+            if self._runner is not None:
+                self._runner.close()
+                self._runner = None
+
+    def _run(self, work: "Callable[[Execute, str], T]") -> T:
+        with self._engine.connect() as connection:
+            lock_clause = _lock_clause(connection.dialect)
+            if connection.dialect.name != "sqlite":  # Stricter levels would lock or abort the application's inserts.
+                connection.execution_options(isolation_level="READ COMMITTED")
+            with connection.begin():
+                return work(partial(execute, connection), lock_clause)
+
+    def _call(self, function: Callable[[], T]) -> T:
+        if not self._engine.dialect.is_async:
+            return function()
+        self._runner = self._runner or asyncio.Runner(loop_factory=asyncio.new_event_loop)
+        return self._runner.run(greenlet_spawn(function))
+
+
+def _lock_clause(dialect: sa.Dialect) -> str:
+    oldest = {"postgresql": (9, 5), "mysql": (8,), "mariadb": (10, 6)}
+    name = "mariadb" if getattr(dialect, "is_mariadb", False) else dialect.name
+    return "FOR UPDATE SKIP LOCKED" if name in oldest and (dialect.server_version_info or ()) >= oldest[name] else ""

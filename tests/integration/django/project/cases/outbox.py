@@ -1,0 +1,97 @@
+"""The transactional outbox, against real databases and a real server. Run with `manage.py shell`.
+
+Under Django's test runner, jobs bypass the outbox.
+"""
+
+import contextlib
+import unittest
+from unittest import mock
+
+from asgiref.sync import async_to_sync
+from django.db import DatabaseError, connections, transaction
+
+from demo import tasks
+from demo.models import Note
+from echomq.client.outbox import producer
+from echomq.contrib.django import app
+from echomq.contrib.django.outbox.models import Row
+from echomq.workflows import chain
+
+
+def stored():
+    return {alias: [row.job_id for row in Row.objects.using(alias).order_by("id")] for alias in ("default", "other")}
+
+
+def relay():
+    for each in app.outbox_relays():
+        with contextlib.closing(each):
+            each.step()
+
+
+class OutboxTest(unittest.TestCase):
+    def setUp(self):
+        self.enterContext(mock.patch.object(producer, "MAX_WAIT_S", 60))
+        self.addCleanup(relay)
+
+    def test_row_is_part_of_the_transaction(self):
+        with transaction.atomic():
+            kept = tasks.write.enqueue("kept")
+            cancelled = tasks.write.enqueue("cancelled")
+            cancelled.cancel()
+            with contextlib.suppress(KeyError), transaction.atomic():
+                discarded = tasks.write.enqueue("savepoint")
+                raise KeyError
+            from_async = async_to_sync(tasks.write.aenqueue)("async")
+            workflow = chain(tasks.write.step("step")).enqueue()
+        with contextlib.suppress(KeyError), transaction.atomic():
+            rolled_back = tasks.write.enqueue("rolled back")
+            raise KeyError
+
+        assert stored() == {"default": [kept.job_id, from_async.job_id, workflow.workflow_id], "other": []}
+        states = [job.status().state for job in (kept, from_async, cancelled, discarded, rolled_back)]
+        assert states == ["pending", "pending", "absent", "absent", "absent"]
+        assert not kept.status().awaits_commit
+        relay()
+        assert stored() == {"default": [], "other": []}
+
+    def test_job_survives_a_callback_that_raises(self):
+        with self.assertRaises(ZeroDivisionError), transaction.atomic():
+            transaction.on_commit(lambda: 1 / 0)
+            job = tasks.write.enqueue("a")
+
+        relay()
+        assert app.jobs("default").get_job(job.job_id).state == "pending"
+
+    def test_row_goes_into_the_database_that_commits_last(self):
+        with transaction.atomic("other"), transaction.atomic():
+            job = tasks.write.enqueue("a")
+        with contextlib.suppress(KeyError), transaction.atomic("other"):
+            with transaction.atomic():
+                tasks.write.enqueue("b")
+            raise KeyError
+
+        assert stored() == {"default": [], "other": [job.job_id]}
+
+    def test_database_without_a_table_stores_its_jobs_after_the_commit(self):
+        with transaction.atomic("legacy"):
+            job = tasks.write.enqueue("a")
+
+        assert stored() == {"default": [job.job_id], "other": []}
+
+    def test_failure_to_store_rolls_back(self):
+        for error in (DatabaseError, ValueError):
+            with (
+                mock.patch.object(producer.OutboxTable, "insert", side_effect=error),
+                self.assertRaises(error),
+                transaction.atomic(),
+            ):
+                Note.objects.create(text="lost")
+                tasks.write.enqueue("a")
+
+            assert not Note.objects.filter(text="lost").exists()
+            assert connections["default"].get_autocommit()
+
+
+def main():
+    result = unittest.TextTestRunner().run(unittest.defaultTestLoader.loadTestsFromTestCase(OutboxTest))
+    assert result.wasSuccessful()

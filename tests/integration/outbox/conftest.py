@@ -1,0 +1,50 @@
+"""Each database that the outbox supports. `make test` only uses SQLite, and `make test-databases` the others."""
+
+import itertools
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import sqlalchemy as sa
+
+from echomq.client.outbox import producer
+from tests.support.mariadb import mariadb_server
+from tests.support.postgres import postgres_cluster
+
+_numbers = itertools.count()
+
+
+@pytest.fixture(scope="session")
+def postgresql_url() -> Iterator[sa.URL]:
+    with postgres_cluster() as cluster:
+        yield sa.make_url(cluster.url).set(drivername="postgresql+psycopg")
+
+
+@pytest.fixture(scope="session")
+def mariadb_url() -> Iterator[sa.URL]:
+    with mariadb_server() as socket:
+        yield sa.URL.create("mysql+pymysql", "root", query={"unix_socket": socket, "charset": "utf8mb4"})
+
+
+@pytest.fixture(
+    params=[
+        "sqlite",
+        pytest.param("postgresql", marks=pytest.mark.postgres),
+        pytest.param("mariadb", marks=pytest.mark.mariadb),
+    ]
+)
+def database(request: pytest.FixtureRequest, tmp_path: Path) -> sa.URL:
+    """An empty database."""
+    if request.param == "sqlite":
+        return sa.URL.create("sqlite", database=str(tmp_path / "db.sqlite3"), query={"timeout": "60"})
+    url: sa.URL = request.getfixturevalue(f"{request.param}_url")
+    name = f"db{next(_numbers)}"
+    with sa.create_engine(url, isolation_level="AUTOCOMMIT", poolclass=sa.NullPool).connect() as connection:
+        connection.exec_driver_sql(f"CREATE DATABASE {name}")
+    return url.set(database=name)
+
+
+@pytest.fixture(autouse=True)
+def _wait_for_slow_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine, a commit would otherwise leave its jobs to the relays."""
+    monkeypatch.setattr(producer, "MAX_WAIT_S", 60)

@@ -1,0 +1,304 @@
+"""Which transaction a job joins, and what a commit, rollback or savepoint does to it. With and without an outbox."""
+
+import asyncio
+import contextlib
+import contextvars
+import gc
+import logging
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+from echomq import EchoMQ, EnqueueRequest, Middleware
+from echomq.contrib.sqlalchemy import install
+from echomq.errors import InvalidOptionError, NotCommittedError, QueueFullError
+from echomq.protocol import Cancelled
+from echomq.testing import memory_app
+from echomq.workflows import chain
+from tests.integration.outbox.shop import Order, Shop, create_engine
+from tests.support.servers import RealServer
+
+sqlite_only = pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+
+
+@pytest.fixture(params=[False, True], ids=["on-commit", "outbox"])
+def has_outbox(request: pytest.FixtureRequest) -> bool:
+    return bool(request.param)
+
+
+@pytest.fixture
+def shop(server: RealServer, database: sa.URL, has_outbox: bool) -> Iterator[Shop]:
+    server.execute("FLUSHALL")
+    shop = Shop(server.url, create_engine(database), outbox=has_outbox)
+    with contextlib.closing(shop.app):
+        yield shop
+    shop.engine.dispose()
+
+
+@pytest.fixture
+async def async_engine(shop: Shop, database: sa.URL, has_outbox: bool) -> AsyncIterator[AsyncEngine]:
+    engine = create_async_engine(
+        database.set(drivername="sqlite+aiosqlite") if shop.engine.name == "sqlite" else database
+    )
+    install(shop.app, engine, outbox=has_outbox)
+    yield engine
+    await engine.dispose()
+    await shop.app.aclose()
+
+
+def test_job_is_sent_at_the_commit(shop: Shop, has_outbox: bool) -> None:
+    with shop.transaction() as session:
+        session.add(Order(id=1))
+        job = shop.ship.enqueue(1)
+        assert job.status().awaits_commit
+        assert shop.complete_jobs() == []
+        with pytest.raises(NotCommittedError):
+            job.result(1)
+
+    assert not job.status().awaits_commit
+    assert shop.complete_jobs() == [1]
+    assert [row.job_id for row in shop.rows()] == [job.job_id] * has_outbox
+
+
+@pytest.mark.parametrize("on_commit", [None, True])
+def test_rollback_discards_the_job(shop: Shop, on_commit: bool | None) -> None:
+    with Session(shop.engine) as session:
+        session.add(Order(id=1))
+        job = shop.ship.options(on_commit=on_commit).enqueue(1)
+        session.rollback()
+        assert job.status().state == "absent"
+        session.add(Order(id=2))
+        session.commit()
+
+    assert (shop.complete_jobs(), shop.rows()) == ([], [])
+
+
+def test_failed_commit_discards_the_job(shop: Shop) -> None:
+    with shop.transaction() as session:
+        session.add(Order(id=1))
+
+    with Session(shop.engine) as session:
+        session.add(Order(id=1))
+        shop.ship.enqueue(1)
+        with pytest.raises(sa.exc.IntegrityError):
+            session.commit()
+
+    assert (shop.complete_jobs(), shop.rows()) == ([], [])
+
+
+def test_savepoints_keep_or_discard_their_jobs(shop: Shop, has_outbox: bool) -> None:
+    with shop.transaction() as session:
+        session.execute(sa.insert(Order).values(id=1))
+        shop.ship.enqueue(1)
+        with session.begin_nested():
+            shop.ship.enqueue(2)
+        outer = session.begin_nested()
+        with session.begin_nested():
+            shop.ship.enqueue(3)
+        shop.ship.enqueue(4)
+        outer.rollback()
+        with contextlib.suppress(sa.exc.IntegrityError), session.begin_nested():
+            shop.ship.enqueue(5)
+            session.add(Order(id=1))
+        assert shop.complete_jobs() == []
+        session.begin_nested()  # Left open for the commit to release.
+        shop.ship.enqueue(6)
+
+    assert shop.complete_jobs() == [1, 2, 6]
+    assert len(shop.rows()) == 3 * has_outbox
+
+
+@pytest.mark.parametrize("database", ["sqlite", pytest.param("postgresql", marks=pytest.mark.postgres)], indirect=True)
+async def test_concurrent_async_sessions_keep_their_jobs_apart(
+    shop: Shop, async_engine: AsyncEngine, has_outbox: bool
+) -> None:
+    barrier = asyncio.Barrier(4)
+
+    async def place(order_id: int) -> None:
+        async with AsyncSession(async_engine) as session:
+            session.add(Order(id=order_id))
+            await barrier.wait()
+            await shop.ship.aenqueue(order_id)
+            await barrier.wait()
+            await (session.commit() if order_id % 2 else session.rollback())
+
+    await asyncio.gather(*map(place, range(4)))
+
+    assert sorted(await asyncio.to_thread(shop.complete_jobs)) == [1, 3]
+    assert len(shop.rows()) == 2 * has_outbox
+    if has_outbox:
+        _, relay = shop.app.outbox_relays()
+        await asyncio.to_thread(relay.step)
+        await asyncio.to_thread(relay.close)
+        assert shop.rows() == []
+
+
+@sqlite_only
+def test_transaction_that_has_only_read_does_not_hold_jobs(shop: Shop) -> None:
+    with Session(shop.engine) as session:
+        session.add(order := Order(id=1))
+        session.commit()
+        shop.ship.enqueue(order.id)  # Reloading the attribute begins a transaction, which nobody commits.
+        session.execute(sa.text("SELECT 1"))
+        shop.ship.enqueue(2)
+        assert shop.complete_jobs() == [1, 2]
+
+        shop.ship.options(on_commit=True).enqueue(3)
+        assert shop.complete_jobs() == []
+        session.commit()
+        assert shop.complete_jobs() == [3]
+
+
+@sqlite_only
+@pytest.mark.parametrize(
+    "statement", [sa.insert(Order).values(id=1), sa.text("INSERT INTO orders VALUES (1)")], ids=str
+)
+def test_closing_a_session_that_has_written_logs_its_discarded_jobs(
+    shop: Shop, statement: sa.Executable, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Session(shop.engine) as session:
+        session.execute(statement)
+        shop.ship.enqueue(1)
+
+    assert shop.complete_jobs() == []
+    assert [(record.name, record.levelno) for record in caplog.records] == [("echomq.sqlalchemy", logging.WARNING)]
+
+
+@sqlite_only
+def test_job_joins_the_most_recently_used_transaction_of_the_engine(shop: Shop, tmp_path: Path) -> None:
+    other_engine = sa.create_engine(f"sqlite:///{tmp_path}/other")
+    with Session(shop.engine) as first, Session(shop.engine) as second, Session(other_engine) as unrelated:
+        first.add(Order(id=1))
+        second.add(Order(id=2))
+        shop.ship.enqueue(2)
+        first.add(Order(id=3))
+        unrelated.begin()
+        shop.ship.enqueue(3)
+        first.rollback()
+        shop.ship.enqueue(4)
+        second.commit()
+
+    assert shop.complete_jobs() == [2, 4]
+
+
+@sqlite_only
+def test_transaction_from_another_context_counts_once_it_is_used(shop: Shop) -> None:
+    """FastAPI runs a sync dependency and its endpoint in different contexts."""
+    with Session(shop.engine) as session:
+        contextvars.Context().run(session.begin)
+        with pytest.raises(InvalidOptionError):
+            shop.ship.options(on_commit=True).enqueue(1)
+        session.get(Order, 1)
+        shop.ship.enqueue(2)
+        assert shop.complete_jobs() == []
+        contextvars.Context().run(session.commit)
+
+    assert shop.complete_jobs() == [2]
+
+
+@sqlite_only
+def test_jobs_that_do_not_wait_are_sent_at_once(shop: Shop) -> None:
+    shop.ship.enqueue(1)
+    with shop.transaction():
+        shop.ship.options(on_commit=False).enqueue(2)
+        assert shop.complete_jobs() == [1, 2]
+
+    assert shop.rows() == []
+
+
+@sqlite_only
+def test_job_from_a_flush_listener_is_part_of_the_commit(shop: Shop, has_outbox: bool) -> None:
+    with shop.transaction() as session:
+        sa.event.listen(session, "after_flush", lambda *_: shop.ship.enqueue(1))
+        session.add(Order(id=1))
+
+    assert (shop.complete_jobs(), len(shop.rows())) == ([1], has_outbox)
+
+
+@sqlite_only
+def test_job_can_be_cancelled_before_the_commit(shop: Shop) -> None:
+    with shop.transaction():
+        first, _ = shop.ship.enqueue_many([shop.ship.message(1), shop.ship.message(2)])
+        assert isinstance(first.cancel(), Cancelled)
+    shop.relay()
+
+    assert shop.complete_jobs() == [2]
+
+
+@sqlite_only
+@pytest.mark.parametrize("has_outbox", [False])
+def test_full_queue_is_raised_after_the_other_jobs_are_sent(shop: Shop) -> None:
+    shop.app.limits("full", max_backlog=1)
+    with Session(shop.engine) as session:
+        with pytest.raises(QueueFullError), session.begin():  # noqa: PT012 - raised by the exit
+            session.add(Order(id=1))
+            for queue in ("full", "full", "default"):
+                shop.ship.options(queue=queue).enqueue(1)
+
+        assert session.get(Order, 1) is not None
+    assert shop.complete_jobs() == [1]
+
+
+@sqlite_only
+def test_abandoned_session_returns_its_connection(shop: Shop) -> None:
+    session = Session(shop.engine)
+    session.execute(sa.insert(Order).values(id=1))
+    shop.ship.enqueue(1)
+    del session
+    gc.collect()
+
+    assert shop.engine.pool.checkedout() == 0  # type: ignore[attr-defined]
+    shop.ship.enqueue(2)
+    assert shop.complete_jobs() == [2]
+
+
+@sqlite_only
+def test_memory_app_sends_at_the_commit_and_leaves_no_rows(shop: Shop) -> None:
+    with memory_app(shop.app) as test:
+        with shop.transaction():
+            shop.ship.enqueue(1)
+            test.assert_not_enqueued(shop.ship)
+        test.assert_enqueued_once(shop.ship, 1)
+
+    assert shop.rows() == []
+
+
+class _Tracing(Middleware):
+    def on_enqueue(self, request: EnqueueRequest) -> None:
+        request.headers["trace"] = "1"
+
+
+@pytest.mark.parametrize("has_middleware", [False, True])
+async def test_on_commit_without_an_integration_is_an_error(has_middleware: bool) -> None:
+    app = EchoMQ()
+    if has_middleware:
+        app.add_middleware(_Tracing())
+
+    @app.task(on_commit=True)
+    def ship(order_id: int) -> None: ...
+
+    with memory_app(app) as test:
+        for send, asend in (
+            (lambda: ship.enqueue(1), lambda: ship.aenqueue(1)),
+            (lambda: ship.enqueue_many([ship.message(1)]), lambda: ship.aenqueue_many([ship.message(1)])),
+            (lambda: chain(ship.step(1)).enqueue(), lambda: chain(ship.step(1)).aenqueue()),
+        ):
+            with pytest.raises(InvalidOptionError) as raised:
+                await asyncio.to_thread(send)
+            assert raised.value.name == "on_commit"
+            with pytest.raises(InvalidOptionError):
+                await asend()
+        test.assert_not_enqueued(ship)
+
+
+@pytest.mark.parametrize(("name", "value"), [("app", None), ("engine", "sqlite://"), ("outbox", "yes")])
+def test_install_rejects_invalid_arguments(name: str, value: object) -> None:
+    arguments: dict[str, Any] = {"app": EchoMQ(), "engine": sa.create_engine("sqlite://"), name: value}
+    with pytest.raises(InvalidOptionError) as raised:
+        install(**arguments)
+    assert raised.value.name == name

@@ -1,0 +1,44 @@
+"""A private MariaDB server. Tests that use it are marked `mariadb`."""
+
+import contextlib
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pymysql
+
+from tests.support.subprocesses import wait_until
+
+__all__ = ["mariadb_server"]
+
+_OPTIONS = ("--no-defaults", "--innodb-log-file-size=16M", "--innodb-flush-log-at-trx-commit=0", "--debug-no-sync")
+
+
+@contextlib.contextmanager
+def mariadb_server() -> Iterator[str]:
+    """Run a server that lets anyone in for the duration of the block, and yield the path of its Unix socket."""
+    program = shutil.which("mariadbd", path=f"{os.environ['PATH']}:/usr/sbin")
+    assert program is not None, "these tests need a MariaDB server: install it, or add `mariadbd` to PATH"
+    with tempfile.TemporaryDirectory(prefix="emq-maria-") as directory:
+        socket, log = f"{directory}/socket", Path(directory, "log")
+        # Without grant tables, an empty directory needs no installation step.
+        command = [program, *_OPTIONS, f"--datadir={directory}", f"--socket={socket}", f"--tmpdir={directory}"]
+        command += ["--skip-grant-tables", "--skip-networking", *(["--user=root"] if os.geteuid() == 0 else [])]
+        with log.open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
+
+            def responds() -> bool:
+                assert process.poll() is None, log.read_text()
+                with contextlib.suppress(pymysql.OperationalError):
+                    if Path(socket).exists():
+                        pymysql.connect(unix_socket=socket, user="root").close()
+                        return True
+                return False
+
+            try:
+                wait_until(responds)
+                yield socket
+            finally:
+                process.kill()
