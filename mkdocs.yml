@@ -69,6 +69,8 @@ nav:
           - how-to/celery.md
           - how-to/django.md
           - how-to/frameworks.md
+          - how-to/sqlalchemy.md
+          - how-to/outbox.md
           - how-to/sentry.md
           - how-to/opentelemetry.md
           - how-to/connections.md
@@ -118,6 +120,7 @@ nav:
           - reference/api/worker.md
           - reference/api/testing.md
           - reference/api/django.md
+          - reference/api/sqlalchemy.md
           - reference/api/prometheus.md
           - reference/api/dashboard.md
           - reference/api/inspection.md
@@ -141,6 +144,7 @@ nav:
       - protocol/moves.md
       - protocol/workflows.md
       - protocol/steps.md
+      - protocol/outbox.md
       - protocol/events.md
       - protocol/notices.md
       - protocol/history.md

@@ -51,6 +51,20 @@ groups:
         annotations:
           summary: "A job in queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}."
 
+      - alert: EchoMQOutboxLagging
+        expr: max by (job) (echomq_outbox_lag_seconds) > 60 or max by (job) (echomq_outbox_errors) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Committed jobs are not leaving the outbox. `echomq doctor` and the workers' logs have the reason.
+
+      - alert: EchoMQOutboxRowsRejected
+        expr: max by (job) (echomq_outbox_failed_rows) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The server keeps rejecting jobs in the outbox. `echomq outbox list --failed` has the reason.
+
       - alert: EchoMQQueuePaused
         expr: max by (job, queue) (echomq_queue_paused) == 1
         for: 1h

@@ -1,11 +1,12 @@
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
+from typing import Annotated
 
-from fastapi import FastAPI, HTTPException, Response
+from fastapi import Body, Depends, FastAPI, HTTPException, Response
+from sqlalchemy.orm import Session
 
-from echomq import JobFailedError, ResultNotFoundError, ResultTimeoutError
-from echomq.errors import InvalidIdError
-from tasks import Document, Report, app, build_report
+from database import Report, engine
+from tasks import app, build_report
 
 
 @asynccontextmanager
@@ -14,24 +15,29 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
         yield
 
 
+def get_session() -> Iterator[Session]:
+    with Session(engine) as session:
+        yield session
+
+
 api = FastAPI(lifespan=lifespan)
+SessionDependency = Annotated[Session, Depends(get_session)]
 
 
 @api.post("/reports", status_code=202)
-async def create_report(document: Document) -> dict[str, str]:
-    job = await build_report.aenqueue(document)
-    return {"id": job.job_id}
+def create_report(text: Annotated[str, Body(embed=True)], session: SessionDependency) -> dict[str, int]:
+    session.add(report := Report(text=text))
+    session.flush()  # Assigns the id.
+    build_report.enqueue(report.id)
+    session.commit()  # Stores the report and its job together, even if Valkey is down.
+    return {"id": report.id}
 
 
-@api.get("/reports/{job_id}")
-async def get_report(job_id: str, response: Response) -> Report | None:
-    """Wait briefly for the report. Responds with 202 if it is not ready yet."""
-    try:
-        return await build_report.handle(job_id).aresult(timeout=5)
-    except ResultTimeoutError:
+@api.get("/reports/{report_id}")
+def get_report(report_id: int, session: SessionDependency, response: Response) -> dict[str, list[str] | None]:
+    """Responds with 202 if the report is not ready yet."""
+    if (report := session.get(Report, report_id)) is None:
+        raise HTTPException(404, "no such report")
+    if report.most_common is None:
         response.status_code = 202
-        return None
-    except (InvalidIdError, ResultNotFoundError):
-        raise HTTPException(404, "no such report") from None
-    except JobFailedError:
-        raise HTTPException(500, "the report could not be built") from None
+    return {"most_common": report.most_common}
