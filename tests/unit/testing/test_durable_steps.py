@@ -160,7 +160,7 @@ def test_sleep_uses_no_attempt_and_is_not_shortened_by_running_the_job(jobs: Mem
 
 
 def test_job_that_sleeps_after_a_failure_is_not_retrying(jobs: MemoryApp) -> None:
-    enqueue(jobs, lambda ctx: [fail_once(ctx), ctx.sleep("nap", DAY)], max_attempts=2, backoff=1)
+    enqueue(jobs, lambda ctx: [ctx.step("a", fail_once, ctx), ctx.sleep("nap", DAY)], max_attempts=2, backoff=1)
     inspector = jobs.app.inspector()
     jobs.drain(raise_errors=False)
     assert inspector.count("state:retrying") == 1
