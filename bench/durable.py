@@ -1,0 +1,92 @@
+"""Compare durable steps with DBOS's and the outbox with procrastinate, and measure what they cost other tasks.
+
+    python bench/durable.py [--json] [--rounds N] [--size N] [--only PART]
+
+Each system runs jobs of ten sync steps that do no work, ten jobs at a time, in one process that also submits them.
+`steps_vs_dbos` compares the default settings, which differ in durability: DBOS commits each step to disk, and echomq
+stores it in the server's memory. Both are also measured at the other's level.
+
+`step_growth` is the time per step in jobs of 1,000 steps, relative to that in jobs of 10. Every figure is a median over
+rounds in which the variants alternate.
+"""
+
+import argparse
+import json
+import statistics
+import subprocess
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+
+from comparison.queues import create_environment
+
+from tests.support.postgres import postgres_cluster
+from tests.support.servers import valkey_server
+
+BENCH = Path(__file__).resolve().parent
+OWN = (sys.executable, "-m", "peers.own_steps")
+
+
+def main() -> None:
+    """Print the timings and the ratios."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
+    parser.add_argument("--json", action="store_true", help="print the results as one JSON object at the end")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--size", type=int, default=1_000, help="the number of jobs in a measurement")
+    parser.add_argument("--only", choices=PARTS, help="run one part")
+    parser.add_argument("--peers", type=Path, default=BENCH / ".peers", help="where the other systems are installed")
+    options = parser.parse_args()
+    results = {name: measure(options) for name, measure in PARTS.items() if options.only in (None, name)}
+    if options.json:
+        print(json.dumps({name: round(value, 3) for name, value in results.items()}))
+
+
+def _compare_with_dbos(options: argparse.Namespace) -> float:
+    dbos = (create_environment(options.peers / "dbos", ["dbos"]), "-m", "peers.dbos_steps")
+    with ExitStack() as stack:
+        memory, synced = stack.enter_context(valkey_server()), stack.enter_context(valkey_server(persistent=True))
+        synced.execute("CONFIG", "SET", "appendonly", "yes", "appendfsync", "always")
+        durable, volatile = (stack.enter_context(postgres_cluster(durable=each)) for each in (True, False))
+        own_default, dbos_default = "echomq, in memory (default)", "DBOS, synced to disk (default)"
+        variants = {
+            own_default: (*OWN, memory.url, "memory"),
+            "echomq, synced to disk": (*OWN, synced.url, "fsync"),
+            "DBOS, PostgreSQL with fsync=off": (*dbos, volatile.url),
+            dbos_default: (*dbos, durable.url),
+        }
+        seconds = _time({name: (*command, options.size, 10) for name, command in variants.items()}, options.rounds)
+    for name, value in seconds.items():
+        print(f"{name}: {options.size * 10 / value:,.0f} steps/s")
+    return seconds[dbos_default] / seconds[own_default]
+
+
+def _measure_growth(options: argparse.Namespace) -> float:
+    long_jobs = max(options.size // 1_000, 1) * 10  # Enough to fill the worker's slots.
+    with valkey_server() as server:
+        variants = {
+            f"{steps:,}": (*OWN, server.url, "memory", long_jobs * 1_000 // steps, steps) for steps in (10, 1_000)
+        }
+        seconds = _time(variants, options.rounds)
+    print("time per step: " + ", ".join(f"{value * 1e3 / long_jobs:.0f} us at {n}" for n, value in seconds.items()))
+    return seconds["1,000"] / seconds["10"]
+
+
+def _time(variants: Mapping[str, tuple[object, ...]], rounds: int) -> dict[str, float]:
+    """Run commands that print a number of seconds, and return the median of each."""
+    samples: dict[str, list[float]] = {name: [] for name in variants}
+    for _ in range(rounds):
+        for name, command in variants.items():
+            samples[name].append(float(subprocess.check_output(list(map(str, command)), cwd=BENCH).split()[-1]))
+    return {name: statistics.median(values) for name, values in samples.items()}
+
+
+PARTS: dict[str, Callable[[argparse.Namespace], float]] = {
+    "steps_vs_dbos": _compare_with_dbos,
+    "step_growth": _measure_growth,
+}
+
+if __name__ == "__main__":
+    main()
