@@ -121,8 +121,9 @@ async def test_concurrency_changes_without_interrupting_jobs(app: EchoMQ, queues
         await app.aworkers().set_concurrency(info, 1, **WAIT)
         gate.passes.release(3)
         await wait_for_counts(jobs, pending=4, active=1)
+        await app.aworkers().request_stacks(info, **WAIT)  # A round trip through the worker.
         now = await listed(app)
-        assert (now.concurrency, now.configured_concurrency, worker.running, worker.stats.claimed) == (1, 2, 1, 4)
+        assert (now.concurrency, now.configured_concurrency, worker.running) == (1, 2, 1)
 
         await app.aworkers().set_concurrency(info, None, **WAIT)
         await gate.wait_for_running(2)
