@@ -63,6 +63,7 @@ nav:
           - how-to/lanes.md
           - how-to/priorities.md
           - how-to/rate-limits.md
+          - how-to/task-limits.md
           - how-to/backpressure.md
           - how-to/testing.md
       - Integrate:
@@ -137,6 +138,7 @@ nav:
       - protocol/states.md
       - protocol/claiming.md
       - protocol/limits.md
+      - protocol/gates.md
       - protocol/backlog.md
       - protocol/schedules.md
       - protocol/declarations.md

@@ -45,7 +45,7 @@ from echomq.tasks import (
     Task,
     Unique,
 )
-from echomq.tasks.limits import Rate
+from echomq.tasks.limits import Limit, Rate
 
 if TYPE_CHECKING:
     from echomq.tasks.filters import JobFilter
@@ -90,6 +90,7 @@ __all__ = [
     "JobState",
     "JobStatus",
     "JobTimeoutError",
+    "Limit",
     "Message",
     "Middleware",
     "MisfirePolicy",

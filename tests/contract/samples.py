@@ -26,6 +26,7 @@ from echomq.protocol.enqueue.calls import (
     enqueue_at,
     enqueue_flow,
     enqueue_in,
+    enqueue_job,
     enqueue_many,
     enqueue_unique,
     genqueue,
@@ -33,6 +34,8 @@ from echomq.protocol.enqueue.calls import (
     sweep_unique,
 )
 from echomq.protocol.enqueue.records import FlowNode
+from echomq.protocol.gates import calls as gates
+from echomq.protocol.gates.records import GateMode, GateRule
 from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule, update_data
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import (
@@ -208,6 +211,8 @@ TOLERATES_CORRUPT_ROWS: Final = frozenset(
 
 ISOLATES_FAILURES: Final = frozenset(
     {
+        "advance_gates",
+        "sweep_gates",
         "recheck_lanes",
         "index_lanes",
         "recount_lanes",
@@ -270,6 +275,18 @@ def _dead_child(case: Case) -> Seed:
 
 
 _HOURLY: Final = RateLimit(1, HOUR)
+
+
+_ORDERED = GateRule(1, mode=GateMode.BLOCK)
+
+
+def _gated(case: Case) -> Seed:
+    """J1 has completed, J2 is blocked behind it, and J3 has just been claimed."""
+    keys = case.keys
+    seed = case.seed().scheduled(J2, due=NEVER, attempts=1, blocked_by=b"1 t:k", gate=b"t:k").active(J3, 1, expires=1)
+    seed.member(keys.gate("line", "t:k"), J1, 1).member(keys.gate("line", "t:k"), J2, 2)
+    seed.member(keys.gate("waiting", "t:k"), J2, 0).member(keys.gate("holders", "t:k"), J1, -1)
+    return seed.member(keys.gates, b"t:k", 0).fields(keys.gate_rules, **{"t:": b"1||block|99999999999999", "u": b"2||"})
 
 
 def _throttled(case: Case) -> Seed:
@@ -581,6 +598,16 @@ SAMPLES: Final = (
         "reserve_start",
         lambda c: (_child(c).fields(c.keys.meta, rate=_HOURLY.encode()), reserve_start(c.keys, J1, _ONE, held_ms=HOUR)),
     ),
+    Sample(
+        "enqueue_ordered", lambda c: (_gated(c), enqueue_job(c.keys, NewJob(J4, b"p", gate="t:k", is_ordered=True)))
+    ),
+    Sample("admit", lambda c: (_gated(c), gates.admit(c.keys, J3, _ONE, declared=("t:other", _ORDERED), task="u"))),
+    Sample("block", lambda c: (_gated(c), gates.block(c.keys, J3, _ONE, "t:k"))),
+    Sample("advance_gates", lambda c: (_gated(c), gates.advance_gates(c.keys, [("t:k", J1)]))),
+    Sample("sweep_gates", lambda c: (_gated(c), gates.sweep_gates(c.keys, {"t": _ORDERED}))),
+    Sample("set_task_rule", lambda c: (_gated(c), gates.set_task_rule(c.keys, "t", paused=True, rate=_HOURLY))),
+    Sample("get_task_rules", lambda c: (_gated(c), gates.get_task_rules(c.keys))),
+    Sample("get_blocker", lambda c: (_gated(c), gates.get_blocker(c.keys, J2))),
     Sample("get_limits", lambda c: (_throttled(c), get_limits(c.keys, [RED, BLUE]))),
     Sample("greassign", lambda c: (_lanes(c), greassign(c.keys, J3, RED))),
     Sample("gdrain", lambda c: (_with_subkeys(_lanes(c)), gdrain(c.keys, RED))),

@@ -158,13 +158,14 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
     except ServerError as error:
         raise AssertionError(f"{call.description} failed over an empty database") from error
     sets = ("gweight", "glimit", "gpause", "set_concurrency", "set_max_backlog", "shard_counts", "register_schedule")
-    limits = ("set_limits", "set_lane_limits", "pause_for", "declared_limits")
+    limits = ("set_limits", "set_lane_limits", "pause_for", "declared_limits", "set_task_rule")
     creates_keys = ("enqueue", "enqueue_flow", "genqueue", "enqueue_many", "schedule", "pause", "lease_node", *sets)
     if call.transition.name not in (
         *creates_keys,
         *limits,
         *("draft_workflow", "deliver"),
         "accept_move",
+        "enqueue_ordered",
         "enqueue_unique",
         "relay",
         "append_audit",
@@ -358,6 +359,7 @@ NEEDS_MEMORY = frozenset(
         "enqueue_many",
         "begin_move",
         "accept_move",
+        "enqueue_ordered",
         "enqueue_unique",
         "schedule",
         "update_data",

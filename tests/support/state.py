@@ -78,21 +78,26 @@ State = dict[bytes, Entry]
 
 def is_time_scored(key: bytes) -> bool:
     """Return whether the scores of this sorted set are timestamps."""
-    return key.endswith(
-        (
-            b"}:active",
-            b"}:schedule",
-            b"}:schedules",
-            b"}:repeat",
-            b"}:throttled",
-            b"}:gpauses",
-            b"}:unique",
-            b"}:tags:due",
-            b"}:moved_to",
-            b"}:workflows:due",
+    return (
+        key.endswith(
+            (
+                b"}:active",
+                b"}:schedule",
+                b"}:schedules",
+                b"}:repeat",
+                b"}:throttled",
+                b"}:gates",
+                b"}:gpauses",
+                b"}:unique",
+                b"}:tags:due",
+                b"}:moved_to",
+                b"}:workflows:due",
+            )
         )
-    ) or key.startswith(
-        (b"{emq}:markers", b"{emq}:nodes", b"{emq}:queues", b"{emq}:workers", b"{emq}:releases", b"{emq}:declarers")
+        or b"}:gate:holders:" in key
+        or key.startswith(
+            (b"{emq}:markers", b"{emq}:nodes", b"{emq}:queues", b"{emq}:workers", b"{emq}:releases", b"{emq}:declarers")
+        )
     )
 
 
@@ -108,7 +113,7 @@ def map_field_times(field: bytes, text: bytes, change: Callable[[int], int]) -> 
 
 def is_watch(key: bytes) -> bool:
     """Return whether this string ends with a space and a deadline, as `watch` and the token buckets do."""
-    return key.endswith((b"}:watch", b"}:bucket")) or b"}:bucket:" in key
+    return key.endswith((b"}:watch", b"}:bucket")) or b"}:bucket:" in key or b"}:gate:bucket:" in key
 
 
 def map_watch_deadline(text: bytes, change: Callable[[int], int]) -> bytes:

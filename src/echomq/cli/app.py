@@ -22,6 +22,7 @@ from echomq.cli.commands import (
     queue,
     schedule,
     server,
+    task,
     tour,
     worker,
     workers,
@@ -73,6 +74,7 @@ app.add_typer(workers.group)
 app.add_typer(queue.group)
 app.add_typer(job.group)
 app.add_typer(lane.group)
+app.add_typer(task.group)
 app.add_typer(schedule.group)
 app.add_typer(workflow.group)
 app.add_typer(outbox.group)

@@ -21,6 +21,7 @@ _STATE_STYLES: Final = {
     "running": "green",
     "paused": "yellow",
     "lanes paused": "yellow",
+    "blocked": "yellow",
     "stopping": "yellow",
     "no worker": "red",
 }

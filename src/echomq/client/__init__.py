@@ -39,7 +39,7 @@ from echomq.client.records.inspection import (
     QueueInfo,
     WaitReason,
 )
-from echomq.client.records.limits import LaneLimitInfo, QueueLimitInfo
+from echomq.client.records.limits import LaneLimitInfo, QueueLimitInfo, TaskLimitInfo
 from echomq.client.records.outline import Stage, WorkflowOutline
 from echomq.client.records.search import ErrorGroup, ErrorSummary, JobScan, ListedJob
 from echomq.protocol.events import EventType, QueueEvent
@@ -97,6 +97,7 @@ __all__ = [
     "StackDump",
     "Stage",
     "Subscription",
+    "TaskLimitInfo",
     "TaskStats",
     "Timing",
     "WaitReason",

@@ -108,6 +108,7 @@ _STATES: Final[Mapping[str, Callable[[QueueReading], int]]] = {
     "pending": lambda queue: queue.backlog.pending,
     "active": lambda queue: queue.info.active,
     "scheduled": lambda queue: queue.info.scheduled,
+    "blocked": lambda queue: queue.info.blocked,
     "dead": lambda queue: queue.info.dead,
 }
 _QUEUE_METRICS: Final = (

@@ -13,7 +13,7 @@ import re
 from binascii import crc_hqx
 from functools import lru_cache
 from itertools import count
-from typing import Final, Self
+from typing import Final, Literal, Self
 from uuid import UUID
 
 from echomq._utils.validation import check_number
@@ -36,6 +36,7 @@ __all__ = [
     "QueueKeys",
     "audit_key",
     "check_dedup_id",
+    "check_gate",
     "check_lane",
     "check_namespace",
     "check_queue",
@@ -88,6 +89,7 @@ _SHARD_PATTERN: Final = re.compile(r"(.+)\.shard([1-9][0-9]{0,2})\.\.[0-9]+")
 _DEDUP_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]{1,255}")
 # Any lane would get a distinct key. This excludes what is unsafe in logs, shell commands and space-separated fields.
 _LANE_PATTERN: Final = re.compile(r"[\w.@+:/=-]{1,128}")
+_GATE_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]{1,128}(:[\w.@+:/=-]{0,200})?")
 _SCHEDULE_PATTERN: Final = re.compile(r"[A-Za-z0-9._@+:-]{1,128}")
 
 
@@ -186,6 +188,13 @@ def is_lane_name(name: str) -> bool:
     return _LANE_PATTERN.fullmatch(name) is not None
 
 
+def check_gate(name: str) -> bytes:
+    """Return a valid gate name as bytes, or raise `InvalidNameError`."""
+    if not isinstance(name, str) or _GATE_PATTERN.fullmatch(name) is None:
+        raise InvalidNameError("gate name", name, "a task name, optionally followed by a colon and a key")
+    return name.encode()
+
+
 def check_schedule(name: str) -> bytes:
     """Return a valid schedule name as bytes, or raise `InvalidNameError`."""
     if not isinstance(name, str) or _SCHEDULE_PATTERN.fullmatch(name) is None:
@@ -219,6 +228,8 @@ class QueueKeys:
         "events",
         "flow_outbox",
         "fresh_next",
+        "gate_rules",
+        "gates",
         "group_active",
         "group_backlog",
         "group_defaults",
@@ -293,6 +304,8 @@ class QueueKeys:
         self.group_rate: bytes = base + b"grate"
         self.group_defaults: bytes = base + b"gdefaults"
         self.group_pauses: bytes = base + b"gpauses"
+        self.gates: bytes = base + b"gates"
+        self.gate_rules: bytes = base + b"gate_rules"
         self.throttled: bytes = base + b"throttled"
         self.bucket: bytes = base + b"bucket"
         self.wake: bytes = base + b"wake"
@@ -368,6 +381,10 @@ class QueueKeys:
     def lane_bucket(self, name: LaneName) -> bytes:
         """Return the key of the state of a lane's rate limit."""
         return b"%b:%b" % (self.bucket, check_lane(name))
+
+    def gate(self, part: Literal["holders", "waiting", "line", "bucket"], name: str) -> bytes:
+        """Return one of the keys of a gate."""
+        return b"%bgate:%b:%b" % (self.base, part.encode(), check_gate(name))
 
     def schedule_record(self, name: str) -> bytes:
         """Return the key of a schedule's record."""

@@ -1,20 +1,31 @@
 """Which shard holds a job, a lane or a schedule, and how the replies of shards combine. See docs/protocol/shards.md."""
 
 from collections.abc import Iterable, Sequence
+from typing import Final
 from zlib import crc32
 
 from msgspec.structs import replace
 
 from echomq.errors import InvalidOptionError
-from echomq.protocol.enqueue.records import UniqueKey
+from echomq.protocol.enqueue.records import NewJob, UniqueKey
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, QueueKeys, check_lane, check_schedule
+from echomq.protocol.keys import LaneName, QueueKeys, check_lane, check_schedule, lane_name
 from echomq.protocol.lanes.records import LaneInfo
 from echomq.protocol.queries.records import BrowsedJob, Page
 from echomq.protocol.schedules.records import ScheduleCursor, SchedulePage, StoredSchedule
 from echomq.protocol.states import SetName
 
-__all__ = ["ShardLayout", "job_shard", "merge_jobs", "merge_lane_info", "merge_pages", "merge_schedule_pages"]
+__all__ = [
+    "ShardLayout",
+    "job_shard",
+    "merge_jobs",
+    "merge_lane_info",
+    "merge_pages",
+    "merge_schedule_pages",
+    "placement",
+]
+
+_MAX_LANE_LENGTH: Final = 128
 
 
 def job_shard(job_id: JobId, lane: LaneName | None, count: int, unique: UniqueKey | None = None) -> int:
@@ -22,6 +33,22 @@ def job_shard(job_id: JobId, lane: LaneName | None, count: int, unique: UniqueKe
     if lane is not None:
         return crc32(check_lane(lane)) % count
     return crc32((job_id if unique is None else unique.dedup_id).encode()) % count
+
+
+def placement(job: NewJob) -> LaneName | None:
+    """Return the name that stands for a job's lane when its shard is chosen: the lane, or else its gate.
+
+    Raises:
+        InvalidOptionError: The job has a lane, and a gate that the jobs of other lanes share.
+    """
+    if job.gate is None:
+        return job.lane
+    if job.lane is None:
+        return job.gate[-_MAX_LANE_LENGTH:]
+    if job.gate.split(":", 2)[2:] != [lane_name(job.lane)]:
+        hint = "A limit cannot span shards. Use `Limit(..., per_lane=True)` to apply it to each lane separately."
+        raise InvalidOptionError("lane", job.lane, "None for a task with a limit on a sharded queue", hint=hint)
+    return job.lane
 
 
 class ShardLayout:
@@ -43,6 +70,10 @@ class ShardLayout:
     def for_job(self, job_id: JobId, lane: LaneName | None, unique: UniqueKey | None = None) -> QueueKeys:
         """Return the shard that a job is enqueued on."""
         return self.shards[job_shard(job_id, lane, len(self.shards), unique)]
+
+    def route(self, job: NewJob) -> QueueKeys:
+        """Return the shard that a new job is enqueued on, or raise `InvalidOptionError` if it cannot have one."""
+        return self.only or self.for_job(job.job_id, placement(job), job.unique)
 
     def group_jobs(
         self, ids: Sequence[JobId], lanes: Sequence[LaneName | None] | None

@@ -13,7 +13,7 @@ from echomq.tasks.context import Context, Depends, Signal
 from echomq.tasks.decorator import BatchTaskDecorator, TaskDecorator
 from echomq.tasks.definition import TaskDefaults, TaskDefinition, TaskKind, TaskOptions
 from echomq.tasks.handle import CancelResult, HandleBackend, JobHandle, unwrap_result
-from echomq.tasks.limits import LaneLimitOptions, LimitOptions, Rate
+from echomq.tasks.limits import LaneLimitOptions, Limit, LimitOptions, Rate, TaskLimitOptions
 from echomq.tasks.message import EnqueueOptions, Message, ResolvedOptions
 from echomq.tasks.middleware import DiscardedJob, EnqueueRequest, Middleware
 from echomq.tasks.periodic import PeriodicRegistry, PeriodicTask, ScheduleDecorator, ScheduleOptions, TriggerOptions
@@ -61,6 +61,7 @@ __all__ = [
     "JobRecord",
     "JobStatus",
     "LaneLimitOptions",
+    "Limit",
     "LimitOptions",
     "ListedState",
     "Message",
@@ -83,6 +84,7 @@ __all__ = [
     "TaskDefinition",
     "TaskFunction",
     "TaskKind",
+    "TaskLimitOptions",
     "TaskOptions",
     "TaskRegistry",
     "TaskRequest",

@@ -64,6 +64,7 @@ class TaskDecorator:
         tags: Up to 8 labels to find its jobs by. They can include arguments, as in `["order:{order_id}"]` or
             `["user:{order.user_id}"]`.
         unique: True or a `Unique` to drop a job while an equivalent one exists. Defaults to False.
+        limit: A `Limit` on the concurrency, rate or order of its jobs, as a whole or for each key. Defaults to none.
     """
 
     __slots__ = ("_backend", "_options", "_registry")

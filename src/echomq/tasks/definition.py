@@ -17,9 +17,10 @@ from echomq.protocol.keys import LaneName, check_queue, lane_name
 from echomq.protocol.validation import check_priority
 from echomq.tasks.batch import BATCH_OPTIONS, BatchPolicy
 from echomq.tasks.job_tags import check_tag_templates
+from echomq.tasks.limits import Limit
 from echomq.tasks.naming import check_aliases, check_task_name, default_task_name
 from echomq.tasks.retry import Backoff, RetryPolicy, RetryStrategy
-from echomq.tasks.serialization.arguments import ArgumentCodec
+from echomq.tasks.serialization.arguments import ArgumentCodec, Arguments
 from echomq.tasks.serialization.codecs import Encoding
 from echomq.tasks.serialization.envelope import MAX_VERSION, CompressingWriter, Compression, EnvelopeWriter
 from echomq.tasks.serialization.hints import (
@@ -64,7 +65,7 @@ _CELERY_OPTION_HINTS: Final = {
     "ignore_result": "Use `result_ttl=None` to discard results.",
     "max_retries": "Did you mean `max_attempts`? It also counts the first attempt.",
     "once": "Use `unique=True`, or `unique=Unique(by=[...])` to compare only some arguments.",
-    "rate_limit": 'Give the task its own queue, and limit that for all workers: `app.limits(queue, rate="30/m")`.',
+    "rate_limit": 'Use `limit=Limit(rate="30/m")`, which applies to all workers together.',
 }
 
 HistoryMode = bool | Literal["metadata"]
@@ -124,6 +125,7 @@ class TaskOptions(TaskDefaults, total=False):
     outlive_lease: bool
     tags: Sequence[str]
     unique: Unique | bool | None
+    limit: Limit | None
 
 
 class TaskSchema:
@@ -322,6 +324,7 @@ class TaskDefinition:
     batch: BatchPolicy | None = None
     unique: Unique | None = None
     tags: tuple[str, ...] = ()
+    limit: Limit | None = None
     is_reference: bool = False
     by_queue: dict[str, "TaskDefinition"] = field(default_factory=dict, compare=False)
 
@@ -330,6 +333,12 @@ class TaskDefinition:
         if check_queue(queue) == self.queue:
             return self
         return self.by_queue.get(queue) or self.by_queue.setdefault(queue, replace(self, queue=queue))
+
+    def gate(self, codec: ArgumentCodec, arguments: Arguments, lane: str | None) -> str:
+        """Return the gate of a call under the task's limit, or raise a `ValidationError` if it has no key."""
+        assert self.limit is not None
+        self.limit.check_parameters(self.name, codec.names)
+        return self.limit.gate(self.name, lane, codec.select(arguments, self.limit.paths))
 
     def is_same_task(self, other: "TaskDefinition") -> bool:
         """Return whether the definitions differ at most in their queue."""
@@ -421,9 +430,11 @@ def define_task(
         on_commit=check_on_commit(options.get("on_commit")),
         unique=check_unique(options.get("unique")),
         tags=check_tag_templates(options["tags"], None if batch else function) if "tags" in options else (),
+        limit=_check_limit(options),
     )
-    if definition.unique is not None and batch is None:  # `Message.unique_key` does the exact check.
-        definition.unique.check_parameters(name, tuple(get_signature(function).parameters))
+    for option in (definition.unique, definition.limit):
+        if option is not None and batch is None:  # `Message.to_job` does the exact check.
+            option.check_parameters(name, tuple(get_signature(function).parameters))
     definition.schema.check()
     return definition
 
@@ -485,6 +496,15 @@ def check_on_commit(value: object) -> bool | None:
     if value is not None and not isinstance(value, bool):
         raise InvalidOptionError("on_commit", value, "True, False or None")
     return value
+
+
+def _check_limit(options: TaskOptions) -> Limit | None:
+    limit = options.get("limit")
+    if not isinstance(limit, Limit | None):
+        raise InvalidOptionError("limit", limit, 'a limit such as Limit(concurrency=1, key="order_id")')
+    if limit is not None and limit.ordered and options.get("unique"):
+        raise InvalidOptionError("unique", options["unique"], "omitted when the limit is `ordered`")
+    return limit
 
 
 def _check_supplied(names: object) -> tuple[str, ...]:

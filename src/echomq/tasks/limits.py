@@ -1,20 +1,24 @@
-"""Rates, and the limits that an application declares for its queues."""
+"""Rates, and the limits that an application declares for its queues and tasks."""
 
+import hashlib
 import json
 import re
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from typing import Any, Final, Self, TypedDict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal, Self, TypedDict
 
 from msgspec import Struct
 
+from echomq._utils.paths import parse_path
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import InvalidOptionError, ValidationError
 from echomq.protocol.declarations.calls import digest
 from echomq.protocol.declarations.records import Declared
+from echomq.protocol.gates.records import MAX_GATE_CONCURRENCY
 from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.limits.records import UNLIMITED, Unlimited
 from echomq.protocol.validation import MAX_CONCURRENCY_LIMIT
+from echomq.tasks.naming import check_task_name
 
 __all__ = [
     "MAX_BURST",
@@ -22,12 +26,15 @@ __all__ = [
     "MAX_RATE_PERIOD_MS",
     "DeclaredLimits",
     "LaneLimitOptions",
+    "Limit",
     "LimitChanges",
     "LimitOptions",
     "LimitValue",
     "Rate",
+    "TaskLimitOptions",
     "check_lane_limits",
     "check_queue_limits",
+    "check_task_limits",
     "parse_limit",
 ]
 
@@ -103,6 +110,73 @@ class Rate:
         return text if self.burst is None else f"{text} burst {self.burst}"
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Limit:
+    """Limits how many jobs of a task run at once, how often they start, or in which order, over all workers of a queue.
+
+    A job that may not start yet is `blocked`. It uses no attempt and no worker, and does not delay other jobs.
+
+    Example:
+        ```py
+        @app.task(limit=Limit(concurrency=1, key="order_id"))
+        def ship(order_id: int) -> None: ...
+        ```
+
+    Attributes:
+        concurrency: The maximum number of running jobs, up to 1,000.
+        rate: How often jobs may start, as a `Rate` or a string such as "30/m".
+        key: Apply the limit to each value of this argument separately. A path such as "order.id" selects a part of an
+            argument, and a list combines several. By default, all jobs of the task share the limit.
+        per_lane: Apply the limit to each lane separately.
+        ordered: Run one job at a time, in the order in which they were enqueued. A job waits until the previous one
+            has finished, including its delay and its retries.
+        on_dead: What a dead job does to its successors in that order: `"block"` them until it is retried or deleted,
+            or let them `"skip"` it.
+        name: Tasks of a queue whose limits have the same name share them. Defaults to the name of the task.
+
+    Raises:
+        ValidationError: A value is invalid, or contradicts another one.
+    """
+
+    concurrency: int | None = None
+    rate: Rate | str | None = None
+    key: str | Sequence[str] | None = None
+    per_lane: bool = False
+    ordered: bool = False
+    on_dead: Literal["block", "skip"] = "block"
+    name: str | None = None
+
+    paths: tuple[tuple[str, ...], ...] = field(init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        if self.concurrency is None and self.rate is None and not self.ordered:
+            raise InvalidOptionError("limit", "Limit()", 'a limit such as Limit(concurrency=1, key="order_id")')
+        limits = check_task_limits({"concurrency": self.concurrency, "rate": self.rate})
+        object.__setattr__(self, "rate", limits["rate"])
+        keys = [self.key] if isinstance(self.key, str) else [] if self.key is None else self.key
+        if not isinstance(keys, list | tuple):
+            raise InvalidOptionError("key", self.key, 'the name of an argument, such as "order_id", or a list of names')
+        object.__setattr__(self, "paths", tuple(map(parse_path, keys)))
+        object.__setattr__(self, "key", tuple(keys) or None)
+        if self.ordered and self.concurrency not in (None, 1):
+            raise InvalidOptionError("concurrency", self.concurrency, "1 or omitted when `ordered` is set")
+        if self.on_dead not in ("block", "skip") or (self.on_dead == "skip" and not self.ordered):
+            raise InvalidOptionError("on_dead", self.on_dead, "'block' or 'skip', together with `ordered=True`")
+        if self.name is not None:
+            check_task_name(self.name)
+
+    def check_parameters(self, task: str, names: Sequence[str]) -> None:
+        """Raise `InvalidOptionError` unless `key` only uses some of these parameter names."""
+        for name, *_ in self.paths:
+            if name not in names:
+                raise InvalidOptionError("key", name, f"a parameter of {task} ({', '.join(names) or 'it has none'})")
+
+    def gate(self, task: str, lane: str | None, key: bytes) -> str:
+        """Return the name of a job's gate, given its key in canonical form. The key is hashed: it may be a secret."""
+        name = f"{self.name or task}:{hashlib.sha256(key).hexdigest()[:24] if self.paths else ''}"
+        return f"{name}:{lane}" if self.per_lane and lane is not None else name
+
+
 LimitValue = int | Rate | Unlimited
 """The validated value of a limit."""
 
@@ -144,6 +218,18 @@ class LimitOptions(TypedDict, total=False):
     lane_max_backlog: int | None
 
 
+class TaskLimitOptions(TypedDict, total=False):
+    """The limits that an operator sets for a task. They apply in addition to its own `Limit`. None means no limit.
+
+    Attributes:
+        concurrency: The maximum number of the task's jobs that run at once, up to 1,000.
+        rate: How often its jobs may start, as a `Rate` or a string such as "30/m".
+    """
+
+    concurrency: int | None
+    rate: Rate | str | None
+
+
 def _check_count(name: str, value: int) -> int:
     return check_number(name, value, minimum=1, maximum=MAX_CONCURRENCY_LIMIT)
 
@@ -169,6 +255,15 @@ def check_queue_limits(options: Mapping[str, object], *, shards: int = 1) -> Lim
         if name in _CHECKS and isinstance(limit, int) and limit < shards:
             raise InvalidOptionError(name, value, f"at least {shards}, the number of shards")
     return limits
+
+
+def check_task_limits(options: Mapping[str, Any], *, shards: int = 1) -> LimitChanges:
+    """Validate `TaskLimitOptions` for a queue that has `shards` shards, or raise `InvalidOptionError`."""
+    for name in options:
+        _check_name(name, TaskLimitOptions)
+    if options.get("concurrency") is not None:
+        check_number("concurrency", options["concurrency"], minimum=1, maximum=MAX_GATE_CONCURRENCY)
+    return check_queue_limits(options, shards=shards)
 
 
 def check_lane_limits(lane: LaneName, options: Mapping[str, object]) -> LimitChanges:

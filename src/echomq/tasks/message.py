@@ -151,7 +151,7 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         if options.unique is not None:
             delay_ms, key = options.effective_delay_ms, self.unique_key()
             key = key and msgspec.structs.replace(key, expires_at_ms=expires_at)
-        return NewJob(
+        job = NewJob(
             job_id,
             payload,
             options.max_attempts,
@@ -162,6 +162,11 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
             key,
             last_error=options.last_error,
         )
+        if (limit := (definition := self.definition).limit) is None:
+            return job
+        codec = definition.schema.arguments(definition.encoding)
+        gate = definition.gate(codec, codec.decode(self.arguments), options.lane)
+        return msgspec.structs.replace(job, gate=gate, is_ordered=limit.ordered)
 
     def with_options(self, **changes: object) -> "Message[R]":
         """Return a copy with some fields of its `options` replaced. Internal."""

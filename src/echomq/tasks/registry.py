@@ -1,7 +1,8 @@
 """Look up an application's tasks by name, and decode job payloads into calls."""
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -123,6 +124,7 @@ class TaskRegistry:
         for old, name in replaced.items():
             if not declaration.replaces(self._tasks[old]):
                 raise InvalidTaskError(task.name, _describe_duplicate(name, old, task))
+        self._check_shared_limit(task, replaced)
         self._tasks[task] = declaration
         self._by_name.update(dict.fromkeys(task.definition.names, task))
         for old in replaced:
@@ -203,6 +205,16 @@ class TaskRegistry:
         return TaskRequest(
             definition, envelope, codec, codec.decode(arguments), envelope.timeout_ms or definition.timeout_ms
         )
+
+    def _check_shared_limit(self, task: Task[..., Any], replaced: Container[Task[..., Any]]) -> None:
+        if (limit := task.definition.limit) is None:
+            return
+        for other in self:
+            theirs = None if other in replaced else other.definition.limit
+            is_shared = theirs is not None and (theirs.name or other.name) == (limit.name or task.name)
+            if is_shared and theirs is not None and replace(theirs, key=limit.key, name=limit.name) != limit:
+                reason = f"its limit has the same name as that of {other.name}, so the two may only differ in `key`"
+                raise InvalidTaskError(task.name, reason)
 
     def _check_imported_once(self, task: Task[..., Any]) -> None:
         """Reject a second import of a file, which would duplicate its tasks and schedules under other names."""

@@ -10,6 +10,7 @@ from echomq._utils.clock import from_unix_ms
 from echomq._utils.redaction import redact
 from echomq._utils.text import ellipsize, pluralize
 from echomq.errors import parse_dead_reason
+from echomq.protocol.gates.records import Blocker
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 from echomq.protocol.steps.records import Journal, Suspension
@@ -78,6 +79,8 @@ class JobStatus:
         lane_paused_until_ms: The same for the lane.
         queue_limited_until_ms: When the queue's rate limit allows the next job, if it keeps this one from running.
         lane_limited_until_ms: The same for the lane.
+        task_paused: Whether an operator has paused the task of a waiting job.
+        blocker: The limit of its task or key that keeps the job from running.
         active_jobs: The number of jobs running in the queue. Set only if this job is ready but not running.
         workers: The number of workers subscribed to the queue. Set under the same condition.
         workers_with_task: How many of the queue's workers know the job's task. Only the inspector sets this.
@@ -123,6 +126,8 @@ class JobStatus:
     lane_paused_until_ms: int | None = None
     queue_limited_until_ms: int | None = None
     lane_limited_until_ms: int | None = None
+    task_paused: bool = False
+    blocker: Blocker | None = None
     active_jobs: int | None = None
     workers: int | None = None
     workers_with_task: int | None = None
@@ -162,8 +167,8 @@ class JobStatus:
 
     @property
     def is_paused(self) -> bool:
-        """Whether the job is waiting in a paused queue or lane."""
-        return self.queue_paused or self.lane_paused
+        """Whether the job is waiting, and its queue, lane or task is paused."""
+        return self.queue_paused or self.lane_paused or self.task_paused
 
     @property
     def reasons(self) -> tuple[WaitReason, ...]:
@@ -265,7 +270,7 @@ def _describe_state(status: JobStatus) -> WaitReason:
     if status.awaits_commit:
         return WaitReason("awaiting_commit", "not sent yet: waiting for its transaction to commit")
     match status.state:
-        case JobState.SCHEDULED | JobState.PENDING | JobState.ACTIVE:
+        case JobState.SCHEDULED | JobState.BLOCKED | JobState.PENDING | JobState.ACTIVE:
             return _describe_unfinished(status)
         case JobState.AWAITING_CHILDREN:
             awaited = f"workflow {status.awaited_workflow}" if status.awaited_workflow else "its child jobs"
@@ -287,6 +292,8 @@ def _describe_state(status: JobStatus) -> WaitReason:
 
 
 def _describe_unfinished(status: JobStatus) -> WaitReason:
+    if status.state is JobState.BLOCKED:
+        return WaitReason("blocked", "blocked, which uses no attempt")
     overdue_s = None if status.overdue_ms is None else status.overdue_ms // 1000
     if status.state is JobState.PENDING:
         lane = "" if status.lane is None else f" in lane {status.lane}"
@@ -351,6 +358,7 @@ def _obstacles(status: JobStatus) -> Iterator[WaitReason]:
         )
     if status.lane_paused:
         yield WaitReason("lane_paused", "the lane is paused", f"resume it with `echomq lane resume {queue} {lane}`")
+    yield from _task_obstacles(status)
     if status.queue_limit is not None:
         message = f"the queue is at its concurrency limit of {pluralize(status.queue_limit, 'job')}"
         yield WaitReason("queue_limit", message, f"wait, or raise it with `echomq queue limit {queue} --concurrency N`")
@@ -375,6 +383,32 @@ def _obstacles(status: JobStatus) -> Iterator[WaitReason]:
             yield WaitReason(f"{scope}_rate_limit", message, hint)
 
 
+def _task_obstacles(status: JobStatus) -> Iterator[WaitReason]:
+    target = f"{status.queue} {status.task}"
+    if status.task_paused:
+        hint = f"resume it with `echomq task resume {target}`"
+        yield WaitReason("task_paused", f"the task {status.task} is paused", hint)
+    if (blocker := status.blocker) is None:
+        return
+    if blocker.is_head_dead:
+        hint = f"retry that job with `echomq job retry {blocker.head}`, or delete it with `echomq job remove`"
+        yield WaitReason("behind_dead_job", f"behind the dead job {blocker.head}, which has to run first", hint)
+    elif blocker.head is not None:
+        hint = f"see `echomq job why {blocker.head}`"
+        yield WaitReason("behind_job", f"behind the job {blocker.head}, which has to finish first", hint)
+    _, is_declared, key = blocker.gate.partition(":")
+    scope = "key" if key else "task"
+    hint = (
+        "wait, or raise the task's `Limit`" if is_declared else f"wait, or raise it with `echomq task limit {target}`"
+    )
+    if blocker.concurrency is not None:
+        message = f"the {scope} is at its concurrency limit of {pluralize(blocker.concurrency, 'job')}"
+        yield WaitReason(f"{scope}_limit", message, hint)
+    if blocker.opens_at_ms is not None:
+        message = f"the {scope} is at its rate limit until {_format_time(blocker.opens_at_ms)}"
+        yield WaitReason(f"{scope}_rate_limit", message, hint)
+
+
 def _worker_problems(status: JobStatus) -> Iterator[WaitReason]:
     """Yield what is wrong with the workers of a waiting job."""
     queue = f"queue {status.queue}" if status.server is None else f"queue {status.queue} on {status.server}"
@@ -397,7 +431,7 @@ def _worker_problems(status: JobStatus) -> Iterator[WaitReason]:
 
 
 def _last_attempt(status: JobStatus) -> Iterator[WaitReason]:
-    if status.state not in (JobState.PENDING, JobState.SCHEDULED):
+    if status.state not in (JobState.PENDING, JobState.SCHEDULED, JobState.BLOCKED):
         return
     if status.unknown_task_count:
         times = pluralize(status.unknown_task_count, "time")

@@ -323,7 +323,7 @@ class Task(Generic[P, R]):
         """Encode a batch of valid tuples with simple options, or return None if this fast path does not apply."""
         options = self.resolved_options
         is_simple = options.is_simple and options.max_attempts == self.definition.policy.max_attempts
-        if not is_simple or {*map(type, items)} != {tuple}:
+        if not is_simple or self.definition.limit is not None or {*map(type, items)} != {tuple}:
             return None
         return (self._codec or self._load_codec()).encode_batch(cast("list[tuple[Any, ...]]", items))
 

@@ -29,7 +29,7 @@ from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.testing.errors import DrainLimitError
 from echomq.worker.ack.acker import AckVerdict, PendingAck, send_ack
 from echomq.worker.ack.history import HistoryWriter
-from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, RetryAction
+from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, RetryAction, is_block
 from echomq.worker.attempt.state import Event
 from echomq.worker.execution.batches import Batcher
 from echomq.worker.execution.dependencies import enter_lifespans
@@ -329,6 +329,12 @@ class Drain:
             verdict = await send_ack(queue.jobs.consumer, PendingAck(job, action), self._history)
             if queue.events is not None:
                 queue.events.record_ack(job, action, verdict)
+            if job.gates is not None:
+                queue.resources.gates.mark_due(job.gates, None if is_block(action) else job.job_id)
+                await queue.resources.gates.flush()
+            if is_block(action):  # This was not an attempt.
+                self._started -= 1
+                return
             await queue.workflows.pump()  # Even if the drain stops here, workflows reflect the outcome.
             if isinstance(verdict, Completed):
                 queue.executor.hooks.dispatch_success([job])
@@ -415,6 +421,7 @@ class _DrainedQueue:
             if isinstance(taken, Paused):
                 return None
             if taken.jobs:
+                self.resources.fetch.ruled_tasks = taken.ruled_tasks
                 return taken.jobs[0]
             if not taken.more or taken.full:
                 return None
@@ -431,9 +438,10 @@ class _DrainedQueue:
                 self.events.record_recovered(reaped.recovered)
                 for job_id in reaped.dead:
                     self.events.record_reaped(ActiveJob(job_id, Token(0), None, None, self.name))
+            has_due_gates = await self.resources.gates.sweep()
             promoted = await self.jobs.promote(limit=options.maintenance_batch_size)
             fired = await self._scheduler.step()
-            has_more = reaped.more or promoted.more or (fired.more and fired.moved)
+            has_more = reaped.more or has_due_gates or promoted.more or (fired.more and fired.moved)
         await self.workflows.sweep()
         await self.workflows.pump()
         await self.read_notices()

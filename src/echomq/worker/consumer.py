@@ -20,6 +20,7 @@ without running it.
 
 import asyncio
 from collections.abc import Collection, Sequence
+from functools import partial
 from typing import Final
 
 from echomq._utils.aio import wait_for_any
@@ -32,7 +33,7 @@ from echomq.worker.ack.acker import Acker, AckRecorder, PendingAck, involves_wor
 from echomq.worker.ack.delay import AckDelay
 from echomq.worker.ack.history import HistoryWriter
 from echomq.worker.attempt.lease import failover_grace_ms
-from echomq.worker.attempt.outcome import AckAction
+from echomq.worker.attempt.outcome import AckAction, is_block
 from echomq.worker.attempt.state import Event, Phase
 from echomq.worker.execution.executor import WorkerResources
 from echomq.worker.fetch.slots import JobLimit, SlotAllocation
@@ -42,8 +43,9 @@ from echomq.worker.log import LOG, describe_shard
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.monitoring.metrics import QueueMetrics
 from echomq.worker.run_queue import RunQueue
-from echomq.worker.service import OutageLogger, Service, wait_for_first_crash
+from echomq.worker.service import OutageLogger, PeriodicService, Service, wait_for_first_crash
 from echomq.worker.services.cancellation import CancellationTracker
+from echomq.worker.services.gates import GateServices
 from echomq.worker.services.heartbeat import Heartbeat
 from echomq.worker.services.lease_keeper import LeaseKeeper
 from echomq.worker.services.maintenance import Maintenance, RecoveryWindow
@@ -136,6 +138,8 @@ class QueueConsumer:
         self._pump = WorkflowPump(
             queue.workflows(name, shard), options, stats, queue.fetch, executor.running, rng=rng, outage=outage
         )
+        periodic = partial(PeriodicService, queue=describe_shard(jobs.keys), stats=stats, rng=rng, outage=outage)
+        self._gates = GateServices(queue.gates, partial(periodic, interval_ms=options.reap_interval_ms))
         self.recovery = JobRecovery(queue, executor, self._acker, self._pump, options, clock)
         scheduler = Scheduler(
             app.aschedules(name).shard(shard),
@@ -161,6 +165,7 @@ class QueueConsumer:
             outage=outage,
             reaped_jobs=self.recovery,
             workflows=self._pump.services,
+            gates=[self._gates.sweeper],
         )
         self._fetcher = Fetcher(
             jobs.consumer,
@@ -175,12 +180,14 @@ class QueueConsumer:
             outage=outage,
             limits=app.async_clients.limits if name in app.declared_limits else None,
         )
+        queue.gates.watch(self._gates.opener.trigger, self._fetcher.job_scheduled)
 
     def health(self) -> ConsumerHealth:
         """Return a snapshot for health checks."""
         fetch, running = self.queue.fetch, self.executor.running
         stuck = sum(job.phase in (Phase.STUCK, Phase.ABANDONED) for job in running)
         has_jobs = len(running) > stuck or not self.run_queue.is_empty or self.recovery.is_acking
+        has_jobs |= self.queue.gates.is_busy or (self.queue.gates.has_gates and self._acker.pending_count > 0)
         return ConsumerHealth(
             queue=self.queue.jobs.queue,
             last_fetch_ms=fetch.last_fetch_ms,
@@ -202,7 +209,13 @@ class QueueConsumer:
 
         If a service crashes or this coroutine is cancelled, the consumer shuts down immediately and re-raises.
         """
-        services = [self._acker, self._fetcher, *self._maintenance.services, *self._pump.services]
+        services = [
+            self._acker,
+            self._fetcher,
+            *self._gates.services,
+            *self._maintenance.services,
+            *self._pump.services,
+        ]
         for service in services:
             service.start()
         if (keys := self.queue.jobs.keys).shard == 0:
@@ -256,8 +269,11 @@ class QueueConsumer:
             self._fetcher.expect_job()
 
     def acks_flushed(self, acks: Sequence[PendingAck]) -> None:
-        """Advance workflows, and resume fetching if it was waiting for the acknowledgements."""
+        """Advance workflows and gates, and resume fetching if it was waiting for the acknowledgements."""
         self._pump.record_acks(has_steps=involves_workflow(acks))
+        for ack in acks:
+            if ack.job.gates is not None:
+                self.queue.gates.mark_due(ack.job.gates, None if is_block(ack.action) else ack.job.job_id)
         self.run_queue.wake_fetcher()
 
     def job_scheduled(self, job_id: JobId, delay_ms: int) -> None:
@@ -325,6 +341,7 @@ class QueueConsumer:
         services = (self._acker, *self._maintenance.services)
         await asyncio.gather(*(service.join(timeout_ms=timeout_ms) for service in services))
         await self._pump.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS)
+        await self._gates.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS)
         for job in self._acker.unacknowledged:
             self._report.record("abandoned", job.job_id)
             self.queue.active.discard([job])  # stop renewing its lease while other queues are still shutting down

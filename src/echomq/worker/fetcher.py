@@ -456,6 +456,7 @@ class Fetcher(Service):
 
         self._update_stats(verdict, request, waited_ms)
         if verdict.jobs:
+            self.status.ruled_tasks = verdict.ruled_tasks
             self._deliver(verdict, request, waited_ms)
         self.status.is_idle = len(verdict.jobs) < request.size and not verdict.more
         self._slots.fetch_finished(is_backlogged=verdict.more)

@@ -31,6 +31,7 @@ from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.attempt.lease import Lease
 from echomq.worker.attempt.outcome import AckAction, BuryAction, RetryAction
 from echomq.worker.attempt.state import AttemptState, Event
+from echomq.worker.gates import GateKeeper
 from echomq.worker.job_table import JobTable, RecordState
 from echomq.worker.stats import FetchStatus
 
@@ -104,6 +105,10 @@ class ActiveJob(AttemptState):
     """Set once the handler has used a durable step or a checkpoint."""
     is_suspect: bool = False
     """Whether the job runs alone, because it may have crashed a worker."""
+    gates: tuple[str | None, str | None] | None = None
+    """Set if the task is limited. See `GateKeeper.find_gates`."""
+    take_from_limit: Callable[[int], int] | None = None
+    """Counts jobs toward the worker's `max_jobs`. Set if this one only counts once its gates have admitted it."""
     batch: "ActiveBatch | None" = None
     """Set from when the job joins a batch until it has finished. The batch takes a slot and runs in its place."""
 
@@ -401,6 +406,7 @@ class QueueResources:
     workflows: Callable[[str, int], AsyncWorkflows]
     """Returns the client for a queue and a shard."""
     workflow_backend: WorkflowBackend
+    gates: GateKeeper
     active: ActiveJobSet = field(default_factory=ActiveJobSet)
     fetch: FetchStatus = field(default_factory=FetchStatus)
     is_stopping: bool = False
@@ -418,7 +424,9 @@ class QueueResources:
             return client.with_layout(ShardLayout([QueueKeys(name, client.keys.namespace, index)]))
 
         sync_jobs = cache(lambda: app.jobs(queue).shard(shard))
-        return cls(app.ajobs(queue).shard(shard), sync_jobs, workflows, app.workflow_backend, active)
+        jobs, fetch = app.ajobs(queue).shard(shard), FetchStatus()
+        gates = GateKeeper(jobs.consumer, fetch, app.registry)
+        return cls(jobs, sync_jobs, workflows, app.workflow_backend, gates, active, fetch)
 
 
 CURRENT_JOB: Final[ContextVar[ActiveJob | None]] = ContextVar("echomq_job", default=None)

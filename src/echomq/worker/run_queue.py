@@ -119,13 +119,14 @@ class RunQueue:
                 # The acker drops acks that are past the deadline. The fencing token makes a late release safe.
                 job.lease.deadline_ms = now_ms + self._options.lease_ms
         self._queue.active.add(jobs)
-        allowed = 0 if is_expired or self._is_paused or self._queue.is_stopping else len(jobs)
+        allowed = () if is_expired or self._is_paused or self._queue.is_stopping else jobs
         if self._job_limit is not None:
-            allowed = self._job_limit.take(allowed)
-        if allowed < len(jobs):
-            self.release(jobs[allowed:])
+            allowed = [job for job in allowed if self._count(job, self._job_limit)]
+        if len(allowed) < len(jobs):
+            kept = set(allowed)
+            self.release(job for job in jobs if job not in kept)
         try:
-            for job in self.batcher.collect(jobs[:allowed]):
+            for job in self.batcher.collect(allowed):
                 self._start_or_wait(job)
         except BaseException:
             self.release(jobs)  # The worker is about to crash, which must not cost them an attempt.
@@ -148,6 +149,13 @@ class RunQueue:
         self.executor.close()
         if self._check_timer is not None:
             self._check_timer.cancel()
+
+    def _count(self, job: ActiveJob, limit: JobLimit) -> bool:
+        """Return whether `max_jobs` allows a job. One that may be blocked is only counted when it is admitted."""
+        if limit.remaining and self._queue.gates.may_block(job.payload):
+            job.take_from_limit = limit.take
+            return True
+        return limit.take(1) > 0
 
     def _start_or_wait(self, job: ActiveJob) -> None:
         if self.slots.acquire():

@@ -67,7 +67,7 @@ class WorkerStats:
 
 @dataclass(slots=True)
 class FetchStatus:
-    """What the fetcher of a queue or shard knows. Only the fetcher writes it.
+    """What the fetcher of a queue or shard knows. Others only reset `is_queue_empty`, when they unblock jobs.
 
     Attributes:
         is_idle: Whether the last fetch left no claimable jobs and reported the next due time.
@@ -76,6 +76,7 @@ class FetchStatus:
         is_waiting_for_slots: Whether the fetcher is waiting until it may claim more jobs.
         last_fetch_ms: When the latest fetch was sent, on the monotonic clock.
         last_successful_fetch_ms: When the latest fetch that received a reply was sent.
+        ruled_tasks: The tasks that an operator had paused or limited when jobs were last claimed.
     """
 
     is_idle: bool = False
@@ -84,6 +85,7 @@ class FetchStatus:
     is_waiting_for_slots: bool = False
     last_fetch_ms: int = 0
     last_successful_fetch_ms: int = 0
+    ruled_tasks: frozenset[str] = frozenset()
 
     @property
     def tracks_due_times(self) -> bool:

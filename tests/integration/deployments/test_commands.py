@@ -85,6 +85,10 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     in_lane = run(f"job add {queue} x --lane red")["job_id"]
     for arguments in (f"move {queue} {in_lane} blue", f"limit {queue} blue --rate 3/s", f"weight {queue} blue 2"):
         run(f"lane {arguments}")
+    run(f"task pause {queue} report")
+    assert run(f"task limit {queue} report --rate 30/m")["rate"] == "30/m"
+    assert [row["paused"] for row in run(f"task list {queue}")["tasks"]] == [True]
+    assert not run(f"task resume {queue} report")["paused"]
     run(f"lane pause {queue} blue")
     assert [row["lane"] for row in run(f"lane list {queue} --paused")["lanes"]] == ["blue"]
     run(f"lane resume {queue} blue")

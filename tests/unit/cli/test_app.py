@@ -50,6 +50,7 @@ def test_command_list() -> None:
         *(f"echomq job {name}" for name in ("why", "errors")),
         *(f"echomq schedule {name}" for name in ("list", "show", "next", "add", "pause", "resume", "run", "remove")),
         *(f"echomq workflow {name}" for name in ("list", "show", "cancel", "retry", "delete")),
+        *(f"echomq task {name}" for name in ("list", "pause", "resume", "limit")),
         *(f"echomq lane {name}" for name in ("list", "show", "pause", "resume", "limit", "weight", "move", "drain")),
     }
 

@@ -22,6 +22,7 @@ def test_counts(jobs: Jobs) -> None:
         "queue": "mail",
         "pending": 1,
         "active": 1,
+        "blocked": 0,
         "scheduled": 0,
         "dead": 0,
         "completed": 0,

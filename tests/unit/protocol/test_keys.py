@@ -67,6 +67,8 @@ FIXED_KEYS = {
     "group_defaults": b"gdefaults",
     "group_pauses": b"gpauses",
     "throttled": b"throttled",
+    "gates": b"gates",
+    "gate_rules": b"gate_rules",
     "bucket": b"bucket",
 }
 

@@ -23,6 +23,7 @@ HANDLES = {
     "cancel": ("cancel", "cancel_in_state"),
     "remove": ("remove", "remove_in_state"),
     "enqueue_many": ("enqueue_many", "enqueue_uniform"),
+    "enqueue_ordered": ("enqueue_job",),
     "lanes": ("lanes", "get_lane"),
     "list_schedules": ("list_schedules", "get_schedule"),
     "retry": ("retry", "bury"),
@@ -46,6 +47,8 @@ ALLOWED_UNBOUNDED = {
     "export_job": {"full collection"},  # one row, whose journal plan_record limits
     "load_journal": {"full collection"},  # one row, whose journal plan_record limits
     "get_job": {"full collection"},  # one row, whose journal plan_record limits
+    "get_task_rules": {"full collection"},  # 200 rules of operators, and those in the code of live workers
+    "sweep_gates": {"full collection"},  # the same
     "lanes": {"key scan"},  # one batch per call
     "find_unindexed_lanes": {"key scan"},  # one batch per call
     "recount_lanes": {"key scan"},  # a limited number of batches

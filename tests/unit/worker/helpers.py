@@ -13,7 +13,10 @@ from echomq.errors import EchoMQError
 from echomq.protocol import Claimed, LongPollResult, Paused, Taken, Token
 from echomq.protocol.call import Call, Transition
 from echomq.protocol.ids import JobId
+from echomq.tasks.registry import TaskRegistry
+from echomq.worker.gates import GateKeeper
 from echomq.worker.job import ActiveJob, QueueResources
+from echomq.worker.stats import FetchStatus
 
 __all__ = [
     "FakeLongPoll",
@@ -162,7 +165,9 @@ def make_active_job(number: int = 1, *, token: int = 1, deadline_ms: int = 10**1
 
 def make_resources(jobs: object = None) -> QueueResources:
     jobs = SimpleNamespace(queue="q") if jobs is None else jobs
-    return QueueResources(cast("AsyncJobs", jobs), lambda: cast("Jobs", jobs), cast("Any", None), cast("Any", None))
+    unused, fetch = cast("Any", None), FetchStatus()
+    gates = GateKeeper(unused, fetch, TaskRegistry())
+    return QueueResources(cast("AsyncJobs", jobs), lambda: cast("Jobs", jobs), unused, unused, gates, fetch=fetch)
 
 
 async def wait_until(condition: Callable[[], bool]) -> None:

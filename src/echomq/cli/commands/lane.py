@@ -55,6 +55,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
+from echomq.tasks.filters import JobFilter
 from echomq.tasks.limits import check_lane_limits
 
 __all__ = [
@@ -315,15 +316,19 @@ def drain(
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Delete a lane's pending jobs. Active jobs and settings are kept."""
+    """Delete a lane's pending and blocked jobs. Active jobs and settings are kept."""
     with open_app(url, namespace) as app:
         lanes = app.lanes(queue)
-        if count := lanes.depth(lane):
-            confirm(f"delete {pluralize(count, 'pending job')} from lane {lane} of queue {queue}", yes=yes)
+        count, blocked_jobs = lanes.depth(lane), JobFilter(queues=[queue], states=["blocked"], lane=lane)
+        if (blocked := app.inspector().count(blocked_jobs)) or count:
+            detail = f", of which {blocked:,} blocked," if blocked else ""
+            jobs = pluralize(count + blocked, "pending job")
+            confirm(f"delete {jobs}{detail} from lane {lane} of queue {queue}", yes=yes)
         else:
             warn_if_lane_unknown(app, queue, lanes.get(lane))
         with app.audit_log().action("drain_lane", queue=queue, lane=lane) as action:
-            drained = drain_batches(lambda: lanes.drain(lane), count)
+            drained = app.bulk().remove(blocked_jobs).changed if blocked else 0
+            drained += drain_batches(lambda: lanes.drain(lane), count)
             action.message = f"Deleted {pluralize(drained, 'job')}."
     print_record({"queue": queue, "lane": lane, "drained": drained}, json=json)
 

@@ -152,6 +152,7 @@ def _read_queue(app: EchoMQ, queue: str, found: Sequence[WorkerInfo]) -> Record:
         "oldest_wait": backlog.oldest_wait,
         "active": info.active,
         "scheduled": info.scheduled,
+        "blocked": info.blocked,
         "retrying": min(inspector.count_retrying(queue), info.scheduled) if info.scheduled else 0,
         "dead": info.dead,
         "completed_per_minute": current.completed + round(previous.completed * share),
@@ -180,4 +181,6 @@ def _queue_state(queue: Record) -> str:
         return "paused"
     if queue["runnable"] and not queue["workers"]:
         return "no worker"
+    if queue["blocked"] and not queue["active"]:
+        return "blocked"
     return "lanes paused" if queue["pending_in_paused_lanes"] else "ok"

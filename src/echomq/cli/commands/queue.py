@@ -34,6 +34,7 @@ from echomq.client import Backlog, QueueInfo
 from echomq.protocol import Drained, HasActiveJobs, MoreToObliterate, NotPaused
 from echomq.protocol.keys import MAX_SHARDS
 from echomq.protocol.states import CountName
+from echomq.tasks.filters import JobFilter
 from echomq.tasks.limits import check_queue_limits
 
 __all__ = [
@@ -231,22 +232,26 @@ def drain(
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Delete all pending jobs, including those in lanes.
+    """Delete all pending and blocked jobs, including those in lanes.
 
     Active jobs, dead jobs and the settings of lanes are kept.
     """
     with open_app(url, namespace) as app:
         jobs, lanes = app.jobs(queue), app.lanes(queue)
         counts, depths = jobs.counts(), {info.lane: info.depth for info in lanes.list_all() if info.depth}
-        others, in_lanes = counts["pending"] + (counts["schedule"] if scheduled else 0), sum(depths.values())
-        if total := others + in_lanes:
+        info = app.inspector().queue_info(queue)
+        others, in_lanes = counts["pending"] + (info.scheduled if scheduled else 0), sum(depths.values())
+        if total := others + in_lanes + info.blocked:
             noun = "pending or scheduled job" if scheduled else "pending job"
             detail = f" ({in_lanes:,} in lanes)" if in_lanes else ""
+            detail += f", of which {info.blocked:,} blocked," if info.blocked else ""
             confirm(f"delete {pluralize(total, noun)}{detail} from queue {queue}", yes=yes)
         else:
             warn_if_queue_unknown(app, queue)
         with app.audit_log().action("drain_queue", queue=queue, scheduled=scheduled) as action:
-            drained = drain_batches(partial(jobs.drain, schedule=scheduled), others)
+            # Blocked jobs go first, because deleting the jobs ahead of them would let them start.
+            drained = app.bulk().remove(JobFilter(queues=[queue], states=["blocked"])).changed if info.blocked else 0
+            drained += drain_batches(partial(jobs.drain, schedule=scheduled), others)
             drained += sum(drain_batches(partial(lanes.drain, lane), depth) for lane, depth in depths.items())
             action.message = f"Deleted {pluralize(drained, 'job')}."
         print_record({"queue": queue, "drained": drained}, json=json)
@@ -314,6 +319,7 @@ def _queue_row(info: QueueInfo, backlog: Backlog) -> Record:
         "pending": backlog.pending,
         "active": info.active,
         "scheduled": info.scheduled,
+        "blocked": info.blocked,
         "dead": info.dead,
         "completed": info.completed,
         "failed": info.dead_lettered,

@@ -1,12 +1,15 @@
 """The limits that clients report, and how a limit of a whole queue is divided among its shards."""
 
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from itertools import chain
 from typing import Any, Final, cast
 
 from msgspec import Struct
 
 from echomq._utils.text import pluralize
 from echomq.protocol.call import Call
+from echomq.protocol.gates.records import GateMode, GateRule, StoredRule
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits.calls import (
     set_lane_limits,
@@ -21,6 +24,7 @@ from echomq.tasks.limits import (
     MAX_RATE_PERIOD_MS,
     DeclaredLimits,
     LaneLimitOptions,
+    Limit,
     LimitChanges,
     LimitOptions,
     LimitValue,
@@ -30,11 +34,14 @@ from echomq.tasks.limits import (
 __all__ = [
     "LaneLimitInfo",
     "QueueLimitInfo",
+    "TaskLimitInfo",
     "describe_changes",
     "lane_limit_calls",
     "merge_lane_limits",
     "merge_queue_limits",
+    "merge_task_rules",
     "queue_limit_calls",
+    "rule_of",
     "share_of",
 ]
 
@@ -105,6 +112,61 @@ class LaneLimitInfo(Struct, frozen=True, kw_only=True):
     def values(self) -> dict[str, LimitValue | None]:
         """Every limit that applies, by its name in `LaneLimitOptions`."""
         return {name: getattr(self, name) for name in LaneLimitOptions.__annotations__}
+
+
+class TaskLimitInfo(Struct, frozen=True, kw_only=True):
+    """What holds back the jobs of a task in a queue. None means no limit.
+
+    Attributes:
+        task: The name of the task, or of a declared limit that several tasks share.
+        is_declared: Whether this is a `Limit` in the code, which may apply to each key. If not, an operator has set it.
+        paused: Whether the task is paused, on all shards.
+        concurrency: The maximum number of running jobs.
+        rate: How often jobs may start.
+        ordered: Whether the jobs run in order.
+        blocked: The number of jobs that an operator's rule blocks. None for a declared limit.
+    """
+
+    task: str
+    is_declared: bool = False
+    paused: bool = False
+    concurrency: int | None = None
+    rate: Rate | None = None
+    ordered: bool = False
+    blocked: int | None = 0
+
+    @property
+    def values(self) -> dict[str, LimitValue | None]:
+        """Every limit, by its name in `TaskLimitOptions`."""
+        return {"concurrency": self.concurrency, "rate": self.rate}
+
+
+@lru_cache(maxsize=1024)
+def rule_of(limit: Limit) -> GateRule:
+    """Return the rule of a declared limit. It is not divided, since each gate is on one shard."""
+    rate = None if limit.rate is None else _bucket(Rate.parse(limit.rate), 0, 1)
+    return GateRule(1, rate, GateMode(limit.on_dead)) if limit.ordered else GateRule(limit.concurrency, rate)
+
+
+def merge_task_rules(shards: Sequence[Sequence[StoredRule]]) -> list[TaskLimitInfo]:
+    """Combine the rules of a queue's shards, and sort them by name."""
+    by_name: dict[tuple[str, bool], list[StoredRule]] = {}
+    for stored in chain.from_iterable(shards):
+        by_name.setdefault((stored.name, stored.is_declared), []).append(stored)
+    merged = []
+    for (name, is_declared), parts in sorted(by_name.items()):
+        rules = [part.rule for part in (parts[:1] if is_declared else parts)]
+        info = TaskLimitInfo(
+            task=name,
+            is_declared=is_declared,
+            paused=sum(rule.mode is GateMode.PAUSED for rule in rules) == len(shards),
+            concurrency=sum(rule.concurrency or 0 for rule in rules) or None,
+            rate=_rate_of([rule.rate for rule in rules]),
+            ordered=rules[0].mode in (GateMode.BLOCK, GateMode.SKIP),
+            blocked=None if is_declared else sum(part.waiting for part in parts),
+        )
+        merged.append(info)
+    return merged
 
 
 def share_of(value: LimitValue | None, shard: int = 0, shard_count: int = 1) -> int | RateLimit | Unlimited | None:

@@ -71,7 +71,7 @@ def message_row(message: Message[Any], layout: ShardLayout, now_ms: int, *, has_
     job = message.to_job(id_of(message), message.payload(expires_at=expires_at), expires_at)
     if expires_at is not None and job.delay_ms is not None:  # A late relay must not make it due after its expiry.
         job = msgspec.structs.replace(job, delay_ms=None, at_ms=now_ms + job.delay_ms)
-    keys = layout.only or layout.for_job(job.job_id, job.lane, job.unique)
+    keys = layout.route(job)
     data = RowData(
         [store_call(enqueue_job(keys, job))],
         has_chosen_id,

@@ -163,7 +163,7 @@ class Migration:
 
     def _list_unfinished(self, queue: str) -> Iterator[ListedJob]:
         # A job that becomes due meanwhile moves from an earlier listing to a later one.
-        for state in ("active", "scheduled", "pending"):
+        for state in ("active", "scheduled", "blocked", "pending"):
             yield from list_jobs(self.app, queue, state)
 
     def _export(self, queue: str, message: RawMessage, listed: ListedJob) -> None:

@@ -1,15 +1,29 @@
-"""Statistics per task."""
+"""Statistics per task, and pausing and limiting tasks."""
 
 from collections.abc import Callable
 from typing import Final
 
+from starlette.datastructures import FormData
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq.client import TaskStats
 from echomq.dashboard.charts import PERIODS, latency_chart, period_param, throughput_chart
-from echomq.dashboard.web import choice_param, get_app, paginate, read_each, render, text_param
+from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
+from echomq.dashboard.web import (
+    ActionResult,
+    action,
+    choice_param,
+    get_app,
+    paginate,
+    read_each,
+    render,
+    text_param,
+    url,
+)
+from echomq.tasks import TaskLimitOptions
+from echomq.tasks.naming import check_task_name
 
 __all__ = ["routes"]
 
@@ -39,6 +53,7 @@ async def _tasks(request: Request) -> Response:
     by_queue, unreachable = await read_each(
         queues if queue is None else [queue], lambda name: inspector.task_stats(name, minutes=PERIODS[period])
     )
+    limits, _ = await read_each(list(by_queue), lambda name: get_app(request).ajobs(name).get_task_limits())
     all_stats = [stats for found in by_queue.values() for stats in found]
     has_charts = queue is not None or not (unreachable or request.state.registry_failed)
     minutes = await inspector.series(queue, task=task, minutes=PERIODS[period]) if has_charts else []
@@ -57,10 +72,47 @@ async def _tasks(request: Request) -> Response:
         has_charts=has_charts,
         task=task,
         rows=[(stats, _busy_seconds(stats) / total_busy) for stats in rows],
+        limits=[(name, info) for name, found in limits.items() for info in found if task in (None, info.task)],
+        rules={(name, info.task): info for name, found in limits.items() for info in found if not info.is_declared},
+        limit_labels=LIMIT_LABELS,
         next_page=next_page,
         throughput=throughput_chart(minutes),
         latency=latency_chart(minutes),
     )
 
 
-routes = [Route("/tasks", _tasks, name="tasks")]
+async def _pause_task(request: Request, form: FormData) -> ActionResult:
+    """Stop the jobs of one task from starting."""
+    task = _task_param(form)
+    await get_app(request).ajobs(request.path_params["queue"]).pause_task(task)
+    return _changed(request, task, f"Paused task {task}. Its running jobs finish, and the others wait.")
+
+
+async def _resume_task(request: Request, form: FormData) -> ActionResult:
+    """Resume a paused task."""
+    task = _task_param(form)
+    await get_app(request).ajobs(request.path_params["queue"]).resume_task(task)
+    return _changed(request, task, f"Resumed task {task}.")
+
+
+async def _limit_task(request: Request, form: FormData) -> ActionResult:
+    """Set a task's limits. An empty field removes a limit."""
+    task, limits = _task_param(form), limit_params(form, TaskLimitOptions.__annotations__)
+    await get_app(request).ajobs(request.path_params["queue"]).set_task_limits(task, **limits)
+    return _changed(request, task, f"Task {task} now has {describe_limits(limits, otherwise='no added limits')}.")
+
+
+def _task_param(form: FormData) -> str:
+    return check_task_name(text_param(form, "task") or "")
+
+
+def _changed(request: Request, task: str, message: str) -> ActionResult:
+    return ActionResult(message, url(request, "tasks", queue=request.path_params["queue"], task=task))
+
+
+routes = [
+    Route("/tasks", _tasks, name="tasks"),
+    action("/queues/{queue}/tasks/pause", _pause_task, name="pause_task"),
+    action("/queues/{queue}/tasks/resume", _resume_task, name="resume_task"),
+    action("/queues/{queue}/tasks/limits", _limit_task, name="limit_task"),
+]

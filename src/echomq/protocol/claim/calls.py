@@ -278,6 +278,8 @@ def _decode_take(reply: Reply) -> Taken | Paused:
             )
         case [b"paused"]:
             return Paused()
+        case [*fields, list(jobs), bytes(names)] if isinstance(taken := _decode_take([*fields, jobs]), Taken):
+            return replace(taken, ruled_tasks=frozenset(decode_text(names).split()))
         case _:
             raise MalformedReplyError
 

@@ -51,6 +51,7 @@ class Taken(Struct, frozen=True):
         due: A job or schedule is due, or a lease has expired. Run maintenance.
         wait_ms: How long the caller may wait for a wake-up before it calls `take` again.
         corrupt: Corrupt jobs that were dead-lettered instead.
+        ruled_tasks: The tasks that an operator has paused or limited. Their jobs must pass `admit` before they start.
     """
 
     jobs: tuple[Claimed, ...]
@@ -59,6 +60,7 @@ class Taken(Struct, frozen=True):
     due: bool
     wait_ms: int
     corrupt: tuple[JobId, ...] = ()
+    ruled_tasks: frozenset[str] = frozenset()
 
 
 class LongPollResult(Struct, frozen=True):

@@ -22,6 +22,8 @@
 --
 -- The status is "taken", "empty" or "full" (a limit or timed pause of the whole queue allows no job). If `more` is 1,
 -- more jobs can be claimed. If `due` is 1, run maintenance. Otherwise the caller may park for `wait_ms`.
+--
+-- While operators have paused or limited tasks, their names follow the jobs, separated by spaces. See `admit`.
 --@use parse_int
 --@use parse_limit
 --@use now_ms
@@ -39,7 +41,7 @@ if watcher_name and (#watcher_name > 64 or not string.find(watcher_name, '^[!-~]
 end
 
 -- Work out how many jobs may be claimed. docs/protocol/claiming.md describes the full algorithm.
-local settings = call('HMGET', meta_key, 'paused', 'concurrency', 'rate', 'paused_until')
+local settings = call('HMGET', meta_key, 'paused', 'concurrency', 'rate', 'paused_until', 'ruled_tasks')
 if settings[1] then
   return { 'paused' }
 end
@@ -128,7 +130,7 @@ if has_room and has_backlog then
     --@use forward_wakeups
     forward_wakeups(base, worth, #jobs, count_lane_jobs)
   end
-  return { status, 1, 0, 0, corrupt or {}, jobs }
+  return { status, 1, 0, 0, corrupt or {}, jobs, settings[5] or nil }
 end
 
 -- Otherwise no worker needs to wake before a limit next admits a job. Lanes only matter if the queue has capacity.
@@ -149,4 +151,4 @@ if watch then
 elseif #jobs == max_count and opening_ms <= now + max_park_ms then
   call('LPUSH', wake_key, '1') -- The caller will not park, so another worker must watch.
 end
-return { status, 0, due, wait_ms, corrupt or {}, jobs }
+return { status, 0, due, wait_ms, corrupt or {}, jobs, settings[5] or nil }

@@ -26,7 +26,7 @@ from echomq.protocol.enqueue.records import (
     UniqueKey,
 )
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, QueueKeys, check_lane
+from echomq.protocol.keys import LaneName, QueueKeys, check_gate, check_lane
 from echomq.protocol.records import Gone
 from echomq.protocol.states import JobState
 from echomq.protocol.tags import has_tags
@@ -43,6 +43,7 @@ __all__ = [
     "ENQUEUE",
     "ENQUEUE_FLOW",
     "ENQUEUE_MANY",
+    "ENQUEUE_ORDERED",
     "ENQUEUE_UNIQUE",
     "GENQUEUE",
     "GET_CHILDREN",
@@ -131,6 +132,12 @@ ENQUEUE_UNIQUE = _creating(
     optional_args=1,
 )
 
+ENQUEUE_ORDERED = _creating(
+    name="enqueue_ordered",
+    keys=("job", "line", "gates", "schedule", "base"),
+    args=("id", "payload", "max_attempts", "group", "mode", "value", "priority", "gate"),
+)
+
 ENQUEUE_MANY = _creating(
     name="enqueue_many",
     keys=("pending", "base"),
@@ -156,7 +163,14 @@ def enqueue_job(keys: QueueKeys, job: NewJob) -> Call[Enqueued | Scheduled | Dup
     is_ready = job.delay_ms is None and job.at_ms is None
     due = (b"", b"") if is_ready else check_due(delay_ms=job.delay_ms, at_ms=job.at_ms)
     call_keys: tuple[bytes, ...]
-    if (key := job.unique) is not None:
+    args: tuple[Arg, ...]
+    if job.is_ordered:
+        if job.unique is not None:
+            raise InvalidOptionError("unique", job.unique, "unset for a job with an ordered limit")
+        transition, gate = ENQUEUE_ORDERED, job.gate or ""
+        call_keys = (row, keys.gate("line", gate), keys.gates, keys.schedule, keys.base)
+        args = (job_id, payload, max_attempts, group, *due, priority, check_gate(gate))
+    elif (key := job.unique) is not None:
         transition = ENQUEUE_UNIQUE
         call_keys = (row, keys.dedup(key.dedup_id), keys.unique, keys.schedule, keys.base)
         expiry = b"" if key.expires_at_ms is None else check_number("expires_at_ms", key.expires_at_ms)
@@ -269,7 +283,7 @@ def enqueue_many(keys: QueueKeys, jobs: Sequence[NewJob]) -> Call[tuple[Enqueued
     args: list[Arg] = []
     for job in jobs:
         if not job.is_batchable:
-            raise InvalidOptionError("jobs", job, "neither scheduled nor unique")
+            raise InvalidOptionError("jobs", job, "neither scheduled, unique nor ordered")
         args += _encode_job(job)
     return _batch_call(keys, [JobId.parse(job.job_id) for job in jobs], args)
 

@@ -71,6 +71,8 @@ class NewJob(Struct, frozen=True, gc=False):
         at_ms: Schedule the job for this Unix time instead. A past time is due immediately.
         unique: Drop the job if another one holds this key.
         last_error: For a scheduled job that retries a failed one, that job's error. It is then listed as retrying.
+        gate: The gate of its task's limit. The jobs of a gate are enqueued on the same shard.
+        is_ordered: Whether the job joins the line of that gate.
     """
 
     job_id: JobId
@@ -82,11 +84,13 @@ class NewJob(Struct, frozen=True, gc=False):
     at_ms: int | None = None
     unique: UniqueKey | None = None
     last_error: str | None = None
+    gate: str | None = None
+    is_ordered: bool = False
 
     @property
     def is_batchable(self) -> bool:
-        """Whether the job can share an `enqueue_many` call, because it is neither scheduled nor unique."""
-        return self.delay_ms is None and self.at_ms is None and self.unique is None
+        """Whether the job can share an `enqueue_many` call, because it is not scheduled, unique or ordered."""
+        return self.delay_ms is None and self.at_ms is None and self.unique is None and not self.is_ordered
 
 
 class Enqueued(Struct, frozen=True, gc=False):

@@ -237,7 +237,7 @@ LIST_FEATURES = Transition(name="list_features", keys=("base",), args=(), idempo
 
 
 def list_features(keys: QueueKeys) -> Call[tuple[str, ...]]:
-    """Return which of `lanes`, `moves`, `schedules`, `tags` and `workflows` the queue has keys of. Safe to retry.
+    """Return which of `gates`, `lanes`, `moves`, `schedules`, `tags` and `workflows` are in use. Safe to retry.
 
     The periodic checks of any other feature would find nothing.
     """

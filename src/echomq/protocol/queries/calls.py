@@ -162,7 +162,7 @@ def _decode_get_position(name: SetName, job_id: JobId, reply: Reply) -> Position
 
 OVERVIEW = Transition(name="overview", keys=("base",), args=(), idempotent=True)
 
-_OVERVIEW_COUNTS: Final = 10
+_OVERVIEW_COUNTS: Final = 11
 
 
 def overview(keys: QueueKeys) -> Call[Overview]:
@@ -243,9 +243,12 @@ def _decode_get_job(job_id: JobId, reply: Reply) -> StoredJob | Absent:
 
 def decode_row(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
     """Decode a complete row. The known fields are taken out of `fields`, which leaves the extra ones."""
+    state = decode_state(fields.pop(b"state", b""))
+    if state is JobState.SCHEDULED and fields.get(b"blocked_by", b"").startswith(fields[b"attempts"] + b" "):
+        state = JobState.BLOCKED
     return StoredJob(
         job_id=job_id,
-        state=decode_state(fields.pop(b"state", b"")),
+        state=state,
         attempts=decode_int(fields.pop(b"attempts")),
         payload=fields.pop(b"payload", None),
         lane=_optional_str(fields.pop(b"group", None)),

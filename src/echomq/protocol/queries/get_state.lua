@@ -9,7 +9,7 @@
 -- Args:
 --   id        job id
 -- Reply:
---   `state`: "pending", "active", "scheduled", "dead", "awaiting_children", "moving", "unknown" (in no set) or "absent"
+--   `state`: "pending", "active", "scheduled", "blocked", "dead", "awaiting_children", "moving", "unknown" or "absent"
 --   `WRONGTYPE`: the row is not a hash
 --
 -- Set membership takes precedence over the row's `state` field. A job waiting in a lane is pending.
@@ -23,8 +23,9 @@ end
 if redis.call('ZSCORE', active_key, id) then
   return 'active'
 end
-if redis.call('ZSCORE', schedule_key, id) then
-  return 'scheduled'
+local due = redis.call('ZSCORE', schedule_key, id)
+if due then
+  return tonumber(due) == math.huge and 'blocked' or 'scheduled'
 end
 if redis.call('ZSCORE', dead_key, id) then
   return 'dead'

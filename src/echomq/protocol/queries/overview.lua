@@ -6,10 +6,10 @@
 --   `["overview", now, paused, concurrency, since, [count, ...], startable]`: unset values are empty strings
 --
 -- The counts are: pending jobs without a lane, active jobs, expired leases, scheduled jobs, due jobs, dead jobs, the
--- completed and failed totals, registered lanes, and due schedules and repeatable jobs. `since` is the earliest of the
--- times at which a job without a lane became ready (judging by the first jobs of each priority), a job became due
--- or a lease expired. `startable` is the number of jobs that the queue's rate limit or timed pause lets start within a
--- second, and at least 1. Corrupt keys count as empty.
+-- completed and failed totals, registered lanes, due schedules, repeatable jobs and gates, and blocked jobs, which are
+-- not scheduled. `since` is the earliest of the times at which a job without a lane became ready (judging by the
+-- first jobs of each priority), a job became due or a lease expired. `startable` is the number of jobs that the queue's
+-- rate limit or timed pause lets start within a second, and at least 1. Corrupt keys count as empty.
 --@use now_ms
 --@use parse_counter
 --@use try_read
@@ -42,17 +42,19 @@ for _, name in ipairs({ 'active', 'schedule' }) do
 end
 
 local paused, concurrency = try_read('HGET', base_key .. 'meta', 'paused'), read_counter('meta', 'concurrency') or 0
+local blocked = try_read('ZCOUNT', base_key .. 'schedule', 'inf', 'inf') or 0
 local limits = try_read('HMGET', base_key .. 'meta', 'rate', 'paused_until') or {}
 local throttle = load_queue_throttle(base_key, limits[1], limits[2], now)
 return { 'overview', now, paused and 1 or 0, concurrency > 0 and concurrency or '', since or '', {
   size('pending'),
   size('active'),
   count_due('active'),
-  size('schedule'),
+  size('schedule') - blocked,
   count_due('schedule'),
   size('dead'),
   read_counter('metrics:completed', 'count') or 0,
   read_counter('metrics:failed', 'count') or 0,
   size('lanes'),
-  count_due('schedules') + count_due('repeat'),
+  count_due('schedules') + count_due('repeat') + count_due('gates'),
+  blocked,
 }, throttle and count_startable(throttle) or '' }

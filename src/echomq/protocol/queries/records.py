@@ -130,7 +130,8 @@ class Overview(Struct, frozen=True):
         expired: The part of `active` whose leases have expired.
         due: The part of `scheduled` that is due.
         lanes: The number of lanes with waiting or active jobs.
-        due_schedules: The number of schedules and repeatable jobs that are due.
+        due_schedules: The number of schedules, repeatable jobs and gates that are due.
+        blocked: The number of jobs that wait at a gate. They are not part of `scheduled`.
         startable: The number of jobs that the queue's rate limit or timed pause lets start within a second, and at
             least 1. None if it has neither.
     """
@@ -149,4 +150,5 @@ class Overview(Struct, frozen=True):
     failed: int = 0
     lanes: int = 0
     due_schedules: int = 0
+    blocked: int = 0
     startable: int | None = None

@@ -18,6 +18,7 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import asdict
 
+from echomq._utils.paths import get_path
 from echomq.errors import DecodeError, InvalidArgumentsError, SignatureMismatchError
 from echomq.tasks.serialization.codecs import (
     Encoding,
@@ -258,6 +259,22 @@ class ArgumentCodec:
             if not (param.has_default and self._is_default(param, value)):
                 parts[param.name] = self._untyped.canonicalize(value)
         return msgspec.msgpack.encode(sorted(parts.items()))
+
+    def select(self, arguments: Arguments, paths: Sequence[tuple[str, ...]]) -> bytes:
+        """Return bytes that are the same for calls with equal values at these paths, whatever their names are.
+
+        Raises:
+            InvalidArgumentsError: An argument has nothing at its path.
+        """
+        defaults, parts = {param.name: param.default for param in self._signature.parameters if param.has_default}, []
+        for name, *rest in paths:
+            argument = getattr(arguments, name)
+            value = get_path(defaults.get(name) if argument is UNSET else argument, tuple(rest), UNSET)
+            if value is UNSET:
+                reason = f"`{name}` has no `{'.'.join(rest)}`, which is the key of the task's limit"
+                raise InvalidArgumentsError(self._task, reason, parameter=name)
+            parts.append(self._untyped.canonicalize(value))
+        return msgspec.msgpack.encode(parts)
 
     def _is_default(self, param: PayloadParameter, value: object) -> bool:
         codec = self._codecs[param.name]

@@ -43,6 +43,7 @@ __all__ = [
     "action_for_unknown_task",
     "describe_timeout",
     "dictates_action",
+    "is_block",
 ]
 
 MAX_UNKNOWN_TASK_ATTEMPTS: Final = 90
@@ -77,6 +78,8 @@ class DeferAction(Struct, frozen=True, tag=True):
     """Whether the job keeps its place, and its lane (or else its queue) is paused for the delay instead."""
     unbatched: bool = False
     """Whether the job runs in a batch of its own from now on."""
+    gate: str | None = None
+    """If set, the job is blocked until this gate has room for it instead."""
 
 
 class BuryAction(Struct, frozen=True, tag=True):
@@ -157,6 +160,11 @@ def dictates_action(error: BaseException) -> bool:
         return find_control_flow(error) is not None or isinstance(error, DecodeError | InvalidResultError)
     except BaseException:  # Inspecting a broken exception can raise.
         return False
+
+
+def is_block(action: AckAction) -> bool:
+    """Return whether the action makes the job wait at a gate."""
+    return type(action) is DeferAction and action.gate is not None
 
 
 def action_for_cancellation(reason: str) -> BuryAction:

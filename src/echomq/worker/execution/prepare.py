@@ -1,4 +1,4 @@
-"""Prepares a claimed job: loads earlier attempts, decodes the payload, checks expiry and isolates suspects.
+"""Prepares a claimed job: loads earlier attempts, decodes the payload, checks expiry and limits, and isolates suspects.
 
 Every claim is provisional: the server counts its lease expiry only after the start has been reported. See "What a
 crash costs" in docs/concepts/leases.md.
@@ -21,6 +21,7 @@ from echomq.client._async.tasks.graphs import load_inputs
 from echomq.client.server_clock import ServerClock
 from echomq.errors import EXPIRED, DecodeError, EchoMQError, SignatureMismatchError, UnknownTaskError, ValidationError
 from echomq.protocol import AttemptInfo, StoredJob
+from echomq.protocol.gates.records import Admitted, Refused
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.retry import Backoff
 from echomq.tasks.serialization.envelope import StepLink, peek_step, peek_task_name
@@ -72,6 +73,7 @@ class JobPreparer:
         self._resolver = resolver
         self._jobs = queue.jobs
         self._workflows = queue.workflows
+        self._gates = queue.gates
         self._server_clock = server_clock
         self._options = options
         self._isolation = isolation
@@ -90,7 +92,7 @@ class JobPreparer:
         if job.request is None:
             return invoker
         envelope = job.request.envelope
-        if envelope.expires_in_ms is not None:
+        if envelope.expires_in_ms is not None or job.gates is not None:
             return None
         if envelope.expires_at is not None:
             if (now_ms := self._server_clock.cached_ms()) is None:
@@ -122,9 +124,19 @@ class JobPreparer:
             if (now_ms := self._server_clock.cached_ms()) is None:
                 now_ms = await _retry(job, "read the server clock", self._server_clock.anow_ms)
             _check_expiry(job, expires_at_ms - now_ms)
+        await self._pass_gates(job)
         if info is not None and invoker.kind is not TaskKind.PROCESS and self._is_suspect(job, info):
             await self._isolate(job, info)
         return invoker
+
+    async def _pass_gates(self, job: ActiveJob) -> None:
+        if job.gates is not None and job.request is not None:
+            admit = partial(self._gates.admit, job.job_id, job.token, job.request.definition, job.gates)
+            verdict = await _retry(job, "check the task's limits", admit)
+            if not isinstance(verdict, Admitted):
+                raise EndAttempt(DeferAction(0, gate=verdict.gate) if isinstance(verdict, Refused) else ReleaseAction())
+        if job.take_from_limit is not None and not job.take_from_limit(1):
+            raise EndAttempt(ReleaseAction())
 
     def must_report_start(self, job: ActiveJob) -> bool:
         """Return whether the server has to know of the start before the handler of a prepared job is called."""
@@ -218,6 +230,7 @@ class JobPreparer:
         job.lease.record_state(_RUNNING)
         try:
             invoker = self._resolver.resolve(job)
+            job.gates = job.request and self._gates.find_gates(job.request, job.lane)
         except (UnknownTaskError, DecodeError) as error:
             raise self._reject(job, error, info) from None
         finally:

@@ -149,6 +149,7 @@ class Maintenance:
         outage: Logs connection failures.
         reaped_jobs: Reports the jobs whose leases expired.
         workflows: The services that the sweep triggers if the queue has workflows.
+        gates: The same for gates.
     """
 
     def __init__(
@@ -166,6 +167,7 @@ class Maintenance:
         notices: NoticeReader | None = None,
         reaped_jobs: JobRecovery | None = None,
         workflows: Sequence[PeriodicService] = (),
+        gates: Sequence[PeriodicService] = (),
     ) -> None:
         self._jobs = jobs
         self._session = session
@@ -213,6 +215,7 @@ class Maintenance:
         mover = periodic("moves", self._finish_moves, interval_ms=_SWEEP_INTERVAL_MS, is_suspended=lambda: True)
         tags = periodic("tag sweep", self._sweep_tags, interval_ms=_SWEEP_INTERVAL_MS, is_suspended=lambda: True)
         self._checks = {
+            "gates": gates,
             "lanes": [recount],
             "tags": [tags],
             "moves": [mover],

@@ -3,6 +3,7 @@
 from tests.unit.protocol.cases import (
     attempts,
     audit,
+    gates,
     history,
     jobs,
     lanes,
@@ -30,6 +31,7 @@ CASES: tuple[CallCase, ...] = (
     *audit.CASES,
     *moving.CASES,
     *jobs.CASES,
+    *gates.CASES,
     *history.CASES,
     *queue.CASES,
     *lanes.CASES,

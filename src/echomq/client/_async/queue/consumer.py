@@ -1,6 +1,6 @@
 """The low-level client for claiming jobs, and for everything that needs the fencing token of a claim."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from echomq.client._async.base import AsyncQueueBase
 from echomq.client._async.runner import AsyncCallRunner
@@ -44,6 +44,8 @@ from echomq.protocol.attempt.calls import (
     update_progress,
 )
 from echomq.protocol.claim.calls import claim, take, wake
+from echomq.protocol.gates.calls import admit, advance_gates, block, sweep_gates
+from echomq.protocol.gates.records import Admitted, GateRule, GatesAdvanced, Refused
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name
 from echomq.protocol.limits.calls import pause_for, reserve_start
@@ -232,6 +234,24 @@ class AsyncConsumerClient(AsyncQueueBase):
             How many milliseconds the job must wait, or None if neither the queue nor any lane has a rate limit.
         """
         return await self._run_for_job(reserve_start, job_id, token, held_ms=held_ms)
+
+    async def admit(
+        self, job_id: JobId | str, token: Token, *, declared: tuple[str, GateRule] | None, task: str | None
+    ) -> Admitted | Refused | Stale:
+        """Ask whether a job of a limited task may start. See `echomq.protocol.gates.calls.admit`."""
+        return await self._run_for_job(admit, job_id, token, declared=declared, task=task)
+
+    async def block(self, job_id: JobId | str, token: Token, gate: str, *, held_ms: int = 0) -> Delayed | Gone | Stale:
+        """Make a job wait at the gate that has refused it, without counting the attempt."""
+        return await self._run_for_job(block, job_id, token, gate, held_ms=held_ms)
+
+    async def advance_gates(self, gates: Sequence[tuple[str, JobId | None]]) -> GatesAdvanced:
+        """Unblock the jobs that up to 100 gates have room for. Each comes with a job that has ended there, or None."""
+        return await self._run_on_only_shard(advance_gates, gates)
+
+    async def sweep_gates(self, declared: Mapping[str, GateRule]) -> GatesAdvanced:
+        """Advance a batch of the gates that are due for a check, and renew the declared limits, given by name."""
+        return await self._run_on_only_shard(sweep_gates, declared)
 
     async def suspend(self, job_id: JobId | str, token: Token, wait: Suspension) -> Delayed | Gone | Stale:
         """End an attempt without counting it, and run the job again once the wait of one of its steps is over."""

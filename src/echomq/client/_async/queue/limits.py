@@ -15,22 +15,26 @@ from echomq.client._async.shards import AsyncShardDirectory
 from echomq.client.records.limits import (
     LaneLimitInfo,
     QueueLimitInfo,
+    TaskLimitInfo,
     describe_changes,
     lane_limit_calls,
     merge_lane_limits,
     merge_queue_limits,
+    merge_task_rules,
     queue_limit_calls,
+    share_of,
 )
 from echomq.errors import EchoMQError, ServerError
 from echomq.protocol.call import Call
 from echomq.protocol.declarations.calls import declare
+from echomq.protocol.gates.calls import advance_gates, get_task_rules, set_task_rule
 from echomq.protocol.keys import LaneName, QueueKeys, lane_name
 from echomq.protocol.limits.calls import (
     get_limits,
     get_max_backlog,
     recheck_lanes,
 )
-from echomq.protocol.limits.records import LimitsUpdated
+from echomq.protocol.limits.records import KEEP, Keep, LimitsUpdated
 from echomq.protocol.queues.calls import declared_limits
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_BATCH_SIZE
@@ -70,6 +74,22 @@ class AsyncLimitStore:
                 limits, backlog = await run_or_raise(self._runner, calls)
                 found |= {lane.lane: merge_lane_limits(limits, backlog, lane) for lane in limits.lanes}
         return found
+
+    async def read_tasks(self) -> list[TaskLimitInfo]:
+        """Return the rules of tasks."""
+        return merge_task_rules(await run_or_raise(self._runner, [*map(get_task_rules, self._layout.shards)]))
+
+    async def write_task(self, task: str, changes: LimitChanges, *, paused: bool | Keep = KEEP) -> bool:
+        """Change an operator's rule for a task, unblock the jobs that it now admits, and return whether it differed."""
+        shards, calls = self._layout.shards, []
+        for index, keys in enumerate(shards):
+            shares: dict[str, Any] = {name: share_of(value, index, len(shards)) for name, value in changes.items()}
+            calls.append(set_task_rule(keys, task, paused=paused, **shares))
+        is_changed = any(await run_or_raise(self._runner, calls))
+        while shards:
+            verdicts = await run_or_raise(self._runner, [advance_gates(keys, [(task, None)]) for keys in shards])
+            shards = tuple(keys for keys, verdict in zip(shards, verdicts, strict=True) if verdict.more)
+        return is_changed
 
     async def write(
         self, queue: LimitChanges, lanes: Mapping[str, LimitChanges], *, shards: Sequence[QueueKeys] | None = None

@@ -11,7 +11,7 @@ from echomq.client._async.tasks.backpressure import enqueue_many_with_wait, enqu
 from echomq.errors import EchoMQError, PartialEnqueueError, PayloadTooLargeError, QueueFullError
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled
 from echomq.protocol.ids import JobId
-from echomq.protocol.shards import job_shard
+from echomq.protocol.shards import job_shard, placement
 from echomq.protocol.sizes import check_sizes
 from echomq.tasks import HandleBackend, JobHandle, Message, ResolvedOptions, TaskDefinition
 
@@ -146,7 +146,7 @@ class AsyncProducer:
 def shard_of(jobs: AsyncEnqueuer, job: NewJob, job_id: JobId) -> int | None:
     """Return the shard for the handle of `job` under this id, or None unless the application shards the queue."""
     count = jobs.declared_shards or 1
-    return None if count == 1 else job_shard(job_id, job.lane, count, job.unique)
+    return None if count == 1 else job_shard(job_id, placement(job), count, job.unique)
 
 
 async def _try_send(

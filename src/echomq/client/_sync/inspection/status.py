@@ -13,6 +13,8 @@ from echomq.client.records.status import add_limits, add_position, status_from_r
 from echomq.errors import NoPermissionError
 from echomq.protocol import Absent, Failed, Finished, Position
 from echomq.protocol.call import Reply
+from echomq.protocol.gates.calls import get_blocker, get_task_rules
+from echomq.protocol.gates.records import GateMode
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.lanes.calls import get_lane
@@ -53,9 +55,18 @@ class SyncStatusReader:
         if names:
             check_task(row.payload, job_id, names)
         status = status_from_row(jobs.queue, row, state)
+        if state in (JobState.PENDING, JobState.SCHEDULED, JobState.BLOCKED):
+            status = self._add_task_state(jobs.keys, status, has_waited=b"blocked_by" in row.extra)
         if state in (JobState.PENDING, JobState.SCHEDULED, JobState.ACTIVE):
             return self._add_queue_state(jobs.keys, status)
         return self._add_workflow(jobs.keys, status)
+
+    def _add_task_state(self, keys: QueueKeys, status: JobStatus, *, has_waited: bool) -> JobStatus:
+        """Add whether the job's task is paused, and the limit that holds the job back."""
+        rules = self._runner.run(get_task_rules(keys))
+        is_paused = any(each.name == status.task and each.rule.mode is GateMode.PAUSED for each in rules)
+        blocker = self._runner.run(get_blocker(keys, status.job_id)) if has_waited else None
+        return replace(status, task_paused=is_paused, blocker=blocker)
 
     def _add_workflow(self, keys: QueueKeys, status: JobStatus) -> JobStatus:
         """A workflow has a row or a result like a job, but no attempts."""

@@ -1,7 +1,7 @@
 # Generated from client/_async/queue/consumer.py by tools/generate_sync.py. Do not edit.
 """The low-level client for claiming jobs, and for everything that needs the fencing token of a claim."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from echomq.client._sync.base import SyncQueueBase
 from echomq.client._sync.runner import SyncCallRunner
@@ -45,6 +45,8 @@ from echomq.protocol.attempt.calls import (
     update_progress,
 )
 from echomq.protocol.claim.calls import claim, take, wake
+from echomq.protocol.gates.calls import admit, advance_gates, block, sweep_gates
+from echomq.protocol.gates.records import Admitted, GateRule, GatesAdvanced, Refused
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name
 from echomq.protocol.limits.calls import pause_for, reserve_start
@@ -233,6 +235,24 @@ class ConsumerClient(SyncQueueBase):
             How many milliseconds the job must wait, or None if neither the queue nor any lane has a rate limit.
         """
         return self._run_for_job(reserve_start, job_id, token, held_ms=held_ms)
+
+    def admit(
+        self, job_id: JobId | str, token: Token, *, declared: tuple[str, GateRule] | None, task: str | None
+    ) -> Admitted | Refused | Stale:
+        """Ask whether a job of a limited task may start. See `echomq.protocol.gates.calls.admit`."""
+        return self._run_for_job(admit, job_id, token, declared=declared, task=task)
+
+    def block(self, job_id: JobId | str, token: Token, gate: str, *, held_ms: int = 0) -> Delayed | Gone | Stale:
+        """Make a job wait at the gate that has refused it, without counting the attempt."""
+        return self._run_for_job(block, job_id, token, gate, held_ms=held_ms)
+
+    def advance_gates(self, gates: Sequence[tuple[str, JobId | None]]) -> GatesAdvanced:
+        """Unblock the jobs that up to 100 gates have room for. Each comes with a job that has ended there, or None."""
+        return self._run_on_only_shard(advance_gates, gates)
+
+    def sweep_gates(self, declared: Mapping[str, GateRule]) -> GatesAdvanced:
+        """Advance a batch of the gates that are due for a check, and renew the declared limits, given by name."""
+        return self._run_on_only_shard(sweep_gates, declared)
 
     def suspend(self, job_id: JobId | str, token: Token, wait: Suspension) -> Delayed | Gone | Stale:
         """End an attempt without counting it, and run the job again once the wait of one of its steps is over."""

@@ -27,7 +27,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import enqueue_job, enqueue_many, enqueue_uniform
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
-from echomq.protocol.shards import ShardLayout
+from echomq.protocol.shards import ShardLayout, placement
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, check_sizes, select_batch_error, split_batches
 from echomq.protocol.validation import check_due
 
@@ -190,7 +190,7 @@ class SyncEnqueuer(SyncQueueBase):
         retries = MAX_COLLISION_RETRIES if is_minted else 0
         while True:
             layout = self._known_layout() or self._layout_for(job.job_id, job.lane)
-            keys = layout.only or layout.for_job(job.job_id, job.lane, job.unique)
+            keys = layout.only or layout.route(job)
             verdict = self._runner.run(enqueue_job(keys, job))
             if type(verdict) is not Duplicate or verdict.job_id != job.job_id or not retries:
                 break  # A duplicate with another id is the holder of a unique key.
@@ -248,13 +248,14 @@ class SyncEnqueuer(SyncQueueBase):
         """Validate the jobs at these positions, and return their calls grouped into round trips."""
         batchable = [index for index in positions if jobs[index].is_batchable]
         members = [jobs[index] for index in batchable]
-        groups = layout.group_jobs([job.job_id for job in members], [job.lane for job in members])
+        lanes = None if layout.only else [placement(job) for job in members]
+        groups = layout.group_jobs([job.job_id for job in members], lanes)
         batches = [
             _Part(_pick(batchable, offsets), enqueue_many(keys, batch))
             for keys, offsets, batch in _split_groups(groups, members, lambda job: len(job.payload))
         ]
         singles = [
-            _Part([index], enqueue_job(layout.for_job(job.job_id, job.lane, job.unique), job))
+            _Part([index], enqueue_job(layout.route(job), job))
             for index in sorted({*positions}.difference(batchable))
             for job in [replace(jobs[index], job_id=JobId.parse(jobs[index].job_id))]
         ]
@@ -289,7 +290,7 @@ class SyncEnqueuer(SyncQueueBase):
             failure = self._run_round_trips(self._plan(layout, jobs, collided), verdicts)
         if self.publishes_events:
             events = [
-                (layout.only or layout.for_job(job.job_id, job.lane, job.unique), verdict, job.payload, job.lane)
+                (layout.route(job), verdict, job.payload, job.lane)
                 for job, verdict in zip(get_jobs(), verdicts, strict=True)
                 if verdict is not None
             ]

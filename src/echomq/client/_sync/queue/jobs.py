@@ -12,7 +12,7 @@ from echomq.client._sync.queue.flows import SyncFlowEnqueuer
 from echomq.client._sync.queue.limits import SyncLimitStore
 from echomq.client._sync.queue.moves import finish_moves
 from echomq.client._sync.queue.reconcile import SyncLaneIndexer, correct_counts
-from echomq.client.records.limits import QueueLimitInfo
+from echomq.client.records.limits import QueueLimitInfo, TaskLimitInfo
 from echomq.errors import EchoMQError, UnexpectedReplyError, WrongTypeError
 from echomq.protocol import (
     Absent,
@@ -76,7 +76,8 @@ from echomq.protocol.shards import ShardLayout, merge_pages
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.states import COUNT_NAMES, CountName, JobState, SetName
 from echomq.protocol.steps.calls import SignalResult, send_signal
-from echomq.tasks.limits import LimitOptions, check_queue_limits
+from echomq.tasks.limits import LimitOptions, TaskLimitOptions, check_queue_limits, check_task_limits
+from echomq.tasks.naming import check_task_name
 
 __all__ = ["Jobs"]
 
@@ -401,6 +402,50 @@ class Jobs(SyncFlowEnqueuer):
         layout = self._layout()
         SyncLimitStore(self._runner, layout).write(check_queue_limits(limits, shards=len(layout.shards)), {})
 
+    @audited("pause_task")
+    def pause_task(self, task: str) -> bool:
+        """Stop the jobs of one task from starting, including those that already wait. Idempotent.
+
+        They become `blocked` and use no attempts. Running jobs finish, and the other tasks of the queue continue.
+
+        Args:
+            task: The name of the task.
+
+        Returns:
+            False if the task was already paused.
+        """
+        name = check_task_name(task)
+        return SyncLimitStore(self._runner, self._layout()).write_task(name, {}, paused=True)
+
+    @audited("resume_task")
+    def resume_task(self, task: str) -> bool:
+        """Undo `pause_task`, and return whether the task was paused. Its limits still apply. Idempotent."""
+        name = check_task_name(task)
+        return SyncLimitStore(self._runner, self._layout()).write_task(name, {}, paused=False)
+
+    @audited("limit_task")
+    def set_task_limits(self, task: str, **limits: Unpack[TaskLimitOptions]) -> None:
+        """Change the given limits of a task for all workers, and keep the others. None removes a limit. Idempotent.
+
+        They apply in addition to the task's own `Limit`. Jobs that are already running are not counted.
+
+        Args:
+            task: The name of the task.
+            **limits: See `echomq.tasks.TaskLimitOptions`.
+
+        Raises:
+            ValidationError: The name or a limit is invalid. Nothing was changed.
+        """
+        check_task_name(task)
+        check_task_limits(limits)
+        layout = self._layout()
+        changes = check_task_limits(limits, shards=len(layout.shards))
+        SyncLimitStore(self._runner, layout).write_task(task, changes)
+
+    def get_task_limits(self) -> list[TaskLimitInfo]:
+        """Return the tasks that an operator has paused or limited, and the declared limits that workers have used."""
+        return SyncLimitStore(self._runner, self._layout()).read_tasks()
+
     def get_limits(self) -> QueueLimitInfo:
         """Return the queue's limits and the defaults for its lanes."""
         return SyncLimitStore(self._runner, self._layout()).read_queue()
@@ -410,7 +455,7 @@ class Jobs(SyncFlowEnqueuer):
         """Delete a batch of pending jobs that have no lane. Repeat while the verdict has `more` set.
 
         Args:
-            schedule: Also delete scheduled jobs.
+            schedule: Also delete scheduled and blocked jobs. `EchoMQ.bulk` can delete only the blocked ones.
             limit: The batch size, for each shard.
         """
         parts = self._run_on_shards(lambda keys: drain(keys, schedule=schedule, limit=limit))

@@ -20,11 +20,11 @@ local function find_holder(base, did, rule)
   if not id then
     return nil
   end
-  local row = redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'state', 'group')
+  local row = redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'state', 'group', 'blocked_by', 'unstarted_claims')
   if row.err or (row[1] and row[2] ~= 'awaiting_children' and not is_queued(base, id, row[3])) then
     return nil -- The job is corrupt, dead or orphaned.
   end
-  local is_fresh = row[1] == '0'
+  local is_fresh = row[1] == '0' or (row[4] and row[2] ~= 'active' and row[1] == row[5]) -- A gate has kept it waiting.
   if is_fresh or (row[1] and rule == 'finished') or try_read('GET', key .. ':period') == id then
     return id, is_fresh
   end

@@ -1,0 +1,132 @@
+"""The `echomq task` commands."""
+
+from typing import Annotated
+
+import typer
+
+from echomq.app import EchoMQ
+from echomq.cli.base import command, command_group
+from echomq.cli.limits import format_limit_value, parse_limits
+from echomq.cli.lookup import open_app, suggestion, warn_if_queue_unknown
+from echomq.cli.options import JsonOption, NamespaceOption, QueueArgument, UrlOption
+from echomq.cli.output import Record, notice, print_record, print_table
+from echomq.client import TaskLimitInfo
+from echomq.tasks.limits import check_task_limits
+from echomq.tasks.naming import check_task_name
+
+__all__ = ["group", "list_tasks", "pause", "resume", "set_limits"]
+
+group = command_group("task", "Pause, resume and limit a task while the rest of its queue runs.")
+
+_TaskArgument = Annotated[str, typer.Argument(metavar="TASK", help="The task name, such as shop.send_invoice.")]
+
+
+@command(group, "list", examples=["echomq task list", "echomq task list mail --json"])
+def list_tasks(
+    queue: Annotated[str | None, typer.Argument(metavar="[QUEUE]", help="By default, all queues.")] = None,
+    *,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """List the tasks that are paused or limited, by an operator or by a `Limit` that workers have used."""
+    with open_app(url, namespace) as app:
+        queues = app.inspector().queues() if queue is None else [queue]
+        rows = [_row(name, info, json=json) for name in queues for info in app.jobs(name).get_task_limits()]
+    print_table("tasks", rows, {}, json=json)
+
+
+@command(group, examples=["echomq task pause mail shop.send_invoice", "echomq task pause mail shop.sync --json"])
+def pause(
+    queue: QueueArgument,
+    task: _TaskArgument,
+    *,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Pause a task. Its running jobs finish, and the others wait without using attempts."""
+    check_task_name(task)
+    with open_app(url, namespace) as app:
+        is_unknown = _warn_if_task_unknown(app, queue, task)
+        app.jobs(queue).pause_task(task)
+        _print_rule(app, queue, task, json=json)
+    if is_unknown:
+        notice(f"applied anyway; undo with `echomq task resume {queue} {task}`")
+
+
+@command(group, examples=["echomq task resume mail shop.send_invoice", "echomq task resume mail shop.sync --json"])
+def resume(
+    queue: QueueArgument,
+    task: _TaskArgument,
+    *,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Resume a paused task. Its limits still apply."""
+    check_task_name(task)
+    with open_app(url, namespace) as app:
+        jobs = app.jobs(queue)
+        if not jobs.resume_task(task):
+            paused = [info.task for info in jobs.get_task_limits() if info.paused]
+            notice(f"task {task} was not paused in queue {queue}{suggestion(task, paused)}")
+        _print_rule(app, queue, task, json=json)
+
+
+@command(
+    group,
+    "limit",
+    examples=[
+        "echomq task limit mail shop.send_invoice --concurrency 2 --rate 30/m",
+        "echomq task limit mail shop.send_invoice --rate none",
+    ],
+)
+def set_limits(
+    queue: QueueArgument,
+    task: _TaskArgument,
+    *,
+    concurrency: Annotated[str | None, typer.Option(metavar="N", help="Maximum number of running jobs.")] = None,
+    rate: Annotated[str | None, typer.Option(metavar="N/PERIOD", help="How often jobs may start.")] = None,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Show or change a task's limits, which apply to all workers together and in addition to those in its code.
+
+    `none` removes a limit. Jobs that are already running are not counted.
+    """
+    check_task_name(task)
+    check_task_limits(changes := parse_limits(concurrency=concurrency, rate=rate))
+    with open_app(url, namespace) as app:
+        _warn_if_task_unknown(app, queue, task)
+        if changes:
+            app.jobs(queue).set_task_limits(task, **changes)
+        _print_rule(app, queue, task, json=json)
+
+
+def _warn_if_task_unknown(app: EchoMQ, queue: str, task: str) -> bool:
+    """Print a warning and return True if the queue is unknown, or has workers but none with the task."""
+    names = {name for worker in app.inspector().workers(queue) for name in (*worker.tasks, *worker.aliases)}
+    if not names:
+        return warn_if_queue_unknown(app, queue)
+    if task not in names:
+        notice(f"no worker of queue {queue} knows the task {task}{suggestion(task, names)}")
+    return task not in names
+
+
+def _print_rule(app: EchoMQ, queue: str, task: str, *, json: bool) -> None:
+    rules = [info for info in app.jobs(queue).get_task_limits() if info.task == task and not info.is_declared]
+    print_record(_row(queue, rules[0] if rules else TaskLimitInfo(task=task), json=json), json=json)
+
+
+def _row(queue: str, info: TaskLimitInfo, *, json: bool) -> Record:
+    return {
+        "queue": queue,
+        "task": info.task,
+        "set_by": "code" if info.is_declared else "operator",
+        "paused": info.paused,
+        **{name: format_limit_value(value, json=json) for name, value in info.values.items()},
+        "ordered": info.ordered,
+        "blocked": info.blocked,
+    }

@@ -1,0 +1,87 @@
+-- admit: Ask whether a claimed job may start, and if so, take a slot and a token at each of its gates.
+--
+-- Keys:
+--   job         job row (hash)
+--   active      active jobs by lease deadline (zset)
+--   gates       gate names by the time of their next check (zset)
+--   gate_rules  rules by name (hash)
+--   base        the queue's key prefix
+-- Args:
+--   id          job id
+--   token       fencing token from the claim
+--   gate        the gate of the task's declared limit, or empty
+--   rule        the rule of that limit, which is stored
+--   task        the gate of an operator's rule, or empty
+-- Reply:
+--   `["admitted", advance]`: the job may start; if `advance` is 1, call `advance_gates` now
+--   `["refused", gate]`: acknowledge the job with `block`
+--   `["stale"]`: the caller does not hold the job, or the job is being cancelled
+--   `WRONGTYPE`: a key has the wrong type
+--
+-- A job that the operator's limit refuses keeps a reservation at its other gate, so that the two do not pass jobs back
+-- and forth. One that is refused for a pause keeps nothing.
+--@use read_row
+--@use now_ms
+--@use load_gate
+--@use check_rule
+--@use declare_rule
+--@use join_line
+
+local call, base, now = redis.call, base_key, now_ms()
+local row, rejection = read_row(job_key, 'attempts', 'cancel')
+if not row then
+  return rejection
+end
+if row[1] ~= token or row[2] or not call('ZSCORE', active_key, id) then
+  return { 'stale' }
+end
+local rule_name = string.match(gate, '^[^:]+:')
+if gate ~= '' then
+  check_rule(rule_name and rule or '')
+end
+local stored_rule = rule_name and call('HGET', gate_rules_key, rule_name)
+local declared, operator = rule_name and load_gate(base, gate, now, rule), task ~= '' and load_gate(base, task, now)
+call('ZCARD', gates_key) -- type check
+
+local function has_room(each)
+  local is_reserved = forget_holder(each, id) ~= nil -- A job that asks again keeps its place.
+  local is_next = is_reserved or not each.has_waiting
+  if each.is_ordered then
+    is_next = each.head == id or (not each.head and #each.finished < 100)
+  end
+  local others = is_reserved and 0 or each.reserved
+  return each.is_open or (is_next and each.running + others < (each.concurrency or math.huge)
+    and (not each.throttle or each.throttle.left > others))
+end
+
+local closed = operator and operator.is_paused and operator
+for _, each in ipairs({ declared or false, operator }) do
+  closed = closed or (each and not has_room(each) and each)
+end
+
+call('HDEL', job_key, 'blocked_by') -- It is allowed at maxmemory, and so is every write after the first.
+if declared then
+  declare_rule(gate_rules_key, rule_name, rule, stored_rule, now)
+  call('HSET', job_key, 'gate', gate)
+  if declared.is_ordered and not call('ZSCORE', declared.line, id) then
+    join_line(declared.line, id)
+  end
+end
+local needs_advance = false
+for _, each in ipairs({ declared or false, operator }) do
+  if each then
+    call('ZREM', each.holders, id)
+    call('ZADD', gates_key, format_int(now + RESERVATION_MS), each.name)
+    if not closed and each.concurrency then
+      call('ZADD', each.holders, 0, id)
+    elseif closed == operator and closed and each == declared and not closed.is_paused then
+      call('ZADD', each.holders, format_int(now + RESERVATION_MS), id)
+    end
+    if not closed and each.throttle then
+      each.throttle.spend(1)
+      each.throttle.save()
+      needs_advance = needs_advance or each.has_waiting
+    end
+  end
+end
+return closed and { 'refused', closed.name } or { 'admitted', needs_advance and 1 or 0 }

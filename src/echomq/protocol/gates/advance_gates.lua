@@ -1,0 +1,28 @@
+-- advance_gates: Unblock the jobs that up to 100 gates have room for.
+--
+-- Keys:
+--   base    the queue's key prefix
+-- Args:
+--   {gate}  gate name, which may repeat
+--   {id}    a job whose attempt has ended and that gives up any reservation there, or empty
+-- Reply:
+--   `[released, due_in_ms, more, has_gates]`: `due_in_ms` is when a job that waits for a token is due, or -1
+--   `WRONGTYPE`: a key of the queue has the wrong type
+--
+-- If `more` is 1, a gate has room for more jobs and is due for `sweep_gates`. Calling this at any time is harmless.
+--@use now_ms
+--@use open_gates
+
+if (#ARGV - more_args_at + 1) / more_args_width > 100 then
+  return redis.error_reply('ERR advance_gates takes at most 100 gates')
+end
+local names, ended = {}, {}
+for pos = more_args_at, #ARGV, more_args_width do
+  local name = ARGV[pos]
+  if not ended[name] then
+    names[#names + 1], ended[name] = name, {}
+  end
+  table.insert(ended[name], ARGV[pos + 1])
+end
+check_gate_keys(base_key)
+return open_gates(base_key, names, ended, now_ms())

@@ -1,0 +1,76 @@
+-- block: End an attempt that has not started, without counting it, and make the job wait at a gate.
+--
+-- Keys:
+--   job       job row (hash)
+--   active    active jobs by lease deadline (zset)
+--   schedule  scheduled jobs by due time (zset)
+--   waiting   the gate's blocked jobs by priority (zset)
+--   gates     gate names by the time of their next check (zset)
+--   base      the queue's key prefix
+-- Args:
+--   id        job id
+--   token     fencing token from the claim
+--   gate      the gate that refused the job
+--   held_ms   time since the claim, to return the tokens that it took from the queue's and the lane's rate limits
+-- Reply:
+--   `["blocked"]`: the job is in `schedule` with an infinite score; call `advance_gates`
+--   `["stale"]`: wrong token, or the job is not active
+--   `["gone"]`: the job does not exist
+--   `WRONGTYPE`: a key has the wrong type
+--
+-- A job that was cancelled after `admit` is due at once instead, so that the next claim ends it.
+--@use read_row
+--@use or_raise
+--@use parse_counter
+--@use parse_priority
+--@use bad_counter_message
+--@use format_int
+--@use load_lane
+--@use load_concurrency
+--@use adjust_in_flight
+--@use flush_lanes
+--@use parse_int
+--@use try_read
+--@use load_queue_throttle
+--@use return_token
+
+local call = redis.call
+local row, rejection = read_row(job_key, 'attempts', 'group', 'unspent', 'unstarted_claims', 'priority', 'cancel')
+if not row then
+  return rejection
+end
+if not row[1] then
+  return { 'gone' }
+end
+if row[1] ~= token or not call('ZSCORE', active_key, id) then
+  return { 'stale' }
+end
+local uncounted = parse_counter(row[3] or '0')
+if not uncounted then
+  return redis.error_reply(bad_counter_message(job_key, 'unspent'))
+end
+local lane = row[2] and or_raise(load_lane(base_key, row[2]))
+local held = parse_int('held_ms', held_ms, 0)
+local throttle = load_queue_throttle(base_key, try_read('HGET', base_key .. 'meta', 'rate'))
+or_raise(nil, load_concurrency(base_key, active_key))
+for _, key in ipairs({ schedule_key, waiting_key, gates_key }) do
+  call('ZCARD', key) -- type check
+end
+
+call('ZREM', active_key, id) -- It is allowed at maxmemory, and so is every write after the first.
+changes.ended = 1
+if lane then
+  adjust_in_flight(lane, -1)
+  return_token(lane.throttle, held)
+end
+if throttle then
+  return_token(throttle, held)
+  throttle.save()
+end
+call('HSET', job_key, 'state', 'scheduled', 'blocked_by', token .. ' ' .. gate, 'unspent', format_int(uncounted + 1),
+  'unstarted_claims', format_int((parse_counter(row[4] or '0') or 0) + 1))
+call('ZADD', schedule_key, row[6] and 0 or 'inf', id)
+call('ZADD', waiting_key, 0 - parse_priority(row[5]), id)
+call('ZADD', gates_key, 0, gate)
+flush_lanes(base_key)
+return { 'blocked' }

@@ -1,0 +1,234 @@
+"""Transitions that admit, block and unblock the jobs of limited tasks. Each call affects one shard."""
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Final
+
+from echomq._utils.validation import check_number
+from echomq.errors import InvalidOptionError
+from echomq.protocol.ack.records import Delayed
+from echomq.protocol.call import Arg, Call, Reply, Transition
+from echomq.protocol.decoding import (
+    MalformedReplyError,
+    decode_job_id,
+    decode_list,
+    decode_optional_int,
+    decode_text,
+    fixed_decoder,
+    status_decoder,
+)
+from echomq.protocol.gates.records import (
+    MAX_GATE_CONCURRENCY,
+    Admitted,
+    Blocker,
+    GateMode,
+    GateRule,
+    GatesAdvanced,
+    Refused,
+    StoredRule,
+)
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys, check_gate
+from echomq.protocol.limits.records import KEEP, Keep, RateLimit
+from echomq.protocol.records import Gone, Stale, Token
+from echomq.protocol.validation import check_token
+
+__all__ = [
+    "ADMIT",
+    "ADVANCE_GATES",
+    "BLOCK",
+    "GET_BLOCKER",
+    "GET_TASK_RULES",
+    "MAX_GATES_PER_CALL",
+    "SET_TASK_RULE",
+    "SWEEP_GATES",
+    "admit",
+    "advance_gates",
+    "block",
+    "get_blocker",
+    "get_task_rules",
+    "set_task_rule",
+    "sweep_gates",
+]
+
+MAX_GATES_PER_CALL: Final = 100
+
+
+ADMIT = Transition(
+    name="admit",
+    keys=("job", "active", "gates", "gate_rules", "base"),
+    args=("id", "token", "gate", "rule", "task"),
+    idempotent=True,
+)
+
+
+def admit(
+    keys: QueueKeys,
+    job_id: JobId,
+    token: Token,
+    *,
+    declared: tuple[str, GateRule] | None = None,
+    task: str | None = None,
+) -> Call[Admitted | Refused | Stale]:
+    """Ask whether a claimed job may start. Safe to retry, although that takes another token of a rate limit.
+
+    Call `advance_gates` after the job has been acknowledged, whatever the verdict was.
+
+    Args:
+        keys: The queue's keys.
+        job_id: The job.
+        token: The fencing token from the claim.
+        declared: The gate and the rule of the task's own limit. The name of the gate is `<limit>:<key>`.
+        task: The name of the task, if `take` has listed it among those that an operator has set a rule for.
+    """
+    own = (b"", b"") if declared is None else (check_gate(declared[0]), _encode_rule(declared[1]))
+    args = (job_id, check_token(token), *own, b"" if task is None else check_gate(task))
+    return ADMIT.for_job(keys, job_id, args, partial(_decode_admit, job_id))
+
+
+def _encode_rule(rule: GateRule) -> bytes:
+    return b"|".join([_encode_concurrency(rule.concurrency), _encode_rate(rule.rate), rule.mode.encode()])
+
+
+def _encode_concurrency(count: int | Keep | None) -> bytes:
+    if count is None or count == KEEP:
+        return (count or "").encode()
+    return b"%d" % check_number("concurrency", count, minimum=1, maximum=MAX_GATE_CONCURRENCY)
+
+
+def _encode_rate(rate: RateLimit | Keep | None) -> bytes:
+    return (rate or "").encode()
+
+
+def _decode_admit(job_id: JobId, reply: Reply) -> Admitted | Refused | Stale:
+    match reply:
+        case [b"admitted", 0 | 1 as advance]:
+            return Admitted(needs_advance=advance == 1)
+        case [b"refused", gate]:
+            return Refused(decode_text(gate))
+        case [b"stale"]:
+            return Stale(job_id)
+    raise MalformedReplyError
+
+
+BLOCK = Transition(
+    name="block",
+    keys=("job", "active", "schedule", "waiting", "gates", "base"),
+    args=("id", "token", "gate", "held_ms"),
+    idempotent=True,
+)
+
+
+def block(keys: QueueKeys, job_id: JobId, token: Token, gate: str, *, held_ms: int = 0) -> Call[Delayed | Gone | Stale]:
+    """Make a job wait at the gate that refused it, without counting the attempt.
+
+    The rate limits of the queue and the lane get back the tokens that the claim took `held_ms` ago. Safe to retry: the
+    second call returns `Stale`.
+    """
+    decode = status_decoder(job_id, {b"blocked": Delayed, b"gone": Gone, b"stale": Stale})
+    args = (job_id, check_token(token), check_gate(gate), check_number("held_ms", held_ms))
+    return BLOCK.for_job(keys, job_id, args, decode, waiting=keys.gate("waiting", gate))
+
+
+ADVANCE_GATES = Transition(name="advance_gates", keys=("base",), args=(), more_args=("gate", "id"), idempotent=True)
+
+
+def advance_gates(keys: QueueKeys, gates: Sequence[tuple[str, JobId | None]]) -> Call[GatesAdvanced]:
+    """Unblock the jobs that these gates have room for. Safe to retry.
+
+    Args:
+        keys: The queue's keys.
+        gates: Up to 100 gates, each with the job whose attempt has ended there, if any.
+    """
+    if len(gates) > MAX_GATES_PER_CALL:
+        raise InvalidOptionError("the number of gates", len(gates), f"at most {MAX_GATES_PER_CALL}")
+    args: list[Arg] = [arg for gate, job_id in gates for arg in (check_gate(gate), job_id or b"")]
+    return ADVANCE_GATES.for_queue(keys, args, _decode_advanced)
+
+
+def _decode_advanced(reply: Reply) -> GatesAdvanced:
+    match reply:
+        case [int(released), int(due_in_ms), 0 | 1 as more, 0 | 1 as has_gates]:
+            return GatesAdvanced(released, due_in_ms if due_in_ms >= 0 else None, more == 1, has_gates == 1)
+    raise MalformedReplyError
+
+
+SWEEP_GATES = Transition(
+    name="sweep_gates", keys=("gates", "gate_rules", "base"), args=(), more_args=("name", "rule"), idempotent=True
+)
+
+
+def sweep_gates(keys: QueueKeys, declared: Mapping[str, GateRule]) -> Call[GatesAdvanced]:
+    """Advance a batch of the gates that are due for a check. Safe to retry.
+
+    Args:
+        keys: The queue's keys.
+        declared: All limits of the caller's tasks, by name. Those that no caller lists for a minute are removed.
+    """
+    args = [arg for name, rule in declared.items() for arg in (check_gate(f"{name}:"), _encode_rule(rule))]
+    return SWEEP_GATES.for_queue(keys, args, _decode_advanced)
+
+
+SET_TASK_RULE = Transition(
+    name="set_task_rule",
+    keys=("gate_rules", "gates", "meta", "lua_only"),
+    args=("task", "paused", "concurrency", "rate"),
+    idempotent=True,
+    registry="adds",
+)
+
+
+def set_task_rule(
+    keys: QueueKeys,
+    task: str,
+    *,
+    paused: bool | Keep = KEEP,
+    concurrency: int | Keep | None = KEEP,
+    rate: RateLimit | Keep | None = KEEP,
+) -> Call[bool]:
+    """Change an operator's rule for a task, and return whether it differed. None removes a limit. Safe to retry.
+
+    The rule applies to every job that is claimed afterwards. Call `advance_gates` to free jobs without delay.
+    """
+    state = b"keep" if paused == KEEP else b"1" if paused else b""
+    args = (check_gate(task), state, _encode_concurrency(concurrency), _encode_rate(rate))
+    return SET_TASK_RULE.for_queue(keys, args, fixed_decoder((0, False), (1, True)))
+
+
+GET_TASK_RULES = Transition(name="get_task_rules", keys=("gate_rules", "base"), args=(), idempotent=True)
+
+
+def get_task_rules(keys: QueueKeys) -> Call[list[StoredRule]]:
+    """Read the rules of operators and the declared limits that are in use, in no particular order. Read-only."""
+    return GET_TASK_RULES.for_queue(keys, (), partial(decode_list, _decode_rule))
+
+
+def _decode_rule(reply: Reply) -> StoredRule:
+    match reply:
+        case [bytes(name), concurrency, bytes(rate), bytes(mode), int(waiting)]:
+            try:
+                bucket = RateLimit(*map(int, rate.split())) if rate else None
+                rule = GateRule(decode_optional_int(concurrency), bucket, GateMode(mode.decode()))
+            except (ValueError, TypeError):
+                raise MalformedReplyError from None
+            return StoredRule(decode_text(name).removesuffix(":"), name.endswith(b":"), rule, waiting)
+    raise MalformedReplyError
+
+
+GET_BLOCKER = Transition(name="get_blocker", keys=("job", "base"), args=("id",), idempotent=True)
+
+
+def get_blocker(keys: QueueKeys, job_id: JobId) -> Call[Blocker | None]:
+    """Find out what keeps a job at a gate. None means that it does not wait at one. Read-only."""
+    return GET_BLOCKER.for_job(keys, job_id, (job_id,), _decode_blocker)
+
+
+def _decode_blocker(reply: Reply) -> Blocker | None:
+    match reply:
+        case []:
+            return None
+        case [gate, slots, opens_at, head, state]:
+            first = None if head == b"" else decode_job_id(head)
+            limits = decode_optional_int(slots), decode_optional_int(opens_at)
+            return Blocker(decode_text(gate), *limits, first, is_head_dead=state == b"dead")
+    raise MalformedReplyError

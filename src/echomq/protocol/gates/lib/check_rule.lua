@@ -1,0 +1,11 @@
+-- Validate a rule argument (see split_rule), or raise ERR.
+--@use parse_counter
+--@use parse_rate
+local function check_rule(text)
+  local concurrency, rate, mode = string.match(text, '^(%d*)|([%d ]*)|(%l*)$')
+  local count = concurrency == '' and 1 or parse_counter(concurrency or '') or 0
+  if count < 1 or count > 1000 or not (mode == '' or mode == 'block' or mode == 'skip') then
+    error({ err = 'ERR a rule must be <concurrency up to 1000>|<rate>|<block, skip or nothing>' })
+  end
+  parse_rate('the rate of a rule', rate)
+end

@@ -1,0 +1,66 @@
+-- load_gate reads a gate and works out which of its entries still count. It raises for a corrupt key and writes nothing.
+--
+--   holders, waiting, line   its keys
+--   concurrency, throttle, is_paused, is_ordered   its rule; `is_open` if it has none
+--   running, reserved   the numbers of valid holders of each kind
+--   expiries   the score of each valid holder by id: 0 if it is running, or else the end of its reservation
+--   stale      the ids of the other holders
+--   head       the first unfinished job of the line; nil if there is none among the first 100, which are `finished`
+--
+-- A holder is valid because of where its job is, so nothing that ends a job has to free its slot.
+--@use split_rule
+--@use load_throttle
+local RESERVATION_MS = 5000
+
+local function is_blocked(base, id)
+  return tonumber(redis.call('ZSCORE', base .. 'schedule', id) or 0) == math.huge
+end
+
+local function find_head(base, line_key, keeps_dead)
+  local finished = {}
+  for _, id in ipairs(redis.call('ZRANGE', line_key, 0, 99)) do
+    local row = redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'state')
+    if row[1] and (keeps_dead or row[2] ~= 'dead') then
+      return id, finished
+    end
+    finished[#finished + 1] = id
+  end
+  return nil, finished
+end
+
+local function load_gate(base, name, now, rule)
+  rule = rule or redis.call('HGET', base .. 'gate_rules', string.match(name, '^[^:]*:?'))
+  local concurrency, rate, mode = split_rule(rule)
+  local gate = {
+    name = name, holders = base .. 'gate:holders:' .. name, waiting = base .. 'gate:waiting:' .. name,
+    line = base .. 'gate:line:' .. name, is_open = not mode, concurrency = tonumber(concurrency or ''),
+    throttle = load_throttle(base .. 'gate:bucket:' .. name, rate, nil, now), is_paused = mode == 'paused',
+    is_ordered = mode == 'block' or mode == 'skip', running = 0, reserved = 0, expiries = {}, stale = {},
+  }
+  gate.has_waiting = redis.call('ZCARD', gate.waiting) > 0
+  gate.head, gate.finished = find_head(base, gate.line, mode ~= 'skip')
+  local entries, ids = redis.call('ZRANGE', gate.holders, 0, 1999, 'WITHSCORES'), {}
+  for i = 1, #entries / 2 do
+    ids[i] = entries[2 * i - 1]
+  end
+  for i, is_active in ipairs(#ids > 0 and redis.call('ZMSCORE', base .. 'active', unpack(ids)) or {}) do
+    local id, expiry = ids[i], tonumber(entries[2 * i])
+    if is_active or expiry > now or (expiry > 0 and is_blocked(base, id)) then
+      local kind = expiry == 0 and 'running' or 'reserved'
+      gate[kind], gate.expiries[id] = gate[kind] + 1, expiry
+    else
+      gate.stale[#gate.stale + 1] = id
+    end
+  end
+  return gate
+end
+
+-- Stop counting a holder, and return the score that it had, if any. The caller removes it from the key.
+local function forget_holder(gate, id)
+  local expiry = gate.expiries[id]
+  if expiry then
+    local kind = expiry == 0 and 'running' or 'reserved'
+    gate[kind], gate.expiries[id] = gate[kind] - 1, nil
+  end
+  return expiry
+end

@@ -1,0 +1,135 @@
+-- open_gates unblocks as many jobs as the named gates have room for, and sets the time of their next checks.
+--
+-- `ended` maps a gate to the ids of jobs that no longer need a reservation. Call check_gate_keys first.
+-- At most 1000 entries of `waiting` are examined. A gate with a corrupt key is left for its next idle check.
+--@use load_gate
+--@use idle_score
+--@use or_raise
+--@use format_int
+--@use parse_counter
+--@use load_lane
+--@use load_wake_length
+--@use make_ready
+--@use wake_if_earliest
+--@use call_in_chunks
+--@use flush_lanes
+local function check_gate_keys(base)
+  for _, suffix in ipairs({ 'gates', 'active', 'schedule', 'pending' }) do
+    redis.call('ZCARD', base .. suffix) -- type check
+  end
+  redis.call('HLEN', base .. 'gate_rules') -- type check
+  or_raise(load_wake_length(base))
+end
+
+local function open_gates(base, names, ended, now)
+  local call, schedule_key, gates_key = redis.call, base .. 'schedule', base .. 'gates'
+  local budget, released, due_at, has_more = 1000, 0, math.huge, false
+
+  local function reserve(gate, id, start_at)
+    gate.reserved = gate.reserved + (gate.expiries[id] and 0 or 1)
+    gate.expiries[id] = start_at + RESERVATION_MS
+    call('ZADD', gate.holders, format_int(gate.expiries[id]), id)
+  end
+
+  local function schedule_start(id, start_at)
+    call('ZADD', schedule_key, format_int(start_at), id)
+    wake_if_earliest(schedule_key, base .. 'wake', call('LLEN', base .. 'wake'), id)
+    due_at = math.min(due_at, start_at)
+  end
+
+  local function unblock(gate, id, start_at)
+    local job_key = base .. 'job:' .. id
+    local row = redis.pcall('HMGET', job_key, 'attempts', 'blocked_by', 'group')
+    if not (row[1] and row[2] == row[1] .. ' ' .. gate.name and is_blocked(base, id)) then
+      return
+    end
+    local lane = row[3] and load_lane(base, row[3]) or nil
+    call('HSET', job_key, 'blocked_by', '0 ' .. gate.name, 'ready_at', now)
+    if start_at > now or (lane and lane.corruption) then -- `promote` deals with a corrupt lane.
+      schedule_start(id, start_at)
+    else
+      call('ZREM', schedule_key, id)
+      make_ready(base, id, job_key, row[3], lane)
+      released = released + 1
+    end
+    if not (gate.is_open or (lane and lane.paused)) then -- A paused lane must not hold up the others.
+      reserve(gate, id, start_at)
+    end
+  end
+
+  local function room(gate)
+    if gate.is_open then
+      return 1
+    end
+    local slots = gate.is_paused and 0 or (gate.concurrency or 1000) - gate.running
+    return math.min(slots, gate.throttle and math.max(gate.throttle.left, 1) or slots) - gate.reserved
+  end
+
+  -- Returns whether the gate has to be checked again at once.
+  local function open(gate)
+    local start_at = gate.throttle and gate.throttle.opens_at() or now
+    for id, expiry in pairs(gate.expiries) do -- The rate may have been raised or removed.
+      local old_start = expiry - RESERVATION_MS
+      if old_start > start_at and tonumber(call('ZSCORE', schedule_key, id) or 0) == old_start then
+        schedule_start(id, start_at)
+        reserve(gate, id, start_at)
+      end
+    end
+    while gate.has_waiting and room(gate) > 0 do
+      if budget == 0 then
+        return true
+      end
+      local id = gate.head
+      if not gate.is_ordered then
+        id = call('ZRANGE', gate.waiting, 0, 0)[1]
+      end
+      if not id or call('ZREM', gate.waiting, id) == 0 then
+        break
+      end
+      budget = budget - 1
+      unblock(gate, id, start_at)
+    end
+    return #gate.finished == 100
+  end
+
+  local function next_check(gate, idle)
+    if call('EXISTS', gate.holders, gate.waiting, gate.line) == 0 then
+      return nil
+    end
+    local time = idle
+    for id, expiry in pairs(gate.expiries) do
+      if expiry > now and expiry <= now + 60000 then
+        time = math.min(time, expiry)
+      elseif expiry == 0 or (expiry <= now and not is_blocked(base, id)) then
+        time = math.min(time, now + RESERVATION_MS)
+      end
+    end
+    return time
+  end
+
+  local changed_at = parse_counter(call('HGET', base .. 'gate_rules', '') or '0') or 0
+  local idle = idle_score(math.max(now, changed_at))
+  for _, name in ipairs(names) do
+    call('ZREM', gates_key, name) -- It is allowed at maxmemory, and so is every write after the first.
+    local is_valid, gate = pcall(function() return load_gate(base, name, now) end)
+    local time = idle
+    if is_valid then
+      for _, id in ipairs(ended[name] or {}) do
+        if (gate.expiries[id] or 0) > 0 and not call('ZSCORE', base .. 'active', id) then
+          forget_holder(gate, id)
+          gate.stale[#gate.stale + 1] = id
+        end
+      end
+      call_in_chunks('ZREM', gate.holders, gate.stale)
+      call_in_chunks('ZREM', gate.line, gate.finished)
+      call_in_chunks('ZREM', gate.waiting, gate.finished)
+      time = open(gate) and 0 or next_check(gate, idle)
+    end
+    if time then
+      call('ZADD', gates_key, format_int(time), name)
+    end
+    has_more = has_more or time == 0
+  end
+  flush_lanes(base)
+  return { released, due_at < math.huge and due_at - now or -1, has_more and 1 or 0, call('EXISTS', gates_key) }
+end

@@ -1,0 +1,59 @@
+-- set_task_rule: Pause, resume or limit a task.
+--
+-- Keys:
+--   gate_rules   rules by name (hash)
+--   gates        gate names by the time of their next check (zset)
+--   meta         queue settings (hash)
+--   lua_only     features that the native module does not implement (hash)
+-- Args:
+--   task         task name
+--   paused       1 to pause, empty to resume, or `keep`
+--   concurrency  maximum running jobs up to 1000, empty for no limit, or `keep`
+--   rate         `<count> <period_ms> <burst>`, empty for no limit, or `keep`
+-- Reply:
+--   `1`: changed; call `advance_gates`
+--   `0`: the task already has this rule
+--   `ERR`: 200 other tasks have a rule
+--   `WRONGTYPE`: a key has the wrong type
+--
+-- The names of all tasks with a rule are copied to `ruled_tasks` in `meta`, from where `take` reports them.
+--@use split_rule
+--@use check_rule
+
+local call = redis.call
+if not string.find(task, '^[%w._-]+$') then
+  return redis.error_reply('ERR a task name consists of letters, digits and . _ -')
+end
+local stored = call('HGET', gate_rules_key, task)
+local parts = { split_rule(stored) }
+for i, value in ipairs({ concurrency, rate, paused == '1' and 'paused' or paused == 'keep' and paused or '' }) do
+  parts[i] = value ~= 'keep' and value or parts[i] or ''
+end
+check_rule(parts[1] .. '|' .. parts[2] .. '|')
+local rule = table.concat(parts, '|', 1, 3)
+local names = {}
+for name in string.gmatch(call('HGET', meta_key, 'ruled_tasks') or '', '%S+') do
+  names[#names + 1] = name ~= task and name or nil
+end
+if rule ~= '||' and #names >= 200 then
+  return redis.error_reply('ERR at most 200 tasks of a queue can be paused or limited at a time')
+end
+names[#names + 1] = rule ~= '||' and task or nil
+local has_gate = call('ZSCORE', gates_key, task)
+call('HLEN', lua_only_key) -- type check
+
+call('HDEL', gate_rules_key, task) -- It is allowed at maxmemory, and so is every write after the first.
+if rule ~= '||' then
+  call('HSET', gate_rules_key, task, rule)
+end
+if #names > 0 then
+  call('HSET', meta_key, 'ruled_tasks', table.concat(names, ' '))
+  call('HSET', lua_only_key, 'ruled_tasks', 1)
+else
+  call('HDEL', meta_key, 'ruled_tasks')
+  call('HDEL', lua_only_key, 'ruled_tasks')
+end
+if has_gate then
+  call('ZADD', gates_key, 0, task)
+end
+return rule ~= (stored or '||') and 1 or 0

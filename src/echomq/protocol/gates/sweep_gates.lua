@@ -1,0 +1,51 @@
+-- sweep_gates: Renew declared rules, delete those that nobody declares, and advance up to 100 gates that are due.
+--
+-- Keys:
+--   gates       gate names by the time of their next check (zset)
+--   gate_rules  rules by name (hash)
+--   base        the queue's key prefix
+-- Args:
+--   {name}      the name of a limit that the caller declares, followed by a colon
+--   {rule}      its rule, which replaces a stored one
+-- Reply:
+--   `[released, due_in_ms, more, has_gates]`: as for `advance_gates`
+--   `WRONGTYPE`: a key of the queue has the wrong type
+--
+-- A declared rule is deleted once no worker has declared it for a minute, which frees the jobs that it blocks. An idle
+-- gate is due after a declared rule has changed, and otherwise every 5 minutes.
+--@use now_ms
+--@use check_rule
+--@use declare_rule
+--@use open_gates
+
+local call, now = redis.call, now_ms()
+if (#ARGV - more_args_at + 1) / more_args_width > 1000 then
+  return redis.error_reply('ERR sweep_gates takes at most 1000 rules')
+end
+local declared = {}
+for pos = more_args_at, #ARGV, more_args_width do
+  check_rule(ARGV[pos + 1])
+  declared[ARGV[pos]] = ARGV[pos + 1]
+end
+check_gate_keys(base_key)
+
+local stored = call('HGETALL', gate_rules_key)
+for i = 1, #stored, 2 do
+  local name, declared_at = stored[i], select(4, split_rule(stored[i + 1]))
+  if declared_at and (declared[name] or now - declared_at > 60000) then
+    declare_rule(gate_rules_key, name, declared[name], stored[i + 1], now)
+  end
+end
+local changed_at = parse_counter(call('HGET', gate_rules_key, '') or '0') or 0
+local names = call('ZRANGE', gates_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
+local last_idle = format_int(idle_score(math.max(now - 300000, changed_at - 1)))
+local idle = call('ZRANGE', gates_key, format_int(idle_score(0)), last_idle, 'BYSCORE', 'LIMIT', 0, 100 - #names)
+for _, name in ipairs(idle) do
+  names[#names + 1] = name
+end
+local reply = open_gates(base_key, names, {}, now)
+reply[3] = #names == 100 and 1 or reply[3]
+if reply[4] == 0 and changed_at > 0 then
+  call('HDEL', gate_rules_key, '')
+end
+return reply

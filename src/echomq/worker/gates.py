@@ -1,0 +1,114 @@
+"""Asks the server whether the jobs of limited tasks may start, and unblocks others when they have ended.
+
+The server never depends on these calls to free a slot. If a worker dies before it has advanced a gate, the sweep of
+another worker does so a few seconds later. See docs/protocol/gates.md.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable
+from itertools import islice
+
+from echomq.client._async.queue.consumer import AsyncConsumerClient
+from echomq.client.records.limits import rule_of
+from echomq.protocol import Stale, Token
+from echomq.protocol.gates.calls import MAX_GATES_PER_CALL
+from echomq.protocol.gates.records import Admitted, GatesAdvanced, Refused
+from echomq.protocol.ids import JobId
+from echomq.tasks.definition import TaskDefinition
+from echomq.tasks.registry import TaskRegistry, TaskRequest
+from echomq.tasks.serialization.envelope import peek_task_name
+from echomq.worker.stats import FetchStatus
+
+__all__ = ["GateKeeper"]
+
+
+class GateKeeper:
+    """A worker's dealings with the gates of one queue or shard.
+
+    Attributes:
+        has_gates: Whether the shard is known to have gates, which need sweeping.
+    """
+
+    def __init__(self, jobs: AsyncConsumerClient, fetch: FetchStatus, registry: TaskRegistry) -> None:
+        self._jobs = jobs
+        self._fetch = fetch
+        limited = [(task.definition, task.definition.limit) for task in registry]
+        self._rules = {limit.name or task.name: rule_of(limit) for task, limit in limited if limit is not None}
+        self._limited_names = {name for task, limit in limited if limit is not None for name in task.names}
+        self._due: dict[tuple[str, JobId | None], None] = {}
+        self._requests = 0
+        self._on_due: Callable[[], None] = lambda: None
+        self._on_scheduled: Callable[[int], None] = lambda _: None
+        self.has_gates = False
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a call that may unblock jobs is due or in progress."""
+        return bool(self._due or self._requests)
+
+    def watch(self, on_due: Callable[[], None], on_scheduled: Callable[[int], None]) -> None:
+        """Register what to call when `advance` has work, and with the delay of a job that waits for a token."""
+        self._on_due, self._on_scheduled = on_due, on_scheduled
+
+    def may_block(self, payload: bytes | None) -> bool:
+        """Return whether a job that has not been decoded yet belongs to a limited task."""
+        names = self._limited_names | self._fetch.ruled_tasks
+        return bool(names) and peek_task_name(payload) in names
+
+    def find_gates(self, request: TaskRequest, lane: str | None) -> tuple[str | None, str | None] | None:
+        """Return the gates of the task's own limit and of an operator's rule, or None if the job has neither."""
+        definition, ruled = request.definition, self._fetch.ruled_tasks
+        if definition.limit is None and not ruled:
+            return None
+        own = None if definition.limit is None else definition.gate(request.codec, request.arguments, lane)
+        task = next((name for name in definition.names if name in ruled), None)
+        return (own, task) if own or task else None
+
+    async def admit(
+        self, job_id: JobId, token: Token, definition: TaskDefinition, gates: tuple[str | None, str | None]
+    ) -> Admitted | Refused | Stale:
+        """Ask whether a job may pass the gates that `find_gates` has returned."""
+        own, task = gates
+        declared = None if own is None or definition.limit is None else (own, rule_of(definition.limit))
+        self.has_gates = True
+        verdict = await self._jobs.admit(job_id, token, declared=declared, task=task)
+        if isinstance(verdict, Admitted) and verdict.needs_advance:
+            self.mark_due(gates, None)
+        return verdict
+
+    def mark_due(self, gates: Iterable[str | None], ended: JobId | None) -> None:
+        """Have `advance` visit these gates. `ended` is a job that was acknowledged and is not blocked."""
+        self._due.update(((gate, ended), None) for gate in gates if gate is not None)
+        self._on_due()
+
+    async def advance(self) -> bool:
+        """Advance a batch of the gates that were marked, and return whether more are. The sweep covers a failure."""
+        if not (batch := list(islice(self._due, MAX_GATES_PER_CALL))):
+            return False
+        for entry in batch:
+            del self._due[entry]
+        verdict = await self._record(self._jobs.advance_gates(batch))
+        if verdict.more:
+            self._due.update(((gate, None), None) for gate, _ in batch)
+        return bool(self._due)
+
+    async def flush(self) -> None:
+        """Advance all gates that were marked."""
+        while self._due:
+            await self.advance()
+
+    async def sweep(self) -> bool:
+        """Renew the declared limits, advance a batch of the gates that are due, and return whether more are."""
+        return (await self._record(self._jobs.sweep_gates(self._rules))).more
+
+    async def _record(self, request: Awaitable[GatesAdvanced]) -> GatesAdvanced:
+        self._requests += 1
+        try:
+            verdict = await request
+        finally:
+            self._requests -= 1
+        self.has_gates = verdict.has_gates
+        if verdict.released:
+            self._fetch.is_queue_empty = False  # A burst worker must not exit before it has fetched again.
+        if verdict.due_in_ms is not None:
+            self._on_scheduled(verdict.due_in_ms)
+        return verdict

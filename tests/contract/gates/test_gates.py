@@ -1,0 +1,241 @@
+"""Admitting, blocking and unblocking jobs. The cases that need time to pass use `echomq.testing` instead."""
+
+from collections.abc import Callable
+
+import pytest
+
+from echomq.protocol import Claimed, Delayed, NewJob, Stale, Taken, Token
+from echomq.protocol.ack.calls import bury, complete, release, retry
+from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import take
+from echomq.protocol.enqueue.calls import enqueue_job
+from echomq.protocol.gates.calls import admit, advance_gates, block, get_blocker, set_task_rule, sweep_gates
+from echomq.protocol.gates.records import Admitted, Blocker, GateMode, GateRule, Refused
+from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.lanes.calls import gpause
+from echomq.protocol.limits.calls import set_limits
+from echomq.protocol.limits.records import RateLimit
+from echomq.protocol.maintenance.calls import reap, repair
+from echomq.protocol.queries.calls import get_state, overview
+from echomq.protocol.queues.calls import obliterate, pause
+from echomq.protocol.states import JobState
+from tests.support.case import Case
+from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
+from tests.support.state import HOUR
+
+GATE = "ship:key"
+IN_ORDER = GateRule(1, mode=GateMode.BLOCK)
+
+
+class Consumer:
+    """Does what a worker does for the jobs of one key."""
+
+    def __init__(self, case: Case, rule: GateRule | None) -> None:
+        case.given(case.seed())
+        self.keys, self.run, self.rule = case.keys, case.body.run, rule
+        self.tokens: dict[JobId, Token] = {}
+        self.task: str | None = None
+
+    def enqueue(self, *ids: JobId, lane: str | None = None) -> None:
+        is_ordered = self.rule is not None and self.rule.mode is not GateMode.ANY
+        for job_id in ids:
+            self.run(enqueue_job(self.keys, NewJob(job_id, b"p", lane=lane, gate=GATE, is_ordered=is_ordered)))
+
+    def claim(self) -> tuple[Claimed, ...]:
+        taken = self.run(take(self.keys, lease_ms=HOUR, size=10))
+        assert isinstance(taken, Taken)
+        self.task = "ship" if "ship" in taken.ruled_tasks else None
+        self.tokens |= {job.job_id: job.token for job in taken.jobs}
+        return taken.jobs
+
+    def ask(self, job_id: JobId) -> Admitted | Refused | Stale:
+        declared = self.rule and (GATE, self.rule)
+        return self.run(admit(self.keys, job_id, self.tokens[job_id], declared=declared, task=self.task))
+
+    def start(self) -> list[JobId]:
+        """Claim jobs until none is ready, and return those that were admitted."""
+        started = []
+        while jobs := self.claim():
+            for job in jobs:
+                if isinstance(verdict := self.ask(job.job_id), Refused):
+                    assert self.run(block(self.keys, job.job_id, job.token, verdict.gate)) == Delayed(job.job_id)
+                else:
+                    started.append(job.job_id)
+            self.advance()
+        return started
+
+    def advance(self, ended: JobId | None = None) -> int:
+        return self.run(advance_gates(self.keys, [(GATE, ended), ("ship", ended)])).released
+
+    def sweep(self) -> int:
+        return self.run(sweep_gates(self.keys, {"ship": self.rule} if self.rule else {})).released
+
+    def finish(self, job_id: JobId) -> list[JobId]:
+        self.run(complete(self.keys, job_id, self.tokens[job_id]))
+        self.advance(job_id)
+        return self.start()
+
+    def state(self, job_id: JobId) -> JobState:
+        return self.run(get_state(self.keys, job_id))
+
+
+def test_jobs_beyond_the_limit_are_blocked_and_run_by_age(case: Case) -> None:
+    worker = Consumer(case, GateRule(2))
+    worker.enqueue(J1, J2, J3, J4)
+    assert worker.start() == [J1, J2]
+    counts = worker.run(overview(case.keys))
+    assert (worker.state(J3), counts.blocked, counts.scheduled) == (JobState.BLOCKED, 2, 0)
+    assert worker.run(get_blocker(case.keys, J4)) == Blocker(GATE, concurrency=2)
+    assert [worker.finish(job_id) for job_id in (J2, J1, J3, J4)] == [[J3], [J4], [], []]
+    assert [key for key in case.body.dump() if b":gate" in key] == [case.keys.gate_rules]
+
+
+def test_repeated_calls_free_a_slot_once(case: Case) -> None:
+    worker = Consumer(case, GateRule(1))
+    worker.enqueue(J1, J2, J3)
+    worker.start()
+    assert (worker.advance(J1), worker.ask(J1)) == (0, Admitted(needs_advance=False))
+    worker.run(complete(case.keys, J1, worker.tokens[J1]))
+    assert [worker.advance(J1), worker.advance(J1), worker.sweep()] == [1, 0, 0]
+    assert worker.start() == [J2]
+
+
+def test_expired_lease_frees_the_slot_and_fences_its_worker(case: Case) -> None:
+    worker = Consumer(case, GateRule(1))
+    worker.enqueue(J1, J2)
+    worker.start()
+    case.body.advance(2)
+    assert worker.advance() == 0  # The job may be running until it is reaped.
+    worker.run(reap(case.keys, max_attempts=1))
+    assert worker.ask(J1) == Stale(J1)
+    assert (worker.advance(), worker.start()) == (1, [J2])
+
+
+def test_released_job_rejoins_by_age(case: Case) -> None:
+    worker = Consumer(case, GateRule(1))
+    worker.enqueue(J1, J2, J3)
+    worker.start()
+    worker.run(release(case.keys, J1, worker.tokens[J1]))
+    assert worker.start() == [J1]
+
+
+def test_newcomer_does_not_take_the_slot_of_an_unblocked_job(case: Case) -> None:
+    worker = Consumer(case, GateRule(1))
+    worker.enqueue(J1, J2)
+    worker.start()
+    worker.run(complete(case.keys, J1, worker.tokens[J1]))
+    worker.advance(J1)
+    worker.enqueue(J3)
+    worker.claim()
+    assert (worker.ask(J3), worker.ask(J2)) == (Refused(GATE), Admitted(needs_advance=False))
+
+
+def test_job_in_a_paused_lane_does_not_hold_up_other_lanes(case: Case) -> None:
+    worker = Consumer(case, GateRule(1))
+    worker.enqueue(J1)
+    worker.start()
+    worker.enqueue(J2, lane=RED)
+    worker.enqueue(J3, lane=BLUE)
+    worker.start()
+    worker.run(gpause(case.keys, RED))
+    assert worker.finish(J1) == [J3]
+
+
+def test_ordered_jobs_run_in_the_order_of_arrival_whichever_asks_first(case: Case) -> None:
+    worker = Consumer(case, IN_ORDER)
+    worker.enqueue(J3, J1, J2)
+    assert worker.start() == [J3]
+    assert [worker.finish(J3), worker.finish(J1)] == [[J1], [J2]]
+
+
+def test_retry_keeps_its_place_in_the_order(case: Case) -> None:
+    worker = Consumer(case, IN_ORDER)
+    worker.enqueue(J1, J2)
+    worker.start()
+    worker.run(retry(case.keys, J1, worker.tokens[J1], delay_ms=HOUR, max_attempts=5, error="e"))
+    assert (worker.advance(J1), worker.run(get_blocker(case.keys, J2))) == (0, Blocker(GATE, head=J1))
+    for job_id in (J2, J1):  # An operator runs both now.
+        worker.run(promote_now(case.keys, job_id))
+    assert [worker.start(), worker.finish(J1)] == [[J1], [J2]]
+
+
+@pytest.mark.parametrize(("unblock", "expected"), [(reprocess, J1), (remove, J2)])
+def test_dead_job_blocks_its_successors_until_it_is_retried_or_removed(
+    case: Case, unblock: Callable[[QueueKeys, JobId], Call[object]], expected: JobId
+) -> None:
+    worker = Consumer(case, IN_ORDER)
+    worker.enqueue(J1, J2)
+    worker.start()
+    worker.run(bury(case.keys, J1, worker.tokens[J1], error="e"))
+    assert (worker.advance(J1), worker.run(get_blocker(case.keys, J2))) == (0, Blocker(GATE, None, None, J1, True))
+    worker.run(unblock(case.keys, J1))
+    worker.sweep()
+    assert worker.start() == [expected]
+
+
+def test_dead_job_can_be_skipped(case: Case) -> None:
+    worker = Consumer(case, GateRule(1, mode=GateMode.SKIP))
+    worker.enqueue(J1, J2)
+    worker.start()
+    worker.run(bury(case.keys, J1, worker.tokens[J1], error="e"))
+    assert (worker.advance(J1), worker.start()) == (1, [J2])
+
+
+def test_pause_reaches_the_next_claim_and_resume_frees_all_jobs(case: Case) -> None:
+    worker = Consumer(case, None)
+    worker.enqueue(J1, J2)
+    assert worker.run(set_task_rule(case.keys, "ship", paused=True))
+    assert (worker.start(), worker.state(J1)) == ([], JobState.BLOCKED)
+    worker.run(set_task_rule(case.keys, "ship", paused=False))
+    assert (worker.sweep(), worker.start(), worker.task) == (2, [J1, J2], None)
+    assert [key for key in case.body.dump() if b":gate" in key or key == case.keys.lua_only] == []
+
+
+def test_job_keeps_its_key_while_it_waits_for_an_operators_limit(case: Case) -> None:
+    worker = Consumer(case, GateRule(2))
+    worker.run(set_task_rule(case.keys, "ship", concurrency=1))
+    worker.enqueue(J1, J2, J3)
+    assert worker.start() == [J1]
+    assert [worker.run(get_blocker(case.keys, job_id)) for job_id in (J2, J3)] == [Blocker("ship", 1), Blocker(GATE, 2)]
+    assert [worker.finish(J1), worker.finish(J2)] == [[J2], [J3]]
+
+
+def test_blocked_job_returns_the_token_of_the_queues_rate_limit(case: Case) -> None:
+    worker = Consumer(case, GateRule(1))
+    worker.run(set_limits(case.keys, rate=RateLimit(1, HOUR, 2)))
+    worker.enqueue(J1, J2, J3, J4)
+    worker.start()
+    assert worker.state(J4) is JobState.BLOCKED
+
+
+def test_job_that_is_cancelled_after_its_refusal_is_not_blocked(case: Case) -> None:
+    worker = Consumer(case, GateRule(1))
+    worker.enqueue(J1, J2)
+    worker.claim()
+    assert [worker.ask(J1), worker.ask(J2)][1] == Refused(GATE)
+    worker.run(cancel(case.keys, J2))
+    worker.run(block(case.keys, J2, worker.tokens[J2], GATE))
+    assert worker.state(J2) is JobState.SCHEDULED
+
+
+def test_repair_cancel_and_obliterate_see_blocked_jobs(case: Case) -> None:
+    worker = Consumer(case, IN_ORDER)
+    worker.enqueue(J1, J2, J3, J4)
+    worker.start()
+    assert worker.run(repair(case.keys)).job_ids == ()
+    worker.run(cancel(case.keys, J2))
+    assert worker.finish(J1) == [J3]
+    worker.run(pause(case.keys))
+    worker.run(obliterate(case.keys, force=True))
+    case.assert_state({})
+
+
+def test_corrupt_gate_does_not_stop_the_sweep(case: Case) -> None:
+    worker = Consumer(case, GateRule(1))
+    worker.enqueue(J1, J2)
+    worker.start()
+    worker.run(complete(case.keys, J1, worker.tokens[J1]))
+    case.body.load(case.seed().fields(case.keys.gate("line", "other:key"), x=b"1").state())
+    assert worker.run(advance_gates(case.keys, [("other:key", None), (GATE, None)])).released == 1

@@ -1,0 +1,65 @@
+"""Sample calls of the handles for gates."""
+
+from echomq.protocol import Delayed, Duplicate, Enqueued, Gone, NewJob, Stale
+from echomq.protocol.enqueue.calls import enqueue_job
+from echomq.protocol.gates import calls
+from echomq.protocol.gates.records import Admitted, Blocker, GateMode, GateRule, GatesAdvanced, Refused, StoredRule
+from echomq.protocol.limits.records import RateLimit
+from tests.unit.protocol.cases.base import JOB, KEYS, OTHER_JOB, TOKEN, CallCase, call_case
+
+__all__ = ["CASES"]
+
+_RULE = GateRule(1, RateLimit(30, 60_000, 5), GateMode.SKIP)
+_ADVANCED = (
+    ([2, -1, 0, 1], GatesAdvanced(2, None, more=False, has_gates=True)),
+    ([0, 50, 1, 0], GatesAdvanced(0, 50, more=True, has_gates=False)),
+)
+
+CASES: tuple[CallCase, ...] = (
+    call_case(
+        enqueue_job(KEYS, NewJob(JOB, b"p", gate="t:k", is_ordered=True)),
+        "$ gate:line:t:k gates schedule .",
+        (JOB, b"p", b"", b"", b"", b"", b"", b"t:k"),
+        (1, Enqueued(JOB)),
+        (0, Duplicate(JOB)),
+    ),
+    call_case(
+        calls.admit(KEYS, JOB, TOKEN, declared=("t:k", _RULE), task="t"),
+        "$ active gates gate_rules .",
+        (JOB, TOKEN, b"t:k", b"1|30 60000 5|skip", b"t"),
+        ([b"admitted", 1], Admitted(needs_advance=True)),
+        ([b"refused", b"t"], Refused("t")),
+        ([b"stale"], Stale(JOB)),
+    ),
+    call_case(
+        calls.block(KEYS, JOB, TOKEN, "t:k", held_ms=4),
+        "$ active schedule gate:waiting:t:k gates .",
+        (JOB, TOKEN, b"t:k", 4),
+        ([b"blocked"], Delayed(JOB)),
+        ([b"gone"], Gone(JOB)),
+        ([b"stale"], Stale(JOB)),
+    ),
+    call_case(calls.advance_gates(KEYS, [("t:k", JOB), ("t", None)]), ".", (b"t:k", JOB, b"t", b""), *_ADVANCED),
+    call_case(calls.sweep_gates(KEYS, {"t": GateRule(2)}), "gates gate_rules .", (b"t:", b"2||"), *_ADVANCED),
+    call_case(
+        calls.set_task_rule(KEYS, "t", paused=True, concurrency=None),
+        "gate_rules gates meta lua_only",
+        (b"t", b"1", b"", b"keep"),
+        (1, True),
+        (0, False),
+    ),
+    call_case(
+        calls.get_task_rules(KEYS),
+        "gate_rules .",
+        (),
+        ([[b"t:", b"1", b"30 60000 5", b"skip", 3]], [StoredRule("t", is_declared=True, rule=_RULE, waiting=3)]),
+    ),
+    call_case(
+        calls.get_blocker(KEYS, JOB),
+        "$ .",
+        (JOB,),
+        ([], None),
+        ([b"t:k", 2, 9, b"", b""], Blocker("t:k", 2, 9)),
+        ([b"t:k", b"", b"", OTHER_JOB.encode(), b"dead"], Blocker("t:k", head=OTHER_JOB, is_head_dead=True)),
+    ),
+)
