@@ -34,4 +34,4 @@ def test_envelope_example_is_valid() -> None:
 
 def test_envelope_table_lists_every_field() -> None:
     introduction = ENVELOPE_PAGE.partition("\n## ")[0]
-    assert tuple(re.findall(r"^\| `(\w+)` \|", introduction, re.MULTILINE)) == Envelope.__struct_fields__
+    assert tuple(re.findall(r"^\| `(\$?\w+)` \|", introduction, re.MULTILINE)) == Envelope.__struct_encode_fields__

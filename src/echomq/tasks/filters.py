@@ -152,7 +152,7 @@ class JobFilter:
             return text
         if not isinstance(text, str):
             raise InvalidOptionError("the filter", text, f"a JobFilter or text such as `{_EXAMPLE}`")
-        lists: dict[str, list[str]] = {"queues": [], "states": [], "tags": []}
+        lists: dict[str, Any] = {"queues": [], "states": [], "tags": []}
         arguments: dict[str, Any] = {}
         others: dict[str, Any] = {}
         for name, operator, value in map(_split_term, _WORD.findall(text)):

@@ -15,7 +15,8 @@ from tests.support.state import HOUR
 def test_schedules_job_and_keeps_attempts(case: Case) -> None:
     seed = case.seed().active(J1, 2, expires=1, last_error=b"kept")
     case.given(seed)
-    case.assert_step(delay(case.keys, J1, Token(2), delay_ms=3 * HOUR), Delayed(J1), seed.copy().scheduled(J1, due=3))
+    after = seed.copy().scheduled(J1, due=3, delayed=2)  # It does not wait because of its error.
+    case.assert_step(delay(case.keys, J1, Token(2), delay_ms=3 * HOUR), Delayed(J1), after)
 
 
 def test_absolute_time_is_used_as_given(case: Case) -> None:

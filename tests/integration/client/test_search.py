@@ -72,7 +72,7 @@ async def test_worker_frees_the_index_of_jobs_that_are_not_in_the_history(server
         assert execute(server, "EXISTS", *keys) == 2
 
         async def is_freed() -> bool:
-            return execute(server, "EXISTS", *keys) == 0
+            return not execute(server, "EXISTS", *keys)
 
         async with running_worker(Worker(app, options=fast_options(maintenance_batch_size=2))):
             await eventually(is_freed)

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 from http import HTTPStatus
-from typing import Final
+from typing import Any, Final
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -87,7 +87,7 @@ def _redirect(request: Request, route_name: str, **params: object) -> Response:
     return RedirectResponse(url(request, route_name, **params), HTTPStatus.SEE_OTHER)
 
 
-async def _render(request: Request, template: str, text: str, wanted: JobFilter, **context: object) -> Response:
+async def _render(request: Request, template: str, text: str, wanted: JobFilter, **context: Any) -> Response:
     return render(
         request,
         template,

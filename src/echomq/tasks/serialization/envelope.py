@@ -121,6 +121,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         tags: The job's tags, separated by spaces. The server only indexes them if they are the first field.
     """
 
+    tags: str = msgspec.field(default="", name=TAGS_FIELD)
     task: Annotated[str, Meta(min_length=1, max_length=128)]
     args: Raw = _MISSING
     v: Annotated[int, Meta(ge=1, le=MAX_VERSION)] = 1
@@ -134,7 +135,6 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     due_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     headers: dict[str, str] | None = None
     workflow: StepLink | None = None
-    tags: str = msgspec.field(default="", name=TAGS_FIELD)
 
     def arguments(self, encoding: Encoding, *, max_bytes: int | None = None) -> bytes | Raw:
         """Return the encoded arguments, or an empty map if `args` is absent.

@@ -78,6 +78,7 @@ def show(
             }
         elif isinstance(job := app.jobs(queue).get_job(job_id), StoredJob):
             if found.state is JobState.SCHEDULED:
+                record["retrying"] = found.is_retrying if json else found.is_retrying or None
                 record["due_at"] = format_datetime(details.due_at)
             elif found.state is JobState.ACTIVE:
                 record["worker"] = details.status.worker

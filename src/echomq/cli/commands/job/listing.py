@@ -123,8 +123,8 @@ def errors(
     """
     wanted = parse_filter(terms)
     with open_app(url, namespace) as app:
-        for summary in _with_progress(app.inspector().scan_errors(wanted)):
-            groups = summary.groups[:limit]
+        (summary,) = (found for found in _with_progress(app.inspector().scan_errors(wanted)) if found.is_complete)
+        groups = summary.groups[:limit]
         rows = [_group_row(found, json=json) for found in groups]
         print_table("groups", rows, {"filter": str(wanted), "total": summary.matched}, json=json, fit_last_column=True)
         if others := summary.matched - sum(found.count for found in groups):
