@@ -6,6 +6,9 @@ Each system runs jobs of ten sync steps that do no work, ten jobs at a time, in 
 `steps_vs_dbos` compares the default settings, which differ in durability: DBOS commits each step to disk, and echomq
 stores it in the server's memory. Both are also measured at the other's level.
 
+`outbox_vs_procrastinate` compares the jobs per second from a Django transaction to completion, on one PostgreSQL
+that syncs every commit. Valkey has its default durability. See `peers/transactions.py`.
+
 `step_growth` is the time per step in jobs of 1,000 steps, relative to that in jobs of 10. Every figure is a median over
 rounds in which the variants alternate.
 """
@@ -74,6 +77,19 @@ def _measure_growth(options: argparse.Namespace) -> float:
     return seconds["1,000"] / seconds["10"]
 
 
+def _compare_with_procrastinate(options: argparse.Namespace) -> float:
+    peer = create_environment(options.peers / "procrastinate", ["procrastinate[django]", "psycopg[binary]"])
+    jobs = options.size * 5
+    with postgres_cluster(durable=True) as postgres, valkey_server() as server:
+        variants = {
+            name: (python, "-m", "peers.transactions", name, postgres.url, jobs, server.url)
+            for name, python in (("echomq", sys.executable), ("procrastinate", peer))
+        }
+        seconds = _time(variants, options.rounds)
+    print("from transaction to completion: " + ", ".join(f"{n} {jobs / s:,.0f} jobs/s" for n, s in seconds.items()))
+    return seconds["procrastinate"] / seconds["echomq"]
+
+
 def _time(variants: Mapping[str, tuple[object, ...]], rounds: int) -> dict[str, float]:
     """Run commands that print a number of seconds, and return the median of each."""
     samples: dict[str, list[float]] = {name: [] for name in variants}
@@ -86,6 +102,7 @@ def _time(variants: Mapping[str, tuple[object, ...]], rounds: int) -> dict[str, 
 PARTS: dict[str, Callable[[argparse.Namespace], float]] = {
     "steps_vs_dbos": _compare_with_dbos,
     "step_growth": _measure_growth,
+    "outbox_vs_procrastinate": _compare_with_procrastinate,
 }
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ from tests.support.topologies import ClusterDeployment
 from tests.support.web import Document, add_schedule, is_schedule_paused, web_process
 
 WITHOUT_SERVER = {"acl", "module", "server", "version"}
-TESTED_SEPARATELY = {"celery", "dashboard", "demo", "doctor", "events", "exporter", "tour", "worker"}
+TESTED_SEPARATELY = {"celery", "dashboard", "demo", "doctor", "events", "exporter", "outbox", "tour", "worker"}
 
 
 def command_names(command: Any = ROOT_COMMAND, path: str = "") -> Iterator[str]:

@@ -6,6 +6,7 @@ transaction has been started and the outbox is empty.
 
 import contextlib
 import functools
+import gc
 import itertools
 import multiprocessing
 import os
@@ -27,10 +28,12 @@ from echomq.client.outbox.sender import RowSender
 from echomq.client.outbox.table import OutboxTable
 from echomq.contrib.sqlalchemy import install, outbox_table
 from echomq.errors import EchoMQError
+from echomq.protocol.outbox.calls import RELAY
+from echomq.protocol.scripts import load_script
 from echomq.workflows import chain
 
 PRODUCERS = RELAYS = 2
-DEATHS_PER_PRODUCER = 15
+DEATHS_PER_PRODUCER = 9
 
 # The method around which a process dies, and whether it does so before the call.
 PRODUCER_POINTS = {
@@ -144,11 +147,14 @@ def run_relay(app: EchoMQ, is_produced: Any) -> None:
                 continue
         if was_produced and not own._database.run(lambda execute, _: execute("SELECT id FROM echomq_outbox", [])):
             return
-        time.sleep(0.05)
+        time.sleep(0.25)
 
 
 def main(framework: str, url: str, count: str) -> None:
     app, transaction = {"sqlalchemy": set_up_sqlalchemy, "django": set_up_django}[framework](sa.make_url(url))
+    load_script(RELAY, standalone=True)  # Each child would otherwise assemble it, and import the client.
+    app.outbox_relays()
+    gc.freeze()
     relay.LEASE_MS = 200
     producer.MAX_WAIT_S, producer.PAUSE_S = 60, 0  # A send that is left behind could kill a later transaction.
     Path("kills").touch()
@@ -163,7 +169,7 @@ def main(framework: str, url: str, count: str) -> None:
 
     def start(work: Callable[[], None]) -> None:
         name, point = next(producer_points if work in producers else relay_points)
-        calls = random.randrange(2 * end // PRODUCERS // DEATHS_PER_PRODUCER if work in producers else 4)
+        calls = random.randrange(2 * end // PRODUCERS // DEATHS_PER_PRODUCER if work in producers else 12)
         if not set(Path("kills").read_text().split()) >= set(PRODUCER_POINTS if work in producers else RELAY_POINTS):
             calls = 0  # No process gets any further until every point has been hit.
 

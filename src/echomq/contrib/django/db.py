@@ -263,6 +263,7 @@ class _RelayDatabase:
 
     def run(self, work: "Callable[[Execute, str], T]") -> T:
         connection = connections[self._alias]
+        reset_queries()  # With DEBUG, Django records every query.
         if not connection.features.has_select_for_update_skip_locked:
             return work(partial(_execute, connection), "")  # On SQLite, a transaction that has read may fail to write.
         with transaction.atomic(self._alias):
