@@ -171,3 +171,25 @@ def test_tag_finds_a_job_whose_payload_is_not_in_the_history(memory: MemoryApp, 
     private.enqueue().cancel()
     assert [job.job_id for job in find_jobs(app, "tag:t")] == [done.job_id]
     assert not find_jobs(app, "tag:t state:pending")
+
+
+def test_blocked_job_is_neither_delayed_nor_retrying(memory: MemoryApp, app: EchoMQ) -> None:
+    @app.task(name="ship", tags=["t"], backoff=60)
+    def ship() -> None:
+        raise OSError
+
+    job = ship.enqueue()
+    memory.drain(raise_errors=False)
+    app.jobs("mail").pause_task("ship")
+    app.jobs("mail").promote_now(job.job_id)
+    memory.drain()
+
+    for text in ("", "tag:t", "state:blocked", "tag:t state:blocked"):
+        assert [(found.state, found.due_at) for found in app.inspector().jobs(text).jobs] == [("blocked", None)]
+    assert app.inspector().count("state:scheduled") == app.inspector().count_retrying("mail") == 0
+
+
+def test_moved_job_is_found_by_its_tag_in_the_new_queue(app: EchoMQ) -> None:
+    app.task_by_name("ship").options(tags=["t"]).enqueue()
+    app.bulk().move("tag:t", to="later")
+    assert [job.queue for job in find_jobs(app, "tag:t")] == ["later"]
