@@ -187,6 +187,19 @@ def test_groups_are_retried_and_deleted_after_a_preview(page: Page, deployment: 
     check_page(page, "empty")
 
 
+def test_jobs_are_moved_to_the_queue_that_is_typed(page: Page, deployment: Deployment, url: str) -> None:
+    page.goto(f"{url}/errors?q=state:dead")
+    check_page(page, "errors")
+    page.get_by_role("link", name="Move all…").click()
+    page.get_by_label("To queue").fill("slow")
+    page.get_by_role("button", name="Preview").click()
+    expect(page.get_by_role("heading", name="Move 4 jobs to slow?")).to_be_visible()
+    check_page(page, "preview")
+    press(page, "Move 4 jobs to slow")
+    expect(page.get_by_role("heading", name="Moved 4 jobs to slow")).to_be_visible()
+    assert deployment.app.jobs("slow").counts()["dead"] == 4
+
+
 def test_bulk_run_survives_its_tab_and_can_be_stopped(
     new_page: Callable[..., Page], app: EchoMQ, dashboard: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

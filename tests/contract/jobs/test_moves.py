@@ -105,6 +105,11 @@ def test_job_that_is_tied_to_its_queue_stays(case: Case, field: str, reason: str
     case.assert_no_change(begin_move(case.keys, "t", TARGET, JobState.PENDING, [J1]), (reason,))
 
 
+def test_job_with_an_ordered_key_stays(case: Case) -> None:
+    case.given(case.seed().pending(J1, gate=b"g:k").member(case.keys.base + b"gate:line:g:k", J1, 1))
+    case.assert_no_change(begin_move(case.keys, "t", TARGET, JobState.PENDING, [J1]), ("ordered",))
+
+
 def test_only_intact_jobs_in_the_expected_state_are_parked(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1).pending(J2).corrupt_row(J2).pending(PARENT)
     case.given(seed.string(case.keys.job_lock(PARENT), b"1"))

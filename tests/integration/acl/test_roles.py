@@ -49,7 +49,8 @@ class Site:
 
 def create_users(servers: list[RealServer], options: str) -> None:
     for role in ROLES:
-        user = ["on", ">secret", *rules(f"{role} --namespace shop --queue mail --server {SERVER_NAME} {options}")]
+        queues = "--queue mail --queue slow"
+        user = ["on", ">secret", *rules(f"{role} --namespace shop {queues} --server {SERVER_NAME} {options}")]
         assert all(execute(server, "ACL", "SETUSER", role, *user) == b"OK" for server in servers)
 
 

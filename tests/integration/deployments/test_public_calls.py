@@ -21,7 +21,8 @@ NOT_CALLED = {
     *("history", "inspector", "jobs", "lanes", "schedules", "shared", "open", "close", "aclose"),
     *("decode", "handle", "message", "options", "upgrade", "shard", "shard_count", "with_layout"),
     *("with_stored_shards", "workflows", "workflow_handle", "step"),
-    "limits",
+    *("limits", "bulk"),
+    *("apply", "preview"),  # Every bulk action runs the code of these.
     *("send", "send_many", "send_uniform", "try_mint"),  # Every enqueue method calls one of these.
 }
 
@@ -56,7 +57,7 @@ def test_tour_makes_every_public_call(expected: list[Outcome]) -> None:
         if not name.startswith("_")
     }
     assert EchoMQ in owners
-    assert len(owners) == 11
+    assert len(owners) == 12
     assert {(owner.__name__, name) for owner, name in public - called if name not in NOT_CALLED} == set()
 
 

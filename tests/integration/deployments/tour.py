@@ -182,9 +182,12 @@ class Tour:
             await jobs.consumer.bury(claimed.job_id, claimed.token, error="failed")
             await inspector.scan_errors(f"queue:{queue}")
             await revive()
-        await self.bulk.move([soon], to=f"{queue}-moved")
+        await self.bulk.move([soon], to="target")
         await self.bulk.move([soon], to=queue)
         await jobs.finish_moves()
+        target = _Recorded(self, self._app.jobs("target") if self.is_sync else self._app.ajobs("target"))
+        await target.pause()
+        await self._repeat(target.obliterate)
         for act in (self.bulk.run_now, self.bulk.cancel, self.bulk.remove):
             await act(f"queue:{queue} tag:order:7")
         await jobs.purge(age_ms=HOUR_MS)

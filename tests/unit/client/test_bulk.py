@@ -178,6 +178,22 @@ def test_dry_run_knows_which_jobs_are_bound_to_their_queue(app: EchoMQ, send: Ta
     assert (preview.selected, preview.skipped) == (0, {"unique": 1, "workflow": 1})
 
 
+def test_move_from_a_mistyped_queue_registers_nothing(app: EchoMQ) -> None:
+    assert app.bulk().move("queue:maill", to="slow").selected == 0
+    assert app.inspector().queues() == []
+
+
+def test_blocked_jobs_can_be_cancelled_and_moved(memory: MemoryApp, app: EchoMQ, send: Task[[int], int]) -> None:
+    app.jobs("mail").pause_task("send")
+    _, moved = send.enqueue_many([(1,), (2,)])
+    memory.drain()
+    assert app.bulk().cancel("state:blocked order=1").changed == 1
+    assert app.bulk().move("state:blocked", to="slow").changed == 1
+    memory.drain("slow")
+    assert moved.result(timeout=5) == 2
+    assert app.inspector().queue_info("mail").blocked == 0
+
+
 def test_moved_job_is_found_by_its_tag(app: EchoMQ, send: Task[[int], int]) -> None:
     job = send.options(tags=["order:7"]).enqueue(7)
     app.bulk().move("tag:order:7", to="slow")

@@ -11,8 +11,8 @@
 -- Reply:
 --   `[entry, ...]`: per job, its copy `[id, state, due, [field, value, ...], [line, ...]]` or the reason why it stays
 --
--- The reasons are "gone", "changed", "locked", "corrupt", "workflow", "unique" and "schedule". A check replies
--- "movable" instead of a copy.
+-- The reasons are "gone", "changed", "locked", "corrupt", "workflow", "unique", "schedule" and "ordered". A check
+-- replies "movable" instead of a copy.
 --
 -- A parked job is in no set, so it cannot be claimed, and is locked, so it cannot be cancelled or removed. The reply
 -- stops after 4 MiB, with at least one entry. Send the other jobs again with a new token. A repeated call only
@@ -23,6 +23,7 @@
 --@use remove_from_ready
 --@use load_move
 --@use export_job
+--@use release_key
 --@use now_ms
 --@use trim_lowest
 --@use flush_lanes
@@ -48,7 +49,7 @@ local has_begun, parked = load_move(base, token)
 for _, job in ipairs(parked) do
   parked[job.id] = job
 end
-local names = { 'attempts', 'group', 'lock' }
+local names = { 'attempts', 'group', 'lock', 'gate', 'blocked_by' }
 for _, tie in ipairs(TIES) do
   names[#names + 1] = tie[1]
 end
@@ -72,14 +73,18 @@ local function load_job(id)
     return nil, 'locked'
   end
   for i, tie in ipairs(TIES) do
-    if row[3 + i] then
+    if row[5 + i] then
       return nil, tie[2]
     end
   end
   if call('EXISTS', key .. ':dependencies', key .. ':processed', key .. ':failed', key .. ':unsuccessful') > 0 then
     return nil, 'workflow'
   end
-  return { id = id, key = key, lane = lane, due = due }
+  if row[4] and call('ZSCORE', base .. 'gate:line:' .. row[4], id) then
+    return nil, 'ordered'
+  end
+  -- A job that waits at a gate is due at once. It asks again wherever it ends up.
+  return { id = id, key = key, lane = lane, due = row[5] and tonumber(due) == math.huge and '0' or due }
 end
 
 local entries, jobs, ids, is_taken, total_bytes = {}, {}, {}, {}, 0
@@ -117,6 +122,8 @@ for _, job in ipairs(jobs) do
   else
     call('ZREM', set_key, job.id)
   end
+  release_key(base, job.id)
+  call('HDEL', job.key, 'gate', 'blocked_by')
   call('HSET', job.key, 'state', 'moving', 'moving', token .. ' ' .. state .. ' ' .. job.due)
   call('SET', job.key .. ':lock', token)
 end

@@ -9,6 +9,7 @@ from echomq.errors import EchoMQError
 from echomq.protocol import Gone
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.maintenance.calls import list_features
 from echomq.protocol.moves.calls import (
     MAX_MOVE_SIZE,
     MOVABLE,
@@ -56,6 +57,8 @@ async def finish_moves(runner: AsyncCallRunner, source: QueueKeys) -> int:
 
     A target that fails does not hold up the others. Its error is raised at the end.
     """
+    if "moves" not in await runner.run(list_features(source)):  # Unlike `read_move`, it registers no queue.
+        return 0
     count, after = 0, ""
     failure: EchoMQError | None = None
     while (move := await runner.run(read_move(source, after=after))) is not None:

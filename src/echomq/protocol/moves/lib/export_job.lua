@@ -2,7 +2,7 @@
 --
 -- A log of the wrong type counts as empty.
 --@use try_read
-local NOT_COPIED = { state = true, moving = true, watchers = true, lock = true }
+local NOT_COPIED = { state = true, moving = true, watchers = true, lock = true, gate = true, blocked_by = true }
 
 local function export_job(job_key, id, state, due)
   local row, fields, size = redis.call('HGETALL', job_key), {}, 0
