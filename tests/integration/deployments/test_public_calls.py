@@ -18,6 +18,7 @@ BASE = QueueKeys(QUEUE, "tour").base
 # These never contact the server, or are covered by `async with app`.
 NOT_CALLED = {
     *("add_middleware", "cron", "discover", "every", "lifespan", "register_type", "task_by_name"),
+    *("audit_log", "workers"),
     *("history", "inspector", "jobs", "lanes", "schedules", "shared", "open", "close", "aclose"),
     *("decode", "handle", "message", "options", "upgrade", "shard", "shard_count", "with_layout"),
     *("with_stored_shards", "workflows", "workflow_handle", "step"),
