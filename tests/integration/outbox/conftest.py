@@ -1,6 +1,5 @@
 """Each database that the outbox supports. `make test` only uses SQLite, and `make test-databases` the others."""
 
-import itertools
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,7 +10,10 @@ from echomq.client.outbox import producer
 from tests.support.mariadb import mariadb_server
 from tests.support.postgres import postgres_cluster
 
-_numbers = itertools.count()
+_RESET = {
+    "postgresql": ("postgres", "DROP SCHEMA public CASCADE", "CREATE SCHEMA public"),
+    "mariadb": ("shop", "DROP DATABASE IF EXISTS shop", "CREATE DATABASE shop"),
+}
 
 
 @pytest.fixture(scope="session")
@@ -38,9 +40,10 @@ def database(request: pytest.FixtureRequest, tmp_path: Path) -> sa.URL:
     if request.param == "sqlite":
         return sa.URL.create("sqlite", database=str(tmp_path / "db.sqlite3"), query={"timeout": "60"})
     url: sa.URL = request.getfixturevalue(f"{request.param}_url")
-    name = f"db{next(_numbers)}"
+    name, *statements = _RESET[request.param]
     with sa.create_engine(url, isolation_level="AUTOCOMMIT", poolclass=sa.NullPool).connect() as connection:
-        connection.exec_driver_sql(f"CREATE DATABASE {name}")
+        for statement in statements:
+            connection.exec_driver_sql(statement)
     return url.set(database=name)
 
 

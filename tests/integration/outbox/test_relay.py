@@ -18,14 +18,16 @@ from alembic.config import Config
 from alembic.migration import MigrationContext
 from prometheus_client import CollectorRegistry
 
-from echomq import DiscardedJob, EchoMQ, EnqueueRequest, Middleware, Unique, Worker, WorkerOptions
+from echomq import DiscardedJob, EchoMQ, EnqueueRequest, Limit, Middleware, Unique, Worker, WorkerOptions
 from echomq.client.outbox import producer
 from echomq.client.outbox.sender import RowSender
 from echomq.client.outbox.table import OutboxTable, now_ms
 from echomq.client.records.outbox import RowData
 from echomq.observability.prometheus import QueueCollector
 from echomq.protocol import StoredJob
-from echomq.protocol.outbox.calls import SEND_WINDOW_MS
+from echomq.protocol.catalog import TRANSITIONS
+from echomq.protocol.enqueue.calls import ENQUEUE
+from echomq.protocol.outbox.calls import RELAY, SEND_WINDOW_MS
 from echomq.protocol.outbox.records import NotRelayed
 from echomq.worker.services import outbox as outbox_service
 from echomq.workflows import chain
@@ -131,6 +133,7 @@ def test_options_pass_through_unchanged(open_shop: OpenShop) -> None:
         {"lane": "acme"},
         {"delay": 3600},
         {"unique": True, "lane": 7},
+        {"tags": ["order:1"]},
     ]
     expected = [direct.ship.options(**each).enqueue(1) for each in options]
     with relayed.crashing_transaction():
@@ -146,6 +149,7 @@ def test_options_pass_through_unchanged(open_shop: OpenShop) -> None:
         assert relayed.app.jobs("default").get_job(second.job_id) == msgspec.structs.replace(
             stored, job_id=second.job_id
         )
+    assert [job.record.job_id for job in relayed.app.inspector().jobs("tag:order:1").jobs] == [jobs[-1].job_id]
 
 
 @sqlite_only
@@ -268,6 +272,36 @@ def test_later_transaction_does_not_overtake_one_with_the_same_key(shop: Shop) -
 
     shop.app.jobs("default").promote_now(first.job_id)
     assert (shop.complete_jobs(), shop.rows()) == ([3], [])
+
+
+@pytest.mark.slow
+def test_ordered_jobs_run_in_the_order_of_their_commits(open_shop: OpenShop) -> None:
+    shop, ran = open_shop(shards={"default": 2}), []
+
+    @shop.app.task(limit=Limit(ordered=True, key="account"))
+    def apply(account: str, number: int) -> None:
+        ran.append(number)
+
+    with shop.crashing_transaction():
+        first, *_ = apply.enqueue_many([("acme", number) for number in range(3)])
+    with shop.transaction():
+        last = apply.enqueue("acme", 3)
+        other = apply.enqueue("other", 9)
+    shop.update_rows(ROWS.c.job_id == first.job_id, due_at_ms=now_ms() + 600_000)  # Another relay has claimed it.
+    with contextlib.closing(shop.app.outbox_relays()[0]) as relay:
+        relay.step()
+    assert (len(shop.rows()), last.status().state, other.status().state) == (4, "absent", "pending")
+
+    shop.relay()
+
+    with Worker(shop.app):
+        last.result(60)
+    assert [number for number in ran if number != 9] == [0, 1, 2, 3]
+
+
+def test_relay_can_run_every_transition_that_enqueues_one_job() -> None:
+    enqueues = {each for each in TRANSITIONS if each.retry == "resend_missing" and not each.more_args}
+    assert {ENQUEUE} < enqueues <= set(RELAY.wraps)
 
 
 def test_rejected_rows_are_kept_and_do_not_block_others(shop: Shop) -> None:

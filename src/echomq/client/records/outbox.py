@@ -95,6 +95,7 @@ def _new_row(keys: QueueKeys, job_id: JobId, name: str, order_key: str | None, d
 
 def _order_key(keys: QueueKeys, job: NewJob) -> str | None:
     """Return a key for a job whose order of arrival matters. Other jobs are ordered by their ids."""
+    name = job.gate if job.is_ordered else None
     if job.unique is not None and job.unique.rule is UniqueRule.DEBOUNCE:  # The last arguments win.
-        return hashlib.sha256(keys.base + job.unique.dedup_id.encode()).hexdigest()[:32]
-    return None
+        name = job.unique.dedup_id
+    return name and hashlib.sha256(keys.base + name.encode()).hexdigest()[:32]

@@ -3,9 +3,10 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import sqlalchemy as sa
+from sqlalchemy.dialects import mysql
 from sqlalchemy.util import greenlet_spawn
 
 if TYPE_CHECKING:
@@ -14,8 +15,6 @@ if TYPE_CHECKING:
 __all__ = ["RelayDatabase", "execute", "outbox_table"]
 
 T = TypeVar("T")
-
-_MAX_DATA_BYTES: Final = 2**32 - 1  # Selects LONGBLOB on MySQL, whose BLOB holds 64 KiB.
 
 
 def outbox_table(metadata: sa.MetaData) -> sa.Table:
@@ -34,7 +33,7 @@ def outbox_table(metadata: sa.MetaData) -> sa.Table:
     """
     if "echomq_outbox" in metadata.tables:
         return metadata.tables["echomq_outbox"]
-    data_type = sa.LargeBinary().with_variant(sa.LargeBinary(_MAX_DATA_BYTES), "mysql", "mariadb")
+    data_type = sa.LargeBinary().with_variant(mysql.LONGBLOB(), "mysql", "mariadb")  # BLOB holds only 64 KiB.
     return sa.Table(
         "echomq_outbox",
         metadata,
