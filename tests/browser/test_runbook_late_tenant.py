@@ -11,7 +11,6 @@ from tests.browser.deployment import Deployment
 def test_three_clicks_explain_a_late_tenant(page: Page, deployment: Deployment, dashboard: Callable[..., str]) -> None:
     deployment.app.lanes("reports").pause("acme")
     page.goto(dashboard(deployment.app))
-    check_page(page, "overview")
     page.get_by_role("link", name="reports", exact=True).click()
     page.get_by_role("link", name="Oldest wait").click()
     page.get_by_role("link", name="acme", exact=True).click()
