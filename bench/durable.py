@@ -25,6 +25,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from comparison.queues import create_environment
+from overhead import add_overhead_options, unused_overhead
 
 from tests.support.postgres import postgres_cluster
 from tests.support.servers import valkey_server
@@ -41,6 +42,7 @@ def main() -> None:
     parser.add_argument("--size", type=int, default=1_000, help="the number of jobs in a measurement")
     parser.add_argument("--only", choices=PARTS, help="run one part")
     parser.add_argument("--peers", type=Path, default=BENCH / ".peers", help="where the other systems are installed")
+    add_overhead_options(parser)
     options = parser.parse_args()
     results = {name: measure(options) for name, measure in PARTS.items() if options.only in (None, name)}
     if options.json:
@@ -103,6 +105,7 @@ PARTS: dict[str, Callable[[argparse.Namespace], float]] = {
     "steps_vs_dbos": _compare_with_dbos,
     "step_growth": _measure_growth,
     "outbox_vs_procrastinate": _compare_with_procrastinate,
+    "unused_overhead": unused_overhead,
 }
 
 if __name__ == "__main__":

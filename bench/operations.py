@@ -1,14 +1,19 @@
-"""Measure what searching for jobs costs.
+"""Measure what searching for jobs and limiting them costs.
 
 `tag_lookup_growth` is the time of a tag lookup in a large queue divided by that in one of 1,000 jobs. `scan_vs_fetch`
 is the time of an argument search divided by that of listing the same jobs and pipelining HGET for their payloads.
+`blocked_keys_cost` is the time for a backlog beside blocked jobs, ten per key, divided by that in a queue without any.
+`overhead.py` describes `unused_overhead`.
 """
 
 import argparse
+import itertools
 import json
+import logging
 import socket
 import statistics
 import sys
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -18,7 +23,9 @@ import hiredis
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from echomq import EchoMQ, JobFilter
+from overhead import add_overhead_options, unused_overhead
+
+from echomq import EchoMQ, Fail, JobFilter, Limit, Worker
 from echomq.protocol.keys import QueueKeys
 from tests.support.servers import RealServer, valkey_server
 
@@ -26,6 +33,7 @@ SMALL_QUEUE = 1_000
 BATCH_SIZE = 1_000
 LOOKUPS = 300
 ROUNDS = 5
+JOBS_PER_KEY = 10
 
 
 def fill(app: EchoMQ, queue: str, count: int, *, tagged: bool) -> None:
@@ -100,9 +108,59 @@ def scan_vs_fetch(options: argparse.Namespace) -> float:
     return scan_s / fetch_s
 
 
+def block_jobs(app: EchoMQ, count: int) -> None:
+    """Leave `count` jobs blocked behind the dead first jobs of their keys."""
+
+    @app.task(name="ship", limit=Limit(ordered=True, key="order_id"))
+    def ship(order_id: int) -> None:
+        raise Fail("no such order")
+
+    logging.disable(logging.ERROR)
+    keys = count // JOBS_PER_KEY
+    ship.enqueue_many([(key,) for _ in range(JOBS_PER_KEY + 1) for key in range(keys)])
+    with Worker(app):
+        while ((info := app.inspector().queue_info("default")).blocked, info.dead) != (keys * JOBS_PER_KEY, keys):
+            time.sleep(0.1)
+    logging.disable(logging.NOTSET)
+
+
+def make_drain(app: EchoMQ, count: int) -> Callable[[], float]:
+    """Return a function that times a worker on `count` jobs of a task without a limit."""
+    numbers, is_done = itertools.count(1), threading.Event()
+
+    @app.task(name="noop")
+    def noop() -> None:
+        if next(numbers) % count == 0:
+            is_done.set()
+
+    def drain() -> float:
+        is_done.clear()
+        noop.enqueue_many([()] * count)
+        started = time.perf_counter()
+        with Worker(app):
+            is_done.wait()
+            return time.perf_counter() - started
+
+    return drain
+
+
+def blocked_keys_cost(options: argparse.Namespace) -> float:
+    """Alternate between draining a queue that also has blocked jobs and one that does not, on servers of their own."""
+    count = options.blocked_jobs // 2
+    with valkey_server() as first, valkey_server() as second, EchoMQ(first.url) as busy, EchoMQ(second.url) as empty:
+        drains = [make_drain(app, count) for app in (busy, empty)]
+        block_jobs(busy, options.blocked_jobs)
+        rounds = [[drain() for drain in drains] for _ in range(ROUNDS)]
+    busy_s, empty_s = map(statistics.median, zip(*rounds, strict=True))
+    report(f"{count / busy_s:,.0f} jobs/s beside {options.blocked_jobs:,} blocked jobs, {count / empty_s:,.0f} without")
+    return busy_s / empty_s
+
+
 PARTS: dict[str, Callable[[argparse.Namespace], float]] = {
     "tag_lookup_growth": tag_lookup_growth,
     "scan_vs_fetch": scan_vs_fetch,
+    "blocked_keys_cost": blocked_keys_cost,
+    "unused_overhead": unused_overhead,
 }
 
 
@@ -117,6 +175,8 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS), help="the measurements to run")
     parser.add_argument("--tagged-jobs", type=int, default=1_000_000, help="the size of the large queue with tags")
     parser.add_argument("--scanned-jobs", type=int, default=100_000, help="the size of the queue to search")
+    parser.add_argument("--blocked-jobs", type=int, default=100_000, help="the number of blocked jobs")
+    add_overhead_options(parser)
     parser.add_argument("--json", action="store_true", help="end with the results as one JSON object")
     options = parser.parse_args()
     results = {name: round(PARTS[name](options), 3) for name in options.only}

@@ -27,7 +27,7 @@ from echomq.connector.address import select_url
 from echomq.connector.credentials import CredentialsCallback, select_callback
 from echomq.connector.options import ConnectionOptions, Durability, DurabilityLevel, select_version
 from echomq.errors import InvalidOptionError
-from echomq.protocol import ScheduleRegistered
+from echomq.protocol import NewSchedule, ScheduleRegistered
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys, check_namespace, check_queue
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
@@ -254,7 +254,7 @@ class EchoMQ:
         self._default_queue = queue
         self._task = TaskDecorator(self._registry, backend, {"queue": check_queue(queue)})
         self._batch_task = BatchTaskDecorator(self._registry, backend, {"queue": queue})
-        self._periodic_registry = PeriodicRegistry()
+        self._periodic_registry = PeriodicRegistry(self._declared_shards)
         self._registry.on_replace = self._periodic_registry.replace_task
 
     @property
@@ -354,7 +354,7 @@ class EchoMQ:
             InvalidOptionError: A limit is invalid, or the queue already has different limits.
         """
         check_queue(queue)
-        shards = self._shards.get(queue, 1) if isinstance(self._shards, Mapping) else 1
+        shards = self._declared_shards(queue)
         declared = DeclaredLimits.from_options(options, lanes, shards=shards)
         declaration = Declaration.of(queue)
         is_rerun = declaration.replaces(self._limit_declarations.get(queue, declaration))
@@ -464,7 +464,7 @@ class EchoMQ:
             InvalidNameError: The name is invalid.
             InvalidOptionError: The trigger or an option is invalid.
         """
-        schedule = build_schedule(name, message, build_trigger(**trigger), misfire=misfire, overlaps=overlaps)
+        schedule = self._build_schedule(name, message, trigger, misfire=misfire, overlaps=overlaps)
         return self.schedules(message.definition.queue).register_many([schedule])[0]
 
     async def aschedule(
@@ -477,9 +477,16 @@ class EchoMQ:
         **trigger: Unpack[TriggerOptions],
     ) -> ScheduleRegistered:
         """Asynchronous version of `schedule`."""
-        schedule = build_schedule(name, message, build_trigger(**trigger), misfire=misfire, overlaps=overlaps)
+        schedule = self._build_schedule(name, message, trigger, misfire=misfire, overlaps=overlaps)
         verdicts = await self.aschedules(message.definition.queue).register_many([schedule])
         return verdicts[0]
+
+    def _build_schedule(self, name: str, message: Message[Any], trigger: TriggerOptions, **options: Any) -> NewSchedule:
+        shards = self._declared_shards(message.definition.queue) if isinstance(message, Message) else 1
+        return build_schedule(name, message, build_trigger(**trigger), shards=shards, **options)
+
+    def _declared_shards(self, queue: str) -> int:
+        return self._shards.get(queue, 1) if isinstance(self._shards, Mapping) else 1
 
     @property
     def server(self) -> str:

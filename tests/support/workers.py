@@ -96,10 +96,10 @@ def worker_process(url: str, queue: str, **options: float) -> contextlib.Abstrac
 
 
 def task_worker_process(
-    url: str, queue: str, **options: float
+    url: str, queue: str, program: str = "task_samples", /, **options: float
 ) -> contextlib.AbstractAsyncContextManager[WorkerProcess]:
-    """Like `worker_process`, but run the tasks in `tests/faults/worker/task_samples.py`."""
-    return _worker_process("task_samples", url, queue, options)
+    """Like `worker_process`, but run the tasks in `tests/faults/worker/task_samples.py` or another module there."""
+    return _worker_process(program, url, queue, options)
 
 
 @contextlib.asynccontextmanager

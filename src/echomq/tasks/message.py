@@ -168,6 +168,13 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         gate = definition.gate(codec, codec.decode(self.arguments), options.lane)
         return msgspec.structs.replace(job, gate=gate, is_ordered=limit.ordered)
 
+    def check_placement(self, shards: int) -> None:
+        """Raise `InvalidOptionError` if a job that only its lane can place on a shard would escape its task's limit."""
+        limit = self.definition.limit
+        if shards > 1 and limit is not None and not (limit.per_lane and self.options.lane is not None):
+            expected = "`per_lane`, and the job must have a lane, for a schedule or workflow on a sharded queue"
+            raise InvalidOptionError(f"the limit of {self.definition.name}", limit, expected)
+
     def with_options(self, **changes: object) -> "Message[R]":
         """Return a copy with some fields of its `options` replaced. Internal."""
         return msgspec.structs.replace(self, options=msgspec.structs.replace(self.options, **changes))

@@ -120,8 +120,8 @@ class PeriodicTask(Struct, frozen=True):
         """The module that declares the schedule."""
         return _source_module(self.task)
 
-    def to_schedule(self) -> NewSchedule:
-        """Return the record to register on the server.
+    def to_schedule(self, shards: int = 1) -> NewSchedule:
+        """Return the record to register on the server, for a queue with this many shards.
 
         Raises:
             InvalidArgumentsError: The arguments do not match the task.
@@ -137,15 +137,17 @@ class PeriodicTask(Struct, frozen=True):
             misfire=options.get("misfire", DEFAULT_MISFIRE_POLICY),
             overlaps=options.get("overlaps", True),
             source=self.source,
+            shards=shards,
         )
 
 
 class PeriodicRegistry:
     """The periodic tasks of an application, keyed by queue and schedule name."""
 
-    __slots__ = ("_entries",)
+    __slots__ = ("_count_shards", "_entries")
 
-    def __init__(self) -> None:
+    def __init__(self, count_shards: Callable[[str], int] = lambda _: 1) -> None:
+        self._count_shards = count_shards
         self._entries: dict[tuple[str, str], PeriodicTask] = {}
 
     def __iter__(self) -> Iterator[PeriodicTask]:
@@ -174,7 +176,7 @@ class PeriodicRegistry:
                 )
         try:
             if periodic.task.definition.schema.check():  # Otherwise `check` does this, once the types are defined.
-                periodic.to_schedule()
+                periodic.to_schedule(self._count_shards(periodic.queue))
         except InvalidArgumentsError as error:
             reason = f"{error.reason} (pass a schedule's arguments with `args=` and `kwargs=`)"
             raise InvalidArgumentsError(error.task, reason, parameter=error.parameter) from error
@@ -193,7 +195,7 @@ class PeriodicRegistry:
     def check(self) -> None:
         """Validate the arguments of every schedule. Call this once all modules are imported."""
         for periodic in self:
-            periodic.to_schedule()
+            periodic.to_schedule(self._count_shards(periodic.queue))
 
     def for_queue(self, queue: str) -> list[PeriodicTask]:
         """Return the periodic tasks of one queue."""
@@ -253,6 +255,7 @@ def build_schedule(
     misfire: MisfirePolicy = DEFAULT_MISFIRE_POLICY,
     overlaps: bool = True,
     source: str | None = None,
+    shards: int = 1,
 ) -> NewSchedule:
     """Return a schedule that enqueues `message` on every tick.
 
@@ -261,6 +264,7 @@ def build_schedule(
             sense for a single job.
     """
     _check_message(message)
+    message.check_placement(shards)
     template = replace(message, options=replace(message.options, unique=None))  # Ticks are not debounced.
     return NewSchedule(
         name=name,

@@ -71,6 +71,18 @@ def test_worker_is_controlled_by_its_node_name(project: CeleryProject) -> None:
     wait_until(lambda: not project.mq.jobs("celery").counts()["active"])
 
 
+def test_operator_pauses_a_task(project: CeleryProject) -> None:
+    jobs, task = project.mq.jobs("celery"), signature(project, "mark")
+    jobs.pause_task("tenants.mark")
+    try:
+        task.delay()
+        wait_until(lambda: project.mq.inspector().queue_info("celery").blocked)
+        assert project.events(task.id) == []
+    finally:
+        jobs.resume_task("tenants.mark")
+    wait_until(lambda: "started" in project.events(task.id))
+
+
 def test_later_member_of_a_chain_is_revoked(project: CeleryProject) -> None:
     first, second = signature(project, "mark"), signature(project, "mark")
     project.celery.control.revoke(second.id)

@@ -9,6 +9,7 @@ import pytest
 from echomq import BatchItem, Context, EchoMQ, Fail, JobState, Limit, Task, Unique
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTaskError, ValidationError
 from echomq.testing import MemoryApp, memory_app
+from echomq.workflows import chain
 
 
 @dataclass
@@ -185,6 +186,13 @@ def test_limit_that_cannot_be_enforced_is_rejected_before_anything_is_written(te
     sharded = define(test, Limit(concurrency=1, key="order_id"), [], queue="sharded")
     with pytest.raises(InvalidOptionError, match="per_lane"):
         sharded.enqueue_many([sharded.message(1), sharded.options(lane="acme").message(1)])
+    for enqueue in (
+        lambda: chain(sharded.step(1)).enqueue(),
+        lambda: test.app.schedule("hourly", sharded.message(1), every=3600),
+        lambda: test.app.every(3600, args=(1,))(sharded),
+    ):
+        with pytest.raises(InvalidOptionError, match="per_lane"):
+            enqueue()
     with pytest.raises(InvalidOptionError, match="number of shards"):
         test.app.jobs("sharded").set_task_limits("ship", concurrency=3)
     assert (test.enqueued(), test.app.jobs("sharded").get_task_limits()) == ([], [])

@@ -298,6 +298,8 @@ class SyncGraphClient:
     def _build_steps(
         self, graph: Graph, workflow_id: JobId, home: QueueKeys, messages: Sequence[Message[Any]]
     ) -> list[NewStep]:
+        for message in messages:
+            message.check_placement(self._get_jobs(message.definition.queue).declared_shards or 1)
         job_ids = [*map(id_of, messages)]
         steps = graph.build_steps(messages, job_ids, workflow_id=workflow_id, queue=home.queue, shard=home.shard)
         check_sizes("payload", [step.job.payload for step in steps if step.job], self._max_payload_bytes)

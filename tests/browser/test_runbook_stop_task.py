@@ -1,0 +1,36 @@
+"""The runbook's drill "Stop one task"."""
+
+from collections.abc import Callable
+
+from playwright.sync_api import Page, expect
+
+from tests.browser.checks import check_page
+from tests.browser.deployment import Deployment
+from tests.support.subprocesses import wait_until
+
+
+def test_two_clicks_stop_one_task(page: Page, deployment: Deployment, dashboard: Callable[..., str]) -> None:
+    app = deployment.app
+    wait_until(lambda: "shop.send_email" in [stats.task for stats in app.inspector().task_stats("default")])
+    page.goto(dashboard(app))
+    page.get_by_role("link", name="Tasks", exact=True).click()
+    page.get_by_role("button", name="Pause shop.send_email").click()
+    limits = page.get_by_role("region", name="Paused and limited tasks")
+    expect(limits).to_contain_text("shop.send_email Paused")
+
+    job = app.registry.get("shop.send_email").enqueue("ada@example.com", "Hello")
+    wait_until(lambda: job.status().state == "blocked")
+    limits.get_by_role("link", name="shop.send_email").click()
+    page.get_by_label("Rate limit").fill("30/m")
+    page.get_by_role("button", name="Save").click()
+    expect(limits).to_contain_text("30/m")
+    check_page(page, "task-limits")
+
+    limits.get_by_role("link", name="1", exact=True).click()
+    page.get_by_role("link", name=str(job.job_id)).click()
+    expect(page.get_by_role("main")).to_contain_text("shop.send_email is paused")
+    check_page(page, "blocked-job")
+    page.get_by_role("link", name="Tasks", exact=True).click()
+    limits.get_by_role("button", name="Resume shop.send_email").click()
+    wait_until(lambda: job.status().state == "completed")
+    assert job.status().attempts == 1

@@ -1,0 +1,68 @@
+"""The `echomq task` commands, which include the runbook's drill "Stop one task"."""
+
+from collections.abc import Iterator
+from contextlib import nullcontext
+
+import pytest
+
+from echomq import EchoMQ, Limit
+from echomq.testing import MemoryApp, memory_app
+from tests.support.cli import cli
+
+
+@pytest.fixture
+def test(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryApp]:
+    """An application with three jobs of each of two tasks, in two lanes."""
+    app = EchoMQ(queue="mail")
+
+    def work(number: int) -> None: ...
+
+    tasks = [app.task(name="invoice")(work), app.task(name="greet", limit=Limit(concurrency=5))(work)]
+    for module in ("task", "queue", "lane", "job.details", "job.listing"):
+        monkeypatch.setattr(f"echomq.cli.commands.{module}.open_app", lambda *_: nullcontext(app))
+    with memory_app(app) as test:
+        for task in tasks:
+            task.enqueue_many([task.options(lane="acme" if n else "globex").message(n) for n in range(3)])
+        yield test
+
+
+def test_one_command_stops_a_task_while_the_rest_of_its_queue_runs(test: MemoryApp) -> None:
+    assert cli("task pause mail invoice --json").data["paused"]
+    assert {attempt.task for attempt in test.drain()} == {"greet"}
+    rows = cli("task list --json").data["tasks"]
+    assert [(row["task"], row["set_by"], row["blocked"]) for row in rows] == [
+        ("greet", "code", None),
+        ("invoice", "operator", 3),
+    ]
+    assert cli("queue counts mail --json").data["blocked"] == len(cli("job list mail blocked --json").data["jobs"]) == 3
+    assert "echomq task resume mail invoice" in cli(f"job why {test.enqueued()[0].job_id}").stdout
+
+    assert "did you mean invoice?" in cli("task resume mail invoices").stderr
+    cli("task resume mail invoice")
+    assert [(attempt.task, attempt.attempt) for attempt in test.drain()] == [("invoice", 1)] * 3
+    assert [entry.action for entry in test.app.audit_log().read().entries][::2] == ["resume_task", "pause_task"]
+
+
+def test_limit_changes_only_the_given_values(test: MemoryApp) -> None:
+    cli("task limit mail invoice --concurrency 2 --rate 1/h")
+    assert cli("task limit mail invoice --concurrency none --json").data.items() >= {
+        ("concurrency", None),
+        ("rate", "1/h"),
+    }
+    assert len(test.drain()) == 4
+
+
+@pytest.mark.parametrize(
+    "arguments", ["invoice --concurrency 1 --rate fast", "invoice --concurrency 0", "a:b --rate 1/s"]
+)
+def test_invalid_limit_changes_nothing(test: MemoryApp, arguments: str) -> None:
+    cli(f"task limit mail {arguments}", code=2)
+    assert test.app.jobs("mail").get_task_limits() == []
+
+
+def test_draining_deletes_blocked_jobs(test: MemoryApp) -> None:
+    cli("task pause mail invoice")
+    test.drain()
+    assert cli("lane drain mail acme --yes --json").data["drained"] == 2
+    assert cli("queue drain mail --yes --json").data["drained"] == 1
+    assert (test.enqueued(), cli("task list mail --json").data["tasks"][1]["blocked"]) == ([], 0)
