@@ -1,7 +1,7 @@
 """Time jobs from their transactions to their completion: `python -m peers.transactions SYSTEM POSTGRES_URL JOBS [URL]`.
 
 Both systems use their Django integration. Four threads commit an order and a job per transaction, and another process
-runs ten jobs at a time. For echomq, the time also includes emptying the outbox. It prints the seconds.
+runs ten jobs at a time. echomq's worker relays the outbox meanwhile. It prints the seconds.
 """
 
 import os
@@ -30,7 +30,7 @@ class System(NamedTuple):
 
     enqueue: Callable[[int], object]
     run_worker: Callable[[], object]
-    is_idle: Callable[[], bool]
+    has_completed: Callable[[int], bool]
 
 
 def ship(order_id: int) -> None:
@@ -47,13 +47,17 @@ def _echomq() -> System:
     from echomq import Worker, WorkerOptions  # noqa: PLC0415 - each system has its own environment
     from echomq.contrib.django import app  # noqa: PLC0415
 
-    def is_idle() -> bool:
-        if _query("SELECT 1 FROM echomq_outbox LIMIT 1"):
-            return False
-        return not any(app.jobs("default").counts().by_name[name] for name in ("pending", "active"))
+    def completed() -> int:
+        return app.inspector().queue_info("default").completed
 
+    def has_completed(count: int) -> bool:
+        return completed() >= earlier + count
+
+    earlier = completed()
     task = app.task(name="ship")(ship)
-    return System(task.enqueue, lambda: Worker(app, options=WorkerOptions(concurrency=CONCURRENCY)).run(), is_idle)
+    return System(
+        task.enqueue, lambda: Worker(app, options=WorkerOptions(concurrency=CONCURRENCY)).run(), has_completed
+    )
 
 
 def _procrastinate() -> System:
@@ -65,10 +69,10 @@ def _procrastinate() -> System:
 
     task = app.task(name="ship")(ship)
     unfinished = "SELECT 1 FROM procrastinate_jobs WHERE status = 'todo' OR status = 'doing' LIMIT 1"
-    return System(lambda order_id: task.defer(order_id=order_id), run_worker, lambda: not _query(unfinished))
+    return System(lambda order_id: task.defer(order_id=order_id), run_worker, lambda _: not _query(unfinished))
 
 
-def _measure(system: System, jobs: int) -> float:
+def _measure(system: System, jobs: int, *, earlier: int = 0) -> float:
     def produce(first: int) -> None:
         for order_id in range(first, jobs, THREADS):
             with transaction.atomic():
@@ -78,7 +82,7 @@ def _measure(system: System, jobs: int) -> float:
     start = time.perf_counter()
     with ThreadPoolExecutor(THREADS) as pool:
         list(pool.map(produce, range(THREADS)))
-    while not system.is_idle():
+    while not system.has_completed(earlier + jobs):
         time.sleep(0.02)
     return time.perf_counter() - start
 
@@ -99,7 +103,7 @@ def main(name: str, postgres_url: str, jobs: str, url: str = "") -> None:
     with subprocess.Popen(sys.orig_argv, env={**os.environ, "BENCH_WORKER": "1"}) as worker:
         try:
             _measure(system, WARM_UP_JOBS)
-            print(_measure(system, int(jobs)))
+            print(_measure(system, int(jobs), earlier=WARM_UP_JOBS))
         finally:
             worker.kill()
 
