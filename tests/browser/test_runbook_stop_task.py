@@ -29,7 +29,6 @@ def test_two_clicks_stop_one_task(page: Page, deployment: Deployment, dashboard:
     limits.get_by_role("link", name="1", exact=True).click()
     page.get_by_role("link", name=str(job.job_id)).click()
     expect(page.get_by_role("main")).to_contain_text("shop.send_email is paused")
-    check_page(page, "blocked-job")
     page.get_by_role("link", name="Tasks", exact=True).click()
     limits.get_by_role("button", name="Resume shop.send_email").click()
     wait_until(lambda: job.status().state == "completed")

@@ -11,7 +11,7 @@ import pytest
 
 from echomq import Context, EchoMQ, Worker
 from echomq.errors import QueueFullError
-from echomq.protocol import Completion, Counts, FlowJob, NewSchedule, Retention, UniqueKey
+from echomq.protocol import Completion, Counts, FlowJob, NewSchedule, Retention, Token, UniqueKey
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
 from echomq.protocol.timing import Every
@@ -125,6 +125,15 @@ class Tour:
         first = await jobs.consumer.claim(lease_ms=LEASE_MS)
         job_id, token = first.job_id, first.token
         await jobs.consumer.reserve_start(job_id, token, held_ms=1)
+        await jobs.pause_task("report")
+        await jobs.set_task_limits("report", concurrency=2)
+        await jobs.consumer.admit(job_id, token, declared=None, task="report")
+        await jobs.consumer.block(job_id, Token(token + 1), "report")
+        await jobs.get_task_limits()
+        await jobs.resume_task("report")
+        await jobs.set_task_limits("report", concurrency=None)
+        await jobs.consumer.advance_gates([("report", job_id)])
+        await jobs.consumer.sweep_gates({})
         await jobs.consumer.mark_started([(job_id, token)])
         await jobs.consumer.extend(job_id, token, lease_ms=LEASE_MS)
         await jobs.consumer.extend_many([(job_id, token)], lease_ms=LEASE_MS)
