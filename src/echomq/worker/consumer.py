@@ -20,7 +20,6 @@ without running it.
 
 import asyncio
 from collections.abc import Collection, Sequence
-from functools import partial
 from typing import Final
 
 from echomq._utils.aio import wait_for_any
@@ -43,7 +42,7 @@ from echomq.worker.log import LOG, describe_shard
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.monitoring.metrics import QueueMetrics
 from echomq.worker.run_queue import RunQueue
-from echomq.worker.service import OutageLogger, PeriodicService, Service, wait_for_first_crash
+from echomq.worker.service import OutageLogger, Service, wait_for_first_crash
 from echomq.worker.services.cancellation import CancellationTracker
 from echomq.worker.services.gates import GateServices
 from echomq.worker.services.heartbeat import Heartbeat
@@ -138,8 +137,7 @@ class QueueConsumer:
         self._pump = WorkflowPump(
             queue.workflows(name, shard), options, stats, queue.fetch, executor.running, rng=rng, outage=outage
         )
-        periodic = partial(PeriodicService, queue=describe_shard(jobs.keys), stats=stats, rng=rng, outage=outage)
-        self._gates = GateServices(queue.gates, partial(periodic, interval_ms=options.reap_interval_ms))
+        self._gates = GateServices(queue.gates, options, stats, queue=describe_shard(jobs.keys), rng=rng, outage=outage)
         self.recovery = JobRecovery(queue, executor, self._acker, self._pump, options, clock)
         scheduler = Scheduler(
             app.aschedules(name).shard(shard),

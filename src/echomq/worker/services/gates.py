@@ -5,9 +5,12 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
+from echomq._utils.clock import RandomSource
 from echomq.errors import EchoMQError
 from echomq.worker.gates import GateKeeper
-from echomq.worker.service import BatchResult, PeriodicService
+from echomq.worker.options import WorkerOptions
+from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
+from echomq.worker.stats import WorkerStats
 
 __all__ = ["GateServices"]
 
@@ -17,14 +20,30 @@ class GateServices:
 
     Args:
         gates: Makes the calls.
-        periodic: Creates a service of the shard, given its name, its step and `is_suspended`.
+        options: The worker's options.
+        stats: The worker's counters.
+        queue: The name of the shard, for logging.
+        rng: Source of jitter.
+        outage: Logs connection failures.
 
     Attributes:
         opener: Advances the gates of this worker's jobs. It only runs when it is triggered.
         sweeper: Advances the gates that are due. It is suspended while the shard is not known to have any.
     """
 
-    def __init__(self, gates: GateKeeper, periodic: Callable[..., PeriodicService]) -> None:
+    def __init__(
+        self,
+        gates: GateKeeper,
+        options: WorkerOptions,
+        stats: WorkerStats,
+        *,
+        queue: str,
+        rng: RandomSource,
+        outage: OutageLogger,
+    ) -> None:
+        periodic = partial(
+            PeriodicService, queue=queue, interval_ms=options.reap_interval_ms, stats=stats, rng=rng, outage=outage
+        )
         self._gates = gates
         self.opener = periodic("gate advance", partial(_step, gates.advance), is_suspended=lambda: True)
         self.sweeper = periodic("gate sweep", partial(_step, gates.sweep), is_suspended=lambda: not gates.has_gates)
