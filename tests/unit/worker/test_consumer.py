@@ -117,6 +117,7 @@ class FakeApp:
     session_manager = async_clients = directory = consumer = session
     history_options = workflow_backend = None
     publishes_events = False
+    registry = ()
 
     async def create_pubsub(self, _key: bytes) -> None:
         raise ClosedError("the fake has no pub/sub")
