@@ -9,11 +9,8 @@ from echomq.cli.commands import (
     acl,
     audit,
     celery,
-    dashboard,
-    demo,
     doctor,
     events,
-    exporter,
     info,
     job,
     lane,
@@ -21,13 +18,11 @@ from echomq.cli.commands import (
     outbox,
     queue,
     schedule,
-    server,
     task,
-    tour,
-    worker,
     workers,
     workflow,
 )
+from echomq.cli.commands.run import dashboard, demo, exporter, server, tour, worker
 
 __all__ = ["app"]
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from echomq.cli.commands import server as server_command
+from echomq.cli.commands.run import server as server_command
 from echomq.embedded import acquire, socket_url
 from echomq.embedded.paths import ServerPaths
 from echomq.embedded.probe import ProbeConnection

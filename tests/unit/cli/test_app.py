@@ -136,13 +136,13 @@ def test_module_path() -> None:
     ],
 )
 def test_worker_flags_map_to_options(flags: str, options: WorkerOptions) -> None:
-    with mock.patch("echomq.cli.commands.worker.run_supervisor", return_value=0) as run:
+    with mock.patch("echomq.cli.commands.run.worker.run_supervisor", return_value=0) as run:
         cli(f"worker tasks:app {flags}")
     assert run.call_args.args[0].options == options
 
 
 def test_worker_has_short_flags() -> None:
-    with mock.patch("echomq.cli.commands.worker.run_supervisor", return_value=0) as run:
+    with mock.patch("echomq.cli.commands.run.worker.run_supervisor", return_value=0) as run:
         cli("worker tasks:app -Q mail,celery -c 3 -l WARNING")
     config = run.call_args.args[0]
     assert (list(config.queues), config.options.concurrency, config.log_level) == (["mail", "celery"], 3, "warning")

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from echomq.cli.commands.demo import format_report, report_to_json
+from echomq.cli.commands.run.demo import format_report, report_to_json
 from echomq.cli.demo.report import DemoReport, Fairness, LaneStats, Problem
 
 REPORT = DemoReport(

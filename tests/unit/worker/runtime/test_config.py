@@ -9,7 +9,7 @@ import typer
 from typer.testing import CliRunner
 
 from echomq import WorkerOptions
-from echomq.cli.commands.worker import worker
+from echomq.cli.commands.run.worker import worker
 from echomq.errors import InvalidNameError, InvalidOptionError, ValidationError
 from echomq.worker import ShutdownPhase
 from echomq.worker.runtime.config import RuntimeConfig, parse_queues, parse_size
@@ -63,7 +63,7 @@ def test_stall_threshold_grows_with_queue_count() -> None:
 
 def test_tuning_flags_reach_the_worker_and_its_liveness_check(monkeypatch: pytest.MonkeyPatch) -> None:
     run = Mock(return_value=0)
-    monkeypatch.setattr("echomq.cli.commands.worker.run_supervisor", run)
+    monkeypatch.setattr("echomq.cli.commands.run.worker.run_supervisor", run)
     cli = typer.Typer()
     cli.command()(worker)
     flags = ["--batch-window", "0", "--poll-interval", "40", "--report-interval", "10"]
