@@ -117,6 +117,12 @@ def test_only_intact_jobs_in_the_expected_state_are_parked(case: Case) -> None:
     case.assert_no_change(call, ("changed", "corrupt", "gone", "locked"))
 
 
+@pytest.mark.parametrize("due", [b"1.5", b"1e+20", b"inf", b"-inf"])
+def test_any_due_time_of_another_client_is_accepted(case: Case, due: bytes) -> None:
+    copy = JobCopy(J1, b"scheduled", due, (b"attempts", b"0"), ())
+    assert case.body.run(accept_move(TARGET, "t", [copy])) == (J1,)
+
+
 def test_check_changes_nothing(case: Case) -> None:
     case.given(case.seed().dead(J1))
     case.assert_no_change(begin_move(case.keys, "", TARGET, JobState.DEAD, [J1]), (MOVABLE,))

@@ -44,7 +44,7 @@ while at <= #ARGV do
   job.fields = read_list()
   job.lines = read_list()
   local is_state = job.state == 'pending' or job.state == 'scheduled' or job.state == 'dead'
-  local is_score = string.find(job.due, '^%-?%d+%.?%d*$') or job.due == 'inf'
+  local is_score = string.find(job.due, '^[%d.e+-]+$') and tonumber(job.due) or string.find(job.due, '^%-?inf$')
   if not (is_state and is_score) or #job.fields % 2 == 1 or count > 100 then
     return redis.error_reply('ERR accept_move takes at most 100 jobs, as returned by begin_move')
   end
