@@ -574,7 +574,7 @@ class Worker:
             aliases=[alias for task in tasks for alias in task.aliases],
             publishes_events=self._app.publishes_events,
             consumers=consumers,
-            outbox_status=relays.status,
+            outbox=relays,
         )
         recorded = queues if options.record_metrics else []
         return status, [SeriesWriter(app.session, options, keys, self._metrics.queues[keys.queue]) for keys in recorded]

@@ -15,7 +15,7 @@ import secrets
 import socket
 import time
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import cache, partial
 from operator import sub
@@ -112,6 +112,13 @@ class Consumers(Protocol):
         """Return the jobs whose batch has not started."""
 
 
+class Relays(Protocol):
+    """What a report shows of a worker's relays."""
+
+    def status(self) -> OutboxStatus | None:
+        """Return the state of the transactional outbox, if there is one."""
+
+
 class StatusReporter(Reporter):
     """Keeps a worker and its queues registered, and removes the worker when it stops.
 
@@ -126,7 +133,7 @@ class StatusReporter(Reporter):
         aliases: The former names of these tasks.
         publishes_events: Whether the worker publishes life-cycle events.
         consumers: Provides the jobs, and whether the worker is draining.
-        outbox_status: Returns the state of the transactional outbox.
+        outbox: Provides the state of the transactional outbox.
 
     Attributes:
         id: The worker's id in the registry.
@@ -144,7 +151,7 @@ class StatusReporter(Reporter):
         aliases: Sequence[str],
         publishes_events: bool,
         consumers: Consumers,
-        outbox_status: Callable[[], OutboxStatus | None] = lambda: None,
+        outbox: Relays | None = None,
     ) -> None:
         super().__init__("worker report", session, options)
         self._stats = stats
@@ -153,7 +160,7 @@ class StatusReporter(Reporter):
         self._is_raw = tasks is None
         self._publishes_events = publishes_events
         self._consumers = consumers
-        self._outbox_status = outbox_status
+        self._outbox = outbox
         self._host = socket.gethostname()
         self.id = f"{self._host}:{os.getpid()}:{secrets.token_hex(3)}"
         self.control = ReportedControl(self.id, DesiredState())
@@ -225,7 +232,7 @@ class StatusReporter(Reporter):
             failed=self._stats.retried + self._stats.dead,
             active=len(running),
             events=self._publishes_events,
-            outbox=self._outbox_status(),
+            outbox=None if self._outbox is None else self._outbox.status(),
             jobs=tuple(_describe_job(job, origin + (job.started_at or now)) for job in oldest),
         )
 
