@@ -48,7 +48,7 @@ CLIENT_COMMANDS = {
         *("cluster|slots", "asking", "wait", "waitaof"),
     },
     Role.WORKER: {"blpop", "client|unblock", "info", "lpush", "del", "pexpire", "hgetall", "lrange", "zrange"},
-    Role.ADMIN: {"acl|whoami", "cluster|info", "cluster|nodes"},
+    Role.ADMIN: {"acl|whoami", "cluster|info", "cluster|nodes", "hset", "rpush", "zadd"},
 }
 lua_only = pytest.mark.parametrize("body", ["lua"], indirect=True)  # The in-memory server has no ACLs.
 USER = "app"

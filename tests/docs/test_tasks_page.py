@@ -75,7 +75,7 @@ def test_error_reference_lists_every_exception() -> None:
 
 def test_envelope_reference_matches_the_decoder() -> None:
     introduction = page("docs/protocol/envelope.md").partition("\n## ")[0]
-    assert tuple(re.findall(r"^\| `(\w+)` \|", introduction, re.MULTILINE)) == Envelope.__struct_fields__
+    assert tuple(re.findall(r"^\| `([$\w]+)` \|", introduction, re.MULTILINE)) == Envelope.__struct_encode_fields__
 
     [example] = re.findall(r'\{"task".*\}', introduction)
     envelope, encoding = decode_envelope(example.encode())

@@ -20,8 +20,10 @@ POLICY_SOURCES = [path for path in SOURCES if path.parent.name in ("util", "poli
 UBSAN_FLAGS = ("-O1", "-Wall", "-Wextra", "-Werror", "-fsanitize=undefined,bounds", "-fno-sanitize-recover=all")
 """Unlike ASan, UBSan needs no preloading, so it works in libraries loaded through ctypes."""
 
-NATIVE_SAMPLES = [sample for sample in SAMPLES if sample.name.split()[0] in NATIVE_COMMANDS]
-"""The contract samples of the transitions that the module implements."""
+NATIVE_SAMPLES = [
+    sample for sample in SAMPLES if sample.name.split()[0] in NATIVE_COMMANDS and sample.name != "enqueue tagged"
+]
+"""The contract samples that clients send as native commands. They always enqueue tagged jobs with the script."""
 
 
 def native_command(call: Call[object]) -> list[CommandPart]:

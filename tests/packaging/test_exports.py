@@ -15,8 +15,8 @@ TOP_LEVEL_NAMES = [
     "EchoMQ", "ConnectionOptions", "DiscardReason", "DiscardedJob", "Durability",
     "Task", "Message", "Context", "Depends", "Middleware", "EnqueueRequest",
     "BatchItem",
-    "Backoff", "Retry", "Snooze", "Fail", "Unique",
-    "JobHandle", "JobId", "JobState", "JobStatus", "JobRecord", "HistoryOptions",
+    "Backoff", "Retry", "Snooze", "Fail", "Unique", "Limit", "Signal",
+    "JobHandle", "JobId", "JobState", "JobStatus", "JobRecord", "JobFilter", "HistoryOptions",
     "Cron", "Every", "MisfirePolicy",
     "Rate", "RateLimited",
     "Worker", "WorkerOptions", "ShutdownReport", "current_job",
@@ -24,11 +24,12 @@ TOP_LEVEL_NAMES = [
     "JobFailedError", "JobTimeoutError", "ResultTimeoutError", "ResultNotFoundError",
 ]  # fmt: skip
 
+# These can only be imported in a Django project.
+NEED_PROJECT = ("echomq.contrib.django", "echomq.contrib.django.worker", "echomq.contrib.django.outbox.models")
 PUBLIC_MODULES = sorted(
     info.name
     for info in pkgutil.walk_packages(echomq.__path__, "echomq.")
-    if not any(part.startswith("_") for part in info.name.split("."))
-    and info.name not in ("echomq.contrib.django", "echomq.contrib.django.worker")  # Their `app` needs a project.
+    if not any(part.startswith("_") for part in info.name.split(".")) and info.name not in NEED_PROJECT
 )
 
 

@@ -317,7 +317,7 @@ def record_from_row(queue: str, row: StoredJob) -> JobRecord:
         attempts=_to_attempts(_decode_failures(row.extra.get(b"failures")), enqueued_at),
         is_retrying=row.state is JobState.SCHEDULED
         and row.last_error is not None
-        and row.extra.get(b"delayed") != b"%d" % row.attempts,
+        and row.delayed_token != row.attempts,
     )
 
 

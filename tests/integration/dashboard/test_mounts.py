@@ -54,7 +54,7 @@ def pause_schedule(client: httpx.Client, prefix: str, user: str) -> None:
     assert client.post(form.action, data={**form.fields, "x": "x" * MAX_BODY_BYTES}).status_code == 413
     response = client.post(form.action, data=form.fields)
     assert (response.status_code, response.headers["location"]) == (303, f"{prefix}/schedules")
-    assert f"<td>{user}" in client.get(f"{prefix}/audit").text
+    assert f'<td data-label="User">{user}' in client.get(f"{prefix}/audit").text
     assert client.get(f"{prefix}/missing").status_code == 404
 
 

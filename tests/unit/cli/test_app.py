@@ -47,7 +47,9 @@ def test_command_list() -> None:
         *("echomq top", "echomq queue register"),
         *(f"echomq workers {name}" for name in ("list", "pause", "resume", "drain", "stop", "concurrency", "stacks")),
         *("echomq job run", "echomq job move"),
-        *(f"echomq job {name}" for name in ("why", "errors")),
+        *(f"echomq job {name}" for name in ("why", "errors", "count", "signal")),
+        *(f"echomq outbox {name}" for name in ("list", "retry", "drop")),
+        "echomq lane why",
         *(f"echomq schedule {name}" for name in ("list", "show", "next", "add", "pause", "resume", "run", "remove")),
         *(f"echomq workflow {name}" for name in ("list", "show", "cancel", "retry", "delete")),
         *(f"echomq task {name}" for name in ("list", "pause", "resume", "limit")),
@@ -75,6 +77,7 @@ def test_only_settings_have_an_environment_variable(path: str) -> None:
         flag = parameter.opts[0]
         if flag.startswith("--") and not parameter.hidden:
             is_setting = path in ("echomq server", "echomq worker") or flag in ("--url", "--namespace", "--json")
+            is_setting |= path.startswith("echomq outbox") and flag == "--app"  # It stands in for --url.
             assert parameter.envvar == ("ECHOMQ_" + flag[2:].replace("-", "_").upper() if is_setting else None)
 
 

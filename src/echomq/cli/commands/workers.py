@@ -30,7 +30,18 @@ from echomq.client import ControlOutcome, StackDump, WorkerInfo, Workers
 from echomq.client.records.control import describe_outcomes
 from echomq.errors import InvalidOptionError
 
-__all__ = ["format_age", "group", "server_time", "worker_fields", "worker_row"]
+__all__ = [
+    "concurrency",
+    "format_age",
+    "group",
+    "list_workers",
+    "pause",
+    "resume",
+    "server_time",
+    "stacks",
+    "worker_fields",
+    "worker_row",
+]
 
 
 class _ListByDefault(TyperGroup):

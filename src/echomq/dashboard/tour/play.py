@@ -21,7 +21,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import reap
 
-__all__ = ["ACTIONS", "MAX_ACTIONS", "PlayState", "advance"]
+__all__ = ["ACTIONS", "MAX_ACTIONS", "Action", "PlayState", "advance"]
 
 MAX_ACTIONS: Final = 50
 """How many actions one queue takes, which bounds the keys that each of them restores."""

@@ -268,6 +268,7 @@ def decode_row(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
         dedup_id=_optional_str(fields.pop(b"unique", None)),
         unique_rule=_optional_str(fields.pop(b"unique_rule", None)),
         duplicates=_optional_int(fields.pop(b"duplicates", None)) or 0,
+        delayed_token=_optional_int(fields.pop(b"delayed", None)),
         extra=fields,
     )
 

@@ -36,6 +36,7 @@ class StoredJob(Struct, frozen=True, kw_only=True):
         dedup_id: The key that a unique job was enqueued with.
         unique_rule: How long it holds that key, as a `UniqueRule` value.
         duplicates: How many enqueues have returned this job instead of creating one.
+        delayed_token: The attempt that delayed the job after an earlier one had failed. Such a job is not retrying.
         extra: All other fields of the row, undecoded.
     """
 
@@ -60,6 +61,7 @@ class StoredJob(Struct, frozen=True, kw_only=True):
     dedup_id: str | None = None
     unique_rule: str | None = None
     duplicates: int = 0
+    delayed_token: int | None = None
     extra: Mapping[bytes, bytes] = {}
 
     @property

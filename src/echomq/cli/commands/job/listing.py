@@ -43,8 +43,7 @@ _MAX_ARGUMENTS_LENGTH: Final = 60
     "list",
     examples=[
         "echomq job list tag:order:12345",
-        "echomq job list mail retrying task:shop.welcome",
-        'echomq job list order_id=12345 error:"timed out" max_age:1h --json',
+        'echomq job list mail retrying order_id=12345 error:"timed out" max_age:1h --json',
     ],
 )
 def list_jobs(
