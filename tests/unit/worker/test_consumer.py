@@ -119,6 +119,9 @@ class FakeApp:
     publishes_events = False
     registry = ()
 
+    def outbox_relays(self) -> tuple[()]:
+        return ()
+
     async def create_pubsub(self, _key: bytes) -> None:
         raise ClosedError("the fake has no pub/sub")
 

@@ -10,10 +10,10 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from enum import IntEnum, auto
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
@@ -44,7 +44,7 @@ from echomq.worker.runtime.watchdog import Watchdog, is_suspended
 from echomq.worker.shutdown import ShutdownPhase
 from echomq.worker.subprocesses import ChildInterpreter
 
-__all__ = ["ChildProcess", "ProcessState"]
+__all__ = ["ChildListener", "ChildProcess", "ProcessState"]
 
 
 _HEALTHY_UPTIME_S: Final = 60.0  # A crash after this much uptime resets the backoff.
@@ -78,6 +78,19 @@ _STATE_BY_PHASE: Final = {
 }
 
 
+class ChildListener(Protocol):
+    """Receives what a worker process tells its supervisor."""
+
+    def handle_ready(self, child: "ChildProcess") -> None:
+        """Answer a process that has loaded the application."""
+
+    def handle_control(self, number: int, state: DesiredState) -> None:
+        """Remember what an operator has asked of a worker, for the processes that replace it."""
+
+    def handle_metrics(self, child: "ChildProcess", metrics: MetricsReport) -> None:
+        """Take the latest metrics of a process."""
+
+
 class ChildProcess:
     """A worker process, with its control channel and job table.
 
@@ -94,17 +107,13 @@ class ChildProcess:
         *,
         lock_fd: int,
         control: ReportedControl,
-        on_control: Callable[[int, DesiredState], None],
-        on_ready: Callable[["ChildProcess"], None],
-        on_metrics: Callable[["ChildProcess", MetricsReport], None],
+        listener: ChildListener,
     ) -> None:
         self.number = number
         self.report: ExitReport | None = None
         self.watchdog: Watchdog | None = None
         self.config = config
-        self._on_control = on_control
-        self._on_ready = on_ready
-        self._on_metrics = on_metrics
+        self._listener = listener
         self._state = self._last_live_state = ProcessState.STARTING
         self._reached = {state: asyncio.Event() for state in ProcessState}
         self._ready_at = 0.0
@@ -324,14 +333,14 @@ class ChildProcess:
                 )
                 self._ready_at = time.monotonic()
                 self._advance(ProcessState.SERVING)
-                self._on_ready(self)
+                self._listener.handle_ready(self)
                 LOG.info("%s started", self)
             case CredentialsUpdate(credentials):
                 self._credentials = credentials
             case DesiredState() as state:
-                self._on_control(self.number, state)
+                self._listener.handle_control(self.number, state)
             case MetricsReport() as metrics:
-                self._on_metrics(self, metrics)
+                self._listener.handle_metrics(self, metrics)
             case WorkerFailed():
                 self._has_failed = True
             case ExitReport() as report:

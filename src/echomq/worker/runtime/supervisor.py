@@ -44,7 +44,7 @@ from echomq.worker.runtime.exit import REASON_IDLE, REASON_OPERATOR, REASON_SIGN
 from echomq.worker.runtime.health import HealthReport, serve_health
 from echomq.worker.runtime.log_config import LOG
 from echomq.worker.runtime.metrics import MetricsRenderer, serve_metrics
-from echomq.worker.runtime.metrics_report import MetricsAggregator
+from echomq.worker.runtime.metrics_report import MetricsAggregator, MetricsReport
 from echomq.worker.runtime.watchdog import Watchdog
 from echomq.worker.shutdown import ShutdownPhase
 from echomq.worker.subprocesses import describe_exit
@@ -152,9 +152,7 @@ class Supervisor:
                     self._environ,
                     lock_fd=lock_fd,
                     control=ReportedControl(control_id, self._desired[number]),
-                    on_control=self._handle_control,
-                    on_ready=self._handle_ready,
-                    on_metrics=self._metrics.update,
+                    listener=self,
                 )
             except OSError as error:
                 await self._delay_restart(f"Worker process {number} failed to start ({error})", backoff, wakeup)
@@ -183,7 +181,12 @@ class Supervisor:
         """Return whether a process is not to be replaced, and so may drain for as long as it needs."""
         return self._is_quiet or self._desired[number].is_ending
 
-    def _handle_control(self, number: int, state: DesiredState) -> None:
+    def handle_metrics(self, child: ChildProcess, metrics: MetricsReport) -> None:
+        """Implement `ChildListener`."""
+        self._metrics.update(child, metrics)
+
+    def handle_control(self, number: int, state: DesiredState) -> None:
+        """Implement `ChildListener`."""
         self._desired[number] = state
         if not state.is_ending:
             return
@@ -258,7 +261,8 @@ class Supervisor:
         for job in timed_out:
             self._timed_out.pop(job, None)
 
-    def _handle_ready(self, child: ChildProcess) -> None:
+    def handle_ready(self, child: ChildProcess) -> None:
+        """Implement `ChildListener`."""
         self._has_started = True
         # A new process waits for this, because the first job that it fetches may block it too.
         child.send(Handover(self._assign_timed_out(child)))
