@@ -12,7 +12,7 @@ from typing import Final
 from echomq.app import EchoMQ
 from echomq.cli.exit_codes import CommandError
 from echomq.cli.output import notice
-from echomq.client.records.audit import ACTOR, Actor, use
+from echomq.client.records.audit import Actor, acting_as
 from echomq.errors import EchoMQError
 from echomq.protocol import LaneInfo
 from echomq.protocol.ids import JobId
@@ -26,7 +26,7 @@ _MAX_COMPARED_LANES: Final = 5_000  # Reading and comparing this many takes abou
 @contextmanager
 def open_app(url: str | None, namespace: str | None) -> Iterator[EchoMQ]:
     """Connect to the server as an operator. Commands have no application, so they adopt the stored shard counts."""
-    with EchoMQ(url, namespace=namespace, shards="stored").open() as app, use(ACTOR, Actor.local("cli")):
+    with EchoMQ(url, namespace=namespace, shards="stored").open() as app, acting_as(Actor.local("cli")):
         yield app
 
 

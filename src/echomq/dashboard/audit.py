@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from starlette.requests import Request
 
 from echomq.app import EchoMQ
-from echomq.client.records.audit import ACTOR, Actor, Outcome, use
+from echomq.client.records.audit import Actor, Outcome, acting_as
 
 __all__ = ["record"]
 
@@ -13,6 +13,6 @@ __all__ = ["record"]
 async def record(request: Request, action: str, target: Mapping[str, object], outcome: Outcome, message: str) -> None:
     """Log an action and store it on the server. A failure to store it is logged, not raised."""
     app: EchoMQ = request.state.app
-    with use(ACTOR, Actor("dashboard", request.state.user, request.client and request.client.host)):
+    with acting_as(Actor("dashboard", request.state.user, request.client and request.client.host)):
         # If denied actions were stored, a read-only user could push every other entry out of the log.
         await app.aaudit_log().record(action, target, outcome, message, store=outcome != "denied")

@@ -21,7 +21,7 @@ from starlette.staticfiles import StaticFiles
 
 from echomq.app import EchoMQ
 from echomq.client import Backlog
-from echomq.client.records.audit import IS_IN_ACTION, MAX_TARGET_FIELDS, use
+from echomq.client.records.audit import MAX_TARGET_FIELDS, within_action
 from echomq.client.records.bulk import suitable_actions
 from echomq.dashboard import audit
 from echomq.dashboard.formatting import FILTERS, clip
@@ -231,7 +231,7 @@ async def _run_action(request: Request, form: FormData, name: str, handler: Acti
         await record("denied", "Read-only access.")
         raise HTTPException(HTTPStatus.FORBIDDEN, "You have read-only access to this dashboard.")
     try:
-        with use(IS_IN_ACTION, True):  # noqa: FBT003 - the value
+        with within_action():
             result = await handler(request, form)
     except (HTTPException, EchoMQError) as error:
         message = error.detail if isinstance(error, HTTPException) else str(error)

@@ -20,7 +20,7 @@ from echomq.client.records.audit import (
     Outcome,
     create_entry,
     log_entry,
-    use,
+    within_action,
 )
 from echomq.client.waits import AsyncWaits
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ValidationError
@@ -64,7 +64,7 @@ class AsyncAuditLog:
         """
         action, given = AuditAction(), {key: value for key, value in target.items() if value is not None}
         try:
-            with use(IS_IN_ACTION, True):  # noqa: FBT003 - the value
+            with within_action():
                 yield action
         except ValidationError:
             raise

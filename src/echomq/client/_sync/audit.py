@@ -21,7 +21,7 @@ from echomq.client.records.audit import (
     Outcome,
     create_entry,
     log_entry,
-    use,
+    within_action,
 )
 from echomq.client.waits import SyncWaits
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ValidationError
@@ -65,7 +65,7 @@ class AuditLog:
         """
         action, given = AuditAction(), {key: value for key, value in target.items() if value is not None}
         try:
-            with use(IS_IN_ACTION, True):  # noqa: FBT003 - the value
+            with within_action():
                 yield action
         except ValidationError:
             raise

@@ -4,7 +4,7 @@ import getpass
 import logging
 import socket
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Annotated, Final, Literal, Self, TypeVar
@@ -42,9 +42,10 @@ __all__ = [
     "AuditEntry",
     "AuditPage",
     "Outcome",
+    "acting_as",
     "create_entry",
     "log_entry",
-    "use",
+    "within_action",
 ]
 
 T = TypeVar("T")
@@ -144,9 +145,18 @@ IS_IN_ACTION: Final = ContextVar("echomq_is_in_action", default=False)
 """Whether an enclosing action writes the entry, so that its steps write none."""
 
 
+def acting_as(actor: Actor) -> AbstractContextManager[None]:
+    """Attribute the actions of a block to an operator."""
+    return _set_variable(ACTOR, actor)
+
+
+def within_action() -> AbstractContextManager[None]:
+    """Keep the calls of a block from writing entries, because the caller writes one for all of them."""
+    return _set_variable(IS_IN_ACTION, value=True)
+
+
 @contextmanager
-def use(variable: ContextVar[T], value: T) -> Iterator[None]:
-    """Set a context variable for the duration of a block."""
+def _set_variable(variable: ContextVar[T], value: T) -> Iterator[None]:
     token = variable.set(value)
     try:
         yield
