@@ -37,6 +37,12 @@ _RESPELLED: Final = re.compile(r"true|false|null|-?(inf|nan|\d+[.e][\d.e+-]+|\d{
 _MAX_NEEDLES: Final = 3
 _MISSING: Final = object()
 
+# The conditions that have a single value.
+_TEXTS: Final = ("task", "lane", "error", "group", "external_id")
+_AGES: Final = ("min_age", "max_age")
+_COUNTS: Final = ("min_attempts", "max_attempts")
+_SCALARS: Final = (*_TEXTS, *_AGES, *_COUNTS)
+
 
 class ListedState(StrEnum):
     """The state of a job as operators see it, which tells the two kinds of scheduled job apart.
@@ -128,13 +134,13 @@ class JobFilter:
         store("args", _check_arguments(self.args))
         if self.lane is not None and type(self.lane) is not str:  # Other implementations allow more names.
             store("lane", lane_name(self.lane))
-        for name in ("task", "lane", "error", "group", "external_id"):
+        for name in _TEXTS:
             if (value := getattr(self, name)) is not None and not (isinstance(value, str) and value):
                 raise InvalidOptionError(name, value, "a non-empty string or None")
-        for name in ("min_age", "max_age"):
+        for name in _AGES:
             if (value := getattr(self, name)) is not None:
                 store(name, to_ms(name, value) / 1000)
-        for name in ("min_attempts", "max_attempts"):
+        for name in _COUNTS:
             if (value := getattr(self, name)) is not None:
                 check_number(name, value)
 
@@ -172,15 +178,9 @@ class JobFilter:
         terms += (f"{path}={_quote(str(value))}" for path, value in self.args.items())
         for name in _SCALARS:
             if (value := getattr(self, name)) is not None:
-                text = format_duration_ms(to_ms(name, value)) if name.endswith("_age") else str(value)
+                text = format_duration_ms(to_ms(name, value)) if name in _AGES else str(value)
                 terms.append(f"{name}:{_quote(text)}")
         return " ".join(terms)
-
-
-_SCALARS: Final = (
-    *("task", "lane", "error", "group", "external_id"),
-    *("min_age", "max_age", "min_attempts", "max_attempts"),
-)
 
 
 def _quote(text: str) -> str:
@@ -202,9 +202,9 @@ def _parse_value(name: str, value: str) -> object:
         hint = f"For a tag, write `tag:{name}:{value}`, and for an argument, `{name}={value}`."
         hint = f"{did_you_mean(name, names)} {hint}".lstrip()
         raise InvalidOptionError("the name of a condition", name, f"one of {', '.join(names)}", hint=hint)
-    if name.endswith("_age"):
+    if name in _AGES:
         return parse_duration_ms(name, value) / 1000
-    if name.endswith("_attempts"):
+    if name in _COUNTS:
         if not re.fullmatch("[0-9]{1,15}", value):
             raise InvalidOptionError(name, value, f"a number, as in {name}:3")
         return int(value)
