@@ -28,7 +28,7 @@ class SyncWaits:
         time.sleep(seconds)
 
     @staticmethod
-    def call(function: Callable[[], Any]) -> Any:
+    def call_step(function: Callable[[], Any]) -> Any:
         """Return the result of the function of a step."""
         result = function()
         if inspect.iscoroutine(result):
@@ -37,7 +37,7 @@ class SyncWaits:
         return result
 
     @staticmethod
-    def limit(_seconds: float) -> AbstractContextManager[None]:
+    def timeout(_seconds: float) -> AbstractContextManager[None]:
         """Do nothing. A thread cannot be interrupted, so the connection's timeouts are the limit."""
         return nullcontext()
 
@@ -70,13 +70,13 @@ class AsyncWaits:
         await asyncio.sleep(seconds)
 
     @staticmethod
-    async def call(function: Callable[[], Any]) -> Any:
-        """See `SyncWaits.call`. The function may be async."""
+    async def call_step(function: Callable[[], Any]) -> Any:
+        """See `SyncWaits.call_step`. The function may be async."""
         result = function()
         return await result if inspect.isawaitable(result) else result
 
     @staticmethod
-    def limit(seconds: float) -> asyncio.Timeout:
+    def timeout(seconds: float) -> asyncio.Timeout:
         """Raise `TimeoutError` if a block takes longer than this."""
         return asyncio.timeout(seconds)
 

@@ -23,7 +23,7 @@ from echomq.protocol.tags import check_tags
 from echomq.tasks.history import JobRecord, error_group
 from echomq.tasks.job_tags import to_text
 
-__all__ = ["JobFilter", "JobMatcher", "ListedState", "summarize_error"]
+__all__ = ["FilterMatcher", "JobFilter", "ListedState", "summarize_error"]
 
 T = TypeVar("T")
 
@@ -239,16 +239,16 @@ def _check_arguments(arguments: Mapping[str, object]) -> dict[str, str]:
     return texts
 
 
-class JobMatcher:
-    """Applies a filter, except for its queues, at the Unix time `now_ms`. It only sees what `redact` shows.
+class FilterMatcher:
+    """Applies a filter, except for its queues, at the Unix time `now_ms`. It only sees what `redactor` shows.
 
     Attributes:
         needles: Pairs of bytes. The payload of a matching job contains one of each pair, unless it is compressed.
     """
 
-    def __init__(self, job_filter: JobFilter, *, now_ms: int, redact: Redactor) -> None:
+    def __init__(self, job_filter: JobFilter, *, now_ms: int, redactor: Redactor) -> None:
         self.filter = job_filter
-        self._redact = redact
+        self._redactor = redactor
         self._arguments = [(parse_path(path), str(value)) for path, value in job_filter.args.items()]
         min_age, max_age = job_filter.min_age, job_filter.max_age
         self._latest_s = math.inf if min_age is None else (now_ms - to_ms("min_age", min_age)) / 1000
@@ -275,7 +275,7 @@ class JobMatcher:
             and self._earliest_s <= (moment.timestamp() if moment else 0) <= self._latest_s
             and (not wanted.tags or self._has_tags(job))
             and (wanted.external_id is None or wanted.external_id == job.external_id)
-            and (wanted.group is None or wanted.group == error_group(job.task, summarize_error(job, self._redact)))
+            and (wanted.group is None or wanted.group == error_group(job.task, summarize_error(job, self._redactor)))
             and (wanted.error is None or self._has_error(job, wanted.error))
             and (not self._arguments or self._has_arguments(job))
         )
@@ -286,11 +286,11 @@ class JobMatcher:
 
     def _has_error(self, job: JobRecord, text: str) -> bool:
         error = _last_error(job)
-        return text in error and text in self._redact.text(job.task, "error", error)
+        return text in error and text in self._redactor.text(job.task, "error", error)
 
     def _has_arguments(self, job: JobRecord) -> bool:
         arguments = job.display_arguments or {}
-        return self._are_equal(arguments) and self._are_equal(self._redact(job.task, arguments))
+        return self._are_equal(arguments) and self._are_equal(self._redactor(job.task, arguments))
 
     def _are_equal(self, arguments: Mapping[str, object]) -> bool:
         for path, text in self._arguments:
@@ -301,9 +301,9 @@ class JobMatcher:
         return True
 
 
-def summarize_error(job: JobRecord, redact: Redactor) -> str:
+def summarize_error(job: JobRecord, redactor: Redactor) -> str:
     """Return what may be shown of the first line of a job's last error."""
-    return redact.text(job.task, "error", _last_error(job).partition("\n")[0])
+    return redactor.text(job.task, "error", _last_error(job).partition("\n")[0])
 
 
 def _last_error(job: JobRecord) -> str:

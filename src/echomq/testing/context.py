@@ -209,7 +209,7 @@ class _AsyncSteps:
         return call
 
     async def step(self, name: str, function: Callable[[], object]) -> object:
-        result = None if name in self._steps.job.steps else await AsyncWaits.call(function)
+        result = None if name in self._steps.job.steps else await AsyncWaits.call_step(function)
         return self._steps.step(name, lambda: result)
 
     async def iterate(self, name: str, items: Any) -> AsyncIterator[object]:

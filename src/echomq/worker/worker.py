@@ -234,7 +234,7 @@ class Worker:
         return self._desired.concurrency or self._options.concurrency
 
     @property
-    def is_dismissed(self) -> bool:
+    def is_stopped_by_operator(self) -> bool:
         """Whether an operator has drained or stopped the worker's latest run."""
         return self._desired.is_ending
 

@@ -95,7 +95,7 @@ class AsyncAuditLog:
         if not store:
             return
         try:  # In a cluster, the log's node can be down while the queue's is up.
-            async with AsyncWaits.limit(_STORE_TIMEOUT_S):
+            async with AsyncWaits.timeout(_STORE_TIMEOUT_S):
                 await self._runner.run(append_audit(self._namespace, msgspec.json.encode(entry), keep=MAX_ENTRIES))
         except (EchoMQError, TimeoutError) as error:
             LOG.warning("Could not store the audit entry for %s: %s", name, str(error) or "timed out")

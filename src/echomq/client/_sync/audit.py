@@ -96,7 +96,7 @@ class AuditLog:
         if not store:
             return
         try:  # In a cluster, the log's node can be down while the queue's is up.
-            with SyncWaits.limit(_STORE_TIMEOUT_S):
+            with SyncWaits.timeout(_STORE_TIMEOUT_S):
                 self._runner.run(append_audit(self._namespace, msgspec.json.encode(entry), keep=MAX_ENTRIES))
         except (EchoMQError, TimeoutError) as error:
             LOG.warning("Could not store the audit entry for %s: %s", name, str(error) or "timed out")

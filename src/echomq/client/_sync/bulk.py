@@ -241,7 +241,7 @@ class Bulk:
         return self._inspector.layout(queue)
 
     def _finish_moves(self, jobs: JobFilter | tuple[JobId, ...]) -> None:
-        """Parked jobs match no filter, and their queue may have no workers."""
+        """Detached jobs match no filter, and their queue may have no workers."""
         for queue in (isinstance(jobs, JobFilter) and jobs.queues) or self._inspector.queues():
             for keys in (self._inspector.layout(queue)).shards:
                 finish_moves(self._runner, keys)

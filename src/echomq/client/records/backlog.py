@@ -38,7 +38,7 @@ def lane_stats(lane: WaitingLane, now_ms: int) -> LaneStats:
     )
 
 
-def describe_backlog(queue: QueueInfo, lane: LaneInfo, *, is_blocked: bool) -> WaitReason:
+def describe_backlog(queue: QueueInfo, lane: LaneInfo, *, has_obstacles: bool) -> WaitReason:
     """Describe what a lane has waiting. The hint is left out if something else is known to hold it back."""
     if not lane.depth:
         hint = f"look for retrying, delayed, blocked or dead jobs with `echomq job list {queue.name} lane:{lane.lane}`"
@@ -49,7 +49,7 @@ def describe_backlog(queue: QueueInfo, lane: LaneInfo, *, is_blocked: bool) -> W
         others = pluralize(queue.lanes - 1, "other lane")
         message += f", and takes turns with {others} at {pluralize(lane.weight, 'job')} per turn"
         hint += f", or give it a larger share with `echomq lane weight {queue.name} {lane.lane} N`"
-    return WaitReason("lane_backlog", message, None if is_blocked else f"to clear them sooner, {hint}")
+    return WaitReason("lane_backlog", message, None if has_obstacles else f"to clear them sooner, {hint}")
 
 
 def enqueued_at_ms(info: LaneInfo) -> int | None:

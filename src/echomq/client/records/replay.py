@@ -23,7 +23,7 @@ from echomq.tasks.serialization.steps import codec_for
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.serialization.values import ValueCodec
 
-__all__ = ["Attempt", "JournalReply", "Replay"]
+__all__ = ["JournalReply", "Replay", "RunningAttempt"]
 
 JournalReply = Journal | Literal["full", "lost"]
 """The result of reading or writing the journal, in a form that can be sent to a task process."""
@@ -35,7 +35,7 @@ _enclosing: Final[ContextVar["Replay | None"]] = ContextVar("echomq_step", defau
 _log: Final = logging.getLogger("echomq.worker")
 
 
-class Attempt(Protocol):
+class RunningAttempt(Protocol):
     """The parts of the worker's `ActiveJob` that steps use."""
 
     job_id: JobId
@@ -71,7 +71,7 @@ class Replay:
         interruption: The exception that has ended the attempt. It stands even if the task catches it.
     """
 
-    def __init__(self, attempt: Attempt, types: TypeRegistry) -> None:
+    def __init__(self, attempt: RunningAttempt, types: TypeRegistry) -> None:
         self.attempt = attempt
         self.types = types
         self.steps: dict[str, Record] = {}

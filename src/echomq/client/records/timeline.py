@@ -42,13 +42,13 @@ class TimelineEntry(Struct, frozen=True):
     is_waiting: bool = False
 
 
-def describe_journal(status: JobStatus, redact: Redactor | None) -> list[TimelineEntry]:
+def describe_journal(status: JobStatus, redactor: Redactor | None) -> list[TimelineEntry]:
     """Return the job's latest 100 steps and signals, oldest first. Without a redactor, nothing is hidden."""
     journal = status.journal
     received = {step.value.decode(errors="replace") for step in journal.steps if step.kind is RecordKind.RECEIVED}
 
     def hide(text: str) -> str:
-        return text if redact is None else redact.text(status.task, "step", text)
+        return text if redactor is None else redactor.text(status.task, "step", text)
 
     def describe(record: Record) -> TimelineEntry:
         is_signal = record.kind is RecordKind.SIGNAL
@@ -64,7 +64,7 @@ def describe_journal(status: JobStatus, redact: Redactor | None) -> list[Timelin
             hide(summary),
             from_unix_ms(record.saved_at_ms) or _LATEST,
             from_unix_ms(record.due_ms) if record.due_ms else None,
-            _show_value(name, record.value, status.task, redact) if has_value else None,
+            _show_value(name, record.value, status.task, redactor) if has_value else None,
             is_waiting=not is_signal and name == status.waiting_step,
         )
 
@@ -90,12 +90,12 @@ def _summarize(step: Record, status: JobStatus) -> str:
             return "completed"
 
 
-def _show_value(name: str, stored: bytes, task: str | None, redact: Redactor | None) -> object:
+def _show_value(name: str, stored: bytes, task: str | None, redactor: Redactor | None) -> object:
     if len(stored) <= _MAX_DECODED_BYTES:
         with suppress(DecodeError):
             value = decode_stored_result(stored)
-            if value is None or redact is None:
+            if value is None or redactor is None:
                 return value
             # The name can mark the value as a secret, and a hook that hides results must hide it too.
-            return redact.value(task, "result", redact.value(task, name, value))
+            return redactor.value(task, "result", redactor.value(task, name, value))
     return f"<{len(stored):,} bytes>"

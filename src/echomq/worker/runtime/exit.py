@@ -80,7 +80,7 @@ class ExitReason:
         return ExitReport.from_shutdown(self.message, self._worker.current_report(), self._worker.stats)
 
     def _on_shutdown(self, phase: ShutdownPhase) -> None:
-        if self._worker.is_dismissed:
+        if self._worker.is_stopped_by_operator:
             self.message = REASON_OPERATOR
         elif phase is ShutdownPhase.DRAINING and self._worker.reached_max_jobs and self.code is WorkerExitCode.OK:
             self.message, self.code = "job limit reached", WorkerExitCode.LIMIT_REACHED

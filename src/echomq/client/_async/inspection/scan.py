@@ -35,7 +35,7 @@ from echomq.protocol.search.calls import estimate_jobs, scan_jobs
 from echomq.protocol.search.records import ScannedBatch, ScannedJob, ScanPosition, ScanSource
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
-from echomq.tasks.filters import JobFilter, JobMatcher, ListedState
+from echomq.tasks.filters import FilterMatcher, JobFilter, ListedState
 from echomq.tasks.history import CompletedJob, JobRecord, decode_completions, record_from_completion, record_from_row
 
 __all__ = ["AsyncJobScanner"]
@@ -79,7 +79,7 @@ class AsyncJobScanner:
         self,
         runner: AsyncCallRunner,
         shards: Mapping[str, Sequence[QueueKeys]],
-        matcher: JobMatcher,
+        matcher: FilterMatcher,
         *,
         newest_first: bool | None,
     ) -> None:

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client.records.iteration import check_iterable, next_page, resume_sequence
-from echomq.client.records.replay import Attempt, JournalReply, Replay
+from echomq.client.records.replay import JournalReply, Replay, RunningAttempt
 from echomq.client.waits import AsyncWaits
 from echomq.errors import EchoMQError, WorkflowFailedError
 from echomq.protocol import Updated
@@ -27,7 +27,7 @@ _REPLIES: Final[dict[type, JournalReply]] = {Updated: Journal(), JournalFull: "f
 _log: Final = logging.getLogger("echomq.worker")
 
 
-async def request_journal(jobs: AsyncConsumerClient, attempt: Attempt, record: NewRecord | None) -> JournalReply:
+async def request_journal(jobs: AsyncConsumerClient, attempt: RunningAttempt, record: NewRecord | None) -> JournalReply:
     """Store a step or load the journal. The step's work is done, so wait out an outage while the attempt lasts."""
     while True:
         try:
@@ -72,7 +72,7 @@ class AsyncStepRunner:
             codec = replay.codec(name, return_hint(function))
             if record is not None:
                 return replay.decode(name, codec, record.value)
-            result = replay.encode(name, codec, await AsyncWaits.call(function))
+            result = replay.encode(name, codec, await AsyncWaits.call_step(function))
             await self._save(NewRecord(name, RecordKind.RESULT, result))
             return replay.decode(name, codec, result)  # Every attempt gets the same value.
 

@@ -47,7 +47,7 @@ from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
 from echomq.protocol.workflows.records import WorkflowInfo
-from echomq.tasks.filters import JobFilter, JobMatcher, summarize_error
+from echomq.tasks.filters import FilterMatcher, JobFilter, summarize_error
 from echomq.tasks.status import JobStatus, WaitReason
 
 __all__ = ["Inspector"]
@@ -143,7 +143,7 @@ class Inspector(SyncActivityReader):
             details = None if lane.oldest is None else self.job(str(lane.oldest), queue=queue)
             if details is not None and details.status.state is JobState.PENDING:
                 obstacles = [reason for reason in details.reasons if reason.hint]
-        return [*obstacles, describe_backlog(reader.queue_info(), lane, is_blocked=bool(obstacles))]
+        return [*obstacles, describe_backlog(reader.queue_info(), lane, has_obstacles=bool(obstacles))]
 
     def miscounted_lanes(self, queue: str) -> list[MiscountedLane]:
         """Return lanes whose count of active jobs is wrong, which other client implementations can cause.
@@ -221,7 +221,7 @@ class Inspector(SyncActivityReader):
         """
         wanted, start = JobFilter.parse(job_filter), ScanCursor.parse(cursor)
         max_jobs = math.inf if limit is None else check_number("limit", limit, minimum=1)
-        matcher = JobMatcher(wanted, now_ms=self._now_ms(), redact=redactor or Redactor())
+        matcher = FilterMatcher(wanted, now_ms=self._now_ms(), redactor=redactor or Redactor())
         shards = {queue: (self.layout(queue)).shards for queue in wanted.queues or self.queues()}
         scanner = SyncJobScanner(self._runner, shards, matcher, newest_first=newest_first)
         yield from scanner.scan(start, max_jobs)
@@ -254,7 +254,7 @@ class Inspector(SyncActivityReader):
         """
         wanted, redactor = JobFilter.parse(job_filter), redactor or Redactor()
         wanted = dataclasses.replace(wanted, states=wanted.states or ["failed"])
-        grouper, matched = ErrorGrouper(partial(summarize_error, redact=redactor)), 0
+        grouper, matched = ErrorGrouper(partial(summarize_error, redactor=redactor)), 0
         for batch in self.scan(wanted, newest_first=True, redactor=redactor):
             grouper.add(batch.jobs)
             matched += len(batch.jobs)

@@ -36,7 +36,7 @@ from echomq.protocol.search.calls import estimate_jobs, scan_jobs
 from echomq.protocol.search.records import ScannedBatch, ScannedJob, ScanPosition, ScanSource
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
-from echomq.tasks.filters import JobFilter, JobMatcher, ListedState
+from echomq.tasks.filters import FilterMatcher, JobFilter, ListedState
 from echomq.tasks.history import CompletedJob, JobRecord, decode_completions, record_from_completion, record_from_row
 
 __all__ = ["SyncJobScanner"]
@@ -80,7 +80,7 @@ class SyncJobScanner:
         self,
         runner: SyncCallRunner,
         shards: Mapping[str, Sequence[QueueKeys]],
-        matcher: JobMatcher,
+        matcher: FilterMatcher,
         *,
         newest_first: bool | None,
     ) -> None:

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from echomq.client._sync.queue.consumer import ConsumerClient
 from echomq.client.records.iteration import check_iterable, next_page, resume_sequence
-from echomq.client.records.replay import Attempt, JournalReply, Replay
+from echomq.client.records.replay import JournalReply, Replay, RunningAttempt
 from echomq.client.waits import SyncWaits
 from echomq.errors import EchoMQError, WorkflowFailedError
 from echomq.protocol import Updated
@@ -28,7 +28,7 @@ _REPLIES: Final[dict[type, JournalReply]] = {Updated: Journal(), JournalFull: "f
 _log: Final = logging.getLogger("echomq.worker")
 
 
-def request_journal(jobs: ConsumerClient, attempt: Attempt, record: NewRecord | None) -> JournalReply:
+def request_journal(jobs: ConsumerClient, attempt: RunningAttempt, record: NewRecord | None) -> JournalReply:
     """Store a step or load the journal. The step's work is done, so wait out an outage while the attempt lasts."""
     while True:
         try:
@@ -73,7 +73,7 @@ class SyncStepRunner:
             codec = replay.codec(name, return_hint(function))
             if record is not None:
                 return replay.decode(name, codec, record.value)
-            result = replay.encode(name, codec, SyncWaits.call(function))
+            result = replay.encode(name, codec, SyncWaits.call_step(function))
             self._save(NewRecord(name, RecordKind.RESULT, result))
             return replay.decode(name, codec, result)  # Every attempt gets the same value.
 
