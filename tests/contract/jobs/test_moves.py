@@ -63,7 +63,7 @@ def test_job_whose_id_is_taken_is_put_back(case: Case, state: JobState) -> None:
     assert_jobs(case, source, target)
 
 
-def test_parked_job_cannot_run_or_change(case: Case) -> None:
+def test_detached_job_cannot_run_or_change(case: Case) -> None:
     case.given(case.seed().pending(J1, 1))
     begin(case, JobState.PENDING, J1)
     assert case.body.run(get_state(case.keys, J1)) is JobState.MOVING
@@ -110,7 +110,7 @@ def test_job_with_an_ordered_key_stays(case: Case) -> None:
     case.assert_no_change(begin_move(case.keys, "t", TARGET, JobState.PENDING, [J1]), ("ordered",))
 
 
-def test_only_intact_jobs_in_the_expected_state_are_parked(case: Case) -> None:
+def test_only_intact_jobs_in_the_expected_state_are_detached(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1).pending(J2).corrupt_row(J2).pending(PARENT)
     case.given(seed.string(case.keys.job_lock(PARENT), b"1"))
     call = begin_move(case.keys, "t", TARGET, JobState.PENDING, [J1, J2, J3, PARENT])

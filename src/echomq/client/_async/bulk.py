@@ -243,7 +243,7 @@ class AsyncBulk:
         return await self._inspector.layout(queue)
 
     async def _finish_moves(self, jobs: JobFilter | tuple[JobId, ...]) -> None:
-        """Parked jobs match no filter, and their queue may have no workers."""
+        """Detached jobs match no filter, and their queue may have no workers."""
         for queue in (isinstance(jobs, JobFilter) and jobs.queues) or await self._inspector.queues():
             for keys in (await self._inspector.layout(queue)).shards:
                 await finish_moves(self._runner, keys)

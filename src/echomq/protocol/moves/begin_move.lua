@@ -1,4 +1,4 @@
--- begin_move: Park up to 100 jobs for a move to another queue, and return copies of them.
+-- begin_move: Detach up to 100 jobs for a move to another queue, and return copies of them.
 --
 -- Keys:
 --   moves   unfinished moves (zset)
@@ -14,7 +14,7 @@
 -- The reasons are "gone", "changed", "locked", "corrupt", "workflow", "unique", "schedule" and "ordered". A check
 -- replies "movable" instead of a copy.
 --
--- A parked job is in no set, so it cannot be claimed, and is locked, so it cannot be cancelled or removed. The reply
+-- A detached job is in no set, so it cannot be claimed, and is locked, so it cannot be cancelled or removed. The reply
 -- stops after 4 MiB, with at least one entry. Send the other jobs again with a new token. A repeated call only
 -- returns the copies again.
 --@use is_wrong_type
@@ -45,9 +45,9 @@ end
 local set_key, record_key, targets_key = base .. SETS[state], base .. 'moves:' .. token, base .. 'moved_to'
 call('ZCARD', moves_key) -- type check
 call('ZCARD', targets_key) -- type check
-local has_begun, parked = load_move(base, token)
-for _, job in ipairs(parked) do
-  parked[job.id] = job
+local has_begun, detached = load_move(base, token)
+for _, job in ipairs(detached) do
+  detached[job.id] = job
 end
 local names = { 'attempts', 'group', 'lock', 'gate', 'blocked_by' }
 for _, tie in ipairs(TIES) do
@@ -94,7 +94,7 @@ for at = more_args_at, #ARGV do
   if job and (has_begun or is_taken[id]) then
     job, entry = nil, 'changed'
   end
-  job = parked[id] or job
+  job = detached[id] or job
   if job and token == '' then
     entry = 'movable'
   elseif job then
@@ -111,7 +111,7 @@ if has_begun or #jobs == 0 then
   return entries
 end
 
--- SET first: a server that is too full to accept the copies must not park the jobs.
+-- SET first: a server that is too full to accept the copies must not detach the jobs.
 call('SET', record_key, target .. ' ' .. table.concat(ids, ' '))
 call('ZADD', moves_key, 0, token)
 call('ZADD', targets_key, now_ms(), target)

@@ -58,13 +58,13 @@ BEGIN_MOVE = Transition(
 def begin_move(
     keys: QueueKeys, token: str, target: QueueKeys, state: JobState, job_ids: Sequence[JobId]
 ) -> Call[tuple[JobCopy | str, ...]]:
-    """Park those of the jobs that are in `state`, and return for each its copy or the reason why it stays.
+    """Detach those of the jobs that are in `state`, and return for each its copy or the reason why it stays.
 
     The reply stops after 4 MiB, with at least one verdict. Safe to retry.
 
     Args:
         keys: The queue's keys.
-        token: A name that no other move has. If it is empty, nothing is parked and `MOVABLE` replaces the copies.
+        token: A name that no other move has. If it is empty, nothing is detached and `MOVABLE` replaces the copies.
         target: The queue or shard that receives the jobs.
         state: Pending, scheduled or dead.
         job_ids: Up to `MAX_MOVE_SIZE` jobs.
@@ -115,7 +115,7 @@ FINISH_MOVE = Transition(
 
 
 def finish_move(keys: QueueKeys, token: str, accepted: Sequence[JobId]) -> Call[int]:
-    """Delete the parked jobs that the target has accepted, and put the others back. Returns the number deleted.
+    """Delete the detached jobs that the target has accepted, and put the others back. Returns the number deleted.
 
     Call it only with the verdict of `accept_move`. Safe to retry.
     """

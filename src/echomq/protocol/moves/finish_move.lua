@@ -1,4 +1,4 @@
--- finish_move: Delete the parked jobs that the target has accepted, and put the others back.
+-- finish_move: Delete the detached jobs that the target has accepted, and put the others back.
 --
 -- Keys:
 --   moves  unfinished moves (zset)
@@ -9,7 +9,7 @@
 -- Reply:
 --   `count`: the number of jobs deleted; 0 if the move had already finished
 --
--- Watchers are told that a job was removed, and then look for it in the queues of `moved_to`.
+-- Watchers are notified that a job was removed, and then look for it in the queues of `moved_to`.
 --@use load_move
 --@use load_lane
 --@use place_job

@@ -9,7 +9,7 @@ __all__ = ["JobCopy", "Move"]
 
 
 class JobCopy(Struct, frozen=True):
-    """A parked job. Clients pass it on unchanged. `fields` alternates between the names and values of its row."""
+    """A detached job. Clients pass it on unchanged. `fields` alternates between the names and values of its row."""
 
     job_id: JobId
     state: bytes
@@ -19,7 +19,7 @@ class JobCopy(Struct, frozen=True):
 
 
 class Move(Struct, frozen=True):
-    """Jobs that are parked in their queue until `target` has them. `target` is None if the record was lost."""
+    """Jobs that are detached in their queue until `target` has them. `target` is None if the record was lost."""
 
     token: str
     target: QueueKeys | None

@@ -1,4 +1,4 @@
--- Return the target of a move and its jobs that are still parked, as `{ id, key, state, due, group }`.
+-- Return the target of a move and its jobs that are still detached, as `{ id, key, state, due, group }`.
 --
 -- The target is nil if the move has no record.
 --@use try_read
