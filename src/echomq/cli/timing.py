@@ -1,4 +1,4 @@
-"""Parse durations and timestamps, and describe schedules."""
+"""Parse timestamps, and describe schedules."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime

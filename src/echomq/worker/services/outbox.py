@@ -101,10 +101,9 @@ class _RelayThread(threading.Thread):
             try:
                 has_more = self._relay.step()
             except EchoMQError as error:
+                # The other services report an outage.
                 level = logging.DEBUG if error.is_transient else self._log_throttle.level(error.__class__.__name__)
-                LOG.log(
-                    level, "Failed to relay the outbox, retrying: %s", error
-                )  # The other services report an outage.
+                LOG.log(level, "Failed to relay the outbox, retrying: %s", error)
             if self._status is None or self._status.error or time.monotonic() - self._read_at > _STATUS_INTERVAL_S:
                 self._status, self._read_at = self._relay.status(), time.monotonic()
         except Exception as error:  # Each driver has its own exceptions.

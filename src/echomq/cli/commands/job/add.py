@@ -19,14 +19,8 @@ from echomq.cli.options import (
     UrlOption,
     read_payload,
 )
-from echomq.cli.output import (
-    print_record,
-)
-from echomq.protocol import (
-    Duplicate,
-    Enqueued,
-    Scheduled,
-)
+from echomq.cli.output import print_record
+from echomq.protocol import Duplicate, Enqueued, Scheduled
 from echomq.protocol.ids import JobId
 
 __all__ = ["add"]

@@ -9,9 +9,7 @@ from echomq.client import JobDetails
 from echomq.client._sync.inspection.history import find_completed
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.errors import ValidationError
-from echomq.protocol import (
-    Finished,
-)
+from echomq.protocol import Finished
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 from echomq.tasks import Attempt, JobFilter

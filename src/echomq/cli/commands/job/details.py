@@ -11,14 +11,7 @@ from echomq.cli.commands.job.common import duration_s, find_job, get_state, grou
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.job_data import json_value, payload_fields, value_fields
 from echomq.cli.lookup import job_not_found, open_app
-from echomq.cli.options import (
-    JobArgument,
-    JsonOption,
-    LimitOption,
-    NamespaceOption,
-    RevealOption,
-    UrlOption,
-)
+from echomq.cli.options import JobArgument, JsonOption, LimitOption, NamespaceOption, RevealOption, UrlOption
 from echomq.cli.output import (
     Record,
     format_created_at,
@@ -31,10 +24,7 @@ from echomq.cli.output import (
     print_record,
 )
 from echomq.client.records.timeline import TimelineEntry, describe_journal
-from echomq.protocol import (
-    Logs,
-    StoredJob,
-)
+from echomq.protocol import Logs, StoredJob
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
 from echomq.tasks import Attempt, JobRecord

@@ -1,6 +1,6 @@
 """`echomq job signal`."""
 
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -16,7 +16,7 @@ from echomq.tasks.serialization.steps import signal_from_json
 
 __all__ = ["signal"]
 
-_REFUSALS = {
+_REFUSALS: Final = {
     Gone: "has completed or was removed",
     JournalFull: "cannot store more signals",
     Locked: "is being moved to another queue; try again",
