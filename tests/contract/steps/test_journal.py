@@ -5,7 +5,8 @@ from collections.abc import Callable
 import pytest
 
 from echomq.protocol import Claimed, Delayed, Duplicate, Gone, JournalFull, Locked, SignalSent, Stale, StoredJob, Token
-from echomq.protocol.ack.calls import complete, delay
+from echomq.protocol.ack.calls import complete, delay, release
+from echomq.protocol.attempt.calls import get_attempt_info
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import gclaim
 from echomq.protocol.enqueue.calls import genqueue
@@ -47,6 +48,18 @@ def test_replaced_step_keeps_its_number(case: Case) -> None:
     steps = case.body.run(load_journal(case.keys, J1)).steps
     assert [(step.number, step.name, step.value) for step in steps] == [(1, "b", b"3 \n"), (2, "a", b"2")]
     case.assert_no_change(result(case.keys, "a", b"late", TWO), Stale(J1))
+
+
+@pytest.mark.parametrize(
+    ("kind", "crashes"), [(RecordKind.RESULT, 0), (RecordKind.CURSOR, 0), (RecordKind.CHECKPOINT, 1)]
+)
+def test_step_resets_the_crash_count(case: Case, kind: RecordKind, crashes: int) -> None:
+    start(case)
+    case.body.run(release(case.keys, J1, ONE, crashed=True))
+    case.body.run(gclaim(case.keys, lease_ms=HOUR))
+    case.body.run(save_step(case.keys, J1, TWO, NewRecord("a", kind, b"1")))
+    [info] = case.body.run(get_attempt_info(case.keys, [J1]))
+    assert getattr(info, "crashes", None) == crashes
 
 
 def test_size_limit_counts_replaced_values_once_and_admits_small_ones(case: Case) -> None:

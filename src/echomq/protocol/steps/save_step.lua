@@ -21,7 +21,7 @@
 --   `WRONGTYPE`: the row is not a hash
 --
 -- Fenced like `complete`, so a handler that outlives its attempt cannot write. Works at maxmemory, because the step's
--- side effect has already happened.
+-- side effect has already happened. A step is progress, so it clears `crashes`. A checkpoint does not.
 --@use read_row
 --@use due_time
 --@use plan_record
@@ -55,5 +55,8 @@ end
 
 -- HDEL first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('HDEL', job_key, 'suspended')
+if record then
+  redis.call('HDEL', job_key, 'crashes')
+end
 write()
 return { 'saved', record }
