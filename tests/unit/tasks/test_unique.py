@@ -191,6 +191,29 @@ def test_debounced_retry_does_not_overwrite_newer_arguments(
     assert (saved, discarded) == (["new"], [(old.job_id, "superseded")])
 
 
+@pytest.mark.parametrize("ending", ["timeout", "signal", "cancellation"])
+def test_debounced_job_does_not_replace_one_that_waits_between_steps(app: EchoMQ, test: MemoryApp, ending: str) -> None:
+    effects: list[str] = []
+
+    @app.task(unique=Unique(by=[], debounce=5))
+    def publish(ctx: Context, text: str) -> None:
+        ctx.step("hide", effects.append, f"hide {text}")
+        ctx.wait_for_signal("go", timeout=60)
+        ctx.step("show", effects.append, f"show {text}")
+
+    old = publish.enqueue("old")
+    test.run_for(5)
+    publish.enqueue("new")
+    test.run_for(20)
+    assert effects == ["hide old"]
+    if ending == "signal":
+        old.signal("go")
+    elif ending == "cancellation":
+        old.cancel()
+    test.run_for(200)
+    assert effects == ["hide old", *([] if ending == "cancellation" else ["show old"]), "hide new", "show new"]
+
+
 async def test_enqueue_many_drops_duplicates_among_its_items(app: EchoMQ, test: MemoryApp) -> None:
     @app.task(unique=True)
     def work(number: int) -> None: ...

@@ -10,7 +10,8 @@
 --   `count`: due ids; call again if it equals the limit
 --
 -- Ghosts are dropped. Jobs with a corrupt row or lane are dead-lettered. A unique job that `follows` a running
--- one stays scheduled for another 500 ms. If that one is waiting instead, for example for a retry, it is deleted.
+-- one stays scheduled for another 500 ms, or 5 s if that one is suspended. If that one is waiting instead, for example
+-- for a retry, it is deleted.
 --@use is_wrong_type
 --@use parse_limit
 --@use parse_priority
@@ -50,9 +51,12 @@ local followers, postponed, is_skipped = {}, {}, {}
 for i = 1, #due do
   local predecessor = rows[i][1] and rows[i][4]
   if predecessor then
-    local state = pcall('HMGET', row_prefix .. predecessor, 'state')[1]
-    if state == 'awaiting_children' or type(pcall('ZSCORE', base .. 'active', predecessor)) == 'string' then
-      postponed[#postponed + 1], is_skipped[due[i]] = due[i], true
+    local row = pcall('HMGET', row_prefix .. predecessor, 'state', 'suspended')
+    local state = row[1]
+    local is_suspended = row[2] and (state == 'scheduled' or state == 'pending')
+    local is_active = type(pcall('ZSCORE', base .. 'active', predecessor)) == 'string'
+    if is_suspended or is_active or state == 'awaiting_children' then
+      postponed[#postponed + 1], is_skipped[due[i]] = { id = due[i], delay = is_suspended and 5000 or 500 }, true
     else
       followers[#followers + 1], is_skipped[predecessor] = i, state == 'scheduled'
     end
@@ -89,8 +93,8 @@ end
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 call_in_chunks('ZREM', schedule_key, due)
-for _, id in ipairs(postponed) do
-  call('ZADD', schedule_key, now + 500, id)
+for _, job in ipairs(postponed) do
+  call('ZADD', schedule_key, now + job.delay, job.id)
 end
 if #followers > 0 then
   for _, i in ipairs(followers) do
