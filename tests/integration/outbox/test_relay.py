@@ -19,7 +19,7 @@ from alembic.migration import MigrationContext
 from prometheus_client import CollectorRegistry
 
 from echomq import DiscardedJob, EchoMQ, EnqueueRequest, Limit, Middleware, Unique, Worker, WorkerOptions
-from echomq.client.outbox import producer
+from echomq.client.outbox import producer, table
 from echomq.client.outbox.sender import RowSender
 from echomq.client.outbox.table import OutboxTable, now_ms
 from echomq.client.records.outbox import RowData
@@ -120,7 +120,7 @@ def test_claimed_rows_are_hidden_from_other_relays(shop: Shop) -> None:
     [relay] = shop.app.outbox_relays()
 
     with contextlib.closing(relay):
-        batches = [relay._run(lambda table: table.claim(2, 600_000)) for _ in range(3)]
+        batches = [relay._run(lambda rows: rows.claim(2, 600_000)) for _ in range(3)]
 
     assert [len(batch) for batch in batches] == [2, 1, 0]
 
@@ -272,6 +272,40 @@ def test_later_transaction_does_not_overtake_one_with_the_same_key(shop: Shop) -
 
     shop.app.jobs("default").promote_now(first.job_id)
     assert (shop.complete_jobs(), shop.rows()) == ([3], [])
+
+
+def test_key_with_steady_traffic_catches_up_after_a_delay(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    debounced = shop.ship.options(unique=Unique(debounce=3600), unique_key="a")
+    start_ms = now_ms()
+    with shop.crashing_transaction():
+        debounced.enqueue(0)
+    shop.update_rows(due_at_ms=start_ms + 8_000)
+
+    with contextlib.closing(shop.app.outbox_relays()[0]) as relay:
+        for second in range(1, 16):
+            monkeypatch.setattr(table, "now_ms", lambda second=second: start_ms + second * 1000)
+            with shop.transaction():
+                debounced.enqueue(second)
+            relay.step()
+
+    assert shop.rows() == []
+
+
+def test_producer_warns_if_nothing_relays(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def is_reported() -> bool:
+        caplog.clear()
+        with shop.transaction():
+            shop.ship.enqueue(1)
+        return "No worker has relayed" in caplog.text
+
+    monkeypatch.setattr(producer, "CHECK_INTERVAL_S", 0)
+    assert (is_reported(), is_reported()) == (False, False)
+    shop.update_rows(created_at_ms=now_ms() - 3_600_000)
+    assert is_reported()
+    shop.relay()
+    assert not is_reported()
 
 
 @pytest.mark.slow

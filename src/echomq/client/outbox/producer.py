@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import cache, partial
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from echomq._utils.aio import run_into_future
 from echomq._utils.log_throttle import LogThrottle
@@ -30,6 +30,11 @@ MAX_WAIT_S = 1.0
 PAUSE_S = 5.0
 """How long the server is left alone after a failure."""
 
+CHECK_INTERVAL_S = 300.0
+"""How often a producer checks that the table is being relayed."""
+
+_MAX_UNCLAIMED_MS: Final = 300_000
+
 
 class OutboxProducer:
     """Stores the jobs of transactions, and tries to send them after the commit. Thread-safe.
@@ -44,6 +49,7 @@ class OutboxProducer:
         self._directory = clients.directory
         self._layouts: dict[str, ShardLayout] = {}
         self._paused: tuple[int, Session, float] | None = None
+        self._checked_at = time.monotonic()
         self._log_throttle = LogThrottle()
 
     def mint_many(self, queue: str, count: int) -> list[JobId]:
@@ -72,9 +78,22 @@ class OutboxProducer:
         """Insert the rows of deferred jobs. After the commit, calling any of `sends` tries to send them all."""
         read_at_ms = now_ms()
         entries = [entry for send in sends for entry in send.to_outbox()]
-        OutboxTable(execute, self._sessions.namespace).insert([entry.row for entry in entries])
+        table = OutboxTable(execute, self._sessions.namespace)
+        table.insert([entry.row for entry in entries])
+        self._check_relays(table)
         for send in sends:
             send.replace(partial(self._send, entries, read_at_ms))
+
+    def _check_relays(self, table: OutboxTable) -> None:
+        """Jobs run without relays too, so nothing else shows that they are missing until an outage."""
+        if time.monotonic() - self._checked_at >= CHECK_INTERVAL_S:
+            self._checked_at = time.monotonic()
+            if (age_ms := table.unclaimed_for_ms()) > _MAX_UNCLAIMED_MS:
+                LOG.warning(
+                    "No worker has relayed the outbox for %d minutes. Its table keeps growing, and jobs that could not"
+                    " be sent stay there. Check that workers are running, and that they enable the outbox too.",
+                    age_ms // 60_000,
+                )
 
     def _send(self, unsent: list[OutboxEntry], read_at_ms: int) -> None:
         entries = unsent.copy()

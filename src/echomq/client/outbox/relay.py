@@ -93,9 +93,10 @@ class Relay:
             after, read_at_ms = rows[-1].id, now_ms()
 
     def _send(self, rows: Sequence[ClaimedRow], read_at_ms: int) -> list[ClaimedRow]:
-        """Return the rows that are now done. Those that are neither done nor rejected return when their lease ends."""
+        """Return the rows that are now done. After an outage, the others return when their lease ends."""
         outcomes = self._sender.send([claimed.row for claimed in rows], read_at_ms, is_durable=True) if rows else []
         sent: list[ClaimedRow] = []
+        blocked: list[ClaimedRow] = []
         rejected: defaultdict[tuple[str, int], list[ClaimedRow]] = defaultdict(list)
         for claimed, outcome in zip(rows, outcomes, strict=True):
             if isinstance(outcome, Relayed):
@@ -103,10 +104,14 @@ class Relay:
                 if outcome.duplicate_of not in (None, claimed.row.job_id):
                     discarded = DiscardedJob(claimed.row.job_id, DiscardReason.DUPLICATE, str(outcome.duplicate_of))
                     self._middleware.run_discard_hooks(discarded)
+            elif outcome is NotRelayed.BLOCKED:
+                blocked.append(claimed)
             elif (reason := _describe_rejection(outcome)) is not None:
                 delay_ms = min(_MIN_RETRY_DELAY_MS << min(claimed.failures, 16), _MAX_RETRY_DELAY_MS)
                 rejected[reason, delay_ms].append(claimed)
         self._mark_done(sent)
+        if blocked:
+            self._run(lambda table: table.postpone(blocked, LEASE_MS))
         for (reason, delay_ms), group in rejected.items():
             self._mark_failed(group, reason, delay_ms)
         if not sent and not rejected and (errors := [error for error in outcomes if isinstance(error, Exception)]):

@@ -145,6 +145,13 @@ class OutboxTable:
         statement = f"UPDATE {TABLE_NAME} SET failures = failures + 1, error = %s, due_at_ms = %s"
         self._change(statement, [error, now_ms() + delay_ms], rows)
 
+    def postpone(self, rows: Sequence[ClaimedRow], period_ms: int) -> None:
+        """Make rows due at the next multiple of a period, so that rows which wait for each other return together.
+
+        With a lease of its own, each would be as late as the one before it, and a busy key would never catch up.
+        """
+        self._change(f"UPDATE {TABLE_NAME} SET due_at_ms = %s", [(now_ms() // period_ms + 1) * period_ms], rows)
+
     def delete(self, rows: Sequence[ClaimedRow]) -> None:
         """Delete rows."""
         self._change(f"DELETE FROM {TABLE_NAME}", [], rows)
@@ -164,6 +171,15 @@ class OutboxTable:
             [self._namespace, int(failed_only)],
         )
         return [ListedRow(*row) for row in found]
+
+    def unclaimed_for_ms(self) -> int:
+        """Return the age of the oldest row that no relay has read, or 0 if there is none."""
+        found = self._execute(
+            f"SELECT created_at_ms FROM {TABLE_NAME} WHERE due_at_ms = 0 AND namespace = %s"
+            " ORDER BY due_at_ms, id LIMIT 1",
+            [self._namespace],
+        )
+        return now_ms() - int(found[0][0]) if found else 0
 
     def status(self) -> OutboxStatus:
         """Summarize the oldest 100,000 pending rows."""
