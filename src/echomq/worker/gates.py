@@ -9,6 +9,7 @@ from itertools import islice
 
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client.records.limits import rule_of
+from echomq.errors import InvalidArgumentsError
 from echomq.protocol import Stale, Token
 from echomq.protocol.gates.calls import MAX_GATES_PER_CALL
 from echomq.protocol.gates.records import Admitted, GatesAdvanced, Refused
@@ -59,7 +60,12 @@ class GateKeeper:
         definition, ruled = request.definition, self._fetch.ruled_tasks
         if definition.limit is None and not ruled:
             return None
-        own = None if definition.limit is None else definition.gate(request.codec, request.arguments, lane)
+        own = None
+        if definition.limit is not None:
+            try:
+                own = definition.gate(request.codec, request.arguments, lane)
+            except InvalidArgumentsError:  # Jobs from before the limit may lack its key. They share a gate.
+                own = definition.limit.gate(definition.name, lane, b"")
         task = next((name for name in definition.names if name in ruled), None)
         return (own, task) if own or task else None
 

@@ -26,6 +26,7 @@ from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
 from tests.support.state import HOUR
 
 GATE = "ship:key"
+NEW_GATE = "ship:new"
 IN_ORDER = GateRule(1, mode=GateMode.BLOCK)
 
 
@@ -37,11 +38,12 @@ class Consumer:
         self.keys, self.run, self.rule = case.keys, case.body.run, rule
         self.tokens: dict[JobId, Token] = {}
         self.task: str | None = None
+        self.gate = GATE
 
     def enqueue(self, *ids: JobId, lane: str | None = None) -> None:
         is_ordered = self.rule is not None and self.rule.mode is not GateMode.ANY
         for job_id in ids:
-            self.run(enqueue_job(self.keys, NewJob(job_id, b"p", lane=lane, gate=GATE, is_ordered=is_ordered)))
+            self.run(enqueue_job(self.keys, NewJob(job_id, b"p", lane=lane, gate=self.gate, is_ordered=is_ordered)))
 
     def claim(self) -> tuple[Claimed, ...]:
         taken = self.run(take(self.keys, lease_ms=HOUR, size=10))
@@ -51,7 +53,7 @@ class Consumer:
         return taken.jobs
 
     def ask(self, job_id: JobId) -> Admitted | Refused | Stale:
-        declared = self.rule and (GATE, self.rule)
+        declared = None if self.rule is None else (self.gate, self.rule)
         return self.run(admit(self.keys, job_id, self.tokens[job_id], declared=declared, task=self.task))
 
     def start(self) -> list[JobId]:
@@ -67,7 +69,8 @@ class Consumer:
         return started
 
     def advance(self, ended: JobId | None = None) -> int:
-        return self.run(advance_gates(self.keys, [(GATE, ended), ("ship", ended)])).released
+        verdict = self.run(advance_gates(self.keys, [(self.gate, ended), ("ship", ended)]))
+        return verdict.released + (self.advance() if verdict.more else 0)
 
     def sweep(self) -> int:
         return self.run(sweep_gates(self.keys, {"ship": self.rule} if self.rule else {})).released
@@ -132,6 +135,16 @@ def test_newcomer_does_not_take_the_slot_of_an_unblocked_job(case: Case) -> None
     assert (worker.ask(J3), worker.ask(J2)) == (Refused(GATE), Admitted(needs_advance=False))
 
 
+def test_unblocked_job_that_is_claimed_late_takes_a_free_slot(case: Case) -> None:
+    worker = Consumer(case, GateRule(1))
+    worker.enqueue(J1, J2, J3, J4)
+    worker.start()
+    worker.run(complete(case.keys, J1, worker.tokens[J1]))
+    worker.advance(J1)
+    assert worker.advance(J2) == 1  # Its reservation has ended, so J3 gets one.
+    assert [worker.start(), worker.finish(J2), worker.finish(J3)] == [[J2], [J3], [J4]]
+
+
 def test_job_in_a_paused_lane_does_not_hold_up_other_lanes(case: Case) -> None:
     worker = Consumer(case, GateRule(1))
     worker.enqueue(J1)
@@ -181,6 +194,42 @@ def test_dead_job_can_be_skipped(case: Case) -> None:
     worker.start()
     worker.run(bury(case.keys, J1, worker.tokens[J1], error="e"))
     assert (worker.advance(J1), worker.start()) == (1, [J2])
+
+
+def test_jobs_that_were_blocked_before_a_gate_became_ordered_go_first(case: Case) -> None:
+    worker = Consumer(case, GateRule(1))
+    worker.enqueue(J1, J2, J3)
+    worker.start()
+    worker.rule = IN_ORDER
+    worker.enqueue(J4)
+    worker.start()
+    assert [worker.finish(job_id) for job_id in (J1, J2, J3)] == [[J2], [J3], [J4]]
+
+
+def test_releases_with_different_keys_do_not_block_each_other(case: Case) -> None:
+    worker = Consumer(case, IN_ORDER)
+    worker.enqueue(J1)
+    worker.gate = NEW_GATE
+    worker.enqueue(J2)
+    worker.claim()
+    assert worker.ask(J1) == Refused(NEW_GATE)
+    worker.run(block(case.keys, J1, worker.tokens[J1], NEW_GATE))
+    worker.gate = GATE
+    assert worker.ask(J2) == Admitted(needs_advance=False)
+    worker.gate = NEW_GATE
+    assert worker.start() == [J1]
+
+
+@pytest.mark.parametrize("rule", [GateRule(1), IN_ORDER])
+def test_blocked_jobs_follow_a_changed_key_without_a_sweep(case: Case, rule: GateRule) -> None:
+    worker = Consumer(case, rule)
+    worker.enqueue(J1, J2, J3, J4)
+    worker.start()
+    worker.run(complete(case.keys, J1, worker.tokens[J1]))
+    worker.advance(J1)
+    worker.gate = NEW_GATE
+    assert [worker.start(), worker.finish(J2), worker.finish(J3), worker.finish(J4)] == [[J2], [J3], [J4], []]
+    assert [key for key in case.body.dump() if b":gate" in key] == [case.keys.gate_rules]
 
 
 def test_pause_reaches_the_next_claim_and_resume_frees_all_jobs(case: Case) -> None:

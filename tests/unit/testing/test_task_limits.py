@@ -8,6 +8,7 @@ import pytest
 
 from echomq import BatchItem, Context, EchoMQ, Fail, JobState, Limit, Task, Unique
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTaskError, ValidationError
+from echomq.protocol import Claimed
 from echomq.testing import MemoryApp, memory_app
 from echomq.workflows import chain
 
@@ -131,6 +132,26 @@ def test_deploy_that_changes_a_limit_frees_its_blocked_jobs(test: MemoryApp, new
     assert len(test.drain()) == (0 if new_limit is None else 6)
     test.run_for(61)
     assert len(log) == 6
+
+
+def test_deploy_that_adds_a_key_runs_the_waiting_jobs_that_lack_it(test: MemoryApp) -> None:
+    @test.app.task(name="bill")
+    def bill(order: dict[str, int]) -> None: ...
+
+    handle = bill.enqueue({})
+    object.__setattr__(bill.definition, "limit", Limit(concurrency=1, key="order.id"))
+    test.drain()
+    assert handle.status().state is JobState.COMPLETED
+
+
+def test_ordered_job_soon_follows_one_that_a_worker_without_the_limit_ran(test: MemoryApp) -> None:
+    ship, old_worker = define(test, Limit(ordered=True), []), test.app.jobs("default").consumer
+    ship.enqueue_many([(1,), (2,)])
+    first = old_worker.claim(lease_ms=60_000)
+    assert isinstance(first, Claimed)
+    assert len(test.drain()) == 0
+    old_worker.complete(first.job_id, first.token)
+    assert len(test.run_for(6)) == 1
 
 
 def test_blocked_job_that_has_not_started_still_absorbs_duplicates(test: MemoryApp) -> None:

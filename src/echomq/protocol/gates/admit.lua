@@ -19,7 +19,7 @@
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- A job that the operator's limit refuses keeps a reservation at its other gate, so that the two do not pass jobs back
--- and forth. One that is refused for a pause keeps nothing.
+-- and forth. One that is refused for a pause keeps nothing. A job whose key has changed leaves its former gate.
 --@use read_row
 --@use now_ms
 --@use load_gate
@@ -28,7 +28,7 @@
 --@use join_line
 
 local call, base, now = redis.call, base_key, now_ms()
-local row, rejection = read_row(job_key, 'attempts', 'cancel')
+local row, rejection = read_row(job_key, 'attempts', 'cancel', 'blocked_by', 'gate')
 if not row then
   return rejection
 end
@@ -42,9 +42,21 @@ end
 local stored_rule = rule_name and call('HGET', gate_rules_key, rule_name)
 local declared, operator = rule_name and load_gate(base, gate, now, rule), task ~= '' and load_gate(base, task, now)
 call('ZCARD', gates_key) -- type check
+local leave_former_gate
+if declared and row[4] and row[4] ~= gate then -- Otherwise two jobs could each wait at the gate that the other holds.
+  --@use open_gates
+  check_gate_keys(base)
+  leave_former_gate = function()
+    for _, kind in ipairs({ 'holders', 'waiting', 'line' }) do
+      redis.pcall('ZREM', base .. 'gate:' .. kind .. ':' .. row[4], id)
+    end
+    open_gates(base, { row[4] }, {}, now)
+  end
+end
 
 local function has_room(each)
-  local is_reserved = forget_holder(each, id) ~= nil -- A job that asks again keeps its place.
+  -- A job that asks again keeps its place. So does one that was unblocked, however long its claim has taken.
+  local is_reserved = forget_holder(each, id) ~= nil or row[3] == '0 ' .. each.name or row[3] == '0 ' .. task
   local is_next = is_reserved or not each.has_waiting
   if each.is_ordered then
     is_next = each.head == id or (not each.head and #each.finished < 100)
@@ -83,5 +95,8 @@ for _, each in ipairs({ declared or false, operator }) do
       needs_advance = needs_advance or each.has_waiting
     end
   end
+end
+if leave_former_gate then
+  leave_former_gate()
 end
 return closed and { 'refused', closed.name } or { 'admitted', needs_advance and 1 or 0 }

@@ -67,6 +67,12 @@ local function open_gates(base, names, ended, now)
 
   -- Returns whether the gate has to be checked again at once.
   local function open(gate)
+    -- Jobs that were blocked before the gate became ordered go to the front, one at a time. Only they have the score 0.
+    local first = gate.is_ordered and call('ZRANGE', gate.waiting, 0, 0)[1]
+    if first and not call('ZSCORE', gate.line, first) and call('ZCOUNT', gate.line, 0, 0) == 0 then
+      call('ZADD', gate.line, 0, first)
+      return true
+    end
     local start_at = gate.throttle and gate.throttle.opens_at() or now
     for id, expiry in pairs(gate.expiries) do -- The rate may have been raised or removed.
       local old_start = expiry - RESERVATION_MS
@@ -97,6 +103,9 @@ local function open_gates(base, names, ended, now)
       return nil
     end
     local time = idle
+    if gate.has_waiting and gate.head and call('ZSCORE', base .. 'active', gate.head) then
+      time = now + RESERVATION_MS -- Its worker may not know the limit, in which case it is no holder.
+    end
     for id, expiry in pairs(gate.expiries) do
       if expiry > now and expiry <= now + 60000 then
         time = math.min(time, expiry)
