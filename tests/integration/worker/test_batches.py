@@ -85,7 +85,8 @@ async def test_open_batch_takes_no_slot_and_keeps_its_leases(app: EchoMQ, queue:
         async def is_renewed_and_explained() -> bool:
             reason = (await app.ainspector().why(jobs[0].job_id, queue=queue))[0]
             is_renewed = (await jobs[0].astatus()).lease_expires_at_ms != first_deadline
-            return is_renewed and (reason.code, reason.message) == ("batch_waiting", "waiting in a batch of 2 jobs")
+            is_explained = reason.message.startswith("waiting in a batch of 2 jobs on worker ")
+            return is_renewed and reason.code == "batch_waiting" and is_explained
 
         await eventually(is_renewed_and_explained)
         assert await results_of([*jobs, await attempts.aenqueue(3)]) == [1, 1, 1]

@@ -264,7 +264,7 @@ def test_runbook_commands(server: RealServer, queue: str, monkeypatch: pytest.Mo
         assert text.index(f"{blocker.job_id} (block) in queue default is blocking") < text.index("unblock.wait(")
         assert text.index("unblock.wait(") < text.index(str(job.job_id)) < text.index("self.passes.acquire(")
         assert "hunter2" not in text + cli(f"workers stacks --all --json {wait}").stdout
-        assert cli("workers").words[1][:2] == [label, "blocked"]
+        assert cli("workers").words[1][:2] == [label, "unresponsive"]
         unblock.set()
         asyncio.run(listed(app, lambda worker: worker.state == "running"))
 

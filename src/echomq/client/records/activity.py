@@ -27,7 +27,7 @@ __all__ = [
     "worker_info",
 ]
 
-WorkerState = Literal["running", "paused", "draining", "stopping", "blocked"]
+WorkerState = Literal["running", "paused", "draining", "stopping", "unresponsive"]
 
 
 class RunningJob(Struct, frozen=True, kw_only=True):
@@ -86,8 +86,8 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         is_raw: Whether it passes every job to one handler, whatever the task.
         concurrency: The maximum number of jobs that it runs at the same time.
         configured_concurrency: The number that it was started with, if an operator has set another.
-        state: `running`, `paused`, `draining` at an operator's request, `stopping` for any other shutdown, or `blocked`
-            while its event loop does not respond.
+        state: `running`, `paused`, `draining` at an operator's request, `stopping` for any other shutdown, or
+            `unresponsive` while its event loop does not respond.
         started_at: When the worker started, on its own clock.
         last_seen_at: When the server received this report.
         rss_bytes: The resident memory of the process, without its task processes.
@@ -295,7 +295,7 @@ def worker_info(
 def _worker_state(report: WorkerReport) -> WorkerState:
     applied = DesiredState() if report.control is None else report.control.applied
     if report.blocked:
-        return "blocked"
+        return "unresponsive"
     if applied.drain and not applied.stop:
         return "draining"
     if applied.stop or report.state == "stopping":
