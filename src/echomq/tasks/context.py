@@ -428,7 +428,7 @@ class Context:
                 job would exceed 2,000 steps or 1 MiB of results. The job is dead even if the task catches this.
             asyncio.CancelledError: The job was cancelled, timed out or lost its lease, or the worker has stopped.
         """
-        return cast("T", self._backend.steps(self._job).step(name, partial(function, *args, **kwargs)))
+        return cast("T", self._backend.steps(self._job).step(name, _bind(function, args, kwargs)))
 
     @overload
     async def astep(
@@ -438,7 +438,7 @@ class Context:
     async def astep(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     async def astep(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Asynchronous version of `step`. A function that is not async is called on the event loop."""
-        return cast("T", await self._backend.asteps(self._job).step(name, partial(function, *args, **kwargs)))
+        return cast("T", await self._backend.asteps(self._job).step(name, _bind(function, args, kwargs)))
 
     def idempotency_key(self, name: str) -> str:
         """Return a UUID for the step of this name. It is the same in every attempt, and differs between jobs."""
@@ -613,6 +613,13 @@ def encode_progress(fraction: float | None, message: str | None) -> bytes:
     if message is not None:
         fields["message"] = str(message)
     return msgspec.json.encode(fields)
+
+
+def _bind(function: Callable[..., T], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Callable[[], T]:
+    if not callable(function):  # The task has probably called it, and each retry would repeat its effects.
+        example = '`ctx.step("charge", charge, order_id)`, not `ctx.step("charge", charge(order_id))`'
+        raise Fail(f"A step takes a name and a function, but got {type(function).__name__}. Write {example}.")
+    return partial(function, *args, **kwargs)
 
 
 def _to_due(option: str, value: Duration | datetime) -> tuple[int | None, int]:

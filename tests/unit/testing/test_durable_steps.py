@@ -128,6 +128,14 @@ def test_mistake_is_fatal_even_if_the_task_catches_it(jobs: MemoryApp, mistake: 
     assert "'a'" in (job.status().error or "")
 
 
+def test_calling_the_function_of_a_step_is_not_retried(jobs: MemoryApp) -> None:
+    result: Any = "payment-7"
+    job = enqueue(jobs, lambda ctx: ctx.step("charge", result), max_attempts=5)
+    jobs.drain()
+    assert job.status().state is JobState.DEAD
+    assert "a name and a function, but got str" in (job.status().error or "")
+
+
 @pytest.mark.parametrize("changed", [lambda ctx: ctx.step("a", pay), lambda ctx: ctx.sleep("a", 0)])
 def test_incompatible_deploy_is_fatal_until_it_is_reverted(
     jobs: MemoryApp, changed: Callable[[Context], object]

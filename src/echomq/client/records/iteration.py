@@ -18,7 +18,7 @@ def check_iterable(items: Any) -> None:
     """Raise `InvalidOptionError` unless an iteration over `items` can be resumed. Does not import Django."""
     if isinstance(items, Sequence):
         return
-    if not (hasattr(items, "order_by") and hasattr(items, "model")):
+    if not (hasattr(items, "order_by") and hasattr(items, "query")):
         raise InvalidOptionError("items", type(items).__name__, "a list, a tuple, a range or a Django QuerySet")
     query = items.query
     is_reordered = not query.standard_ordering or query.order_by not in ((), ("pk",), ("id",))
