@@ -302,3 +302,28 @@ def test_install_rejects_invalid_arguments(name: str, value: object) -> None:
     with pytest.raises(InvalidOptionError) as raised:
         install(**arguments)
     assert raised.value.name == name
+
+
+@sqlite_only
+@pytest.mark.parametrize("change", ["update", "delete"])
+def test_job_waits_for_a_change_to_an_object_from_another_context(shop: Shop, change: str) -> None:
+    """FastAPI runs each dependency and the endpoint in a copy of the request's context."""
+    with shop.transaction() as session:
+        session.add(Order(id=1))
+    with Session(shop.engine) as session:
+        order = contextvars.copy_context().run(session.get_one, Order, 1)
+        if change == "update":
+            order.id = 2
+        else:
+            session.delete(order)
+
+        assert shop.ship.enqueue(1).status().awaits_commit
+        session.commit()
+
+    assert shop.complete_jobs() == [1]
+
+
+@sqlite_only
+def test_error_points_out_an_engine_that_is_not_installed(shop: Shop) -> None:
+    with Session(sa.create_engine("sqlite://")).begin(), pytest.raises(InvalidOptionError, match="another engine"):
+        shop.ship.options(on_commit=True).enqueue(1)

@@ -115,6 +115,8 @@ class _SessionMiddleware(Middleware):
         if chosen is None and request.on_commit:
             if not open_now:
                 hint = "Enqueue inside `with session.begin():`, or use `on_commit=False` to send the job now."
+                if _open_transactions():
+                    hint = "A session is open on another engine. Call `install(app, engine)` for that one too."
                 raise InvalidOptionError("on_commit", True, "used in a session's transaction", hint=hint)  # noqa: FBT003
             chosen = open_now[0]
         if chosen is not None:
@@ -257,9 +259,47 @@ def _on_use(session: Session, *_: object, is_write: bool = False) -> None:
         transaction.make_current(is_write=is_write)
 
 
+class _Watched:
+    """A collection of a session that reports additions.
+
+    No session event fires when a loaded object is changed or deleted. That may be all that a thread does before it
+    enqueues, as in a FastAPI endpoint that gets its objects from a dependency.
+    """
+
+    session: "ref[Session]"
+
+    def report(self) -> None:
+        if (session := self.session()) is not None:
+            _on_use(session)
+
+
+class _ModifiedObjects(_Watched, set[Any]):
+    def add(self, state: Any) -> None:
+        super().add(state)
+        self.report()
+
+
+class _DeletedObjects(_Watched, dict[Any, Any]):
+    def __setitem__(self, state: Any, instance: Any) -> None:
+        super().__setitem__(state, instance)
+        self.report()
+
+
+def _watch_changes(session: Session) -> None:
+    for owner, name, kind in (
+        (session.identity_map, "_modified", _ModifiedObjects),
+        (session, "_deleted", _DeletedObjects),
+    ):
+        if type(items := getattr(owner, name, ())) in (set, dict):
+            watched = kind(items)
+            watched.session = ref(session)
+            setattr(owner, name, watched)
+
+
 def _on_create(session: Session, created: SessionTransaction) -> None:
     if created.parent is None:
         session.info[_TRANSACTION] = _Transaction(created)
+        _watch_changes(session)
     # One that has a parent is a flush or a savepoint.
     _on_use(session, is_write=session.info.pop(_WILL_WRITE, False) or created.parent is not None)
 
