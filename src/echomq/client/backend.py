@@ -63,7 +63,7 @@ class ClientBackend:
         self.aio = AsyncClients(sessions, settings, self)
         self.workflow_backend = ClientWorkflowBackend(self.sync.graphs, self.aio.graphs, self.middleware)
         self._row_sender = RowSender(self.sync, sessions, publishes_events=settings.publishes_events)
-        self._outbox = OutboxProducer(self._row_sender, sessions, self.sync)
+        self._outbox = OutboxProducer(self._row_sender, sessions, self.sync, self.middleware)
         self.subscription = partial(Subscription, sessions)
         self.asubscription = partial(AsyncSubscription, sessions)
 

@@ -18,6 +18,7 @@ from echomq.client.records.outbox import OutboxRow
 from echomq.errors import NotCommittedError, ResultTimeoutError
 from echomq.protocol.ids import JobId
 from echomq.protocol.shards import ShardLayout
+from echomq.tasks.middleware import Deferral
 
 __all__ = ["DeferredSend", "DeferredSends", "Outbox", "OutboxEntry", "Unsent"]
 
@@ -60,6 +61,14 @@ class Outbox(Protocol):
 
     def layout(self, queue: str) -> ShardLayout:
         """Return the shards that the application declares."""
+        ...
+
+    def divert(self) -> Deferral | None:
+        """Return a deferral that stores jobs at once, or None if the server responds. Blocks for a moment at most."""
+        ...
+
+    def awaits_relay(self, job_id: JobId) -> bool:
+        """Return whether this process has recently stored a job that it could not send."""
         ...
 
 

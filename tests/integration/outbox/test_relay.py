@@ -1,5 +1,6 @@
 """What happens to the rows of the outbox between the commit and their deletion."""
 
+import asyncio
 import contextlib
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -23,6 +24,7 @@ from echomq.client.outbox import producer, table
 from echomq.client.outbox.sender import RowSender
 from echomq.client.outbox.table import OutboxTable, now_ms
 from echomq.client.records.outbox import RowData
+from echomq.errors import ConnectionFailedError, ResultTimeoutError
 from echomq.observability.prometheus import QueueCollector
 from echomq.protocol import StoredJob
 from echomq.protocol.catalog import TRANSITIONS
@@ -401,6 +403,31 @@ def test_requests_succeed_while_the_server_is_down(
         assert (sorted(worker.complete_jobs()), worker.rows()) == ([0, 1, 2, 10, 11, 12], [])
         for shop in (warm, cold, worker):
             shop.app.close()
+
+
+async def test_jobs_outside_a_transaction_are_stored_while_the_server_is_down(open_shop: OpenShop) -> None:
+    down = open_shop("valkey://localhost:1", enqueue_retry_timeout=0)
+    await asyncio.to_thread(down.ship.enqueue, 1)
+    await down.ship.aenqueue(2)
+    await chain(down.ship.step(3)).aenqueue()
+    with pytest.raises(ConnectionFailedError):
+        await down.ship.options(on_commit=False).aenqueue(4)
+    await down.app.aclose()
+
+    await asyncio.to_thread((worker := open_shop()).relay)
+
+    assert (sorted(await asyncio.to_thread(worker.complete_jobs)), worker.rows()) == ([1, 2, 3], [])
+
+
+@sqlite_only
+def test_result_waits_for_a_job_that_is_left_to_the_relays(shop: Shop) -> None:
+    with mock.patch.object(RowSender, "send", side_effect=TimeoutError), shop.transaction():
+        job = shop.ship.enqueue(1)
+
+    with pytest.raises(ResultTimeoutError, match="waiting in the outbox"):
+        job.result(0.01)
+    with Worker(shop.app):
+        assert job.result(60) == 1
 
 
 @sqlite_only

@@ -28,6 +28,7 @@ from echomq.client._async.workers import AsyncWorkers
 from echomq.client.deferred import DeferredSends, Outbox
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
+from echomq.client.waits import AsyncWaits
 from echomq.errors import ResultTimeoutError, TaskMismatchError
 from echomq.protocol import Cancelled, Finished, Gone, Removed, StoredJob
 from echomq.protocol.ids import JobId
@@ -43,6 +44,8 @@ from echomq.tasks.serialization.steps import encode_signal
 from echomq.tasks.workflows.handle import WorkflowStatus
 
 __all__ = ["AsyncClients"]
+
+_OUTBOX_POLL_INTERVAL_S = 0.1
 
 
 class _Backend(HandleBackend, Protocol):
@@ -192,9 +195,17 @@ class AsyncClients:
         remaining_ms = await self._backend.deferred_jobs.await_(handle.job_id, timeout_ms)
         started = time.monotonic()
         outcome = await self._backend.await_finished(handle, remaining_ms)
-        while isinstance(outcome, Gone | Removed) and (moved := await self.follow_move(handle)):
-            waited_ms = int((time.monotonic() - started) * 1000)
-            outcome = await self._backend.await_finished(moved, remaining_ms and max(remaining_ms - waited_ms, 0))
+        while isinstance(outcome, Gone | Removed):
+            moved, outbox = await self.follow_move(handle), self._backend.get_outbox()
+            left_ms = remaining_ms and max(remaining_ms - int((time.monotonic() - started) * 1000), 0)
+            if moved is None:
+                if isinstance(outcome, Removed) or outbox is None or not outbox.awaits_relay(handle.job_id):
+                    break
+                if left_ms == 0:
+                    outcome = "it is waiting in the outbox"
+                    break
+                await AsyncWaits.sleep(_OUTBOX_POLL_INTERVAL_S)
+            outcome = await self._backend.await_finished(moved or handle, left_ms)
         if isinstance(outcome, str):
             assert timeout_ms is not None
             raise ResultTimeoutError(str(handle.job_id), handle.definition.name, timeout_ms, outcome)

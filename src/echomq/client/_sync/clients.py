@@ -29,6 +29,7 @@ from echomq.client._sync.workers import Workers
 from echomq.client.deferred import DeferredSends, Outbox
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
+from echomq.client.waits import SyncWaits
 from echomq.errors import ResultTimeoutError, TaskMismatchError
 from echomq.protocol import Cancelled, Finished, Gone, Removed, StoredJob
 from echomq.protocol.ids import JobId
@@ -44,6 +45,8 @@ from echomq.tasks.serialization.steps import encode_signal
 from echomq.tasks.workflows.handle import WorkflowStatus
 
 __all__ = ["SyncClients"]
+
+_OUTBOX_POLL_INTERVAL_S = 0.1
 
 
 class _Backend(HandleBackend, Protocol):
@@ -193,9 +196,17 @@ class SyncClients:
         remaining_ms = self._backend.deferred_jobs.wait(handle.job_id, timeout_ms)
         started = time.monotonic()
         outcome = self._backend.wait_finished(handle, remaining_ms)
-        while isinstance(outcome, Gone | Removed) and (moved := self.follow_move(handle)):
-            waited_ms = int((time.monotonic() - started) * 1000)
-            outcome = self._backend.wait_finished(moved, remaining_ms and max(remaining_ms - waited_ms, 0))
+        while isinstance(outcome, Gone | Removed):
+            moved, outbox = self.follow_move(handle), self._backend.get_outbox()
+            left_ms = remaining_ms and max(remaining_ms - int((time.monotonic() - started) * 1000), 0)
+            if moved is None:
+                if isinstance(outcome, Removed) or outbox is None or not outbox.awaits_relay(handle.job_id):
+                    break
+                if left_ms == 0:
+                    outcome = "it is waiting in the outbox"
+                    break
+                SyncWaits.sleep(_OUTBOX_POLL_INTERVAL_S)
+            outcome = self._backend.wait_finished(moved or handle, left_ms)
         if isinstance(outcome, str):
             assert timeout_ms is not None
             raise ResultTimeoutError(str(handle.job_id), handle.definition.name, timeout_ms, outcome)

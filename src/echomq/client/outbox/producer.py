@@ -3,12 +3,15 @@
 import os
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 from functools import cache, partial
-from typing import Final, TypeVar
+from itertools import zip_longest
+from typing import Final, TypeVar, cast
 
-from echomq._utils.aio import run_into_future
+from echomq._utils.aio import run_in_thread, run_into_future
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client._sync.clients import SyncClients
 from echomq.client.deferred import DeferredSend, OutboxEntry
@@ -19,6 +22,7 @@ from echomq.errors import EchoMQError, NodeLeaseExpiredError
 from echomq.protocol.ids import JobId
 from echomq.protocol.outbox.records import Relayed
 from echomq.protocol.shards import ShardLayout
+from echomq.tasks.middleware import Deferral, MiddlewareStack
 
 __all__ = ["OutboxProducer"]
 
@@ -29,6 +33,9 @@ MAX_WAIT_S = 1.0
 
 PAUSE_S = 5.0
 """How long the server is left alone after a failure."""
+
+RELAY_WAIT_S = 60.0
+"""How long `result()` expects a relay to send a job that this process could not."""
 
 CHECK_INTERVAL_S = 300.0
 """How often a producer checks that the table is being relayed."""
@@ -42,9 +49,13 @@ class OutboxProducer:
     It is a circuit breaker: after the server has failed or been slow, it is left alone for a few seconds.
     """
 
-    def __init__(self, sender: RowSender, sessions: SessionManager, clients: SyncClients) -> None:
+    def __init__(
+        self, sender: RowSender, sessions: SessionManager, clients: SyncClients, middleware: MiddlewareStack
+    ) -> None:
         self._sender = sender
         self._sessions = sessions
+        self._middleware = middleware
+        self._left_to_relays = deque[tuple[JobId, float]](maxlen=10_000)
         self._get_jobs = cache(clients.jobs)
         self._directory = clients.directory
         self._layouts: dict[str, ShardLayout] = {}
@@ -84,6 +95,28 @@ class OutboxProducer:
         for send in sends:
             send.replace(partial(self._send, entries, read_at_ms))
 
+    def divert(self) -> Deferral | None:
+        """Return a deferral that stores jobs in a transaction of their own, or None if the server responds.
+
+        This has to be asked first. After a direct send has failed, its job cannot be stored: it may have arrived.
+        """
+        if self._try(lambda: self._sessions.current.sync.command("TIME")) is not None:
+            return None
+        return Deferral(self._store_alone, lambda send: run_in_thread(partial(self._store_alone, send)))
+
+    def _store_alone(self, send: Callable[[], None]) -> None:
+        def commit() -> None:
+            with closing(self._middleware.outbox_databases[0]()) as database:
+                database.run(lambda execute, _: self.store([cast("DeferredSend", send)], execute))
+
+        with ThreadPoolExecutor(1) as thread:  # The caller's connection or event loop may be in use.
+            thread.submit(commit).result()
+        send()
+
+    def awaits_relay(self, job_id: JobId) -> bool:
+        """Return whether this process has recently stored a job that it could not send."""
+        return any(left == job_id and time.monotonic() < until for left, until in self._left_to_relays.copy())
+
     def _check_relays(self, table: OutboxTable) -> None:
         """Jobs run without relays too, so nothing else shows that they are missing until an outage."""
         if time.monotonic() - self._checked_at >= CHECK_INTERVAL_S:
@@ -101,8 +134,10 @@ class OutboxProducer:
         if not entries:
             return
         outcomes = self._try(partial(self._sender.send, [entry.row for entry in entries], read_at_ms, is_durable=False))
-        for entry, outcome in zip(entries, outcomes or (), strict=False):
-            if isinstance(outcome, Relayed) and outcome.duplicate_of is not None and entry.on_duplicate is not None:
+        for entry, outcome in zip_longest(entries, outcomes or ()):
+            if not isinstance(outcome, Relayed):
+                self._left_to_relays.append((entry.row.job_id, time.monotonic() + RELAY_WAIT_S))
+            elif outcome.duplicate_of is not None and entry.on_duplicate is not None:
                 entry.on_duplicate(outcome.duplicate_of)
         if errors := [error for error in outcomes or () if isinstance(error, EchoMQError) and error.is_transient]:
             self._pause(errors[0])

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.workflows import AsyncWorkflows, find_workflow
-from echomq.client._async.tasks.hooks import mint_ids, subscribe_to_discards
+from echomq.client._async.tasks.hooks import defer_in_outage, mint_ids, subscribe_to_discards
 from echomq.client.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.client.records.outbox import workflow_row
 from echomq.client.waits import AsyncWaits
@@ -95,6 +95,7 @@ class AsyncGraphClient:
         """Submit a workflow, or defer that if a hook asks for it, and return its id."""
         minted_id, messages, deferral = await self._run_enqueue_hooks(request.graph, request.queue)
         workflow_id = request.workflow_id or minted_id
+        deferral = deferral or await defer_in_outage(messages, self._get_outbox())
         if deferral is None:
             await self.send(request, workflow_id, messages)
         else:

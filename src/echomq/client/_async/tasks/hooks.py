@@ -21,7 +21,7 @@ from echomq.tasks import HandleBackend, JobHandle, JobStatus, Message, ResolvedO
 from echomq.tasks.handle import DeferredHandle
 from echomq.tasks.middleware import Deferral, MiddlewareStack, id_of
 
-__all__ = ["AsyncHookedProducer", "mint_ids", "subscribe_to_discards"]
+__all__ = ["AsyncHookedProducer", "defer_in_outage", "mint_ids", "subscribe_to_discards"]
 
 R = TypeVar("R")
 _Handles = list[JobHandle[R]]
@@ -134,6 +134,7 @@ class AsyncHookedProducer:
         messages, deferral = self._middleware.run_enqueue_hooks(
             [message if message.options.job_id else message.with_options(job_id=next(ids)) for message in originals]
         )
+        deferral = deferral or await defer_in_outage(messages, self._get_outbox())
         if deferral is None:
             return await self.send(messages, unnamed, send_all)
         return await self._defer(messages, unnamed, deferral)
@@ -202,6 +203,13 @@ async def mint_ids(jobs: AsyncJobs, count: int, outbox: Outbox | None) -> list[J
     if outbox is None or not count:
         return await jobs.mint_many(count)
     return await AsyncWaits.for_call(partial(outbox.mint_many, jobs.queue, count))
+
+
+async def defer_in_outage(messages: Sequence[Message[Any]], outbox: Outbox | None) -> Deferral | None:
+    """Divert jobs that no transaction holds to the outbox, if there is one and the server is unavailable."""
+    if outbox is None or any(message.options.on_commit is False for message in messages):
+        return None
+    return await AsyncWaits.for_call(outbox.divert)
 
 
 def _describe_unsent(message: Message[Any], payload: bytes) -> Unsent[JobStatus]:

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.workflows import Workflows, find_workflow
-from echomq.client._sync.tasks.hooks import mint_ids, subscribe_to_discards
+from echomq.client._sync.tasks.hooks import defer_in_outage, mint_ids, subscribe_to_discards
 from echomq.client.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.client.records.outbox import workflow_row
 from echomq.client.waits import SyncWaits
@@ -96,6 +96,7 @@ class SyncGraphClient:
         """Submit a workflow, or defer that if a hook asks for it, and return its id."""
         minted_id, messages, deferral = self._run_enqueue_hooks(request.graph, request.queue)
         workflow_id = request.workflow_id or minted_id
+        deferral = deferral or defer_in_outage(messages, self._get_outbox())
         if deferral is None:
             self.send(request, workflow_id, messages)
         else:

@@ -22,7 +22,7 @@ from echomq.tasks import HandleBackend, JobHandle, JobStatus, Message, ResolvedO
 from echomq.tasks.handle import DeferredHandle
 from echomq.tasks.middleware import Deferral, MiddlewareStack, id_of
 
-__all__ = ["SyncHookedProducer", "mint_ids", "subscribe_to_discards"]
+__all__ = ["SyncHookedProducer", "defer_in_outage", "mint_ids", "subscribe_to_discards"]
 
 R = TypeVar("R")
 _Handles = list[JobHandle[R]]
@@ -135,6 +135,7 @@ class SyncHookedProducer:
         messages, deferral = self._middleware.run_enqueue_hooks(
             [message if message.options.job_id else message.with_options(job_id=next(ids)) for message in originals]
         )
+        deferral = deferral or defer_in_outage(messages, self._get_outbox())
         if deferral is None:
             return self.send(messages, unnamed, send_all)
         return self._defer(messages, unnamed, deferral)
@@ -203,6 +204,13 @@ def mint_ids(jobs: Jobs, count: int, outbox: Outbox | None) -> list[JobId]:
     if outbox is None or not count:
         return jobs.mint_many(count)
     return SyncWaits.for_call(partial(outbox.mint_many, jobs.queue, count))
+
+
+def defer_in_outage(messages: Sequence[Message[Any]], outbox: Outbox | None) -> Deferral | None:
+    """Divert jobs that no transaction holds to the outbox, if there is one and the server is unavailable."""
+    if outbox is None or any(message.options.on_commit is False for message in messages):
+        return None
+    return SyncWaits.for_call(outbox.divert)
 
 
 def _describe_unsent(message: Message[Any], payload: bytes) -> Unsent[JobStatus]:

@@ -78,6 +78,13 @@ class OutboxTest(unittest.TestCase):
 
         assert stored() == {"default": [job.job_id], "other": []}
 
+    def test_job_outside_a_transaction_is_stored_during_an_outage(self):
+        tasks.write.enqueue("direct")
+        with mock.patch.object(producer.OutboxProducer, "_try", return_value=None):
+            jobs = [tasks.write.enqueue("a"), async_to_sync(tasks.write.aenqueue)("b")]
+
+        assert stored() == {"default": [job.job_id for job in jobs], "other": []}
+
     def test_failure_to_store_rolls_back(self):
         for error in (DatabaseError, ValueError):
             with (
