@@ -615,7 +615,7 @@ def encode_progress(fraction: float | None, message: str | None) -> bytes:
     return msgspec.json.encode(fields)
 
 
-def _bind(function: Callable[..., T], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Callable[[], T]:
+def _bind(function: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Callable[[], Any]:
     if not callable(function):  # The task has probably called it, and each retry would repeat its effects.
         example = '`ctx.step("charge", charge, order_id)`, not `ctx.step("charge", charge(order_id))`'
         raise Fail(f"A step takes a name and a function, but got {type(function).__name__}. Write {example}.")
