@@ -52,6 +52,12 @@ def test_header_and_function_pick_the_lane_and_purge_empties_it(project: CeleryP
     assert not project.mq.inspector().jobs("queue:celery state:pending").jobs
 
 
+def test_header_tags_the_job(project: CeleryProject) -> None:
+    project.celery.send_task("export")
+    result = project.celery.send_task("export", headers={"echomq_tags": ["order:7"]})
+    assert [job.record.external_id for job in project.mq.inspector().jobs("tag:order:7").jobs] == [result.id]
+
+
 def test_commands_without_a_worker(project: CeleryProject) -> None:
     control = project.celery.control
     assert control.ping() == []

@@ -78,6 +78,8 @@ def _job_options(message: RawMessage, options: BrokerOptions) -> EnqueueOptions:
     }
     if (lane := headers.get(options.lane_header)) not in (None, ""):
         job["lane"] = lane
+    if tags := headers.get("echomq_tags"):
+        job["tags"] = tags
     if eta := headers.get("eta"):
         at = datetime.fromisoformat(eta) if isinstance(eta, str) else eta
         job["at"] = at if at.tzinfo else at.replace(tzinfo=UTC)
