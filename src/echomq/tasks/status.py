@@ -309,7 +309,7 @@ def _describe_unfinished(status: JobStatus) -> WaitReason:
             return WaitReason("overdue", f"{message}, overdue by {overdue_s}s")
         if status.waiting_step is not None:
             return _describe_suspension(status, status.waiting_step)
-        return WaitReason("retry_backoff" if status.attempts and status.error is not None else "delayed", message)
+        return WaitReason("delayed" if status.error is None else "retry_backoff", message)
     if overdue_s is not None:
         message = f"the lease of attempt {status.attempts} expired {overdue_s}s ago"
         return WaitReason("lease_expired", message, "its worker crashed or hangs; another worker will recover the job")
@@ -437,8 +437,9 @@ def _last_attempt(status: JobStatus) -> Iterator[WaitReason]:
         times = pluralize(status.unknown_task_count, "time")
         message = f"deferred {times} because the worker does not know its task or arguments"
         yield WaitReason("deferred", message, "deploy the code that enqueued the job to the workers")
-    elif status.attempts and status.error is not None:
-        yield WaitReason("attempt_failed", f"attempt {status.attempts} failed ({_first_line(status.error)})")
+    elif status.error is not None:  # A retry of a Celery task is a new job, which has no attempts yet.
+        attempt = f"attempt {status.attempts}" if status.attempts else "an earlier attempt"
+        yield WaitReason("attempt_failed", f"{attempt} failed ({_first_line(status.error)})")
 
 
 def _uniqueness(status: JobStatus) -> Iterator[WaitReason]:

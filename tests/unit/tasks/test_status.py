@@ -18,6 +18,10 @@ DUE_MS = 1_900_000_000_000
         ),
         (JobStatus(job_id=JOB_ID, state=JobState.SCHEDULED), "scheduled for later"),
         (
+            JobStatus(job_id=JOB_ID, state=JobState.SCHEDULED, error="no paper"),
+            "scheduled for later; an earlier attempt failed (no paper)",
+        ),
+        (
             JobStatus(job_id=JOB_ID, state=JobState.SCHEDULED, due_at_ms=2**53, attempts=2, error="no paper\nand more"),
             f"scheduled for {2**53} ms since 1970; attempt 2 failed (no paper)",
         ),
