@@ -16,6 +16,7 @@ from echomq.client.records.audit import Actor, acting_as
 from echomq.errors import EchoMQError
 from echomq.protocol import LaneInfo
 from echomq.protocol.ids import JobId
+from echomq.tasks.filters import ListedState
 
 __all__ = ["job_not_found", "open_app", "suggestion", "warn_if_lane_unknown", "warn_if_queue_unknown"]
 
@@ -47,7 +48,8 @@ def warn_if_queue_unknown(app: EchoMQ, queue: str) -> bool:
         names = []
     if queue in names:
         return False
-    notice(f"queue {queue} has no data on {app.server}{suggestion(queue, names)}")
+    hint = f"; to select a state, write state:{queue}" if queue in set(ListedState) else suggestion(queue, names)
+    notice(f"queue {queue} has no data on {app.server}{hint}")
     return True
 
 

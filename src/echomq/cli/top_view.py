@@ -23,6 +23,7 @@ _STATE_STYLES: Final = {
     "lanes paused": "yellow",
     "blocked": "yellow",
     "unresponsive": "yellow",
+    "retrying": "yellow",
     "stopping": "yellow",
     "no worker": "red",
 }

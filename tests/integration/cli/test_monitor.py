@@ -14,7 +14,7 @@ from echomq.errors import DisconnectedError
 from echomq.protocol import Claimed
 from tests.support.cli import cli
 from tests.support.servers import RealServer
-from tests.support.workers import WAIT_TIMEOUT_S, reported_job, running_worker
+from tests.support.workers import WAIT_TIMEOUT_S, reported_job, running_worker, wait_for_counts
 
 _namespaces = (f"monitor{number}" for number in itertools.count())
 
@@ -76,8 +76,22 @@ def test_top_shows_retrying_jobs_apart_from_delayed_ones(app: EchoMQ) -> None:
     later.enqueue_many([()] * 2)
     later.options(last_error="failed").enqueue()
     header, row = (line for line in cli("top").words if line[:1] in (["QUEUE"], ["mail"]))
-    assert row[header.index("RETRY")] == "1"
+    assert (row[header.index("RETRY")], row[-1]) == ("1", "retrying")
+    assert [(queue["scheduled"], queue["retrying"]) for queue in cli("queue list --json").data["queues"]] == [(3, 1)]
     assert [(queue["scheduled"], queue["retrying"]) for queue in cli("top --json").data["queues"]] == [(3, 1)]
+
+
+async def test_top_has_a_column_for_blocked_jobs_while_there_are_any(app: EchoMQ) -> None:
+    @app.task(name="send")
+    def send() -> None: ...
+
+    await app.ajobs("mail").pause_task("send")
+    assert "BLOCKED" not in (await asyncio.to_thread(cli, "top")).stdout
+    await send.aenqueue()
+    async with running_worker(Worker(app, "mail")):
+        await wait_for_counts(app.ajobs("mail"), scheduled=1)
+    header, row = (line for line in (await asyncio.to_thread(cli, "top")).words if line[:1] in (["QUEUE"], ["mail"]))
+    assert row[header.index("BLOCKED")] == "1"
 
 
 def test_why_prints_reasons_with_hints(app: EchoMQ) -> None:

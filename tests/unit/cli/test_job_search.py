@@ -61,3 +61,7 @@ def test_interrupted_search_prints_what_it_has_found(jobs: Jobs, monkeypatch: py
     monkeypatch.setattr(Inspector, "scan", interrupt_second_batch)
     data = cli("job list --json", code=ExitCode.INTERRUPTED).data
     assert (column(data["jobs"], "job_id"), data["is_complete"]) == ([found], False)
+
+
+def test_state_in_place_of_the_queue_gets_a_hint() -> None:
+    assert "state:retrying" in cli("job errors retrying").notices[-1]

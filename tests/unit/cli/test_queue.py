@@ -24,6 +24,7 @@ def test_counts(jobs: Jobs) -> None:
         "active": 1,
         "blocked": 0,
         "scheduled": 0,
+        "retrying": 0,
         "dead": 0,
         "completed": 0,
         "failed": 0,

@@ -86,8 +86,9 @@ class _Snapshot:
     def tables(self) -> dict[str, list[Record]]:
         columns = ("worker", "state", "busy", "completed", "failed", "memory", "queues")
         rows = [worker_row(worker, self.now) for worker in self.workers]
+        has_blocked = any(queue["blocked"] for queue in self.queues)
         return {
-            "queues": [_queue_row(queue) for queue in self.queues],
+            "queues": [_queue_row(queue, has_blocked=has_blocked) for queue in self.queues],
             "workers": [{name: row[name] for name in columns} for row in rows],
             "running jobs": [
                 {
@@ -161,7 +162,7 @@ def _read_queue(app: EchoMQ, queue: str, found: Sequence[WorkerInfo]) -> Record:
     }
 
 
-def _queue_row(queue: Record) -> Record:
+def _queue_row(queue: Record, *, has_blocked: bool) -> Record:
     wait = queue["oldest_wait"]
     return {
         "queue": queue["queue"],
@@ -169,6 +170,7 @@ def _queue_row(queue: Record) -> Record:
         "oldest": format_seconds(wait) if isinstance(wait, float) else None,
         "active": queue["active"],
         "retry": queue["retrying"],
+        **({"blocked": queue["blocked"]} if has_blocked else {}),
         "dead": queue["dead"],
         "done/min": queue["completed_per_minute"],
         "fail/min": queue["failed_per_minute"],
@@ -183,4 +185,6 @@ def _queue_state(queue: Record) -> str:
         return "no worker"
     if queue["blocked"] and not queue["active"]:
         return "blocked"
+    if queue["retrying"] and not (queue["active"] and queue["completed_per_minute"]):
+        return "retrying"
     return "lanes paused" if queue["pending_in_paused_lanes"] else "ok"

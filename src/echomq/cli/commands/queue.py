@@ -66,7 +66,7 @@ def list_queues(*, url: UrlOption = None, namespace: NamespaceOption = None, jso
     """
     with open_app(url, namespace) as app:
         names = app.inspector().queues()
-        print_table("queues", [_queue_row(*_read_queue(app, name)) for name in names], {}, json=json)
+        print_table("queues", [_queue_row(app, *_read_queue(app, name)) for name in names], {}, json=json)
         if not names:
             namespaces = app.inspector().namespaces()
             hint = f"; use --namespace to list those of {', '.join(namespaces)}" if namespaces else ""
@@ -93,13 +93,15 @@ def show_counts(
 
     `pending` counts all jobs that are ready to run. `pending_in_lanes` is the part of them that has a lane.
 
+    `retrying` is the part of `scheduled` whose last attempt failed.
+
     `runnable` is the work that a new worker would find: it includes due jobs and leaves out whatever is paused.
 
     `completed` and `failed` are running totals. `failed` counts how often a job was dead-lettered.
     """
     with open_app(url, namespace) as app:
         info, backlog = _read_queue(app, queue)
-        record = _queue_row(info, backlog)
+        record = _queue_row(app, info, backlog)
         record["pending_in_paused_lanes"] = backlog.pending_in_paused_lanes
         record |= {"runnable": backlog.runnable, "oldest_wait": format_seconds(backlog.oldest_wait, json=json)}
         record |= {"concurrency": format_limit(info.concurrency, json=json), "paused": info.paused}
@@ -313,12 +315,13 @@ def _read_queue(app: EchoMQ, queue: str) -> tuple[QueueInfo, Backlog]:
     return inspector.queue_info(queue), inspector.backlog(queue)
 
 
-def _queue_row(info: QueueInfo, backlog: Backlog) -> Record:
+def _queue_row(app: EchoMQ, info: QueueInfo, backlog: Backlog) -> Record:
     return {
         "queue": info.name,
         "pending": backlog.pending,
         "active": info.active,
         "scheduled": info.scheduled,
+        "retrying": min(app.inspector().count_retrying(info.name), info.scheduled) if info.scheduled else 0,
         "blocked": info.blocked,
         "dead": info.dead,
         "completed": info.completed,
@@ -329,5 +332,5 @@ def _queue_row(info: QueueInfo, backlog: Backlog) -> Record:
 
 
 def _backlog(app: EchoMQ, queue: str) -> Record:
-    row = _queue_row(*_read_queue(app, queue))
+    row = _queue_row(app, *_read_queue(app, queue))
     return {name: row[name] for name in ("pending", "active", "lanes", "pending_in_lanes")}
