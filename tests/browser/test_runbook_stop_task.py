@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 from playwright.sync_api import Page, expect
 
+from echomq import EchoMQ
 from tests.browser.checks import check_page
 from tests.browser.deployment import Deployment
 from tests.support.subprocesses import wait_until
@@ -29,7 +30,18 @@ def test_two_clicks_stop_one_task(page: Page, deployment: Deployment, dashboard:
     limits.get_by_role("link", name="1", exact=True).click()
     page.get_by_role("link", name=str(job.job_id)).click()
     expect(page.get_by_role("main")).to_contain_text("shop.send_email is paused")
+    page.get_by_role("link", name="Overview").click()
+    expect(page.locator('#queue-default [data-label="Blocked"]')).to_have_text("1")
     page.get_by_role("link", name="Tasks", exact=True).click()
     limits.get_by_role("button", name="Resume shop.send_email").click()
     wait_until(lambda: job.status().state == "completed")
     assert job.status().attempts == 1
+
+
+def test_stops_a_task_that_has_never_finished(page: Page, app: EchoMQ, dashboard: Callable[..., str]) -> None:
+    app.task_by_name("shop.export", queue="reports").enqueue()
+    page.goto(f"{dashboard(app)}/tasks")
+    page.get_by_label("Task name").fill("shop.export")
+    page.get_by_role("button", name="Open").click()
+    page.get_by_role("button", name="Pause shop.export in reports").click()
+    expect(page.get_by_role("region", name="Paused and limited tasks")).to_contain_text("shop.export Paused")

@@ -58,14 +58,6 @@
     });
   }
 
-  // A refresh must not reset a form that is being filled in, or it would send something else than was chosen.
-  const editedForms = new WeakSet();
-
-  document.addEventListener("input", ({ target }) => {
-    if (target.form && !target.closest("table")) editedForms.add(target.form); // A row can become another one.
-  });
-  if (window.Idiomorph) Idiomorph.defaults.callbacks.beforeNodeMorphed = (node) => !editedForms.has(node);
-
   // An expensive page, such as a day of charts for many queues, refreshes less often.
   const REST_FACTOR = 4;
   const MAX_REST_MS = 15000;
