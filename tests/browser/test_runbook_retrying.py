@@ -20,7 +20,6 @@ def test_runs_retrying_jobs_in_three_clicks(page: Page, app: EchoMQ, dashboard: 
     charge.options(delay=3600).enqueue(5000)
 
     page.goto(dashboard(app))
-    expect(page.locator("#queue-billing .badge")).to_have_text("Jobs retrying")
     page.locator(".stats").get_by_role("link", name="Retrying").click()
     page.get_by_role("link", name="Run all now…").click()
     expect(page.get_by_role("heading", name="Run 5,000 jobs now?")).to_be_visible()

@@ -30,7 +30,7 @@ def test_two_clicks_stop_one_task(page: Page, deployment: Deployment, dashboard:
     limits.get_by_role("link", name="1", exact=True).click()
     page.get_by_role("link", name=str(job.job_id)).click()
     expect(page.get_by_role("main")).to_contain_text("shop.send_email is paused")
-    page.get_by_role("link", name="Overview").click()
+    page.get_by_role("link", name="Overview", exact=True).click()
     expect(page.locator('#queue-default [data-label="Blocked"]')).to_have_text("1")
     page.get_by_role("link", name="Tasks", exact=True).click()
     limits.get_by_role("button", name="Resume shop.send_email").click()

@@ -86,11 +86,11 @@ async def test_top_has_a_column_for_blocked_jobs_while_there_are_any(app: EchoMQ
     def send() -> None: ...
 
     await app.ajobs("mail").pause_task("send")
-    assert "BLOCKED" not in (await asyncio.to_thread(cli, "top")).stdout
+    assert "BLOCKED" not in cli("top").stdout
     await send.aenqueue()
     async with running_worker(Worker(app, "mail")):
         await wait_for_counts(app.ajobs("mail"), scheduled=1)
-    header, row = (line for line in (await asyncio.to_thread(cli, "top")).words if line[:1] in (["QUEUE"], ["mail"]))
+    header, row = (line for line in cli("top").words if line[:1] in (["QUEUE"], ["mail"]))
     assert row[header.index("BLOCKED")] == "1"
 
 

@@ -158,6 +158,7 @@ async def test_leads_to_failed_jobs_that_will_be_retried(app: EchoMQ, client: ht
     job = await flaky.aenqueue()
     async with running_worker(Worker(app, options=fast_options())):
         await wait_for_counts(app.ajobs("mail"), scheduled=1)
+        await (await visit(client, "/")).until("Jobs retrying")
 
     assert (await (await visit(client, "/errors")).click("1 job")).job_ids == [job.job_id]
     tasks = await (await visit(client, "/tasks")).until("(100%)")
