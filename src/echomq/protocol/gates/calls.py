@@ -125,9 +125,13 @@ def block(keys: QueueKeys, job_id: JobId, token: Token, gate: str, *, held_ms: i
     The rate limits of the queue and the lane get back the tokens that the claim took `held_ms` ago. Safe to retry: the
     second call returns `Stale`.
     """
-    decode = status_decoder(job_id, {b"blocked": Delayed, b"gone": Gone, b"stale": Stale})
-    args = (job_id, check_token(token), check_gate(gate), check_number("held_ms", held_ms))
-    return BLOCK.for_job(keys, job_id, args, decode, waiting=keys.gate("waiting", gate))
+    return BLOCK.for_job(
+        keys,
+        job_id,
+        (job_id, check_token(token), check_gate(gate), check_number("held_ms", held_ms)),
+        status_decoder(job_id, {b"blocked": Delayed, b"gone": Gone, b"stale": Stale}),
+        waiting=keys.gate("waiting", gate),
+    )
 
 
 ADVANCE_GATES = Transition(name="advance_gates", keys=("base",), args=(), more_args=("gate", "id"), idempotent=True)

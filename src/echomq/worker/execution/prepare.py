@@ -230,7 +230,7 @@ class JobPreparer:
         job.lease.record_state(_RUNNING)
         try:
             invoker = self._resolver.resolve(job)
-            job.gates = job.request and self._gates.find_gates(job.request, job.lane)
+            job.gates = None if job.request is None else self._gates.find_gates(job.request, job.lane)
         except (UnknownTaskError, DecodeError) as error:
             raise self._reject(job, error, info) from None
         finally:

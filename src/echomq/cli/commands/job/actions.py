@@ -28,7 +28,7 @@ __all__ = ["cancel", "move", "remove", "retry", "run"]
 
 _Selection = Annotated[
     list[str],
-    typer.Argument(metavar="JOBS...", help="Job ids, or a filter as in `echomq job list`: [QUEUE] [STATE] [TERM]..."),
+    typer.Argument(metavar="JOBS...", help="Job ids, or a filter as in `echomq job list`, such as `mail retrying`."),
 ]
 _LimitOption = Annotated[int | None, typer.Option(min=1, help="Change at most this many jobs, oldest first.")]
 _DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Only count the jobs.")]
