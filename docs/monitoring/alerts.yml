@@ -72,6 +72,14 @@ groups:
         annotations:
           summary: "Queue {{ $labels.queue }} has been paused for over an hour."
 
+      # A task that nobody resumed, an ordered key behind a dead job, or a limit that is too low for the traffic.
+      - alert: EchoMQJobsBlocked
+        expr: max by (job, queue) (echomq_queue_jobs{state="blocked"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "Queue {{ $labels.queue }} has had blocked jobs for over an hour. `echomq job why` has the reason."
+
       - alert: EchoMQJobsRetrying
         expr: max by (job, queue) (echomq_queue_retrying_jobs) >= 100
         for: 5m

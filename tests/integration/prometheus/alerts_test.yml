@@ -84,6 +84,19 @@ tests:
           - exp_labels: {severity: warning, queue: paused}
             exp_annotations: {summary: Queue paused has been paused for over an hour.}
 
+  - name: blocked jobs only raise an alert if there always are some
+    interval: 1m
+    input_series:
+      - {series: 'echomq_queue_jobs{queue="forgotten", state="blocked"}', values: 3x70}
+      - {series: 'echomq_queue_jobs{queue="burst", state="blocked"}', values: 900x30 0x5 900x35}
+    alert_rule_test:
+      - alertname: EchoMQJobsBlocked
+        eval_time: 61m
+        exp_alerts:
+          - exp_labels: {severity: warning, queue: forgotten}
+            exp_annotations:
+              summary: Queue forgotten has had blocked jobs for over an hour. `echomq job why` has the reason.
+
   - name: only new dead jobs raise an alert
     interval: 1m
     input_series:
