@@ -5,7 +5,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import closing
 from functools import cache, partial
 from itertools import zip_longest
@@ -109,8 +109,7 @@ class OutboxProducer:
             with closing(self._middleware.outbox_databases[0]()) as database:
                 database.run(lambda execute, _: self.store([cast("DeferredSend", send)], execute))
 
-        with ThreadPoolExecutor(1) as thread:  # The caller's connection or event loop may be in use.
-            thread.submit(commit).result()
+        _start_thread(commit).result()  # The caller's connection or event loop may be in use.
         send()
 
     def awaits_relay(self, job_id: JobId) -> bool:
@@ -151,12 +150,8 @@ class OutboxProducer:
             if time.monotonic() < paused[2]:
                 return None
             self._paused = None
-        future = Future[T]()
         try:
-            threading.Thread(
-                target=run_into_future, args=(future, operation), name="echomq-outbox", daemon=True
-            ).start()
-            return future.result(MAX_WAIT_S)
+            return _start_thread(operation).result(MAX_WAIT_S)
         except (EchoMQError, RuntimeError) as error:  # The latter means that no thread can be started.
             self._pause(error)
         except TimeoutError:
@@ -167,3 +162,9 @@ class OutboxProducer:
         self._paused = os.getpid(), self._sessions.current, time.monotonic() + PAUSE_S
         level = self._log_throttle.level("unavailable")
         LOG.log(level, "The server is unavailable, so jobs wait in the outbox until a worker sends them: %s", reason)
+
+
+def _start_thread(operation: Callable[[], T]) -> Future[T]:
+    future = Future[T]()
+    threading.Thread(target=run_into_future, args=(future, operation), name="echomq-outbox", daemon=True).start()
+    return future
