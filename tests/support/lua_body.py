@@ -249,6 +249,15 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
       local at = redis.call('HGET', key, field)
       if at and tonumber(at) then redis.call('HSET', key, field, text(tonumber(at) - span)) end
     end
+    for _, field in ipairs(redis.call('HKEYS', key)) do
+      if field:find('^step:') or field:find('^signal:') then
+        local number, sort, at, due, value = redis.call('HGET', key, field):match('^(%d+) (%l+) (%d+) (%d+) (.*)$')
+        if number then
+          due = (sort == 'sleep' or sort == 'wait') and text(due - span) or due
+          redis.call('HSET', key, field, table.concat({number, sort, text(at - span), due, value}, ' '))
+        end
+      end
+    end
     local left = lock_ttl(key)
     if left >= 0 and left <= span then redis.call('HDEL', key, 'lock')
     elseif left > math.max(span, -1) then redis.call('HPEXPIRE', key, text(left - span), 'FIELDS', 1, 'lock') end

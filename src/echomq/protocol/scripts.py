@@ -74,7 +74,8 @@ def load_script(transition: Transition, *, standalone: bool = False) -> Script:
     for inner in transition.wraps:
         at, script = lines.index("--@wrapped"), load_script(inner, standalone=True)
         lines[at:at] = [f"function wrapped.{inner.name}(KEYS, ARGV)", *script.text.decode().split("\n"), "end"]
-        origins[at:at] = [origins[at], *script.origins, origins[at]]
+        generated = f"{inner.name} (prologue):1"
+        origins[at:at] = [generated, *script.origins, generated]
     if check := _permission_check("\n".join(lines[body_at:])):
         lines.insert(body_at, check)
         origins.insert(body_at, f"{transition.name} (prologue):{body_at + 1}")

@@ -119,7 +119,7 @@ def administer(url: str, dead_id: str) -> None:
         job why {job_id}; job errors mail; job remove mail dead --yes; queue register mail
         lane list mail; lane show mail acme; lane why mail acme; lane pause mail acme; lane resume mail acme
         job run mail --yes; job move {job_id} --to slow; job move slow --to mail --yes
-        task pause mail other; task limit mail other --concurrency 1; task list; task resume mail other
+        task pause mail other; task limit mail other --concurrency 4; task list; task resume mail other
         lane limit mail acme --concurrency 1 --rate 5/s --max-backlog 9
         lane weight mail acme 2; lane move mail {job_id} acme; job remove {job_id} --yes; lane drain mail acme --yes
         schedule add mail tidy --every 1h --task notify; schedule list mail; schedule show mail tidy
@@ -133,7 +133,7 @@ def administer(url: str, dead_id: str) -> None:
         cli(command, **environ)  # type: ignore[arg-type]
     for command in ("top", "workers"):
         cli(command, **environ)  # type: ignore[arg-type]
-    groups = ("queue", "job", "lane", "schedule")
+    groups = ("queue", "job", "lane", "task", "schedule")
     expected = {(group, name) for group in groups for name in ROOT_COMMAND.commands[group].commands}
     assert {tuple(command.split()[:2]) for command in commands} == expected
 
