@@ -46,6 +46,9 @@ VALID_ARGUMENTS: dict[str, object] = {
     "lane": "acme",
     "duration_ms": 1000,
     "held_ms": 1000,
+    "gate": "report",
+    "declared": None,
+    "task": "report",
 }
 
 
