@@ -59,6 +59,8 @@ def test_defaults_match_the_code() -> None:
         "record_start": task.records_start,
         "outlive_lease": task.outlives_lease,
         "unique": task.unique,
+        "tags": task.tags,
+        "limit": task.limit,
     }
     expected = {name: repr(value).replace("'", '"') for name, value in defaults.items()}
     assert documented_defaults("Set task options") == {"name": "module.function", "aliases": "()", **expected}

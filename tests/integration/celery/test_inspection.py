@@ -144,7 +144,7 @@ def test_producer_that_is_limited_to_its_queue_can_revoke(project: CeleryProject
 def test_arguments_are_searchable_unless_they_are_hidden(project: CeleryProject) -> None:
     def charge(order_id: int, card: str, **_: object) -> None: ...
 
-    task = project.celery.task(charge, name="charge", shared=False, lazy=False)
+    task = project.celery.task(charge, name="charge_card", shared=False, lazy=False)
     shown = task.apply_async((12345, "4111"), {"note": "it's due"}, serializer="pickle").id
     task.apply_async((12345, "4242"), argsrepr="(<hidden>,)")
     for text in ("order_id=12345", 'note="it\'s due"', "card=4111"):

@@ -251,6 +251,7 @@ class Tour:
         for call in (self.inspector.lanes, self.inspector.backlog, self.inspector.scan_backlog):
             await call(self._queue)
         await self.inspector.lane(self._queue, "red")
+        assert (await self.inspector.why_lane(self._queue, "unused"))[-1].code == "lane_empty"
         assert await self.inspector.miscounted_lanes(self._queue) == []
         for call in (lanes.get, lanes.depth, lanes.browse, lanes.reap, lanes.drain):
             await call("red")

@@ -63,7 +63,7 @@ def test_queue_can_only_be_declared_again_with_the_same_limits() -> None:
 
 
 @pytest.mark.parametrize(
-    ("option", "replacement"), [("rate_limit", "app.limits("), ("wait_for_capacity", "task.options(")]
+    ("option", "replacement"), [("rate_limit", "limit=Limit("), ("wait_for_capacity", "task.options(")]
 )
 def test_limit_on_a_task_names_the_call_that_sets_it(option: str, replacement: str) -> None:
     options: dict[str, Any] = {option: 1}

@@ -50,7 +50,7 @@ from echomq.worker.options import WorkerOptions
 from echomq.worker.service import Service
 from echomq.worker.stats import WorkerStats, rss_bytes
 
-__all__ = ["CallRunner", "Consumers", "Reporter", "SeriesWriter", "StatusReporter", "run_reporters"]
+__all__ = ["CallRunner", "Consumers", "Relays", "Reporter", "SeriesWriter", "StatusReporter", "run_reporters"]
 
 T = TypeVar("T")
 
