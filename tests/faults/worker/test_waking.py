@@ -34,6 +34,7 @@ class Fleet:
         self.expected = expected
         self.runs: list[Context] = []
         self.all_running = asyncio.Event()
+        self.woken_until_all_running = 0  # Afterwards the handlers return, and the slots that they free wake others.
         # Disable all periodic calls, which could start a job without a wake-up.
         options = WorkerOptions(
             concurrency=1,
@@ -47,6 +48,7 @@ class Fleet:
     async def _handle(self, ctx: Context) -> None:
         self.runs.append(ctx)
         if len(self.runs) == self.expected:
+            self.woken_until_all_running = self.woken
             self.all_running.set()
         await self.all_running.wait()
 
@@ -232,7 +234,7 @@ async def test_k_jobs_start_concurrently_and_wake_at_most_k_workers(
         before = fleet.woken
         await scenario.trigger()
         await fleet.wait_until_all_running()
-        assert fleet.woken - before <= K
+        assert fleet.woken_until_all_running - before <= K
 
 
 async def test_batch_that_fits_one_worker_causes_one_wakeup(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
