@@ -353,7 +353,7 @@ _NAP = NewRecord("nap", RecordKind.SLEEP, delay_ms=HOUR)
 
 def _relay(keys: QueueKeys) -> Call[object]:
     call = store_call(enqueue(keys, J1, b"p"))
-    return relay(keys, J1, call, token="t", deadline_ms=2**50, mark=MarkRule.CREATED)
+    return relay(keys, J1, call, marker_id="t", deadline_ms=2**50, mark=MarkRule.CREATED)
 
 
 SAMPLES: Final = (

@@ -402,9 +402,9 @@ class QueueKeys:
         """Return the key that shows that the jobs of a move have arrived."""
         return b"%bmoved_in:%b" % (self.base, token.encode())
 
-    def relay_marker(self, token: str) -> bytes:
+    def relay_marker(self, marker_id: str) -> bytes:
         """Return the key that shows that a row of a transactional outbox has been sent."""
-        return b"%brelayed:%b" % (self.base, token.encode())
+        return b"%brelayed:%b" % (self.base, marker_id.encode())
 
     def series(self, period: bytes) -> bytes:
         """Return the key of the statistics of one minute or hour."""

@@ -110,7 +110,7 @@ def test_sender_that_stalls_until_the_marker_has_expired_is_refused(shop: Shop, 
     sender, rows, read_at_ms = send.call_args.args
     shop.relay()
     assert shop.complete_jobs() == [1]
-    server.execute("DEL", shop.app.jobs("default").keys.relay_marker(rows[0].token).decode())
+    server.execute("DEL", shop.app.jobs("default").keys.relay_marker(rows[0].marker_id).decode())
 
     assert sender.send(rows, read_at_ms - SEND_WINDOW_MS - 60_000, is_durable=False) == [NotRelayed.LATE]
     assert shop.complete_jobs() == []

@@ -265,7 +265,7 @@ def sample_keys(keys: QueueKeys) -> dict[str, bytes]:
         "stacks:<worker>": keys.stacks("x"),
         "gate:<part>:<name>": keys.gate("holders", "x"),
         "moved_in:<token>": keys.move_receipt("x"),
-        "relayed:<token>": keys.relay_marker("x"),
+        "relayed:<marker id>": keys.relay_marker("x"),
         "series:<period>": keys.series(b"x"),
         "repeat:<name>": keys.repeatable(b"x"),
         "stream:<name>": keys.stream(b"x"),

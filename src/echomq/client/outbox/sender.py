@@ -84,7 +84,7 @@ class RowSender:
         for row in rows:
             with suppress(DecodeError):  # Such a row has been dropped.
                 by_shard.setdefault(self._decode(row)[0], []).append(row)
-        calls = [finish_relay(keys, [row.token for row in group]) for keys, group in by_shard.items()]
+        calls = [finish_relay(keys, [row.marker_id for row in group]) for keys, group in by_shard.items()]
         results = zip(by_shard.values(), self._clients.runner.run_all(calls) if calls else [], strict=True)
         return {*rows}.difference(*(group for group, result in results if isinstance(result, EchoMQError)))
 
@@ -126,6 +126,8 @@ class RowSender:
 def _relay_calls(row: OutboxRow, keys: QueueKeys, data: RowData, deadline_ms: int) -> list[Call[Relayed | NotRelayed]]:
     marks = [MarkRule.NEVER] * (len(data.calls) - 1) + [MarkRule.EXISTS if data.has_chosen_id else MarkRule.CREATED]
     return [
-        relay(keys, row.job_id, call, token=row.token, previous=row.previous, deadline_ms=deadline_ms, mark=mark)
+        relay(
+            keys, row.job_id, call, marker_id=row.marker_id, previous=row.previous, deadline_ms=deadline_ms, mark=mark
+        )
         for call, mark in zip(data.calls, marks, strict=True)
     ]

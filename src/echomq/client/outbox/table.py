@@ -19,7 +19,7 @@ TABLE_NAME: Final = "echomq_outbox"
 Execute = Callable[[str, Sequence[Any]], Sequence[Sequence[Any]]]
 """Runs a statement that has `%s` placeholders, and returns its rows, if any."""
 
-_COLUMNS: Final = "token, job_id, queue, name, order_key, data"
+_COLUMNS: Final = "marker_id, job_id, queue, name, order_key, data"
 _MAX_COUNTED_ROWS: Final = 100_000
 
 
@@ -83,8 +83,8 @@ class OutboxTable:
             values: list[Any] = []
             for row in batch:
                 if row.order_key:
-                    row.previous, last[row.order_key] = last.get(row.order_key), row.token
-                values += row.token, str(row.job_id), row.queue, row.name, row.order_key, row.data
+                    row.previous, last[row.order_key] = last.get(row.order_key), row.marker_id
+                values += row.marker_id, str(row.job_id), row.queue, row.name, row.order_key, row.data
                 values += self._namespace, now_ms()
             tuples = ", ".join([f"({_placeholders(range(8))}, '{RowState.PENDING}', 0, 0)"] * len(batch))
             columns = f"{_COLUMNS}, namespace, created_at_ms, state, due_at_ms, failures"
@@ -94,7 +94,7 @@ class OutboxTable:
         if not order_keys:
             return {}
         found = self._execute(
-            f"SELECT order_key, token FROM {TABLE_NAME} JOIN (SELECT MAX(id) AS last_id FROM {TABLE_NAME}"
+            f"SELECT order_key, marker_id FROM {TABLE_NAME} JOIN (SELECT MAX(id) AS last_id FROM {TABLE_NAME}"
             f" WHERE order_key IN ({_placeholders(order_keys)}) AND state = '{RowState.PENDING}' GROUP BY order_key)"
             " latest ON id = last_id",
             [*order_keys],
@@ -118,7 +118,7 @@ class OutboxTable:
 
     def _read(self, condition: str, values: Sequence[Any]) -> list[ClaimedRow]:
         previous = (
-            f"SELECT earlier.token FROM {TABLE_NAME} earlier WHERE earlier.order_key = own.order_key"
+            f"SELECT earlier.marker_id FROM {TABLE_NAME} earlier WHERE earlier.order_key = own.order_key"
             f" AND earlier.id < own.id AND earlier.state = '{RowState.PENDING}' ORDER BY earlier.id DESC LIMIT 1"
         )
         found = self._execute(
@@ -131,9 +131,9 @@ class OutboxTable:
                 id_,
                 RowState(state),
                 failures,
-                OutboxRow(token, JobId.from_server(job_id.encode()), queue, name, order_key, bytes(data), earlier),
+                OutboxRow(marker_id, JobId.from_server(job_id.encode()), queue, name, order_key, bytes(data), earlier),
             )
-            for id_, state, failures, token, job_id, queue, name, order_key, data, earlier in found
+            for id_, state, failures, marker_id, job_id, queue, name, order_key, data, earlier in found
         )
 
     def mark_done(self, rows: Sequence[ClaimedRow]) -> None:
@@ -157,11 +157,11 @@ class OutboxTable:
         self._change(f"DELETE FROM {TABLE_NAME}", [], rows)
 
     def _change(self, statement: str, values: Sequence[Any], rows: Sequence[ClaimedRow]) -> None:
-        """The id finds a row. The token confirms it, because a database can reuse ids after a failover."""
+        """The id finds a row. The marker id confirms it, because a database can reuse ids after a failover."""
         if rows:
             listed = _placeholders(rows)
-            identities = [*(claimed.id for claimed in rows), *(claimed.row.token for claimed in rows)]
-            self._execute(f"{statement} WHERE id IN ({listed}) AND token IN ({listed})", [*values, *identities])
+            identities = [*(claimed.id for claimed in rows), *(claimed.row.marker_id for claimed in rows)]
+            self._execute(f"{statement} WHERE id IN ({listed}) AND marker_id IN ({listed})", [*values, *identities])
 
     def pending(self, limit: int, *, failed_only: bool) -> list[ListedRow]:
         """Return the oldest pending rows."""

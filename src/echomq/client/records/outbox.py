@@ -49,14 +49,14 @@ class OutboxRow(msgspec.Struct, eq=False):
     """A job or workflow in the outbox.
 
     Attributes:
-        token: Identifies the row on the server. Unlike the job id, it is never used twice.
+        marker_id: Identifies the row on the server. Unlike the job id, it is never used twice.
         name: The name of the task or workflow.
         order_key: Rows that share one are sent in the order in which they were stored.
         data: An encoded `RowData`.
-        previous: The token of the last earlier row with this order key that was pending when this one was read.
+        previous: The marker id of the last earlier row with this order key that was pending when this one was read.
     """
 
-    token: str
+    marker_id: str
     job_id: JobId
     queue: str
     name: str

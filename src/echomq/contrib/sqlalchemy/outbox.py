@@ -38,7 +38,7 @@ def outbox_table(metadata: sa.MetaData) -> sa.Table:
         "echomq_outbox",
         metadata,
         sa.Column("id", sa.BigInteger().with_variant(sa.Integer(), "sqlite"), primary_key=True),
-        sa.Column("token", sa.String(32), nullable=False),
+        sa.Column("marker_id", sa.String(32), nullable=False),
         sa.Column("namespace", sa.String(64), nullable=False),
         sa.Column("job_id", sa.String(14), nullable=False),
         sa.Column("queue", sa.String(128), nullable=False),

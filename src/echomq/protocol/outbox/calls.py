@@ -46,7 +46,7 @@ def relay(
     job_id: JobId,
     call: StoredCall,
     *,
-    token: str,
+    marker_id: str,
     previous: str | None = None,
     deadline_ms: int,
     mark: MarkRule,
@@ -57,12 +57,12 @@ def relay(
         keys: The keys of the shard that the call addresses.
         job_id: The job or workflow that the call creates.
         call: The call.
-        token: Identifies the row.
-        previous: The token of a row on the same shard that must have been sent first.
+        marker_id: Identifies the row.
+        previous: The marker id of a row on the same shard that must have been sent first.
         deadline_ms: The Unix time on the server clock after which the call is refused.
         mark: Which replies mean that the row has been sent.
     """
-    call_keys = (keys.relay_marker(token), keys.relay_marker(previous or token), *call.keys)
+    call_keys = (keys.relay_marker(marker_id), keys.relay_marker(previous or marker_id), *call.keys)
     args: tuple[Arg, ...] = (
         check_number("deadline_ms", deadline_ms),
         mark.encode(),
@@ -86,11 +86,13 @@ def _decode_relay(queue: str, job_id: JobId, reply: Reply) -> Relayed | NotRelay
             raise queue_full_error(RELAY, queue, job_id, reply)
 
 
-FINISH_RELAY = Transition(name="finish_relay", keys=("base",), args=("ttl_ms",), more_args=("token",), idempotent=True)
+FINISH_RELAY = Transition(
+    name="finish_relay", keys=("base",), args=("ttl_ms",), more_args=("marker_id",), idempotent=True
+)
 
 
-def finish_relay(keys: QueueKeys, tokens: Sequence[str], *, ttl_ms: int = MARKER_TTL_MS) -> Call[int]:
+def finish_relay(keys: QueueKeys, marker_ids: Sequence[str], *, ttl_ms: int = MARKER_TTL_MS) -> Call[int]:
     """Let the markers of rows expire that no client can read any more, and return how many exist. Safe to retry."""
-    check_batch("tokens", tokens)
-    args: tuple[Arg, ...] = (check_number("ttl_ms", ttl_ms, minimum=1), *map(str.encode, tokens))
+    check_batch("marker_ids", marker_ids)
+    args: tuple[Arg, ...] = (check_number("ttl_ms", ttl_ms, minimum=1), *map(str.encode, marker_ids))
     return FINISH_RELAY.for_queue(keys, args, decode_count_reply)

@@ -10,7 +10,7 @@ _CALL = StoredCall("enqueue", [KEYS.job(JOB), KEYS.pending], [JOB.encode(), b"p"
 
 CASES: tuple[CallCase, ...] = (
     CallCase(
-        relay(KEYS, JOB, _CALL, token="b", previous="a", deadline_ms=9, mark=MarkRule.CREATED),
+        relay(KEYS, JOB, _CALL, marker_id="b", previous="a", deadline_ms=9, mark=MarkRule.CREATED),
         (KEYS.base + b"relayed:b", KEYS.base + b"relayed:a", KEYS.job(JOB), KEYS.pending),
         (9, b"created", b"enqueue", JOB.encode(), b"p"),
         (

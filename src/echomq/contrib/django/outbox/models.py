@@ -11,7 +11,7 @@ class Row(models.Model):
     """A job or workflow that waits for a worker to confirm that it has been sent."""
 
     id = models.BigAutoField(primary_key=True)
-    token = models.CharField(max_length=32)
+    marker_id = models.CharField(max_length=32)
     namespace = models.CharField(max_length=64)
     job_id = models.CharField(max_length=14)
     queue = models.CharField(max_length=128)

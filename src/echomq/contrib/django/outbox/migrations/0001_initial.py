@@ -15,7 +15,7 @@ class Migration(migrations.Migration):
             name="Row",
             fields=[
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
-                ("token", models.CharField(max_length=32)),
+                ("marker_id", models.CharField(max_length=32)),
                 ("namespace", models.CharField(max_length=64)),
                 ("job_id", models.CharField(max_length=14)),
                 ("queue", models.CharField(max_length=128)),
