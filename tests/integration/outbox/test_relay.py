@@ -20,9 +20,10 @@ from alembic.migration import MigrationContext
 from prometheus_client import CollectorRegistry
 
 from echomq import DiscardedJob, EchoMQ, EnqueueRequest, Limit, Middleware, Unique, Worker, WorkerOptions
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client.outbox import producer, table
 from echomq.client.outbox.sender import RowSender
-from echomq.client.outbox.table import OutboxTable, now_ms
+from echomq.client.outbox.table import OutboxTable
 from echomq.client.records.outbox import RowData
 from echomq.errors import ConnectionFailedError, ResultTimeoutError
 from echomq.observability.prometheus import QueueCollector
@@ -265,7 +266,9 @@ def test_later_transaction_does_not_overtake_one_with_the_same_key(shop: Shop) -
         debounced.enqueue(3)
         shop.ship.enqueue(4)
     assert (shop.complete_jobs(), shop.app.inspector().queue_info("default").scheduled) == ([4], 0)
-    shop.update_rows(ROWS.c.job_id == first.job_id, due_at_ms=now_ms() + 600_000)  # Another relay has claimed it.
+    shop.update_rows(
+        ROWS.c.job_id == first.job_id, due_at_ms=SYSTEM_CLOCK.unix_ms() + 600_000
+    )  # Another relay has claimed it.
     with contextlib.closing(shop.app.outbox_relays()[0]) as relay:
         relay.step()
     assert [row.failures for row in shop.rows()] == [0, 0, 0]
@@ -278,14 +281,14 @@ def test_later_transaction_does_not_overtake_one_with_the_same_key(shop: Shop) -
 
 def test_key_with_steady_traffic_catches_up_after_a_delay(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     debounced = shop.ship.options(unique=Unique(debounce=3600), unique_key="a")
-    start_ms = now_ms()
+    start_ms = SYSTEM_CLOCK.unix_ms()
     with shop.crashing_transaction():
         debounced.enqueue(0)
     shop.update_rows(due_at_ms=start_ms + 8_000)
 
     with contextlib.closing(shop.app.outbox_relays()[0]) as relay:
         for second in range(1, 16):
-            monkeypatch.setattr(table, "now_ms", lambda second=second: start_ms + second * 1000)
+            monkeypatch.setattr(table, "SYSTEM_CLOCK", mock.Mock(**{"unix_ms.return_value": start_ms + second * 1000}))
             with shop.transaction():
                 debounced.enqueue(second)
             relay.step()
@@ -304,7 +307,7 @@ def test_producer_warns_if_nothing_relays(
 
     monkeypatch.setattr(producer, "CHECK_INTERVAL_S", 0)
     assert (is_reported(), is_reported()) == (False, False)
-    shop.update_rows(created_at_ms=now_ms() - 3_600_000)
+    shop.update_rows(created_at_ms=SYSTEM_CLOCK.unix_ms() - 3_600_000)
     assert is_reported()
     shop.relay()
     assert not is_reported()
@@ -323,7 +326,9 @@ def test_ordered_jobs_run_in_the_order_of_their_commits(open_shop: OpenShop) -> 
     with shop.transaction():
         last = apply.enqueue("acme", 3)
         other = apply.enqueue("other", 9)
-    shop.update_rows(ROWS.c.job_id == first.job_id, due_at_ms=now_ms() + 600_000)  # Another relay has claimed it.
+    shop.update_rows(
+        ROWS.c.job_id == first.job_id, due_at_ms=SYSTEM_CLOCK.unix_ms() + 600_000
+    )  # Another relay has claimed it.
     with contextlib.closing(shop.app.outbox_relays()[0]) as relay:
         relay.step()
     assert (len(shop.rows()), last.status().state, other.status().state) == (4, "absent", "pending")
@@ -468,7 +473,11 @@ def test_worker_relays_and_reports_to_the_exporter_and_the_doctor(
     with shop.crashing_transaction():
         job, corrupt, stuck = (shop.ship.enqueue(number) for number in range(3))
     shop.update_rows(ROWS.c.job_id == corrupt.job_id, data=b"")
-    shop.update_rows(ROWS.c.job_id == stuck.job_id, created_at_ms=now_ms() - 600_000, due_at_ms=now_ms() + 600_000)
+    shop.update_rows(
+        ROWS.c.job_id == stuck.job_id,
+        created_at_ms=SYSTEM_CLOCK.unix_ms() - 600_000,
+        due_at_ms=SYSTEM_CLOCK.unix_ms() + 600_000,
+    )
     registry = CollectorRegistry()
 
     def metric(name: str) -> float | None:

@@ -12,11 +12,12 @@ from itertools import zip_longest
 from typing import Final, TypeVar, cast
 
 from echomq._utils.aio import run_in_thread, run_into_future
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client._sync.clients import SyncClients
 from echomq.client.deferred import DeferredSend, OutboxEntry
 from echomq.client.outbox.sender import LOG, RowSender
-from echomq.client.outbox.table import Execute, OutboxTable, now_ms
+from echomq.client.outbox.table import Execute, OutboxTable
 from echomq.client.session import Session, SessionManager
 from echomq.errors import EchoMQError, NodeLeaseExpiredError
 from echomq.protocol.ids import JobId
@@ -77,7 +78,7 @@ class OutboxProducer:
     def server_time_ms(self) -> int:
         """Return the server's time, or the local time if it cannot be read."""
         clock = self._sessions.current.server_clock
-        return clock.cached_ms() or self._try(clock.now_ms) or now_ms()
+        return clock.cached_ms() or self._try(clock.now_ms) or SYSTEM_CLOCK.unix_ms()
 
     def layout(self, queue: str) -> ShardLayout:
         """Return the shards that the application declares. Whoever sends a row checks that its shard exists."""
@@ -87,7 +88,7 @@ class OutboxProducer:
 
     def store(self, sends: Sequence[DeferredSend], execute: Execute) -> None:
         """Insert the rows of deferred jobs. After the commit, calling any of `sends` tries to send them all."""
-        read_at_ms = now_ms()
+        read_at_ms = SYSTEM_CLOCK.unix_ms()
         entries = [entry for send in sends for entry in send.to_outbox()]
         table = OutboxTable(execute, self._sessions.namespace)
         table.insert([entry.row for entry in entries])

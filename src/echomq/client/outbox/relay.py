@@ -8,9 +8,10 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, TypeVar
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.redaction import redact
 from echomq.client.outbox.sender import LOG, Outcome, RowSender
-from echomq.client.outbox.table import ClaimedRow, Database, ListedRow, OutboxTable, RowState, now_ms
+from echomq.client.outbox.table import ClaimedRow, Database, ListedRow, OutboxTable, RowState
 from echomq.client.records.activity import OutboxStatus
 from echomq.errors import DecodeError, ServerError, ShardCountError
 from echomq.protocol.notices.records import DiscardReason
@@ -43,7 +44,7 @@ class Relay:
 
     def step(self) -> bool:
         """Relay one batch of the rows that are due, and return whether there may be more."""
-        read_at_ms = now_ms()
+        read_at_ms = SYSTEM_CLOCK.unix_ms()
         rows = self._run(lambda table: table.claim(_BATCH_SIZE, LEASE_MS))
         sent = self._send([claimed for claimed in rows if claimed.state is RowState.PENDING], read_at_ms)
         self._delete([*sent, *(claimed for claimed in rows if claimed.state is RowState.DONE)])
@@ -87,10 +88,10 @@ class Relay:
 
     def _failed(self, job_ids: Collection[str]) -> Iterator[tuple[list[ClaimedRow], int]]:
         """Yield pages of rows, with the time at which each was read."""
-        after, read_at_ms = 0, now_ms()
+        after, read_at_ms = 0, SYSTEM_CLOCK.unix_ms()
         while rows := self._run(lambda table: table.failed(job_ids, after=after, limit=_BATCH_SIZE)):  # noqa: B023
             yield rows, read_at_ms
-            after, read_at_ms = rows[-1].id, now_ms()
+            after, read_at_ms = rows[-1].id, SYSTEM_CLOCK.unix_ms()
 
     def _send(self, rows: Sequence[ClaimedRow], read_at_ms: int) -> list[ClaimedRow]:
         """Return the rows that are now done. After an outage, the others return when their lease ends."""

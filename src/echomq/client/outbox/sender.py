@@ -7,9 +7,9 @@ from typing import Final
 
 import msgspec
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._sync.clients import SyncClients
 from echomq.client._sync.events import publish_enqueued
-from echomq.client.outbox.table import now_ms
 from echomq.client.records.outbox import OutboxRow, RowData
 from echomq.client.session import SessionManager
 from echomq.errors import DecodeError, EchoMQError, InvalidNameError, ShardCountError
@@ -51,7 +51,7 @@ class RowSender:
         Raises:
             EchoMQError: The server is unavailable.
         """
-        deadline_ms = max(self._sessions.now_ms() - (now_ms() - read_at_ms) + SEND_WINDOW_MS, 0)
+        deadline_ms = max(self._sessions.now_ms() - (SYSTEM_CLOCK.unix_ms() - read_at_ms) + SEND_WINDOW_MS, 0)
         self._clients.limits.before_enqueue(row.queue for row in rows)
         outcomes: dict[OutboxRow, Outcome] = {}
         decoded: dict[OutboxRow, tuple[QueueKeys, RowData]] = {}

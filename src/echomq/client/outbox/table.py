@@ -1,16 +1,19 @@
-"""The SQL of the outbox, which PostgreSQL, MySQL, MariaDB and SQLite all accept."""
+"""The SQL of the outbox, which PostgreSQL, MySQL, MariaDB and SQLite all accept.
 
-import time
+Times are local. They only schedule work and measure the lag, so clock skew cannot lose a job.
+"""
+
 from collections.abc import Callable, Collection, Sequence
 from enum import StrEnum
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client.records.activity import OutboxStatus
 from echomq.client.records.outbox import OutboxRow
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import split_batches
 
-__all__ = ["TABLE_NAME", "ClaimedRow", "Database", "Execute", "ListedRow", "OutboxTable", "RowState", "now_ms"]
+__all__ = ["TABLE_NAME", "ClaimedRow", "Database", "Execute", "ListedRow", "OutboxTable", "RowState"]
 
 T = TypeVar("T")
 
@@ -62,11 +65,6 @@ class ListedRow(NamedTuple):
     error: str | None
 
 
-def now_ms() -> int:
-    """Return the local time. The table's times only schedule work and measure the lag, so skew cannot lose a job."""
-    return time.time_ns() // 1_000_000
-
-
 class OutboxTable:
     """The rows of one namespace, within one transaction."""
 
@@ -85,7 +83,7 @@ class OutboxTable:
                 if row.order_key:
                     row.previous, last[row.order_key] = last.get(row.order_key), row.marker_id
                 values += row.marker_id, str(row.job_id), row.queue, row.name, row.order_key, row.data
-                values += self._namespace, now_ms()
+                values += self._namespace, SYSTEM_CLOCK.unix_ms()
             tuples = ", ".join([f"({_placeholders(range(8))}, '{RowState.PENDING}', 0, 0)"] * len(batch))
             columns = f"{_COLUMNS}, namespace, created_at_ms, state, due_at_ms, failures"
             self._execute(f"INSERT INTO {TABLE_NAME} ({columns}) VALUES {tuples}", values)
@@ -106,8 +104,10 @@ class OutboxTable:
 
         No lock is held while they are sent, so a relay that hangs delays neither other relays nor the application.
         """
-        rows = self._read(f"due_at_ms <= %s ORDER BY due_at_ms, id LIMIT {limit} {self._lock_clause}", [now_ms()])
-        self._change(f"UPDATE {TABLE_NAME} SET due_at_ms = %s", [now_ms() + lease_ms], rows)
+        rows = self._read(
+            f"due_at_ms <= %s ORDER BY due_at_ms, id LIMIT {limit} {self._lock_clause}", [SYSTEM_CLOCK.unix_ms()]
+        )
+        self._change(f"UPDATE {TABLE_NAME} SET due_at_ms = %s", [SYSTEM_CLOCK.unix_ms() + lease_ms], rows)
         return rows
 
     def failed(self, job_ids: Collection[str], *, after: int, limit: int) -> list[ClaimedRow]:
@@ -143,14 +143,16 @@ class OutboxTable:
     def mark_failed(self, rows: Sequence[ClaimedRow], error: str, delay_ms: int) -> None:
         """Record why rows could not be sent, and when to try again."""
         statement = f"UPDATE {TABLE_NAME} SET failures = failures + 1, error = %s, due_at_ms = %s"
-        self._change(statement, [error, now_ms() + delay_ms], rows)
+        self._change(statement, [error, SYSTEM_CLOCK.unix_ms() + delay_ms], rows)
 
     def postpone(self, rows: Sequence[ClaimedRow], period_ms: int) -> None:
         """Make rows due at the next multiple of a period, so that rows which wait for each other return together.
 
         With a lease of its own, each would be as late as the one before it, and a busy key would never catch up.
         """
-        self._change(f"UPDATE {TABLE_NAME} SET due_at_ms = %s", [(now_ms() // period_ms + 1) * period_ms], rows)
+        self._change(
+            f"UPDATE {TABLE_NAME} SET due_at_ms = %s", [(SYSTEM_CLOCK.unix_ms() // period_ms + 1) * period_ms], rows
+        )
 
     def delete(self, rows: Sequence[ClaimedRow]) -> None:
         """Delete rows."""
@@ -179,7 +181,7 @@ class OutboxTable:
             " ORDER BY due_at_ms, id LIMIT 1",
             [self._namespace],
         )
-        return now_ms() - int(found[0][0]) if found else 0
+        return SYSTEM_CLOCK.unix_ms() - int(found[0][0]) if found else 0
 
     def status(self) -> OutboxStatus:
         """Summarize the oldest 100,000 pending rows."""
@@ -189,7 +191,9 @@ class OutboxTable:
             f" AND state = '{RowState.PENDING}' ORDER BY id LIMIT {_MAX_COUNTED_ROWS}) oldest",
             [self._namespace],
         )
-        return OutboxStatus(pending, failed, 0 if oldest_ms is None else max(now_ms() - oldest_ms, 0) / 1000)
+        return OutboxStatus(
+            pending, failed, 0 if oldest_ms is None else max(SYSTEM_CLOCK.unix_ms() - oldest_ms, 0) / 1000
+        )
 
 
 def _placeholders(items: Collection[object]) -> str:
