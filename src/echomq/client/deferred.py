@@ -8,9 +8,10 @@ import asyncio
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
@@ -20,7 +21,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.shards import ShardLayout
 from echomq.tasks.middleware import Deferral
 
-__all__ = ["DeferredSend", "DeferredSends", "Outbox", "OutboxEntry", "Unsent"]
+__all__ = ["DeferredSend", "DeferredSends", "Outbox", "OutboxEntry", "RowOutcome", "Unsent"]
 
 T = TypeVar("T")
 
@@ -48,6 +49,15 @@ class Unsent(Generic[T]):
     sender: int | None = None
 
 
+class RowOutcome(Enum):
+    """Why the server does not have the job of a row in the outbox."""
+
+    WAITING = auto()
+    """The server has refused it for now."""
+    CANCELLED = auto()
+    """This call has kept it from being sent."""
+
+
 class Outbox(Protocol):
     """What an enqueue uses in place of the server if the application has a transactional outbox."""
 
@@ -67,8 +77,8 @@ class Outbox(Protocol):
         """Return a deferral that stores jobs at once, or None if the server responds. Blocks for a moment at most."""
         ...
 
-    def awaits_relay(self, job_id: JobId) -> bool:
-        """Return whether this process has recently stored a job that it could not send."""
+    def send_stored(self, job_id: JobId, *, cancel: Collection[str] = ()) -> JobId | RowOutcome:
+        """Send the committed row of a job or workflow, if it has one. Blocks."""
         ...
 
 

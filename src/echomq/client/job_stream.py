@@ -63,20 +63,25 @@ async def astream_events(session: Session, keys: QueueKeys, handle: JobHandle[An
         with suppress(EchoMQError):  # Polling still works, and the waiter resubscribes after a reconnect.
             await waiter.pubsub.subscribe()
         last: JobStatus | None = None
-        while not finished.done():
+        # A job that is gone may have been moved or be in the outbox, which only its status shows.
+        while not (is_gone := finished.done()) or isinstance(finished.result(), Gone):
             buffer.changed.clear()
             status = None
             with _tolerate_outage():
                 status = await handle.astatus()
+            if status is not None and status.state.is_terminal and is_gone:
+                break
             if status is not None and not status.state.is_terminal and _has_changed(last, status):
                 last = status
                 yield JobChanged(status)
             for event in buffer.drain():
                 yield event
             await wait_event(buffer.changed, _POLL_INTERVAL_S)
+        else:
+            status = _final_status(finished.result())
         for event in buffer.drain():
             yield event
-        yield JobChanged(_final_status(finished.result()))
+        yield JobChanged(status)
     finally:
         waiter.pubsub.remove_handler(keys.events, buffer.handle_message)
         if not finished.cancel():

@@ -102,6 +102,7 @@ class JobStatus:
         awaited_signals: The names of the signals that end that wait.
         awaited_workflow: The id of the workflow that the job is waiting for in `Context.wait_for`.
         awaits_commit: Whether a pending job has not been sent yet, because a transaction of this process is open.
+        awaits_relay: Whether a pending job is still in the transactional outbox, because the server has refused it.
     """
 
     job_id: JobId
@@ -149,6 +150,7 @@ class JobStatus:
     awaited_signals: tuple[str, ...] = ()
     awaited_workflow: str | None = None
     awaits_commit: bool = False
+    awaits_relay: bool = False
 
     @property
     def fraction(self) -> float | None:
@@ -264,11 +266,17 @@ def _describe_workflow(info: WorkflowInfo) -> WaitReason:
     return WaitReason("workflow", f"a {info.state} workflow; steps: {', '.join(counts) or 'none'}", hint)
 
 
+def _describe_unsent(status: JobStatus) -> WaitReason:
+    if status.awaits_commit:
+        return WaitReason("awaiting_commit", "not sent yet: waiting for its transaction to commit")
+    return WaitReason("awaiting_relay", "not sent yet: waiting in the outbox")
+
+
 def _describe_state(status: JobStatus) -> WaitReason:
     if status.workflow is not None:
         return _describe_workflow(status.workflow)
-    if status.awaits_commit:
-        return WaitReason("awaiting_commit", "not sent yet: waiting for its transaction to commit")
+    if status.awaits_commit or status.awaits_relay:
+        return _describe_unsent(status)
     match status.state:
         case JobState.SCHEDULED | JobState.BLOCKED | JobState.PENDING | JobState.ACTIVE:
             return _describe_unfinished(status)

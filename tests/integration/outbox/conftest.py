@@ -1,14 +1,18 @@
 """Each database that the outbox supports. `make test` only uses SQLite, and `make test-databases` the others."""
 
+import contextlib
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import sqlalchemy as sa
 
 from echomq.client.outbox import producer
+from tests.integration.outbox.shop import OpenShop, Shop, create_engine
 from tests.support.mariadb import mariadb_server
 from tests.support.postgres import postgres_cluster
+from tests.support.servers import RealServer
 
 _RESET = {
     "postgresql": ("postgres", "DROP SCHEMA public CASCADE", "CREATE SCHEMA public"),
@@ -45,6 +49,26 @@ def database(request: pytest.FixtureRequest, tmp_path: Path) -> sa.URL:
         for statement in statements:
             connection.exec_driver_sql(statement)
     return url.set(database=name)
+
+
+@pytest.fixture
+def open_shop(server: RealServer, database: sa.URL) -> Iterator[OpenShop]:
+    """Opens applications that share a database and a server, like the processes of a deployment."""
+    server.execute("FLUSHALL")
+    with contextlib.ExitStack() as stack:
+
+        def open_shop(url: str = server.url, **options: Any) -> Shop:
+            shop = Shop(url, create_engine(database), **options)
+            stack.callback(shop.engine.dispose)
+            stack.callback(shop.app.close)
+            return shop
+
+        yield open_shop
+
+
+@pytest.fixture
+def shop(open_shop: OpenShop) -> Shop:
+    return open_shop()
 
 
 @pytest.fixture(autouse=True)

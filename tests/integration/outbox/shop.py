@@ -1,14 +1,15 @@
 """An application with orders in a database, for the tests in this process."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 from unittest import mock
 
+import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from echomq import EchoMQ
+from echomq import DiscardedJob, EchoMQ, EnqueueRequest, Middleware
 from echomq.client.outbox.producer import OutboxProducer
 from echomq.contrib.sqlalchemy import install, outbox_table
 from echomq.protocol import Claimed
@@ -36,6 +37,20 @@ def create_engine(url: sa.URL) -> sa.Engine:
         event_listener(lambda connection, _: connection.execute("PRAGMA synchronous = OFF"))
     Base.metadata.create_all(engine)
     return engine
+
+
+class Recorder(Middleware):
+    def __init__(self) -> None:
+        self.discarded: list[DiscardedJob] = []
+
+    @contextlib.contextmanager
+    def around_send(self, requests: Sequence[EnqueueRequest]) -> Iterator[None]:
+        for request in requests:
+            request.headers["trace"] = "abc"
+        yield
+
+    def on_discard(self, job: DiscardedJob) -> None:
+        self.discarded.append(job)
 
 
 class Shop:
@@ -86,3 +101,7 @@ class Shop:
             orders.append(decode_stored_arguments(envelope.arguments(encoding), encoding)["order_id"])
             jobs.complete(claimed.job_id, claimed.token)
         return orders
+
+
+OpenShop = Callable[..., Shop]
+sqlite_only = pytest.mark.parametrize("database", ["sqlite"], indirect=True)

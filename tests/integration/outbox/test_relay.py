@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import sys
-from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,13 +18,13 @@ from alembic.config import Config
 from alembic.migration import MigrationContext
 from prometheus_client import CollectorRegistry
 
-from echomq import DiscardedJob, EchoMQ, EnqueueRequest, Limit, Middleware, Unique, Worker, WorkerOptions
+from echomq import EchoMQ, Limit, Unique, Worker, WorkerOptions
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client.outbox import producer, table
 from echomq.client.outbox.sender import RowSender
 from echomq.client.outbox.table import OutboxTable
 from echomq.client.records.outbox import RowData
-from echomq.errors import ConnectionFailedError, ResultTimeoutError
+from echomq.errors import ConnectionFailedError
 from echomq.observability.prometheus import QueueCollector
 from echomq.protocol import StoredJob
 from echomq.protocol.catalog import TRANSITIONS
@@ -34,35 +33,12 @@ from echomq.protocol.outbox.calls import RELAY, SEND_WINDOW_MS
 from echomq.protocol.outbox.records import NotRelayed
 from echomq.worker.services import outbox as outbox_service
 from echomq.workflows import chain
-from tests.integration.outbox.shop import ROWS, Base, Order, Shop, create_engine
+from tests.integration.outbox.shop import ROWS, Base, OpenShop, Order, Recorder, Shop, sqlite_only
 from tests.support.cli import cli
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer, valkey_server
 from tests.support.subprocesses import wait_until
 from tests.support.topologies import cluster_deployment
-
-sqlite_only = pytest.mark.parametrize("database", ["sqlite"], indirect=True)
-OpenShop = Callable[..., Shop]
-
-
-@pytest.fixture
-def open_shop(server: RealServer, database: sa.URL) -> Iterator[OpenShop]:
-    """Opens applications that share a database and a server, like the processes of a deployment."""
-    server.execute("FLUSHALL")
-    with contextlib.ExitStack() as stack:
-
-        def open_shop(url: str = server.url, **options: Any) -> Shop:
-            shop = Shop(url, create_engine(database), **options)
-            stack.callback(shop.engine.dispose)
-            stack.callback(shop.app.close)
-            return shop
-
-        yield open_shop
-
-
-@pytest.fixture
-def shop(open_shop: OpenShop) -> Shop:
-    return open_shop()
 
 
 def marker_ttls(server: RealServer) -> list[Any]:
@@ -164,20 +140,6 @@ def test_delayed_job_that_expires_keeps_its_window(shop: Shop) -> None:
     stored = shop.app.jobs("default").get_job(job.job_id)
     assert isinstance(stored, StoredJob)
     assert msgspec.json.decode(stored.payload or b"")["expires_at"] - 5000 == job.status().due_at_ms
-
-
-class Recorder(Middleware):
-    def __init__(self) -> None:
-        self.discarded: list[DiscardedJob] = []
-
-    @contextlib.contextmanager
-    def around_send(self, requests: Sequence[EnqueueRequest]) -> Iterator[None]:
-        for request in requests:
-            request.headers["trace"] = "abc"
-        yield
-
-    def on_discard(self, job: DiscardedJob) -> None:
-        self.discarded.append(job)
 
 
 @sqlite_only
@@ -331,7 +293,7 @@ def test_ordered_jobs_run_in_the_order_of_their_commits(open_shop: OpenShop) -> 
     )  # Another relay has claimed it.
     with contextlib.closing(shop.app.outbox_relays()[0]) as relay:
         relay.step()
-    assert (len(shop.rows()), last.status().state, other.status().state) == (4, "absent", "pending")
+    assert (len(shop.rows()), last.status().awaits_relay, other.status().awaits_relay) == (4, True, False)
 
     shop.relay()
 
@@ -422,17 +384,6 @@ async def test_jobs_outside_a_transaction_are_stored_while_the_server_is_down(op
     await asyncio.to_thread((worker := open_shop()).relay)
 
     assert (sorted(await asyncio.to_thread(worker.complete_jobs)), worker.rows()) == ([1, 2, 3], [])
-
-
-@sqlite_only
-def test_result_waits_for_a_job_that_is_left_to_the_relays(shop: Shop) -> None:
-    with mock.patch.object(RowSender, "send", side_effect=TimeoutError), shop.transaction():
-        job = shop.ship.enqueue(1)
-
-    with pytest.raises(ResultTimeoutError, match="waiting in the outbox"):
-        job.result(0.01)
-    with Worker(shop.app):
-        assert job.result(60) == 1
 
 
 @sqlite_only

@@ -26,12 +26,12 @@ from echomq.client._sync.tasks.graphs import SyncGraphClient
 from echomq.client._sync.tasks.hooks import SyncHookedProducer
 from echomq.client._sync.tasks.producer import SyncProducer
 from echomq.client._sync.workers import Workers
-from echomq.client.deferred import DeferredSends, Outbox
+from echomq.client.deferred import DeferredSends, Outbox, RowOutcome
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.client.waits import SyncWaits
 from echomq.errors import ResultTimeoutError, TaskMismatchError
-from echomq.protocol import Cancelled, Finished, Gone, Removed, StoredJob
+from echomq.protocol import Cancelled, Finished, Gone, Locked, Removed, StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.states import JobState
@@ -46,7 +46,7 @@ from echomq.tasks.workflows.handle import WorkflowStatus
 
 __all__ = ["SyncClients"]
 
-_OUTBOX_POLL_INTERVAL_S = 0.1
+_OUTBOX_POLL_INTERVAL_MS = 1_000
 
 
 class _Backend(HandleBackend, Protocol):
@@ -191,22 +191,33 @@ class SyncClients:
             handle.job_id, handle.definition.on_queue(keys.queue), handle.is_new, self._backend, keys.shard
         )
 
+    def _find_missing(self, handle: JobHandle[Any], *, cancels: bool = False) -> JobHandle[Any] | RowOutcome | None:
+        """Return the handle with which to repeat a request for a missing job, if it was moved or in the outbox."""
+        if (moved := self.follow_move(handle)) or (outbox := self._backend.get_outbox()) is None:
+            return moved
+        names = handle.definition.names if cancels else ()
+        found = SyncWaits.for_call(partial(outbox.send_stored, handle.job_id, cancel=names))
+        if isinstance(found, RowOutcome):
+            return found
+        self.check_task(handle)
+        return JobHandle(found, handle.definition, handle.is_new, self._backend, handle.shard)
+
     def result(self, handle: JobHandle[Any], timeout_ms: int | None) -> Any:
         """Wait for the job to finish and return its result."""
         remaining_ms = self._backend.deferred_jobs.wait(handle.job_id, timeout_ms)
-        started = time.monotonic()
+        started, may_be_unsent = time.monotonic(), True
         outcome = self._backend.wait_finished(handle, remaining_ms)
         while isinstance(outcome, Gone | Removed):
-            moved, outbox = self.follow_move(handle), self._backend.get_outbox()
+            find = self._find_missing if may_be_unsent and isinstance(outcome, Gone) else self.follow_move
+            if (found := find(handle)) is None:
+                break
             left_ms = remaining_ms and max(remaining_ms - int((time.monotonic() - started) * 1000), 0)
-            if moved is None:
-                if isinstance(outcome, Removed) or outbox is None or not outbox.awaits_relay(handle.job_id):
-                    break
-                if left_ms == 0:
-                    outcome = "it is waiting in the outbox"
-                    break
-                SyncWaits.sleep(_OUTBOX_POLL_INTERVAL_S)
-            outcome = self._backend.wait_finished(moved or handle, left_ms)
+            if isinstance(found, JobHandle):
+                outcome, may_be_unsent = self._backend.wait_finished(found, left_ms), False
+            elif left_ms == 0:
+                outcome = "it is waiting in the outbox"
+            else:
+                SyncWaits.sleep(min(left_ms or _OUTBOX_POLL_INTERVAL_MS, _OUTBOX_POLL_INTERVAL_MS) / 1000)
         if isinstance(outcome, str):
             assert timeout_ms is not None
             raise ResultTimeoutError(str(handle.job_id), handle.definition.name, timeout_ms, outcome)
@@ -216,25 +227,34 @@ class SyncClients:
         """Return the job's current status."""
         if status := self.unsent_status(handle):
             return status
-        status = self._status_reader.status(self.jobs_for(handle), handle.job_id, names=handle.definition.names)
-        if status.state is JobState.ABSENT and (moved := self.follow_move(handle)):
-            return self.status(moved)
-        return status
+        names = handle.definition.names
+        status = self._status_reader.status(self.jobs_for(handle), handle.job_id, names=names)
+        if status.state is not JobState.ABSENT or (found := self._find_missing(handle)) is None:
+            return status
+        if isinstance(found, JobHandle):
+            return self._status_reader.status(self.jobs_for(found), found.job_id, names=names)
+        task = handle.definition.name
+        return JobStatus(job_id=handle.job_id, state=JobState.PENDING, queue=handle.queue, task=task, awaits_relay=True)
 
     def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
-        """Cancel the job, or keep it from being sent if it is deferred."""
+        """Cancel the job, or keep it from being sent if it is deferred or in the outbox."""
         if self.unsent_status(handle):
             is_unsent, previous = self._backend.deferred_jobs.swap_cancel_reason(handle.job_id, reason)
             if is_unsent and previous is None:
-                discarded = DiscardedJob(handle.job_id, DiscardReason.CANCELLED, reason)
-                self._settings.middleware.run_discard_hooks(discarded)
-                return Cancelled(handle.job_id)
+                return self._report_cancelled(handle.job_id, reason)
         self._backend.deferred_jobs.wait(handle.job_id)  # Another thread may be sending it.
         self.check_task(handle)
         verdict = self.jobs_for(handle).cancel(handle.job_id, reason=reason)
-        if isinstance(verdict, Gone) and (moved := self.follow_move(handle)):
-            return self.jobs_for(moved).cancel(handle.job_id, reason=reason)
-        return verdict
+        if not isinstance(verdict, Gone) or (found := self._find_missing(handle, cancels=True)) is None:
+            return verdict
+        if isinstance(found, JobHandle):
+            return self.jobs_for(found).cancel(found.job_id, reason=reason)
+        return self._report_cancelled(handle.job_id, reason) if found is RowOutcome.CANCELLED else Locked(handle.job_id)
+
+    def _report_cancelled(self, job_id: JobId, reason: str) -> Cancelled:
+        """Run the hooks for a job that never reaches the server."""
+        self._settings.middleware.run_discard_hooks(DiscardedJob(job_id, DiscardReason.CANCELLED, reason))
+        return Cancelled(job_id)
 
     def signal(self, handle: JobHandle[Any], name: str, value: object) -> SignalResult:
         """Send a signal to the job."""
@@ -242,9 +262,11 @@ class SyncClients:
         self._backend.deferred_jobs.wait(handle.job_id)
         self.check_task(handle)
         verdict = self.jobs_for(handle).signal(handle.job_id, name, encoded)
-        if isinstance(verdict, Gone) and (moved := self.follow_move(handle)):
-            return self.jobs_for(moved).signal(handle.job_id, name, encoded)
-        return verdict
+        if not isinstance(verdict, Gone) or (found := self._find_missing(handle)) is None:
+            return verdict
+        if isinstance(found, JobHandle):
+            return self.jobs_for(found).signal(found.job_id, name, encoded)
+        return Locked(handle.job_id)
 
     def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:
         """Return the status of a job that waits for a commit, or None if the server has the answer."""

@@ -3,21 +3,19 @@
 import os
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from contextlib import closing
 from functools import cache, partial
-from itertools import zip_longest
 from typing import Final, TypeVar, cast
 
 from echomq._utils.aio import run_in_thread, run_into_future
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client._sync.clients import SyncClients
-from echomq.client.deferred import DeferredSend, OutboxEntry
+from echomq.client.deferred import DeferredSend, OutboxEntry, RowOutcome
 from echomq.client.outbox.sender import LOG, RowSender
-from echomq.client.outbox.table import Execute, OutboxTable
+from echomq.client.outbox.table import Database, Execute, OutboxTable
 from echomq.client.session import Session, SessionManager
 from echomq.errors import EchoMQError, NodeLeaseExpiredError
 from echomq.protocol.ids import JobId
@@ -34,9 +32,6 @@ MAX_WAIT_S = 1.0
 
 PAUSE_S = 5.0
 """How long the server is left alone after a failure."""
-
-RELAY_WAIT_S = 60.0
-"""How long `result()` expects a relay to send a job that this process could not."""
 
 CHECK_INTERVAL_S = 300.0
 """How often a producer checks that the table is being relayed."""
@@ -56,7 +51,6 @@ class OutboxProducer:
         self._sender = sender
         self._sessions = sessions
         self._middleware = middleware
-        self._left_to_relays = deque[tuple[JobId, float]](maxlen=10_000)
         self._get_jobs = cache(clients.jobs)
         self._directory = clients.directory
         self._layouts: dict[str, ShardLayout] = {}
@@ -106,16 +100,36 @@ class OutboxProducer:
         return Deferral(self._store_alone, lambda send: run_in_thread(partial(self._store_alone, send)))
 
     def _store_alone(self, send: Callable[[], None]) -> None:
-        def commit() -> None:
-            with closing(self._middleware.outbox_databases[0]()) as database:
-                database.run(lambda execute, _: self.store([cast("DeferredSend", send)], execute))
-
-        _start_thread(commit).result()  # The caller's connection or event loop may be in use.
+        _run_alone(self._middleware.outbox_databases[0], partial(self.store, [cast("DeferredSend", send)]))
         send()
 
-    def awaits_relay(self, job_id: JobId) -> bool:
-        """Return whether this process has recently stored a job that it could not send."""
-        return any(left == job_id and time.monotonic() < until for left, until in self._left_to_relays.copy())
+    def send_stored(self, job_id: JobId, *, cancel: Collection[str] = ()) -> JobId | RowOutcome:
+        """Send the committed row of a job or workflow that the server does not know, if it has one.
+
+        This only reads the table, which the caller's own transaction may have locked. A relay deletes the row.
+
+        Args:
+            job_id: The job or workflow.
+            cancel: Cancel the row instead if its task has one of these names.
+
+        Returns:
+            The id to ask the server for, which differs for a duplicate, or why there is no need to ask. Without a row
+            the server has to be asked again too, because a relay may just have deleted it.
+        """
+        read_at_ms = SYSTEM_CLOCK.unix_ms()
+        rows = [
+            row
+            for create in self._middleware.outbox_databases
+            for row in _run_alone(create, lambda execute: OutboxTable(execute, self._sessions.namespace).find(job_id))
+        ]
+        cancels = all(row.name in cancel for row in rows)
+        outcomes = self._sender.send(rows, read_at_ms, is_durable=cancels, cancels=cancels) if rows else []
+        sent = [outcome for outcome in outcomes if isinstance(outcome, Relayed)]
+        if len(sent) < len(outcomes):
+            return RowOutcome.WAITING
+        if cancels and sent and all(outcome.is_first for outcome in sent):
+            return RowOutcome.CANCELLED
+        return (sent and sent[0].duplicate_of) or job_id
 
     def _check_relays(self, table: OutboxTable) -> None:
         """Jobs run without relays too, so nothing else shows that they are missing until an outage."""
@@ -134,10 +148,8 @@ class OutboxProducer:
         if not entries:
             return
         outcomes = self._try(partial(self._sender.send, [entry.row for entry in entries], read_at_ms, is_durable=False))
-        for entry, outcome in zip_longest(entries, outcomes or ()):
-            if not isinstance(outcome, Relayed):
-                self._left_to_relays.append((entry.row.job_id, time.monotonic() + RELAY_WAIT_S))
-            elif outcome.duplicate_of is not None and entry.on_duplicate is not None:
+        for entry, outcome in zip(entries, outcomes or (), strict=False):
+            if isinstance(outcome, Relayed) and outcome.duplicate_of is not None and entry.on_duplicate is not None:
                 entry.on_duplicate(outcome.duplicate_of)
         if errors := [error for error in outcomes or () if isinstance(error, EchoMQError) and error.is_transient]:
             self._pause(errors[0])
@@ -163,6 +175,16 @@ class OutboxProducer:
         self._paused = os.getpid(), self._sessions.current, time.monotonic() + PAUSE_S
         level = self._log_throttle.level("unavailable")
         LOG.log(level, "The server is unavailable, so jobs wait in the outbox until a worker sends them: %s", reason)
+
+
+def _run_alone(create: Callable[[], Database], work: Callable[[Execute], T]) -> T:
+    """Use a new connection and thread, because the caller's connection or event loop may be in use."""
+
+    def run() -> T:
+        with closing(create()) as database:
+            return database.run(lambda execute, _: work(execute))
+
+    return _start_thread(run).result()
 
 
 def _start_thread(operation: Callable[[], T]) -> Future[T]:

@@ -40,13 +40,16 @@ class RowSender:
         self._publishes_events = publishes_events
         self._shards: dict[bytes, QueueKeys] = {}
 
-    def send(self, rows: Sequence[OutboxRow], read_at_ms: int, *, is_durable: bool) -> list[Outcome]:
+    def send(
+        self, rows: Sequence[OutboxRow], read_at_ms: int, *, is_durable: bool, cancels: bool = False
+    ) -> list[Outcome]:
         """Send rows in order, and return the outcome of each.
 
         Args:
             rows: The rows.
             read_at_ms: A local time at which no relay had finished with them.
             is_durable: Whether to wait for the application's durability level.
+            cancels: Whether to only set the markers, so that the rows of these jobs are never sent.
 
         Raises:
             EchoMQError: The server is unavailable.
@@ -68,14 +71,19 @@ class RowSender:
                 decoded[row] = keys, data
             else:
                 outcomes[row] = shard_error
-        calls = [(row, call) for row, target in decoded.items() for call in _relay_calls(row, *target, deadline_ms)]
+        calls = [
+            (row, call)
+            for row, target in decoded.items()
+            for call in _relay_calls(row, *target, deadline_ms, cancels=cancels)
+        ]
         run_all: Callable[[Sequence[Call[Relayed | NotRelayed]]], Sequence[Outcome]]
         run_all = self._clients.runner.run_all if is_durable else self._sessions.current.sync.run_all
         for batch in split_batches(calls, lambda item: sum(len(arg) for arg in item[1].args if isinstance(arg, bytes))):
             for (row, _), outcome in zip(batch, run_all([call for _, call in batch]), strict=True):
                 if not isinstance(outcomes.get(row), EchoMQError):  # The later calls of a workflow hide the cause.
                     outcomes[row] = outcome
-        self._announce([(row, *target) for row, target in decoded.items() if outcomes[row] == Relayed(is_first=True)])
+        if not cancels:
+            self._announce([(row, *rest) for row, rest in decoded.items() if outcomes[row] == Relayed(is_first=True)])
         return [outcomes[row] for row in rows]
 
     def finish(self, rows: Sequence[OutboxRow]) -> set[OutboxRow]:
@@ -123,8 +131,11 @@ class RowSender:
             publish_enqueued(self._clients.runner, jobs)
 
 
-def _relay_calls(row: OutboxRow, keys: QueueKeys, data: RowData, deadline_ms: int) -> list[Call[Relayed | NotRelayed]]:
-    marks = [MarkRule.NEVER] * (len(data.calls) - 1) + [MarkRule.EXISTS if data.has_chosen_id else MarkRule.CREATED]
+def _relay_calls(
+    row: OutboxRow, keys: QueueKeys, data: RowData, deadline_ms: int, *, cancels: bool
+) -> list[Call[Relayed | NotRelayed]]:
+    last = MarkRule.CANCEL if cancels else MarkRule.EXISTS if data.has_chosen_id else MarkRule.CREATED
+    marks = [MarkRule.NEVER] * (len(data.calls) - 1) + [last]
     return [
         relay(
             keys, row.job_id, call, marker_id=row.marker_id, previous=row.previous, deadline_ms=deadline_ms, mark=mark

@@ -24,6 +24,7 @@ Execute = Callable[[str, Sequence[Any]], Sequence[Sequence[Any]]]
 
 _COLUMNS: Final = "marker_id, job_id, queue, name, order_key, data"
 _MAX_COUNTED_ROWS: Final = 100_000
+_MAX_ROWS_PER_JOB: Final = 200
 
 
 class Database(Protocol):
@@ -109,6 +110,11 @@ class OutboxTable:
         )
         self._change(f"UPDATE {TABLE_NAME} SET due_at_ms = %s", [SYSTEM_CLOCK.unix_ms() + lease_ms], rows)
         return rows
+
+    def find(self, job_id: JobId) -> list[OutboxRow]:
+        """Return the pending rows of a job or workflow. There can be several if the caller chose its id."""
+        condition = f"job_id = %s AND state = '{RowState.PENDING}' ORDER BY id LIMIT {_MAX_ROWS_PER_JOB}"
+        return [claimed.row for claimed in self._read(condition, [str(job_id)])]
 
     def failed(self, job_ids: Collection[str], *, after: int, limit: int) -> list[ClaimedRow]:
         """Return a page of the pending rows that have failed, of these jobs or else of all."""

@@ -51,6 +51,7 @@ def outbox_table(metadata: sa.MetaData) -> sa.Table:
         sa.Column("failures", sa.Integer(), nullable=False),
         sa.Column("error", sa.Text()),
         sa.Index("echomq_outbox_due", "due_at_ms", "id"),
+        sa.Index("echomq_outbox_job", "job_id"),
         sa.Index("echomq_outbox_order", "order_key", "id"),
         schema=sa.BLANK_SCHEMA,
     )

@@ -76,8 +76,10 @@ def _decode_relay(queue: str, job_id: JobId, reply: Reply) -> Relayed | NotRelay
     match reply:
         case 1:
             return Relayed(is_first=True)
+        case [b"relayed", b"" | b"cancelled"]:
+            return Relayed(is_first=False)
         case [b"relayed", bytes(other)]:
-            return Relayed(is_first=False, duplicate_of=decode_job_id(other) if other else None)
+            return Relayed(is_first=False, duplicate_of=decode_job_id(other))
         case [b"late" | b"blocked" as reason]:
             return NotRelayed(reason.decode())
         case 0 | -1:

@@ -26,13 +26,15 @@ class MarkRule(StrEnum):
     """An existing id belongs to another job, because this one was newly minted."""
     EXISTS = "exists"
     """An existing id is this job, because the caller chose it."""
+    CANCEL = "cancel"
+    """The row counts as sent without running the transition."""
 
 
 class Relayed(Struct, frozen=True):
     """The row has been sent.
 
     Attributes:
-        is_first: Whether this call has created the job.
+        is_first: Whether this call has created the job, or has cancelled the row.
         duplicate_of: The job that held the unique key, or had the id, when the row was first sent.
     """
 

@@ -1,16 +1,16 @@
 -- relay: Run a transition that creates a job or a workflow, unless its row of an outbox table has been sent before.
 --
 -- Keys:
---   marker      exists once the row has been sent: the id of the job that it duplicated, or empty (string)
+--   marker      exists once the row has been sent: the id of the job that it duplicated, `cancelled` or empty (string)
 --   previous    the marker of a row that must have been sent first, or `marker` again
 --   {key}       the keys of the transition
 -- Args:
 --   deadline    Unix time in ms after which the row must be read again
---   mark        `created` if a reply of 0 is an id collision, `exists` if it is a success, or `never` to set no marker
+--   mark        `created` if a reply of 0 is an id collision, `exists` if a success, `never` sets no marker, `cancel` only sets it
 --   transition  `enqueue`, `genqueue`, `schedule`, `enqueue_unique`, `enqueue_ordered`, `draft_workflow` or `commit_workflow`
 --   {argument}  the arguments of the transition
 -- Reply:
---   `1`: created
+--   `1`: created, or cancelled
 --   `["relayed", id]`: the row was sent before or is a duplicate; `id` is the value of the marker
 --   `["late"]`: the deadline has passed
 --   `["blocked"]`: the previous row has not been sent
@@ -19,15 +19,19 @@
 --@use now_ms
 
 local deadline_ms = parse_int('deadline', deadline, 0)
-if mark ~= 'created' and mark ~= 'exists' and mark ~= 'never' then
-  return redis.error_reply('ERR mark must be created, exists or never')
+if mark ~= 'created' and mark ~= 'exists' and mark ~= 'never' and mark ~= 'cancel' then
+  return redis.error_reply('ERR mark must be created, exists, never or cancel')
 end
 local duplicate_of = redis.call('GET', marker_key)
 if duplicate_of then
   return { 'relayed', duplicate_of }
 elseif now_ms() > deadline_ms then
   return { 'late' }
-elseif previous_key ~= marker_key and not redis.call('GET', previous_key) then
+elseif mark == 'cancel' then
+  redis.call('SET', marker_key, 'cancelled')
+  return 1
+elseif previous_key ~= marker_key and (redis.call('GET', previous_key) or 'cancelled') == 'cancelled' then
+  -- The row before a cancelled one may not have been sent.
   return { 'blocked' }
 end
 

@@ -4,6 +4,7 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 from echomq.client._async.queue.jobs import AsyncJobs
@@ -180,10 +181,14 @@ class AsyncGraphClient:
         async def get_from(name: str) -> WorkflowInfo | None:
             return await self._get_workflows(name).get(workflow_id)
 
-        if queue is None:
-            info = await find_workflow(get_from, self._registry.used_queues, self._list_queues)
-        else:
-            info = await get_from(queue)
+        async def find() -> WorkflowInfo | None:
+            if queue is None:
+                return await find_workflow(get_from, self._registry.used_queues, self._list_queues)
+            return await get_from(queue)
+
+        if (info := await find()) is None and (outbox := self._get_outbox()):
+            await AsyncWaits.for_call(partial(outbox.send_stored, workflow_id))
+            info = await find()
         if info is None:
             raise WorkflowNotFoundError(str(workflow_id), queue)
         return info
@@ -225,7 +230,7 @@ class AsyncGraphClient:
             return previous is None
         await self._deferred.await_(handle.workflow_id)
         try:
-            queue = handle.queue or (await self.get(None, handle.workflow_id)).queue
+            queue = (await self.get(handle.queue, handle.workflow_id)).queue
         except WorkflowNotFoundError:
             return False
         return await self._get_workflows(queue).cancel(handle.workflow_id, reason)

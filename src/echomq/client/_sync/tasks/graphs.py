@@ -5,6 +5,7 @@ import secrets
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 from echomq.client._sync.queue.jobs import Jobs
@@ -181,10 +182,14 @@ class SyncGraphClient:
         def get_from(name: str) -> WorkflowInfo | None:
             return self._get_workflows(name).get(workflow_id)
 
-        if queue is None:
-            info = find_workflow(get_from, self._registry.used_queues, self._list_queues)
-        else:
-            info = get_from(queue)
+        def find() -> WorkflowInfo | None:
+            if queue is None:
+                return find_workflow(get_from, self._registry.used_queues, self._list_queues)
+            return get_from(queue)
+
+        if (info := find()) is None and (outbox := self._get_outbox()):
+            SyncWaits.for_call(partial(outbox.send_stored, workflow_id))
+            info = find()
         if info is None:
             raise WorkflowNotFoundError(str(workflow_id), queue)
         return info
@@ -226,7 +231,7 @@ class SyncGraphClient:
             return previous is None
         self._deferred.wait(handle.workflow_id)
         try:
-            queue = handle.queue or (self.get(None, handle.workflow_id)).queue
+            queue = (self.get(handle.queue, handle.workflow_id)).queue
         except WorkflowNotFoundError:
             return False
         return self._get_workflows(queue).cancel(handle.workflow_id, reason)

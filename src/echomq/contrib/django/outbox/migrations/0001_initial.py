@@ -33,6 +33,7 @@ class Migration(migrations.Migration):
                 "default_permissions": (),
                 "indexes": [
                     models.Index(fields=["due_at_ms", "id"], name="echomq_outbox_due"),
+                    models.Index(fields=["job_id"], name="echomq_outbox_job"),
                     models.Index(fields=["order_key", "id"], name="echomq_outbox_order"),
                 ],
             },
