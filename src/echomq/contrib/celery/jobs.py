@@ -70,7 +70,7 @@ def _job_options(message: RawMessage, options: BrokerOptions) -> EnqueueOptions:
     """Return the enqueue options that a message asks for."""
     headers = message["headers"]
     priority = max(0, min(int(message["properties"].get("priority") or 0), _MAX_PRIORITY))
-    # Celery has its own `delay_on_commit`, and reports expired tasks itself.
+    # `delay` does not wait for a commit, and Celery reports expired tasks itself.
     job: EnqueueOptions = {
         "priority": priority if options.higher_priority_first else -priority,
         "on_commit": False,

@@ -4,8 +4,9 @@ import inspect
 import pkgutil
 import sys
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, cast
 
@@ -25,6 +26,7 @@ from echomq.protocol import Drained
 __all__ = ["Channel", "Transport"]
 
 _CONTROL_SUFFIX: Final = ".pidbox"
+_IS_DEFERRING: Final = ContextVar("echomq_celery_deferring", default=False)
 _REPLIES: Final = threading.local()
 _PARAMETER_NAMES: Final[dict[str, list[str]]] = {}
 
@@ -52,7 +54,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         message["parameters"] = _parameter_names(message["headers"]["task"])
         for queue in self._route(exchange, routing_key) if exchange else [routing_key]:
             task, arguments = prepare_job(self.connection.app, queue, message, self.connection.options)
-            task.enqueue(**arguments)
+            (task.options(on_commit=True) if _IS_DEFERRING.get() else task).enqueue(**arguments)
 
     def _choose_lane(self, message: RawMessage) -> None:
         """Set the header that names the lane, if the caller has not. Celery copies it to retries."""
@@ -144,8 +146,18 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 
     def establish_connection(self) -> Any:
         """Connect, so that health checks fail while the server is unreachable."""
-        self.app.open()
+        if not _IS_DEFERRING.get():
+            self.app.open()
         return super().establish_connection()
+
+    @contextmanager
+    def deferring(self) -> Iterator[None]:
+        """Have the tasks that the block sends wait for the commit. Internal: used by the Django outbox."""
+        previous = _IS_DEFERRING.set(True)
+        try:
+            yield
+        finally:
+            _IS_DEFERRING.reset(previous)
 
 
 def _drain_all(drain: Callable[[], Drained]) -> int:

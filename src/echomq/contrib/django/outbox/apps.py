@@ -4,6 +4,7 @@ from django.apps import AppConfig, apps
 from django.core.exceptions import ImproperlyConfigured
 
 from echomq.contrib.django.conf import APP_NAME
+from echomq.contrib.django.outbox.celery import patch_celery
 
 __all__ = ["OutboxConfig"]
 
@@ -16,6 +17,7 @@ class OutboxConfig(AppConfig):
     verbose_name = "echomq outbox"
 
     def ready(self) -> None:
-        """Check that the integration is installed too."""
+        """Check that the integration is installed too, and extend the outbox to Celery."""
         if not apps.is_installed(APP_NAME):
             raise ImproperlyConfigured(f"{self.name} requires {APP_NAME!r} in INSTALLED_APPS.")
+        patch_celery()

@@ -1,0 +1,51 @@
+"""Makes Celery's `delay_on_commit` and `apply_async_on_commit` use the outbox.
+
+Celery only calls the transport after the commit, which is too late to store a row. Since it loads the transport on
+first use, that cannot install this itself.
+"""
+
+import warnings
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+from echomq.contrib.django.conf import get_app
+
+__all__ = ["patch_celery"]
+
+
+def patch_celery() -> None:
+    """Replace the two methods, if Celery is installed. They behave as before for other brokers, and in eager mode."""
+    try:
+        from celery.contrib.django.task import DjangoTask  # noqa: PLC0415 - optional
+    except ImportError:
+        return
+    for name in ("delay", "apply_async"):
+        setattr(DjangoTask, f"{name}_on_commit", _wrap(getattr(DjangoTask, f"{name}_on_commit"), name))
+
+
+def _wrap(original: Callable[..., None], name: str) -> Callable[..., None]:
+    @wraps(original)
+    def call_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> None:
+        if (transport := _find_transport(task.app)) is None:
+            original(task, *args, **kwargs)
+        else:
+            with transport.deferring():
+                getattr(task, name)(*args, **kwargs)
+
+    return call_on_commit
+
+
+def _find_transport(celery: Any) -> Any:
+    """Return the transport of a Celery application if it enqueues through the outbox. Does not connect."""
+    if celery.conf.task_always_eager or get_app().outbox_producer is None:
+        return None
+    if (transport := celery.pool.connection.transport).driver_name != "echomq":
+        return None
+    if transport.app is not get_app():
+        warnings.warn(
+            'Celery tasks bypass the outbox. Add "app": "echomq.contrib.django:app" to broker_transport_options.',
+            stacklevel=3,
+        )
+        return None
+    return transport

@@ -1,0 +1,64 @@
+"""Celery tasks in a Django project that has the transactional outbox."""
+
+import contextlib
+import sqlite3
+from pathlib import Path
+
+import pytest
+
+from tests.integration.django.harness import Project
+from tests.support.servers import valkey_server
+
+pytestmark = pytest.mark.slow
+
+APP = """
+from celery import Celery
+
+app = Celery("shop", broker_transport="echomq.contrib.celery:Transport", task_publish_retry=False)
+app.conf.broker_transport_options = {"app": "echomq.contrib.django:app"}
+
+@app.task(name="note")
+def note(text):
+    from demo.models import Note
+    Note.objects.create(text=text)
+"""
+PRODUCER = """
+import contextlib
+from django.core.management import call_command
+from django.db import transaction
+from kombu.exceptions import OperationalError
+from shop import app, note
+
+call_command("migrate", run_syncdb=True, verbosity=0)
+with transaction.atomic():
+    note.delay_on_commit("delay")
+    note.apply_async_on_commit(["apply_async"])
+    with transaction.atomic():
+        note.delay_on_commit("savepoint")
+        transaction.set_rollback(True)
+    with contextlib.suppress(OperationalError):
+        note.delay("at once")
+note.delay_on_commit("no transaction")
+app.conf.task_always_eager = True
+with transaction.atomic():
+    note.delay_on_commit("eager")
+    transaction.get_connection().run_on_commit.pop()  # It has not run yet.
+"""
+
+
+def test_on_commit_methods_survive_an_outage(tmp_path: Path) -> None:
+    with valkey_server(exclusive=True) as server:
+        project = Project.copy(Path(__file__).parents[1] / "django" / "project", tmp_path, server.url)
+        project.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+        apps = ["demo", "echomq.contrib.django", "echomq.contrib.django.outbox", "django_tasks"]
+        project.configure(INSTALLED_APPS=apps, ECHOMQ={"ENQUEUE_RETRY_TIMEOUT": 0})
+        (project.path / "shop.py").write_text(APP)
+        server.kill()
+
+        project.shell(PRODUCER)
+        server.start()
+        project.python("-m", "echomq", "worker", "shop:app", "--burst", "--single-process")
+
+    with contextlib.closing(sqlite3.connect(project.path / "default.sqlite3")) as database:
+        notes = database.execute("SELECT text FROM demo_note ORDER BY text").fetchall()
+    assert notes == [("apply_async",), ("delay",), ("no transaction",)]
