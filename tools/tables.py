@@ -143,7 +143,7 @@ EXTENSION_KEYS = [
     ("workflows:targets", "zset", "Queues with undelivered instructions; score 0"),
     ("workflows:sent", "hash", "Sequence number of the first undelivered instruction per target queue"),
     ("workflows:received", "hash", "Next expected sequence number per source queue"),
-    ("relayed:<marker id>", "string", "The marker of a row of the [outbox](outbox.md); gets a TTL when the row is done"),
+    ("relayed:<marker id>", "string", "The marker of an [outbox](outbox.md) row; gets a TTL when the row is done"),
     ("flow:rejected", "list", "The last 100 flow outbox entries that could not be delivered"),
     ("handover:<name>", "string", "Left by a [schedule that has moved](declarations.md#moving-a-schedule); has a TTL"),
     ("notices:ticks", "list", "Ids of the [held jobs](notices.md#ticks) of schedules"),
