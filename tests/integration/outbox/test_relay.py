@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
@@ -384,6 +385,30 @@ async def test_jobs_outside_a_transaction_are_stored_while_the_server_is_down(op
     await asyncio.to_thread((worker := open_shop()).relay)
 
     assert (sorted(await asyncio.to_thread(worker.complete_jobs)), worker.rows()) == ([1, 2, 3], [])
+
+
+@sqlite_only
+def test_commits_that_wait_for_a_send_share_the_next_one(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    outbox, batches, send = shop.app.outbox_producer, [], RowSender.send
+    assert outbox is not None
+
+    def commit(number: int) -> None:
+        with shop.transaction():
+            shop.ship.enqueue(number)
+
+    def send_slowly(sender: RowSender, rows: Any, *args: Any, **kwargs: Any) -> Any:
+        batches.append(len(rows))
+        wait_until(lambda: len(batches) > 1 or len(outbox._commits) == 2)
+        return send(sender, rows, *args, **kwargs)
+
+    commit(0)  # Leases a node id.
+    monkeypatch.setattr(RowSender, "send", send_slowly)
+    with ThreadPoolExecutor(3) as pool:
+        first = pool.submit(commit, 1)
+        wait_until(lambda: batches)
+        assert [*pool.map(commit, [2, 3]), first.result()] == [None] * 3
+
+    assert (batches, sorted(shop.complete_jobs())) == ([1, 2], [0, 1, 2, 3])
 
 
 @sqlite_only

@@ -1,16 +1,19 @@
 """The application's side of the outbox, which never waits long for the server."""
 
 import os
+import queue
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from contextlib import closing
 from functools import cache, partial
-from typing import Final, TypeVar, cast
+from typing import Final, NamedTuple, TypeVar, cast
 
 from echomq._utils.aio import run_in_thread, run_into_future
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client._sync.clients import SyncClients
 from echomq.client.deferred import DeferredSend, OutboxEntry, RowOutcome
@@ -37,6 +40,14 @@ CHECK_INTERVAL_S = 300.0
 """How often a producer checks that the table is being relayed."""
 
 _MAX_UNCLAIMED_MS: Final = 300_000
+_MAX_IDLE_S: Final = 0.1
+
+
+class _Commit(NamedTuple):
+    """The rows of a transaction, and a local time before they were inserted."""
+
+    entries: list[OutboxEntry]
+    read_at_ms: int
 
 
 class OutboxProducer:
@@ -51,6 +62,8 @@ class OutboxProducer:
         self._sender = sender
         self._sessions = sessions
         self._middleware = middleware
+        self._thread = _RequestThread()
+        self._commits = deque[_Commit]()
         self._get_jobs = cache(clients.jobs)
         self._directory = clients.directory
         self._layouts: dict[str, ShardLayout] = {}
@@ -87,8 +100,9 @@ class OutboxProducer:
         table = OutboxTable(execute, self._sessions.namespace)
         table.insert([entry.row for entry in entries])
         self._check_relays(table)
+        send_once = partial(self._send, [_Commit(entries, read_at_ms)] if entries else [])
         for send in sends:
-            send.replace(partial(self._send, entries, read_at_ms))
+            send.replace(send_once)
 
     def divert(self) -> Deferral | None:
         """Return a deferral that stores jobs in a transaction of their own, or None if the server responds.
@@ -142,39 +156,80 @@ class OutboxProducer:
                     age_ms // 60_000,
                 )
 
-    def _send(self, unsent: list[OutboxEntry], read_at_ms: int) -> None:
-        entries = unsent.copy()
-        unsent.clear()
-        if not entries:
+    def _send(self, unsent: list[_Commit]) -> None:
+        """Send the rows of a transaction, the first time that one of its jobs calls this."""
+        if unsent and not self._is_paused():
+            self._commits.append(unsent.pop())
+            self._try(self._send_commits)
+
+    def _send_commits(self) -> None:
+        """Send the rows of all transactions that are waiting in one pipeline, unless an earlier call has."""
+        if not (commits := [self._commits.popleft() for _ in range(len(self._commits))]):
             return
-        outcomes = self._try(partial(self._sender.send, [entry.row for entry in entries], read_at_ms, is_durable=False))
-        for entry, outcome in zip(entries, outcomes or (), strict=False):
+        entries = [entry for commit in commits for entry in commit.entries]
+        read_at_ms = min(commit.read_at_ms for commit in commits)
+        outcomes = self._sender.send([entry.row for entry in entries], read_at_ms, is_durable=False)
+        for entry, outcome in zip(entries, outcomes, strict=True):
             if isinstance(outcome, Relayed) and outcome.duplicate_of is not None and entry.on_duplicate is not None:
                 entry.on_duplicate(outcome.duplicate_of)
-        if errors := [error for error in outcomes or () if isinstance(error, EchoMQError) and error.is_transient]:
-            self._pause(errors[0])
+        if errors := [error for error in outcomes if isinstance(error, EchoMQError) and error.is_transient]:
+            raise errors[0]
 
     def _try(self, operation: Callable[[], T]) -> T | None:
         """Return the result of an operation, or None if the server is unavailable.
 
         It runs in a thread, because resolving, connecting and each request have timeouts that add up to much more.
         """
-        if (paused := self._paused) and paused[:2] == (os.getpid(), self._sessions.current):
-            if time.monotonic() < paused[2]:
-                return None
-            self._paused = None
+        if self._is_paused():
+            return None
         try:
-            return _start_thread(operation).result(MAX_WAIT_S)
+            return self._thread.submit(operation).result(MAX_WAIT_S)
         except (EchoMQError, RuntimeError) as error:  # The latter means that no thread can be started.
             self._pause(error)
         except TimeoutError:
             self._pause(f"no reply within {MAX_WAIT_S:g}s")
         return None
 
+    def _is_paused(self) -> bool:
+        paused = self._paused
+        return (
+            paused is not None and paused[:2] == (os.getpid(), self._sessions.current) and time.monotonic() < paused[2]
+        )
+
     def _pause(self, reason: object) -> None:
         self._paused = os.getpid(), self._sessions.current, time.monotonic() + PAUSE_S
         level = self._log_throttle.level("unavailable")
         LOG.log(level, "The server is unavailable, so jobs wait in the outbox until a worker sends them: %s", reason)
+
+
+class _RequestThread:
+    """Runs operations in order. The thread ends when it is idle, but starting one for each costs as much as a send."""
+
+    def __init__(self) -> None:
+        self._lock = ForkSafeLock()
+        self._queues: dict[
+            int, queue.SimpleQueue[Callable[[], None]]
+        ] = {}  # By process id, while the thread is running.
+
+    def submit(self, operation: Callable[[], T]) -> Future[T]:
+        future = Future[T]()
+        with self._lock:
+            if (inbox := self._queues.get(pid := os.getpid())) is None:
+                inbox = queue.SimpleQueue()
+                threading.Thread(target=self._run, args=(inbox,), name="echomq-outbox", daemon=True).start()
+                self._queues[pid] = inbox
+            inbox.put(partial(run_into_future, future, operation))
+        return future
+
+    def _run(self, inbox: "queue.SimpleQueue[Callable[[], None]]") -> None:
+        while True:
+            try:
+                inbox.get(timeout=_MAX_IDLE_S)()
+            except queue.Empty:
+                with self._lock:
+                    if inbox.empty():
+                        del self._queues[os.getpid()]
+                        return
 
 
 def _run_alone(create: Callable[[], Database], work: Callable[[Execute], T]) -> T:
@@ -184,10 +239,6 @@ def _run_alone(create: Callable[[], Database], work: Callable[[Execute], T]) -> 
         with closing(create()) as database:
             return database.run(lambda execute, _: work(execute))
 
-    return _start_thread(run).result()
-
-
-def _start_thread(operation: Callable[[], T]) -> Future[T]:
     future = Future[T]()
-    threading.Thread(target=run_into_future, args=(future, operation), name="echomq-outbox", daemon=True).start()
-    return future
+    threading.Thread(target=run_into_future, args=(future, run), name="echomq-outbox-table", daemon=True).start()
+    return future.result()
