@@ -30,6 +30,7 @@ from echomq.observability.prometheus import QueueCollector
 from echomq.protocol import StoredJob
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.enqueue.calls import ENQUEUE
+from echomq.protocol.keys import shared_key
 from echomq.protocol.outbox.calls import RELAY, SEND_WINDOW_MS
 from echomq.protocol.outbox.records import NotRelayed
 from echomq.worker.services import outbox as outbox_service
@@ -46,6 +47,11 @@ def marker_ttls(server: RealServer) -> list[Any]:
     with RawConnection(server.unix_path) as connection:
         keys: Any = connection.execute("KEYS", "*:relayed:*")
         return [connection.execute("PTTL", key) for key in keys]
+
+
+def findings(server: RealServer) -> set[tuple[str, ...]]:
+    checks = cli(f"doctor --json --url {server.url}", code=None).data["checks"]
+    return {(check["level"], *check["facts"]) for check in checks if check["check"] == "outbox"}
 
 
 def test_relay_sends_what_the_producer_has_not(shop: Shop, server: RealServer) -> None:
@@ -83,7 +89,7 @@ def test_completed_job_does_not_run_again_whenever_a_relay_dies(
 
 @sqlite_only
 def test_sender_that_stalls_until_the_marker_has_expired_is_refused(shop: Shop, server: RealServer) -> None:
-    with mock.patch.object(RowSender, "send", autospec=True, return_value=[]) as send, shop.transaction():
+    with mock.patch.object(RowSender, "send", autospec=True, side_effect=TimeoutError) as send, shop.transaction():
         shop.ship.enqueue(1)
     sender, rows, read_at_ms = send.call_args.args
     shop.relay()
@@ -276,6 +282,18 @@ def test_producer_warns_if_nothing_relays(
     assert not is_reported()
 
 
+@sqlite_only
+def test_doctor_reports_that_nothing_relays(shop: Shop, server: RealServer) -> None:
+    with shop.transaction():
+        shop.ship.enqueue(1)
+
+    assert findings(server) == {("problem", "used_ago")}
+    for days, expected in ((1, {("note", "used_ago")}), (30, set())):
+        key = shared_key("markers", None, producer.USE_MARKER).decode()
+        server.execute("ZADD", key, str(SYSTEM_CLOCK.unix_ms() - days * 86_400_000), producer.USE_MARKER)
+        assert findings(server) == expected
+
+
 @pytest.mark.slow
 def test_ordered_jobs_run_in_the_order_of_their_commits(open_shop: OpenShop) -> None:
     shop, ran = open_shop(shards={"default": 2}), []
@@ -459,22 +477,18 @@ def test_worker_relays_and_reports_to_the_exporter_and_the_doctor(
     def metric(name: str) -> float | None:
         return registry.get_sample_value(f"echomq_outbox_{name}")
 
-    def findings() -> set[tuple[str, ...]]:
-        checks = cli(f"doctor --json --url {server.url}", code=None).data["checks"]
-        return {(check["level"], *check["facts"]) for check in checks if check["check"] == "outbox"}
-
     with contextlib.closing(EchoMQ(server.url)) as app, contextlib.closing(QueueCollector(app, cache=0)) as collector:
         registry.register(collector)
-        assert (metric("errors"), findings()) == (None, set())
+        assert (metric("errors"), findings(server)) == (None, set())
         with Worker(shop.app, options=WorkerOptions(report_interval=0.1)):
             wait_until(lambda: [metric(name) for name in ("pending_rows", "failed_rows", "errors")] == [2, 1, 0])
             wait_until(lambda: (metric("lag_seconds") or 0) >= 600)
-            wait_until(lambda: findings() == {("problem", "failed"), ("problem", "lag")})
+            wait_until(lambda: findings(server) == {("problem", "failed"), ("problem", "lag")})
             assert job.result(60) == 0
             ROWS.drop(shop.engine)
-            wait_until(lambda: metric("errors") == 1 and findings() == {("problem", "error")})
+            wait_until(lambda: metric("errors") == 1 and findings(server) == {("problem", "error")})
             ROWS.create(shop.engine)
-            wait_until(lambda: findings() == {("ok", "lag")})
+            wait_until(lambda: findings(server) == {("ok", "lag")})
 
 
 def test_commands_list_retry_and_drop_failed_jobs(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,10 +7,13 @@ from typing import Final
 from echomq._utils.text import format_rough_duration, pluralize
 from echomq.app import EchoMQ
 from echomq.cli.doctor.snapshot import Finding, Level, Permission, note, ok, problem
+from echomq.client.outbox.producer import USE_MARKER
 
 __all__ = ["can_read_queues", "check_lane_counts", "check_outbox", "check_schedules"]
 
 _MAX_OUTBOX_LAG_S: Final = 60
+_OUTBOX_IDLE_AFTER_S: Final = 3_600
+_OUTBOX_UNUSED_AFTER_S: Final = 7 * 86_400
 _MAX_SCHEDULES: Final = 10_000
 """How many schedules are read per queue. Those that do not fire are overdue, and so come first."""
 
@@ -42,8 +45,9 @@ def check_lane_counts(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
 
 
 def check_outbox(app: EchoMQ) -> Iterator[Finding]:
-    """Report the transactional outbox as the workers have read it, if they have one."""
+    """Report the transactional outbox as the workers have read it, or that none does although it is in use."""
     if not (statuses := [worker.outbox for worker in app.inspector().workers() if worker.outbox is not None]):
+        yield from _check_unrelayed_outbox(app)
         return
     error = next((status.error for status in statuses if status.error), None)
     failed, lag_s = max(status.failed for status in statuses), max(status.lag for status in statuses)
@@ -58,6 +62,19 @@ def check_outbox(app: EchoMQ) -> Iterator[Finding]:
         yield problem("outbox", lag, "Check the workers' logs, and: echomq outbox list --app APP", lag=lag_s)
     elif error is None and not failed:
         yield ok("outbox", f"Workers relay the outbox, with a lag of {lag_s:.1f}s.", lag=lag_s)
+
+
+def _check_unrelayed_outbox(app: EchoMQ) -> Iterator[Finding]:
+    age_s = app.shared().get_markers(USE_MARKER, [USE_MARKER]).get(USE_MARKER)
+    if age_s is not None and age_s < _OUTBOX_UNUSED_AFTER_S:
+        report = problem if age_s < _OUTBOX_IDLE_AFTER_S else note  # It may have been turned off since.
+        yield report(
+            "outbox",
+            f"The outbox was in use {format_rough_duration(int(age_s))} ago, but no live worker relays it. Its table"
+            " keeps growing, and jobs that could not be sent stay there.",
+            "Start a worker whose application enables the outbox too",
+            used_ago=age_s,
+        )
 
 
 def check_schedules(app: EchoMQ, queue: str | None) -> Iterator[Finding]:

@@ -1,5 +1,6 @@
 """The application's side of the outbox, which never waits long for the server."""
 
+import math
 import os
 import queue
 import threading
@@ -7,7 +8,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import cache, partial
 from typing import Final, NamedTuple, TypeVar, cast
 
@@ -26,7 +27,7 @@ from echomq.protocol.outbox.records import Relayed
 from echomq.protocol.shards import ShardLayout
 from echomq.tasks.middleware import Deferral, MiddlewareStack
 
-__all__ = ["OutboxProducer"]
+__all__ = ["USE_MARKER", "OutboxProducer"]
 
 T = TypeVar("T")
 
@@ -37,7 +38,10 @@ PAUSE_S = 5.0
 """How long the server is left alone after a failure."""
 
 CHECK_INTERVAL_S = 300.0
-"""How often a producer checks that the table is being relayed."""
+"""How often a producer checks that the table is being relayed, and renews `USE_MARKER`."""
+
+USE_MARKER: Final = "outbox"
+"""The name and only member of a shared set of markers. It tells the doctor, which has no database, to expect relays."""
 
 _MAX_UNCLAIMED_MS: Final = 300_000
 _MAX_IDLE_S: Final = 0.1
@@ -68,7 +72,9 @@ class OutboxProducer:
         self._directory = clients.directory
         self._layouts: dict[str, ShardLayout] = {}
         self._paused: tuple[int, Session, float] | None = None
+        self._shared = clients.shared
         self._checked_at = time.monotonic()
+        self._marked_at = -math.inf
         self._log_throttle = LogThrottle()
 
     def mint_many(self, queue: str, count: int) -> list[JobId]:
@@ -174,6 +180,10 @@ class OutboxProducer:
                 entry.on_duplicate(outcome.duplicate_of)
         if errors := [error for error in outcomes if isinstance(error, EchoMQError) and error.is_transient]:
             raise errors[0]
+        if time.monotonic() - self._marked_at >= CHECK_INTERVAL_S:
+            self._marked_at = time.monotonic()
+            with suppress(EchoMQError):
+                self._shared.add_markers(USE_MARKER, [USE_MARKER])
 
     def _try(self, operation: Callable[[], T]) -> T | None:
         """Return the result of an operation, or None if the server is unavailable.
