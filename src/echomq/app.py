@@ -792,7 +792,7 @@ class EchoMQ:
             InvalidNameError: The queue name is invalid.
         """
         home = None if queue is None else check_queue(queue)
-        return self._backend.workflow_handle(JobId.parse(workflow_id), home)
+        return self._backend.workflow_backend.handle(JobId.parse(workflow_id), home)
 
     def workflows(self, queue: str) -> Workflows:
         """Return the low-level client for the workflows stored on `queue`. Does not contact the server.

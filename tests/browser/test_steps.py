@@ -21,8 +21,11 @@ def test_operator_sees_the_steps_and_sends_a_signal(page: Page, app: EchoMQ, das
     events = [
         "Enqueued",
         "Signal comment",
+        "Signal approved was rejected",
         "Step reserve",
-        "token",
+        "Step token failed",
+        "Step token completed",
+        "Step notify failed, and the task went on",
         "settle",
         "waiting",
         "Times out",

@@ -1,5 +1,6 @@
 """A job that is waiting for a signal, after steps whose names and values contain secrets and markup."""
 
+from contextlib import suppress
 from datetime import timedelta
 
 from echomq import Context, EchoMQ, JobHandle, Worker
@@ -11,22 +12,29 @@ __all__ = ["SECRET", "waiting_order"]
 SECRET = "hunter2"
 
 
+def connect(retries: int) -> str:
+    if retries == 0:
+        raise ConnectionError(f"https://ada:{SECRET}@example.com refused the connection")
+    return SECRET
+
+
 def waiting_order(app: EchoMQ, note: str = "fragile") -> JobHandle[str]:
     """Run the job until it waits for `approved` or `rejected`. Its result is that signal's name and value."""
 
     @app.task(name="shop.fulfil", queue="orders", backoff=0)
     def fulfil(ctx: Context) -> str:
         ctx.step(f"reserve {note}", lambda: {"note": note, "api_key": SECRET})
-        if ctx.retries == 0:
-            raise ConnectionError("the payment gateway refused the connection")
-        ctx.step("token", lambda: SECRET)
+        ctx.step("token", connect, ctx.retries)
+        with suppress(ConnectionError):
+            ctx.step("notify", connect, 0)
         ctx.sleep("settle", 0)
         step = f"review https://ada:{SECRET}@example.com"
-        review = ctx.wait_for_signal(step, ["approved", "rejected"], timeout=timedelta(days=2))
+        review = ctx.wait_for_signal(step, ["approved", "rejected"], timeout=timedelta(days=2), value_type=str | dict)
         return "timed out" if review is None else f"{review.name} {review.value}"
 
     job = fulfil.enqueue()
     job.signal("comment", {"password": SECRET, "note": note})
+    job.signal("approved", 5)
     with Worker(app, "orders", options=fast_options()):
         wait_until(lambda: bool(job.status().awaited_signals))
     return job

@@ -29,8 +29,7 @@ from echomq.protocol import Waiting
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.tasks import JobChanged, JobEvent, JobHandle, JobStatus, Message, ResolvedOptions, TaskDefinition
-from echomq.tasks.workflows.empty import EMPTY_WORKFLOW_ID, empty_handle
-from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
+from echomq.tasks.workflows.handle import WorkflowStatus
 
 __all__ = ["ClientBackend"]
 
@@ -61,7 +60,9 @@ class ClientBackend:
         self.deferred_workflows = DeferredSends[WorkflowStatus]()
         self.sync = SyncClients(sessions, settings, self)
         self.aio = AsyncClients(sessions, settings, self)
-        self.workflow_backend = ClientWorkflowBackend(self.sync.graphs, self.aio.graphs, self.middleware)
+        self.workflow_backend = ClientWorkflowBackend(
+            self.sync.graphs, self.aio.graphs, self.middleware, settings.registry
+        )
         self._row_sender = RowSender(self.sync, sessions, publishes_events=settings.publishes_events)
         self._outbox = OutboxProducer(self._row_sender, sessions, self.sync, self.middleware)
         self.subscription = partial(Subscription, sessions)
@@ -71,12 +72,6 @@ class ClientBackend:
         """Return a backend that shares this one's connections but follows the server's shard counts."""
         settings = replace(self._settings, shards="stored", layouts=self.sessions.recent_layouts)
         return ClientBackend(self.sessions, settings)
-
-    def workflow_handle(self, workflow_id: JobId, home: str | None) -> WorkflowHandle[Any]:
-        """Return a handle for an existing workflow, whose queue is `home` if that is known."""
-        if workflow_id == EMPTY_WORKFLOW_ID:
-            return empty_handle()
-        return WorkflowHandle(workflow_id, home, self.workflow_backend)
 
     def get_outbox(self) -> OutboxProducer | None:
         """Return the transactional outbox, if any. Tests have none: a row left behind would run on the real server."""

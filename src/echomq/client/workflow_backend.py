@@ -1,11 +1,19 @@
 """Connect workflows and their handles, which do no I/O themselves, to the current session."""
 
+from functools import cache
 from typing import Any
+
+from msgspec.structs import replace
 
 from echomq._utils.aio import BlockingCallGuard
 from echomq.client._async.tasks.graphs import AsyncGraphClient
 from echomq.client._sync.tasks.graphs import SyncGraphClient
+from echomq.protocol.ids import JobId
+from echomq.tasks import JobHandle, TaskRegistry
+from echomq.tasks.handle import DeferredHandle
 from echomq.tasks.middleware import MiddlewareStack
+from echomq.tasks.serialization.tags import TypeRegistry
+from echomq.tasks.workflows.empty import EMPTY_WORKFLOW_ID, empty_handle
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest
 
 __all__ = ["ClientWorkflowBackend"]
@@ -14,7 +22,11 @@ __all__ = ["ClientWorkflowBackend"]
 class ClientWorkflowBackend:
     """Implements `WorkflowBackend` and `WorkflowHandleBackend`."""
 
-    def __init__(self, sync: SyncGraphClient, aio: AsyncGraphClient, middleware: MiddlewareStack) -> None:
+    def __init__(
+        self, sync: SyncGraphClient, aio: AsyncGraphClient, middleware: MiddlewareStack, registry: TaskRegistry
+    ) -> None:
+        self.with_handles = cache(self._with_handles)
+        self._registry = registry
         self._middleware = middleware
         self._guard = BlockingCallGuard()
         self.sync = sync
@@ -30,6 +42,34 @@ class ClientWorkflowBackend:
         in_thread = self._middleware.in_thread
         submit = in_thread(self.sync.submit) if in_thread else self.aio.submit
         return WorkflowHandle(await submit(request), request.queue, self)
+
+    def handle(self, workflow_id: JobId, home: str | None) -> WorkflowHandle[Any]:
+        """Return a handle for an existing workflow, whose queue is `home` if that is known."""
+        return empty_handle() if workflow_id == EMPTY_WORKFLOW_ID else WorkflowHandle(workflow_id, home, self)
+
+    def _with_handles(self, types: TypeRegistry) -> TypeRegistry:
+        def encode_job(job: JobHandle[Any]) -> object:
+            return {"id": str(job.job_id), "task": job.definition.name, "queue": job.queue, "is_new": job.is_new}
+
+        def decode_job(stored: Any) -> JobHandle[Any]:
+            job = self._registry.get(stored["task"]).handle(stored["id"], queue=stored["queue"])
+            return replace(job, is_new=stored["is_new"])
+
+        extended = TypeRegistry(types)
+        extended.add(JobHandle, name="echomq.job", encode=encode_job, decode=decode_job)
+        extended.add(
+            DeferredHandle,
+            name="echomq.deferred_job",
+            encode=encode_job,
+            decode=lambda stored: DeferredHandle.expecting(decode_job(stored)),
+        )
+        extended.add(
+            WorkflowHandle,
+            name="echomq.workflow",
+            encode=lambda workflow: {"id": str(workflow.workflow_id), "queue": workflow.queue},
+            decode=lambda stored: self.handle(JobId.parse(stored["id"]), stored["queue"]),
+        )
+        return extended
 
     def wait_for(self, *arguments: Any, continues: bool) -> Any:
         """Return the result of a job's child workflow, or raise `Suspend`. Takes the graph client's arguments."""

@@ -414,7 +414,8 @@ class Context:
         """Call a function and store its result with the job. Later attempts get that result without calling it.
 
         The step that is in progress when a worker crashes runs again, so pass `idempotency_key(name)` to external
-        APIs. An exception is not stored, and the step may then be repeated.
+        APIs. If the function's exception ends the attempt, the retry calls it again. If the task catches the exception
+        and goes on to another step, later attempts get a copy of the exception instead.
 
         Args:
             name: Identifies the step within the job, in up to 200 characters. Sleeps, waits and iterations are steps
@@ -479,7 +480,8 @@ class Context:
             name: The name of this step. See `step`.
             signals: The names of up to 100 signals, any of which ends the wait. Defaults to the step's name.
             timeout: Seconds or a timedelta from the first call, or a timezone-aware datetime.
-            value_type: The annotation of the value. Defaults to `Any`. A signal of another type is logged and ignored.
+            value_type: The annotation of the value. Defaults to `Any`. A signal of another type is rejected, which
+                the job's status reports, and the wait continues.
 
         Returns:
             The signal, or None if none arrived in time.
@@ -537,7 +539,8 @@ class Context:
                 finished part of a sequence differs in a later attempt, the iteration starts again.
 
         Raises:
-            InvalidOptionError: `items` is something else, or a QuerySet that is ordered, sliced or yields values.
+            InvalidOptionError: `items` is something else, or a QuerySet that is ordered, is sliced or yields values
+                without the primary key.
         """
         return cast("Iterator[T]", self._backend.steps(self._job).iterate(name, items))
 

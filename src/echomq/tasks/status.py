@@ -1,6 +1,6 @@
 """Job status snapshots, progress reports and the events of `JobHandle.events`."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, assert_never
 
@@ -32,6 +32,7 @@ TEST_SERVER: Final = "the test server"
 """The value of `JobStatus.server` while the application is under test."""
 
 _MAX_ERROR_LENGTH: Final = 200
+_MAX_LISTED_SIGNALS: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,6 +181,7 @@ class JobStatus:
             *_obstacles(self),
             *_worker_problems(self),
             _describe_state(self),
+            *_undelivered_signals(self),
             *_last_attempt(self),
             *_uniqueness(self),
         )
@@ -339,6 +341,20 @@ def _describe_suspension(status: JobStatus, step: str) -> WaitReason:
     if not wait.signals:
         return WaitReason("sleeping", message)
     return WaitReason("awaiting_signal", message, f"send it with `echomq job signal {status.job_id} {wait.signals[0]}`")
+
+
+def _undelivered_signals(status: JobStatus) -> Iterator[WaitReason]:
+    def list_names(keys: Iterable[str]) -> str:
+        names = list(dict.fromkeys(key.partition(" ")[0] for key in keys))
+        return ", ".join(names[:_MAX_LISTED_SIGNALS]) + (", …" if len(names) > _MAX_LISTED_SIGNALS else "")
+
+    signals = status.journal.undelivered_signals
+    if names := list_names(key for key, reason in signals.items() if reason is not None):
+        hint = f"see why with `echomq job show {status.job_id}`, and send a corrected value"
+        yield WaitReason("rejected_signals", f"signals rejected because of the type of their value: {names}", hint)
+    if names := list_names(key for key, reason in signals.items() if reason is None):
+        hint = "check their names; they are kept for a later wait"
+        yield WaitReason("undelivered_signals", f"signals that no wait has received: {names}", hint)
 
 
 def _describe_dead(status: JobStatus) -> WaitReason:

@@ -94,9 +94,9 @@ def test_only_an_awaited_signal_returns_the_job_to_its_lane(case: Case) -> None:
     assert case.body.run(wait(case, "approved", "rejected")) == Delayed(J1)
     assert case.keys.group_active not in case.body.dump()
     for name in ("approve", "review"):
-        case.body.run(send_signal(case.keys, J1, name, b"1"))
+        assert case.body.run(send_signal(case.keys, J1, name, b"1")) == SignalSent(J1, ("approved", "rejected"))
     assert state(case) is JobState.SCHEDULED
-    case.body.run(send_signal(case.keys, J1, "rejected", b"1"))
+    assert case.body.run(send_signal(case.keys, J1, "rejected", b"1")) == SignalSent(J1)
     case.assert_no_change(send_signal(case.keys, J1, "rejected", b"1"), Duplicate(J1))
     case.assert_no_change(wait(case, "approved"), Stale(J1))  # A repetition of the first call.
     assert case.body.run(gclaim(case.keys, lease_ms=HOUR)) == Claimed(J1, b"x", TWO, RED)
@@ -107,7 +107,8 @@ def test_signal_does_not_end_the_delay_of_a_later_attempt(case: Case) -> None:
     for call in (wait(case, "go"), promote_now(case.keys, J1), gclaim(case.keys, lease_ms=HOUR)):
         case.body.run(call)
     case.body.run(delay(case.keys, J1, TWO, delay_ms=HOUR))
-    case.body.run(send_signal(case.keys, J1, "go", b"1"))
+    for name in ("go", "other"):
+        assert case.body.run(send_signal(case.keys, J1, name, b"1")) == SignalSent(J1)
     assert state(case) is JobState.SCHEDULED
 
 

@@ -1,6 +1,7 @@
 """Durable steps in each executor, while the server is full or down and while the worker stops."""
 
 import asyncio
+import contextlib
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -9,7 +10,7 @@ import pytest
 
 from echomq import Context, Durability, EchoMQ, Worker
 from echomq.errors import NotEnoughReplicasError
-from echomq.protocol import Claimed
+from echomq.protocol import Claimed, Finished
 from echomq.protocol.steps.records import NewRecord, RecordKind
 from tests.integration.worker.helpers import enqueue, poll_until, wait_for_result
 from tests.support.servers import RealServer, valkey_server
@@ -53,6 +54,25 @@ async def coroutine(ctx: Context, directory: str) -> str:
     signal = await ctx.await_for_signal("go", timeout=600, value_type=str)
     await ctx.asleep("nap", 0.001)
     return f"{first} {signal and signal.value}"
+
+
+def charge(directory: str, name: str) -> None:
+    if Path(directory, "effects").read_text().count(act(directory, name)) == 0:
+        raise FileNotFoundError(name)
+
+
+@tasks.task(name="failures", max_attempts=2, backoff=0, executor="process")
+def failures(ctx: Context, directory: str) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        ctx.step("caught", charge, directory, "c")
+    try:
+        ctx.step("uncaught", charge, directory, "u")
+    finally:
+        ctx.step("clean up", lambda: [act(directory, "f"), process.handle(ctx.job_id)])
+
+
+def is_retrying(caplog: pytest.LogCaptureFixture) -> bool:
+    return any(record.funcName == "_wait_to_repeat" for record in caplog.records)
 
 
 class Scenario:
@@ -115,12 +135,42 @@ async def test_step_waits_out_an_outage(scenario: Scenario, kind: str, caplog: p
         await scenario.reach("a")
         scenario.server.stop()
         scenario.release("a")
-        await poll_until(lambda: any(record.funcName == "request_journal" for record in caplog.records))
+        await poll_until(lambda: is_retrying(caplog))
         scenario.server.start()
         await scenario.reach("y")
         async with EchoMQ(scenario.server.url) as scenario.app:  # The test's own connection may still be down.
             scenario.jobs = scenario.app.ajobs("q")
             await scenario.finish()
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+async def test_wait_for_waits_out_an_outage(scenario: Scenario, caplog: pytest.LogCaptureFixture) -> None:
+    @scenario.app.task(name="child", queue="q")
+    def child() -> str:
+        return "done"
+
+    @scenario.app.task(name="parent", queue="q", max_attempts=1)
+    def parent(ctx: Context) -> str:
+        if ctx.attempt == 1:
+            scenario.server.stop()
+        return ctx.wait_for("child", child.step())
+
+    caplog.set_level("DEBUG", "echomq.worker")
+    await parent.aenqueue()
+    async with running_worker(worker := scenario.worker()):
+        await poll_until(lambda: is_retrying(caplog))
+        scenario.server.start()
+        await poll_until(lambda: worker.stats.completed + worker.stats.dead == 2)
+    assert worker.stats.dead == 0
+
+
+@pytest.mark.slow
+async def test_task_process_repeats_only_the_step_that_ended_the_attempt(scenario: Scenario) -> None:
+    await scenario.start("failures", held_at="nothing")
+    async with running_worker(scenario.worker()):
+        assert isinstance(await wait_for_result(scenario.app, "q", scenario.job_id), Finished)
+    assert scenario.effects() == "cufu"
 
 
 @pytest.mark.parametrize("kind", KINDS)

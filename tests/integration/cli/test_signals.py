@@ -21,21 +21,31 @@ def app(monkeypatch: pytest.MonkeyPatch) -> Iterator[EchoMQ]:
 
 def test_operator_explains_and_ends_a_wait(app: EchoMQ) -> None:
     job = waiting_order(app)
-    (reason,) = cli(f"job why {job.job_id} --json").data["reasons"]
-    assert reason["code"] == "awaiting_signal"
+    reason, *others = cli(f"job why {job.job_id} --json").data["reasons"]
+    assert [each["code"] for each in (reason, *others)] == [
+        "awaiting_signal",
+        "rejected_signals",
+        "undelivered_signals",
+    ]
     assert f"echomq job signal {job.job_id} approved" in reason["hint"]
     steps = cli(f"job show {job.job_id} --json").data["steps"]
-    assert [step["is_waiting"] for step in steps] == [False, False, False, False, True]
-    assert (steps[0]["name"], steps[1]["value"]["note"]) == ("comment", "fragile")
+    assert [step["is_waiting"] for step in steps] == [False] * 7 + [True]
+    assert [step["name"] for step in steps if step["error"]] == ["approved", "token", "notify"]
+    assert (steps[0]["name"], steps[2]["value"]["note"]) == ("comment", "fragile")
     for command in ("why", "why --json", "show", "show --json"):
         assert SECRET not in cli(f"job {command} {job.job_id}").stdout
 
     for mistake in ("", "approved --value '{by: ada}'", "'two words'"):
         cli(f"job signal {job.job_id} {mistake}", code=ExitCode.USAGE)
+    assert cli(f"job signal {job.job_id} reject --json").data["awaited_instead"] == ["approved", "rejected"]
+    assert "approved or rejected" in cli(f"job signal {job.job_id} approve").stderr
     send = f"""job signal {job.job_id} rejected --value '{{"by": "ada"}}' --json"""
     assert [cli(send).data["status"] for _ in range(2)] == ["sent", "duplicate"]
     entries = [(entry.action, entry.source, entry.outcome) for entry in app.audit_log().read().entries]
-    assert entries == [("signal_job", "cli", "no effect"), ("signal_job", "cli", "done")]  # Not the application's.
+    assert entries == [
+        ("signal_job", "cli", "no effect"),
+        *[("signal_job", "cli", "done")] * 3,
+    ]  # Not the application's.
     with Worker(app, "orders", options=fast_options()):
         assert job.result(WAIT_TIMEOUT_S) == "rejected {'by': 'ada'}"
     cli(f"job signal orders {job.job_id} approved", code=ExitCode.PRECONDITION_FAILED)

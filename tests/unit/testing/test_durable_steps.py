@@ -3,19 +3,28 @@
 import asyncio
 import contextlib
 import inspect
+import json
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any
+from urllib.error import HTTPError
 
 import pytest
 
 from echomq import BatchItem, Context, EchoMQ, Fail, JobHandle, Signal
-from echomq.errors import InvalidNameError, InvalidOptionError, InvalidTaskError, WorkflowFailedError
+from echomq._utils.redaction import Redactor
+from echomq.client._sync.queue.workflows import Workflows
+from echomq.client.records.timeline import describe_journal
+from echomq.errors import DisconnectedError, InvalidNameError, InvalidOptionError, InvalidTaskError, WorkflowFailedError
 from echomq.protocol import Duplicate, Gone, SignalSent
 from echomq.protocol.states import JobState
+from echomq.tasks.handle import DeferredHandle
+from echomq.tasks.serialization.exceptions import decode_exception, encode_exception
+from echomq.tasks.serialization.steps import codec_for
+from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.testing import FakeJob, MemoryApp, memory_app
 
 DAY = 86_400
@@ -100,6 +109,211 @@ def test_step_that_raised_can_be_repeated(jobs: MemoryApp) -> None:
     job = enqueue(jobs, body)
     jobs.drain()
     assert job.result(0) == 1
+
+
+class DeclinedError(ValueError):
+    def __init__(self, *, amount: Decimal) -> None:
+        super().__init__(f"declined {amount}")
+        self.amount, self.response = amount, object()
+
+    def read_status(self) -> None:
+        """Fails on a copy, which has no response. The original raises its own exception."""
+        raise OSError(self.response) from self
+
+
+class Card:
+    """Declines the first charges."""
+
+    def __init__(self, declines: int = 1) -> None:
+        self.declines, self.calls = declines, 0
+
+    def charge(self) -> str:
+        self.calls += 1
+        if self.calls <= self.declines:
+            raise DeclinedError(amount=PAYMENT.amount)
+        return "paid"
+
+
+@pytest.mark.parametrize(
+    "go_on",
+    [
+        lambda ctx: ctx.sleep("nap", 1),
+        lambda ctx: [ctx.step("notify", int), fail_once(ctx)],  # type: ignore[func-returns-value]
+        lambda ctx: ctx.step("notify", fail_once, ctx),
+        lambda ctx: [ctx.checkpoint(1), fail_once(ctx)],  # type: ignore[func-returns-value]
+    ],
+    ids=["sleep", "unrelated error", "failed step", "checkpoint"],
+)
+def test_caught_exception_is_raised_again_without_running_the_step(
+    jobs: MemoryApp, go_on: Callable[[Context], object]
+) -> None:
+    card = Card()
+
+    def body(ctx: Context) -> object:
+        try:
+            return ctx.step("charge", card.charge)
+        except DeclinedError as error:
+            go_on(ctx)
+            return [str(error), error.amount, ctx.attempt]
+
+    job = enqueue(jobs, body, max_attempts=2)
+    jobs.run_for(1, raise_errors=False)
+    assert (job.result(0), card.calls) == (["declined 1.50", PAYMENT.amount, 2], 1)
+
+
+@pytest.mark.parametrize("ending", ["raise", "raise another", "fail", "snooze", "missing attribute"])
+@pytest.mark.parametrize("sleep_s", [0, 1])
+def test_step_whose_exception_ends_the_attempt_runs_again(jobs: MemoryApp, ending: str, sleep_s: int) -> None:
+    card = Card()
+
+    def body(ctx: Context) -> str:
+        try:
+            return ctx.step("charge", card.charge)
+        except DeclinedError as error:
+            ctx.step("clean up", int)
+            ctx.sleep("nap", sleep_s)
+            if ending == "raise another":
+                raise OSError  # noqa: B904 - without a cause
+            if ending == "missing attribute":
+                error.read_status()
+            if ending != "raise":
+                ctx.fail("declined") if ending == "fail" else ctx.snooze(0)
+            raise
+
+    job = enqueue(jobs, body)
+    jobs.run_for(1, raise_errors=False)
+    jobs.app.jobs("default").reprocess(job.job_id)
+    jobs.drain()
+    assert (job.result(0), card.calls) == ("paid", 2)
+
+
+def test_each_call_of_a_repeated_step_keeps_its_outcome(jobs: MemoryApp) -> None:
+    card = Card(declines=2)
+
+    async def body(ctx: Context) -> int:
+        for tries in range(1, 5):
+            with contextlib.suppress(DeclinedError):
+                await ctx.astep("order", ctx.astep, "charge", card.charge)
+                break
+            await ctx.asleep(f"pause {tries}", 1)
+        await ctx.asleep("last", DAY)
+        return tries
+
+    job = enqueue(jobs, body)
+    jobs.run_for(2)
+    entries, _ = describe_journal(job.status(), Redactor())
+    failures = [(entry.name, entry.error) for entry in entries if entry.error]
+    assert failures == [("order", "DeclinedError: declined 1.50")] * 2
+    jobs.run_for(DAY)
+    assert (job.result(0), card.calls) == (3, 3)
+
+
+def test_concurrent_failures_run_again_together_unless_they_were_handled(jobs: MemoryApp) -> None:
+    cards = {name: Card() for name in ("first", "second", "handled")}
+
+    async def body(ctx: Context) -> list[str]:
+        others_done = asyncio.Event()
+
+        async def first() -> str:
+            await others_done.wait()
+            return cards["first"].charge()
+
+        async def others() -> str:
+            await asyncio.gather(ctx.astep("second", cards["second"].charge), return_exceptions=True)
+            try:
+                return await ctx.astep("handled", cards["handled"].charge)
+            except DeclinedError:
+                return await ctx.astep("notify", lambda: "notified")
+            finally:
+                others_done.set()
+
+        return list(await asyncio.gather(ctx.astep("first", first), others()))
+
+    job = enqueue(jobs, body, max_attempts=2)
+    jobs.drain(raise_errors=False)
+    assert (job.result(0), [card.calls for card in cards.values()]) == (["paid", "notified"], [2, 2, 1])
+
+
+def test_failure_of_a_step_that_outlasts_a_suspension_is_kept(jobs: MemoryApp) -> None:
+    card = Card()
+
+    async def body(ctx: Context) -> str:
+        async def slow() -> str:
+            while (await jobs.app.ajobs("default").consumer.load_journal(ctx.job_id)).steps == ():  # noqa: ASYNC110
+                await asyncio.sleep(0)
+            return card.charge()
+
+        outcomes = await asyncio.gather(ctx.astep("charge", slow), ctx.asleep("nap", 1), return_exceptions=True)
+        return str(outcomes[0])
+
+    job = enqueue(jobs, body)
+    jobs.run_for(1)
+    assert (job.result(0), card.calls) == ("declined 1.50", 1)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        FileNotFoundError(2, "missing", "a.txt"),
+        KeyError((1, PAYMENT.at)),
+        ValueError(object()),
+        json.JSONDecodeError("bad", "{", 1),
+        HTTPError("https://example.com", 402, "Payment Required", None, None),  # type: ignore[arg-type]
+        UnicodeDecodeError("utf-8", b"\xff", 0, 1, "invalid"),
+        ExceptionGroup("both (a)", [KeyError("a"), DeclinedError(amount=Decimal(1))]),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+def test_exception_keeps_its_class_and_message(error: Exception) -> None:
+    codec = codec_for(Any, TypeRegistry())
+    copy = decode_exception(encode_exception(error, codec), codec, step="a")
+    assert (type(copy), str(copy)) == (type(error), str(error))
+    if isinstance(copy, ExceptionGroup):
+        assert [type(member) for member in copy.exceptions] == [KeyError, DeclinedError]
+
+
+@pytest.mark.parametrize(
+    ("stored", "expected"),
+    [
+        (b'{"classes":["this.Gone","builtins.KeyError","builtins.LookupError"],"args":["a"]}', KeyError),
+        (b'{"classes":["builtins.SystemExit","builtins.dict"],"args":5}', Exception),
+        (b"corrupt", Exception),
+    ],
+)
+def test_stored_exception_falls_back_to_a_loaded_base_class(stored: bytes, expected: type) -> None:
+    assert type(decode_exception(stored, codec_for(Any, TypeRegistry()), step="a")) is expected
+
+
+def test_step_can_enqueue_jobs_and_workflows(jobs: MemoryApp) -> None:
+    calls = []
+
+    @jobs.app.task
+    def double(number: int) -> int:
+        calls.append(number)
+        return number * 2
+
+    def annotated() -> JobHandle[int]:
+        return double.options(queue="other").enqueue(4)
+
+    def body(ctx: Context) -> list[object]:
+        handles: list[Any] = [
+            ctx.step("one", double.enqueue, 1),
+            *ctx.step("many", double.enqueue_many, [(2,), (3,)]),
+            ctx.step("annotated", annotated),
+            ctx.step("lambda", lambda: {"job": double.enqueue(5)})["job"],
+            ctx.step("workflow", double.step(6).enqueue),
+            ctx.step("deferred", lambda: DeferredHandle.expecting(double.enqueue(7))),
+        ]
+        ctx.sleep("nap", 1)
+        return [handles[0].is_new, *(handle.result(0) for handle in handles)]
+
+    async def coroutine(ctx: Context) -> str:
+        return (await ctx.astep("one", double.aenqueue, 8)).queue
+
+    job, async_job = enqueue(jobs, body), jobs.app.task(coroutine).enqueue()
+    jobs.run_for(1)
+    assert (job.result(0), async_job.result(0)) == ([True, 2, 4, 6, 8, 10, 12, 14], "default")
+    assert sorted(calls) == [*range(1, 9)]
 
 
 def unserializable() -> ThreadPoolExecutor:
@@ -278,6 +492,24 @@ def test_signals_are_received_in_order_and_invalid_ones_are_ignored(jobs: Memory
     assert job.result(0) == [30, 10, 20]
 
 
+def test_misspelled_and_mistyped_signals_are_reported(jobs: MemoryApp) -> None:
+    job = enqueue(jobs, lambda ctx: ctx.wait_for_signal("bid", timeout=DAY, value_type=int) is not None)
+    assert job.signal("early") == SignalSent(job.job_id)
+    jobs.drain()
+    assert job.signal("bdi", 1) == SignalSent(job.job_id, awaited_instead=("bid",))
+    assert job.signal("bid", "one") == SignalSent(job.job_id)
+    jobs.drain()
+    reasons = {reason.code: reason.message for reason in job.status().reasons}
+    assert list(reasons) == ["awaiting_signal", "rejected_signals", "undelivered_signals"]
+    assert reasons["rejected_signals"].endswith(": bid")
+    assert reasons["undelivered_signals"].endswith(": early, bdi")
+    [rejected] = [entry for entry in describe_journal(job.status(), None)[0] if entry.error]
+    assert (rejected.kind, rejected.name, rejected.value) == ("signal", "bid", "one")
+    job.signal("bid", 1)
+    jobs.drain()
+    assert job.result(0) is True
+
+
 def test_signal_after_the_timeout_is_kept_for_a_later_wait(jobs: MemoryApp) -> None:
     job = enqueue(jobs, lambda ctx: [bool(ctx.wait_for_signal(name, ["go"], timeout=1)) for name in "ab"])
     jobs.drain()
@@ -394,6 +626,18 @@ def test_retry_does_not_continue_a_workflow_whose_failure_was_compensated(jobs: 
     jobs.app.jobs("default").reprocess(job.job_id)
     jobs.drain(raise_errors=False)
     assert (job.status().state, calls) == (JobState.DEAD, ["ship", "refund"])
+
+
+def test_wait_for_repeats_a_request_without_using_an_attempt(jobs: MemoryApp, monkeypatch: pytest.MonkeyPatch) -> None:
+    def disconnect(*_args: object) -> None:
+        monkeypatch.undo()
+        raise DisconnectedError("down")
+
+    child = jobs.app.task(pay)
+    monkeypatch.setattr(Workflows, "get", disconnect)
+    job = enqueue(jobs, lambda ctx: ctx.wait_for("child", child.step()).amount)
+    jobs.drain()
+    assert job.result(0) == PAYMENT.amount
 
 
 async def test_fake_job_supplies_steps_and_signals() -> None:

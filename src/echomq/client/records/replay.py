@@ -5,19 +5,23 @@ attempt, and later runs again from the top while the journal answers the calls t
 """
 
 import asyncio
-import logging
+import sys
+import traceback
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any, Final, Literal, Protocol
 
 from echomq.errors import InvalidTaskError
 from echomq.protocol import Token
 from echomq.protocol.ids import JobId
-from echomq.protocol.steps.records import MAX_RECORDS, Journal, Record, RecordKind
+from echomq.protocol.steps.records import MAX_RECORDS, Journal, NewRecord, Record, RecordKind
 from echomq.protocol.validation import check_step_name
-from echomq.tasks.retry import Fail, Suspend
+from echomq.tasks.retry import ControlFlow, Fail, Suspend
 from echomq.tasks.serialization.codecs import InvalidValueError
+from echomq.tasks.serialization.exceptions import decode_exception, encode_exception
 from echomq.tasks.serialization.hints import UnregisteredTypeError
 from echomq.tasks.serialization.steps import codec_for
 from echomq.tasks.serialization.tags import TypeRegistry
@@ -29,10 +33,10 @@ JournalReply = Journal | Literal["full", "lost"]
 """The result of reading or writing the journal, in a form that can be sent to a task process."""
 
 _LIMITS: Final = f"a job can store {MAX_RECORDS:,} steps with 1 MiB of results. Use `ctx.iterate` or store references"
+_MAX_REJECTION_BYTES: Final = 256  # A value of this size fits into a full journal.
 _WAITS: Final = (RecordKind.SLEEP, RecordKind.WAIT, RecordKind.WORKFLOW)
 
 _enclosing: Final[ContextVar["Replay | None"]] = ContextVar("echomq_step", default=None)
-_log: Final = logging.getLogger("echomq.worker")
 
 
 class RunningAttempt(Protocol):
@@ -59,6 +63,18 @@ class RunningAttempt(Protocol):
         ...
 
 
+@dataclass(slots=True, eq=False)
+class _Failure:
+    """A call of a step that has raised in this attempt, or whose stored exception has been raised again."""
+
+    record: NewRecord
+    error: Exception
+    earlier: int
+    """The number of failures that the attempt had when the call began."""
+    is_handled: bool = False
+    """Whether the task has started a step while it was handling the exception."""
+
+
 class Replay:
     """The state of an attempt's steps, which its threads and asyncio tasks share.
 
@@ -68,6 +84,7 @@ class Replay:
         journal: The journal as it was last loaded, or None if it has yet to be.
         now_ms: The latest time that the server has reported.
         running: The names of the steps that are in progress.
+        unsaved: The failed calls that have yet to be stored, by the names of their records.
         interruption: The exception that has ended the attempt. It stands even if the task catches it.
     """
 
@@ -79,9 +96,17 @@ class Replay:
         self.journal = Journal() if attempt.token == 1 else None  # A first attempt has no steps to load.
         self.now_ms = 0
         self.running: set[str] = set()
+        self.unsaved: dict[str, NewRecord] = {}
         self.interruption: BaseException | None = None
+        self._failures: list[_Failure] = []
+        self._failed_calls = Counter[str]()
         self._claims: dict[str, object] = {}
         self._consumers: dict[str, str] = {}
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether the caller is inside a step."""
+        return _enclosing.get() is self
 
     def apply(self, name: str, reply: JournalReply) -> Journal:
         """Take in a reply to a request of this step, or raise if the attempt cannot continue."""
@@ -115,13 +140,16 @@ class Replay:
             if (message := self.attempt.observe_abort()) is not None:
                 raise asyncio.CancelledError(message)
             raise InvalidTaskError(self.attempt.task_name, "steps and waits cannot be used in a batch task or a hook")
-        is_nested = _enclosing.get() is self
+        is_nested = self.is_in_step
         if self.interruption is not None and not (is_nested and isinstance(self.interruption, Suspend)):
             raise self.interruption
         if is_nested and kind in _WAITS:
             raise self.fail(name, "waits inside another step. Call it from the task's own function")
         if self._claims.setdefault(name, claim := object()) is not claim:
             raise self.fail(name, "is used twice. Give each call its own name, such as f'charge-{item_id}'")
+        if (handled := sys.exception()) is not None:
+            for failure in self._failures:
+                failure.is_handled |= failure.error is handled
         self.running.add(name)
         reset_token = _enclosing.set(self)
         try:
@@ -134,6 +162,45 @@ class Replay:
         finally:
             _enclosing.reset(reset_token)
             self.running.discard(name)
+
+    @contextmanager
+    def track_call(self, name: str) -> Iterator[Exception | None]:
+        """Yield the exception that this call of a step has stored, if any, and note the one that the block raises."""
+        key, earlier, codec = f"{name}\t{self._failed_calls[name] + 1}", len(self._failures), self.codec(name, Any)
+        stored = self.steps.get(key)
+        caught = stored.value if stored is not None and stored.kind is RecordKind.CAUGHT else None
+        try:
+            yield None if caught is None else decode_exception(caught, codec, step=name)
+        except Exception as error:
+            if not self.attempt.has_seen_stop:  # Otherwise the stop is the likely cause.
+                record = NewRecord(key, RecordKind.CAUGHT, caught or encode_exception(error, codec))
+                self._failures.append(_Failure(record, error, earlier))
+                self._failed_calls[name] += 1
+                if caught is None:
+                    self.unsaved[key] = record
+            raise
+
+    def calls_to_repeat(self, error: BaseException) -> list[NewRecord]:
+        """Return the records that make the retry run the failed calls which have ended the attempt with `error`.
+
+        They include the calls that failed alongside, whose exceptions `asyncio.gather` and thread pools discard.
+        """
+        by_error = {id(failure.error): failure for failure in self._failures}
+        causes: set[_Failure] = set()
+        stack, seen = [error], {id(self.interruption)}
+        while stack:
+            if id(each := stack.pop()) not in seen and not isinstance(each, Suspend):
+                seen.add(id(each))
+                if id(each) in by_error:
+                    causes.add(by_error[id(each)])
+                else:
+                    stack.extend(_sources(each))
+        if not causes:
+            return []
+        self.unsaved.clear()
+        since = self._failures[min(failure.earlier for failure in causes) :]
+        repeated = [failure.record for failure in since if failure in causes or not failure.is_handled]
+        return [NewRecord(record.name, RecordKind.FAILED, record.value) for record in repeated]
 
     def find(self, name: str, kind: RecordKind) -> Record | None:
         """Return the stored step, or None if it is new and may start."""
@@ -179,16 +246,22 @@ class Replay:
         except InvalidValueError as error:
             raise self.fail(name, f"has a stored value that does not match its type: {error.describe()}") from error
 
-    def take_signal(self, wait: Record, names: Sequence[str], codec: ValueCodec) -> Record | None:
-        """Reserve the oldest valid signal that arrived in time for a wait, and that no other wait has received."""
+    def take_signal(
+        self, wait: Record, names: Sequence[str], codec: ValueCodec, rejections: dict[str, NewRecord]
+    ) -> Record | None:
+        """Reserve the oldest valid signal that arrived in time for a wait, and that no other wait has received.
+
+        Of the invalid signals that it passes, the last of each name is added to `rejections`.
+        """
         for signal in list(self.signals.values()):
             if signal.signal_name not in names or signal.saved_at_ms > wait.due_ms or signal.name in self._consumers:
                 continue
             try:
                 codec.decode(signal.value)
             except InvalidValueError as error:  # A typing error in the sender must not dead-letter the job.
-                job_id, name = self.attempt.job_id, signal.signal_name
-                _log.warning("Job %s: ignoring signal %s, whose value is invalid: %s", job_id, name, error.describe())
+                name, _, digest = signal.name.partition(" ")
+                value = f"{digest} {error.describe()}".encode(errors="replace")[:_MAX_REJECTION_BYTES]
+                rejections[name] = NewRecord(f"{name}\t", RecordKind.REJECTED, value)
                 continue
             if self._consumers.setdefault(signal.name, wait.name) == wait.name:
                 return signal
@@ -200,5 +273,23 @@ class Replay:
         Only an explicit retry does, because the `max_attempts` and `Fail` of the workflow's jobs are final otherwise.
         If later steps exist, the task has handled the failure, and they may depend on that.
         """
-        journal = self.journal
-        return journal is not None and journal.revived_workflow == step.value and journal.steps[-1:] == (step,)
+        journal = self.journal or Journal()
+        later = [each for each in journal.steps if each.number > step.number and each.kind is not RecordKind.FAILED]
+        return journal.revived_workflow == step.value and not later
+
+
+def _sources(error: BaseException) -> Iterator[BaseException]:
+    """Yield the exceptions that `error` stands for: its members, its cause, and the one that it was raised for.
+
+    An unrelated error in a function that an `except` block calls does not stand for the exception of that block. An
+    `AttributeError` does, because a rebuilt exception can lack attributes.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        yield from error.exceptions
+    if error.__cause__ is not None:
+        yield error.__cause__
+    if (context := error.__context__) is not None and context.__traceback__ is not None:
+        frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+        is_from_handler = frames[-1:] == [context.__traceback__.tb_frame]
+        if is_from_handler or error.__suppress_context__ or isinstance(error, ControlFlow | AttributeError):
+            yield context

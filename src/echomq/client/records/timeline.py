@@ -11,11 +11,13 @@ from echomq._utils.redaction import Redactor
 from echomq.errors import DecodeError
 from echomq.protocol.steps.records import Record, RecordKind
 from echomq.tasks import JobStatus
+from echomq.tasks.serialization.exceptions import describe_exception
 from echomq.tasks.serialization.results import decode_stored_result
 
 __all__ = ["TimelineEntry", "describe_journal"]
 
 _LATEST: Final = datetime.max.replace(tzinfo=UTC)
+_FAILURES: Final = {RecordKind.FAILED: "failed", RecordKind.CAUGHT: "failed, and the task went on"}
 _MAX_ENTRIES: Final = 100
 _MAX_DECODED_BYTES: Final = 8 * 1024  # Redacting takes time, and a job can have many steps.
 
@@ -30,6 +32,7 @@ class TimelineEntry(Struct, frozen=True):
         at: When that was recorded.
         until: When its sleep or wait ends, if it has one.
         value: Its result or value, if it has one.
+        error: The exception of a failed step, or why a signal was rejected.
         is_waiting: Whether the job is waiting for this step.
     """
 
@@ -39,24 +42,31 @@ class TimelineEntry(Struct, frozen=True):
     at: datetime
     until: datetime | None = None
     value: object = None
+    error: str | None = None
     is_waiting: bool = False
 
 
-def describe_journal(status: JobStatus, redactor: Redactor | None) -> list[TimelineEntry]:
-    """Return the job's latest 100 steps and signals, oldest first. Without a redactor, nothing is hidden."""
-    journal = status.journal
-    received = {step.value.decode(errors="replace") for step in journal.steps if step.kind is RecordKind.RECEIVED}
+def describe_journal(status: JobStatus, redactor: Redactor | None) -> tuple[list[TimelineEntry], int]:
+    """Return the job's latest 100 steps and signals, oldest first, and the number of earlier ones.
 
-    def hide(text: str) -> str:
-        return text if redactor is None else redactor.text(status.task, "step", text)
+    Without a redactor, nothing is hidden.
+    """
+    journal = status.journal
+    undelivered = journal.undelivered_signals
+
+    def hide(text: str, field: str = "step") -> str:
+        return text if redactor is None else redactor.text(status.task, field, text)
 
     def describe(record: Record) -> TimelineEntry:
         is_signal = record.kind is RecordKind.SIGNAL
-        name = record.signal_name if is_signal else record.name
-        if is_signal:
-            summary = "arrived" if record.name in received else "arrived and is unused"
-        else:
+        name, error = record.subject, None
+        if not is_signal:
             summary = _summarize(record, status)
+            error = describe_exception(record.value) if record.kind in _FAILURES else None
+        elif error := undelivered.get(record.name):
+            summary = "was rejected"
+        else:
+            summary = "arrived and is undelivered" if record.name in undelivered else "arrived"
         has_value = is_signal or record.kind is RecordKind.RESULT
         return TimelineEntry(
             "signal" if is_signal else "step",
@@ -65,12 +75,14 @@ def describe_journal(status: JobStatus, redactor: Redactor | None) -> list[Timel
             from_unix_ms(record.saved_at_ms) or _LATEST,
             from_unix_ms(record.due_ms) if record.due_ms else None,
             _show_value(name, record.value, status.task, redactor) if has_value else None,
-            is_waiting=not is_signal and name == status.waiting_step,
+            error and hide(error, "error"),
+            is_waiting=not is_signal and record.name == status.waiting_step,
         )
 
     # Within a millisecond, a signal precedes the wait that has received it.
-    records = sorted([*journal.signals, *journal.steps], key=lambda record: record.saved_at_ms)
-    return [describe(record) for record in records[-_MAX_ENTRIES:]]
+    steps = [step for step in journal.steps if step.kind is not RecordKind.REJECTED]
+    records = sorted([*journal.signals, *steps], key=lambda record: record.saved_at_ms)
+    return [describe(record) for record in records[-_MAX_ENTRIES:]], max(len(records) - _MAX_ENTRIES, 0)
 
 
 def _summarize(step: Record, status: JobStatus) -> str:
@@ -87,7 +99,7 @@ def _summarize(step: Record, status: JobStatus) -> str:
         case RecordKind.CURSOR:
             return "finished an item" if step.value else "finished all items"
         case _:
-            return "completed"
+            return _FAILURES.get(step.kind, "completed")
 
 
 def _show_value(name: str, stored: bytes, task: str | None, redactor: Redactor | None) -> object:

@@ -85,6 +85,7 @@ def _render_job(request: Request, details: JobDetails, log: _LogPage, **context:
     reason = parse_dead_reason(details.record.error or "")
     details = details.with_redacted_errors(redact)
     job, progress = details.record, parse_progress(details.status.progress)
+    steps, earlier_steps = describe_journal(details.status, redact)
     return render(
         request,
         "job.html",
@@ -94,7 +95,8 @@ def _render_job(request: Request, details: JobDetails, log: _LogPage, **context:
         group=group,
         error=None if job.error is None or job.state is JobState.COMPLETED else split_error(job.error),
         attempts=[(attempt, attempt.error and split_error(attempt.error)) for attempt in job.attempts],
-        steps=describe_journal(details.status, redact),
+        steps=steps,
+        earlier_steps=earlier_steps,
         format_value=format_value,
         has_expired=reason is not None and reason.kind == EXPIRED,
         data=job_data(job, redact),
@@ -142,7 +144,9 @@ async def _signal_job(request: Request, form: FormData) -> ActionResult:
     name = text_param(form, "signal") or ""
     verdict = await jobs.signal(job_id, name, signal_from_json(str(form.get("signal_value", ""))))
     if isinstance(verdict, SignalSent):
-        return _changed(request, jobs, f"Sent the signal {name} to job {job_id}.")
+        awaited = " or ".join(verdict.awaited_instead)
+        warning = awaited and f" It is waiting for {awaited}, so this one is only kept for a later wait."
+        return _changed(request, jobs, f"Sent the signal {name} to job {job_id}.{warning}")
     return _no_effect(request, jobs, verdict)
 
 

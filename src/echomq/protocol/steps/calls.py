@@ -72,8 +72,8 @@ def save_step(
     """
     value = check_checkpoint(record.value) if record.kind is RecordKind.CHECKPOINT else record.value
     due = check_due(delay_ms=record.delay_ms, at_ms=record.due_ms if record.delay_ms is None else None)
-    name, kind = check_step_name(record.name).encode(), record.kind.encode()
-    args = (job_id, check_token(token), name, kind, *due, check_bytes("value", value))
+    check_step_name(record.name.partition("\t")[0])
+    args = (job_id, check_token(token), record.name.encode(), record.kind.encode(), *due, check_bytes("value", value))
     return SAVE_STEP.for_job(keys, job_id, args, partial(_decode_save_step, job_id, record))
 
 
@@ -154,4 +154,12 @@ def send_signal(keys: QueueKeys, job_id: JobId, name: str, value: bytes) -> Call
     if len(check_bytes("value", value)) > MAX_SIGNAL_BYTES:
         raise PayloadTooLargeError("signal", len(value), MAX_SIGNAL_BYTES)
     args = (job_id, check_signal_name(name).encode(), hashlib.sha256(value).hexdigest()[:24].encode(), value)
-    return SEND_SIGNAL.for_job(keys, job_id, args, status_decoder(job_id, _SIGNAL_VERDICTS))
+    return SEND_SIGNAL.for_job(keys, job_id, args, partial(_decode_send_signal, job_id))
+
+
+def _decode_send_signal(job_id: JobId, reply: Reply) -> SignalResult:
+    match reply:
+        case [b"sent", bytes(awaited)]:
+            return SignalSent(job_id, tuple(awaited.decode(errors="replace").split()))
+        case _:
+            return status_decoder(job_id, _SIGNAL_VERDICTS)(reply)

@@ -31,9 +31,12 @@ class RecordKind(StrEnum):
 
     Attributes:
         RESULT: A function that has returned. The value is its result.
+        CAUGHT: A call whose exception the task has gone past. The value is the exception, which later attempts get.
+        FAILED: A call whose exception has ended an attempt, so it runs again. The value is the exception.
         SLEEP: A sleep, which ends at the due time.
         WAIT: A wait for a signal, which times out at the due time.
         RECEIVED: Such a wait that has ended. The value is the name of the signal's record, or empty after a timeout.
+        REJECTED: The last signal of a name that had the wrong type for a wait. The value is its digest and the reason.
         WORKFLOW: A wait for a workflow. The value is its id.
         CURSOR: An iteration. The value is its position, or empty once it has ended.
         CHECKPOINT: The checkpoint. It has a row field of its own, which every attempt reads.
@@ -41,9 +44,12 @@ class RecordKind(StrEnum):
     """
 
     RESULT = "result"
+    CAUGHT = "caught"
+    FAILED = "failed"
     SLEEP = "sleep"
     WAIT = "wait"
     RECEIVED = "received"
+    REJECTED = "rejected"
     WORKFLOW = "workflow"
     CURSOR = "cursor"
     CHECKPOINT = "checkpoint"
@@ -67,7 +73,8 @@ class Record(Struct, frozen=True):
     """A stored step or signal.
 
     Attributes:
-        name: The step's name, or the signal's name and digest with a space between them.
+        name: The step's name, or the signal's name and digest with a space between them. After a tab, a failed call
+            adds its number, and a rejection adds nothing.
         number: Counts the job's steps, or its signals, from 1.
         kind: What the record stands for.
         saved_at_ms: When it was last written.
@@ -81,6 +88,11 @@ class Record(Struct, frozen=True):
     saved_at_ms: int
     due_ms: int
     value: bytes
+
+    @property
+    def subject(self) -> str:
+        """The name of the step or signal that the record is about."""
+        return self.signal_name if self.kind is RecordKind.SIGNAL else self.name.partition("\t")[0]
 
     @property
     def signal_name(self) -> str:
@@ -105,6 +117,18 @@ class Journal(Struct, frozen=True, tag=True):
     signals: tuple[Record, ...] = ()
     signal_count: int = 0
     revived_workflow: bytes = b""
+
+    @property
+    def undelivered_signals(self) -> dict[str, str | None]:
+        """Maps the record name of each signal that no wait has received to the reason for its rejection, if any."""
+        received, reasons = set(), {}
+        for step in self.steps:
+            if step.kind is RecordKind.RECEIVED:
+                received.add(step.value.decode(errors="replace"))
+            elif step.kind is RecordKind.REJECTED:
+                digest, _, reason = step.value.decode(errors="replace").partition(" ")
+                reasons[f"{step.subject} {digest}"] = reason
+        return {signal.name: reasons.get(signal.name) for signal in self.signals if signal.name not in received}
 
 
 class Suspension(Struct, frozen=True):
@@ -135,9 +159,15 @@ class Suspension(Struct, frozen=True):
 
 
 class SignalSent(Struct, frozen=True):
-    """The signal was stored."""
+    """The signal was stored.
+
+    Attributes:
+        job_id: The job.
+        awaited_instead: The signals that the job is waiting for, if this is not one of them. Its name may be wrong.
+    """
 
     job_id: JobId
+    awaited_instead: tuple[str, ...] = ()
 
 
 class JournalFull(Struct, frozen=True):

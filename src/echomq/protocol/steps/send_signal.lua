@@ -11,6 +11,7 @@
 --   value     the signal's value
 -- Reply:
 --   `["sent"]`: stored
+--   `["sent", signals]`: stored, but the job is waiting for these other signals, each after a line feed
 --   `["duplicate"]`: the job already has a signal with this name and digest
 --   `["full"]`: the job's signals would exceed their limit
 --   `["locked"]`: the job is being moved to another queue
@@ -39,8 +40,8 @@ if not write then
   return { 'full' }
 end
 local token, awaited = string.match(row[4] or '', '^(%d+)\n[^\n]*(.*)$')
-local wakes = token == row[1] and string.find(awaited .. '\n', '\n' .. name .. '\n', 1, true)
-  and call('ZSCORE', schedule_key, id)
+local is_waiting = token == row[1] and awaited ~= '' and call('ZSCORE', schedule_key, id)
+local wakes = is_waiting and string.find(awaited .. '\n', '\n' .. name .. '\n', 1, true)
 local group = row[2] or nil
 local lane = wakes and load_destination(base_key, group)
 
@@ -51,4 +52,4 @@ if wakes then
   call('HSET', job_key, 'ready_at', now_ms())
   flush_lanes(base_key)
 end
-return { 'sent' }
+return { 'sent', is_waiting and not wakes and awaited or nil }

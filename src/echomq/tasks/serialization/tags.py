@@ -9,7 +9,8 @@ an import. See docs/protocol/envelope.md for the list.
 import base64
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections import ChainMap
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from dataclasses import is_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -141,13 +142,16 @@ class RegisteredType(Struct, frozen=True):
 
 
 class TypeRegistry:
-    """The classes that an application registered. Codecs consult it on every use, so it can grow at any time."""
+    """The classes that an application registered. Codecs consult it on every use, so it can grow at any time.
+
+    A registry with a `parent` also has the parent's classes.
+    """
 
     __slots__ = ("_declarations", "by_class", "by_name")
 
-    def __init__(self) -> None:
-        self.by_class: dict[type, RegisteredType] = {}
-        self.by_name: dict[str, RegisteredType] = {}
+    def __init__(self, parent: "TypeRegistry | None" = None) -> None:
+        self.by_class: MutableMapping[type, RegisteredType] = ChainMap({}, parent.by_class) if parent else {}
+        self.by_name: MutableMapping[str, RegisteredType] = ChainMap({}, parent.by_name) if parent else {}
         self._declarations: dict[str, Declaration] = {}
 
     def add(

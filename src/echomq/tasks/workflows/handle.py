@@ -11,6 +11,7 @@ from echomq._utils.validation import Duration, to_ms, to_timeout_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.workflows.records import StepState, WorkflowInfo, WorkflowState
+from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.workflows.graph import Graph
 
 __all__ = ["WorkflowBackend", "WorkflowHandle", "WorkflowHandleBackend", "WorkflowRequest", "WorkflowStatus"]
@@ -247,6 +248,10 @@ class WorkflowBackend(Protocol):
 
     async def asubmit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
         """Asynchronous version of `submit`."""
+        ...
+
+    def with_handles(self, types: TypeRegistry) -> TypeRegistry:
+        """Return the types that a durable step can store: these, and the handles of jobs and workflows."""
         ...
 
     def wait_for(self, *arguments: Any, continues: bool) -> Any:

@@ -17,7 +17,7 @@ from echomq.client.records.replay import JournalReply, Replay
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ServerError
 from echomq.protocol import Gone, Stale
 from echomq.protocol.steps.records import NewRecord
-from echomq.tasks.context import StepRunner, UpdateKind
+from echomq.tasks.context import UpdateKind
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.attempt.state import Event
@@ -45,22 +45,33 @@ class _StepBackend(ABC):
     def stopping(self) -> bool:
         """Whether the worker is shutting down."""
 
-    def steps(self, job: ActiveJob) -> StepRunner:
+    def steps(self, job: ActiveJob) -> sync_steps.SyncStepRunner:
         """Return the synchronous runner of a job's steps."""
         wait_for = partial(self._workflow_backend.wait_for, job.queue, self._shard)
         request = partial(self._request_journal, job)
         return sync_steps.SyncStepRunner(self._replay(job), request, wait_for, lambda: self.stopping)
 
-    def asteps(self, job: ActiveJob) -> StepRunner:
+    def asteps(self, job: ActiveJob) -> async_steps.AsyncStepRunner:
         """Return the asynchronous runner of a job's steps."""
         wait_for = partial(self._workflow_backend.await_for, job.queue, self._shard)
         request = partial(self._arequest_journal, job)
         return async_steps.AsyncStepRunner(self._replay(job), request, wait_for, lambda: self.stopping)
 
+    def fail_attempt(self, job: ActiveJob, error: BaseException) -> None:
+        """Tell the job's steps, if it has any, which exception has ended the attempt."""
+        if job.replay is not None:
+            self.steps(job).fail_attempt(error)
+
+    async def afail_attempt(self, job: ActiveJob, error: BaseException) -> None:
+        """Asynchronous version of `fail_attempt`."""
+        if job.replay is not None:
+            await self.asteps(job).fail_attempt(error)
+
     def _replay(self, job: ActiveJob) -> Replay:
         with self._lock:
             if job.replay is None:
-                job.replay = Replay(job, _NO_TYPES if job.request is None else job.request.definition.schema.types)
+                types = _NO_TYPES if job.request is None else job.request.definition.schema.types
+                job.replay = Replay(job, self._workflow_backend.with_handles(types))
             return job.replay
 
     @abstractmethod

@@ -282,12 +282,16 @@ class Executor:
                 self._start_timer(job)
                 job.start()
                 context = Context(job, self._backend)
-                if self._middleware.has_async_hooks:
-                    encode = partial(self.actions.for_result, job, invoker)
-                    action = await self._middleware.call_async(invoker, job, context, self._backend, encode)
-                else:
-                    value = await invoker.call_async(job, context, self._backend)
-                    action = self.actions.for_result(job, invoker, value)
+                try:
+                    if self._middleware.has_async_hooks:
+                        encode = partial(self.actions.for_result, job, invoker)
+                        action = await self._middleware.call_async(invoker, job, context, self._backend, encode)
+                    else:
+                        value = await invoker.call_async(job, context, self._backend)
+                        action = self.actions.for_result(job, invoker, value)
+                except BaseException as error:
+                    await self._backend.afail_attempt(job, error)
+                    raise
             elif invoker.kind in self._thread_kinds:
                 job.asyncio_task = None
                 self._submit_to_thread(job, invoker)
@@ -387,6 +391,7 @@ class Executor:
         except BaseException as error:
             if not job.has_started:
                 raise
+            self._backend.fail_attempt(job, error)
             action = self.actions.for_exception(job, error)
         finally:
             job.thread_id = 0

@@ -261,7 +261,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
     )
     CURRENT_JOB.set(job)
     invoker = resolver.resolve(job)
-    context = Context(job, IpcContextBackend(request.run_id, channel.send_update, task.workflow_backend, request.shard))
+    backend = IpcContextBackend(request.run_id, channel.send_update, task.workflow_backend, request.shard)
 
     def on_timeout(*_args: object) -> None:
         job.record_stop(Event.TIME_OUT, describe_timeout(job.timeout_ms))
@@ -283,7 +283,11 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
             signal.signal(TIMEOUT_SIGNAL, on_timeout)
             if channel.flags[SharedFlag.HAS_TIMED_OUT]:
                 on_timeout()
-        return middleware.call_sync(invoker, job, context, encode_result)
+        try:
+            return middleware.call_sync(invoker, job, Context(job, backend), encode_result)
+        except BaseException as error:
+            backend.fail_attempt(job, error)
+            raise
 
 
 class ModuleLoader:

@@ -54,6 +54,7 @@ CASES: tuple[CallCase, ...] = (
         "$ schedule .",
         (JOB, b"yes", b"e3b0c44298fc1c149afbf4c8", b""),
         ([b"sent"], SignalSent(JOB)),
+        ([b"sent", b"\nok\nno"], SignalSent(JOB, ("ok", "no"))),
         ([b"duplicate"], Duplicate(JOB)),
         ([b"full"], JournalFull(JOB)),
         ([b"locked"], Locked(JOB)),

@@ -90,7 +90,7 @@ def show(
                 **value_fields("progress", job.progress, found.task, redactor),
                 **payload,
             }
-    steps = [_step_fields(entry) for entry in describe_journal(details.status, redactor)]
+    steps = [_step_fields(entry) for entry in describe_journal(details.status, redactor)[0]]
     if json:
         attempt_log = [_attempt_fields(attempt) for attempt in found.attempts]
         print_json({**record, "attempt_log": attempt_log, **({"steps": steps} if steps else {})})
@@ -111,7 +111,8 @@ def _step_fields(entry: TimelineEntry) -> Record:
 def _describe_step(step: Record) -> str:
     until = f" until {step['until']}" if step["is_waiting"] else ""
     value = "" if step["value"] is None else f": {step['value']!r:.200}"
-    return f"{step['at']}  {step['kind']} {step['name']!r} {step['summary']}{until}{value}"
+    error = "" if step["error"] is None else f" ({step['error']!r:.300})"
+    return f"{step['at']}  {step['kind']} {step['name']!r} {step['summary']}{until}{value}{error}"
 
 
 def _format_arguments(job: JobRecord, redactor: Redactor) -> str:

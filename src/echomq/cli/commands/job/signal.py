@@ -9,9 +9,9 @@ from echomq.cli.commands.job.common import find_job, group, resolve_target
 from echomq.cli.exit_codes import CommandError
 from echomq.cli.lookup import open_app
 from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
-from echomq.cli.output import print_record
+from echomq.cli.output import Record, notice, print_record
 from echomq.errors import ValidationError
-from echomq.protocol import Duplicate, Gone, JournalFull, Locked
+from echomq.protocol import Duplicate, Gone, JournalFull, Locked, SignalSent
 from echomq.tasks.serialization.steps import signal_from_json
 
 __all__ = ["signal"]
@@ -51,4 +51,8 @@ def signal(
         if refusal := _REFUSALS.get(type(verdict)):
             raise CommandError(f"the signal was not sent: job {job_id} {refusal}")
         status = "duplicate" if isinstance(verdict, Duplicate) else "sent"
-        print_record({"queue": queue, "job_id": str(job_id), "signal": name, "status": status}, json=json)
+        record: Record = {"queue": queue, "job_id": str(job_id), "signal": name, "status": status}
+        awaited = verdict.awaited_instead if isinstance(verdict, SignalSent) else ()
+        print_record({**record, "awaited_instead": list(awaited)} if json else record, json=json)
+        if awaited:
+            notice(f"the job is waiting for {' or '.join(awaited)}, so {name} is only kept for a later wait")

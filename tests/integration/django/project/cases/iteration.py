@@ -2,7 +2,9 @@
 
 from unittest import mock
 
+from django.db import models
 from django.test import TransactionTestCase
+from django.test.utils import isolate_apps
 
 from demo.models import Note
 from echomq import Context
@@ -33,6 +35,27 @@ async def read(ctx: Context) -> None:
         visit(ctx, note)
 
 
+@app.task(backoff=0)
+def read_values(ctx: Context) -> None:
+    notes = Note.objects.exclude(text="b")
+    shapes = [
+        notes.values_list("pk"),
+        notes.values_list("id", flat=True),
+        notes.values_list("text", "pk", named=True),
+        notes.values_list(),
+        notes.values("text", "pk"),
+        notes.values(),
+    ]
+    for number, rows in list(enumerate(shapes))[max(ctx.attempt - 2, 0) :]:
+        for row in ctx.iterate(f"shape {number}", rows):
+            seen.append(row)
+            if ctx.attempt == number + 1 and row == rows.order_by("pk")[2]:
+                seen.pop()
+                ctx.snooze(0)
+        assert seen == list(rows.order_by("pk"))
+        seen.clear()
+
+
 class IterationTests(TransactionTestCase):
     def test_continues_after_the_last_finished_row(self):
         self.enterContext(mock.patch("echomq.client.records.iteration._PAGE_SIZE", 2))
@@ -44,8 +67,24 @@ class IterationTests(TransactionTestCase):
             assert len(jobs.drain(raise_errors=False)) == 2
             assert "".join(seen) == "acdefg"
 
+    def test_continues_with_values(self):
+        self.enterContext(mock.patch("echomq.client.records.iteration._PAGE_SIZE", 2))
+        jobs = self.enterContext(memory_app(app))
+        Note.objects.bulk_create(Note(text=text) for text in "abcdefg")
+        seen.clear()
+        read_values.enqueue()
+        assert [attempt.outcome for attempt in jobs.drain()][6:] == ["completed"]
+
+    @isolate_apps("demo")
     def test_rejects_querysets_without_a_stable_position(self):
+        class Node(models.Model):
+            parent = models.ForeignKey("self", models.CASCADE, related_name="children")
+
+            class Meta:
+                app_label = "demo"
+
         notes = Note.objects.all()
-        for rejected in (notes.order_by("text"), notes.reverse(), notes[:5], notes.values(), notes.union(notes)):
+        values = notes.values_list("text", flat=True), Node.objects.values("pk", "parent__children__id")
+        for rejected in (notes.order_by("text"), notes.reverse(), notes[:5], notes.union(notes), *values):
             with self.subTest(str(rejected.query)), self.assertRaises(InvalidOptionError):
                 list(FakeJob().context.iterate("notes", rejected))

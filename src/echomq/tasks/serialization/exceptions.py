@@ -1,0 +1,102 @@
+"""Store the exception of a durable step, and rebuild it in a later attempt.
+
+Stored names only select among the exception classes that the process has loaded, and no `__init__` is called.
+"""
+
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+from msgspec import Raw, Struct
+
+from echomq._utils.text import ellipsize
+from echomq.tasks.serialization.codecs import InvalidValueError
+from echomq.tasks.serialization.values import ValueCodec
+
+__all__ = ["decode_exception", "describe_exception", "encode_exception"]
+
+_MAX_MESSAGE_LENGTH: Final = 500
+_MAX_VALUE_BYTES: Final = 4096
+_MAX_MEMBERS: Final = 20
+
+
+class _StoredException(Struct, omit_defaults=True):
+    classes: list[str] = []  # The qualified names of the class and its bases, in resolution order.
+    message: str = ""
+    args: Raw = Raw()
+    attributes: dict[str, Raw] = {}
+    members: list["_StoredException"] = []
+
+
+def encode_exception(error: Exception, codec: ValueCodec) -> bytes:
+    """Serialize an exception. Arguments and attributes are left out if they are too large or `codec` rejects them."""
+    return msgspec.json.encode(_to_stored(error, codec))
+
+
+def decode_exception(encoded: bytes, codec: ValueCodec, *, step: str) -> Exception:
+    """Return an instance of the stored class, or else of its nearest base that can be rebuilt."""
+    error = _from_stored(_parse(encoded), codec)
+    vars(error)["__notes__"] = [f"Step {step!r} raised this in an earlier attempt."]
+    return error
+
+
+def describe_exception(encoded: bytes) -> str:
+    """Return the class name and message of a stored exception."""
+    stored = _parse(encoded)
+    return ": ".join(filter(None, [*(name.rpartition(".")[2] for name in stored.classes[:1]), stored.message]))
+
+
+def _parse(encoded: bytes) -> _StoredException:
+    try:
+        return msgspec.json.decode(encoded, type=_StoredException)
+    except (ValueError, msgspec.MsgspecError, RecursionError):
+        return _StoredException(message="the stored exception is corrupt")
+
+
+def _to_stored(error: Exception, codec: ValueCodec) -> _StoredException:
+    def encode(value: object) -> Raw:
+        with suppress(InvalidValueError):
+            if len(encoded := codec.encode(value, with_tags=True)) <= _MAX_VALUE_BYTES:
+                return Raw(encoded)
+        return Raw()
+
+    stored = _StoredException([_name(cls) for cls in type(error).__mro__ if issubclass(cls, Exception)])
+    with suppress(Exception):  # `__str__` can raise.
+        stored.message = ellipsize(str(error), _MAX_MESSAGE_LENGTH).encode(errors="replace").decode()
+    if isinstance(error, ExceptionGroup):
+        stored.members = [_to_stored(member, codec) for member in error.exceptions[:_MAX_MEMBERS]]
+    # Unlike `args`, this includes the file name of an `OSError`.
+    stored.args = encode(_builtin_base(type(error)).__reduce__(error)[1]) or encode((stored.message,))
+    stored.attributes = {name: raw for name, value in vars(error).items() if (raw := encode(value))}
+    return stored
+
+
+def _from_stored(stored: _StoredException, codec: ValueCodec) -> Exception:
+    args: Any = (stored.message,)
+    with suppress(InvalidValueError):
+        args = codec.decode(stored.args)
+    if stored.members:
+        args = (stored.message.rpartition(" (")[0], [_from_stored(member, codec) for member in stored.members])
+    loaded: dict[str, type[Exception]] = {_name(Exception): Exception}
+    for name in reversed(stored.classes):  # Bases come first, so each class is a direct subclass of one in `loaded`.
+        loaded.update([(name, cls) for base in loaded.values() for cls in base.__subclasses__() if _name(cls) == name])
+    for cls in reversed(loaded.values()):
+        with suppress(Exception):  # A class of an extension module may need other arguments.
+            error = cls.__new__(cls, *args)
+            _builtin_base(cls).__init__(error, *args)
+            break
+    else:
+        error = Exception(stored.message)
+    for name, raw in stored.attributes.items():
+        with suppress(InvalidValueError):
+            vars(error)[name] = codec.decode(raw)
+    return error
+
+
+def _name(cls: type) -> str:
+
+    return f"{cls.__module__}.{cls.__qualname__}"
+
+
+def _builtin_base(cls: Any) -> Any:
+    return cls if cls.__module__ == "builtins" else _builtin_base(cls.__base__)
