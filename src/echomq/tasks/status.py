@@ -351,10 +351,10 @@ def _undelivered_signals(status: JobStatus) -> Iterator[WaitReason]:
     signals = status.journal.undelivered_signals
     if names := list_names(key for key, reason in signals.items() if reason is not None):
         hint = f"see why with `echomq job show {status.job_id}`, and send a corrected value"
-        yield WaitReason("rejected_signals", f"signals rejected because of the type of their value: {names}", hint)
+        yield WaitReason("rejected_signals", f"signals rejected for a value of the wrong type: {names}", hint)
     if names := list_names(key for key, reason in signals.items() if reason is None):
-        hint = "check their names; they are kept for a later wait"
-        yield WaitReason("undelivered_signals", f"signals that no wait has received: {names}", hint)
+        message = f"signals that are kept for a later wait: {names}"
+        yield WaitReason("undelivered_signals", message, "check their names" if status.awaited_signals else None)
 
 
 def _describe_dead(status: JobStatus) -> WaitReason:

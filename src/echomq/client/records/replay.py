@@ -34,6 +34,7 @@ JournalReply = Journal | Literal["full", "lost"]
 
 _LIMITS: Final = f"a job can store {MAX_RECORDS:,} steps with 1 MiB of results. Use `ctx.iterate` or store references"
 _MAX_REJECTION_BYTES: Final = 256  # A value of this size fits into a full journal.
+_NOT_FAILURES: Final = (Suspend, asyncio.CancelledError, GeneratorExit)
 _WAITS: Final = (RecordKind.SLEEP, RecordKind.WAIT, RecordKind.WORKFLOW)
 
 _enclosing: Final[ContextVar["Replay | None"]] = ContextVar("echomq_step", default=None)
@@ -189,7 +190,7 @@ class Replay:
         causes: set[_Failure] = set()
         stack, seen = [error], {id(self.interruption)}
         while stack:
-            if id(each := stack.pop()) not in seen and not isinstance(each, Suspend):
+            if id(each := stack.pop()) not in seen and not isinstance(each, _NOT_FAILURES):
                 seen.add(id(each))
                 if id(each) in by_error:
                     causes.add(by_error[id(each)])

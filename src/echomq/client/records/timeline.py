@@ -66,7 +66,7 @@ def describe_journal(status: JobStatus, redactor: Redactor | None) -> tuple[list
         elif error := undelivered.get(record.name):
             summary = "was rejected"
         else:
-            summary = "arrived and is undelivered" if record.name in undelivered else "arrived"
+            summary = "arrived, and no wait has received it" if record.name in undelivered else "arrived"
         has_value = is_signal or record.kind is RecordKind.RESULT
         return TimelineEntry(
             "signal" if is_signal else "step",

@@ -72,7 +72,7 @@ def save_step(
     """
     value = check_checkpoint(record.value) if record.kind is RecordKind.CHECKPOINT else record.value
     due = check_due(delay_ms=record.delay_ms, at_ms=record.due_ms if record.delay_ms is None else None)
-    check_step_name(record.name.partition("\t")[0])
+    check_step_name(record.subject)
     args = (job_id, check_token(token), record.name.encode(), record.kind.encode(), *due, check_bytes("value", value))
     return SAVE_STEP.for_job(keys, job_id, args, partial(_decode_save_step, job_id, record))
 

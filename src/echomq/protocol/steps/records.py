@@ -68,6 +68,11 @@ class NewRecord(Struct, frozen=True):
     delay_ms: int | None = None
     due_ms: int = 0
 
+    @property
+    def subject(self) -> str:
+        """See `Record.subject`."""
+        return self.name.partition("\t")[0]
+
 
 class Record(Struct, frozen=True):
     """A stored step or signal.

@@ -211,10 +211,10 @@ class AsyncStepRunner:
     async def _save_failures(self, repeated: str | None = None) -> None:
         """Store the exceptions that the task has gone past. Merely repeating the failed step does not count as that."""
         unsaved = self._replay.unsaved
-        for key, record in list(unsaved.items()):
-            if (name := key.partition("\t")[0]) != repeated:
-                self._replay.apply(name, await self._request(record))
-                unsaved.pop(key, None)
+        for record in list(unsaved.values()):
+            if record.subject != repeated:
+                self._replay.apply(record.subject, await self._request(record))
+                unsaved.pop(record.name, None)
 
     async def _save(self, record: NewRecord) -> Record:
         await self._save_failures()
