@@ -32,7 +32,7 @@
 --@use remove_from_ready
 --@use child_died
 --@use notify_watchers
---@use release_key
+--@use release_key_and_gates
 --@use abandon_workflow
 --@use delete_job
 --@use add_discard
@@ -79,7 +79,7 @@ call('ZREM', pending_key, id)
 if group then
   remove_from_ready(base, id, group, lane)
 end
-release_key(base, id)
+release_key_and_gates(base, id)
 abandon_workflow(base, job_key)
 delete_job(job_key)
 add_discard(base, id, 'cancelled', reason, row[8])

@@ -27,7 +27,7 @@
 --@use is_locked
 --@use now_ms
 --@use child_lost
---@use release_key
+--@use release_key_and_gates
 --@use abandon_workflow
 --@use delete_job
 --@use add_discard
@@ -89,7 +89,7 @@ if owns_dedup then
   call('DEL', dedup_key)
 end
 child_lost(base, job_key, id, 'removed')
-release_key(base, id)
+release_key_and_gates(base, id)
 abandon_workflow(base, job_key)
 delete_job(job_key)
 call('DEL', result_key)

@@ -17,7 +17,7 @@
 --@use load_lane
 --@use call_in_chunks
 --@use child_lost
---@use release_key
+--@use release_key_and_gates
 --@use delete_job
 --@use add_discard
 --@use flush_lanes
@@ -30,7 +30,7 @@ call_in_chunks('ZREM', lane_key, ids)
 lane.depth = lane.depth - #ids
 for i = 1, #ids do
   child_lost(base_key, row_prefix .. ids[i], ids[i], 'removed')
-  release_key(base_key, ids[i])
+  release_key_and_gates(base_key, ids[i])
   delete_job(row_prefix .. ids[i])
   add_discard(base_key, ids[i], 'removed')
 end

@@ -19,7 +19,7 @@
 --@use minted_at
 --@use range_after
 --@use call_in_chunks
---@use release_key
+--@use release_key_and_gates
 --@use delete_job
 
 local max_count = parse_limit('limit', limit, 100)
@@ -47,7 +47,7 @@ for i = 1, #ids do
 end
 call_in_chunks('ZREM', dead_key, old)
 for i = 1, #old do
-  release_key(base_key, old[i])
+  release_key_and_gates(base_key, old[i])
   delete_job(row_prefix .. old[i])
 end
 return { 'purged', #old, next_after }

@@ -23,7 +23,7 @@
 --@use remove_from_ready
 --@use load_move
 --@use export_job
---@use release_key
+--@use release_key_and_gates
 --@use now_ms
 --@use trim_lowest
 --@use flush_lanes
@@ -122,7 +122,7 @@ for _, job in ipairs(jobs) do
   else
     call('ZREM', set_key, job.id)
   end
-  release_key(base, job.id)
+  release_key_and_gates(base, job.id)
   call('HDEL', job.key, 'gate', 'blocked_by')
   call('HSET', job.key, 'state', 'moving', 'moving', token .. ' ' .. state .. ' ' .. job.due)
   call('SET', job.key .. ':lock', token)

@@ -13,7 +13,7 @@
 --@use parse_limit
 --@use call_in_chunks
 --@use child_lost
---@use release_key
+--@use release_key_and_gates
 --@use delete_job
 --@use add_discard
 
@@ -34,7 +34,7 @@ end
 for _, ids in ipairs({ waiting, scheduled }) do
   for i = 1, #ids do
     child_lost(base_key, row_prefix .. ids[i], ids[i], 'removed')
-    release_key(base_key, ids[i])
+    release_key_and_gates(base_key, ids[i])
     delete_job(row_prefix .. ids[i])
     add_discard(base_key, ids[i], 'removed')
   end

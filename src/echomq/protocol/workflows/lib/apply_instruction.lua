@@ -116,7 +116,7 @@ end
 local function cancel_job(base, workflow_id, id, reason)
   --@use to_utf8
   --@use abandon_workflow
-  --@use release_key
+  --@use release_key_and_gates
   local job_key = base .. 'job:' .. id
   local row = read_step_row(job_key, workflow_id)
   if not row or row[2] == 'dead' then
@@ -133,7 +133,7 @@ local function cancel_job(base, workflow_id, id, reason)
   if row[3] then
     remove_from_ready(base, id, row[3], (load_lane(base, row[3])))
   end
-  release_key(base, id)
+  release_key_and_gates(base, id)
   abandon_workflow(base, job_key)
   delete_job(job_key)
   add_discard(base, id, 'cancelled', reason)

@@ -2,7 +2,7 @@
 --
 -- Otherwise a key with a period would take the missing job for a completed one, and the jobs behind it at a gate would
 -- wait for the next idle check. Corrupt keys are left alone.
-local function release_key(base, id)
+local function release_key_and_gates(base, id)
   local row = redis.pcall('HMGET', base .. 'job:' .. id, 'unique', 'gate', 'blocked_by')
   for _, gate in ipairs({ row[2] or false, row[3] and string.match(row[3], ' (.+)$') or false }) do
     if gate then
