@@ -27,7 +27,7 @@ def test_counts_what_is_due_separately(case: Case) -> None:
         seed.scheduled(next(ids), due=hour)
     case.given(seed.schedule("a", due=-9).cron("b", due=-1).schedule("c", due=1).repeat("d", due=-1))
     sizes = {"pending": 1, "active": 3, "expired": 1, "scheduled": 4, "due": 2, "dead": 1, "lanes": 1}
-    expected = Overview(0, paused=True, concurrency=7, since_ms=-3, completed=20, failed=30, due_schedules=3, **sizes)
+    expected = Overview(0, paused=True, concurrency=7, since_ms=-3, completed=20, failed=30, due_maintenance=3, **sizes)
     case.assert_no_change(overview(case.keys), expected)
 
 

@@ -132,7 +132,7 @@ class Overview(Struct, frozen=True):
         expired: The part of `active` whose leases have expired.
         due: The part of `scheduled` that is due.
         lanes: The number of lanes with waiting or active jobs.
-        due_schedules: The number of schedules, repeatable jobs and gates that are due.
+        due_maintenance: The number of schedules, repeatable jobs and gates that are due.
         blocked: The number of jobs that wait at a gate. They are not part of `scheduled`.
         startable: The number of jobs that the queue's rate limit or timed pause lets start within a second, and at
             least 1. None if it has neither.
@@ -151,6 +151,6 @@ class Overview(Struct, frozen=True):
     completed: int = 0
     failed: int = 0
     lanes: int = 0
-    due_schedules: int = 0
+    due_maintenance: int = 0
     blocked: int = 0
     startable: int | None = None

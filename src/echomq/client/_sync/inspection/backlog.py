@@ -76,7 +76,7 @@ class SyncBacklogReader:
         parts = dict(zip(self._layout.shards, self._overviews(), strict=True))
         now_ms = max(part.now_ms for part in parts.values())
         flat, total = sum(part.pending for part in parts.values()), sum(part.lanes for part in parts.values())
-        ready = {keys: part.pending + part.due + part.expired + part.due_schedules for keys, part in parts.items()}
+        ready = {keys: part.pending + part.due + part.expired + part.due_maintenance for keys, part in parts.items()}
         since_ms = earliest(part.since_ms for part in parts.values())
         in_lanes = paused = scanned = 0
         ranked: list[WaitingLane] = []
