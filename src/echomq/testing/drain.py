@@ -29,7 +29,7 @@ from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.testing.errors import DrainLimitError
 from echomq.worker.ack.acker import AckVerdict, PendingAck, send_ack
 from echomq.worker.ack.history import HistoryWriter
-from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, RetryAction, is_block
+from echomq.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction
 from echomq.worker.attempt.state import Event
 from echomq.worker.execution.batches import Batcher
 from echomq.worker.execution.dependencies import enter_lifespans
@@ -330,9 +330,9 @@ class Drain:
             if queue.events is not None:
                 queue.events.record_ack(job, action, verdict)
             if job.gates is not None:
-                queue.resources.gates.mark_due(job.gates, None if is_block(action) else job.job_id)
+                queue.resources.gates.mark_due(job.gates, None if isinstance(action, BlockAction) else job.job_id)
                 await queue.resources.gates.flush()
-            if is_block(action):  # This was not an attempt.
+            if isinstance(action, BlockAction):  # This was not an attempt.
                 self._started -= 1
                 return
             await queue.workflows.pump()  # Even if the drain stops here, workflows reflect the outcome.

@@ -41,7 +41,7 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.steps.records import Suspension
 from echomq.worker.ack.delay import MAX_ACK_DELAY_S, AckDelay
 from echomq.worker.ack.history import HistoryWriter
-from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction, is_block
+from echomq.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.worker.job import ActiveJob, ActiveJobSet
 from echomq.worker.log import LOG, log_ack, log_completed_jobs, log_job_event
 from echomq.worker.monitoring.events import EventPublisher
@@ -402,7 +402,7 @@ async def _send_action(jobs: AsyncConsumerClient, ack: PendingAck, history: Hist
             return await jobs.release(job_id, token, unstarted=not ack.job.has_started, held_ms=ack.job.lease.held_ms())
         case DeferAction(wait=Suspension() as wait):
             return await jobs.suspend(job_id, token, wait)
-        case DeferAction(gate=str(gate)):
+        case BlockAction(gate):
             return await jobs.block(job_id, token, gate, held_ms=ack.job.lease.held_ms() or 0)
         case DeferAction(delay_ms, pauses_lane=True):
             return await jobs.pause_and_release(job_id, token, lane=ack.job.lane, duration_ms=delay_ms)
@@ -558,7 +558,7 @@ class AckRecorder:
                 self._stats.released += 1
             case Delayed() | Released():
                 self._stats.deferred += 1
-        if isinstance(verdict, Scheduled) or (isinstance(ack.action, DeferAction) and not is_block(ack.action)):
+        if isinstance(verdict, Scheduled) or isinstance(ack.action, DeferAction):
             delay_ms = ack.action.delay_ms if isinstance(ack.action, RetryAction | DeferAction) else 0
             self._listener.job_scheduled(ack.job.job_id, delay_ms)
 

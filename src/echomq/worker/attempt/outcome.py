@@ -31,6 +31,7 @@ from echomq.worker.tracebacks import format_error, truncate
 __all__ = [
     "MAX_UNKNOWN_TASK_ATTEMPTS",
     "AckAction",
+    "BlockAction",
     "BuryAction",
     "DeferAction",
     "EndAttempt",
@@ -43,7 +44,6 @@ __all__ = [
     "action_for_unknown_task",
     "describe_timeout",
     "dictates_action",
-    "is_block",
 ]
 
 MAX_UNKNOWN_TASK_ATTEMPTS: Final = 90
@@ -78,8 +78,12 @@ class DeferAction(Struct, frozen=True, tag=True):
     """Whether the job keeps its place, and its lane (or else its queue) is paused for the delay instead."""
     unbatched: bool = False
     """Whether the job runs in a batch of its own from now on."""
-    gate: str | None = None
-    """If set, the job is blocked until this gate has room for it instead."""
+
+
+class BlockAction(Struct, frozen=True):
+    """Make the job wait until the gate that refused it has room, without counting the attempt."""
+
+    gate: str
 
 
 class BuryAction(Struct, frozen=True, tag=True):
@@ -92,7 +96,7 @@ class ReleaseAction(Struct, frozen=True):
     """Return the job to the queue without counting the attempt."""
 
 
-AckAction = Completion | RetryAction | DeferAction | BuryAction | ReleaseAction
+AckAction = Completion | RetryAction | DeferAction | BlockAction | BuryAction | ReleaseAction
 """The acknowledgement to send for an attempt. Success is the protocol's `Completion`, ready for batching."""
 
 
@@ -160,11 +164,6 @@ def dictates_action(error: BaseException) -> bool:
         return find_control_flow(error) is not None or isinstance(error, DecodeError | InvalidResultError)
     except BaseException:  # Inspecting a broken exception can raise.
         return False
-
-
-def is_block(action: AckAction) -> bool:
-    """Return whether the action makes the job wait at a gate."""
-    return type(action) is DeferAction and action.gate is not None
 
 
 def action_for_cancellation(reason: str) -> BuryAction:

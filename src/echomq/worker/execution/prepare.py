@@ -26,6 +26,7 @@ from echomq.tasks.definition import TaskKind
 from echomq.tasks.retry import Backoff
 from echomq.tasks.serialization.envelope import StepLink, peek_step, peek_task_name
 from echomq.worker.attempt.outcome import (
+    BlockAction,
     BuryAction,
     DeferAction,
     EndAttempt,
@@ -134,7 +135,7 @@ class JobPreparer:
             admit = partial(self._gates.admit, job.job_id, job.token, job.request.definition, job.gates)
             verdict = await _retry(job, "check the task's limits", admit)
             if not isinstance(verdict, Admitted):
-                raise EndAttempt(DeferAction(0, gate=verdict.gate) if isinstance(verdict, Refused) else ReleaseAction())
+                raise EndAttempt(BlockAction(verdict.gate) if isinstance(verdict, Refused) else ReleaseAction())
         if job.take_from_limit is not None and not job.take_from_limit(1):
             raise EndAttempt(ReleaseAction())
 

@@ -19,7 +19,7 @@ from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, RetryAction, is_block
+from echomq.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG
 
@@ -60,7 +60,7 @@ class EventPublisher:
                 self._add_attempt(EventType.COMPLETED, job)
             case Scheduled():
                 self._add_attempt(EventType.FAILED, job, state="scheduled", delay_ms=delay_ms)
-            case Delayed() if is_block(action):
+            case Delayed() if isinstance(action, BlockAction):
                 self._add_attempt(EventType.DELAYED, job, reason="blocked")
             case Delayed():
                 self._add_attempt(EventType.DELAYED, job, delay_ms=delay_ms)
