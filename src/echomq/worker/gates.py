@@ -4,8 +4,9 @@ The server never depends on these calls to free a slot. If a worker dies before 
 another worker does so a few seconds later. See docs/protocol/gates.md.
 """
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from itertools import islice
+from typing import NamedTuple
 
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client.records.limits import rule_of
@@ -19,7 +20,19 @@ from echomq.tasks.registry import TaskRegistry, TaskRequest
 from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.worker.stats import FetchStatus
 
-__all__ = ["GateKeeper"]
+__all__ = ["GateKeeper", "JobGates"]
+
+
+class JobGates(NamedTuple):
+    """The names of the gates that a job has to pass.
+
+    Attributes:
+        declared: The gate of the task's own limit.
+        operator: The gate of an operator's rule for the task.
+    """
+
+    declared: str | None = None
+    operator: str | None = None
 
 
 class GateKeeper:
@@ -55,8 +68,8 @@ class GateKeeper:
         names = self._limited_names | self._fetch.ruled_tasks
         return bool(names) and peek_task_name(payload) in names
 
-    def find_gates(self, request: TaskRequest, lane: str | None) -> tuple[str | None, str | None] | None:
-        """Return the gates of the task's own limit and of an operator's rule, or None if the job has neither."""
+    def find_gates(self, request: TaskRequest, lane: str | None) -> JobGates | None:
+        """Return the gates of a job, or None if it has none."""
         definition, ruled = request.definition, self._fetch.ruled_tasks
         if definition.limit is None and not ruled:
             return None
@@ -67,21 +80,20 @@ class GateKeeper:
             except InvalidArgumentsError:  # Jobs from before the limit may lack its key. They share a gate.
                 own = definition.limit.gate(definition.name, lane, b"")
         task = next((name for name in definition.names if name in ruled), None)
-        return (own, task) if own or task else None
+        return JobGates(own, task) if own or task else None
 
     async def admit(
-        self, job_id: JobId, token: Token, definition: TaskDefinition, gates: tuple[str | None, str | None]
+        self, job_id: JobId, token: Token, definition: TaskDefinition, gates: JobGates
     ) -> Admitted | Refused | Stale:
         """Ask whether a job may pass the gates that `find_gates` has returned."""
-        own, task = gates
-        declared = None if own is None or definition.limit is None else (own, rule_of(definition.limit))
+        declared = (gates.declared, rule_of(definition.limit)) if gates.declared and definition.limit else None
         self.has_gates = True
-        verdict = await self._jobs.admit(job_id, token, declared=declared, task=task)
+        verdict = await self._jobs.admit(job_id, token, declared=declared, task=gates.operator)
         if isinstance(verdict, Admitted) and verdict.needs_advance:
             self.mark_due(gates, None)
         return verdict
 
-    def mark_due(self, gates: Iterable[str | None], ended: JobId | None) -> None:
+    def mark_due(self, gates: JobGates, ended: JobId | None) -> None:
         """Have `advance` visit these gates. `ended` is a job that was acknowledged and is not blocked."""
         self._due.update(((gate, ended), None) for gate in gates if gate is not None)
         self._on_due()

@@ -31,7 +31,7 @@ from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.attempt.lease import Lease
 from echomq.worker.attempt.outcome import AckAction, BuryAction, RetryAction
 from echomq.worker.attempt.state import AttemptState, Event
-from echomq.worker.gates import GateKeeper
+from echomq.worker.gates import GateKeeper, JobGates
 from echomq.worker.job_table import JobTable, RecordState
 from echomq.worker.stats import FetchStatus
 
@@ -105,8 +105,8 @@ class ActiveJob(AttemptState):
     """Set once the handler has used a durable step or a checkpoint."""
     is_suspect: bool = False
     """Whether the job runs alone, because it may have crashed a worker."""
-    gates: tuple[str | None, str | None] | None = None
-    """Set if the task is limited. See `GateKeeper.find_gates`."""
+    gates: JobGates | None = None
+    """Set if the task is limited."""
     take_from_limit: Callable[[int], int] | None = None
     """Counts jobs toward the worker's `max_jobs`. Set if this one only counts once its gates have admitted it."""
     batch: "ActiveBatch | None" = None
