@@ -329,9 +329,8 @@ class Drain:
             verdict = await send_ack(queue.jobs.consumer, PendingAck(job, action), self._history)
             if queue.events is not None:
                 queue.events.record_ack(job, action, verdict)
-            if job.gates is not None:
-                queue.resources.gates.mark_due(job.gates, None if isinstance(action, BlockAction) else job.job_id)
-                await queue.resources.gates.flush()
+            queue.resources.gates.record_ack(job.job_id, job.gates, action)
+            await queue.resources.gates.flush()
             if isinstance(action, BlockAction):  # This was not an attempt.
                 self._started -= 1
                 return
@@ -439,6 +438,9 @@ class _DrainedQueue:
                 for job_id in reaped.dead:
                     self.events.record_reaped(ActiveJob(job_id, Token(0), None, None, self.name))
             has_due_gates = await self.resources.gates.sweep()
+            for job_id in reaped.dead:
+                self.resources.gates.record_dead(job_id)
+            await self.resources.gates.flush()
             promoted = await self.jobs.promote(limit=options.maintenance_batch_size)
             fired = await self._scheduler.step()
             has_more = reaped.more or has_due_gates or promoted.more or (fired.more and fired.moved)

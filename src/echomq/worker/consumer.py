@@ -32,7 +32,7 @@ from echomq.worker.ack.acker import Acker, AckRecorder, PendingAck, involves_wor
 from echomq.worker.ack.delay import AckDelay
 from echomq.worker.ack.history import HistoryWriter
 from echomq.worker.attempt.lease import failover_grace_ms
-from echomq.worker.attempt.outcome import AckAction, BlockAction
+from echomq.worker.attempt.outcome import AckAction
 from echomq.worker.attempt.state import Event, Phase
 from echomq.worker.execution.executor import WorkerResources
 from echomq.worker.fetch.slots import JobLimit, SlotAllocation
@@ -270,8 +270,7 @@ class QueueConsumer:
         """Advance workflows and gates, and resume fetching if it was waiting for the acknowledgements."""
         self._pump.record_acks(has_steps=involves_workflow(acks))
         for ack in acks:
-            if ack.job.gates is not None:
-                self.queue.gates.mark_due(ack.job.gates, None if type(ack.action) is BlockAction else ack.job.job_id)
+            self.queue.gates.record_ack(ack.job.job_id, ack.job.gates, ack.action)
         self.run_queue.wake_fetcher()
 
     def job_scheduled(self, job_id: JobId, delay_ms: int) -> None:

@@ -4,7 +4,7 @@ The server never depends on these calls to free a slot. If a worker dies before 
 another worker does so a few seconds later. See docs/protocol/gates.md.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from itertools import islice
 from typing import NamedTuple
 
@@ -18,6 +18,7 @@ from echomq.protocol.ids import JobId
 from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.registry import TaskRegistry, TaskRequest
 from echomq.tasks.serialization.envelope import peek_task_name
+from echomq.worker.attempt.outcome import AckAction, BlockAction, BuryAction
 from echomq.worker.stats import FetchStatus
 
 __all__ = ["GateKeeper", "JobGates"]
@@ -48,7 +49,7 @@ class GateKeeper:
         limited = [(task.definition, task.definition.limit) for task in registry]
         self._rules = {limit.name or task.name: rule_of(limit) for task, limit in limited if limit is not None}
         self._limited_names = {name for task, limit in limited if limit is not None for name in task.names}
-        self._due: dict[tuple[str, JobId | None], None] = {}
+        self._due: dict[tuple[str | None, JobId | None], None] = {}
         self._requests = 0
         self._on_due: Callable[[], None] = lambda: None
         self._on_scheduled: Callable[[int], None] = lambda _: None
@@ -90,12 +91,23 @@ class GateKeeper:
         self.has_gates = True
         verdict = await self._jobs.admit(job_id, token, declared=declared, task=gates.operator)
         if isinstance(verdict, Admitted) and verdict.needs_advance:
-            self.mark_due(gates, None)
+            self._mark_due(filter(None, gates), None)
         return verdict
 
-    def mark_due(self, gates: JobGates, ended: JobId | None) -> None:
-        """Have `advance` visit these gates. `ended` is a job that was acknowledged and is not blocked."""
-        self._due.update(((gate, ended), None) for gate in gates if gate is not None)
+    def record_ack(self, job_id: JobId, gates: JobGates | None, action: AckAction) -> None:
+        """Have `advance` visit the gates of a job that was acknowledged. A blocked job keeps its reservations."""
+        if gates is not None:
+            self._mark_due(filter(None, gates), None if type(action) is BlockAction else job_id)
+        elif type(action) is BuryAction:
+            self.record_dead(job_id)
+
+    def record_dead(self, job_id: JobId) -> None:
+        """Have `advance` look up and visit the gate of a job that died without being decoded by this worker."""
+        if self.has_gates:
+            self._mark_due([None], job_id)
+
+    def _mark_due(self, gates: Iterable[str | None], ended: JobId | None) -> None:
+        self._due.update(((gate, ended), None) for gate in gates)
         self._on_due()
 
     async def advance(self) -> bool:
@@ -106,7 +118,7 @@ class GateKeeper:
             del self._due[entry]
         verdict = await self._record(self._jobs.advance_gates(batch))
         if verdict.more:
-            self._due.update(((gate, None), None) for gate, _ in batch)
+            self._due.update(((gate, None), None) for gate, _ in batch if gate)
         return bool(self._due)
 
     async def flush(self) -> None:

@@ -269,6 +269,35 @@ def test_job_that_is_cancelled_after_its_refusal_is_not_blocked(case: Case) -> N
     assert worker.state(J2) is JobState.SCHEDULED
 
 
+@pytest.mark.parametrize("was_refused", [False, True])
+def test_job_that_is_cancelled_before_it_starts_gives_up_its_place(case: Case, was_refused: bool) -> None:
+    worker = Consumer(case, IN_ORDER)
+    worker.enqueue(J1)
+    worker.start()
+    worker.enqueue(J2, J3)
+    worker.claim()
+    worker.run(block(case.keys, J3, worker.tokens[J3], GATE))
+    if was_refused:
+        assert worker.ask(J2) == Refused(GATE)
+    worker.run(cancel(case.keys, J2))
+    if was_refused:
+        worker.run(block(case.keys, J2, worker.tokens[J2], GATE))
+        worker.run(promote_now(case.keys, J2))
+        worker.claim()
+    worker.run(bury(case.keys, J2, worker.tokens[J2], error="cancelled"))
+    assert worker.finish(J1) == [J3]
+
+
+def test_job_that_is_cancelled_while_it_runs_keeps_its_place(case: Case) -> None:
+    worker = Consumer(case, IN_ORDER)
+    worker.enqueue(J1, J2)
+    worker.start()
+    worker.run(cancel(case.keys, J1))
+    assert worker.sweep() == 0
+    worker.run(bury(case.keys, J1, worker.tokens[J1], error="cancelled"))
+    assert worker.advance(J1) == 0
+
+
 def test_repair_cancel_and_obliterate_see_blocked_jobs(case: Case) -> None:
     worker = Consumer(case, IN_ORDER)
     worker.enqueue(J1, J2, J3, J4)

@@ -154,6 +154,26 @@ def test_ordered_job_soon_follows_one_that_a_worker_without_the_limit_ran(test: 
     assert len(test.run_for(6)) == 1
 
 
+@pytest.mark.parametrize("end", ["cancel", "remove", "corrupt", "crash"])
+def test_successor_starts_at_once_if_the_job_ahead_ends_without_starting(test: MemoryApp, end: str) -> None:
+    log: list[Any] = []
+    ship = define(test, Limit(ordered=True, on_dead="skip" if end in ("corrupt", "crash") else "block"), log)
+    first, jobs = ship.options(delay=10, max_attempts=1).enqueue(1).job_id, test.app.jobs("default")
+    ship.enqueue(2)
+    assert len(test.drain()) == 0
+    jobs.promote_now(first)
+    if end == "corrupt":
+        jobs.update_data(first, b"\xc1")
+    else:
+        claimed = jobs.consumer.claim(lease_ms=1000)
+        assert isinstance(claimed, Claimed)
+        if end != "crash":
+            getattr(jobs, end)(first)
+            jobs.consumer.release(first, claimed.token)
+    test.run_for(2, raise_errors=False)
+    assert log == [(2, "")]
+
+
 def test_blocked_job_that_has_not_started_still_absorbs_duplicates(test: MemoryApp) -> None:
     ship = define(test, None, [], unique=Unique(until="started"))
     test.app.jobs("default").pause_task("ship")

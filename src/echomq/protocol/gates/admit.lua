@@ -45,11 +45,10 @@ call('ZCARD', gates_key) -- type check
 local leave_former_gate
 if declared and row[4] and row[4] ~= gate then -- Otherwise two jobs could each wait at the gate that the other holds.
   --@use open_gates
+  --@use leave_gate
   check_gate_keys(base)
   leave_former_gate = function()
-    for _, kind in ipairs({ 'holders', 'waiting', 'line' }) do
-      redis.pcall('ZREM', base .. 'gate:' .. kind .. ':' .. row[4], id)
-    end
+    leave_gate(base, row[4], id)
     open_gates(base, { row[4] }, {}, now)
   end
 end

@@ -3,7 +3,7 @@
 -- Keys:
 --   base    the queue's key prefix
 -- Args:
---   {gate}  gate name, which may repeat
+--   {gate}  gate name, which may repeat, or empty for the gate in the job's row
 --   {id}    a job whose attempt has ended and that gives up any reservation there, or empty
 -- Reply:
 --   `[released, due_in_ms, more, has_gates]`: `due_in_ms` is when a job that waits for a token is due, or -1
@@ -11,6 +11,7 @@
 --
 -- If `more` is 1, a gate has room for more jobs and is due for `sweep_gates`. Calling this at any time is harmless.
 --@use now_ms
+--@use try_read
 --@use open_gates
 
 if (#ARGV - more_args_at + 1) / more_args_width > 100 then
@@ -18,11 +19,13 @@ if (#ARGV - more_args_at + 1) / more_args_width > 100 then
 end
 local names, ended = {}, {}
 for pos = more_args_at, #ARGV, more_args_width do
-  local name = ARGV[pos]
-  if not ended[name] then
-    names[#names + 1], ended[name] = name, {}
+  local id = ARGV[pos + 1]
+  local name = ARGV[pos] ~= '' and ARGV[pos] or try_read('HGET', base_key .. 'job:' .. id, 'gate')
+  if name and ended[name] then
+    table.insert(ended[name], id)
+  elseif name then
+    names[#names + 1], ended[name] = name, { id }
   end
-  table.insert(ended[name], ARGV[pos + 1])
 end
 check_gate_keys(base_key)
 return open_gates(base_key, names, ended, now_ms())

@@ -70,7 +70,9 @@ end
 call('HSET', job_key, 'state', 'scheduled', 'blocked_by', token .. ' ' .. gate, 'unspent', format_int(uncounted + 1),
   'unstarted_claims', format_int((parse_counter(row[4] or '0') or 0) + 1))
 call('ZADD', schedule_key, row[6] and 0 or 'inf', id)
-call('ZADD', waiting_key, 0 - parse_priority(row[5]), id)
+if not row[6] then
+  call('ZADD', waiting_key, 0 - parse_priority(row[5]), id)
+end
 call('ZADD', gates_key, 0, gate)
 flush_lanes(base_key)
 return { 'blocked' }

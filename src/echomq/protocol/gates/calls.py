@@ -137,16 +137,17 @@ def block(keys: QueueKeys, job_id: JobId, token: Token, gate: str, *, held_ms: i
 ADVANCE_GATES = Transition(name="advance_gates", keys=("base",), args=(), more_args=("gate", "id"), idempotent=True)
 
 
-def advance_gates(keys: QueueKeys, gates: Sequence[tuple[str, JobId | None]]) -> Call[GatesAdvanced]:
+def advance_gates(keys: QueueKeys, gates: Sequence[tuple[str | None, JobId | None]]) -> Call[GatesAdvanced]:
     """Unblock the jobs that these gates have room for. Safe to retry.
 
     Args:
         keys: The queue's keys.
-        gates: Up to 100 gates, each with the job whose attempt has ended there, if any.
+        gates: Up to 100 gates, each with the job whose attempt has ended there, if any. None stands for the gate
+            that the job last asked or was enqueued for.
     """
     if len(gates) > MAX_GATES_PER_CALL:
         raise InvalidOptionError("the number of gates", len(gates), f"at most {MAX_GATES_PER_CALL}")
-    args: list[Arg] = [arg for gate, job_id in gates for arg in (check_gate(gate), job_id or b"")]
+    args: list[Arg] = [arg for gate, job_id in gates for arg in (check_gate(gate) if gate else b"", job_id or b"")]
     return ADVANCE_GATES.for_queue(keys, args, _decode_advanced)
 
 

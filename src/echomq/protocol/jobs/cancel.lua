@@ -23,7 +23,7 @@
 -- Only the worker can end an active job. A flow parent treats a deleted child as failed, or it would wait forever.
 --@use is_wrong_type
 --@use corrupt_row_error
---@use to_utf8
+--@use request_cancel
 --@use is_locked
 --@use now_ms
 --@use or_raise
@@ -54,11 +54,7 @@ if state and state ~= '' and call('HGET', job_key, 'state') ~= state then
   return { 'changed' }
 end
 if call('ZSCORE', active_key, id) then
-  local event = cjson.encode({ event = 'cancel', job = to_utf8(id), reason = to_utf8(reason) })
-  -- HDEL first: it is allowed at maxmemory, and so is every write after the first.
-  call('HDEL', job_key, 'cancel')
-  call('HSET', job_key, 'cancel', reason)
-  redis.pcall('PUBLISH', base .. 'cancels', event)
+  request_cancel(base, id, reason)
   return { 'asked' }
 end
 if call('ZSCORE', dead_key, id) then

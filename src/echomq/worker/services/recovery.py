@@ -93,6 +93,7 @@ class JobRecovery:
                 job = ActiveJob(job_id, Token(row.attempts), row.payload, row.lane, jobs.queue)
                 job.earlier, reason = EarlierAttempts(row.unstarted_claims), row.last_error or reason
         self._pump.record_acks(has_steps=True)
+        self._queue.gates.record_dead(job_id)
         job.task_name, job.max_attempts = peek_task_name(job.payload) or "", 0
         job.error = JobFailedError(str(job_id), job.task_name, reason, job.attempt)
         self._acker.recorder.record_reaped(job, BuryAction(reason))

@@ -246,7 +246,7 @@ class ConsumerClient(SyncQueueBase):
         """Make a job wait at the gate that has refused it, without counting the attempt."""
         return self._run_for_job(block, job_id, token, gate, held_ms=held_ms)
 
-    def advance_gates(self, gates: Sequence[tuple[str, JobId | None]]) -> GatesAdvanced:
+    def advance_gates(self, gates: Sequence[tuple[str | None, JobId | None]]) -> GatesAdvanced:
         """Unblock the jobs that up to 100 gates have room for. Each comes with a job that has ended there, or None."""
         return self._run_on_only_shard(advance_gates, gates)
 

@@ -4,6 +4,7 @@
 --@use try_read
 --@use load_lane
 --@use remove_from_ready
+--@use release_key_and_gates
 --@use delete_job
 --@use add_discard
 --@use notify_watchers
@@ -18,6 +19,7 @@ local function supersede(base, id, successor)
   if row[2] then
     remove_from_ready(base, id, row[2], (load_lane(base, row[2])))
   end
+  release_key_and_gates(base, id)
   delete_job(job_key)
   add_discard(base, id, 'superseded', successor)
   if row[3] then

@@ -114,7 +114,7 @@ end
 
 -- Like `cancel`, but without a report, which could arrive after a retry of the workflow.
 local function cancel_job(base, workflow_id, id, reason)
-  --@use to_utf8
+  --@use request_cancel
   --@use abandon_workflow
   --@use release_key_and_gates
   local job_key = base .. 'job:' .. id
@@ -123,9 +123,7 @@ local function cancel_job(base, workflow_id, id, reason)
     return
   end
   if redis.call('ZSCORE', base .. 'active', id) then
-    redis.call('HSET', job_key, 'cancel', reason)
-    local event = cjson.encode({ event = 'cancel', job = to_utf8(id), reason = to_utf8(reason) })
-    redis.pcall('PUBLISH', base .. 'cancels', event)
+    request_cancel(base, id, reason)
     return
   end
   redis.call('ZREM', base .. 'schedule', id)
