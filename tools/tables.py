@@ -117,7 +117,7 @@ EXTENSION_KEYS = [
     ("gate_rules", "hash", "The [rules](gates.md#rules) of tasks"),
     ("gate:holders:<gate>", "zset", "Jobs that have a slot; score is 0, or the end of a reservation"),
     ("gate:waiting:<gate>", "zset", "Jobs that the gate blocks; score is the negated priority"),
-    ("gate:line:<gate>", "zset", "Unfinished jobs of an ordered gate; score is the order of arrival"),
+    ("gate:line:<gate>", "zset", "Unfinished jobs of an ordered gate; the score gives their [order](gates.md#order)"),
     ("gate:bucket:<gate>", "string", "The gate's token bucket; has a TTL"),
     ("gpauses", "zset", "Lanes with a timed pause; score is its end; has a TTL"),
     ("throttled", "zset", "[Throttled lanes](limits.md#throttled-lanes); score is when they return, or `inf`"),

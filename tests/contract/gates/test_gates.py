@@ -22,7 +22,7 @@ from echomq.protocol.queries.calls import get_state, overview
 from echomq.protocol.queues.calls import obliterate, pause
 from echomq.protocol.states import JobState
 from tests.support.case import Case
-from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
+from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, RED
 from tests.support.state import HOUR
 
 GATE = "ship:key"
@@ -204,6 +204,38 @@ def test_jobs_that_were_blocked_before_a_gate_became_ordered_go_first(case: Case
     worker.enqueue(J4)
     worker.start()
     assert [worker.finish(job_id) for job_id in (J1, J2, J3)] == [[J2], [J3], [J4]]
+
+
+def test_jobs_that_were_pending_before_a_gate_became_ordered_go_first(case: Case) -> None:
+    worker = Consumer(case, None)
+    worker.enqueue(J1, J2)
+    worker.rule = IN_ORDER
+    worker.enqueue(J3, J5)
+    worker.run(enqueue_job(case.keys, NewJob(J4, b"p")))  # A producer of the old release.
+    assert worker.start() == [J1]
+    assert [worker.finish(job_id) for job_id in (J1, J2, J3, J4)] == [[J2], [J3], [J4], [J5]]
+
+
+def test_newcomer_does_not_overtake_jobs_that_were_blocked_by_a_former_rule(case: Case) -> None:
+    worker = Consumer(case, GateRule(1))
+    worker.enqueue(J1, J2, J3)
+    worker.start()
+    worker.rule = IN_ORDER
+    for running, newcomer, expected in ((J1, J4, J2), (J2, J5, J3)):
+        worker.run(complete(case.keys, running, worker.tokens[running]))
+        worker.enqueue(newcomer)
+        assert worker.start() == [expected]
+
+
+def test_older_job_does_not_run_between_the_attempts_of_one_that_has_started(case: Case) -> None:
+    worker = Consumer(case, IN_ORDER)
+    worker.enqueue(J2, J3)
+    worker.start()
+    worker.run(retry(case.keys, J2, worker.tokens[J2], delay_ms=HOUR, max_attempts=5, error="e"))
+    worker.run(enqueue_job(case.keys, NewJob(J1, b"p")))
+    assert worker.start() == []
+    worker.run(promote_now(case.keys, J2))
+    assert [worker.start(), worker.finish(J2), worker.finish(J1)] == [[J2], [J1], [J3]]
 
 
 def test_releases_with_different_keys_do_not_block_each_other(case: Case) -> None:

@@ -134,6 +134,17 @@ def test_deploy_that_changes_a_limit_frees_its_blocked_jobs(test: MemoryApp, new
     assert len(log) == 6
 
 
+def test_deploy_that_adds_an_order_keeps_the_waiting_jobs_ahead(test: MemoryApp) -> None:
+    log: list[Any] = []
+    ship = define(test, None, log)
+    ship.enqueue_many([(1, "flaky"), (2,)])
+    object.__setattr__(ship.definition, "limit", Limit(ordered=True))
+    ship.enqueue_many([(3,), (4,), (5,)])
+    test.app.task_by_name("ship").enqueue(6)
+    test.run_for(10, raise_errors=False)
+    assert [order_id for order_id, _ in log] == [1, 2, 3, 4, 5, 6]
+
+
 def test_deploy_that_adds_a_key_runs_the_waiting_jobs_that_lack_it(test: MemoryApp) -> None:
     @test.app.task(name="bill")
     def bill(order: dict[str, int]) -> None: ...

@@ -54,7 +54,7 @@ if may_be_limited then
   end
 end
 
-join_line(line_key, id)
+join_line(line_key, id, true)
 create_job(job_key, fields, 'scheduled', payload, attempt_limit, lane_name, job_priority)
 call('HSET', job_key, 'gate', gate)
 if not is_listed then

@@ -58,7 +58,7 @@ local function has_room(each)
   local is_reserved = forget_holder(each, id) ~= nil or row[3] == '0 ' .. each.name or row[3] == '0 ' .. task
   local is_next = is_reserved or not each.has_waiting
   if each.is_ordered then
-    is_next = each.head == id or (not each.head and #each.finished < 100)
+    is_next = (each.head == id or (not each.head and #each.finished < 100)) and not find_unlisted(each)
   end
   local others = is_reserved and 0 or each.reserved
   return each.is_open or (is_next and each.running + others < (each.concurrency or math.huge)
@@ -74,7 +74,9 @@ call('HDEL', job_key, 'blocked_by') -- It is allowed at maxmemory, and so is eve
 if declared then
   declare_rule(gate_rules_key, rule_name, rule, stored_rule, now)
   call('HSET', job_key, 'gate', gate)
-  if declared.is_ordered and not call('ZSCORE', declared.line, id) then
+  if declared.is_ordered and not closed then
+    call('ZADD', declared.line, -1, id) -- It has started, so even an older job that joins late has to wait.
+  elseif declared.is_ordered and not call('ZSCORE', declared.line, id) then
     join_line(declared.line, id)
   end
 end

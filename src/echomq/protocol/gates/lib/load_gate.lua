@@ -55,6 +55,12 @@ local function load_gate(base, name, now, rule)
   return gate
 end
 
+-- Return the next blocked job of an ordered gate if it is not in the line, because it was blocked under another rule.
+local function find_unlisted(gate)
+  local id = gate.is_ordered and gate.has_waiting and redis.call('ZRANGE', gate.waiting, 0, 0)[1]
+  return id and not redis.call('ZSCORE', gate.line, id) and id
+end
+
 -- Stop counting a holder, and return the score that it had, if any. The caller removes it from the key.
 local function forget_holder(gate, id)
   local expiry = gate.expiries[id]

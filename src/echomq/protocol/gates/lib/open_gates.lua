@@ -67,12 +67,6 @@ local function open_gates(base, names, ended, now)
 
   -- Returns whether the gate has to be checked again at once.
   local function open(gate)
-    -- Jobs that were blocked before the gate became ordered go to the front, one at a time. Only they have the score 0.
-    local first = gate.is_ordered and call('ZRANGE', gate.waiting, 0, 0)[1]
-    if first and not call('ZSCORE', gate.line, first) and call('ZCOUNT', gate.line, 0, 0) == 0 then
-      call('ZADD', gate.line, 0, first)
-      return true
-    end
     local start_at = gate.throttle and gate.throttle.opens_at() or now
     for id, expiry in pairs(gate.expiries) do -- The rate may have been raised or removed.
       local old_start = expiry - RESERVATION_MS
@@ -81,7 +75,7 @@ local function open_gates(base, names, ended, now)
         reserve(gate, id, start_at)
       end
     end
-    while gate.has_waiting and room(gate) > 0 do
+    while gate.has_waiting and room(gate) > 0 and not find_unlisted(gate) do
       if budget == 0 then
         return true
       end
@@ -95,7 +89,12 @@ local function open_gates(base, names, ended, now)
       budget = budget - 1
       unblock(gate, id, start_at)
     end
-    return #gate.finished == 100
+    local unlisted = find_unlisted(gate)
+    if unlisted then
+      --@use join_line
+      join_line(gate.line, unlisted)
+    end
+    return unlisted or #gate.finished == 100
   end
 
   local function next_check(gate, idle)
