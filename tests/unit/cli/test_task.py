@@ -31,7 +31,7 @@ def test_one_command_stops_a_task_while_the_rest_of_its_queue_runs(test: MemoryA
     assert {attempt.task for attempt in test.drain()} == {"greet"}
     rows = cli("task list --json").data["tasks"]
     assert [(row["task"], row["set_by"], row["blocked"]) for row in rows] == [
-        ("greet", "code", None),
+        ("greet", "code", 0),
         ("invoice", "operator", 3),
     ]
     assert cli("queue counts mail --json").data["blocked"] == len(cli("job list mail blocked --json").data["jobs"]) == 3

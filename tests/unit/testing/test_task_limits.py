@@ -81,6 +81,28 @@ def test_tasks_share_a_named_limit(test: MemoryApp) -> None:
         define(test, Limit(concurrency=2, name="orders"), log, name="refund")
 
 
+@pytest.mark.parametrize("queue", ["default", "sharded"])
+def test_declared_limit_counts_the_blocked_jobs_of_all_keys(test: MemoryApp, queue: str) -> None:
+    ship, jobs = define(test, Limit(ordered=True, key="order_id"), [], queue=queue), test.app.jobs(queue)
+
+    def count_blocked() -> int:
+        (info,) = jobs.get_task_limits()
+        assert info.blocked == test.app.inspector().queue_info(queue).blocked
+        return info.blocked
+
+    handles = ship.enqueue_many([(order_id, step) for step in ("flaky", "a", "b") for order_id in range(3)])
+    test.drain(raise_errors=False)
+    assert count_blocked() == 6
+    jobs.cancel(handles[3].job_id)
+    jobs.promote_now(handles[4].job_id)
+    jobs.reschedule(handles[5].job_id, delay_ms=5000)
+    assert (count_blocked(), handles[5].status().state) == (3, JobState.SCHEDULED)
+    test.run_for(5)
+    assert count_blocked() == 5
+    test.run_for(5)
+    assert count_blocked() == 0
+
+
 def test_rate_applies_to_each_key(test: MemoryApp) -> None:
     log: list[Any] = []
     ship = define(test, Limit(rate="2/m", key="order_id"), log)

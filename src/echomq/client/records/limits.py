@@ -124,7 +124,7 @@ class TaskLimitInfo(Struct, frozen=True, kw_only=True):
         concurrency: The maximum number of running jobs.
         rate: How often jobs may start.
         ordered: Whether the jobs run in order.
-        blocked: The number of jobs that an operator's rule blocks. None for a declared limit.
+        blocked: The number of jobs that the rule blocks, over all its keys.
     """
 
     task: str
@@ -133,7 +133,7 @@ class TaskLimitInfo(Struct, frozen=True, kw_only=True):
     concurrency: int | None = None
     rate: Rate | None = None
     ordered: bool = False
-    blocked: int | None = 0
+    blocked: int = 0
 
     @property
     def values(self) -> dict[str, LimitValue | None]:
@@ -163,7 +163,7 @@ def merge_task_rules(shards: Sequence[Sequence[StoredRule]]) -> list[TaskLimitIn
             concurrency=sum(rule.concurrency or 0 for rule in rules) or None,
             rate=_rate_of([rule.rate for rule in rules]),
             ordered=rules[0].mode in (GateMode.BLOCK, GateMode.SKIP),
-            blocked=None if is_declared else sum(part.waiting for part in parts),
+            blocked=sum(part.waiting for part in parts),
         )
         merged.append(info)
     return merged

@@ -74,6 +74,7 @@ async def _tasks(request: Request) -> Response:
         rows=[(stats, _busy_seconds(stats) / total_busy) for stats in rows],
         limits=[(name, info) for name, found in limits.items() for info in found if task in (None, info.task)],
         rules={(name, info.task): info for name, found in limits.items() for info in found if not info.is_declared},
+        task_names={stats.task for stats in all_stats},
         limit_labels=LIMIT_LABELS,
         next_page=next_page,
         throughput=throughput_chart(minutes),

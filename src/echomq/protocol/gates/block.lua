@@ -33,6 +33,7 @@
 --@use try_read
 --@use load_queue_throttle
 --@use return_token
+--@use count_waiting
 
 local call = redis.call
 local row, rejection = read_row(job_key, 'attempts', 'group', 'unspent', 'unstarted_claims', 'priority', 'cancel')
@@ -71,7 +72,7 @@ call('HSET', job_key, 'state', 'scheduled', 'blocked_by', token .. ' ' .. gate, 
   'unstarted_claims', format_int((parse_counter(row[4] or '0') or 0) + 1))
 call('ZADD', schedule_key, row[6] and 0 or 'inf', id)
 if not row[6] then
-  call('ZADD', waiting_key, 0 - parse_priority(row[5]), id)
+  count_waiting(base_key, gate, call('ZADD', waiting_key, 0 - parse_priority(row[5]), id))
 end
 call('ZADD', gates_key, 0, gate)
 flush_lanes(base_key)

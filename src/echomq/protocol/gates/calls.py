@@ -200,7 +200,7 @@ def set_task_rule(
     return SET_TASK_RULE.for_queue(keys, args, fixed_decoder((0, False), (1, True)))
 
 
-GET_TASK_RULES = Transition(name="get_task_rules", keys=("gate_rules", "base"), args=(), idempotent=True)
+GET_TASK_RULES = Transition(name="get_task_rules", keys=("gate_rules",), args=(), idempotent=True)
 
 
 def get_task_rules(keys: QueueKeys) -> Call[list[StoredRule]]:

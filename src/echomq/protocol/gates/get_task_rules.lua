@@ -2,19 +2,19 @@
 --
 -- Keys:
 --   gate_rules  rules by name (hash)
---   base        the queue's key prefix
 -- Reply:
 --   `[[name, concurrency, rate, mode, waiting], ...]`: the name of a declared rule ends with a colon
 --
--- `waiting` counts the jobs at the gate with that name, and so not those at the gates of keys. Invalid rules are skipped.
---@use try_read
+-- `waiting` counts the jobs at all gates of the rule. Invalid rules are skipped.
+--@use parse_counter
 --@use split_rule
 
 local stored, reply = redis.call('HGETALL', gate_rules_key), {}
 for i = 1, #stored, 2 do
   local name, concurrency, rate, mode = stored[i], split_rule(stored[i + 1])
   if mode then
-    reply[#reply + 1] = { name, concurrency, rate, mode, try_read('ZCARD', base_key .. 'gate:waiting:' .. name) or 0 }
+    local waiting = parse_counter(redis.call('HGET', gate_rules_key, '#' .. name) or '0') or 0
+    reply[#reply + 1] = { name, concurrency, rate, mode, waiting }
   end
 end
 return reply

@@ -48,7 +48,7 @@ class StoredRule(Struct, frozen=True):
     Attributes:
         name: The name of the task, or of the declared limit.
         is_declared: Whether workers have declared the rule. Otherwise an operator has set it.
-        waiting: The number of jobs that it blocks, unless it has a gate for each key.
+        waiting: The number of jobs that it blocks, over all its gates.
     """
 
     name: str

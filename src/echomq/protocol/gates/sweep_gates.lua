@@ -45,7 +45,14 @@ for _, name in ipairs(idle) do
 end
 local reply = open_gates(base_key, names, {}, now)
 reply[3] = #names == 100 and 1 or reply[3]
-if reply[4] == 0 and changed_at > 0 then
-  call('HDEL', gate_rules_key, '')
+if reply[4] == 0 then -- Without gates, only the rules are needed. This also corrects counts after a key was corrupt.
+  for i = 1, #stored, 2 do
+    if string.sub(stored[i], 1, 1) == '#' then
+      call('HDEL', gate_rules_key, stored[i])
+    end
+  end
+  if changed_at > 0 then
+    call('HDEL', gate_rules_key, '')
+  end
 end
 return reply

@@ -18,7 +18,7 @@
 --@use now_ms
 --@use flush_lanes
 
-local row = redis.pcall('HMGET', job_key, 'attempts', 'group')
+local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'blocked_by')
 if row.err and is_wrong_type(row) then
   return corrupt_row_error(id)
 end
@@ -32,6 +32,10 @@ local group = row[2] or nil
 local lane = load_destination(base_key, group)
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('ZREM', schedule_key, id)
+if row[3] then
+  --@use end_block
+  end_block(base_key, id, row[3])
+end
 make_ready(base_key, id, job_key, group, lane)
 redis.call('HSET', job_key, 'ready_at', now_ms())
 flush_lanes(base_key)

@@ -18,7 +18,7 @@
 --@use due_time
 --@use wake_if_earliest
 
-local row = redis.pcall('HMGET', job_key, 'attempts')
+local row = redis.pcall('HMGET', job_key, 'attempts', 'blocked_by')
 if row.err and is_wrong_type(row) then
   return corrupt_row_error(id)
 end
@@ -34,5 +34,10 @@ local wake_length = wake_key and redis.call('LLEN', wake_key)
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('ZREM', schedule_key, id)
 redis.call('ZADD', schedule_key, due, id)
+if row[2] then
+  --@use end_block
+  --@use queue_base
+  end_block(queue_base(job_key, id), id, row[2])
+end
 wake_if_earliest(schedule_key, wake_key, wake_length, id)
 return { 'scheduled', string.format('%.0f', due) }

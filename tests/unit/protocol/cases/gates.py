@@ -50,7 +50,7 @@ CASES: tuple[CallCase, ...] = (
     ),
     call_case(
         calls.get_task_rules(KEYS),
-        "gate_rules .",
+        "gate_rules",
         (),
         ([[b"t:", b"1", b"30 60000 5", b"skip", 3]], [StoredRule("t", is_declared=True, rule=_RULE, waiting=3)]),
     ),

@@ -4,6 +4,7 @@
 -- At most 1000 entries of `waiting` are examined. A gate with a corrupt key is left for its next idle check.
 --@use load_gate
 --@use idle_score
+--@use remove_waiting
 --@use or_raise
 --@use format_int
 --@use parse_counter
@@ -83,7 +84,7 @@ local function open_gates(base, names, ended, now)
       if not gate.is_ordered then
         id = call('ZRANGE', gate.waiting, 0, 0)[1]
       end
-      if not id or call('ZREM', gate.waiting, id) == 0 then
+      if not id or not remove_waiting(base, gate.name, id) then
         break
       end
       budget = budget - 1
@@ -130,7 +131,7 @@ local function open_gates(base, names, ended, now)
       end
       call_in_chunks('ZREM', gate.holders, gate.stale)
       call_in_chunks('ZREM', gate.line, gate.finished)
-      call_in_chunks('ZREM', gate.waiting, gate.finished)
+      remove_waiting(base, name, unpack(gate.finished))
       time = open(gate) and 0 or next_check(gate, idle)
     end
     if time then

@@ -1,0 +1,9 @@
+-- Remove any number of jobs from a gate's `waiting`, and return whether one was there. It cannot fail.
+--@use count_waiting
+local function remove_waiting(base, gate, ...)
+  local removed = ... and tonumber(redis.pcall('ZREM', base .. 'gate:waiting:' .. gate, ...)) or 0
+  if removed > 0 then
+    count_waiting(base, gate, -removed)
+  end
+  return removed > 0
+end
