@@ -150,7 +150,9 @@ class Limit:
 
     def __post_init__(self) -> None:
         if self.concurrency is None and self.rate is None and not self.ordered:
-            raise InvalidOptionError("limit", "Limit()", 'a limit such as Limit(concurrency=1, key="order_id")')
+            key = "" if self.key is None else f", key={self.key!r}"
+            hint = f"For example: Limit(concurrency=1{key})"
+            raise InvalidOptionError("concurrency", None, "set unless the limit has `rate` or `ordered`", hint=hint)
         limits = check_task_limits({"concurrency": self.concurrency, "rate": self.rate})
         object.__setattr__(self, "rate", limits["rate"])
         keys = [self.key] if isinstance(self.key, str) else [] if self.key is None else self.key

@@ -250,6 +250,11 @@ def test_invalid_limit_is_rejected(options: dict[str, Any]) -> None:
         Limit(**options)
 
 
+def test_key_without_a_limit_gets_a_valid_example() -> None:
+    with pytest.raises(ValidationError, match=r"Limit\(concurrency=1, key='account'\)"):
+        Limit(key="account")
+
+
 def test_limit_that_cannot_be_enforced_is_rejected_before_anything_is_written(test: MemoryApp) -> None:
     with pytest.raises(InvalidOptionError, match="order_id, step"):
         define(test, Limit(concurrency=1, key="order"), [])
