@@ -319,16 +319,15 @@ def drain(
     """Delete a lane's pending and blocked jobs. Active jobs and settings are kept."""
     with open_app(url, namespace) as app:
         lanes = app.lanes(queue)
-        count, blocked_jobs = lanes.depth(lane), JobFilter(queues=[queue], states=["blocked"], lane=lane)
-        if (blocked := app.inspector().count(blocked_jobs)) or count:
+        blocked = app.inspector().count(JobFilter(queues=[queue], states=["blocked"], lane=lane))
+        if count := lanes.depth(lane) + blocked:
             detail = f", of which {blocked:,} blocked," if blocked else ""
-            jobs = pluralize(count + blocked, "pending job")
+            jobs = pluralize(count, "pending job")
             confirm(f"delete {jobs}{detail} from lane {lane} of queue {queue}", yes=yes)
         else:
             warn_if_lane_unknown(app, queue, lanes.get(lane))
         with app.audit_log().action("drain_lane", queue=queue, lane=lane) as action:
-            drained = app.bulk().remove(blocked_jobs).changed if blocked else 0
-            drained += drain_batches(lambda: lanes.drain(lane), count)
+            drained = drain_batches(lambda: lanes.drain(lane), count)
             action.message = f"Deleted {pluralize(drained, 'job')}."
     print_record({"queue": queue, "lane": lane, "drained": drained}, json=json)
 

@@ -251,7 +251,7 @@ def drain(
         else:
             warn_if_queue_unknown(app, queue)
         with app.audit_log().action("drain_queue", queue=queue, scheduled=scheduled) as action:
-            # Blocked jobs go first, because deleting the jobs ahead of them would let them start.
+            # One pass for all blocked jobs, which also covers the lanes that have no others.
             drained = app.bulk().remove(JobFilter(queues=[queue], states=["blocked"])).changed if info.blocked else 0
             drained += drain_batches(partial(jobs.drain, schedule=scheduled), others)
             drained += sum(drain_batches(partial(lanes.drain, lane), depth) for lane, depth in depths.items())

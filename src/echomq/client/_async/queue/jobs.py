@@ -453,14 +453,13 @@ class AsyncJobs(AsyncFlowEnqueuer):
 
     @audited("drain_queue")
     async def drain(self, *, schedule: bool = False, limit: int = MAX_BATCH_SIZE) -> Drained:
-        """Delete a batch of pending jobs that have no lane. Repeat while the verdict has `more` set.
+        """Delete a batch of the pending and blocked jobs that have no lane. Repeat while the verdict has `more` set.
 
         Args:
-            schedule: Also delete scheduled and blocked jobs. `EchoMQ.bulk` can delete only the blocked ones.
+            schedule: Also delete all scheduled and blocked jobs, including those of lanes.
             limit: The batch size, for each shard.
         """
-        parts = await self._run_on_shards(lambda keys: drain(keys, schedule=schedule, limit=limit))
-        return Drained(sum(part.count for part in parts), any(part.more for part in parts))
+        return await self._drain("", limit, lambda keys, count: drain(keys, schedule=schedule, limit=count))
 
     @audited("register_queue", routine=True)
     async def register(self) -> bool:

@@ -127,9 +127,8 @@ class AsyncLanes(AsyncQueueBase):
 
     @audited("drain_lane")
     async def drain(self, lane: LaneName, *, limit: int = MAX_BATCH_SIZE) -> Drained:
-        """Delete up to `limit` pending jobs, in run order. Repeat while the verdict has `more` set."""
-        parts = await self._run_for_lane(lane, lambda keys: gdrain(keys, lane, limit=limit))
-        return Drained(sum(part.count for part in parts), any(part.more for part in parts))
+        """Delete up to `limit` blocked and then pending jobs. Repeat while the verdict has `more` set."""
+        return await self._drain(lane_name(lane), limit, lambda keys, count: gdrain(keys, lane, limit=count))
 
     async def reap(self, lane: LaneName, *, limit: int = 100, max_attempts: int | None = None) -> int:
         """Recover the lane's jobs whose leases have expired. Workers do this automatically.

@@ -128,9 +128,8 @@ class Lanes(SyncQueueBase):
 
     @audited("drain_lane")
     def drain(self, lane: LaneName, *, limit: int = MAX_BATCH_SIZE) -> Drained:
-        """Delete up to `limit` pending jobs, in run order. Repeat while the verdict has `more` set."""
-        parts = self._run_for_lane(lane, lambda keys: gdrain(keys, lane, limit=limit))
-        return Drained(sum(part.count for part in parts), any(part.more for part in parts))
+        """Delete up to `limit` blocked and then pending jobs. Repeat while the verdict has `more` set."""
+        return self._drain(lane_name(lane), limit, lambda keys, count: gdrain(keys, lane, limit=count))
 
     def reap(self, lane: LaneName, *, limit: int = 100, max_attempts: int | None = None) -> int:
         """Recover the lane's jobs whose leases have expired. Workers do this automatically.
