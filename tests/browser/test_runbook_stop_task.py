@@ -5,6 +5,8 @@ from collections.abc import Callable
 from playwright.sync_api import Page, expect
 
 from echomq import EchoMQ
+from echomq.protocol import Claimed
+from echomq.protocol.gates.records import GateRule, Refused
 from tests.browser.checks import check_page
 from tests.browser.deployment import Deployment
 from tests.support.subprocesses import wait_until
@@ -36,6 +38,19 @@ def test_two_clicks_stop_one_task(page: Page, deployment: Deployment, dashboard:
     limits.get_by_role("button", name="Resume shop.send_email").click()
     wait_until(lambda: job.status().state == "completed")
     assert job.status().attempts == 1
+
+
+def test_counts_the_jobs_that_a_shared_limit_blocks(page: Page, app: EchoMQ, dashboard: Callable[..., str]) -> None:
+    consumer = app.jobs("reports").consumer
+    for _ in range(3):
+        app.task_by_name("shop.export", queue="reports").enqueue()
+        job = consumer.claim(lease_ms=60_000)
+        assert isinstance(job, Claimed)
+        if isinstance(verdict := consumer.admit(job.job_id, job.token, declared=("exports:key", GateRule(1))), Refused):
+            consumer.block(job.job_id, job.token, verdict.gate)
+    page.goto(f"{dashboard(app)}/tasks")
+    page.get_by_role("region", name="Paused and limited tasks").get_by_role("link", name="2", exact=True).click()
+    expect(page.get_by_role("row").filter(has_text="shop.export")).to_have_count(2)
 
 
 def test_stops_a_task_that_has_never_finished(page: Page, app: EchoMQ, dashboard: Callable[..., str]) -> None:

@@ -53,6 +53,7 @@ end
 local lane = row[2] and or_raise(load_lane(base_key, row[2]))
 local held = parse_int('held_ms', held_ms, 0)
 local throttle = load_queue_throttle(base_key, try_read('HGET', base_key .. 'meta', 'rate'))
+call('HLEN', base_key .. 'gate_rules') -- type check
 or_raise(nil, load_concurrency(base_key, active_key))
 for _, key in ipairs({ schedule_key, waiting_key, gates_key }) do
   call('ZCARD', key) -- type check
