@@ -117,6 +117,7 @@ class ContextJob(Protocol):
     lane: str | None
     payload: bytes | None
     started_at: float | None
+    recorded_retry: tuple[BaseException, int] | None
 
     @property
     def attempt(self) -> int:
@@ -564,6 +565,18 @@ class Context:
             reason: Stored as the attempt's error.
         """
         raise Retry(delay, reason=reason)
+
+    def record_retry(self, error: BaseException, delay: Duration = 0) -> None:
+        """Report that this attempt has failed and that the task has enqueued its own retry, as Celery tasks do.
+
+        If the task then returns, its job ends without a result or a record in the history. Logs, metrics, events and
+        hooks see a failed attempt that is retried. Other tasks should use `retry`.
+
+        Args:
+            error: Why the attempt has failed.
+            delay: When the new job is due, in seconds or as a timedelta.
+        """
+        self._job.recorded_retry = (error, to_ms("delay", delay))
 
     def fail(self, reason: str) -> NoReturn:
         """Raise `Fail` to dead-letter the job, even if it has attempts left.

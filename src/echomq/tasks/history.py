@@ -45,6 +45,7 @@ __all__ = [
 
 T = TypeVar("T")
 
+_EARLIER_ATTEMPTS_HEADER: Final = "earlier-attempts"  # Set on a job that retries other jobs.
 _MAX_FAILURES: Final = 25
 _MAX_ERROR_BYTES: Final = 12 * 1024  # One error always fits the limit, even if it does not compress.
 _MAX_UNCOMPRESSED_BYTES: Final = 1024 * 1024
@@ -132,7 +133,7 @@ class JobRecord:
         error: The error of the last failed attempt of a job that has not completed.
         enqueued_at: When the job's id was created.
         finished_at: When the job completed or was dead-lettered.
-        attempt_count: The number of attempts started.
+        attempt_count: The number of attempts started, plus the `earlier-attempts` header that Celery's retries have.
         attempts: The most recent attempts that completed or failed, oldest first. The numbers skip attempts that are
             still running, were snoozed or released, or lost their worker.
         is_retrying: Whether the job is scheduled because its last attempt failed.
@@ -270,8 +271,8 @@ def decode_completions(batch: HistoryBatch) -> Iterator[tuple[JobId, CompletedJo
 
 def record_from_completion(queue: str, job_id: JobId, job: CompletedJob) -> JobRecord:
     """Describe a job of the history."""
-    enqueued_at = _enqueued_at(job_id)
-    attempts = _to_attempts([*_decode_failures(job.failures), job.last], enqueued_at)
+    enqueued_at, earlier = _enqueued_at(job_id), _earlier_attempts(job.payload)
+    attempts = _to_attempts([*_decode_failures(job.failures), job.last], enqueued_at, earlier)
     return JobRecord(
         job_id=job_id,
         queue=queue,
@@ -282,7 +283,7 @@ def record_from_completion(queue: str, job_id: JobId, job: CompletedJob) -> JobR
         result=job.result,
         enqueued_at=enqueued_at,
         finished_at=attempts[-1].finished_at,
-        attempt_count=job.last.number,
+        attempt_count=earlier + job.last.number,
         attempts=attempts,
     )
 
@@ -301,7 +302,7 @@ def add_failure(failures: bytes | None, attempt: StoredAttempt) -> bytes:
 
 def record_from_row(queue: str, row: StoredJob) -> JobRecord:
     """Describe a job that has not completed."""
-    enqueued_at = _enqueued_at(row.job_id)
+    enqueued_at, earlier = _enqueued_at(row.job_id), _earlier_attempts(row.payload)
     return JobRecord(
         job_id=row.job_id,
         queue=queue,
@@ -313,8 +314,8 @@ def record_from_row(queue: str, row: StoredJob) -> JobRecord:
         error=row.last_error,
         enqueued_at=enqueued_at,
         finished_at=from_unix_ms(row.died_at_ms or None),
-        attempt_count=row.started_attempts,
-        attempts=_to_attempts(_decode_failures(row.extra.get(b"failures")), enqueued_at),
+        attempt_count=earlier + row.started_attempts,
+        attempts=_to_attempts(_decode_failures(row.extra.get(b"failures")), enqueued_at, earlier),
         is_retrying=row.state is JobState.SCHEDULED
         and row.last_error is not None
         and row.delayed_token != row.attempts,
@@ -372,7 +373,14 @@ def _decode_failures(failures: bytes | None) -> list[StoredAttempt]:
     return []
 
 
-def _to_attempts(stored: Sequence[StoredAttempt], enqueued_at: datetime | None) -> tuple[Attempt, ...]:
+def _earlier_attempts(payload: bytes | None) -> int:
+    if payload and _EARLIER_ATTEMPTS_HEADER.encode() in payload:
+        with suppress(DecodeError, ValueError):
+            return max(int((decode_envelope(payload)[0].headers or {}).get(_EARLIER_ATTEMPTS_HEADER, 0)), 0)
+    return 0
+
+
+def _to_attempts(stored: Sequence[StoredAttempt], enqueued_at: datetime | None, earlier: int) -> tuple[Attempt, ...]:
     """Convert attempts, keeping their times in order although they come from different clocks."""
     attempts: list[Attempt] = []
     finished_at = enqueued_at or _EPOCH
@@ -380,7 +388,7 @@ def _to_attempts(stored: Sequence[StoredAttempt], enqueued_at: datetime | None) 
         started_at = max(finished_at, _from_unix_seconds(started_s) or _EPOCH)
         finished_at = max(started_at, _from_unix_seconds(finished_s) or _EPOCH)
         attempts.append(
-            Attempt(number=number, worker=worker, started_at=started_at, finished_at=finished_at, error=error)
+            Attempt(number=earlier + number, worker=worker, started_at=started_at, finished_at=finished_at, error=error)
         )
     return tuple(attempts)
 

@@ -59,6 +59,7 @@ class FakeJob:
         signals: The signals that `Context.wait_for_signal` can receive. A wait that finds none times out at once.
         sleeps: The names of the task's sleeps, which return at once.
         workflows: The workflows that the task passed to `wait_for`.
+        recorded_retry: The error and the delay in milliseconds that the task passed to `record_retry`.
     """
 
     job_id: JobId = _DEFAULT_JOB_ID
@@ -82,6 +83,7 @@ class FakeJob:
     signals: list[Signal[object]] = field(default_factory=list)
     sleeps: list[str] = field(default_factory=list)
     workflows: list[Workflow[Any]] = field(default_factory=list)
+    recorded_retry: tuple[BaseException, int] | None = None
     started_at: float | None = field(default_factory=monotonic, init=False, repr=False, compare=False)
 
     @property

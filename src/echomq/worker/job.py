@@ -130,6 +130,8 @@ class ActiveJob(AttemptState):
     """The handler's return value, kept for the hooks."""
     error: BaseException | None = None
     """The exception that failed the attempt, kept for the log and the hooks until the job is acknowledged."""
+    recorded_retry: tuple[BaseException, int] | None = None
+    """The error and the delay in milliseconds, if the handler has enqueued another job as its retry."""
     action: AckAction | None = None
     """What the result or the exception calls for. None until the handler has exited."""
     _state: dict[str, Any] | None = None

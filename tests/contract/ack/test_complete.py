@@ -5,6 +5,7 @@ import pytest
 from echomq.protocol import Completed, Gone, Stale, Token
 from echomq.protocol.ack.calls import complete
 from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.queries.calls import overview
 from tests.support.case import Case, with_args
 from tests.support.jobs import BLUE, J1, J2, J3, PARENT, RED
 from tests.support.state import HOUR
@@ -13,6 +14,13 @@ from tests.support.state import HOUR
 def test_deletes_job_and_increments_counter(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1).pending(J2).completed(4))
     case.assert_step(complete(case.keys, J1, Token(1)), Completed(J1), case.seed().pending(J2).completed(5))
+
+
+def test_superseded_job_is_left_out_of_the_completed_total(case: Case) -> None:
+    case.given(case.seed().active(J1, 1, expires=1).completed(4))
+    after = case.seed().completed(5).fields(case.keys.metrics_completed, superseded=1)
+    case.assert_step(complete(case.keys, J1, Token(1), superseded=True), Completed(J1), after)
+    assert case.body.run(overview(case.keys)).completed == 4
 
 
 def test_deletes_subkeys(case: Case) -> None:

@@ -149,3 +149,16 @@ def test_killed_member_fails_its_chord_and_can_be_retried(project: CeleryProject
     wait_until(result.failed)
     project.mq.jobs("celery").reprocess(project.wait_for_dead(member_id).job_id)
     wait_until(lambda: project.celery.AsyncResult(member_id).state == "SUCCESS")
+
+
+def test_retries_count_as_failed_attempts_of_one_task(project: CeleryProject, worker: CeleryWorker) -> None:
+    result = project.celery.send_task("shop.flaky", (2,))
+    assert result.get(WAIT_TIMEOUT_S) == 2
+    worker.wait_for_log("Job failed, retrying in 0.01s: OSError: attempt 2")
+    wait_until(lambda: find_jobs(project.mq, "task:shop.flaky state:completed min_attempts:3"))
+    (job,) = find_jobs(project.mq, "task:shop.flaky")
+    assert (job.attempt_count, [attempt.number for attempt in job.attempts]) == (3, [3])
+
+
+def test_task_without_retries_left_is_dead_after_all_of_its_attempts(project: CeleryProject) -> None:
+    assert project.wait_for_dead(project.celery.send_task("shop.flaky", (9,)).id).attempt_count == 4

@@ -56,6 +56,8 @@ def behave(ctx: Context, behavior: str) -> str | None:
             ctx.snooze(0)
         case "snooze twice":
             raise PaymentError(code=51)
+        case "record retry":
+            ctx.record_retry(PaymentError(code=51), 5)
         case "crash":
             os._exit(3)
         case "hang":

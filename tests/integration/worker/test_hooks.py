@@ -108,6 +108,20 @@ def run(app: EchoMQ, queue: str, worker: Worker) -> Run:
     return run_job
 
 
+@pytest.mark.parametrize("kind", ["thread", pytest.param("process", marks=pytest.mark.slow)])
+async def test_recorded_retry_is_a_failed_attempt_that_ends_the_job(
+    app: EchoMQ, queue: str, failures: Failures, worker: Worker, kind: str
+) -> None:
+    job = await app.ajobs(queue).enqueue(app.registry.get(kind).message("record retry").payload())
+    async with running_worker(worker):
+        await poll_until(lambda: bool(failures.calls))
+    assert failures.calls == [("retry", 1, PaymentError)]
+    assert (worker.stats.completed, worker.stats.retried) == (0, 1)
+    assert [(task.completed, task.failed, task.dead) for task in worker.metrics] == [(0, 1, 0)]
+    assert (await app.ainspector().queue_info(queue)).completed == 0
+    assert await app.ahistory().get(job.job_id, queues=[queue]) is None
+
+
 @pytest.mark.slow
 @every_executor
 async def test_around_runs_where_the_task_runs(add_recorder: Any, run: Run, events: Any, kind: str) -> None:

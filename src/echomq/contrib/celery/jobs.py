@@ -25,6 +25,7 @@ from echomq.contrib.celery.broker import BrokerOptions
 from echomq.tasks import EnqueueOptions
 
 __all__ = [
+    "CHORD_POLLER",
     "DEDUPLICATION_PROPERTY",
     "RawMessage",
     "decode_message",
@@ -38,6 +39,9 @@ __all__ = [
 
 RawMessage = dict[str, Any]
 """A message as a kombu channel prepares it: `body`, `content-type`, `content-encoding`, `headers` and `properties`."""
+
+CHORD_POLLER: Final = "celery.chord_unlock"
+"""The task that waits for a chord's members by retrying itself, which is not a failure."""
 
 DEDUPLICATION_PROPERTY: Final = "echomq_deduplication"
 """The message property that `deduplicate` sets."""
@@ -83,8 +87,8 @@ def _job_options(message: RawMessage, options: BrokerOptions) -> EnqueueOptions:
     if eta := headers.get("eta"):
         at = datetime.fromisoformat(eta) if isinstance(eta, str) else eta
         job["at"] = at if at.tzinfo else at.replace(tzinfo=UTC)
-    if headers.get("retries"):
-        job["last_error"] = _describe_current_error()
+    if (retries := headers.get("retries")) and headers["task"] != CHORD_POLLER:
+        job["last_error"], job["headers"] = _describe_current_error(), {"earlier-attempts": str(retries)}
     if hard_limit := (headers.get("timelimit") or [None])[0]:  # The runner applies the soft limit.
         job["hard_timeout"] = hard_limit
     if deduplication := message["properties"].get(DEDUPLICATION_PROPERTY):

@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from datetime import datetime
 from functools import partial
 from typing import Any, Final, Literal
 
@@ -38,7 +39,7 @@ from echomq import (
 )
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.internals import Request
-from echomq.contrib.celery.jobs import RawMessage, decode_message, read_message, safe_name
+from echomq.contrib.celery.jobs import CHORD_POLLER, RawMessage, decode_message, read_message, safe_name
 from echomq.contrib.celery.limits import wait_for_turn
 from echomq.contrib.celery.revocation import EXPORTED, Revocations, termination_signal
 from echomq.errors import TaskProcessExitedError, UnknownTaskError
@@ -144,10 +145,7 @@ class Runner(Middleware):
         if _must_record_end(request, state):
             with suppress(EchoMQError):
                 ctx.checkpoint(_FINISHED)
-        if state in (states.FAILURE, states.REJECTED):
-            if isinstance(failure, EchoMQError | ControlFlow):  # It would be mistaken for the worker's own.
-                raise _as_reported(Fail(repr(failure))) from failure
-            raise _as_reported(failure)
+        _translate_outcome(ctx, state, failure)
 
     def _admit(self, ctx: Context, raw: RawMessage, request: Request) -> None:
         """Raise unless the task may start now."""
@@ -225,6 +223,18 @@ def _must_record_end(request: Request, state: str) -> bool:
         return bool(request.chord) and not internals.counts_chord_members_once(request.task.backend)
     # Another job may carry on under the same id, which must not look lost.
     return state in (states.RETRY, states.IGNORED) and not request.task.acks_late
+
+
+def _translate_outcome(ctx: Context, state: str, error: Any) -> None:
+    """Raise the exception of a task that has failed, and have one that retries itself count as a failed attempt."""
+    if state in (states.FAILURE, states.REJECTED):
+        if isinstance(error, EchoMQError | ControlFlow):  # It would be mistaken for the worker's own.
+            raise _as_reported(Fail(repr(error))) from error
+        raise _as_reported(error)
+    if state == states.RETRY and ctx.task != CHORD_POLLER:
+        delay_s = error.when.timestamp() - time.time() if isinstance(error.when, datetime) else error.when
+        cause = error.exc if isinstance(error.exc, BaseException) else Retry(reason="the task called self.retry()")
+        ctx.record_retry(cause, max(delay_s, 0) if isinstance(delay_s, int | float) else 0)
 
 
 def _as_reported(error: BaseException) -> BaseException:

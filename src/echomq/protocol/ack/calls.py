@@ -47,14 +47,20 @@ __all__ = [
 COMPLETE = Transition(
     name="complete",
     keys=("active", "job"),
-    args=("id", "token", "base", "result_ttl_ms", "result"),
-    optional_args=2,
+    args=("id", "token", "base", "result_ttl_ms", "result", "superseded"),
+    optional_args=3,
     idempotent=True,
 )
 
 
 def complete(
-    keys: QueueKeys, job_id: JobId, token: Token, *, result: bytes | None = None, result_ttl_ms: int | None = None
+    keys: QueueKeys,
+    job_id: JobId,
+    token: Token,
+    *,
+    result: bytes | None = None,
+    result_ttl_ms: int | None = None,
+    superseded: bool = False,
 ) -> Call[Completed | Gone | Stale]:
     """Complete a job, deleting it and notifying its watchers and flow parent.
 
@@ -66,10 +72,11 @@ def complete(
         token: The fencing token from the claim.
         result: The job's result. If it is None or empty, a flow parent receives the job id instead.
         result_ttl_ms: How long to store the result for `get_result`. None or 0 does not store it.
+        superseded: Whether the attempt has failed and another job retries it. `overview` then does not count the job.
     """
     args: tuple[Arg, ...] = (job_id, check_token(token), keys.base)
-    if result is not None or result_ttl_ms is not None:
-        args = (*args, *_encode_result(result, result_ttl_ms))
+    if result is not None or result_ttl_ms is not None or superseded:
+        args = (*args, *_encode_result(result, result_ttl_ms), *([b"1"] if superseded else []))
     return Call(
         COMPLETE,
         (keys.active, keys.job(job_id)),

@@ -9,6 +9,7 @@
 --   base             the queue's key prefix
 --   [result_ttl_ms]  how long to store the result; empty or 0 stores none
 --   [result]         the job's result
+--   [superseded]     1 if the attempt has failed and another job retries it
 -- Reply:
 --   `1`: completed
 --   `0`: the job does not exist
@@ -75,6 +76,9 @@ if ttl_ms > 0 then
   redis.call('PEXPIRE', result_key, ttl_ms)
 end
 redis.call('HINCRBY', metrics_key, 'count', 1)
+if superseded == '1' then
+  redis.pcall('HINCRBY', metrics_key, 'superseded', 1) -- It may be corrupt.
+end
 if parent then
   notify_parent()
 end

@@ -10,6 +10,7 @@
 -- not scheduled. `since` is the earliest of the times at which a job without a lane became ready (judging by the
 -- first jobs of each priority), a job became due or a lease expired. `startable` is the number of jobs that the queue's
 -- rate limit or timed pause lets start within a second, and at least 1. Corrupt keys count as empty.
+-- The completed total leaves out superseded jobs.
 --@use now_ms
 --@use parse_counter
 --@use try_read
@@ -52,7 +53,7 @@ return { 'overview', now, paused and 1 or 0, concurrency > 0 and concurrency or 
   size('schedule') - blocked,
   count_due('schedule'),
   size('dead'),
-  read_counter('metrics:completed', 'count') or 0,
+  (read_counter('metrics:completed', 'count') or 0) - (read_counter('metrics:completed', 'superseded') or 0),
   read_counter('metrics:failed', 'count') or 0,
   size('lanes'),
   count_due('schedules') + count_due('repeat') + count_due('gates'),

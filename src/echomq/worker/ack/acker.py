@@ -394,6 +394,9 @@ async def _send_action(jobs: AsyncConsumerClient, ack: PendingAck, history: Hist
             [(_, records)] = history.pack([ack])
             (verdict,) = await jobs.complete_recorded([action], records, history.retention)
             return verdict
+        case RetryAction(superseded=True):
+            verdict = await jobs.supersede(job_id, token)
+            return Scheduled(job_id) if isinstance(verdict, Completed) else verdict
         case RetryAction(delay_ms, max_attempts, error, crashed):
             return await jobs.retry(
                 job_id, token, delay_ms=delay_ms, max_attempts=max_attempts, error=error, crashed=crashed

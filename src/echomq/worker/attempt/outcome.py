@@ -64,6 +64,8 @@ class RetryAction(Struct, frozen=True, tag=True):
     error: str
     crashed: bool = False
     """Whether the attempt killed its task process, which counts toward `max_crashes`."""
+    superseded: bool = False
+    """Whether the task has enqueued another job as its retry, so that this one ends instead."""
 
 
 class DeferAction(Struct, frozen=True, tag=True):

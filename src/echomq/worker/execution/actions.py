@@ -24,6 +24,7 @@ from echomq.worker.attempt.state import Event, Phase
 from echomq.worker.execution.invoke import BatchInvoker, Invoker
 from echomq.worker.job import ActiveBatch, ActiveJob
 from echomq.worker.options import WorkerOptions
+from echomq.worker.tracebacks import format_error
 
 __all__ = ["ActionChooser"]
 
@@ -69,6 +70,13 @@ class ActionChooser:
         if job.stopped_by is Event.RELEASE and type(action) is RetryAction:
             return ReleaseAction()  # The shutdown is the likely cause of the failure.
         return action
+
+    def apply_recorded_retry(self, job: ActiveJob) -> None:
+        """Turn a success into a failure. This comes last, so that no stop reason runs the job beside its retry."""
+        if job.recorded_retry is not None and type(job.action) is Completion:
+            job.error, delay_ms = job.recorded_retry
+            job.action = RetryAction(delay_ms, 0, format_error(job.error), superseded=True)
+        job.recorded_retry = None  # Its traceback refers to the job.
 
     def for_exception(self, job: ActiveJob, error: BaseException) -> AckAction:
         """Return the action for any exception that ended a job's preparation or execution."""

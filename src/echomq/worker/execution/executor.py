@@ -53,6 +53,7 @@ from echomq.worker.execution.ipc import TASK_PROCESS_HOOKS, RunRequest
 from echomq.worker.execution.isolation import Isolation
 from echomq.worker.execution.prepare import JobPreparer
 from echomq.worker.execution.process_pool import ProcessPool
+from echomq.worker.execution.remote_errors import rebuild_exception
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.execution.timeouts import TimeoutTracker
 from echomq.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, QueueResources
@@ -421,7 +422,7 @@ class Executor:
         self._owner.limit_wait()
         assert self._resources.processes is not None
         try:
-            return await self._resources.processes.run(
+            result = await self._resources.processes.run(
                 RunRequest.for_job(
                     job,
                     self._queue.jobs.keys.shard,
@@ -436,6 +437,9 @@ class Executor:
             )
         finally:
             self.awaiting_process.discard(job)
+        if result.error is not None:
+            job.recorded_retry = (rebuild_exception(result.error), result.retry_delay_ms)
+        return result.value
 
     # From the handler to the acknowledgement
 
@@ -566,6 +570,8 @@ class Executor:
             self._may_be_idle.set()
 
     def _acknowledge(self, job: ActiveJob) -> None:
+        if job.recorded_retry is not None:
+            self.actions.apply_recorded_retry(job)
         if type(job) is not ActiveBatch:  # A job has no action yet if it was stopped before its handler was called.
             self._owner.acknowledge(job, self.actions.for_stop(job) if job.action is None else job.action)
 

@@ -219,7 +219,7 @@ def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> R
             return RunResult(request.run_id)
         loaded = tasks.loaded[request.task_name]
         policy = loaded.task.definition.policy
-        return RunResult(request.run_id, variables.run(_call_task, loaded, request, channel))
+        return variables.run(_call_task, loaded, request, channel)
     except BaseException as error:
         attempt = request.counted_attempts
         action = variables.run(
@@ -244,7 +244,7 @@ def _load_middleware(task: Task[..., object], expected: dict[str, str], loader: 
             )
 
 
-def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChannel") -> bytes | None:
+def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChannel") -> RunResult:
     task, resolver, middleware = loaded
     job = ActiveJob(
         JobId.from_server(request.job_id.encode()),
@@ -284,10 +284,14 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
             if channel.flags[SharedFlag.HAS_TIMED_OUT]:
                 on_timeout()
         try:
-            return middleware.call_sync(invoker, job, Context(job, backend), encode_result)
+            value = middleware.call_sync(invoker, job, Context(job, backend), encode_result)
         except BaseException as error:
             backend.fail_attempt(job, error)
             raise
+    if job.recorded_retry is None:
+        return RunResult(request.run_id, value)
+    cause, delay_ms = job.recorded_retry
+    return RunResult(request.run_id, value, error=capture_exception(cause), retry_delay_ms=delay_ms)
 
 
 class ModuleLoader:

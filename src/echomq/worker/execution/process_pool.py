@@ -165,8 +165,8 @@ class ProcessPool:
         on_update: _UpdateHandler,
         start_deadline: float | None = None,
         on_acquired: Callable[[], None] | None = None,
-    ) -> bytes | None:
-        """Run one attempt and return its encoded result. Cancelling this call kills the process.
+    ) -> RunResult:
+        """Run one attempt and return its result. Cancelling this call kills the process.
 
         Args:
             request: The attempt to run.
@@ -204,7 +204,7 @@ class ProcessPool:
         finally:
             self._leave(turn)
         self._put_back(process, request, result)
-        return result.value
+        return result
 
     def _leave(self, turn: asyncio.Future[None] | None) -> None:
         """Take a job out of the line, or pass its turn to the next one."""

@@ -116,6 +116,13 @@ variant("unacked", acks_late=True, acks_on_failure_or_timeout=False, time_limit=
 variant("forbidden")
 
 
+@app.task(name="shop.flaky", bind=True, autoretry_for=(OSError,), default_retry_delay=0.01)
+def flaky(self, failures):
+    if self.request.retries < failures:
+        raise OSError(f"attempt {self.request.retries + 1}")
+    return failures
+
+
 class Guard(Middleware):
     def around(self, ctx):
         if ctx.task == "shop.forbidden":

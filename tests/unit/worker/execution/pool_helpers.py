@@ -60,7 +60,7 @@ async def run(pool: ProcessPool, request: RunRequest, updates: list[UpdateReques
         return UpdateReply()
 
     try:
-        result = await pool.run(request, on_started=start_at_once, on_update=on_update)
+        result = (await pool.run(request, on_started=start_at_once, on_update=on_update)).value
     except EndAttempt as error:
         return error.action
     return None if result is None else json.loads(result)

@@ -137,7 +137,7 @@ class TestOutcomes:
             request = request_for(cpu_tasks.depend_on_provider)
             on_started = mock.AsyncMock(side_effect=lambda _: events.append(b"started"))
             result = await pool.run(request, on_started=on_started, on_update=on_update)
-            assert result == b"%d" % pool.pids[0]
+            assert result.value == b"%d" % pool.pids[0]
         assert events == [b"started", b"provider called"]
 
 

@@ -75,7 +75,7 @@ def show(
                 record["lease_expires_at"] = format_datetime(details.lease_expires_at)
             is_cancelling = details.status.cancel_reason is not None
             record |= {
-                "attempts": job.started_attempts,
+                "attempts": found.attempt_count,
                 "max_attempts": job.max_attempts,
                 "uncounted_attempts": job.uncounted - job.unstarted_claims or None,
                 "lane": job.lane,

@@ -157,6 +157,10 @@ class ConsumerClient(SyncQueueBase):
             check_size("result", result, self._max_payload_bytes)
         return self._run_for_job(complete, job_id, token, result=result, result_ttl_ms=result_ttl_ms)
 
+    def supersede(self, job_id: JobId | str, token: Token) -> Completed | Gone | Stale:
+        """End an active job that has failed and enqueued another job as its retry. Nothing of it is kept."""
+        return self._run_for_job(complete, job_id, token, superseded=True)
+
     def complete_many(self, items: Sequence[Completion]) -> list[Completed | Gone | Stale | Corrupt]:
         """Complete several jobs independently, and return one verdict per job, in order."""
         for item in items:
