@@ -26,7 +26,7 @@ run = SyncSessionRunner.run
 
 def run_and_die(self, call):
     verdict = run(self, call)
-    if call.transition.name == step and call.args[0]:  # A check has no token.
+    if call.transition.name == step and call.args[0]:  # A check has no move id.
         os.kill(os.getpid(), signal.SIGKILL)
     return verdict
 

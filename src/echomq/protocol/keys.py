@@ -398,9 +398,9 @@ class QueueKeys:
         """Return the key that stores a workflow and its steps."""
         return b"%bworkflow:%b" % (self.base, workflow_id.encode())
 
-    def move_receipt(self, token: str) -> bytes:
+    def move_receipt(self, move_id: str) -> bytes:
         """Return the key that shows that the jobs of a move have arrived."""
-        return b"%bmoved_in:%b" % (self.base, token.encode())
+        return b"%bmoved_in:%b" % (self.base, move_id.encode())
 
     def relay_marker(self, marker_id: str) -> bytes:
         """Return the key that shows that a row of a transactional outbox has been sent."""

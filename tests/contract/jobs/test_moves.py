@@ -91,7 +91,7 @@ def test_interrupted_move_can_be_read_or_begun_again(case: Case) -> None:
     move = case.body.run(read_move(case.keys))
     assert move is not None
     assert move.target is not None
-    assert (move.token, move.target.base, list(move.jobs)) == ("t", TARGET.base, copies)
+    assert (move.move_id, move.target.base, list(move.jobs)) == ("t", TARGET.base, copies)
     assert case.body.run(read_move(case.keys, after="t")) is None
     case.assert_no_change(begin_move(case.keys, "t", TARGET, JobState.SCHEDULED, [J1, J2]), (*copies, "changed"))
 

@@ -223,7 +223,7 @@ def test_repeating_an_interrupted_move_runs_each_job_once(
 
     def lose_reply(call: Call[Any]) -> Any:
         verdict = run(call)
-        if call.transition.name == lost_reply and call.args[0]:  # A check has no token.
+        if call.transition.name == lost_reply and call.args[0]:  # A check has no move id.
             raise OutcomeUnknownError(call.description, idempotent=True, reason="the connection was closed")
         return verdict
 

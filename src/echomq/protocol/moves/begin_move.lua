@@ -1,13 +1,13 @@
 -- begin_move: Detach up to 100 jobs for a move to another queue, and return copies of them.
 --
 -- Keys:
---   moves   unfinished moves (zset)
---   base    the queue's key prefix
+--   moves    unfinished moves (zset)
+--   base     the queue's key prefix
 -- Args:
---   token   a name that is unique to this move, or empty to only check the jobs
---   target  the wire name of the queue or shard that receives the jobs
---   state   `pending`, `scheduled` or `dead`: the state that the jobs must be in
---   {id}    job id
+--   move_id  a name that is unique to this move, or empty to only check the jobs
+--   target   the wire name of the queue or shard that receives the jobs
+--   state    `pending`, `scheduled` or `dead`: the state that the jobs must be in
+--   {id}     job id
 -- Reply:
 --   `[entry, ...]`: per job, its copy `[id, state, due, [field, value, ...], [line, ...]]` or the reason why it stays
 --
@@ -15,7 +15,7 @@
 -- replies "movable" instead of a copy.
 --
 -- A detached job is in no set, so it cannot be claimed, and is locked, so it cannot be cancelled or removed. The reply
--- stops after 4 MiB, with at least one entry. Send the other jobs again with a new token. A repeated call only
+-- stops after 4 MiB, with at least one entry. Send the other jobs again with a new move id. A repeated call only
 -- returns the copies again.
 --@use is_wrong_type
 --@use is_locked
@@ -39,13 +39,13 @@ local TIES = {
 local SETS = { pending = 'pending', scheduled = 'schedule', dead = 'dead' }
 
 local call, base = redis.call, base_key
-if not SETS[state] or string.find(token .. target, '%s') or #ARGV - more_args_at >= 100 then
+if not SETS[state] or string.find(move_id .. target, '%s') or #ARGV - more_args_at >= 100 then
   return redis.error_reply('ERR begin_move takes at most 100 pending, scheduled or dead jobs, and names without spaces')
 end
-local set_key, record_key, targets_key = base .. SETS[state], base .. 'moves:' .. token, base .. 'moved_to'
+local set_key, record_key, targets_key = base .. SETS[state], base .. 'moves:' .. move_id, base .. 'moved_to'
 call('ZCARD', moves_key) -- type check
 call('ZCARD', targets_key) -- type check
-local has_begun, detached = load_move(base, token)
+local has_begun, detached = load_move(base, move_id)
 for _, job in ipairs(detached) do
   detached[job.id] = job
 end
@@ -95,7 +95,7 @@ for at = more_args_at, #ARGV do
     job, entry = nil, 'changed'
   end
   job = detached[id] or job
-  if job and token == '' then
+  if job and move_id == '' then
     entry = 'movable'
   elseif job then
     local size
@@ -113,7 +113,7 @@ end
 
 -- SET first: a server that is too full to accept the copies must not detach the jobs.
 call('SET', record_key, target .. ' ' .. table.concat(ids, ' '))
-call('ZADD', moves_key, 0, token)
+call('ZADD', moves_key, 0, move_id)
 call('ZADD', targets_key, now_ms(), target)
 trim_lowest(targets_key, 256)
 for _, job in ipairs(jobs) do
@@ -124,8 +124,8 @@ for _, job in ipairs(jobs) do
   end
   release_key_and_gates(base, job.id)
   call('HDEL', job.key, 'gate', 'blocked_by')
-  call('HSET', job.key, 'state', 'moving', 'moving', token .. ' ' .. state .. ' ' .. job.due)
-  call('SET', job.key .. ':lock', token)
+  call('HSET', job.key, 'state', 'moving', 'moving', move_id .. ' ' .. state .. ' ' .. job.due)
+  call('SET', job.key .. ':lock', move_id)
 end
 flush_lanes(base)
 return entries

@@ -47,7 +47,7 @@ MOVABLE: Final = "movable"
 BEGIN_MOVE = Transition(
     name="begin_move",
     keys=("moves", "base"),
-    args=("token", "target", "state"),
+    args=("move_id", "target", "state"),
     more_args=("id",),
     idempotent=True,
     confirm="always",
@@ -56,7 +56,7 @@ BEGIN_MOVE = Transition(
 
 
 def begin_move(
-    keys: QueueKeys, token: str, target: QueueKeys, state: JobState, job_ids: Sequence[JobId]
+    keys: QueueKeys, move_id: str, target: QueueKeys, state: JobState, job_ids: Sequence[JobId]
 ) -> Call[tuple[JobCopy | str, ...]]:
     """Detach those of the jobs that are in `state`, and return for each its copy or the reason why it stays.
 
@@ -64,7 +64,7 @@ def begin_move(
 
     Args:
         keys: The queue's keys.
-        token: A name that no other move has. If it is empty, nothing is detached and `MOVABLE` replaces the copies.
+        move_id: A name that no other move has. If it is empty, nothing is detached and `MOVABLE` replaces the copies.
         target: The queue or shard that receives the jobs.
         state: Pending, scheduled or dead.
         job_ids: Up to `MAX_MOVE_SIZE` jobs.
@@ -72,7 +72,7 @@ def begin_move(
     check_number("the number of jobs", len(job_ids), minimum=1, maximum=MAX_MOVE_SIZE)
     if state not in (JobState.PENDING, JobState.SCHEDULED, JobState.DEAD):
         raise InvalidOptionError("state", state, "pending, scheduled or dead")
-    args: tuple[Arg, ...] = (token.encode(), target.wire_name.encode(), state.encode(), *job_ids)
+    args: tuple[Arg, ...] = (move_id.encode(), target.wire_name.encode(), state.encode(), *job_ids)
     return BEGIN_MOVE.for_queue(keys, args, partial(decode_per_job, _decode_entry, job_ids))
 
 
@@ -101,25 +101,25 @@ ACCEPT_MOVE = Transition(
 )
 
 
-def accept_move(keys: QueueKeys, token: str, jobs: Sequence[JobCopy]) -> Call[tuple[JobId, ...]]:
+def accept_move(keys: QueueKeys, move_id: str, jobs: Sequence[JobCopy]) -> Call[tuple[JobId, ...]]:
     """Store the jobs of a move in its target, and return those that it has accepted. Safe to retry for 30 days."""
     args: list[Arg] = []
     for job in jobs:
         args += (job.job_id, job.state, job.due, len(job.fields), *job.fields, len(job.logs), *job.logs)
-    return ACCEPT_MOVE.for_queue(keys, args, decode_job_ids, receipt=keys.move_receipt(token))
+    return ACCEPT_MOVE.for_queue(keys, args, decode_job_ids, receipt=keys.move_receipt(move_id))
 
 
 FINISH_MOVE = Transition(
-    name="finish_move", keys=("moves", "base"), args=("token",), more_args=("id",), idempotent=True
+    name="finish_move", keys=("moves", "base"), args=("move_id",), more_args=("id",), idempotent=True
 )
 
 
-def finish_move(keys: QueueKeys, token: str, accepted: Sequence[JobId]) -> Call[int]:
+def finish_move(keys: QueueKeys, move_id: str, accepted: Sequence[JobId]) -> Call[int]:
     """Delete the detached jobs that the target has accepted, and put the others back. Returns the number deleted.
 
     Call it only with the verdict of `accept_move`. Safe to retry.
     """
-    return FINISH_MOVE.for_queue(keys, (token.encode(), *accepted), decode_count_reply)
+    return FINISH_MOVE.for_queue(keys, (move_id.encode(), *accepted), decode_count_reply)
 
 
 # Confirmed like a write, because the client that began the move may not have waited for that.
@@ -129,7 +129,7 @@ READ_MOVE = Transition(
 
 
 def read_move(keys: QueueKeys, *, after: str = "") -> Call[Move | None]:
-    """Return the unfinished move that follows the token `after`, if there is one. Read-only."""
+    """Return the unfinished move that follows the move id `after`, if there is one. Read-only."""
     return READ_MOVE.for_queue(keys, (after.encode(),), _decode_move)
 
 
@@ -137,9 +137,9 @@ def _decode_move(reply: Reply) -> Move | None:
     match reply:
         case []:
             return None
-        case [token, target, jobs]:
+        case [move_id, target, jobs]:
             keys = _decode_target(target) if target else None
-            return Move(decode_text(token), keys, tuple(decode_list(_decode_copy, jobs)))
+            return Move(decode_text(move_id), keys, tuple(decode_list(_decode_copy, jobs)))
         case _:
             raise MalformedReplyError
 

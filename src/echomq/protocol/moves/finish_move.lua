@@ -4,8 +4,8 @@
 --   moves  unfinished moves (zset)
 --   base   the queue's key prefix
 -- Args:
---   token  the name of the move
---   {id}   a job that the target has accepted
+--   move_id  the name of the move
+--   {id}     a job that the target has accepted
 -- Reply:
 --   `count`: the number of jobs deleted; 0 if the move had already finished
 --
@@ -18,7 +18,7 @@
 --@use flush_lanes
 
 local call, base = redis.call, base_key
-local _, jobs = load_move(base, token)
+local _, jobs = load_move(base, move_id)
 local is_accepted, count = {}, 0
 for at = more_args_at, #ARGV do
   is_accepted[ARGV[at]] = true
@@ -31,8 +31,8 @@ for _, job in ipairs(jobs) do
 end
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
-call('ZREM', moves_key, token)
-call('DEL', base .. 'moves:' .. token)
+call('ZREM', moves_key, move_id)
+call('DEL', base .. 'moves:' .. move_id)
 for _, job in ipairs(jobs) do
   if not is_accepted[job.id] then
     call('HDEL', job.key, 'moving')

@@ -21,6 +21,6 @@ class JobCopy(Struct, frozen=True):
 class Move(Struct, frozen=True):
     """Jobs that are detached in their queue until `target` has them. `target` is None if the record was lost."""
 
-    token: str
+    move_id: str
     target: QueueKeys | None
     jobs: tuple[JobCopy, ...]

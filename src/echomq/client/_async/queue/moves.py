@@ -40,10 +40,10 @@ async def move_jobs(
     """Move those of the jobs that are in `state`. Return for each the reason why it stays, or None."""
     reasons: list[str | None] = []
     while batch := job_ids[len(reasons) : len(reasons) + MAX_MOVE_SIZE]:
-        token = "" if dry_run else secrets.token_hex(12)
-        entries = await runner.run(begin_move(source, token, target, state, batch))
+        move_id = "" if dry_run else secrets.token_hex(12)
+        entries = await runner.run(begin_move(source, move_id, target, state, batch))
         copies = tuple(entry for entry in entries if isinstance(entry, JobCopy))
-        accepted = await _complete(runner, source, Move(token, target, copies)) if copies else ()
+        accepted = await _complete(runner, source, Move(move_id, target, copies)) if copies else ()
         for entry in entries:
             if isinstance(entry, JobCopy):
                 reasons.append(None if entry.job_id in accepted else _REFUSED)
@@ -62,7 +62,7 @@ async def finish_moves(runner: AsyncCallRunner, source: QueueKeys) -> int:
     count, after = 0, ""
     failure: EchoMQError | None = None
     while (move := await runner.run(read_move(source, after=after))) is not None:
-        after = move.token
+        after = move.move_id
         try:
             count += len(await _complete(runner, source, move))
         except EchoMQError as error:
@@ -87,6 +87,6 @@ async def find_moved(runner: AsyncCallRunner, sources: Sequence[QueueKeys], job_
 
 async def _complete(runner: AsyncCallRunner, source: QueueKeys, move: Move) -> tuple[JobId, ...]:
     # An error is no reason to put the jobs back: another client may deliver the same move successfully.
-    accepted = () if move.target is None else await runner.run(accept_move(move.target, move.token, move.jobs))
-    await runner.run(finish_move(source, move.token, accepted))
+    accepted = () if move.target is None else await runner.run(accept_move(move.target, move.move_id, move.jobs))
+    await runner.run(finish_move(source, move.move_id, accepted))
     return accepted

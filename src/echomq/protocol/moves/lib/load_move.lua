@@ -2,14 +2,14 @@
 --
 -- The target is nil if the move has no record.
 --@use try_read
-local function load_move(base, token)
-  local target, ids = string.match(redis.call('GET', base .. 'moves:' .. token) or '', '^(%S+)(.*)$')
+local function load_move(base, move_id)
+  local target, ids = string.match(redis.call('GET', base .. 'moves:' .. move_id) or '', '^(%S+)(.*)$')
   local jobs = {}
   for id in string.gmatch(ids or '', '%S+') do
     local key = base .. 'job:' .. id
     local row = try_read('HMGET', key, 'moving', 'group') or {}
     local owner, state, due = string.match(row[1] or '', '^(%S+) (%S+) (%S+)$')
-    if owner == token then
+    if owner == move_id then
       jobs[#jobs + 1] = { id = id, key = key, state = state, due = due, group = row[2] or nil }
     end
   end
