@@ -22,6 +22,7 @@ _STATE_STYLES: Final = {
     "paused": "yellow",
     "lanes paused": "yellow",
     "blocked": "yellow",
+    "moving": "yellow",
     "unresponsive": "yellow",
     "retrying": "yellow",
     "stopping": "yellow",

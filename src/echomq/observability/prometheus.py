@@ -109,6 +109,7 @@ _STATES: Final[Mapping[str, Callable[[QueueReading], int]]] = {
     "active": lambda queue: queue.info.active,
     "scheduled": lambda queue: queue.info.scheduled,
     "blocked": lambda queue: queue.info.blocked,
+    "moving": lambda queue: queue.info.moving,
     "dead": lambda queue: queue.info.dead,
 }
 _QUEUE_METRICS: Final = (

@@ -54,6 +54,7 @@ class ListedState(StrEnum):
         PENDING: Ready and waiting for a worker.
         ACTIVE: Leased to a worker.
         AWAITING_CHILDREN: Waiting for other jobs. Such a job is only found by its tags.
+        MOVING: On its way to another queue.
         DEAD: Dead-lettered.
         COMPLETED: It succeeded, and is still in the history.
     """
@@ -64,6 +65,7 @@ class ListedState(StrEnum):
     PENDING = "pending"
     ACTIVE = "active"
     AWAITING_CHILDREN = "awaiting_children"
+    MOVING = "moving"
     DEAD = "dead"
     COMPLETED = "completed"
 

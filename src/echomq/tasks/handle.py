@@ -105,8 +105,8 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
 
         Returns:
             `Cancelled` if a waiting job was removed or will not be sent at the commit, `CancelRequested` if its worker
-            was asked to stop it, `AlreadyDead`, `Gone` if the job does not exist, or `Locked` if it is being moved to
-            another queue or another client implementation has locked it.
+            was asked to stop it, `AlreadyDead`, `Gone` if the job does not exist, or `Locked` if another client
+            implementation has locked it.
         """
         return self._require_backend().sync.cancel(self, reason)
 
@@ -127,8 +127,8 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         Returns:
             `SignalSent`, or `Duplicate` if the job already has this signal. The signal was not stored if the verdict
             is `Gone` (the job has completed or does not exist), `JournalFull` (it has 2,000 signals or 1 MiB of them)
-            or `Locked` (it is being moved to another queue, or cannot leave the outbox yet). If the job is waiting for
-            signals of other names, `SignalSent.awaited_instead` lists them.
+            or `Locked` (it cannot leave the outbox yet). If the job is waiting for signals of other names,
+            `SignalSent.awaited_instead` lists them.
 
         Raises:
             ValidationError: The name is invalid, or the value cannot be serialized or is too large.

@@ -10,6 +10,7 @@ from echomq.client._sync.queue.lanes import Lanes
 from echomq.client.node_lease import NodeIdLease
 from echomq.protocol import AttemptInfo, Token, UniqueKey
 from echomq.protocol.ids import JobId
+from echomq.protocol.moves.calls import begin_move
 from echomq.protocol.states import JobState
 from tests.support.cli import cli
 from tests.unit.cli.helpers import (
@@ -266,3 +267,11 @@ def test_pending_cancellation_is_shown_until_the_job_ends(jobs: Jobs, reason: st
     assert shown() == (True, reason or None, "cancelling")
     jobs.consumer.bury(job_id, Token(1), error="failed")
     assert shown() == (False, None, "dead")
+
+
+def test_signal_reaches_a_job_whose_move_was_interrupted(app: FakeApp, jobs: Jobs) -> None:
+    job_id = jobs.enqueue(b"x").job_id
+    jobs._runner.run(begin_move(jobs.keys, "m", app.jobs("slow").keys, JobState.PENDING, [job_id]))
+    assert cli("queue counts mail --json").data["moving"] == len(cli("job list mail moving --json").data["jobs"]) == 1
+    sent = cli(f"job signal mail {job_id} go --json").data
+    assert (sent["queue"], sent["status"]) == ("slow", "sent")

@@ -23,6 +23,7 @@ def test_counts(jobs: Jobs) -> None:
         "pending": 1,
         "active": 1,
         "blocked": 0,
+        "moving": 0,
         "scheduled": 0,
         "retrying": 0,
         "dead": 0,

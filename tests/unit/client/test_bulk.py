@@ -5,11 +5,12 @@ from typing import Any
 
 import pytest
 
-from echomq import EchoMQ, JobId, JobState, Task
+from echomq import EchoMQ, JobHandle, JobId, JobState, Task
 from echomq.client import BulkPhase, BulkProgress
 from echomq.errors import OutcomeUnknownError, ResultNotFoundError, ValidationError
-from echomq.protocol import Cancelled, Taken
+from echomq.protocol import Cancelled, Duplicate, SignalSent, Taken
 from echomq.protocol.call import Call
+from echomq.protocol.moves.calls import begin_move
 from echomq.testing import MemoryApp, memory_app
 from echomq.workflows import chain
 
@@ -211,6 +212,33 @@ def test_handle_follows_its_job(memory: MemoryApp, app: EchoMQ, send: Task[[int]
     assert kept.result(timeout=5) == 1
     with pytest.raises(ResultNotFoundError):
         cancelled.result(timeout=5)
+
+
+def interrupt_move(app: EchoMQ, handles: list[JobHandle[int]], move_id: str = "m") -> None:
+    job_ids = [handle.job_id for handle in handles]
+    app.session.sync.run(begin_move(app.jobs("mail").keys, move_id, app.jobs("slow").keys, JobState.PENDING, job_ids))
+
+
+def test_moving_jobs_are_listed_and_counted(app: EchoMQ, send: Task[[int], int]) -> None:
+    handles = [send.enqueue(order) for order in range(6)]
+    interrupt_move(app, handles[:3], "a")
+    interrupt_move(app, handles[3:5], "b")
+    inspector = app.inspector()
+    assert (inspector.queue_info("mail").moving, inspector.count("queue:mail"), inspector.count("order=4")) == (5, 6, 1)
+    first = inspector.jobs("state:moving", limit=2)
+    rest = inspector.jobs("state:moving", cursor=first.cursor)
+    assert [job.record.job_id for job in (*first.jobs, *rest.jobs)] == [handle.job_id for handle in handles[:5]]
+    assert app.bulk().cancel([handles[0].job_id]).skipped == {"moving": 1}
+
+
+def test_signal_and_cancellation_complete_an_interrupted_move(app: EchoMQ, send: Task[[int], int]) -> None:
+    signalled, cancelled = send.enqueue(1), send.enqueue(2)
+    interrupt_move(app, [signalled])
+    assert signalled.signal("go") == SignalSent(signalled.job_id)
+    assert app.jobs("slow").signal(signalled.job_id, "go") == Duplicate(signalled.job_id)
+    interrupt_move(app, [cancelled], "other")
+    assert cancelled.cancel() == Cancelled(cancelled.job_id)
+    assert [job.record.job_id for job in app.inspector().jobs("task:send").jobs] == [signalled.job_id]
 
 
 @pytest.mark.parametrize("lost_reply", ["begin_move", "accept_move", "finish_move"])

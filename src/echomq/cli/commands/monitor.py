@@ -154,6 +154,7 @@ def _read_queue(app: EchoMQ, queue: str, found: Sequence[WorkerInfo]) -> Record:
         "active": info.active,
         "scheduled": info.scheduled,
         "blocked": info.blocked,
+        "moving": info.moving,
         "retrying": min(inspector.count_retrying(queue), info.scheduled) if info.scheduled else 0,
         "dead": info.dead,
         "completed_per_minute": current.completed + round(previous.completed * share),
@@ -183,6 +184,8 @@ def _queue_state(queue: Record) -> str:
         return "paused"
     if queue["runnable"] and not queue["workers"]:
         return "no worker"
+    if queue["moving"] and not queue["active"]:
+        return "moving"
     if queue["blocked"] and not queue["active"]:
         return "blocked"
     if queue["retrying"] and not (queue["active"] and queue["completed_per_minute"]):

@@ -323,6 +323,7 @@ def _queue_row(app: EchoMQ, info: QueueInfo, backlog: Backlog) -> Record:
         "scheduled": info.scheduled,
         "retrying": min(app.inspector().count_retrying(info.name), info.scheduled) if info.scheduled else 0,
         "blocked": info.blocked,
+        "moving": info.moving,
         "dead": info.dead,
         "completed": info.completed,
         "failed": info.dead_lettered,

@@ -2,9 +2,9 @@
 """Create the clients of an application, and run the requests of job handles."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache, partial
-from typing import Any, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 from echomq.client._sync.audit import AuditLog
 from echomq.client._sync.bulk import Bulk
@@ -46,6 +46,9 @@ from echomq.tasks.workflows.handle import WorkflowStatus
 
 __all__ = ["SyncClients"]
 
+T = TypeVar("T")
+
+_MAX_HOPS: Final = 4  # Enough to follow two moves and to complete both.
 _OUTBOX_POLL_INTERVAL_MS = 1_000
 
 
@@ -244,12 +247,10 @@ class SyncClients:
                 return self._report_cancelled(handle.job_id, reason)
         self._backend.deferred_jobs.wait(handle.job_id)  # Another thread may be sending it.
         self.check_task(handle)
-        verdict = self.jobs_for(handle).cancel(handle.job_id, reason=reason)
-        if not isinstance(verdict, Gone) or (found := self._find_missing(handle, cancels=True)) is None:
-            return verdict
-        if isinstance(found, JobHandle):
-            return self.jobs_for(found).cancel(found.job_id, reason=reason)
-        return self._report_cancelled(handle.job_id, reason) if found is RowOutcome.CANCELLED else Locked(handle.job_id)
+        verdict = self._change_job(handle, lambda jobs, id_: jobs.cancel(id_, reason=reason), cancels=True)
+        if verdict is RowOutcome.CANCELLED:
+            return self._report_cancelled(handle.job_id, reason)
+        return Locked(handle.job_id) if isinstance(verdict, RowOutcome) else verdict
 
     def _report_cancelled(self, job_id: JobId, reason: str) -> Cancelled:
         """Run the hooks for a job that never reaches the server."""
@@ -261,12 +262,27 @@ class SyncClients:
         encoded = encode_signal(value, handle.definition.schema.types)
         self._backend.deferred_jobs.wait(handle.job_id)
         self.check_task(handle)
-        verdict = self.jobs_for(handle).signal(handle.job_id, name, encoded)
-        if not isinstance(verdict, Gone) or (found := self._find_missing(handle)) is None:
-            return verdict
-        if isinstance(found, JobHandle):
-            return self.jobs_for(found).signal(found.job_id, name, encoded)
-        return Locked(handle.job_id)
+        verdict = self._change_job(handle, lambda jobs, id_: jobs.signal(id_, name, encoded))
+        return Locked(handle.job_id) if isinstance(verdict, RowOutcome) else verdict
+
+    def _change_job(
+        self, handle: JobHandle[Any], change: Callable[[Jobs, JobId], T], *, cancels: bool = False
+    ) -> T | RowOutcome:
+        """Change a job wherever it is. If an unfinished move has locked it, that is completed first."""
+        for hop in range(_MAX_HOPS):
+            verdict = change(self.jobs_for(handle), handle.job_id)
+            if isinstance(verdict, Locked):
+                self.jobs_for(handle).finish_moves()
+                continue
+            if not isinstance(verdict, Gone):
+                return verdict
+            found = self.follow_move(handle) if hop else self._find_missing(handle, cancels=cancels)
+            if found is None:
+                return verdict
+            if isinstance(found, RowOutcome):
+                return found
+            handle = found
+        return change(self.jobs_for(handle), handle.job_id)
 
     def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:
         """Return the status of a job that waits for a commit, or None if the server has the answer."""

@@ -40,6 +40,7 @@ class QueueInfo(Struct, frozen=True, kw_only=True):
         scheduled: The number of jobs that are delayed or waiting for a retry.
         due: The part of `scheduled` whose time has come. It stays above 0 only if no worker promotes them.
         blocked: The number of jobs that wait because their task is paused or at a limit.
+        moving: The number of jobs on their way to another queue. It stays above 0 only if a move was interrupted.
         dead: The number of dead jobs.
         completed: How many jobs have ever completed.
         dead_lettered: How many times a job has been dead-lettered, even if it was later retried or deleted.
@@ -55,6 +56,7 @@ class QueueInfo(Struct, frozen=True, kw_only=True):
     scheduled: int
     due: int
     blocked: int = 0
+    moving: int = 0
     dead: int
     completed: int
     dead_lettered: int

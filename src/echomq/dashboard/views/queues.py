@@ -25,7 +25,7 @@ from echomq.tasks import JobFilter, LimitOptions
 
 __all__ = ["routes"]
 
-_STATES: Final = ("pending", "active", "retrying", "delayed", "blocked", "dead", "completed")
+_STATES: Final = ("pending", "active", "retrying", "delayed", "blocked", "moving", "dead", "completed")
 _FILTERS: Final = ("task", "lane", "error")
 
 

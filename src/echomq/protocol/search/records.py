@@ -20,6 +20,7 @@ class ScanSource(StrEnum):
     PENDING = "pending"
     ACTIVE = "active"
     DEAD = "dead"
+    MOVING = "moving"
     TAG = "tag"
 
 
@@ -65,3 +66,4 @@ class JobEstimate(NamedTuple):
     active: int
     dead: int
     history: int
+    moving: int

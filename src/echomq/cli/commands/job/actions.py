@@ -9,7 +9,7 @@ import typer
 from echomq._utils.text import pluralize
 from echomq.app import EchoMQ
 from echomq.cli.base import command
-from echomq.cli.commands.job.common import find_job, get_state, group, has_completed, resolve_target
+from echomq.cli.commands.job.common import find_job, get_state, group, has_completed, locate, resolve_target
 from echomq.cli.exit_codes import CommandError
 from echomq.cli.filters import is_condition, parse_filter
 from echomq.cli.lookup import job_not_found, open_app, warn_if_queue_unknown
@@ -80,7 +80,7 @@ def retry(
     """
     with open_app(url, namespace) as app:
         if _is_one_job(jobs) and not dry_run:
-            print_record(_retry_one(app, *_locate(app, jobs), reset_attempts=reset_attempts), json=json)
+            print_record(_retry_one(app, *locate(app, jobs), reset_attempts=reset_attempts), json=json)
         else:
             options = {"cancelled": cancelled, "reset_attempts": reset_attempts}
             _apply(app, BulkAction.RETRY, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json, **options)
@@ -104,7 +104,7 @@ def cancel(
     """
     with open_app(url, namespace) as app:
         if _is_one_job(jobs) and not dry_run:
-            _cancel_one(app, *_locate(app, jobs), reason=reason, json=json)
+            _cancel_one(app, *locate(app, jobs), reason=reason, json=json)
         else:
             _apply(app, BulkAction.CANCEL, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json, reason=reason)
 
@@ -127,7 +127,7 @@ def remove(
     """
     with open_app(url, namespace) as app:
         if _is_one_job(jobs) and not dry_run:
-            _remove_one(app, *_locate(app, jobs), yes=yes, json=json)
+            _remove_one(app, *locate(app, jobs), yes=yes, json=json)
         else:
             _apply(app, BulkAction.REMOVE, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json)
 
@@ -163,11 +163,6 @@ def _is_id(text: str) -> bool:
 
 def _is_one_job(arguments: Sequence[str]) -> bool:
     return [*map(_is_id, arguments)] in ([True], [False, True]) and not is_condition(arguments[0])
-
-
-def _locate(app: EchoMQ, arguments: Sequence[str]) -> tuple[Jobs, JobId]:
-    queue, job_id = resolve_target(app, arguments)
-    return app.jobs(queue or find_job(app, None, job_id).record.queue), job_id
 
 
 def _select(app: EchoMQ, action: BulkAction, arguments: Sequence[str]) -> JobFilter | tuple[JobId, ...]:

@@ -15,7 +15,7 @@ from echomq.protocol.states import JobState
 from echomq.tasks import Attempt, JobFilter
 from echomq.tasks.serialization.celery_calls import is_celery_id
 
-__all__ = ["duration_s", "find_job", "get_state", "group", "has_completed", "resolve_target"]
+__all__ = ["duration_s", "find_job", "get_state", "group", "has_completed", "locate", "resolve_target"]
 
 group = command_group("job", "Enqueue, inspect, cancel and retry jobs.")
 
@@ -48,6 +48,16 @@ def resolve_target(app: EchoMQ, target: Sequence[str]) -> tuple[str | None, JobI
         if is_celery_id(text):
             raise job_not_found(app, queue, text)
     return queue, JobId.parse(text)
+
+
+def locate(app: EchoMQ, target: Sequence[str]) -> tuple[Jobs, JobId]:
+    """Return the queue and the id of the job to change. If the job is moving, its move is completed first."""
+    queue, job_id = resolve_target(app, target)
+    jobs = app.jobs(queue or find_job(app, None, job_id).record.queue)
+    if jobs.get_state(job_id) is JobState.MOVING:
+        jobs.finish_moves()
+        jobs = app.jobs(find_job(app, None, job_id).record.queue)
+    return jobs, job_id
 
 
 def find_job(app: EchoMQ, queue: str | None, job_id: JobId) -> JobDetails:

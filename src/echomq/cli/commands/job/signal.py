@@ -5,7 +5,7 @@ from typing import Annotated, Final
 import typer
 
 from echomq.cli.base import command
-from echomq.cli.commands.job.common import find_job, group, resolve_target
+from echomq.cli.commands.job.common import find_job, group, locate
 from echomq.cli.exit_codes import CommandError
 from echomq.cli.lookup import open_app
 from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
@@ -45,8 +45,8 @@ def signal(
         raise ValidationError("expected a job id and a signal name, as in `echomq job signal JOB0NgWefAEJfs approved`")
     name, encoded = target[-1], signal_from_json(value)
     with open_app(url, namespace) as app:
-        queue, job_id = resolve_target(app, target[:-1])
-        queue = find_job(app, queue, job_id).record.queue
+        jobs, job_id = locate(app, target[:-1])
+        queue = find_job(app, jobs.queue, job_id).record.queue
         verdict = app.jobs(queue).signal(job_id, name, encoded)
         if refusal := _REFUSALS.get(type(verdict)):
             raise CommandError(f"the signal was not sent: job {job_id} {refusal}")

@@ -52,6 +52,7 @@ class _Source(NamedTuple):
 
 # In the order of the life cycle, so that a job that moves on during a scan is still found.
 _SOURCES: Final[Mapping[tuple[ListedState, ...], _Source]] = {
+    (ListedState.MOVING,): _Source(ScanSource.MOVING, JobState.MOVING, "moving"),
     (ListedState.DELAYED, ListedState.RETRYING): _Source(
         ScanSource.SCHEDULE, JobState.SCHEDULED, "scheduled", is_newest_first=False
     ),

@@ -139,7 +139,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
 
     @audited("signal_job", routine=True)
     async def signal(self, job_id: JobId | str, name: str, value: bytes = b"null") -> SignalResult:
-        """Send a signal whose value is encoded as JSON. `JobHandle.signal` documents the verdicts."""
+        """Send a signal whose value is encoded as JSON, like `JobHandle.signal`. A job that is moving is `Locked`."""
         return await self._run_for_job(send_signal, job_id, name, value)
 
     async def logs(self, job_id: JobId | str, *, start: int = 0, count: int = MAX_BATCH_SIZE) -> Logs | Gone:

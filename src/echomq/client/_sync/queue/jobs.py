@@ -138,7 +138,7 @@ class Jobs(SyncFlowEnqueuer):
 
     @audited("signal_job", routine=True)
     def signal(self, job_id: JobId | str, name: str, value: bytes = b"null") -> SignalResult:
-        """Send a signal whose value is encoded as JSON. `JobHandle.signal` documents the verdicts."""
+        """Send a signal whose value is encoded as JSON, like `JobHandle.signal`. A job that is moving is `Locked`."""
         return self._run_for_job(send_signal, job_id, name, value)
 
     def logs(self, job_id: JobId | str, *, start: int = 0, count: int = MAX_BATCH_SIZE) -> Logs | Gone:
