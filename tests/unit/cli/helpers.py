@@ -71,7 +71,7 @@ class FakeApp:
         )
 
     def history(self) -> History:
-        return History(self.jobs, self.inspector(), tuple, lambda: self.database.now_ms)
+        return History(self.jobs, self.inspector(), tuple)
 
     def bulk(self) -> Bulk:
         return Bulk(self, self.jobs, self.inspector(), self.history(), namespace=None, publishes_events=False)

@@ -6,7 +6,7 @@ from typing import Protocol
 
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.errors import InvalidOptionError
-from echomq.protocol import Finished, StoredJob
+from echomq.protocol import Finished, HistoryBatches, StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.shards import ShardLayout
 from echomq.tasks.history import (
@@ -17,7 +17,7 @@ from echomq.tasks.history import (
     record_from_row,
 )
 
-__all__ = ["AsyncHistory", "find_completed", "find_job"]
+__all__ = ["AsyncHistory", "find_completed", "find_job", "search_history"]
 
 
 class _Inspector(Protocol):
@@ -37,12 +37,10 @@ class AsyncHistory:
         get_jobs: Callable[[str], AsyncJobs],
         inspector: _Inspector,
         known_queues: Callable[[], Iterable[str]],
-        now_ms: Callable[[], Awaitable[int]],
     ) -> None:
         self._get_jobs = get_jobs
         self._inspector = inspector
         self._known_queues = known_queues
-        self._now_ms = now_ms
 
     async def get(self, job_id: JobId | str, *, queues: Iterable[str] | None = None) -> JobRecord | None:
         """Return a job in any state.
@@ -94,12 +92,23 @@ async def find_job(job_id: JobId, queues: list[AsyncJobs]) -> JobRecord | None:
 async def find_completed(jobs: AsyncJobs, job_id: JobId) -> JobRecord | None:
     """Return a job's most recent record in the history of one queue."""
     for shard in await jobs.shards():
-        before = None
-        while True:
-            page = await shard.read_history(limit=1, before=before, job_id=job_id)
-            if page.batches:
-                found = dict(decode_completions(page.batches[0])).get(job_id)
-                return found and record_from_completion(jobs.queue, job_id, found)
-            if (before := page.before) is None:
-                break
+        if found := await search_history(jobs.queue, shard.read_history, {job_id}):
+            return found[job_id]
     return None
+
+
+async def search_history(
+    queue: str, read: Callable[..., Awaitable[HistoryBatches]], job_ids: set[JobId]
+) -> dict[JobId, JobRecord]:
+    """Return the most recent records of up to 1,000 jobs. `read` is the `read_history` of one shard."""
+    found: dict[JobId, JobRecord] = {}
+    before = None
+    while missing := sorted(job_ids - found.keys()):
+        page = await read(limit=len(missing), before=before, job_ids=missing)
+        for batch in page.batches:
+            for job_id, completion in decode_completions(batch):
+                if job_id in job_ids and job_id not in found:
+                    found[job_id] = record_from_completion(queue, job_id, completion)
+        if (before := page.before) is None:
+            break
+    return found

@@ -299,7 +299,7 @@ class AsyncInspector(AsyncActivityReader):
         """
         job_id = JobId.parse(job_id)
         if queue is None:
-            record = await AsyncHistory(self._get_jobs, self, self._known_queues, self._now_ms).get(job_id)
+            record = await AsyncHistory(self._get_jobs, self, self._known_queues).get(job_id)
         else:
             record = await find_job(job_id, [await self._client(queue)])
         if record is None:

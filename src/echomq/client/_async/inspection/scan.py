@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from echomq._utils.clock import from_unix_ms
+from echomq.client._async.inspection.history import search_history
 from echomq.client._async.queue.reconcile import AsyncLaneIndexer
 from echomq.client._async.runner import AsyncCallRunner, run_or_raise
 from echomq.client.records.search import (
@@ -164,7 +165,10 @@ class AsyncJobScanner:
     async def _from_rows(self, keys: QueueKeys, source: _Source, batch: ScannedBatch, *, backwards: bool) -> ShardBatch:
         completed: dict[JobId, JobRecord] = {}
         if source.name is ScanSource.TAG and (not self._filter.states or ListedState.COMPLETED in self._filter.states):
-            completed = await self._find_completed(keys, {job.job_id for job in batch.jobs if not job.fields})
+            missing = {job.job_id for job in batch.jobs if not job.fields}
+            completed = await search_history(
+                keys.queue, lambda **page: self._runner.run(read_history(keys, **page)), missing
+            )
 
         def load(job: ScannedJob) -> ListedJob | None:
             return self._select(keys, completed.get(job.job_id) or _to_record(keys, job, source.state), job.at_ms)
@@ -174,19 +178,6 @@ class AsyncJobScanner:
             Candidate(key(job.position), job.position, job.examined, partial(load, job)) for job in batch.jobs
         ]
         return ShardBatch(candidates, batch.examined, batch.after and (key(batch.after), batch.after))
-
-    async def _find_completed(self, keys: QueueKeys, job_ids: set[JobId]) -> dict[JobId, JobRecord]:
-        found: dict[JobId, JobRecord] = {}
-        before = None
-        while missing := sorted(job_ids - found.keys()):
-            page = await self._runner.run(read_history(keys, limit=len(missing), before=before, job_ids=missing))
-            for batch in page.batches:
-                for job_id, completion in decode_completions(batch):
-                    if job_id in job_ids and job_id not in found:
-                        found[job_id] = record_from_completion(keys.queue, job_id, completion)
-            if (before := page.before) is None:
-                break
-        return found
 
     def _from_history(self, keys: QueueKeys, page: HistoryBatches, after: ScanPosition) -> ShardBatch:
         def load(job_id: JobId, completion: CompletedJob) -> ListedJob | None:

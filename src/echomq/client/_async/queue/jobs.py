@@ -348,18 +348,16 @@ class AsyncJobs(AsyncFlowEnqueuer):
         return await self._search(job_ids, lambda keys, ids: self._run_each(ids, lambda job_id: get_job(keys, job_id)))
 
     async def read_history(
-        self, *, limit: int = 100, before: int | None = None, job_id: JobId | None = None
+        self, *, limit: int = 100, before: int | None = None, job_ids: Sequence[JobId] = ()
     ) -> HistoryBatches:
         """Return undecoded batches of completed jobs, newest first. `EchoMQ.history` decodes them.
 
         Args:
             limit: Stop once the batches contain this many jobs.
             before: The `before` value of the previous call.
-            job_id: Only return batches that contain this job.
+            job_ids: Only return batches that contain one of these jobs.
         """
-        return await self._run_on_only_shard(
-            read_history, limit=limit, before=before, job_ids=() if job_id is None else [job_id]
-        )
+        return await self._run_on_only_shard(read_history, limit=limit, before=before, job_ids=job_ids)
 
     async def get_state(self, job_id: JobId | str) -> JobState:
         """Return a job's state."""

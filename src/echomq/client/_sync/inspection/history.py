@@ -7,7 +7,7 @@ from typing import Protocol
 
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.errors import InvalidOptionError
-from echomq.protocol import Finished, StoredJob
+from echomq.protocol import Finished, HistoryBatches, StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.shards import ShardLayout
 from echomq.tasks.history import (
@@ -18,7 +18,7 @@ from echomq.tasks.history import (
     record_from_row,
 )
 
-__all__ = ["History", "find_completed", "find_job"]
+__all__ = ["History", "find_completed", "find_job", "search_history"]
 
 
 class _Inspector(Protocol):
@@ -38,12 +38,10 @@ class History:
         get_jobs: Callable[[str], Jobs],
         inspector: _Inspector,
         known_queues: Callable[[], Iterable[str]],
-        now_ms: Callable[[], int],
     ) -> None:
         self._get_jobs = get_jobs
         self._inspector = inspector
         self._known_queues = known_queues
-        self._now_ms = now_ms
 
     def get(self, job_id: JobId | str, *, queues: Iterable[str] | None = None) -> JobRecord | None:
         """Return a job in any state.
@@ -93,12 +91,21 @@ def find_job(job_id: JobId, queues: list[Jobs]) -> JobRecord | None:
 def find_completed(jobs: Jobs, job_id: JobId) -> JobRecord | None:
     """Return a job's most recent record in the history of one queue."""
     for shard in jobs.shards():
-        before = None
-        while True:
-            page = shard.read_history(limit=1, before=before, job_id=job_id)
-            if page.batches:
-                found = dict(decode_completions(page.batches[0])).get(job_id)
-                return found and record_from_completion(jobs.queue, job_id, found)
-            if (before := page.before) is None:
-                break
+        if found := search_history(jobs.queue, shard.read_history, {job_id}):
+            return found[job_id]
     return None
+
+
+def search_history(queue: str, read: Callable[..., HistoryBatches], job_ids: set[JobId]) -> dict[JobId, JobRecord]:
+    """Return the most recent records of up to 1,000 jobs. `read` is the `read_history` of one shard."""
+    found: dict[JobId, JobRecord] = {}
+    before = None
+    while missing := sorted(job_ids - found.keys()):
+        page = read(limit=len(missing), before=before, job_ids=missing)
+        for batch in page.batches:
+            for job_id, completion in decode_completions(batch):
+                if job_id in job_ids and job_id not in found:
+                    found[job_id] = record_from_completion(queue, job_id, completion)
+        if (before := page.before) is None:
+            break
+    return found

@@ -298,7 +298,7 @@ class Inspector(SyncActivityReader):
         """
         job_id = JobId.parse(job_id)
         if queue is None:
-            record = History(self._get_jobs, self, self._known_queues, self._now_ms).get(job_id)
+            record = History(self._get_jobs, self, self._known_queues).get(job_id)
         else:
             record = find_job(job_id, [self._client(queue)])
         if record is None:
