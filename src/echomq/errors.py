@@ -25,6 +25,7 @@ __all__ = [
     "ClusterDownError",
     "ConnectTimeoutError",
     "ConnectionFailedError",
+    "CorruptCounterError",
     "CredentialsError",
     "DeadReason",
     "DeadlockError",
@@ -338,6 +339,12 @@ class WrongTypeError(ServerError):
     """One of the queue's keys holds the wrong data type, usually because another application wrote to it."""
 
     advice = "Another application may have overwritten this key. Inspect and delete it (for a job, use `remove`)."
+
+
+class CorruptCounterError(ServerError):
+    """A counter of a job or a queue, such as its attempts, is not an integer."""
+
+    advice = "Another application may have overwritten this value. Correct it, or delete the job with `remove`."
 
 
 class OutOfMemoryError(ServerError):

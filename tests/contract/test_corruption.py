@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from echomq.errors import ServerError
+from echomq.errors import CorruptCounterError
 from echomq.protocol import (
     ClaimedMany,
     Completed,
@@ -355,7 +355,7 @@ def test_counters_are_validated_before_writing(case: Case, value: bytes) -> None
     )
     for seed, call in seeds:
         case.given(seed)
-        case.assert_raises(call, ServerError, match="is not a valid integer")
+        case.assert_raises(call, CorruptCounterError)
 
 
 def test_stale_is_reported_before_corruption(case: Case) -> None:

@@ -11,6 +11,7 @@ from typing import Final, Generic, Literal, TypeAlias, TypeVar
 from msgspec import Struct
 
 from echomq.errors import (
+    CorruptCounterError,
     EchoMQError,
     IdNamespaceError,
     NoPermissionError,
@@ -85,8 +86,11 @@ _KEY_ATTRIBUTES: Final = {
     "gbacklog": "group_backlog",
 }
 
-# ACL errors inside a script have no code of their own, and their wording depends on the server version.
-_SCRIPT_ACL_ERROR: Final = re.compile(r"^ERR (ACL failure in script|The user executing the script can't)")
+# These have no code of their own. The wording of an ACL error in a script depends on the server version.
+_ERRORS_BY_TEXT: Final = (
+    (re.compile(r"^ERR (ACL failure in script|The user executing the script can't)"), NoPermissionError),
+    (re.compile(r"^ERR .* is not a valid integer"), CorruptCounterError),
+)
 
 _RETRY_ADVICE: Final = "Fix the problem that the server reports. The call is safe to retry."
 
@@ -216,7 +220,7 @@ def reply_error(transition: Transition, subject: object, reply: Reply) -> EchoMQ
     operation = f"{transition.name} of {subject}"
     if not isinstance(reply, ErrorReply):
         return UnexpectedReplyError(operation, reply)
-    code = "NOPERM" if _SCRIPT_ACL_ERROR.search(reply.text) else reply.code
-    error_type = _ERRORS_BY_CODE.get(code, ServerError)
+    by_text = (error_type for pattern, error_type in _ERRORS_BY_TEXT if pattern.search(reply.text))
+    error_type = next(by_text, None) or _ERRORS_BY_CODE.get(reply.code, ServerError)
     advice = _RETRY_ADVICE if error_type is ServerError and transition.idempotent else None
     return error_type(reply.text, operation=operation, advice=advice)

@@ -27,7 +27,7 @@ from echomq.client.records.bulk import (
     parse_selection,
 )
 from echomq.client.records.search import JobScan, ListedJob
-from echomq.errors import EchoMQError, WrongTypeError
+from echomq.errors import CorruptCounterError, EchoMQError, WrongTypeError
 from echomq.protocol import AlreadyDead, Cancelled, Gone, Locked, NotDead, NotScheduled
 from echomq.protocol.call import Call
 from echomq.protocol.events import EventType, encode_event
@@ -263,6 +263,6 @@ def _reason_for(verdict: object) -> str | None:
     """Return why a job was skipped. Raises an error that is not about this job alone."""
     if not isinstance(verdict, EchoMQError):
         return _REASONS.get(type(verdict))
-    if isinstance(verdict, WrongTypeError) or "is not a valid integer" in str(verdict):
+    if isinstance(verdict, WrongTypeError | CorruptCounterError):
         return "corrupt"
     raise verdict
