@@ -20,10 +20,10 @@ from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import LaneName, check_queue, lane_name
 from echomq.protocol.states import JobState
 from echomq.protocol.tags import check_tags
-from echomq.tasks.history import JobRecord, error_group
+from echomq.tasks.history import JobRecord, error_group, last_error, summarize_error
 from echomq.tasks.job_tags import to_text
 
-__all__ = ["FilterMatcher", "JobFilter", "ListedState", "summarize_error"]
+__all__ = ["FilterMatcher", "JobFilter", "ListedState"]
 
 T = TypeVar("T")
 
@@ -287,7 +287,7 @@ class FilterMatcher:
         return {*self.filter.tags} <= {*(self.filter.tags[:1] if job.payload is None else job.tags)}
 
     def _has_error(self, job: JobRecord, text: str) -> bool:
-        error = _last_error(job)
+        error = last_error(job)
         return text in error and text in self._redactor.text(job.task, "error", error)
 
     def _has_arguments(self, job: JobRecord) -> bool:
@@ -301,15 +301,6 @@ class FilterMatcher:
             if value is _MISSING or text == REDACTED or text not in map(to_text, items):
                 return False
         return True
-
-
-def summarize_error(job: JobRecord, redactor: Redactor) -> str:
-    """Return what may be shown of the first line of a job's last error."""
-    return redactor.text(job.task, "error", _last_error(job).partition("\n")[0])
-
-
-def _last_error(job: JobRecord) -> str:
-    return next(filter(None, (job.error, *(attempt.error for attempt in reversed(job.attempts)))), "")
 
 
 def _find_needles(text: str) -> list[tuple[bytes, bytes]]:

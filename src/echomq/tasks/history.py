@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from echomq._utils.clock import from_unix_ms
-from echomq._utils.redaction import redact
+from echomq._utils.redaction import Redactor
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import DecodeError
 from echomq.protocol import Finished, HistoryBatch, StoredJob
@@ -38,9 +38,11 @@ __all__ = [
     "error_group",
     "error_pattern",
     "error_type",
+    "last_error",
     "record_from_completion",
     "record_from_result",
     "record_from_row",
+    "summarize_error",
 ]
 
 T = TypeVar("T")
@@ -166,8 +168,8 @@ class JobRecord:
 
     @property
     def group(self) -> str:
-        """A key that is equal for jobs of one task whose errors differ only in ids, numbers and quoted values."""
-        return error_group(self.task, redact((self.error or "").partition("\n")[0]))
+        """The `key` of the job's `ErrorGroup`. Like the inspector, it applies the hook that `ECHOMQ_REDACT` names."""
+        return error_group(self.task, summarize_error(self, Redactor()))
 
     @property
     def arguments(self) -> dict[str, Any] | None:
@@ -333,6 +335,16 @@ def record_from_result(queue: str, finished: Finished) -> JobRecord:
         finished_at=from_unix_ms(finished.completed_at_ms or None),
         attempt_count=finished.attempts,
     )
+
+
+def last_error(job: JobRecord) -> str:
+    """Return the error of a job's last failed attempt, even if it has completed since."""
+    return next(filter(None, (job.error, *(attempt.error for attempt in reversed(job.attempts)))), "")
+
+
+def summarize_error(job: JobRecord, redactor: Redactor) -> str:
+    """Return what may be shown of the first line of a job's last error."""
+    return redactor.text(job.task, "error", last_error(job).partition("\n")[0])
 
 
 def error_pattern(error: str | None) -> str:

@@ -141,6 +141,20 @@ def test_ids_and_numbers_do_not_split_a_group(errors: tuple[str, str]) -> None:
     assert dead(errors[0]).group == dead(errors[1]).group
 
 
+def hide_names(_task: str | None, values: dict[str, str]) -> dict[str, str]:
+    return {name: value.replace("Ada", "someone") for name, value in values.items()}
+
+
+def test_group_of_a_record_finds_it_under_a_redaction_hook(app: EchoMQ, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ECHOMQ_REDACT", f"{__name__}:hide_names")
+    jobs = app.jobs(QUEUE)
+    job_id = jobs.enqueue(b"x").job_id
+    jobs.consumer.claim(lease_ms=60_000)
+    jobs.consumer.bury(job_id, Token(1), error="ValueError: Ada is unknown")
+    (job,) = app.inspector().jobs("state:dead").jobs
+    assert app.inspector().count(f"group:{job.record.group}") == 1
+
+
 def test_different_failures_are_different_groups() -> None:
     errors = ["KeyError: 'email'", "KeyError: 'phone'", "ValueError: 'email'", "s3.Error: x", "s4.Error: x", "x", ""]
     assert len({dead(error, task).group for error in errors for task in ("a", "b")}) == 2 * len(errors)

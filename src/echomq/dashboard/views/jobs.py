@@ -38,8 +38,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import remove_in_state
 from echomq.protocol.jobs.records import StateChanged
 from echomq.protocol.states import JobState
-from echomq.tasks.filters import summarize_error
-from echomq.tasks.history import error_group
+from echomq.tasks.history import error_group, summarize_error
 from echomq.tasks.serialization.steps import signal_from_json
 from echomq.tasks.status import parse_progress
 

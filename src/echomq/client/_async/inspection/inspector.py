@@ -46,7 +46,8 @@ from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
 from echomq.protocol.workflows.records import WorkflowInfo
-from echomq.tasks.filters import FilterMatcher, JobFilter, summarize_error
+from echomq.tasks.filters import FilterMatcher, JobFilter
+from echomq.tasks.history import summarize_error
 from echomq.tasks.status import JobStatus, WaitReason
 
 __all__ = ["AsyncInspector"]
