@@ -152,6 +152,7 @@ class Tour:
             await read([job_id])
         assert (await self.inspector.job(job_id)).lease_expires_at
         await jobs.consumer.complete(job_id, token, result=b"1", result_ttl_ms=HOUR_MS)
+        await jobs.consumer.supersede(job_id, token)
         await jobs.get_result(job_id)
         await jobs.get_results([job_id])
 

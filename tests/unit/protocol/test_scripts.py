@@ -51,7 +51,10 @@ def test_locate_error_supports_function_errors() -> None:
 def test_prologue_binds_keys_and_arguments() -> None:
     assert load_script(COMPLETE).text.decode().splitlines()[1:3] == [
         "local active_key, job_key = KEYS[1], KEYS[2]",
-        "local id, token, base, result_ttl_ms, result = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]",
+        (
+            "local id, token, base, result_ttl_ms, result, superseded"
+            " = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5], ARGV[6]"
+        ),
     ]
     assert load_script(COUNTS).text.decode().splitlines()[1:4] == [
         "local base_key = KEYS[1]",
@@ -61,10 +64,10 @@ def test_prologue_binds_keys_and_arguments() -> None:
 
 
 def test_prologue_checks_arity_first() -> None:
-    usage = "complete takes the keys active job and the arguments id token base [result_ttl_ms] [result]"
+    usage = "complete takes the keys active job and the arguments id token base [result_ttl_ms] [result] [superseded]"
     assert COMPLETE.usage == usage
     assert load_script(COMPLETE).text.decode().splitlines()[0] == (
-        f"if #KEYS ~= 2 or #ARGV < 3 or #ARGV > 5 then return redis.error_reply('ERR {usage}') end"
+        f"if #KEYS ~= 2 or #ARGV < 3 or #ARGV > 6 then return redis.error_reply('ERR {usage}') end"
     )
     assert (
         load_script(EXTEND_MANY)
