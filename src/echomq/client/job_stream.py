@@ -63,6 +63,7 @@ async def astream_events(session: Session, keys: QueueKeys, handle: JobHandle[An
         with suppress(EchoMQError):  # Polling still works, and the waiter resubscribes after a reconnect.
             await waiter.pubsub.subscribe()
         last: JobStatus | None = None
+        status: JobStatus | None = None
         # A job that is gone may have been moved or be in the outbox, which only its status shows.
         while not (is_gone := finished.done()) or isinstance(finished.result(), Gone):
             buffer.changed.clear()

@@ -75,7 +75,11 @@ async def test_other_requests_send_the_row_once(shop: Shop) -> None:
 def test_request_is_repeated_if_a_relay_has_just_deleted_the_row(shop: Shop) -> None:
     [job] = leave_rows(shop)
 
-    with mock.patch.object(OutboxTable, "find", side_effect=lambda _: shop.relay() or []):
+    def find_too_late(*_: object) -> list[object]:
+        shop.relay()
+        return []
+
+    with mock.patch.object(OutboxTable, "find", find_too_late):
         assert job.cancel() == Cancelled(job.job_id)
 
     assert shop.complete_jobs() == []

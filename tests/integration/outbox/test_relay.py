@@ -25,6 +25,7 @@ from echomq.client.outbox import producer, table
 from echomq.client.outbox.sender import RowSender
 from echomq.client.outbox.table import OutboxTable
 from echomq.client.records.outbox import RowData
+from echomq.connector.options import ConnectionOptions
 from echomq.errors import ConnectionFailedError
 from echomq.observability.prometheus import QueueCollector
 from echomq.protocol import StoredJob
@@ -391,8 +392,11 @@ def test_requests_succeed_while_the_server_is_down(
             shop.app.close()
 
 
-async def test_jobs_outside_a_transaction_are_stored_while_the_server_is_down(open_shop: OpenShop) -> None:
-    down = open_shop("valkey://localhost:1", enqueue_retry_timeout=0)
+async def test_jobs_outside_a_transaction_are_stored_while_the_server_is_down(
+    open_shop: OpenShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(producer, "MAX_WAIT_S", 0.01)
+    down = open_shop("valkey://localhost:1", enqueue_retry_timeout=0, connection=ConnectionOptions(reply_timeout=0.05))
     await asyncio.to_thread(down.ship.enqueue, 1)
     await down.ship.aenqueue(2)
     await chain(down.ship.step(3)).aenqueue()

@@ -69,8 +69,8 @@ class OutboxProducer:
         self._thread = _RequestThread()
         self._commits = deque[_Commit]()
         self._get_jobs = cache(clients.jobs)
-        self._directory = clients.directory
-        self._layouts: dict[str, ShardLayout] = {}
+        directory = clients.directory
+        self._get_layout = cache(lambda queue: directory.layout_of(queue, [directory.require_count(queue)]))
         self._paused: tuple[int, Session, float] | None = None
         self._shared = clients.shared
         self._checked_at = time.monotonic()
@@ -95,9 +95,7 @@ class OutboxProducer:
 
     def layout(self, queue: str) -> ShardLayout:
         """Return the shards that the application declares. Whoever sends a row checks that its shard exists."""
-        if queue not in self._layouts:
-            self._layouts[queue] = self._directory.layout_of(queue, [self._directory.require_count(queue)])
-        return self._layouts[queue]
+        return self._get_layout(queue)
 
     def store(self, sends: Sequence[DeferredSend], execute: Execute) -> None:
         """Insert the rows of deferred jobs. After the commit, calling any of `sends` tries to send them all."""

@@ -3,14 +3,13 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 from sqlalchemy.util import greenlet_spawn
 
-if TYPE_CHECKING:
-    from echomq.client.outbox.table import Execute
+from echomq.client.outbox.table import TABLE_NAME, Execute
 
 __all__ = ["RelayDatabase", "execute", "outbox_table"]
 
@@ -31,11 +30,11 @@ def outbox_table(metadata: sa.MetaData) -> sa.Table:
     Returns:
         The table, `echomq_outbox`. Calling this again returns the same one.
     """
-    if "echomq_outbox" in metadata.tables:
-        return metadata.tables["echomq_outbox"]
+    if TABLE_NAME in metadata.tables:
+        return metadata.tables[TABLE_NAME]
     data_type = sa.LargeBinary().with_variant(mysql.LONGBLOB(), "mysql", "mariadb")  # BLOB holds only 64 KiB.
     return sa.Table(
-        "echomq_outbox",
+        TABLE_NAME,
         metadata,
         sa.Column("id", sa.BigInteger().with_variant(sa.Integer(), "sqlite"), primary_key=True),
         sa.Column("marker_id", sa.String(32), nullable=False),
@@ -84,7 +83,7 @@ class RelayDatabase:
         )
         self._runner: asyncio.Runner | None = None
 
-    def run(self, work: "Callable[[Execute, str], T]") -> T:
+    def run(self, work: Callable[[Execute, str], T]) -> T:
         """Call `work` in a transaction."""
         return self._call(partial(self._run, work))
 
@@ -97,7 +96,7 @@ class RelayDatabase:
                 self._runner.close()
                 self._runner = None
 
-    def _run(self, work: "Callable[[Execute, str], T]") -> T:
+    def _run(self, work: Callable[[Execute, str], T]) -> T:
         with self._engine.connect() as connection:
             lock_clause = _lock_clause(connection.dialect)
             if connection.dialect.name != "sqlite":  # Stricter levels would lock or abort the application's inserts.

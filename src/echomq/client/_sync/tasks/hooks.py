@@ -154,10 +154,12 @@ class SyncHookedProducer:
         }
         is_first_try, is_sent = True, False
 
+        def find_kept() -> list[int]:
+            return [index for index, message in enumerate(messages) if entries[id_of(message)].cancel_reason is None]
+
         def send() -> None:
             nonlocal is_first_try, is_sent
-            kept = [index for index, message in enumerate(messages) if entries[id_of(message)].cancel_reason is None]
-            if is_sent or not kept:
+            if is_sent or not (kept := find_kept()):
                 return
             # After a failed try, an existing id is probably our own job.
             unsent, is_first_try = [originals[index] if is_first_try else None for index in kept], False
@@ -172,8 +174,7 @@ class SyncHookedProducer:
 
         def to_outbox() -> list[OutboxEntry]:
             assert outbox is not None
-            kept = [index for index, message in enumerate(messages) if entries[id_of(message)].cancel_reason is None]
-            if not kept:
+            if not (kept := find_kept()):
                 return []
             with self._middleware.run_send_hooks([messages[index] for index in kept]) as (final, job_ids):
                 layouts = [outbox.layout(message.definition.queue) for message in final]
