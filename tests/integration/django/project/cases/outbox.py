@@ -10,11 +10,12 @@ from unittest import mock
 from asgiref.sync import async_to_sync
 from django.db import DatabaseError, connections, transaction
 
-from demo import tasks
+from demo import standard, tasks
 from demo.models import Note
 from echomq.client.outbox import producer
 from echomq.contrib.django import app
 from echomq.contrib.django.outbox.models import Row
+from echomq.protocol import Cancelled
 from echomq.workflows import chain
 
 
@@ -61,6 +62,13 @@ class OutboxTest(unittest.TestCase):
 
         relay()
         assert app.jobs("default").get_job(job.job_id).state == "pending"
+
+    def test_row_that_was_not_sent_can_be_read_and_cancelled(self):
+        with mock.patch.object(producer.OutboxProducer, "_send"), transaction.atomic():
+            result, job = standard.add.enqueue(1, 2), tasks.write.enqueue("a")
+
+        result.refresh()
+        assert (result.status, job.cancel()) == ("READY", Cancelled(job.job_id))
 
     def test_row_goes_into_the_database_that_commits_last(self):
         with transaction.atomic("other"), transaction.atomic():
