@@ -11,9 +11,11 @@ import pytest
 
 from echomq import EchoMQ, Unique
 from echomq.errors import JobFailedError, NoPermissionError
+from echomq.protocol import SignalSent
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
-from echomq.protocol.states import CountName
+from echomq.protocol.moves.calls import begin_move
+from echomq.protocol.states import CountName, JobState
 from echomq.tasks import JobLogged, LaneLimitOptions
 from tests.faults.runtime.helpers import start_worker
 from tests.integration.acl.tasks import create_app
@@ -173,6 +175,18 @@ def test_producer_follows_redirects_and_waits_for_a_replica() -> None:
             move.finish()
             assert not app.task_by_name("notify").options(job_id=job.job_id).enqueue().is_new
         assert "cmdstat_asking" in move.target.info("commandstats")
+        assert site.denials() == []
+
+
+def test_producer_completes_a_move_to_signal_its_job() -> None:
+    with valkey_server() as server:
+        site = Site([server], server.url, has_module=False)
+        create_users(site.servers, "")
+        with create_app(site.url("producer")) as app:
+            job = app.task_by_name("notify").options(lane="acme", tags=["order:7"]).enqueue()
+            source, target = app.jobs(job.queue).keys, app.jobs("slow").keys
+            app.session.sync.run(begin_move(source, "m", target, JobState.PENDING, [job.job_id]))
+            assert isinstance(job.signal("go"), SignalSent)
         assert site.denials() == []
 
 
