@@ -7,6 +7,7 @@ from functools import partial
 from typing import Annotated, Any
 
 import typer
+from msgspec.structs import asdict
 from typer.core import TyperGroup
 
 from echomq._utils.redaction import Redactor
@@ -227,8 +228,7 @@ def _exit_code(outcomes: Mapping[str, ControlOutcome]) -> ExitCode:
 
 
 def _dump_fields(dump: StackDump | None) -> Record:
-    names = ("job_id", "queue", "task", "running_for", "blocks_loop", "stack")
-    jobs = [{name: getattr(job, name) for name in names} for job in (dump.jobs if dump else ())]
+    jobs = [asdict(job) for job in (dump.jobs if dump else ())]
     return {"jobs": jobs, "loop_stack": dump.loop_stack if dump else ""}
 
 
