@@ -16,6 +16,7 @@ from echomq.client import AsyncBulk
 from echomq.dashboard import REDACTED, Dashboard
 from echomq.dashboard.bulk import BulkRun, BulkRuns
 from echomq.protocol import NewSchedule, StoredJob, Taken
+from echomq.protocol.moves.calls import begin_move
 from tests.support.connection import execute
 from tests.support.servers import RealServer, free_port
 from tests.support.topologies import cluster_deployment
@@ -612,3 +613,14 @@ async def test_priorities_are_shown_only_where_a_job_has_one(app: EchoMQ, client
     assert 'data-label="Priority" class="number">42<' in (await visit(client, "/queues/mail")).response.text
     assert "Priority 42" in (await visit(client, f"/jobs/{urgent.job_id}", queue="mail")).text
     assert "1 with a higher priority" in (await visit(client, f"/jobs/{ordinary}", queue="mail")).text
+
+
+async def test_moving_job_is_listed_and_can_be_cancelled(app: EchoMQ) -> None:
+    source, target = app.ajobs("mail"), app.ajobs("slow")
+    job_id = (await source.enqueue(b"x")).job_id
+    await app.async_clients.runner.run(begin_move(source.keys, "m", target.keys, JobState.PENDING, [job_id]))
+    async with dashboard_client(app) as client:
+        assert (await visit(client, "/jobs", q="state:moving")).job_ids == [job_id]
+        page = await visit(client, f"/jobs/{job_id}")
+        assert (await page.click("Cancel job")).had_effect
+    assert [await jobs.get_state(job_id) for jobs in (source, target)] == [JobState.ABSENT] * 2
