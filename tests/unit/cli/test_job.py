@@ -247,6 +247,7 @@ def test_move_takes_ids_and_fails_if_one_stays(app: FakeApp, jobs: Jobs) -> None
     result = cli(f"job move mail {active} {pending} --to slow --yes --json", code=ExitCode.PRECONDITION_FAILED)
     assert result.data == {"selected": 1, "changed": 1, "skipped": {"active": 1}}
     assert app.jobs("slow").get_state(pending) is JobState.PENDING
+    assert cli(f"job move {pending} --to slow --json").data["skipped"] == {"same_queue": 1}
 
 
 def test_cancel_by_filter_needs_confirmation(jobs: Jobs) -> None:

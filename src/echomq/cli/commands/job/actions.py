@@ -204,7 +204,7 @@ def _apply(
     if CANCELLED in result.skipped:
         notice("pass --cancelled to retry cancelled jobs too")
     if not isinstance(request.jobs, JobFilter):
-        if result.skipped:
+        if result.skipped.keys() - {"same_queue"}:  # Repeating a move is not an error.
             raise CommandError(f"not every job could be changed: {skipped}")
     elif not result.selected:
         for queue in request.jobs.queues:
