@@ -155,7 +155,7 @@ def _read_queue(app: EchoMQ, queue: str, found: Sequence[WorkerInfo]) -> Record:
         "scheduled": info.scheduled,
         "blocked": info.blocked,
         "moving": info.moving,
-        "retrying": min(inspector.count_retrying(queue), info.scheduled) if info.scheduled else 0,
+        "retrying": inspector.count_retrying(queue),
         "dead": info.dead,
         "completed_per_minute": current.completed + round(previous.completed * share),
         "failed_per_minute": current.failed + round(previous.failed * share),

@@ -321,7 +321,7 @@ def _queue_row(app: EchoMQ, info: QueueInfo, backlog: Backlog) -> Record:
         "pending": backlog.pending,
         "active": info.active,
         "scheduled": info.scheduled,
-        "retrying": min(app.inspector().count_retrying(info.name), info.scheduled) if info.scheduled else 0,
+        "retrying": app.inspector().count_retrying(info.name),
         "blocked": info.blocked,
         "moving": info.moving,
         "dead": info.dead,
