@@ -2,7 +2,7 @@
 
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
@@ -13,6 +13,7 @@ __all__ = [
     "MAX_SAFE_INTEGER",
     "Duration",
     "check_number",
+    "check_parameter_names",
     "parse_duration_ms",
     "read_flag",
     "to_ms",
@@ -40,6 +41,13 @@ def parse_duration_ms(option: str, text: str) -> int:
     return sum(
         int(count) * unit_ms for count, unit_ms in zip(match.groups("0"), DURATION_UNITS_MS.values(), strict=True)
     )
+
+
+def check_parameter_names(option: str, used: Iterable[str], task: str, names: Sequence[str]) -> None:
+    """Raise `InvalidOptionError` if an option uses a name that is not among a task's parameter `names`."""
+    for name in used:
+        if name not in names:
+            raise InvalidOptionError(option, name, f"a parameter of {task} ({', '.join(names) or 'it has none'})")
 
 
 def check_number(name: str, value: int, *, minimum: int = 0, maximum: int = MAX_SAFE_INTEGER) -> int:

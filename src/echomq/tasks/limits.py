@@ -10,7 +10,7 @@ from typing import Any, Final, Literal, Self, TypedDict
 from msgspec import Struct
 
 from echomq._utils.paths import parse_path
-from echomq._utils.validation import Duration, check_number, to_ms
+from echomq._utils.validation import Duration, check_number, check_parameter_names, to_ms
 from echomq.errors import InvalidOptionError, ValidationError
 from echomq.protocol.declarations.calls import digest
 from echomq.protocol.declarations.records import Declared
@@ -169,9 +169,7 @@ class Limit:
 
     def check_parameters(self, task: str, names: Sequence[str]) -> None:
         """Raise `InvalidOptionError` unless `key` only uses some of these parameter names."""
-        for name, *_ in self.paths:
-            if name not in names:
-                raise InvalidOptionError("key", name, f"a parameter of {task} ({', '.join(names) or 'it has none'})")
+        check_parameter_names("key", (path[0] for path in self.paths), task, names)
 
     def gate(self, task: str, lane: str | None, key: bytes) -> str:
         """Return the name of a job's gate, given its key in canonical form. The key is hashed: it may be a secret."""

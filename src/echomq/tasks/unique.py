@@ -8,7 +8,7 @@ from uuid import UUID
 
 import msgspec
 
-from echomq._utils.validation import Duration, to_ms
+from echomq._utils.validation import Duration, check_parameter_names, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol import UniqueKey, UniqueRule
 from echomq.protocol.enqueue.calls import MAX_HOLD_MS
@@ -73,9 +73,7 @@ class Unique:
 
     def check_parameters(self, task: str, names: Sequence[str]) -> None:
         """Raise `InvalidOptionError` unless `by` only lists some of these parameter names."""
-        for name in self.by or ():
-            if name not in names:
-                raise InvalidOptionError("by", name, f"a parameter of {task} ({', '.join(names) or 'it has none'})")
+        check_parameter_names("by", self.by or (), task, names)
 
     def build_key(self, task: str, lane: str | None, identity: str | bytes) -> UniqueKey:
         """Return the key of a job, given the caller's key or the arguments in canonical form."""
