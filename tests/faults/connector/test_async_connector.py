@@ -18,6 +18,7 @@ from echomq.errors import (
 )
 from tests.faults.connector.scripted_server import ScriptedConnection, scripted_server
 from tests.support.servers import RealServer, valkey_server
+from tests.support.subprocesses import WAIT_TIMEOUT_S
 
 
 def options(url: str, **overrides: float) -> ConnectionOptions:
@@ -62,6 +63,24 @@ async def test_call_can_be_cancelled_while_connecting() -> None:
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
+
+
+async def test_connect_cancelled_during_handshake_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
+    greeted = threading.Event()
+
+    def ignore_hello(conn: ScriptedConnection) -> None:
+        conn.expect(b"HELLO")
+        greeted.set()
+        conn.wait_closed()
+
+    with scripted_server(ignore_hello) as peer:
+        task = asyncio.create_task(AsyncConnector.connect(options(peer.url, connect_timeout=WAIT_TIMEOUT_S)))
+        assert await asyncio.to_thread(greeted.wait, WAIT_TIMEOUT_S)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        await asyncio.to_thread(peer.wait_first_closed)
+    assert [record for record in caplog.records if record.levelname == "ERROR"] == []
 
 
 async def test_calls_in_one_loop_iteration_share_one_write() -> None:

@@ -258,7 +258,9 @@ class ReconnectingConnection:
                 await self._open(connection)
                 self._open_connections.add(connection)
                 connection.closed.add_done_callback(lambda _: self._open_connections.discard(connection))
-                await asyncio.shield(connection.ready)
+                # After a cancellation, `asyncio.shield` would log the abort below as an error on Python 3.14.
+                await asyncio.wait([connection.ready])
+            connection.ready.result()
             if self._router is not None and (info := connection.protocol.server_info) is not None:
                 self._router.check_handshake(self.address, info)
         except TimeoutError:

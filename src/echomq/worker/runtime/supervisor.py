@@ -116,7 +116,7 @@ class Supervisor:
                 serve_metrics(self._get_metrics, config.metrics_host, config.metrics_port, flag="--metrics-port"),
                 in_background(self._run_processes()) as running,
             ):
-                await wait_for_any(asyncio.shield(running), self._out_of_time.wait())
+                await wait_for_any(asyncio.wait([running]), self._out_of_time.wait())
         finally:
             self._stopping.set()
             if watcher is not None:
@@ -257,7 +257,7 @@ class Supervisor:
                 await asyncio.sleep(_POLL_INTERVAL_S)
 
         async with in_background(repeat_until_failed()) as task:
-            await wait_for_any(asyncio.shield(task), self._stopping.wait(), timeout_s=_HANDOVER_TIMEOUT_S)
+            await wait_for_any(asyncio.wait([task]), self._stopping.wait(), timeout_s=_HANDOVER_TIMEOUT_S)
         for job in timed_out:
             self._timed_out.pop(job, None)
 
