@@ -1,5 +1,7 @@
 """Both connectors against servers that disconnect, stop replying or send invalid data."""
 
+import threading
+
 import pytest
 
 from echomq.errors import (
@@ -19,6 +21,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from tests.faults.connector.scripted_server import HELLO, SHA1, VERSION, ScriptedConnection, scripted_server
 from tests.integration.connector.adapters import ConnectorFactory, open_connector
+from tests.support.subprocesses import WAIT_TIMEOUT_S
 
 KEYS = QueueKeys("faults")
 JOBS = [JobId.from_snowflake(number) for number in range(1, 6)]
@@ -148,6 +151,24 @@ class TestTimeouts:
                     await client.run(CALLS[0])
                 assert caught.value.idempotent
                 assert await client.run(CALLS[0], reply_timeout_ms=10_000) == Enqueued(JOBS[0])
+
+    async def test_times_out_if_server_stops_reading(self, factory: ConnectorFactory) -> None:
+        gave_up = threading.Event()
+
+        def stop_reading(conn: ScriptedConnection) -> None:
+            conn.handshake()
+            conn.expect(b"PING")
+            conn.send(b"+PONG\r\n")
+            gave_up.wait(WAIT_TIMEOUT_S)
+
+        with scripted_server(stop_reading, serve) as peer:
+            async with open_connector(factory, peer.url) as client:
+                await client.command("PING")
+                try:
+                    with pytest.raises(ReplyTimeoutError):
+                        await client.command("ECHO", b"x" * 2**22, reply_timeout_ms=50)
+                finally:
+                    gave_up.set()
 
     @pytest.mark.slow
     async def test_timeout_in_batch_keeps_earlier_verdicts(self, factory: ConnectorFactory) -> None:

@@ -61,7 +61,7 @@ class StaleConnectionError(Exception):
 
 
 class _SocketTimeoutError(DisconnectedError):
-    """A reply did not arrive before the deadline."""
+    """The server did not read or reply before the deadline."""
 
 
 class SyncConnection:
@@ -352,15 +352,18 @@ class SyncConnection:
         """Write all data. Raises `StaleConnectionError` if the first write of an exchange sends nothing."""
         if not data:
             return
+        sent = 0
         try:
             sent = self._socket.send(data)
+            if sent < len(data):
+                self._socket.sendall(memoryview(data)[sent:])
+        except _TIMEOUT_ERRORS:
+            raise _SocketTimeoutError(f"Timed out writing to {self.address}") from None
         except OSError as error:
-            if not is_first or isinstance(error, _TIMEOUT_ERRORS):
+            if sent or not is_first:
                 raise
             self.close()
             raise StaleConnectionError(DisconnectedError(f"Lost connection to {self.address} ({error})")) from error
-        if sent < len(data):
-            self._socket.sendall(memoryview(data)[sent:])
 
     def _spin_and_receive(self) -> list[tuple[_Entry | None, Reply]]:
         """Read once, busy-waiting briefly first: a local server replies faster than a sleeping thread wakes up.
