@@ -5,6 +5,7 @@ test when the server stops.
 """
 
 import contextlib
+import select
 import socket
 import struct
 import tempfile
@@ -55,7 +56,16 @@ class ScriptedConnection:
             assert command[0] == name, f"expected {name!r}, got {command!r:.200}"
 
     def send(self, data: bytes) -> None:
-        self._socket.sendall(data)
+        """Keep reading while sending, like a real server: a client may write a whole pipeline before it reads."""
+        poll = select.poll()
+        poll.register(self._socket, select.POLLIN | select.POLLOUT)
+        unsent = memoryview(data)
+        while unsent:
+            is_only_readable = [events for _, events in poll.poll(_TIMEOUT_S * 1000)] == [select.POLLIN]
+            if is_only_readable and (received := self._socket.recv(65536)):
+                self._reader.feed(received)
+            else:
+                unsent = unsent[self._socket.send(unsent) :]
 
     def handshake(self, *, module: bool = False) -> None:
         """Complete a successful handshake."""
