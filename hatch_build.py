@@ -27,6 +27,7 @@ import sysconfig
 import tarfile
 import tempfile
 import time
+import urllib.error
 import urllib.request
 from pathlib import Path
 from typing import Any
@@ -193,6 +194,8 @@ def _download(name: str, version: str) -> bytes:
         try:
             return _download_once(name, version)
         except (OSError, http.client.HTTPException, subprocess.TimeoutExpired) as error:
+            if isinstance(error, urllib.error.HTTPError):
+                error.close()  # It holds the open response.
             if (delay := next(delays, None)) is None:
                 raise DownloadError(f"cannot download {name} {version}: {error}") from error
             time.sleep(delay)
