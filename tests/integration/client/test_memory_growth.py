@@ -15,6 +15,7 @@ from echomq import EchoMQ
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.protocol import Completed, Completion, Finished, Taken
 from echomq.worker import Worker, WorkerOptions
+from tests.support.connection import execute
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, running_worker, wait_for_counts
 
@@ -136,11 +137,19 @@ async def test_awaiting_results_leaks_no_objects_or_keys(
         async with running_worker(Worker(app, options=WorkerOptions(concurrency=100))):
             handle = await double.aenqueue(1)
             await handle.aresult(timeout=WAIT_TIMEOUT_S)
-            keys = count_keys(server)
+
+            async def is_registered() -> bool:
+                return bool(execute(server, "KEYS", "{emq}:worker:*"))
+
+            await eventually(is_registered)
+            before = set(execute(server, "KEYS", "*"))
             growth = await measure_growth(run_round)
+            # The worker adds a key for every minute and hour of the dashboard's charts, and keeps it for longer.
+            series = app.jobs("q").keys.series(b"")
 
             async def results_expired() -> bool:
-                return count_keys(server) <= keys
+                return all(key in before or key.startswith(series) for key in execute(server, "KEYS", "*"))
 
             await eventually(results_expired)
+            assert all(execute(server, "TTL", key) > 0 for key in execute(server, "KEYS", series + b"*"))
     assert growth < size / 4  # Leaking one object per result would give `size`.
