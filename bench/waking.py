@@ -5,6 +5,7 @@
 Each measurement runs with Lua and with the native module:
 
 - latency: the time from an enqueue call to the start of the handler, with the worker idle.
+- delayed: how late a job starts whose delay spans several long polls, with one sample per poll of `--polls`.
 - idle: commands per worker per poll interval on all of its connections, counted with MONITOR.
 - stream: 1 or 20 producers enqueue continuously in the worker's event loop.
 - chain: the same, but each producer waits for its job to run before enqueueing the next.
@@ -36,6 +37,7 @@ MODES = ("lua", "module")
 
 WARM_UP = 100
 POLL_INTERVAL_S = 0.2
+DELAY_MS = 530
 
 
 def main() -> None:
@@ -63,6 +65,8 @@ def _measure(mode: str, options: argparse.Namespace) -> dict[str, float]:
             waits_ms = asyncio.run(_waits_ms(server, lane, options.samples))
             results[f"{kind}_p50_ms"], results[f"{kind}_p99_ms"] = _percentiles(waits_ms)
             print(f"  {kind:9} p50 {results[f'{kind}_p50_ms']:6.3f} ms   p99 {results[f'{kind}_p99_ms']:6.3f} ms")
+        results["delayed_p50_ms"] = round(statistics.median(asyncio.run(_lateness_ms(server, options.polls))), 3)
+        print(f"  delayed   p50 {results['delayed_p50_ms']:6.3f} ms late")
         cost = asyncio.run(_idle_cost(server, options.workers, options.polls))
         results["idle_commands_per_poll"] = round(cost, 3)
         print(f"  idle      {cost:.2f} commands per worker per poll interval, {options.workers} workers")
@@ -109,6 +113,23 @@ async def _waits_ms(server: RealServer, lane: str | None, samples: int) -> list[
                 await jobs.enqueue(b"x" * 100, lane=lane)
                 await started.wait()
     return waits_ms[WARM_UP:]
+
+
+async def _lateness_ms(server: RealServer, samples: int) -> list[float]:
+    """Return how long after its delay each job started."""
+    queue, late_ms = "bench.delayed", []
+    starts_s: asyncio.Queue[float] = asyncio.Queue()
+
+    async def handler(run: Context) -> None:
+        starts_s.put_nowait(time.perf_counter())
+
+    options = WorkerOptions(poll_interval=POLL_INTERVAL_S)
+    async with EchoMQ(server.url) as app, _serving(Worker.raw(app, queue, handler, options=options)):
+        for _ in range(samples):
+            called_s = time.perf_counter()
+            await app.ajobs(queue).enqueue_in(b"", delay_ms=DELAY_MS)
+            late_ms.append((await starts_s.get() - called_s) * 1000 - DELAY_MS)
+    return late_ms
 
 
 async def _until_parked(server: RealServer, workers: int) -> None:

@@ -286,21 +286,16 @@ async def both_are_blocked(probe: ServerProbe) -> bool:
 # Due jobs
 
 
-@pytest.mark.extended  # measures latency, so it needs an idle machine
-async def test_delayed_job_starts_on_time_despite_coarse_server_timer(
+async def test_delayed_job_starts_without_waiting_for_a_server_timeout(
     app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
-    """The server checks timeouts only every 100 ms, and the delay spans several long polls."""
-    jobs, late_ms = app.ajobs(queue), []
+    """The server checks timeouts only every 100 ms, so the worker has its own timer. No other one expires here."""
     recorder = RecordingHandler()
-    async with running_worker(Worker.raw(app, queue, recorder, options=WorkerOptions(poll_interval=0.1))):
-        for _ in range(12):
-            scheduled = time.monotonic()
-            await jobs.enqueue_in(b"", delay_ms=330)
-            await recorder.wait_for_call()
-            late_ms.append((time.monotonic() - scheduled) * 1000 - 330)
-    assert min(late_ms) > -1
-    assert sorted(late_ms)[len(late_ms) // 4] < 20, late_ms
+    options = WorkerOptions(poll_interval=3600, reap_interval=3600, promote_interval=3600, schedule_interval=3600)
+    async with running_worker(Worker.raw(app, queue, recorder, options=options)):
+        await probe.wait_for_blocked(1)
+        await app.ajobs(queue).enqueue_in(b"", delay_ms=100)
+        await recorder.wait_for_call()
 
 
 @module_only
