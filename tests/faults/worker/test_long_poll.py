@@ -286,10 +286,8 @@ async def both_are_blocked(probe: ServerProbe) -> bool:
 # Due jobs
 
 
-async def test_delayed_job_starts_without_waiting_for_a_server_timeout(
-    app: EchoMQ, queue: str, probe: ServerProbe
-) -> None:
-    """The server checks timeouts only every 100 ms, so the worker has its own timer. No other one expires here."""
+async def test_delayed_job_starts_without_waiting_for_a_poll(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
+    """Only the due time can end the wait. The unit tests of the fetcher cover the timer that makes it precise."""
     recorder = RecordingHandler()
     options = WorkerOptions(poll_interval=3600, reap_interval=3600, promote_interval=3600, schedule_interval=3600)
     async with running_worker(Worker.raw(app, queue, recorder, options=options)):
