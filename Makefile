@@ -161,8 +161,9 @@ $(VENV)/python:
 	$(BIN)/python -m pip install --quiet --upgrade 'pip>=25.1'
 	@echo $(PYTHON) > $@
 
+# Most modules of these packages are never imported, so compiling them in advance would waste time.
 $(VENV)/group-%: $(VENV)/python pyproject.toml
-	$(BIN)/pip install --quiet --group $*
+	$(BIN)/pip install --quiet --no-compile --group $*
 	@touch $@
 
 # Not an editable install: the tests should see exactly what the wheel contains.
