@@ -207,5 +207,6 @@ def test_rate_limit_across_workers(project: CeleryProject, is_global: bool, star
 
 def test_children_and_retries_keep_the_lane(project: CeleryProject) -> None:
     project.celery.send_task("tenants.family", [1], headers={"echomq_lane": "acme"})
-    wait_until(lambda: len(find_jobs(project.mq, "state:completed task:tenants.family")) == 3)
-    assert [job.lane for job in find_jobs(project.mq, "state:completed task:tenants.family")] == ["acme"] * 3
+    wait_until(lambda: len(find_jobs(project.mq, "state:completed task:tenants.family")) == 2)
+    completed = find_jobs(project.mq, "state:completed task:tenants.family")
+    assert sorted((job.lane, job.attempt_count) for job in completed) == [("acme", 1), ("acme", 2)]
