@@ -5,8 +5,10 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from echomq.client._async.queue import workflows
+from echomq.client.records import pump
 from echomq.protocol import scripts
 from echomq.protocol.workflows.calls import deliver
 
@@ -17,7 +19,7 @@ def remove_lua_fencing() -> None:
 
 
 def remove_deduplication() -> None:
-    """Make this process deliver workflow messages a second time, as a slow pump does, and apply them again."""
+    """Make this process deliver workflow instructions a second time, as a slow pump does, and apply them again."""
     _edit_script("deliver.lua", "check_instruction_keys(base_key)", "seen = 0")
     sent: list[Any] = []
     sweep = workflows.AsyncWorkflows.sweep
@@ -31,7 +33,7 @@ def remove_deduplication() -> None:
             await self._runner.run(sent.pop(0))
         return await sweep(self)
 
-    vars(workflows)["deliver"] = record
+    patch.object(pump, "deliver", record).start()
     workflows.AsyncWorkflows.sweep = repeat_and_sweep  # type: ignore[assignment, method-assign]
 
 

@@ -16,9 +16,9 @@ def test_catches_lua_without_fencing(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-def test_catches_messages_that_are_applied_twice(tmp_path: Path) -> None:
+def test_catches_instructions_that_are_applied_twice(tmp_path: Path) -> None:
     report = run_scenario("worker-kill", tmp_path, module=None, sabotage="deduplication")
-    assert "released twice" in report.violations
+    assert "enqueued twice" in report.violations
 
 
 @pytest.mark.extended
