@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import tomllib
+import urllib.error
 import urllib.request
 from pathlib import Path
 from typing import Any
@@ -117,8 +118,11 @@ def status(port: int, probe: dict[str, Any]) -> int | None:
     try:
         with urllib.request.urlopen(f"http://127.0.0.1:{port}{probe['httpGet']['path']}", timeout=30) as response:
             return int(response.status)
-    except OSError as error:
-        return getattr(error, "code", None)
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code
+    except OSError:
+        return None
 
 
 @pytest.mark.slow
