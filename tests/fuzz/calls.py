@@ -21,6 +21,7 @@ _TYPICAL_VALUES: dict[str, list[bytes]] = {
     "held_ms": [b"0", b"60", b"900000"],
     "max_crashes": [b"", b"1", b"2", b"3"],
     "unused": [b""],
+    "superseded": [b"", b"1"],
     "lease_ms": [b"1", b"1000", b"900000"],
     "size": [b"", b"1", b"3", b"10", b"100", b"1000"],
     "limit": [b"", b"1", b"3", b"100", b"1000"],

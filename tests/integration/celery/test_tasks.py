@@ -155,8 +155,8 @@ def test_retries_count_as_failed_attempts_of_one_task(project: CeleryProject, wo
     result = project.celery.send_task("shop.flaky", (2,))
     assert result.get(WAIT_TIMEOUT_S) == 2
     worker.wait_for_log("Job failed, retrying in 0.01s: OSError: attempt 2")
-    wait_until(lambda: find_jobs(project.mq, "task:shop.flaky state:completed min_attempts:3"))
-    (job,) = find_jobs(project.mq, "task:shop.flaky")
+    wait_until(lambda: find_jobs(project.mq, f"external_id:{result.id} state:completed min_attempts:3"))
+    (job,) = [job for job in find_jobs(project.mq, "task:shop.flaky") if job.external_id == result.id]
     assert (job.attempt_count, [attempt.number for attempt in job.attempts]) == (3, [3])
 
 

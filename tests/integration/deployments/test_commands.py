@@ -71,7 +71,7 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     assert [group["example"] for group in run(f"job errors {queue}")["groups"]] == [str(job.job_id)]
     assert run(f"job count {queue} dead")["count"] == 1
     assert run(f"job signal {job.job_id} go")["status"] == "sent"
-    assert [reason["code"] for reason in run(f"job why {job.job_id}")["reasons"]] == ["dead"]
+    assert [reason["code"] for reason in run(f"job why {job.job_id}")["reasons"]] == ["dead", "undelivered_signals"]
     assert [row["dead"] for row in run("top")["queues"]] == [0, 0, 1]
     assert run("workers list")["workers"] == []
     run(f"job retry {job.job_id}")
