@@ -207,14 +207,13 @@ def test_cases_cover_every_transition() -> None:
     assert {str(case) for case in CASES if case.verdicts} == {transition.name for transition in TRANSITIONS}
 
 
-@pytest.mark.parametrize("reply", INVALID, ids=repr)
 @pytest.mark.parametrize("case", CASES, ids=str)
-@pytest.mark.slow
-def test_invalid_reply_raises_unexpected_reply(case: CallCase, reply: Reply) -> None:
-    with pytest.raises(UnexpectedReplyError) as caught:
-        case.call.decode(reply)
-    assert caught.value.reply is reply
-    assert caught.value.operation == case.call.description
+def test_invalid_reply_raises_unexpected_reply(case: CallCase) -> None:
+    for reply in INVALID:
+        with pytest.raises(UnexpectedReplyError) as caught:
+            case.call.decode(reply)
+        assert caught.value.reply is reply
+        assert caught.value.operation == case.call.description
 
 
 @pytest.mark.parametrize(("name", "reply"), MALFORMED, ids=repr)
@@ -225,9 +224,8 @@ def test_partly_malformed_reply_is_rejected(name: str, reply: Reply) -> None:
 
 
 @pytest.mark.parametrize("case", [case for case in CASES if case.verdicts], ids=str)
-@pytest.mark.parametrize(
-    ("text", "error_type"),
-    [
+def test_error_code_selects_exception_type(case: CallCase) -> None:
+    for text, error_type in (
         ("EMQKIND x does not begin with JOB", IdNamespaceError),
         ("WRONGTYPE the row of x is not a hash", WrongTypeError),
         ("OOM command not allowed", OutOfMemoryError),
@@ -236,14 +234,12 @@ def test_partly_malformed_reply_is_rejected(name: str, reply: Reply) -> None:
         ("NOPERM this user", NoPermissionError),
         ("ERR invalid argument", ServerError),
         ("EMQRATE unrecognized code", ServerError),
-    ],
-)
-def test_error_code_selects_exception_type(case: CallCase, text: str, error_type: type[ServerError]) -> None:
-    with pytest.raises(error_type) as caught:
-        case.call.decode(ErrorReply(text))
-    assert type(caught.value) is error_type
-    assert caught.value.code == text.split(maxsplit=1)[0]
-    assert text in str(caught.value)
+    ):
+        with pytest.raises(error_type) as caught:
+            case.call.decode(ErrorReply(text))
+        assert type(caught.value) is error_type
+        assert caught.value.code == text.split(maxsplit=1)[0]
+        assert text in str(caught.value)
 
 
 def test_description_names_the_job_or_queue() -> None:
