@@ -8,11 +8,12 @@ Unknown options are passed to pytest. A server that is unavailable on this machi
 
 import argparse
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
-from tools.fetch_servers import MissingServer, fetch_servers, identify
+from tools.fetch_servers import MissingServer, ServerBinary, fetch_servers, identify
 
 _ROOT = Path(__file__).parents[1]
 _TESTS = (
@@ -34,10 +35,14 @@ def main() -> int:
     """Run the tests on each server and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--server", action="append", type=Path, default=[], help="test this binary instead; repeatable")
+    parser.add_argument("--oldest", action="store_true", help="test only the oldest version that is available")
     args, pytest_args = parser.parse_known_args()
     command = [sys.executable, "-m", "pytest", "-q", "-n", "auto", "--dist", "worksteal", *pytest_args, *_TESTS]
     failed = []
-    for server in [identify(path, str(path)) for path in args.server] or fetch_servers(_ROOT / "build" / "servers"):
+    servers = [identify(path, str(path)) for path in args.server] or list(fetch_servers(_ROOT / "build" / "servers"))
+    if args.oldest and (available := [server for server in servers if isinstance(server, ServerBinary)]):
+        servers = [min(available, key=_version)]
+    for server in servers:
         if isinstance(server, MissingServer):
             print(f"Not tested: {server.reason}", flush=True)
             continue
@@ -48,6 +53,10 @@ def main() -> int:
     if failed:
         print(f"Tests failed on: {', '.join(failed)}")
     return 1 if failed else 0
+
+
+def _version(server: ServerBinary) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", server.name)]
 
 
 if __name__ == "__main__":
