@@ -13,7 +13,7 @@ __all__ = ["ModuleBody", "documented_usage", "is_declined", "native_arg_count", 
 
 _CLAIMED_AT = b"claimed_at"
 # Trailing arguments that a script gained after the module was frozen.
-_FIRST_LUA_ONLY_ARG = {"release": "crashed"}
+_FIRST_LUA_ONLY_ARG = {"release": "crashed", "complete": "superseded"}
 
 
 def native_commands(connection: RawConnection) -> frozenset[str]:
