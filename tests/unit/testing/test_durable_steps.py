@@ -26,6 +26,7 @@ from echomq.tasks.serialization.exceptions import decode_exception, encode_excep
 from echomq.tasks.serialization.steps import codec_for
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.testing import FakeJob, MemoryApp, memory_app
+from tests.unit.worker.execution.hostile_tasks import NamelessError
 
 DAY = 86_400
 
@@ -282,6 +283,12 @@ def test_exception_keeps_its_class_and_message(error: Exception) -> None:
 )
 def test_stored_exception_falls_back_to_a_loaded_base_class(stored: bytes, expected: type) -> None:
     assert type(decode_exception(stored, codec_for(Any, TypeRegistry()), step="a")) is expected
+
+
+def test_class_whose_name_cannot_be_read_is_stored_as_its_base() -> None:
+    codec = codec_for(Any, TypeRegistry())
+    copy = decode_exception(encode_exception(NamelessError("why"), codec), codec, step="a")
+    assert (type(copy), str(copy)) == (Exception, "why")
 
 
 def test_step_can_enqueue_jobs_and_workflows(jobs: MemoryApp) -> None:

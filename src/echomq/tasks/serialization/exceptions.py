@@ -60,7 +60,8 @@ def _to_stored(error: Exception, codec: ValueCodec) -> _StoredException:
                 return Raw(encoded)
         return Raw()
 
-    stored = _StoredException([_name(cls) for cls in type(error).__mro__ if issubclass(cls, Exception)])
+    names = (_name(cls) for cls in type(error).__mro__ if issubclass(cls, Exception))
+    stored = _StoredException([name for name in names if name])
     with suppress(Exception):  # `__str__` can raise.
         stored.message = ellipsize(str(error), _MAX_MESSAGE_LENGTH).encode(errors="replace").decode()
     if isinstance(error, ExceptionGroup):
@@ -94,9 +95,10 @@ def _from_stored(stored: _StoredException, codec: ValueCodec) -> Exception:
 
 
 def _name(cls: type) -> str:
-
-    return f"{cls.__module__}.{cls.__qualname__}"
+    with suppress(Exception):  # Any loaded class is asked, and its metaclass can make these attributes raise.
+        return f"{cls.__module__}.{cls.__qualname__}"
+    return ""
 
 
 def _builtin_base(cls: Any) -> Any:
-    return cls if cls.__module__ == "builtins" else _builtin_base(cls.__base__)
+    return cls if _name(cls).startswith("builtins.") else _builtin_base(cls.__base__)
