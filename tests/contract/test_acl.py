@@ -133,6 +133,7 @@ def test_every_command_in_the_client_source_belongs_to_a_role(known_commands: se
 
 @lua_only
 @pytest.mark.parametrize("sample", SAMPLES, ids=str)
+@pytest.mark.slow
 def test_role_allows_its_transitions(case: Case, sample: Sample) -> None:
     seed, call = sample.build(case)
     case.given(seed)

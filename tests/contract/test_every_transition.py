@@ -99,6 +99,7 @@ def test_declared_key_of_wrong_type_is_never_overwritten(case: Case, sample: Sam
 
 
 @all_samples
+@pytest.mark.slow
 def test_idempotent_transitions_are_safe_to_repeat(case: Case, sample: Sample) -> None:
     seed, call = sample.build(case)
     _, once = run_sample(case, seed, call)
@@ -150,6 +151,7 @@ def test_out_of_memory_is_atomic(case: Case, sample: Sample) -> None:
 
 
 @all_samples
+@pytest.mark.slow
 def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
     """No call fails on a missing queue, and only calls that add data create keys."""
     _, call = sample.build(case)

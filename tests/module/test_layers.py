@@ -62,6 +62,7 @@ def test_no_unit_depends_on_higher_layer(dependencies: Graph) -> None:
     assert [(unit, target) for unit, target in edges if layer_of(target) > layer_of(unit)] == []
 
 
+@pytest.mark.slow
 def test_no_dependency_cycles(dependencies: Graph) -> None:
     TopologicalSorter(dependencies).prepare()  # raises CycleError
 

@@ -90,6 +90,7 @@ class NodeLeases(RuleBasedStateMachine):
 @pytest.mark.slow
 @pytest.mark.parametrize("body", ["lua", "memory"], indirect=True)
 @pytest.mark.smoke
+@pytest.mark.slow
 def test_granted_time_ranges_never_overlap(body: Body) -> None:
     class StateMachine(NodeLeases):
         def __init__(self) -> None:

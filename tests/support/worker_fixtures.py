@@ -18,7 +18,7 @@ __all__ = ["app", "long_shutdown_timeouts", "probe", "queue", "server", "server_
 _queue_numbers = itertools.count()
 
 
-@pytest.fixture(scope="session", params=["scripts", "module"])
+@pytest.fixture(scope="session", params=["scripts", pytest.param("module", marks=pytest.mark.slow)])
 def with_module(request: pytest.FixtureRequest) -> bool:
     """Whether the test's server has the native module loaded."""
     if request.param == "module" and built_module() is None:

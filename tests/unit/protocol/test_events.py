@@ -48,6 +48,7 @@ def test_message_without_a_name_or_a_job_id_is_ignored(malformed: bytes) -> None
 
 
 @given(st.binary(max_size=20), st.text(max_size=20))
+@pytest.mark.slow
 def test_decoding_never_raises(noise: bytes, attempt: str) -> None:
     decode_event("mail", message(b',"x":"%b"' % noise, noise))
     event = decode_event("mail", encode_event(EventType.STARTED, J1, attempt=attempt))
