@@ -215,9 +215,8 @@ class _RequestThread:
 
     def __init__(self) -> None:
         self._lock = ForkSafeLock()
-        self._queues: dict[
-            int, queue.SimpleQueue[Callable[[], None]]
-        ] = {}  # By process id, while the thread is running.
+        # By process id, while the thread is running.
+        self._queues: dict[int, queue.SimpleQueue[Callable[[], None]]] = {}
 
     def submit(self, operation: Callable[[], T]) -> Future[T]:
         future = Future[T]()
