@@ -3,13 +3,14 @@
 import copy
 import dataclasses
 from collections.abc import Sequence
+from functools import partial
 from math import inf
 from typing import Protocol, TypeVar
 
 import msgspec
 
 from echomq.protocol.call import Call, Reply
-from tests.support.state import HOUR, NEVER, State
+from tests.support.state import HOUR, NEVER, State, map_field_times
 
 __all__ = ["Body", "hours", "in_hours"]
 
@@ -118,8 +119,9 @@ def in_hours(verdict: Verdict, start_ms: int) -> Verdict:
         value = getattr(verdict, name)
         if name in _TIMESTAMP_FIELDS and value is not None:
             changed[name] = hours(value, start_ms)
-        elif name == "extra" and b"debounce_until" in value:
-            changed[name] = {**value, b"debounce_until": b"%d" % hours(int(value[b"debounce_until"]), start_ms)}
+        elif name == "extra":
+            to_hours = partial(hours, start_ms=start_ms)
+            changed[name] = {field: map_field_times(field, text, to_hours) for field, text in value.items()}
         elif name in ("retry_after_ms", "wait_ms"):
             changed[name] = round(value / HOUR)
         else:
