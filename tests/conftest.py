@@ -41,6 +41,7 @@ hypothesis.settings.register_profile("soak", _EXTENDED, max_examples=500, statef
 # Markers for tests that need a program which `make test` does not install.
 _PROGRAMS = {"postgres": "PostgreSQL", "mariadb": "MariaDB", "browser": "Chromium", "prometheus": "Prometheus"}
 _DATABASES = 16
+_GC_THRESHOLDS = gc.get_threshold()
 _numbers = itertools.count()
 
 
@@ -102,8 +103,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
                 item.add_marker(pytest.mark.skip(reason=reason))
 
 
+def pytest_sessionstart() -> None:
+    """Spare the garbage collector from scanning the growing list of tests again and again."""
+    gc.set_threshold(100_000)
+
+
 def pytest_collection_finish() -> None:
     """Exclude collected tests from garbage collection: scanning them can pause a worker for a whole lease."""
+    gc.set_threshold(*_GC_THRESHOLDS)
     gc.collect()
     gc.freeze()
 
@@ -191,7 +198,7 @@ def keys() -> QueueKeys:
     return QueueKeys(f"q{next(_numbers)}")
 
 
-@pytest.fixture(params=BODIES)
+@pytest.fixture(params=[pytest.param(name, marks=pytest.mark.slow if name == "module" else ()) for name in BODIES])
 def body(request: pytest.FixtureRequest) -> Iterator[Body]:
     """Each implementation of the transitions (Lua on a server, C, and Lua in memory), with an empty database."""
     servers = [partial(request.getfixturevalue, name) for name in ("real_server", "module_server")]
