@@ -81,7 +81,8 @@ class UniqueRules(Machine):
         name = self.keys.dedup(FINISHED.dedup_id)
         if not self.corrupted and (entry := before.state.get(name)) and isinstance(entry.value, bytes):
             holder = JobId(entry.value)
-            if _is_unfinished(before, holder) and _is_unfinished(after, holder):
+            is_cancelling = b"cancel" in before.jobs.get(entry.value, {})  # It lets a new job follow it.
+            if _is_unfinished(before, holder) and _is_unfinished(after, holder) and not is_cancelling:
                 assert self.state.get(name) == entry, f"{description} took the key from an unfinished job"
 
 
