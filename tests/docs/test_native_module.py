@@ -169,7 +169,8 @@ take            100 per call         10.69     3.86    0.36               10.94 
 
 
 @pytest.mark.slow
-def test_locating_and_building_module(tmp_path: Path) -> None:
+def test_locating_and_building_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("MAKEFLAGS", raising=False)  # Under `make test-all`, it makes the build print its directory.
     path_block, build_block = blocks("shell", "Get the module")
     result = run(path_block.splitlines()[0].removeprefix("$ "), tmp_path)
 
