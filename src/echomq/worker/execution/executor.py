@@ -437,8 +437,9 @@ class Executor:
             )
         finally:
             self.awaiting_process.discard(job)
-        if result.error is not None:
-            job.recorded_retry = (rebuild_exception(result.error), result.retry_delay_ms)
+        if result.recorded_retry is not None:
+            cause, delay_ms = result.recorded_retry
+            job.recorded_retry = (rebuild_exception(cause), delay_ms)
         return result.value
 
     # From the handler to the acknowledgement

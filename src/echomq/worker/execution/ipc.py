@@ -152,8 +152,9 @@ class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
     failure: RetryAction | DeferAction | BuryAction | None = None
     """The action for the task's exception, or None if the task returned."""
     error: ExceptionInfo | None = None
-    retry_delay_ms: int = 0
-    """If the task returned and `error` is set, these two are what it passed to `Context.record_retry`."""
+    """The task's exception."""
+    recorded_retry: tuple[ExceptionInfo, int] | None = None
+    """The error and the delay in milliseconds that the task passed to `Context.record_retry` before it returned."""
     rss_bytes: int = 0
     """0 unless the pool has a memory limit."""
     has_standard_streams: bool = True

@@ -291,7 +291,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
     if job.recorded_retry is None:
         return RunResult(request.run_id, value)
     cause, delay_ms = job.recorded_retry
-    return RunResult(request.run_id, value, error=capture_exception(cause), retry_delay_ms=delay_ms)
+    return RunResult(request.run_id, value, recorded_retry=(capture_exception(cause), delay_ms))
 
 
 class ModuleLoader:
