@@ -14,7 +14,6 @@ from echomq.protocol import (
     AlreadyInLane,
     Claimed,
     Completed,
-    Drained,
     Duplicate,
     Empty,
     Enqueued,
@@ -222,8 +221,7 @@ def test_drain_works_in_batches_and_keeps_settings(app: EchoMQ) -> None:
     mail.enqueue_many([b"x"] * 1500, lane="acme")
     lanes.set_weight("acme", 5)
 
-    assert lanes.drain("acme") == Drained(1000, more=True)
-    assert lanes.drain("acme") == Drained(500, more=False)
+    assert lanes.drain("acme") == 1500
     assert list(lanes.list_all()) == [
         LaneInfo(lane="acme", depth=0, in_flight=0, limit=None, weight=5, paused=False, oldest=None)
     ]
@@ -355,7 +353,6 @@ def test_invalid_numbers_are_rejected_before_sending() -> None:
         lambda: lanes.set_limits("acme", concurrency=0),
         lambda: lanes.claim(lease_ms=0),
         lambda: lanes.claim_lane(lease_ms=1000, size=1001),
-        lambda: lanes.drain("acme", limit=0),
         lambda: lanes.list(limit=1001),
         lambda: list(lanes.list_all(limit=0)),
         lambda: mail.set_limits(concurrency=0),

@@ -266,7 +266,7 @@ def test_pause_and_drain_cover_every_shard(jobs: Jobs) -> None:
     assert (jobs.is_paused(), take_everywhere(jobs)) == (True, [])
     jobs.resume()
     assert not any(shard.is_paused() for shard in jobs.shards())
-    assert (jobs.drain().count, jobs.counts()["pending"]) == (100, 0)
+    assert (jobs.drain(), jobs.counts()["pending"]) == (100, 0)
 
 
 def test_concurrency_limit_is_divided_among_shards(app: EchoMQ, jobs: Jobs, queue: str) -> None:

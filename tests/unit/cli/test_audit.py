@@ -79,8 +79,7 @@ def test_python_records_settings_but_not_the_work_of_an_application(app: FakeApp
     lanes.pause_for("acme", duration_ms=1000)
     assert "append_audit" not in app.round_trips
 
-    while jobs.drain(limit=1).more:
-        pass
+    jobs.drain()
     with app.audit_log().action("suspend", url="https://bob:hunter2@host/", api_key="hunter2", unused=None):
         lanes.pause("acme")
     assert recorded(app) == [("drain_queue", "done"), ("suspend", "done")]

@@ -7,6 +7,7 @@ import pytest
 from echomq.cli.exit_codes import ExitCode
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
+from echomq.protocol.call import Call
 from echomq.protocol.queues.calls import declared_limits
 from echomq.tasks.limits import DeclaredLimits
 from tests.support.cli import cli
@@ -139,6 +140,19 @@ def test_drain_deletes_jobs_in_lanes_and_keeps_their_settings(jobs: Jobs, lanes:
 def test_drain_spans_batches(jobs: Jobs) -> None:
     jobs.enqueue_many([b"x"] * 2500)
     assert cli("queue drain mail --yes --json").data["drained"] == 2500
+
+
+def test_drain_ends_although_a_producer_keeps_up(app: FakeApp, jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
+    refills = [[b"x"] * 1000] * 3
+
+    def refill_and_run(call: Call[object]) -> object:
+        if refills and call.transition.name == "drain":
+            jobs.enqueue_many(refills.pop())
+        return FakeApp.run(app, call)
+
+    jobs.enqueue(b"x")
+    monkeypatch.setattr(app, "run", refill_and_run)
+    assert cli("queue drain mail --yes --json").data["drained"] == 1000
 
 
 def test_drain_requires_confirmation(jobs: Jobs) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from echomq import BatchItem, Context, EchoMQ, Fail, JobState, Limit, Task, Unique
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTaskError, ValidationError
-from echomq.protocol import Claimed, Drained
+from echomq.protocol import Claimed
 from echomq.testing import MemoryApp, memory_app
 from echomq.workflows import chain
 
@@ -219,17 +219,18 @@ def test_blocked_job_that_has_not_started_still_absorbs_duplicates(test: MemoryA
 def test_draining_deletes_blocked_jobs_like_pending_ones(test: MemoryApp, queue: str) -> None:
     ship, jobs, lanes = define(test, None, [], queue=queue), test.app.jobs(queue), test.app.lanes(queue)
     jobs.pause_task("ship")
-    kept = [ship.options(lane="globex").enqueue(0), ship.options(delay=60).enqueue(0)]
-    for lane in (None, "acme"):
+    delayed = ship.options(delay=60).enqueue(0)
+    ship.options(lane="only-blocked").enqueue(0)
+    for lane in (None, "acme", "globex"):
         ship.options(lane=lane).enqueue_many([(1,), (2,), (3,)])
     test.drain()
-    ship.enqueue(4)
-    ship.options(lane="acme").enqueue(4)
-    with pytest.raises(InvalidOptionError):
-        lanes.drain("acme", limit=1001)
-    assert [lanes.drain("acme", limit=2), lanes.drain("acme", limit=3)] == [Drained(2, True), Drained(2, False)]
-    assert jobs.drain() == Drained(4, more=False)
-    assert {job.job_id for job in test.enqueued()} == {handle.job_id for handle in kept}
+    for lane in (None, "acme", "globex"):
+        ship.options(lane=lane).enqueue(4)
+    assert lanes.drain("acme") == 4
+    assert len(test.enqueued()) == 10
+    assert jobs.drain() == 9
+    assert [job.job_id for job in test.enqueued()] == [delayed.job_id]
+    assert jobs.drain(schedule=True) == 1
 
 
 @pytest.mark.extended
@@ -239,7 +240,7 @@ def test_draining_finds_the_blocked_jobs_of_a_lane_behind_those_of_others(test: 
     ship.enqueue_many([(number,) for number in range(1000)])
     ship.options(lane="acme").enqueue(1)
     test.drain()
-    assert test.app.lanes("default").drain("acme") == Drained(1, more=False)
+    assert test.app.lanes("default").drain("acme") == 1
 
 
 def test_batch_task_can_be_paused(test: MemoryApp) -> None:

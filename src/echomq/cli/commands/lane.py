@@ -11,7 +11,6 @@ import typer
 
 from echomq._utils.text import pluralize
 from echomq.cli.base import command, command_group
-from echomq.cli.commands.queue import drain_batches
 from echomq.cli.exit_codes import CommandError, ExitCode
 from echomq.cli.limits import (
     PauseForOption,
@@ -327,7 +326,7 @@ def drain(
         else:
             warn_if_lane_unknown(app, queue, lanes.get(lane))
         with app.audit_log().action("drain_lane", queue=queue, lane=lane) as action:
-            drained = drain_batches(lambda: lanes.drain(lane), count)
+            drained = lanes.drain(lane) if count else 0  # Nothing was confirmed otherwise.
             action.message = f"Deleted {pluralize(drained, 'job')}."
     print_record({"queue": queue, "lane": lane, "drained": drained}, json=json)
 

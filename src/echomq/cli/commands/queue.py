@@ -1,7 +1,5 @@
 """The `echomq queue` commands."""
 
-from collections.abc import Callable
-from functools import partial
 from itertools import islice
 from typing import Annotated, Final
 
@@ -31,15 +29,13 @@ from echomq.cli.output import (
     print_table,
 )
 from echomq.client import Backlog, QueueInfo
-from echomq.protocol import Drained, HasActiveJobs, MoreToObliterate, NotPaused
+from echomq.protocol import HasActiveJobs, MoreToObliterate, NotPaused
 from echomq.protocol.keys import MAX_SHARDS
 from echomq.protocol.states import CountName
-from echomq.tasks.filters import JobFilter
 from echomq.tasks.limits import check_queue_limits
 
 __all__ = [
     "drain",
-    "drain_batches",
     "group",
     "list_queues",
     "obliterate",
@@ -239,11 +235,9 @@ def drain(
     Active jobs, dead jobs and the settings of lanes are kept.
     """
     with open_app(url, namespace) as app:
-        jobs, lanes = app.jobs(queue), app.lanes(queue)
-        counts, depths = jobs.counts(), {info.lane: info.depth for info in lanes.list_all() if info.depth}
-        info = app.inspector().queue_info(queue)
-        others, in_lanes = counts["pending"] + (info.scheduled if scheduled else 0), sum(depths.values())
-        if total := others + in_lanes + info.blocked:
+        jobs, info = app.jobs(queue), app.inspector().queue_info(queue)
+        in_lanes = sum(lane.depth for lane in app.lanes(queue).list_all())
+        if total := jobs.counts()["pending"] + in_lanes + info.blocked + (info.scheduled if scheduled else 0):
             noun = "pending or scheduled job" if scheduled else "pending job"
             detail = f" ({in_lanes:,} in lanes)" if in_lanes else ""
             detail += f", of which {info.blocked:,} blocked," if info.blocked else ""
@@ -251,23 +245,9 @@ def drain(
         else:
             warn_if_queue_unknown(app, queue)
         with app.audit_log().action("drain_queue", queue=queue, scheduled=scheduled) as action:
-            # One pass for all blocked jobs, which also covers the lanes that have no others.
-            drained = app.bulk().remove(JobFilter(queues=[queue], states=["blocked"])).changed if info.blocked else 0
-            drained += drain_batches(partial(jobs.drain, schedule=scheduled), others)
-            drained += sum(drain_batches(partial(lanes.drain, lane), depth) for lane, depth in depths.items())
+            drained = jobs.drain(schedule=scheduled) if total else 0  # Nothing was confirmed otherwise.
             action.message = f"Deleted {pluralize(drained, 'job')}."
         print_record({"queue": queue, "drained": drained}, json=json)
-
-
-def drain_batches(drain_batch: Callable[[], Drained], expected: int) -> int:
-    """Delete batches until about `expected` jobs are gone, and return their number."""
-    drained = 0
-    while drained < expected:  # Bounded, because producers may enqueue faster than this deletes.
-        batch = drain_batch()
-        drained += batch.count
-        if not batch.more:
-            break
-    return drained
 
 
 @command(group, examples=["echomq queue obliterate mail", "echomq queue obliterate mail --force --yes"])

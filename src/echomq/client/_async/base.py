@@ -2,24 +2,19 @@
 
 from collections.abc import Callable, Sequence
 from copy import copy
-from itertools import islice
 from typing import Concatenate, Final, ParamSpec, Self, TypeVar
 
 from echomq._utils.validation import check_number
 from echomq.client._async.runner import AsyncCallRunner, run_or_raise
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.errors import EchoMQError, InvalidOptionError, QueueFullError, WrongTypeError
-from echomq.protocol import Drained, Gone, Removed
+from echomq.protocol import Gone
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
-from echomq.protocol.jobs.calls import remove_in_state
 from echomq.protocol.keys import MAX_SHARDS, LaneName, QueueKeys
 from echomq.protocol.results.calls import get_result
-from echomq.protocol.search.calls import scan_jobs
-from echomq.protocol.search.records import ScanPosition, ScanSource
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import select_batch_error
-from echomq.protocol.states import JobState
 
 __all__ = ["PIPELINE_SIZE", "AsyncQueueBase"]
 
@@ -186,35 +181,6 @@ class AsyncQueueBase:
         """Run a call on every shard. If one fails, the others still get theirs before the error is raised."""
         self._validate(build_call)
         return await self._run_on((await self._layout()).shards, build_call)
-
-    async def _drain(self, lane: str, limit: int, build_call: Callable[[QueueKeys, int], Call[Drained]]) -> Drained:
-        """Delete a batch of the blocked and pending jobs of a lane, or of those without one if `lane` is empty.
-
-        The blocked jobs go first, because deleting the jobs ahead of them would let them start.
-        """
-        build_call(self._keys, limit)  # Validates the arguments.
-        shards = await self._lane_shards(lane) if lane else (await self._layout()).shards
-        removed = await self._remove_blocked(shards, lane, limit)
-        if removed == limit:
-            return Drained(removed, more=True)
-        parts = await self._run_on(shards, lambda keys: build_call(keys, limit - removed))
-        return Drained(removed + sum(part.count for part in parts), any(part.more for part in parts))
-
-    async def _remove_blocked(self, shards: Sequence[QueueKeys], lane: str, limit: int) -> int:
-        positions, removed = dict.fromkeys(shards, ScanPosition()), 0
-        while positions and removed < limit:
-            scans = [scan_jobs(keys, ScanSource.BLOCKED, lane=lane, after=after) for keys, after in positions.items()]
-            batches = dict(zip(positions, await self._run_all(scans), strict=True))
-            calls = (
-                remove_in_state(keys, job.job_id, JobState.SCHEDULED)
-                for keys, batch in batches.items()
-                for job in batch.jobs
-                if lane or b"group" not in job.fields
-            )
-            while chunk := list(islice(calls, limit - removed)):
-                removed += sum(isinstance(verdict, Removed) for verdict in await self._run_all(chunk))
-            positions = {keys: batch.after for keys, batch in batches.items() if batch.after is not None}
-        return removed
 
     async def _run_on(self, shards: Sequence[QueueKeys], build_call: Callable[[QueueKeys], Call[T]]) -> list[T]:
         return await self._run_all([build_call(keys) for keys in shards], pipeline_size=MAX_SHARDS)

@@ -17,7 +17,6 @@ from echomq._utils.text import ellipsize
 from echomq.protocol import (
     AlreadyDead,
     AlreadyInLane,
-    Drained,
     Duplicate,
     Gone,
     HasActiveJobs,
@@ -115,7 +114,7 @@ class AuditAction(Struct):
 
     def record_verdict(self, verdict: object) -> None:
         """Take the outcome from what a client method returned. Of several batches, only the last is recorded."""
-        if isinstance(verdict, MoreToObliterate) or (isinstance(verdict, Drained) and verdict.more):
+        if isinstance(verdict, MoreToObliterate):
             self.outcome = None
         elif verdict is False or isinstance(verdict, _REFUSALS):
             self.outcome, self.message = "no effect", type(verdict).__name__ if verdict else ""

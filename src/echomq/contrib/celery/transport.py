@@ -4,10 +4,9 @@ import inspect
 import pkgutil
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from functools import partial
 from typing import Any, Final, cast
 
 from celery import Celery
@@ -21,7 +20,6 @@ from echomq.contrib.celery.broker import BrokerOptions, get_app
 from echomq.contrib.celery.control import run_command
 from echomq.contrib.celery.jobs import RawMessage, prepare_job, safe_name
 from echomq.errors import ValidationError
-from echomq.protocol import Drained
 
 __all__ = ["Channel", "Transport"]
 
@@ -102,9 +100,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         return self.connection.app.inspector().backlog(safe_name(queue)).pending
 
     def _purge(self, queue: str) -> int:
-        jobs, lanes = self.connection.app.jobs(safe_name(queue)), self.connection.app.lanes(safe_name(queue))
-        count = _drain_all(partial(jobs.drain, schedule=True))
-        return count + sum(_drain_all(partial(lanes.drain, info.lane)) for info in list(lanes.list_all()) if info.depth)
+        return self.connection.app.jobs(safe_name(queue)).drain(schedule=True)
 
     def _get(self, queue: str, timeout: float | None = None) -> RawMessage:
         if queue.endswith(_CONTROL_SUFFIX) and ".reply." in queue:
@@ -158,13 +154,6 @@ class Transport(virtual.Transport):  # type: ignore[misc]
             yield
         finally:
             _IS_DEFERRING.reset(previous)
-
-
-def _drain_all(drain: Callable[[], Drained]) -> int:
-    count = 0
-    while (drained := drain()).more:
-        count += drained.count
-    return count + drained.count
 
 
 def _read_own_body(message: RawMessage) -> Any:

@@ -7,6 +7,7 @@ from typing import Self, TypeVar, Unpack
 from echomq.client._async.audit import audited
 from echomq.client._async.events import publish
 from echomq.client._async.queue.consumer import AsyncConsumerClient
+from echomq.client._async.queue.drain import drain_shard
 from echomq.client._async.queue.flows import AsyncFlowEnqueuer
 from echomq.client._async.queue.limits import AsyncLimitStore
 from echomq.client._async.queue.moves import finish_moves
@@ -22,7 +23,6 @@ from echomq.protocol import (
     CancelRequested,
     Corrupt,
     Counts,
-    Drained,
     Failed,
     Finished,
     Gone,
@@ -69,7 +69,7 @@ from echomq.protocol.monitoring.calls import register_queues, unregister_queue
 from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Notices, Subscription
 from echomq.protocol.queries.calls import browse, counts, get_job, get_state, logs, metrics
-from echomq.protocol.queues.calls import drain, is_paused, obliterate, pause, resume
+from echomq.protocol.queues.calls import is_paused, obliterate, pause, resume
 from echomq.protocol.results.calls import get_result, read_history, watch_job, watch_many
 from echomq.protocol.shards import ShardLayout, merge_pages
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
@@ -450,14 +450,15 @@ class AsyncJobs(AsyncFlowEnqueuer):
         return await AsyncLimitStore(self._runner, await self._layout()).read_queue()
 
     @audited("drain_queue")
-    async def drain(self, *, schedule: bool = False, limit: int = MAX_BATCH_SIZE) -> Drained:
-        """Delete a batch of the pending and blocked jobs that have no lane. Repeat while the verdict has `more` set.
+    async def drain(self, *, schedule: bool = False) -> int:
+        """Delete the pending and blocked jobs, including those in lanes, and return their number.
+
+        Works in batches, so a job that is enqueued meanwhile may or may not be deleted. Safe to repeat after an error.
 
         Args:
-            schedule: Also delete all scheduled and blocked jobs, including those of lanes.
-            limit: The batch size, for each shard.
+            schedule: Also delete delayed and retrying jobs.
         """
-        return await self._drain("", limit, lambda keys, count: drain(keys, schedule=schedule, limit=count))
+        return sum([await drain_shard(self._runner, keys, schedule=schedule) for keys in (await self._layout()).shards])
 
     @audited("register_queue", routine=True)
     async def register(self) -> bool:

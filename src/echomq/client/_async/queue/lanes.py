@@ -5,6 +5,7 @@ from typing import Unpack
 
 from echomq.client._async.audit import audited
 from echomq.client._async.base import AsyncQueueBase
+from echomq.client._async.queue.drain import drain_lane
 from echomq.client._async.queue.limits import AsyncLimitStore
 from echomq.client._async.queue.reconcile import AsyncLaneIndexer
 from echomq.client.records.limits import LaneLimitInfo
@@ -13,7 +14,6 @@ from echomq.protocol import (
     AlreadyInLane,
     BrowsedJob,
     Claimed,
-    Drained,
     Empty,
     Gone,
     LaneInfo,
@@ -27,7 +27,7 @@ from echomq.protocol import (
 from echomq.protocol.claim.calls import gbclaim, gclaim, gwclaim
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, is_lane_name, lane_name
-from echomq.protocol.lanes.calls import depth, gdrain, get_lane, gpause, greassign, gresume, gweight, lanes, waiting
+from echomq.protocol.lanes.calls import depth, get_lane, gpause, greassign, gresume, gweight, lanes, waiting
 from echomq.protocol.limits.calls import pause_for
 from echomq.protocol.limits.records import PausedUntil
 from echomq.protocol.maintenance.calls import greap_group
@@ -126,9 +126,10 @@ class AsyncLanes(AsyncQueueBase):
         return await self._runner.run(greassign(keys, JobId.parse(job_id), lane))
 
     @audited("drain_lane")
-    async def drain(self, lane: LaneName, *, limit: int = MAX_BATCH_SIZE) -> Drained:
-        """Delete up to `limit` blocked and then pending jobs. Repeat while the verdict has `more` set."""
-        return await self._drain(lane_name(lane), limit, lambda keys, count: gdrain(keys, lane, limit=count))
+    async def drain(self, lane: LaneName) -> int:
+        """Delete the lane's pending and blocked jobs, and return their number. Works like `Jobs.drain`."""
+        name = lane_name(lane)
+        return sum([await drain_lane(self._runner, keys, name) for keys in await self._lane_shards(name)])
 
     async def reap(self, lane: LaneName, *, limit: int = 100, max_attempts: int | None = None) -> int:
         """Recover the lane's jobs whose leases have expired. Workers do this automatically.

@@ -8,6 +8,7 @@ from typing import Self, TypeVar, Unpack
 from echomq.client._sync.audit import audited
 from echomq.client._sync.events import publish
 from echomq.client._sync.queue.consumer import ConsumerClient
+from echomq.client._sync.queue.drain import drain_shard
 from echomq.client._sync.queue.flows import SyncFlowEnqueuer
 from echomq.client._sync.queue.limits import SyncLimitStore
 from echomq.client._sync.queue.moves import finish_moves
@@ -23,7 +24,6 @@ from echomq.protocol import (
     CancelRequested,
     Corrupt,
     Counts,
-    Drained,
     Failed,
     Finished,
     Gone,
@@ -70,7 +70,7 @@ from echomq.protocol.monitoring.calls import register_queues, unregister_queue
 from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Notices, Subscription
 from echomq.protocol.queries.calls import browse, counts, get_job, get_state, logs, metrics
-from echomq.protocol.queues.calls import drain, is_paused, obliterate, pause, resume
+from echomq.protocol.queues.calls import is_paused, obliterate, pause, resume
 from echomq.protocol.results.calls import get_result, read_history, watch_job, watch_many
 from echomq.protocol.shards import ShardLayout, merge_pages
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
@@ -449,14 +449,15 @@ class Jobs(SyncFlowEnqueuer):
         return SyncLimitStore(self._runner, self._layout()).read_queue()
 
     @audited("drain_queue")
-    def drain(self, *, schedule: bool = False, limit: int = MAX_BATCH_SIZE) -> Drained:
-        """Delete a batch of the pending and blocked jobs that have no lane. Repeat while the verdict has `more` set.
+    def drain(self, *, schedule: bool = False) -> int:
+        """Delete the pending and blocked jobs, including those in lanes, and return their number.
+
+        Works in batches, so a job that is enqueued meanwhile may or may not be deleted. Safe to repeat after an error.
 
         Args:
-            schedule: Also delete all scheduled and blocked jobs, including those of lanes.
-            limit: The batch size, for each shard.
+            schedule: Also delete delayed and retrying jobs.
         """
-        return self._drain("", limit, lambda keys, count: drain(keys, schedule=schedule, limit=count))
+        return sum([drain_shard(self._runner, keys, schedule=schedule) for keys in (self._layout()).shards])
 
     @audited("register_queue", routine=True)
     def register(self) -> bool:

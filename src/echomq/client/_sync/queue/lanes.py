@@ -6,6 +6,7 @@ from typing import Unpack
 
 from echomq.client._sync.audit import audited
 from echomq.client._sync.base import SyncQueueBase
+from echomq.client._sync.queue.drain import drain_lane
 from echomq.client._sync.queue.limits import SyncLimitStore
 from echomq.client._sync.queue.reconcile import SyncLaneIndexer
 from echomq.client.records.limits import LaneLimitInfo
@@ -14,7 +15,6 @@ from echomq.protocol import (
     AlreadyInLane,
     BrowsedJob,
     Claimed,
-    Drained,
     Empty,
     Gone,
     LaneInfo,
@@ -28,7 +28,7 @@ from echomq.protocol import (
 from echomq.protocol.claim.calls import gbclaim, gclaim, gwclaim
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, is_lane_name, lane_name
-from echomq.protocol.lanes.calls import depth, gdrain, get_lane, gpause, greassign, gresume, gweight, lanes, waiting
+from echomq.protocol.lanes.calls import depth, get_lane, gpause, greassign, gresume, gweight, lanes, waiting
 from echomq.protocol.limits.calls import pause_for
 from echomq.protocol.limits.records import PausedUntil
 from echomq.protocol.maintenance.calls import greap_group
@@ -127,9 +127,10 @@ class Lanes(SyncQueueBase):
         return self._runner.run(greassign(keys, JobId.parse(job_id), lane))
 
     @audited("drain_lane")
-    def drain(self, lane: LaneName, *, limit: int = MAX_BATCH_SIZE) -> Drained:
-        """Delete up to `limit` blocked and then pending jobs. Repeat while the verdict has `more` set."""
-        return self._drain(lane_name(lane), limit, lambda keys, count: gdrain(keys, lane, limit=count))
+    def drain(self, lane: LaneName) -> int:
+        """Delete the lane's pending and blocked jobs, and return their number. Works like `Jobs.drain`."""
+        name = lane_name(lane)
+        return sum([drain_lane(self._runner, keys, name) for keys in self._lane_shards(name)])
 
     def reap(self, lane: LaneName, *, limit: int = 100, max_attempts: int | None = None) -> int:
         """Recover the lane's jobs whose leases have expired. Workers do this automatically.
