@@ -72,6 +72,15 @@ async def test_other_requests_send_the_row_once(shop: Shop) -> None:
 
 
 @sqlite_only
+def test_history_finds_a_job_whose_row_was_not_sent(shop: Shop) -> None:
+    [job] = leave_rows(shop)
+
+    record = shop.app.history().get(job.job_id, queues=iter(["default"]))
+
+    assert (record and record.state, shop.complete_jobs()) == ("pending", [0])
+
+
+@sqlite_only
 def test_request_is_repeated_if_a_relay_has_just_deleted_the_row(shop: Shop) -> None:
     [job] = leave_rows(shop)
 

@@ -159,7 +159,7 @@ class AsyncClients:
     def history(self) -> AsyncHistory:
         """Return a client for finding jobs and listing finished ones."""
         registry = self._settings.registry
-        return AsyncHistory(self.jobs, self.inspector(), lambda: registry.used_queues)
+        return AsyncHistory(self.jobs, self.inspector(), lambda: registry.used_queues, self._backend.get_outbox)
 
     def workers(self) -> AsyncWorkers:
         """Return a client for controlling workers."""

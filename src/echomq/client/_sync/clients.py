@@ -160,7 +160,7 @@ class SyncClients:
     def history(self) -> History:
         """Return a client for finding jobs and listing finished ones."""
         registry = self._settings.registry
-        return History(self.jobs, self.inspector(), lambda: registry.used_queues)
+        return History(self.jobs, self.inspector(), lambda: registry.used_queues, self._backend.get_outbox)
 
     def workers(self) -> Workers:
         """Return a client for controlling workers."""

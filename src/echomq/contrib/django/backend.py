@@ -97,7 +97,7 @@ class EchoMQBackend(BaseTaskBackend):
         """
         try:
             job_id = JobId.parse(result_id)
-            record = _find_unsent(job_id) or self._find_sent(job_id)
+            record = _find_unsent(job_id) or get_app().history().get(job_id, queues=sorted(self.queues) or None)
         except InvalidIdError:
             record = None
         if record is not None and record.task not in _REGISTRATIONS:
@@ -107,13 +107,6 @@ class EchoMQBackend(BaseTaskBackend):
         if record.state is JobState.COMPLETED and record.result is None:
             raise exceptions.TaskResultDoesNotExist(result_id)  # Reporting None would be wrong.
         return _result_from_record(_REGISTRATIONS[record.task], record, self.alias)
-
-    def _find_sent(self, job_id: JobId) -> JobRecord | None:
-        app, queues = get_app(), sorted(self.queues) or None
-        if (record := app.history().get(job_id, queues=queues)) is None and (outbox := app.outbox_producer):
-            outbox.send_stored(job_id)
-            return app.history().get(job_id, queues=queues)
-        return record
 
     def check(self, **kwargs: Any) -> Iterator[checks.CheckMessage]:
         """Report a missing `INSTALLED_APPS` entry."""

@@ -4,12 +4,12 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Any, Final
 
+from echomq.client._async.outbox import defer_in_outage, find_or_send, mint_ids
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.workflows import AsyncWorkflows, find_workflow
-from echomq.client._async.tasks.hooks import defer_in_outage, mint_ids, subscribe_to_discards
+from echomq.client._async.tasks.hooks import subscribe_to_discards
 from echomq.client.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.client.records.outbox import workflow_row
 from echomq.client.waits import AsyncWaits
@@ -186,10 +186,7 @@ class AsyncGraphClient:
                 return await find_workflow(get_from, self._registry.used_queues, self._list_queues)
             return await get_from(queue)
 
-        if (info := await find()) is None and (outbox := self._get_outbox()):
-            await AsyncWaits.for_call(partial(outbox.send_stored, workflow_id))
-            info = await find()
-        if info is None:
+        if (info := await find_or_send(workflow_id, find, self._get_outbox())) is None:
             raise WorkflowNotFoundError(str(workflow_id), queue)
         return info
 

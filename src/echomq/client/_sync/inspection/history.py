@@ -5,7 +5,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Protocol
 
+from echomq.client._sync.outbox import find_or_send
 from echomq.client._sync.queue.jobs import Jobs
+from echomq.client.deferred import Outbox
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Finished, HistoryBatches, StoredJob
 from echomq.protocol.ids import JobId
@@ -38,13 +40,15 @@ class History:
         get_jobs: Callable[[str], Jobs],
         inspector: _Inspector,
         known_queues: Callable[[], Iterable[str]],
+        get_outbox: Callable[[], Outbox | None] = lambda: None,
     ) -> None:
         self._get_jobs = get_jobs
         self._inspector = inspector
         self._known_queues = known_queues
+        self._get_outbox = get_outbox
 
     def get(self, job_id: JobId | str, *, queues: Iterable[str] | None = None) -> JobRecord | None:
-        """Return a job in any state.
+        """Return a job in any state. One that is still in the transactional outbox is sent first.
 
         Args:
             job_id: The id of the job.
@@ -60,7 +64,11 @@ class History:
         job_id = JobId.parse(job_id)
         if isinstance(queues, str):
             raise InvalidOptionError("queues", queues, "a list of queue names")
-        first = sorted(self._known_queues()) if queues is None else list(queues)
+        names = None if queues is None else list(queues)
+        return find_or_send(job_id, lambda: self._find(job_id, names), self._get_outbox())
+
+    def _find(self, job_id: JobId, queues: list[str] | None) -> JobRecord | None:
+        first = sorted(self._known_queues()) if queues is None else queues
         record = find_job(job_id, [self._get_jobs(queue) for queue in first])
         if record is None and queues is None:
             names = self._inspector.queues()

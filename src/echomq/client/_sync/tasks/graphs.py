@@ -5,12 +5,12 @@ import secrets
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Any, Final
 
+from echomq.client._sync.outbox import defer_in_outage, find_or_send, mint_ids
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.workflows import Workflows, find_workflow
-from echomq.client._sync.tasks.hooks import defer_in_outage, mint_ids, subscribe_to_discards
+from echomq.client._sync.tasks.hooks import subscribe_to_discards
 from echomq.client.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.client.records.outbox import workflow_row
 from echomq.client.waits import SyncWaits
@@ -187,10 +187,7 @@ class SyncGraphClient:
                 return find_workflow(get_from, self._registry.used_queues, self._list_queues)
             return get_from(queue)
 
-        if (info := find()) is None and (outbox := self._get_outbox()):
-            SyncWaits.for_call(partial(outbox.send_stored, workflow_id))
-            info = find()
-        if info is None:
+        if (info := find_or_send(workflow_id, find, self._get_outbox())) is None:
             raise WorkflowNotFoundError(str(workflow_id), queue)
         return info
 

@@ -4,9 +4,9 @@
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from typing import Any, Final, TypeVar
 
+from echomq.client._sync.outbox import defer_in_outage, mint_ids
 from echomq.client._sync.queue.enqueue import MAX_COLLISION_RETRIES
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.tasks.producer import SyncProducer, shard_of
@@ -14,7 +14,6 @@ from echomq.client.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.client.records.outbox import message_row
 from echomq.client.waits import SyncWaits
 from echomq.errors import EchoMQError
-from echomq.protocol.ids import JobId
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.sizes import check_sizes
 from echomq.protocol.states import JobState
@@ -22,7 +21,7 @@ from echomq.tasks import HandleBackend, JobHandle, JobStatus, Message, ResolvedO
 from echomq.tasks.handle import DeferredHandle
 from echomq.tasks.middleware import Deferral, MiddlewareStack, id_of
 
-__all__ = ["SyncHookedProducer", "defer_in_outage", "mint_ids", "subscribe_to_discards"]
+__all__ = ["SyncHookedProducer", "subscribe_to_discards"]
 
 R = TypeVar("R")
 _Handles = list[JobHandle[R]]
@@ -196,22 +195,6 @@ class SyncHookedProducer:
         return DeferredHandle.expecting(
             JobHandle[R](job.job_id, message.definition, backend=self._backend, shard=shard)
         )
-
-
-def mint_ids(jobs: Jobs, count: int, outbox: Outbox | None) -> list[JobId]:
-    """Return new job ids. With an outbox, that works without the server."""
-    if count == 1 and (job_id := jobs.try_mint()):  # Faster than `mint_many`.
-        return [job_id]
-    if outbox is None or not count:
-        return jobs.mint_many(count)
-    return SyncWaits.for_call(partial(outbox.mint_many, jobs.queue, count))
-
-
-def defer_in_outage(messages: Sequence[Message[Any]], outbox: Outbox | None) -> Deferral | None:
-    """Divert jobs that no transaction holds to the outbox, if there is one and the server is unavailable."""
-    if outbox is None or any(message.options.on_commit is False for message in messages):
-        return None
-    return SyncWaits.for_call(outbox.divert)
 
 
 def _describe_unsent(message: Message[Any], payload: bytes) -> Unsent[JobStatus]:
