@@ -185,10 +185,7 @@ def _target(request: Request, form: FormData) -> tuple[AsyncJobs, JobId]:
 async def _target_after_move(request: Request, form: FormData) -> tuple[AsyncJobs, JobId]:
     """A moving job is locked, so complete its move and return the queue in which it ends up."""
     jobs, job_id = _target(request, form)
-    if await jobs.get_state(job_id) is JobState.MOVING:
-        await jobs.finish_moves()
-        jobs = get_app(request).ajobs((await _find(request, str(job_id), None)).record.queue)
-    return jobs, job_id
+    return get_app(request).ajobs(await jobs.finish_move(job_id)), job_id
 
 
 def _changed(request: Request, jobs: AsyncJobs, message: str, *, state: str | None = None) -> ActionResult:

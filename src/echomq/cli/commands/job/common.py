@@ -54,10 +54,7 @@ def locate(app: EchoMQ, target: Sequence[str]) -> tuple[Jobs, JobId]:
     """Return the queue and the id of the job to change. If the job is moving, its move is completed first."""
     queue, job_id = resolve_target(app, target)
     jobs = app.jobs(queue or find_job(app, None, job_id).record.queue)
-    if jobs.get_state(job_id) is JobState.MOVING:
-        jobs.finish_moves()
-        jobs = app.jobs(find_job(app, None, job_id).record.queue)
-    return jobs, job_id
+    return app.jobs(jobs.finish_move(job_id)), job_id
 
 
 def find_job(app: EchoMQ, queue: str | None, job_id: JobId) -> JobDetails:

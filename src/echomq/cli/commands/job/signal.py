@@ -47,7 +47,7 @@ def signal(
     with open_app(url, namespace) as app:
         jobs, job_id = locate(app, target[:-1])
         queue = find_job(app, jobs.queue, job_id).record.queue
-        verdict = app.jobs(queue).signal(job_id, name, encoded)
+        verdict = jobs.signal(job_id, name, encoded)
         if refusal := _REFUSALS.get(type(verdict)):
             raise CommandError(f"the signal was not sent: job {job_id} {refusal}")
         status = "duplicate" if isinstance(verdict, Duplicate) else "sent"

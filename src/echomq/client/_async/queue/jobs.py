@@ -10,7 +10,7 @@ from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client._async.queue.drain import drain_shard
 from echomq.client._async.queue.flows import AsyncFlowEnqueuer
 from echomq.client._async.queue.limits import AsyncLimitStore
-from echomq.client._async.queue.moves import finish_moves
+from echomq.client._async.queue.moves import find_moved, finish_moves
 from echomq.client._async.queue.reconcile import AsyncLaneIndexer, correct_counts
 from echomq.client.records.limits import QueueLimitInfo, TaskLimitInfo
 from echomq.errors import EchoMQError, UnexpectedReplyError, WrongTypeError
@@ -278,6 +278,14 @@ class AsyncJobs(AsyncFlowEnqueuer):
     async def finish_moves(self) -> int:
         """Complete interrupted moves to other queues, as workers do, and return the number of jobs. Idempotent."""
         return sum([await finish_moves(self._runner, keys) for keys in (await self._layout()).shards])
+
+    async def finish_move(self, job_id: JobId | str) -> str:
+        """Complete the move of a job if it is moving, which locks it, and return the queue that the job is then in."""
+        if await self.get_state(job_id) is not JobState.MOVING:
+            return self.queue
+        await self.finish_moves()
+        target = await find_moved(self._runner, (await self._layout()).shards, JobId.parse(job_id))
+        return self.queue if target is None else target.queue
 
     async def repair(self, *, cursor: str | None = None, budget: int = 1000) -> Repaired:
         """Requeue orphaned jobs, such as those left by deleting keys manually, and correct the lanes' counts.

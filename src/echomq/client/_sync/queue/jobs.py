@@ -11,7 +11,7 @@ from echomq.client._sync.queue.consumer import ConsumerClient
 from echomq.client._sync.queue.drain import drain_shard
 from echomq.client._sync.queue.flows import SyncFlowEnqueuer
 from echomq.client._sync.queue.limits import SyncLimitStore
-from echomq.client._sync.queue.moves import finish_moves
+from echomq.client._sync.queue.moves import find_moved, finish_moves
 from echomq.client._sync.queue.reconcile import SyncLaneIndexer, correct_counts
 from echomq.client.records.limits import QueueLimitInfo, TaskLimitInfo
 from echomq.errors import EchoMQError, UnexpectedReplyError, WrongTypeError
@@ -277,6 +277,14 @@ class Jobs(SyncFlowEnqueuer):
     def finish_moves(self) -> int:
         """Complete interrupted moves to other queues, as workers do, and return the number of jobs. Idempotent."""
         return sum([finish_moves(self._runner, keys) for keys in (self._layout()).shards])
+
+    def finish_move(self, job_id: JobId | str) -> str:
+        """Complete the move of a job if it is moving, which locks it, and return the queue that the job is then in."""
+        if self.get_state(job_id) is not JobState.MOVING:
+            return self.queue
+        self.finish_moves()
+        target = find_moved(self._runner, (self._layout()).shards, JobId.parse(job_id))
+        return self.queue if target is None else target.queue
 
     def repair(self, *, cursor: str | None = None, budget: int = 1000) -> Repaired:
         """Requeue orphaned jobs, such as those left by deleting keys manually, and correct the lanes' counts.
