@@ -195,6 +195,7 @@ class Tour:
         await self.bulk.move([soon], to="target")
         await self.bulk.move([soon], to=queue)
         await jobs.finish_moves()
+        await jobs.finish_move(soon)
         target = _Recorded(self, self._app.jobs("target") if self.is_sync else self._app.ajobs("target"))
         await target.pause()
         await self._repeat(target.obliterate)
