@@ -6,8 +6,6 @@ import pkgutil
 import re
 from types import FunctionType
 
-import pytest
-
 import echomq
 from echomq import client, errors
 
@@ -47,43 +45,42 @@ def test_exceptions_share_a_base_class_and_suffix() -> None:
             assert name.endswith("Error")
 
 
-@pytest.mark.parametrize("name", ["echomq", *PUBLIC_MODULES])
-@pytest.mark.slow
-def test_every_name_in_all_exists(name: str) -> None:
-    module = importlib.import_module(name)
-    exported = getattr(module, "__all__", [])
-    assert len(exported) == len(set(exported))
-    for symbol in exported:
-        assert hasattr(module, symbol), symbol
+def test_every_name_in_all_exists() -> None:
+    for name in ["echomq", *PUBLIC_MODULES]:
+        module = importlib.import_module(name)
+        exported = getattr(module, "__all__", [])
+        assert len(exported) == len(set(exported)), name
+        for symbol in exported:
+            assert hasattr(module, symbol), f"{name}.{symbol}"
 
 
-@pytest.mark.parametrize("name", PUBLIC_MODULES)
-def test_public_definitions_are_in_all(name: str) -> None:
-    module = importlib.import_module(name)
-    defined = {
-        symbol
-        for symbol, value in vars(module).items()
-        if not symbol.startswith("_")
-        and issubclass(type(value), type | FunctionType)  # `isinstance` would evaluate Django's lazy settings.
-        and value.__module__ == name
-    }
-    exported = set(getattr(module, "__all__", ()))
-    assert defined <= exported
+def test_public_definitions_are_in_all() -> None:
+    for name in PUBLIC_MODULES:
+        module = importlib.import_module(name)
+        defined = {
+            symbol
+            for symbol, value in vars(module).items()
+            if not symbol.startswith("_")
+            and issubclass(type(value), type | FunctionType)  # `isinstance` would evaluate Django's lazy settings.
+            and value.__module__ == name
+        }
+        exported = set(getattr(module, "__all__", ()))
+        assert defined <= exported, name
 
 
-@pytest.mark.parametrize("name", PUBLIC_MODULES)
-def test_everything_public_has_a_docstring(name: str) -> None:
-    module = importlib.import_module(name)
-    assert module.__doc__, name
-    for symbol in getattr(module, "__all__", ()):
-        value = getattr(module, symbol)
-        if not (inspect.isclass(value) or inspect.isfunction(value)) or not value.__module__.startswith("echomq"):
-            continue
-        assert value.__doc__, f"{name}.{symbol}"
-        if inspect.isclass(value):
-            for method, function in vars(value).items():
-                if inspect.isfunction(function) and not method.startswith("_"):
-                    assert function.__doc__, f"{name}.{symbol}.{method}"
+def test_everything_public_has_a_docstring() -> None:
+    for name in PUBLIC_MODULES:
+        module = importlib.import_module(name)
+        assert module.__doc__, name
+        for symbol in getattr(module, "__all__", ()):
+            value = getattr(module, symbol)
+            if not (inspect.isclass(value) or inspect.isfunction(value)) or not value.__module__.startswith("echomq"):
+                continue
+            assert value.__doc__, f"{name}.{symbol}"
+            if inspect.isclass(value):
+                for method, function in vars(value).items():
+                    if inspect.isfunction(function) and not method.startswith("_"):
+                        assert function.__doc__, f"{name}.{symbol}.{method}"
 
 
 def test_sync_clients_mirror_async_clients() -> None:

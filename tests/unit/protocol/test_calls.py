@@ -181,14 +181,10 @@ MALFORMED: tuple[tuple[str, Reply], ...] = (
 
 
 @pytest.mark.parametrize("case", CASES, ids=str)
-def test_sends_expected_keys_and_arguments(case: CallCase) -> None:
+def test_sends_expected_keys_and_arguments_as_declared(case: CallCase) -> None:
     assert tuple(case.call.keys) == case.keys
     assert tuple(case.call.args) == case.args
     assert [type(arg) for arg in case.call.args] == [type(arg) for arg in case.args]
-
-
-@pytest.mark.parametrize("case", CASES, ids=str)
-def test_call_matches_declared_signature(case: CallCase) -> None:
     declared = case.call.transition
     more_keys = len(case.call.keys) - len(declared.keys)
     more_args = len(case.call.args) - len(declared.args)

@@ -135,10 +135,9 @@ def test_body_uses_every_key_and_argument(transition: Transition) -> None:
     assert bool(transition.more_args) == ("more_args_at" in body)
 
 
-@every_transition
-def test_arguments_do_not_shadow_lua_builtins(transition: Transition) -> None:
+def test_arguments_do_not_shadow_lua_builtins() -> None:
     builtins = {"error", "type", "next", "pairs", "select", "string", "table", "math", "redis", "cjson", "unpack"}
-    assert builtins.isdisjoint(transition.args)
+    assert [transition.name for transition in TRANSITIONS if not builtins.isdisjoint(transition.args)] == []
 
 
 @pytest.mark.parametrize("name", sorted(BODIES | FRAGMENTS))

@@ -216,11 +216,11 @@ def as_params(table: dict[str, object]) -> list[object]:
 
 
 @pytest.mark.parametrize("build", as_params({**TOKENS}))
-@pytest.mark.parametrize("token", [0, -1, 2**53, True, 1.0, "1", b"1"], ids=repr)
-def test_rejects_invalid_token(build: CallBuilder, token: int) -> None:
+def test_rejects_invalid_token(build: Callable[[object], object]) -> None:
     build(1)
-    with pytest.raises(InvalidTokenError):
-        build(token)
+    for token in (0, -1, 2**53, True, 1.0, "1", b"1"):
+        with pytest.raises(InvalidTokenError):
+            build(token)
 
 
 @pytest.mark.parametrize(
@@ -389,15 +389,12 @@ IDS: dict[str, Callable[[object], Call[object]]] = {
 
 
 @pytest.mark.parametrize("build", as_params({**IDS}))
-@pytest.mark.parametrize(
-    "job_id",
-    ["", "JOB!", "ORD0NgWEfAEJfs", BrandedId.parse("ORD0NgWEfAEJfs"), b"JOB\xff", 5, bytearray(JOB.encode())],
-    ids=repr,
-)
-def test_rejects_invalid_job_id(build: Callable[[object], object], job_id: object) -> None:
+def test_rejects_invalid_job_id(build: Callable[[object], object]) -> None:
     build(JOB)
-    with pytest.raises(InvalidIdError):
-        build(job_id)
+    foreign = "ORD0NgWEfAEJfs"
+    for job_id in ("", "JOB!", foreign, BrandedId.parse(foreign), b"JOB\xff", 5, bytearray(JOB.encode())):
+        with pytest.raises(InvalidIdError):
+            build(job_id)
 
 
 @pytest.mark.parametrize("build", as_params({**IDS}))
