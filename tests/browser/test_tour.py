@@ -10,7 +10,7 @@ from starlette.types import ASGIApp
 from echomq.connector.options import ConnectionOptions
 from echomq.dashboard.tour import Tour
 from echomq.dashboard.tour.chapters import CHAPTERS
-from tests.browser.checks import HOSTILE, assert_accessible, check_page
+from tests.browser.checks import HOSTILE, assert_accessible, assert_fits_phone, check_page
 from tests.support.servers import RealServer
 
 
@@ -20,7 +20,9 @@ def tour(serve: Callable[[ASGIApp], str], module_server: RealServer) -> str:
 
 
 @pytest.mark.parametrize("position", range(len(CHAPTERS)), ids=[chapter.slug for chapter in CHAPTERS])
-def test_arrow_key_leads_through_every_step_to_the_next_chapter(page: Page, tour: str, position: int) -> None:
+def test_arrow_key_leads_through_every_step_to_the_next_chapter(
+    page: Page, tour: str, position: int, pytestconfig: pytest.Config
+) -> None:
     slug = CHAPTERS[position].slug
     page.goto(f"{tour}/{slug}/1")
     steps = page.get_by_role("navigation", name="Steps").get_by_role("link").count()
@@ -30,7 +32,10 @@ def test_arrow_key_leads_through_every_step_to_the_next_chapter(page: Page, tour
         expect(page.locator("#reply")).not_to_be_empty()
         if page.get_by_role("heading", name="Handle").count():
             expect(page.locator(".line.is-marked").first).to_be_visible()
-        check_page(page, str(number))
+        if number == steps or pytestconfig.getoption("--extended"):  # Slow, and the steps share one template.
+            check_page(page, str(number))
+        else:
+            assert_fits_phone(page)
         page.keyboard.press("ArrowRight")
     if position + 1 < len(CHAPTERS):
         page.wait_for_url(f"{tour}/{CHAPTERS[position + 1].slug}/1")
