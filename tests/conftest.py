@@ -198,7 +198,7 @@ def keys() -> QueueKeys:
     return QueueKeys(f"q{next(_numbers)}")
 
 
-@pytest.fixture(params=[pytest.param(name, marks=pytest.mark.slow if name == "module" else ()) for name in BODIES])
+@pytest.fixture(params=[pytest.param(name, marks=() if name == "lua" else pytest.mark.slow) for name in BODIES])
 def body(request: pytest.FixtureRequest) -> Iterator[Body]:
     """Each implementation of the transitions (Lua on a server, C, and Lua in memory), with an empty database."""
     servers = [partial(request.getfixturevalue, name) for name in ("real_server", "module_server")]

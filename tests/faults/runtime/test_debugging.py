@@ -15,7 +15,6 @@ from tests.support.servers import RealServer
 
 
 @pytest.mark.slow
-@pytest.mark.smoke
 async def test_debugger_reads_stdin_and_coverage_is_collected(
     server: RealServer, signalled: ModuleType, tmp_path: Path
 ) -> None:

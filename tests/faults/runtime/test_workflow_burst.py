@@ -12,7 +12,6 @@ MODULE = "tests.faults.runtime.workflow_tasks"
 
 
 @pytest.mark.slow
-@pytest.mark.smoke
 async def test_burst_finishes_a_workflow_of_process_tasks(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> None:
     server.execute("FLUSHALL")
     monkeypatch.setenv("ECHOMQ_URL", server.url)
