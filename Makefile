@@ -2,6 +2,7 @@
 #
 #   make demo          process thousands of real files with two workers, killing one of them
 #   make test          lint, type-check and run the fast tests against the built wheel
+#   make types         type-check the tests and tools too
 #   make test-slow     run the tests that start processes or take long
 #   make test-servers  run the server-dependent tests on other Valkey and Redis versions
 #   make test-browser  run the dashboard tests in Chromium, which must be installed
@@ -27,6 +28,7 @@ VENV ?= .venv
 SECONDS ?= 120
 FLUSH_HZ ?= 10
 CELERY ?= 5.4
+TYPED ?= src tests tools
 BIN := $(VENV)/bin
 SOURCES := $(shell find src module/src -not -path '*/__pycache__*' -not -path '*/static/vendor/*' -type f)
 CODE := src tests tools bench examples hatch_build.py
@@ -38,7 +40,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* `getconf _NPROCESSORS_ONLN`)
 
-.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery test-django6 test-all chaos soak fuzz coverage docs dist generate bench bench-page clean
+.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-all chaos soak fuzz coverage docs dist generate bench bench-page clean
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
@@ -46,7 +48,7 @@ demo: $(VENV)/installed
 
 # The checks use one core. The other compiles the test modules, which each pytest process would otherwise do for itself.
 test: $(DEV)
-	$(MAKE) lint types & checks=$$!; $(BIN)/pytest --collect-only > /dev/null; wait $$checks
+	$(MAKE) lint types TYPED=src & checks=$$!; $(BIN)/pytest --collect-only > /dev/null; wait $$checks
 	$(BIN)/python $(PYTEST) -m "not slow or smoke" $(ARGS)
 
 test-slow: $(DEV)
@@ -59,7 +61,7 @@ lint: $(DEV)
 	for name in $(GENERATORS); do $(BIN)/python tools/$$name.py --check || exit 1; done
 
 types: $(DEV)
-	$(BIN)/mypy src tests tools
+	$(BIN)/mypy $(TYPED)
 
 pytest: $(DEV)
 	$(BIN)/python $(PYTEST) $(ARGS)
@@ -90,13 +92,15 @@ test-old-celery: $(DEV)
 	PYTHONPATH="$(abspath build/celery-$(CELERY))" $(BIN)/python $(PYTEST) tests/integration/celery $(ARGS)
 
 # Django 6 needs a newer Python than echomq does, so it has its own environment.
-test-django6:
+django6-env:
 	python="$(or $(DJANGO6_PYTHON),$$(tools/find_python.sh))" && \
 		$(MAKE) build/django6/installed build/django6/group-django6 VENV=build/django6 PYTHON="$$python"
+
+test-django6: django6-env
 	build/django6/bin/python $(PYTEST) --postgres tests/integration/django -k "not outages" $(ARGS)
 
 test-all:
-	$(MAKE) test test-slow test-servers fuzz ARGS=--extended FLUSH_HZ=50
+	$(MAKE) test types test-slow test-servers fuzz ARGS=--extended FLUSH_HZ=50
 
 chaos: $(DEV)
 	$(BIN)/python -m tests.chaos $(ARGS)
