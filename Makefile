@@ -46,10 +46,12 @@ export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* `getconf _NPROCESSORS_
 demo: $(VENV)/installed
 	$(BIN)/echomq demo
 
-# The checks use one core. The other compiles the test modules, which each pytest process would otherwise do for itself.
-test: $(DEV)
-	$(MAKE) lint types TYPED=src & checks=$$!; $(BIN)/pytest --collect-only > /dev/null; wait $$checks
-	$(BIN)/python $(PYTEST) -m "not slow or smoke" $(ARGS)
+# The set-up and the checks use one core. The other compiles what the pytest processes would otherwise wait for.
+# If the native module does not compile, the tests that need it say so.
+test:
+	$(MAKE) -C module > /dev/null 2>&1 & $(MAKE) $(DEV) && wait
+	$(MAKE) lint types TYPED=src & checks=$$!; $(BIN)/pytest --collect-only --ignore tests/browser > /dev/null; wait $$checks
+	$(BIN)/python $(PYTEST) --ignore tests/browser -m "not slow or smoke" $(ARGS)
 
 test-slow: $(DEV)
 	$(BIN)/python $(PYTEST) -m "slow and not smoke" $(ARGS)

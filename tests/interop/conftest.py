@@ -12,7 +12,7 @@ from tests.support.module_body import ModuleBody
 from tests.support.servers import RealServer
 
 
-@pytest.fixture(params=["lua", "module"])
+@pytest.fixture(params=["lua", pytest.param("module", marks=pytest.mark.slow)])
 def echo(request: pytest.FixtureRequest, keys: QueueKeys) -> Iterator[Case]:
     """The echomq side, using the Lua scripts or the C module."""
     server: RealServer = request.getfixturevalue("real_server" if request.param == "lua" else "module_server")

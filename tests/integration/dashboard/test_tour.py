@@ -227,6 +227,7 @@ def test_mark_that_no_longer_fits_the_script_is_an_error(mark: Mark) -> None:
     ],
     ids=str,
 )
+@pytest.mark.slow
 async def test_every_step_finds_its_lines_in_the_shipped_scripts(
     client: httpx.AsyncClient, slug: str, inputs: dict[str, object]
 ) -> None:
