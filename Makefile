@@ -34,6 +34,8 @@ SOURCES := $(shell find src module/src -not -path '*/__pycache__*' -not -path '*
 CODE := src tests tools bench examples hatch_build.py
 GENERATORS := generate_sync tables module_page acl_page cli_reference
 PYTEST := -m pytest -n auto --dist worksteal --script-flush-hz=$(FLUSH_HZ)
+# Named after the interpreter, so that the environment is recreated when PYTHON changes.
+CREATED := $(VENV)/created-by-$(subst /,-,$(PYTHON))
 DEV := $(VENV)/installed $(VENV)/group-dev
 # Without cached bytecode, every test process compiles the test modules again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -154,25 +156,20 @@ bench-page: $(VENV)/group-bench
 clean:
 	rm -rf $(VENV) build dist site .cache .coverage* .hypothesis .*_cache
 
-# Recreate the environment when PYTHON changes.
-ifneq ($(shell cat $(VENV)/python 2>/dev/null),$(PYTHON))
-.PHONY: $(VENV)/python
-endif
-
-$(VENV)/python:
+$(CREATED):
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 		{ echo "echomq needs Python 3.11 or later; set PYTHON=/path/to/python"; exit 1; }
 	rm -rf $(VENV)
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --upgrade 'pip>=25.1'
-	@echo $(PYTHON) > $@
+	@touch $@
 
 # Most modules of these packages are never imported, so compiling them in advance would waste time.
-$(VENV)/group-%: $(VENV)/python pyproject.toml
+$(VENV)/group-%: $(CREATED) pyproject.toml
 	$(BIN)/pip install --quiet --no-compile --group $*
 	@touch $@
 
 # Not an editable install: the tests should see exactly what the wheel contains.
-$(VENV)/installed: $(VENV)/python $(SOURCES) pyproject.toml hatch_build.py package-lock.json
+$(VENV)/installed: $(CREATED) $(SOURCES) pyproject.toml hatch_build.py package-lock.json
 	$(BIN)/pip install --quiet ".[all]"
 	@touch $@
