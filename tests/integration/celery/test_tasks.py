@@ -156,7 +156,9 @@ def test_retries_count_as_failed_attempts_of_one_task(project: CeleryProject, wo
     assert result.get(WAIT_TIMEOUT_S) == 2
     worker.wait_for_log("Job failed, retrying in 0.01s: OSError: attempt 2")
     wait_until(lambda: find_jobs(project.mq, f"external_id:{result.id} state:completed min_attempts:3"))
-    (job,) = [job for job in find_jobs(project.mq, "task:shop.flaky") if job.external_id == result.id]
+    # Each attempt is a job of its own, and an earlier one can be acknowledged after the last.
+    wait_until(lambda: len(find_jobs(project.mq, f"external_id:{result.id}")) == 1)
+    (job,) = find_jobs(project.mq, f"task:shop.flaky external_id:{result.id}")
     assert (job.attempt_count, [attempt.number for attempt in job.attempts]) == (3, [3])
 
 
