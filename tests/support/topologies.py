@@ -328,16 +328,21 @@ class ClusterDeployment(Deployment):
         self.wait_until_ready()
 
     def wait_until_ready(self) -> None:
-        """Wait until every available node serves requests and knows the roles of the others."""
+        """Wait until every available node serves requests, and knows the role and the primary of the others.
+
+        Gossip spreads a replica's role before its primary's id, and a failover request is ignored in between.
+        """
 
         def is_ready() -> bool:
-            roles = {server.cluster_id: "master" if server.is_primary else "slave" for server in self.available}
-            for server in self.available:
-                flags = {fields[0]: fields[2].removeprefix("myself,") for fields in _cluster_nodes(server)}
-                state = _fields(server.call("CLUSTER", "INFO"))["cluster_state"]
-                if state != "ok" or not roles.items() <= flags.items():
-                    return False
-            return True
+            views = {
+                server: {fields[0]: (fields[2].removeprefix("myself,"), fields[3]) for fields in _cluster_nodes(server)}
+                for server in self.available
+            }
+            roles = {server.cluster_id: view[server.cluster_id] for server, view in views.items()}
+            return all(
+                _fields(server.call("CLUSTER", "INFO"))["cluster_state"] == "ok" and roles.items() <= view.items()
+                for server, view in views.items()
+            )
 
         wait_until(is_ready, "the cluster to be ready")
 
