@@ -1,10 +1,10 @@
--- Read fields of a row. Returns nil and an error reply if the row is not a hash.
---@use is_wrong_type
---@use corrupt_row_error
+-- Read fields of a job's row into a table by name. Returns nil and an error reply if the row is not a hash.
+--@use read_fields
 local function read_row(job_key, ...)
-  local row = redis.pcall('HMGET', job_key, ...)
-  if row.err and is_wrong_type(row) then
+  local job, corruption = read_fields(job_key, ...)
+  if corruption then
+    --@use corrupt_row_error
     return nil, corrupt_row_error(string.match(job_key, '.*job:(.*)$'))
   end
-  return row
+  return job
 end
