@@ -28,11 +28,11 @@
 /* X(command, name, flags, min_args, max_args, args_per_job, keys, keys_usage, args, summary) */
 #define EMQ_COMMANDS(X)                                                                                                \
     X("EMQ.ENQUEUE", enqueue, "write deny-oom fast", 2, 4, 0, KEYS({"job", RW}, {"pending", RW}, {"wake", RW}),        \
-      "job pending [wake]", "id payload [max_attempts] [priority]", "Enqueues a job.")                                 \
+      "job pending [wake]", "id payload [max_attempts] [options]", "Enqueues a job.")                                  \
     X("EMQ.GENQUEUE", genqueue, "write deny-oom fast", 3, 5, 0,                                                        \
       KEYS({"job", RW}, {"lane", RW}, {"ring", RW}, {"paused", RO}, {"glimit", RO}, {"gactive", RW}, {"wake", RW},     \
            {"lanes", RW}),                                                                                             \
-      "job lane ring paused glimit gactive wake [lanes]", "id payload group [max_attempts] [priority]",                \
+      "job lane ring paused glimit gactive wake [lanes]", "id payload group [max_attempts] [options]",                 \
       "Enqueues a job in a lane.")                                                                                     \
     X("EMQ.CLAIM", claim, "write fast", 1, 1, 0, KEYS({"pending", RW}, {"active", RW}, {"base", NOT_KEY}),             \
       "pending active base", "lease_ms", "Leases the first ready job of the flat set.")                                \
@@ -62,7 +62,7 @@
     X("EMQ.EXTEND", extend, "write fast", 3, 3, 0, KEYS({"active", RW}, {"job", RO}), "active job",                    \
       "id token lease_ms", "Extends the lease of a job.")                                                              \
     X("EMQ.ENQUEUE_MANY", enqueue_many, "write deny-oom", 0, 0, 5, KEYS({"pending", RW}, {"base", NOT_KEY}),           \
-      "pending base", "{id payload max_attempts group priority}", "Enqueues a batch of jobs.")                         \
+      "pending base", "{id payload max_attempts group options}", "Enqueues a batch of jobs.")                          \
     X("EMQ.COMPLETE_MANY", complete_many, "write", 0, 0, 4, KEYS({"active", RW}, {"base", NOT_KEY}), "active base",    \
       "{id token result_ttl_ms result}", "Completes a batch of jobs.")                                                 \
     X("EMQ.COMPLETE_RECORDED", complete_recorded, "write", 5, 0, 4, KEYS({"active", RW}, {"base", NOT_KEY}),           \

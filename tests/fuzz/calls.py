@@ -27,7 +27,7 @@ _TYPICAL_VALUES: dict[str, list[bytes]] = {
     "limit": [b"", b"1", b"3", b"100", b"1000"],
     "cap": [b"", b"1", b"3", b"100"],
     "max_attempts": [b"", b"1", b"2", b"5"],
-    "priority": [b"", b"", b"0", b"1", b"-1", b"100", b"-100"],
+    "options": [b"", b"", b"0", b"1", b"-1", b"100", b"-100"],
     "delay_ms": [b"0", b"1000"],
     "result_ttl_ms": [b"", b"0", b"1000000"],
     "receipt_ttl_ms": [b"0", b"1000000"],

@@ -7,14 +7,18 @@ from typing import Final
 
 from echomq.errors import InvalidOptionError
 
-__all__ = ["INVALID_TAG_CHARACTER", "MAX_TAGS", "MAX_TAG_LENGTH", "TAGS_FIELD", "check_tags", "has_tags"]
+__all__ = ["INVALID_TAG_CHARACTER", "MAX_TAGS", "MAX_TAG_LENGTH", "TAGS_FIELD", "check_tags", "has_tags", "read_tags"]
 
 MAX_TAGS: Final = 8
 MAX_TAG_LENGTH: Final = 128
 TAGS_FIELD: Final = "$tags"
 
-# JSON would escape some of these, and the server reads the tags without decoding the payload.
+# JSON would escape some of these, and `read_tags` reads the tags without decoding the payload.
 INVALID_TAG_CHARACTER: Final = re.compile(r'[\s"\\{}\x00-\x1f\x7f-\x9f\ud800-\udfff]')
+
+# The start of a payload, up to the end of a JSON string or of the header of a msgpack fixstr, str 8 or str 16.
+_TAGS_PREFIX: Final = re.compile(rb'..\$tags(?:": ?"([^"]*)"|([\xa0-\xbf])|(\xd9.|\xda..))', re.DOTALL)
+_MAX_TAGS_BYTES: Final = MAX_TAGS * (4 * MAX_TAG_LENGTH + 1)
 
 
 def check_tags(tags: object) -> tuple[str, ...]:
@@ -30,3 +34,15 @@ def check_tags(tags: object) -> tuple[str, ...]:
 
 has_tags: Final[Callable[[bytes], bool]] = methodcaller("startswith", TAGS_FIELD.encode(), 2)
 """Returns whether a payload starts with tags, whose key has the same offset in JSON and in msgpack."""
+
+
+def read_tags(payload: bytes) -> list[bytes]:
+    """Return the first `MAX_TAGS` tags of a payload, whose other fields can be in any format."""
+    match = _TAGS_PREFIX.match(payload)
+    if match is None:
+        return []
+    text, short_header, long_header = match.groups()
+    if text is None:
+        length = short_header[0] & 0x1F if short_header else int.from_bytes(long_header[1:])
+        text = payload[match.end() : match.end() + length]
+    return re.findall(rb"[^\s\0]+", text[:_MAX_TAGS_BYTES])[:MAX_TAGS]

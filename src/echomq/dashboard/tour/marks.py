@@ -57,5 +57,5 @@ DELETE_JOB: Final = Mark("complete.lua", "if not end_lease(", "End the lease and
 REAP: Final = (
     Mark("lib/reap_expired.lua", "'ZRANGE', active_key", "Every deadline up to now."),
     Mark("lib/reap_expired.lua", "'ZREM', active_key", "End those leases."),
-    Mark("lib/make_ready.lua", "'ZADD', base .. 'pending'", "Make the job ready again.", last="'HSET'"),
+    Mark("lib/make_ready.lua", "add_to_ready(base", "Make the job ready again.", last="'HSET'"),
 )

@@ -15,6 +15,7 @@ from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError, QueueFullError
 from echomq.protocol.call import Arg, Call, Reply, Transition, encode_args
 from echomq.protocol.decoding import MalformedReplyError, decode_count_reply, decode_job_id
+from echomq.protocol.enqueue.options import encode_options, has_named_options
 from echomq.protocol.enqueue.records import (
     Children,
     Duplicate,
@@ -36,7 +37,6 @@ from echomq.protocol.validation import (
     check_due,
     check_limit,
     check_max_attempts,
-    check_priority,
 )
 
 __all__ = [
@@ -91,7 +91,7 @@ _creating = partial(Transition, idempotent=True, retry="resend_missing", confirm
 ENQUEUE = _creating(
     name="enqueue",
     keys=("job", "pending", "wake"),
-    args=("id", "payload", "max_attempts", "priority"),
+    args=("id", "payload", "max_attempts", "options"),
     optional_args=2,
     optional_keys=1,
 )
@@ -99,7 +99,7 @@ ENQUEUE = _creating(
 GENQUEUE = _creating(
     name="genqueue",
     keys=("job", "lane", "ring", "paused", "glimit", "gactive", "wake", "lanes"),
-    args=("id", "payload", "group", "max_attempts", "priority"),
+    args=("id", "payload", "group", "max_attempts", "options"),
     optional_args=2,
     optional_keys=1,
 )
@@ -107,7 +107,7 @@ GENQUEUE = _creating(
 SCHEDULE = _creating(
     name="schedule",
     keys=("job", "schedule", "wake"),
-    args=("id", "payload", "mode", "value", "max_attempts", "group", "priority", "last_error"),
+    args=("id", "payload", "mode", "value", "max_attempts", "group", "options", "last_error"),
     optional_args=4,
     optional_keys=1,
 )
@@ -126,7 +126,7 @@ ENQUEUE_UNIQUE = _creating(
         "rule",
         "period_ms",
         "max_delay_ms",
-        "priority",
+        "options",
         "expires_at",
     ),
     optional_args=1,
@@ -135,21 +135,21 @@ ENQUEUE_UNIQUE = _creating(
 ENQUEUE_ORDERED = _creating(
     name="enqueue_ordered",
     keys=("job", "line", "gates", "schedule", "base"),
-    args=("id", "payload", "max_attempts", "group", "mode", "value", "priority", "gate"),
+    args=("id", "payload", "max_attempts", "group", "mode", "value", "options", "gate"),
 )
 
 ENQUEUE_MANY = _creating(
     name="enqueue_many",
     keys=("pending", "base"),
     args=(),
-    more_args=("id", "payload", "max_attempts", "group", "priority"),
+    more_args=("id", "payload", "max_attempts", "group", "options"),
 )
 
 ENQUEUE_FLOW = _creating(
     name="enqueue_flow",
     keys=("pending", "base"),
     args=(),
-    more_args=("id", "payload", "max_attempts", "group", "children", "parent", "parent_queue", "policy"),
+    more_args=("id", "payload", "max_attempts", "group", "children", "parent", "parent_queue", "policy", "options"),
 )
 
 
@@ -159,7 +159,7 @@ def enqueue_job(keys: QueueKeys, job: NewJob) -> Call[Enqueued | Scheduled | Dup
     For a unique job, `Duplicate` names the holder of the key, or the job itself if its id exists.
     """
     row = keys.job(job.job_id)
-    job_id, payload, max_attempts, group, priority = _encode_job(job)
+    job_id, payload, max_attempts, group, options = _encode_job(job)
     is_ready = job.delay_ms is None and job.at_ms is None
     due = (b"", b"") if is_ready else check_due(delay_ms=job.delay_ms, at_ms=job.at_ms)
     call_keys: tuple[bytes, ...]
@@ -169,37 +169,37 @@ def enqueue_job(keys: QueueKeys, job: NewJob) -> Call[Enqueued | Scheduled | Dup
             raise InvalidOptionError("unique", job.unique, "unset for a job with an ordered limit")
         transition, gate = ENQUEUE_ORDERED, job.gate or ""
         call_keys = (row, keys.gate("line", gate), keys.gates, keys.schedule, keys.base)
-        args = (job_id, payload, max_attempts, group, *due, priority, check_gate(gate))
+        args = (job_id, payload, max_attempts, group, *due, options, check_gate(gate))
     elif (key := job.unique) is not None:
         transition = ENQUEUE_UNIQUE
         call_keys = (row, keys.dedup(key.dedup_id), keys.unique, keys.schedule, keys.base)
         expiry = b"" if key.expires_at_ms is None else check_number("expires_at_ms", key.expires_at_ms)
-        args = (job_id, payload, max_attempts, group, *due, *_encode_unique(key), priority or 0, expiry)
+        args = (job_id, payload, max_attempts, group, *due, *_encode_unique(key), options, expiry)
     elif not is_ready:
         transition, call_keys = SCHEDULE, (row, keys.schedule, keys.wake)
-        args = (job_id, payload, *due, max_attempts, group, priority, (job.last_error or "").encode(errors="replace"))
+        args = (job_id, payload, *due, max_attempts, group, options, (job.last_error or "").encode(errors="replace"))
     elif job.lane is not None:
         transition, lane = GENQUEUE, keys.lane(job.lane)
         call_keys = (row, lane, keys.ring, keys.paused, keys.group_limit, keys.group_active, keys.wake, keys.lanes)
-        args = (job_id, payload, group, max_attempts, priority)
+        args = (job_id, payload, group, max_attempts, options)
     else:
         transition, call_keys = ENQUEUE, (row, keys.pending, keys.wake)
-        args = (job_id, payload, max_attempts, priority)
+        args = (job_id, payload, max_attempts, options)
     omitted = 0
     while omitted < transition.optional_args and args[-1] == b"":
         args, omitted = args[:-1], omitted + 1
     decode = partial(_decode_enqueue, transition, keys.queue, job.job_id, Enqueued if is_ready else Scheduled)
-    return Call(transition, call_keys, args, decode, job.job_id, has_tags(job.payload))
+    return Call(transition, call_keys, args, decode, job.job_id, has_named_options(options))
 
 
-def _encode_job(job: NewJob) -> tuple[Arg, ...]:
+def _encode_job(job: NewJob) -> tuple[JobId, bytes, Arg, bytes, bytes]:
     """Validate a job and return the arguments that all transitions share, in the order of `ENQUEUE_MANY`."""
     return (
         job.job_id,
         check_bytes("payload", job.payload),
         b"" if job.max_attempts is None else check_max_attempts(job.max_attempts),
         b"" if job.lane is None else check_lane(job.lane),
-        check_priority(job.priority) if job.priority else b"",
+        encode_options(job.payload, job.priority),
     )
 
 
@@ -296,6 +296,9 @@ def enqueue_uniform(
     if {*map(type, payloads)} != {bytes}:
         for payload in payloads:
             check_bytes("payload", payload)
+    if has_tags(template.payload) or any(map(has_tags, payloads)):
+        pairs = zip(job_ids, payloads, strict=True)
+        return enqueue_many(keys, [replace(template, job_id=job_id, payload=payload) for job_id, payload in pairs])
     row: list[Arg] = [b"%d" % arg if isinstance(arg, int) else arg for arg in enqueue_many(keys, [template]).args]
     args = row * len(job_ids)
     args[1 :: len(row)] = payloads
@@ -303,10 +306,11 @@ def enqueue_uniform(
 
 
 def _batch_call(keys: QueueKeys, job_ids: Sequence[JobId], args: list[Arg]) -> Call[tuple[Enqueued | Duplicate, ...]]:
-    args[:: len(ENQUEUE_MANY.more_args)] = map(str.encode, job_ids)
+    width = len(ENQUEUE_MANY.more_args)
+    args[::width] = map(str.encode, job_ids)
     decode = partial(decode_enqueue_many, keys.queue, tuple(job_ids))
-    is_tagged = any(map(has_tags, cast("list[bytes]", args[1 :: len(ENQUEUE_MANY.more_args)])))
-    return Call(ENQUEUE_MANY, (keys.pending, keys.base), args, decode, keys.queue, is_tagged)
+    needs_script = has_named_options(b"".join(cast("list[bytes]", args[width - 1 :: width])))
+    return Call(ENQUEUE_MANY, (keys.pending, keys.base), args, decode, keys.queue, needs_script)
 
 
 def decode_enqueue_many(
@@ -389,6 +393,7 @@ def enqueue_flow(keys: QueueKeys, jobs: Sequence[FlowNode]) -> Call[tuple[Enqueu
             job.parent or b"",
             (job.parent_queue or "").encode(),
             b"id" if job.ignore_failure else b"fp",
+            encode_options(job.payload),
         )
     return ENQUEUE_FLOW.for_queue(keys, args, partial(decode_enqueue_many, keys.queue, ids, transition=ENQUEUE_FLOW))
 

@@ -8,7 +8,7 @@
 --   id              job id
 --   payload         opaque bytes
 --   [max_attempts]  the job's own attempt limit, or empty
---   [priority]      -100 to 100, or empty for 0
+--   [options]       [priority and other options](jobs.md#options), or empty
 -- Reply:
 --   `1`: enqueued
 --   `0`: a job with this id exists
@@ -20,8 +20,7 @@
 --@use create_job
 
 local base = string.sub(pending_key, 1, -#'pending' - 1)
-local reply, fields, attempt_limit, job_priority, may_be_limited =
-  check_new_job(job_key, id, max_attempts, priority, base .. 'backlog')
+local reply, fields, job_options, may_be_limited = check_new_job(job_key, id, max_attempts, options, base .. 'backlog')
 if reply then
   return reply
 end
@@ -35,8 +34,8 @@ if may_be_limited then
   end
 end
 
-redis.call('ZADD', pending_key, 0 - job_priority, id)
-create_job(job_key, fields, 'pending', payload, attempt_limit, nil, job_priority)
+redis.call('ZADD', pending_key, 0 - job_options.priority, id)
+create_job(job_key, fields, 'pending', payload, nil, job_options)
 if wake_length == 0 then
   redis.call('LPUSH', wake_key, '1')
 end

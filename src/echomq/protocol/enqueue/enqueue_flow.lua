@@ -12,6 +12,7 @@
 --   {parent}        the parent's id, or empty
 --   {parent_queue}  the parent's queue, or empty for this one
 --   {policy}        `id` if the parent ignores this job's failure, or else `fp`
+--   {options}       [priority and other options](jobs.md#options), or empty
 -- Reply:
 --   `[status, ...]`: per job, 1 if added or 0 if not
 --   `EMQKIND`: an id does not start with JOB
@@ -43,9 +44,9 @@ local function is_expected(id, parent)
 end
 
 for pos = more_args_at, #ARGV, more_args_width do
-  local id, payload, max_attempts, group, children, parent, parent_queue, policy = unpack(ARGV, pos, pos + 7)
+  local id, payload, max_attempts, group, children, parent, parent_queue, policy, options = unpack(ARGV, pos, pos + 8)
   local key = base .. 'job:' .. id
-  local rejection, fields, attempt_limit = check_new_job(key, id, max_attempts)
+  local rejection, fields, job_options = check_new_job(key, id, max_attempts, options)
   if rejection and rejection ~= 0 then
     return rejection
   end
@@ -63,7 +64,7 @@ for pos = more_args_at, #ARGV, more_args_width do
       group = group ~= '' and group or nil
       status, added[id] = 1, true
       new_jobs[#new_jobs + 1] = {
-        id = id, key = key, fields = fields, payload = payload, attempt_limit = attempt_limit, group = group,
+        id = id, key = key, fields = fields, payload = payload, options = job_options, group = group,
         lane = children == 0 and load_destination(base, group), children = children, parent = parent,
         parent_queue = parent_queue, policy = policy,
       }
@@ -87,7 +88,7 @@ for _, job in ipairs(new_jobs) do
   local key = job.key
   -- HSET first: unlike DEL, it is rejected at maxmemory.
   call('HSET', key, 'attempts', '0')
-  create_job(key, job.fields, 'awaiting_children', job.payload, job.attempt_limit, job.group)
+  create_job(key, job.fields, 'awaiting_children', job.payload, job.group, job.options)
   if job.parent ~= '' then
     call('HSET', key, 'parent', job.parent, 'parent_policy', job.policy)
     if job.parent_queue ~= '' then

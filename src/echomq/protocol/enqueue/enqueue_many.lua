@@ -8,14 +8,13 @@
 --   {payload}       opaque bytes
 --   {max_attempts}  the job's own attempt limit, or empty
 --   {group}         lane name, or empty for the flat set
---   {priority}      -100 to 100, or empty for 0
+--   {options}       [priority and other options](jobs.md#options), or empty
 -- Reply:
 --   `[status, ...]`: per job, 1 if enqueued, 0 if duplicate, or the `full` reply of `enqueue`
 --   `EMQKIND`: an id does not start with JOB
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- Any error rejects the whole batch. The sets are written first, so an OOM error also leaves nothing behind.
---@use parse_int
 --@use is_wrong_type
 --@use corrupt_row_error
 --@use create_job
@@ -27,6 +26,7 @@
 --@use changes
 --@use flush_lanes
 --@use load_backlog
+--@use check_options
 
 local call, pcall, sub = redis.call, redis.pcall, string.sub
 local count = (#ARGV - more_args_at + 1) / more_args_width
@@ -36,7 +36,7 @@ end
 local row_prefix = base_key .. 'job:'
 local replies, ready, new_indexes, partial_rows, seen = {}, {}, {}, {}, {}
 local groups, seen_groups = {}, {}
-local priorities -- by id; allocated on demand
+local priorities, custom_options, default_options = nil, {}, { priority = 0 } -- by id; `priorities` on demand
 for pos = more_args_at + 3, #ARGV, more_args_width do
   local group = ARGV[pos]
   if group ~= '' and not seen_groups[group] then
@@ -57,10 +57,12 @@ for i = 1, count do
   if sub(id, 1, 3) ~= 'JOB' then
     return redis.error_reply('EMQKIND ' .. id .. ' is not a job id')
   end
-  if ARGV[pos + 2] ~= '' then
-    parse_int('max_attempts', ARGV[pos + 2], 1, 999999999999999)
+  local options
+  if ARGV[pos + 2] ~= '' or ARGV[pos + 4] ~= '' then
+    options = check_options(ARGV[pos + 2], ARGV[pos + 4])
+    options.max_attempts = options.max_attempts and ARGV[pos + 2] -- a string needs no formatting
   end
-  local priority = ARGV[pos + 4] ~= '' and parse_int('priority', ARGV[pos + 4], -100, 100) or nil
+  local priority = options and options.priority
   local job_key = keys[i]
   local fields = all_new and 0 or pcall('HLEN', job_key)
   if type(fields) == 'table' and is_wrong_type(fields) then
@@ -78,7 +80,7 @@ for i = 1, count do
     new_indexes[#new_indexes + 1] = i
     if priority then
       priorities = priorities or {}
-      priorities[id] = priority
+      priorities[id], custom_options[id] = priority, options
     end
     if fields > 0 then
       partial_rows[#partial_rows + 1] = job_key
@@ -113,9 +115,8 @@ for _, job_key in ipairs(partial_rows) do
 end
 for _, i in ipairs(new_indexes) do
   local pos = more_args_at + (i - 1) * more_args_width
-  local attempt_limit, group = ARGV[pos + 2], ARGV[pos + 3]
-  create_job(keys[i], 0, 'pending', ARGV[pos + 1], attempt_limit ~= '' and attempt_limit or nil,
-    group ~= '' and group or nil, priorities and priorities[ARGV[pos]])
+  local group, options = ARGV[pos + 3], custom_options[ARGV[pos]] or default_options
+  create_job(keys[i], 0, 'pending', ARGV[pos + 1], group ~= '' and group, options)
 end
 flush_lanes(base_key)
 return replies

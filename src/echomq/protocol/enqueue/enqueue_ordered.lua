@@ -13,7 +13,7 @@
 --   group         lane name, or empty for the flat set
 --   mode          `in` for a delay, `at` for a timestamp, or empty for a job that is ready
 --   value         delay in ms, Unix time in ms, or empty
---   priority      -100 to 100, or empty for 0
+--   options       [priority and other options](jobs.md#options), or empty
 --   gate          gate name
 -- Reply:
 --   `1`: enqueued
@@ -37,8 +37,7 @@
 
 local call, base, lane_name = redis.call, base_key, group ~= '' and group or nil
 local due = mode .. value ~= '' and due_time(mode, value)
-local reply, fields, attempt_limit, job_priority, may_be_limited =
-  check_new_job(job_key, id, max_attempts, priority, base .. 'backlog')
+local reply, fields, job_options, may_be_limited = check_new_job(job_key, id, max_attempts, options, base .. 'backlog')
 if reply then
   return reply
 end
@@ -55,7 +54,7 @@ if may_be_limited then
 end
 
 join_line(line_key, id, true)
-create_job(job_key, fields, 'scheduled', payload, attempt_limit, lane_name, job_priority)
+create_job(job_key, fields, 'scheduled', payload, lane_name, job_options)
 call('HSET', job_key, 'gate', gate)
 if not is_listed then
   call('ZADD', gates_key, format_int(idle_score(now_ms())), gate)

@@ -17,7 +17,7 @@
 --   rule          `finished`, `started` or `debounce`
 --   period_ms     minimum time for which the key is held, or 0
 --   max_delay_ms  how long `debounce` may postpone the job in total, or empty
---   priority      -100 to 100, or empty for 0
+--   options       [priority and other options](jobs.md#options), or empty
 --   [expires_at]  Unix time in ms after which the job will not start
 -- Reply:
 --   `1`: enqueued
@@ -52,8 +52,7 @@ local due = mode .. value ~= '' and due_time(mode, value)
 local period = parse_int('period_ms', period_ms, 0, 1e12)
 local deadline = max_delay_ms ~= '' and now + parse_int('max_delay_ms', max_delay_ms, 0, 1e12)
 local expiry = expires_at and expires_at ~= '' and format_int(parse_int('expires_at', expires_at, 0))
-local reply, fields, attempt_limit, job_priority, may_be_limited =
-  check_new_job(job_key, id, max_attempts, priority, base .. 'backlog')
+local reply, fields, job_options, may_be_limited = check_new_job(job_key, id, max_attempts, options, base .. 'backlog')
 if reply then
   return reply
 end
@@ -78,7 +77,7 @@ if holder then
   local row = call('HMGET', holder_key, 'attempts', 'duplicates', 'debounce_until', 'priority', 'group')
   if row[1] then
     call('HSET', holder_key, 'duplicates', format_int((parse_counter(row[2] or '') or 0) + 1))
-    local new_priority = parse_priority(priority)
+    local new_priority = job_options.priority
     if new_priority > parse_priority(row[4]) then
       call('HSET', holder_key, 'priority', new_priority)
       local ready_key = base .. (row[5] and 'g:' .. row[5] .. ':pending' or 'pending')
@@ -87,12 +86,12 @@ if holder then
   end
   if rule == 'debounce' and is_fresh then
     call('HSET', holder_key, 'payload', payload)
-    if string.sub(payload, 3, 7) == '$tags' then
+    if job_options.tags then
       --@use index_tags
-      index_tags(holder_key, payload)
+      index_tags(base, holder, job_options.tags)
     end
-    if attempt_limit then
-      call('HSET', holder_key, 'max_attempts', attempt_limit)
+    if job_options.max_attempts then
+      call('HSET', holder_key, 'max_attempts', job_options.max_attempts)
     else
       call('HDEL', holder_key, 'max_attempts')
     end
@@ -138,10 +137,10 @@ end
 if due then
   due = math.min(due, deadline or due)
   call('ZADD', schedule_key, format_int(due), id)
-  create_job(job_key, fields, 'scheduled', payload, attempt_limit, lane_name, job_priority)
+  create_job(job_key, fields, 'scheduled', payload, lane_name, job_options)
   wake_if_earliest(schedule_key, base .. 'wake', wake_length, id)
 else
-  create_job(job_key, fields, 'pending', payload, attempt_limit, lane_name, job_priority)
+  create_job(job_key, fields, 'pending', payload, lane_name, job_options)
   make_ready(base, id, job_key, lane_name, lane)
   flush_lanes(base)
 end

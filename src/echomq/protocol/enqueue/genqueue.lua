@@ -14,7 +14,7 @@
 --   payload         opaque bytes
 --   group           lane name
 --   [max_attempts]  the job's own attempt limit, or empty
---   [priority]      -100 to 100, or empty for 0
+--   [options]       [priority and other options](jobs.md#options), or empty
 -- Reply:
 --   `1`: enqueued
 --   `0`: a job with this id exists
@@ -27,8 +27,8 @@
 --@use create_job
 
 local call, base = redis.call, queue_base(job_key, id)
-local reply, fields, attempt_limit, job_priority, may_be_limited =
-  check_new_job(job_key, id, max_attempts, priority, base .. 'backlog', base .. 'glimit', base .. 'paused')
+local reply, fields, job_options, may_be_limited =
+  check_new_job(job_key, id, max_attempts, options, base .. 'backlog', base .. 'glimit', base .. 'paused')
 if reply then
   return reply
 end
@@ -44,8 +44,8 @@ if lanes_key and not may_be_limited then
   -- The general path reports corrupt keys.
   if in_flight and type(depth) == 'number' and type(wake_length) == 'number'
     and type(try('LLEN', base .. 'ring')) == 'number' and type(try('ZCARD', base .. 'lanes')) == 'number' then
-    local added = call('ZADD', set_key, 0 - job_priority, id)
-    create_job(job_key, fields, 'pending', payload, attempt_limit, group, job_priority)
+    local added = call('ZADD', set_key, 0 - job_options.priority, id)
+    create_job(job_key, fields, 'pending', payload, group, job_options)
     if depth == 0 then
       call('RPUSH', base .. 'ring', group)
     end
@@ -73,7 +73,7 @@ if may_be_limited and call('EXISTS', base .. 'backlog') == 1 then
   end
 end
 
-add_to_lane(lane, id, job_priority)
-create_job(job_key, fields, 'pending', payload, attempt_limit, group, job_priority)
+add_to_lane(lane, id, job_options.priority)
+create_job(job_key, fields, 'pending', payload, group, job_options)
 flush_lanes(base, not lanes_key)
 return 1

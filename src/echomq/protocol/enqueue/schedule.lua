@@ -11,7 +11,7 @@
 --   value           delay in ms, or Unix time in ms
 --   [max_attempts]  the job's own attempt limit, or empty
 --   [group]         lane name, or empty for the flat set
---   [priority]      -100 to 100, or empty for 0
+--   [options]       [priority and other options](jobs.md#options), or empty
 --   [last_error]    the error of an earlier job that this one retries
 -- Reply:
 --   `1`: scheduled
@@ -27,8 +27,7 @@
 
 local due = due_time(mode, value)
 local base = string.sub(schedule_key, 1, -#'schedule' - 1)
-local reply, fields, attempt_limit, job_priority, may_be_limited =
-  check_new_job(job_key, id, max_attempts, priority, base .. 'backlog')
+local reply, fields, job_options, may_be_limited = check_new_job(job_key, id, max_attempts, options, base .. 'backlog')
 if reply then
   return reply
 end
@@ -43,7 +42,7 @@ if may_be_limited then
 end
 
 redis.call('ZADD', schedule_key, due, id)
-create_job(job_key, fields, 'scheduled', payload, attempt_limit, group ~= '' and group or nil, job_priority)
+create_job(job_key, fields, 'scheduled', payload, group ~= '' and group or nil, job_options)
 if last_error and last_error ~= '' then
   redis.call('HSET', job_key, 'last_error', last_error)
 end

@@ -4,7 +4,7 @@
 --   receipt  the ids that were stored; has a TTL of 30 days (string)
 --   base     the queue's key prefix
 -- Args:
---   {value}  per job: id, state, due time, the row's fields and values, and its log; each list follows its length
+--   {value}  per job: id, state, due time, options, the row's fields and values, and its log; each list follows its length
 -- Reply:
 --   `[id, ...]`: the jobs that were stored, which are all except those whose id is taken or whose lane is corrupt
 --
@@ -13,9 +13,10 @@
 --@use parse_int
 --@use load_lane
 --@use place_job
---@use index_tags
 --@use call_in_chunks
 --@use flush_lanes
+--@use parse_options
+--@use apply_options
 
 local call, base = redis.call, base_key
 local accepted, receipt = {}, call('GET', receipt_key)
@@ -40,7 +41,8 @@ end
 local jobs, count = {}, 0
 while at <= #ARGV do
   local job = { id = ARGV[at], key = base .. 'job:' .. ARGV[at], state = ARGV[at + 1], due = ARGV[at + 2] }
-  at, count = at + 3, count + 1
+  job.options = parse_options(ARGV[at + 3] or '')
+  at, count = at + 4, count + 1
   job.fields = read_list()
   job.lines = read_list()
   local is_state = job.state == 'pending' or job.state == 'scheduled' or job.state == 'dead'
@@ -50,7 +52,6 @@ while at <= #ARGV do
   end
   for i = 1, #job.fields, 2 do
     job.group = job.fields[i] == 'group' and job.fields[i + 1] or job.group
-    job.payload = job.fields[i] == 'payload' and job.fields[i + 1] or job.payload
   end
   job.lane = job.state == 'pending' and job.group and load_lane(base, job.group)
   if call('EXISTS', job.key, job.key .. ':logs') == 0 and not (job.lane and job.lane.corruption) then
@@ -63,9 +64,7 @@ for _, job in ipairs(jobs) do
   call_in_chunks('HSET', job.key, job.fields)
   call_in_chunks('RPUSH', job.key .. ':logs', job.lines)
   place_job(base, job)
-  if string.sub(job.payload or '', 3, 7) == '$tags' then
-    index_tags(job.key, job.payload)
-  end
+  apply_options(job.key, job.options)
 end
 flush_lanes(base)
 return accepted

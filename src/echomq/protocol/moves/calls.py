@@ -17,6 +17,7 @@ from echomq.protocol.decoding import (
     decode_per_job,
     decode_text,
 )
+from echomq.protocol.enqueue.options import encode_options
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.moves.records import JobCopy, Move
@@ -105,7 +106,9 @@ def accept_move(keys: QueueKeys, move_id: str, jobs: Sequence[JobCopy]) -> Call[
     """Store the jobs of a move in its target, and return those that it has accepted. Safe to retry for 30 days."""
     args: list[Arg] = []
     for job in jobs:
-        args += (job.job_id, job.state, job.due, len(job.fields), *job.fields, len(job.logs), *job.logs)
+        row = dict(zip(job.fields[::2], job.fields[1::2], strict=False))
+        options = encode_options(row.get(b"payload", b""))
+        args += (job.job_id, job.state, job.due, options, len(job.fields), *job.fields, len(job.logs), *job.logs)
     return ACCEPT_MOVE.for_queue(keys, args, decode_job_ids, receipt=keys.move_receipt(move_id))
 
 

@@ -23,6 +23,7 @@ from echomq.protocol.decoding import (
     fixed_decoder,
 )
 from echomq.protocol.enqueue.calls import MAX_HOLD_MS
+from echomq.protocol.enqueue.options import encode_options
 from echomq.protocol.enqueue.records import Duplicate, UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_dedup_id, check_lane, check_schedule
@@ -56,7 +57,6 @@ from echomq.protocol.validation import (
     check_bytes,
     check_limit,
     check_max_attempts,
-    check_priority,
 )
 
 __all__ = [
@@ -105,7 +105,7 @@ REGISTER_SCHEDULE = Transition(
         "template",
         "group",
         "max_attempts",
-        "priority",
+        "options",
         "missed",
         "grace_ms",
         "most",
@@ -144,7 +144,7 @@ def register_schedule(
             check_bytes("payload", schedule.payload),
             b"" if schedule.lane is None else check_lane(schedule.lane),
             b"" if schedule.max_attempts is None else check_max_attempts(schedule.max_attempts),
-            check_priority(schedule.priority) or b"",
+            encode_options(schedule.payload, schedule.priority),
             schedule.misfire.mode.encode(),
             schedule.misfire.grace_ms,
             schedule.misfire.max_catch_up,

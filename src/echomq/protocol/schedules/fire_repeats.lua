@@ -70,7 +70,7 @@ end
 call_in_chunks('ZADD', pending_key, flat)
 changes.flat = #jobs
 for _, job in ipairs(jobs) do
-  create_job(base_key .. 'job:' .. job.id, job.fields, 'pending', job.template)
+  create_job(base_key .. 'job:' .. job.id, job.fields, 'pending', job.template, nil, { priority = 0 })
 end
 call_in_chunks('ZADD', repeat_key, moved)
 call_in_chunks('ZREM', repeat_key, gone)

@@ -16,7 +16,7 @@
 --   template      payload of each occurrence
 --   group         lane name, or empty for the flat set
 --   max_attempts  the job's own attempt limit, or empty
---   priority      the priority of each occurrence, -100 to 100, or empty for 0
+--   options       [priority and other options](jobs.md#options), or empty
 --   missed        misfire mode, one of `skip`, `once` and `all`
 --   grace_ms      maximum lateness in mode `skip`
 --   most          maximum ticks to catch up in mode `all`
@@ -45,9 +45,10 @@
 --@use wake_if_earliest
 --@use parse_unique
 --@use handover_fields
+--@use check_options
 
 local DECLARED = { 'every_ms', 'phase_ms', 'cron', 'zone', 'skipped', 'repeated', 'template', 'group', 'max_attempts',
-  'priority', 'missed', 'grace_ms', 'most', 'overlap', 'source', 'unique' }
+  'priority', 'missed', 'grace_ms', 'most', 'overlap', 'source', 'unique', 'options' }
 local every = every_ms ~= '' and parse_int('every_ms', every_ms, 1, 1e12) or nil
 local phase = phase_ms ~= '' and parse_int('phase_ms', phase_ms, 0, 99999999999999) or nil
 if (every == nil) == (cron == '') then
@@ -59,7 +60,7 @@ elseif (missed ~= 'skip' and missed ~= 'once' and missed ~= 'all') or (overlap ~
 elseif unique ~= '' and not parse_unique(unique) then
   return redis.error_reply('ERR unique must be a deduplication id, a rule and a period')
 end
-local job_priority = priority ~= '' and parse_int('priority', priority, -100, 100) or 0
+local job_options = check_options(max_attempts, options)
 local given = {
   every_ms = every and format_int(every) or '',
   phase_ms = phase and format_int(phase) or '',
@@ -69,14 +70,15 @@ local given = {
   repeated = repeated,
   template = template,
   group = group,
-  max_attempts = max_attempts ~= '' and format_int(parse_int('max_attempts', max_attempts, 1, 999999999999999)) or '',
-  priority = job_priority ~= 0 and format_int(job_priority) or '',
+  max_attempts = job_options.max_attempts and format_int(job_options.max_attempts) or '',
+  priority = job_options.priority ~= 0 and format_int(job_options.priority) or '',
   missed = missed,
   grace_ms = format_int(parse_int('grace_ms', grace_ms, 0, 1e12)),
   most = format_int(parse_int('most', most, 1, 1000)),
   overlap = overlap,
   source = source,
   unique = unique,
+  options = string.match(options, '\n.*') or '',
 }
 local own_epoch = version and parse_int('epoch', epoch or '', 0)
 local clock = now_ms()

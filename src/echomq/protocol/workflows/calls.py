@@ -18,6 +18,7 @@ from echomq.protocol.decoding import (
     decode_job_ids,
     decode_text,
 )
+from echomq.protocol.enqueue.options import encode_options
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_lane
 from echomq.protocol.records import Gone, Stale, Token
@@ -29,7 +30,6 @@ from echomq.protocol.validation import (
     check_bytes,
     check_limit,
     check_max_attempts,
-    check_priority,
     check_step_name,
     check_token,
     truncate_utf8,
@@ -180,12 +180,13 @@ def _encode_step(step: NewStep, dependents: list[int], layouts: Mapping[str, Sha
 
 
 def _encode_job(job: StepJob) -> bytes:
-    return b"%b\0%b\0%d\0%d\0%b" % (
+    payload = check_bytes("payload", job.payload)
+    return b"%b\0%b\0%b\0%d\0%b" % (
         b"" if job.lane is None else check_lane(job.lane),
         b"" if job.max_attempts is None else b"%d" % check_max_attempts(job.max_attempts),
-        check_priority(job.priority),
+        encode_options(payload, job.priority),
         check_number("delay_ms", job.delay_ms, maximum=MAX_TIMESTAMP_MS),
-        check_bytes("payload", job.payload),
+        payload,
     )
 
 

@@ -14,7 +14,7 @@
 --   output          opaque bytes
 --   roots           indexes of the steps without dependencies
 --   {definition}    trigger, number of dependencies, job id, target queue and name, joined by NUL
---   {job}           lane, attempt limit, priority, delay and payload, joined by NUL; empty for a join
+--   {job}           lane, attempt limit, options, delay and payload, joined by NUL; empty for a join
 --   {dependencies}  indexes of the steps that this one depends on
 --   {dependents}    indexes of the steps that depend on this one
 -- Reply:

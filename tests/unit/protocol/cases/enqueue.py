@@ -20,7 +20,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         enqueue_many(KEYS, [NewJob(JOB, b"p"), NewJob(OTHER_JOB, b"q", 4, "red", -5)]),
         "pending .",
-        (JOB.encode(), b"p", b"", b"", b"", OTHER_JOB.encode(), b"q", 4, b"red", -5),
+        (JOB.encode(), b"p", b"", b"", b"", OTHER_JOB.encode(), b"q", 4, b"red", b"-5"),
         ([1, 0], (Enqueued(JOB), Duplicate(OTHER_JOB))),
     ),
     call_case(
@@ -52,7 +52,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         enqueue_unique(KEYS, JOB, b"p", UniqueKey("k", period_ms=9)),
         "$ de:k unique schedule .",
-        (JOB, b"p", b"", b"", b"", b"", b"k", b"finished", 9, b"", 0),
+        (JOB, b"p", b"", b"", b"", b"", b"k", b"finished", 9, b"", b""),
         (1, Enqueued(JOB)),
         (0, Duplicate(JOB)),
         (OTHER_JOB.encode(), Duplicate(OTHER_JOB)),
@@ -60,7 +60,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         enqueue_unique(KEYS, JOB, b"p", UniqueKey("k", UniqueRule.DEBOUNCE, 0, 9), lane="red", delay_ms=8, priority=2),
         "$ de:k unique schedule .",
-        (JOB, b"p", b"", b"red", b"in", 8, b"k", b"debounce", 0, 9, 2),
+        (JOB, b"p", b"", b"red", b"in", 8, b"k", b"debounce", 0, 9, b"2"),
         (1, Scheduled(JOB)),
     ),
     call_case(sweep_unique(KEYS, recheck_ms=8), "unique .", (8, 100), (3, 3)),

@@ -24,7 +24,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         accept_move(KEYS, "t", [_COPY]),
         "moved_in:t .",
-        (JOB, b"dead", b"0", 2, b"attempts", b"1", 1, b"line"),
+        (JOB, b"dead", b"0", b"", 2, b"attempts", b"1", 1, b"line"),
         ([JOB.encode()], (JOB,)),
     ),
     call_case(finish_move(KEYS, "t", [JOB]), "moves .", (b"t", JOB), (1, 1)),

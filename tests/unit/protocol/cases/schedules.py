@@ -75,7 +75,7 @@ CASES: tuple[CallCase, ...] = (
         "schedules:n schedules wake",
         (
             *(b"n", b"", b"", b"0 0 * * *", b"Europe/Berlin", b"skip", b"both"),
-            *(b"p", b"red", 4, -7, b"all", 60_000, 7, b"skip", b"myapp.tasks", b"k started 5", 0, 23 * 3_600_000),
+            *(b"p", b"red", 4, b"-7", b"all", 60_000, 7, b"skip", b"myapp.tasks", b"k started 5", 0, 23 * 3_600_000),
         ),
     ),
     call_case(

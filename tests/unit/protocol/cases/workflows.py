@@ -44,7 +44,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         flows.enqueue_flow(KEYS, [FlowNode(JOB, b"p", children=1), FlowNode(OTHER_JOB, b"c", 2, "red", parent=JOB)]),
         "pending .",
-        (JOB, b"p", b"", b"", 1, b"", b"", b"fp", OTHER_JOB, b"c", 2, b"red", 0, JOB, b"", b"fp"),
+        (JOB, b"p", b"", b"", 1, b"", b"", b"fp", b"", OTHER_JOB, b"c", 2, b"red", 0, JOB, b"", b"fp", b""),
         ([0, 1], (Duplicate(JOB), Enqueued(OTHER_JOB))),
     ),
     call_case(

@@ -45,7 +45,7 @@ class RawClient:
 
     def enqueue(self, job: bytes, payload: bytes = b"p", *, max_attempts: Arg = b"") -> Reply:
         keys = {"job": self.job_key(job), "pending": self.keys.pending}
-        args = {"id": job, "payload": payload, "max_attempts": max_attempts, "priority": b""}
+        args = {"id": job, "payload": payload, "max_attempts": max_attempts, "options": b""}
         return self.send("enqueue", keys, args)
 
     def enqueue_grouped(self, job: bytes, group: str = "g") -> None:

@@ -2,15 +2,8 @@
 --
 -- The row must exist. Requires flush_lanes.
 --@use parse_priority
---@use add_to_lane
---@use changes
+--@use add_to_ready
 local function make_ready(base, id, job_key, group, lane)
-  local priority = parse_priority(redis.call('HGET', job_key, 'priority'))
-  if group then
-    add_to_lane(lane, id, priority)
-  else
-    redis.call('ZADD', base .. 'pending', 0 - priority, id)
-    changes.flat = changes.flat + 1
-  end
+  add_to_ready(base, id, group and lane, parse_priority(redis.call('HGET', job_key, 'priority')))
   redis.call('HSET', job_key, 'state', 'pending')
 end

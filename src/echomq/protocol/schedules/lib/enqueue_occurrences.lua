@@ -2,7 +2,6 @@
 --
 -- `jobs` are validated and in tick order; each has id, key, tick and fields (from check_new_job). `lane` is nil for the
 -- flat set. If the lane is corrupt, the jobs are dead-lettered with `corruption` as their error.
---@use parse_priority
 --@use create_job
 --@use add_many_to_lane
 --@use call_in_chunks
@@ -11,11 +10,14 @@
 --@use changes
 --@use acquire_key
 --@use hold_ticks
+--@use parse_options
 local function enqueue_occurrences(base, name, record, lane, corruption, jobs, now)
   if #jobs == 0 then
     return
   end
-  local priority, ids, scored, priorities = parse_priority(record.priority), {}, {}, {}
+  local options = parse_options((record.priority or '') .. (record.options or ''))
+  options.max_attempts = record.max_attempts
+  local priority, ids, scored, priorities = options.priority, {}, {}, {}
   for i = 1, #jobs do
     ids[i], priorities[jobs[i].id] = jobs[i].id, priority
     scored[2 * i - 1], scored[2 * i] = corruption and 0 or 0 - priority, jobs[i].id
@@ -34,8 +36,7 @@ local function enqueue_occurrences(base, name, record, lane, corruption, jobs, n
   local group = record.group
   for i = 1, #jobs do
     local job = jobs[i]
-    create_job(job.key, job.fields, state, record.template, record.max_attempts, group, priority)
-    redis.call('HSET', job.key, 'schedule', name, 'tick', format_int(job.tick))
+    create_job(job.key, job.fields, state, record.template, group, options, 'schedule', name, 'tick', format_int(job.tick))
     if corruption then
       mark_corrupt(job.key, corruption, now)
     elseif record.did then

@@ -7,9 +7,6 @@
 --@use parse_counter
 --@use load_lane
 --@use load_wake_length
---@use parse_priority
---@use add_to_lane
---@use changes
 --@use revive
 --@use remove_from_ready
 --@use delete_job
@@ -17,6 +14,9 @@
 --@use failure_entry
 --@use notify_watchers
 --@use flush_lanes
+--@use parse_options
+--@use create_job
+--@use add_to_ready
 local has_scheduled = false
 
 local function check_instruction_keys(base)
@@ -39,47 +39,29 @@ local function read_step_row(job_key, workflow_id)
   return row
 end
 
--- Writing the row here instead of with create_job and make_ready saves over a fifth of the instructions per step. The
--- payload comes first: it is often too long for the compact hash encoding, and earlier fields would be converted.
-local function create_step_job(base, job_key, source, workflow_id, id, payload, lane, options, now)
-  local max_attempts, priority, delay = '', 0, 0
-  if options ~= '\0000\0000' then -- Skip parsing the defaults: no max_attempts, priority 0 and delay 0.
-    max_attempts, priority, delay = string.match(options, '^(%Z*)%z(%Z*)%z(%Z*)$')
-    priority, delay = parse_priority(priority), parse_counter(delay) or 0
+local function create_step_job(base, job_key, fields, source, workflow_id, id, payload, lane, settings, now)
+  local options, delay = { priority = 0 }, 0
+  if settings ~= '\0\0' .. '0' then -- Skip parsing the defaults.
+    local max_attempts, text, delay_ms = string.match(settings, '^(%Z*)%z(%Z*)%z(%Z*)$')
+    options, delay = parse_options(text), parse_counter(delay_ms) or 0
+    options.max_attempts = max_attempts ~= '' and max_attempts
   end
+  local group = lane and lane.group
   if delay > 0 then
     redis.call('ZADD', base .. 'schedule', now + delay, id)
     has_scheduled = true
-    redis.call('HSET', job_key, 'payload', payload, 'state', 'scheduled', 'attempts', '0', 'parent', workflow_id,
-      'parent_queue', source, 'parent_policy', 'id')
+    create_job(job_key, fields, 'scheduled', payload, group, options, 'parent', workflow_id, 'parent_queue', source,
+      'parent_policy', 'id')
   else
-    if lane then
-      add_to_lane(lane, id, priority)
-    else
-      redis.call('ZADD', base .. 'pending', 0 - priority, id)
-      changes.flat = changes.flat + 1
-    end
+    add_to_ready(base, id, lane, options.priority)
     -- The id was minted at submission, so it does not show since when the job has been ready.
-    redis.call('HSET', job_key, 'payload', payload, 'state', 'pending', 'attempts', '0', 'parent', workflow_id,
-      'parent_queue', source, 'parent_policy', 'id', 'ready_at', now)
-  end
-  if lane then
-    redis.call('HSET', job_key, 'group', lane.group)
-  end
-  if max_attempts ~= '' then
-    redis.call('HSET', job_key, 'max_attempts', max_attempts)
-  end
-  if priority ~= 0 then
-    redis.call('HSET', job_key, 'priority', priority)
-  end
-  if string.sub(payload, 3, 7) == '$tags' then
-    --@use index_tags
-    index_tags(job_key, payload)
+    create_job(job_key, fields, 'pending', payload, group, options, 'parent', workflow_id, 'parent_queue', source,
+      'parent_policy', 'id', 'ready_at', now)
   end
 end
 
 local function enqueue_job(base, source, workflow_id, id, spec, now)
-  local lane_name, options, payload_at = string.match(spec, '^(%Z*)%z(%Z*%z%Z*%z%Z*)%z()')
+  local lane_name, settings, payload_at = string.match(spec, '^(%Z*)%z(%Z*%z%Z*%z%Z*)%z()')
   if not lane_name then
     return nil
   end
@@ -105,10 +87,8 @@ local function enqueue_job(base, source, workflow_id, id, spec, now)
     revive(base, id, job_key, row[1], group, lane, '1')
     return nil
   end
-  if exists then
-    redis.call('DEL', job_key)
-  end
-  create_step_job(base, job_key, source, workflow_id, id, string.sub(spec, payload_at), lane, options, now)
+  local payload = string.sub(spec, payload_at)
+  create_step_job(base, job_key, exists and 1 or 0, source, workflow_id, id, payload, lane, settings, now)
   return nil
 end
 

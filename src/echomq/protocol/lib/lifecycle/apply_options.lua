@@ -1,0 +1,8 @@
+-- Write what the options of a job (see parse_options) keep outside its row, which must exist. It cannot fail.
+--@use index_tags
+local function apply_options(job_key, options)
+  local base, id = string.match(job_key, '^(.-}:)job:(.*)$')
+  if options.tags then
+    index_tags(base, id, options.tags)
+  end
+end
