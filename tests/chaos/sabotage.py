@@ -15,7 +15,7 @@ from echomq.protocol.workflows.calls import deliver
 
 def remove_lua_fencing() -> None:
     """Make this process send completion scripts that accept any token."""
-    _edit_script("lib/complete_jobs.lua", "row[1] ~= token", "false")
+    _edit_script("lib/complete_jobs.lua", "check_token(row.attempts, token)", "check_token(row.attempts, row.attempts)")
 
 
 def remove_deduplication() -> None:

@@ -19,9 +19,8 @@
 --   `EMQSTALE`: the caller does not hold the job
 --   `EMQKIND`: an id does not start with JOB
 --   `WRONGTYPE`: a key has the wrong type
---@use is_wrong_type
+--@use load_attempt
 --@use stale_error
---@use corrupt_row_error
 --@use due_time
 --@use parse_int
 --@use queue_base
@@ -37,22 +36,16 @@
 if string.sub(id, 1, 3) ~= 'JOB' then
   return redis.error_reply('EMQKIND ' .. id .. ' does not begin with JOB')
 end
-local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'unspent', 'unstarted_claims', 'last_error')
-if row.err and is_wrong_type(row) then
-  return corrupt_row_error(id)
+local job, _, rejection = load_attempt(job_key, token, 'group', 'unspent', 'unstarted_claims', 'last_error')
+if not job then
+  return rejection
 end
-local attempts, group = row[1], row[2]
-if not attempts then
-  return redis.error_reply('EMQSTALE job gone')
-end
-if attempts ~= token or token == '0' then
-  return stale_error()
-end
+local group = job.group
 local due = due_time(mode, value)
 local deferrals = unknown and unknown ~= '' and parse_int('unknown', unknown, 1, 999999999999999)
 local base = queue_base(job_key, id)
 local lane = group and or_raise(load_lane(base, group))
-local uncounted = parse_counter(row[3] or '0')
+local uncounted = parse_counter(job.unspent or '0')
 local corruption = unspent == '1' and not uncounted and bad_counter_message(job_key, 'unspent')
   or load_concurrency(base, active_key)
 if corruption then
@@ -67,12 +60,12 @@ end
 if unspent == '1' then
   redis.call('HSET', job_key, 'state', 'scheduled', 'unspent', uncounted + 1)
   if unstarted == '1' then
-    redis.call('HSET', job_key, 'unstarted_claims', string.format('%.0f', (parse_counter(row[4] or '0') or 0) + 1))
+    redis.call('HSET', job_key, 'unstarted_claims', string.format('%.0f', (parse_counter(job.unstarted_claims or '0') or 0) + 1))
   end
 else
   redis.call('HSET', job_key, 'state', 'scheduled')
 end
-if row[5] then -- The job does not wait because of that error, so it does not count as retrying.
+if job.last_error then -- The job does not wait because of that error, so it does not count as retrying.
   redis.call('HSET', job_key, 'delayed', token)
 end
 if deferrals then

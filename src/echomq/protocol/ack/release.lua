@@ -17,14 +17,13 @@
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- `attempts` is the fencing token and cannot decrease, so `unspent` is incremented instead.
---@use is_wrong_type
---@use corrupt_row_error
+--@use load_attempt
+--@use end_lease
 --@use or_raise
 --@use parse_counter
 --@use bad_counter_message
 --@use load_destination
 --@use load_concurrency
---@use adjust_in_flight
 --@use make_ready
 --@use flush_lanes
 --@use parse_int
@@ -32,18 +31,12 @@
 --@use load_queue_throttle
 --@use return_token
 
-local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'unspent', 'unstarted_claims', 'crashes')
-if row.err and is_wrong_type(row) then
-  return corrupt_row_error(id)
+local job, status, rejection = load_attempt(job_key, token, 'group', 'unspent', 'unstarted_claims', 'crashes')
+if not job then
+  return status == 'broken' and rejection or { status }
 end
-local attempts, group = row[1], row[2]
-if not attempts then
-  return { 'gone' }
-end
-if attempts ~= token or token == '0' then
-  return { 'stale' }
-end
-local uncounted = parse_counter(row[3] or '0')
+local group = job.group
+local uncounted = parse_counter(job.unspent or '0')
 if not uncounted then
   return redis.error_reply(bad_counter_message(job_key, 'unspent'))
 end
@@ -51,21 +44,17 @@ local lane = load_destination(base_key, group)
 local held = held_ms and parse_int('held_ms', held_ms, 0)
 local throttle = held and load_queue_throttle(base_key, try_read('HGET', base_key .. 'meta', 'rate'))
 or_raise(nil, load_concurrency(base_key, active_key))
-
--- ZREM is both the last check and the first write, and is allowed at maxmemory.
-if redis.call('ZREM', active_key, id) == 0 then
+if not redis.call('ZSCORE', active_key, id) then
   return { 'stale' }
 end
-changes.ended = 1
-if group then
-  adjust_in_flight(lane, -1)
-end
+
+end_lease(active_key, base_key, id, group, lane)
 redis.call('HSET', job_key, 'unspent', uncounted + 1)
 if unstarted == '1' then
-  redis.call('HSET', job_key, 'unstarted_claims', string.format('%.0f', (parse_counter(row[4] or '0') or 0) + 1))
+  redis.call('HSET', job_key, 'unstarted_claims', string.format('%.0f', (parse_counter(job.unstarted_claims or '0') or 0) + 1))
 end
 if crashed == '1' then
-  redis.call('HSET', job_key, 'crashes', (parse_counter(row[5] or '0') or 0) + 1)
+  redis.call('HSET', job_key, 'crashes', (parse_counter(job.crashes or '0') or 0) + 1)
 end
 if throttle then
   return_token(throttle, held)

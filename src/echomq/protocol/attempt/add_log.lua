@@ -14,11 +14,11 @@
 --   `WRONGTYPE`: the row is not a hash
 --
 -- The event omits lines longer than 4096 bytes. A failed publish is ignored.
---@use check_token
+--@use check_optional_token
 --@use parse_int
 --@use to_utf8
 
-local rejection = check_token(job_key, token)
+local rejection = check_optional_token(job_key, token)
 if rejection then
   return rejection
 end

@@ -14,22 +14,15 @@
 --   `WRONGTYPE`: the row is not a hash
 --
 -- An expired lease can be renewed until it is reaped. A lease is never created, as that would put the job in two sets.
---@use is_wrong_type
+--@use load_attempt
 --@use stale_error
---@use corrupt_row_error
 --@use parse_int
 --@use now_ms
 
 local lease = parse_int('lease_ms', lease_ms, 1)
-local row = redis.pcall('HMGET', job_key, 'attempts')
-if row.err and is_wrong_type(row) then
-  return corrupt_row_error(id)
-end
-if not row[1] then
-  return -1
-end
-if row[1] ~= token or token == '0' then
-  return stale_error()
+local job, status, rejection = load_attempt(job_key, token)
+if not job then
+  return status == 'gone' and -1 or rejection
 end
 -- ZREM checks that the job is active. As the first write, it also lets ZADD succeed at maxmemory.
 if redis.call('ZREM', active_key, id) == 0 then

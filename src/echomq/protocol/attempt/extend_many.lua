@@ -9,12 +9,12 @@
 --   {token}   fencing token from the claim
 -- Reply:
 --   `[id, ...]`: jobs that were not renewed because they are stale, missing, not active or corrupt
---@use is_wrong_type
+--@use load_attempt
 --@use parse_int
 --@use now_ms
 --@use call_in_chunks
 
-local call, pcall = redis.call, redis.pcall
+local call = redis.call
 local lease = parse_int('lease_ms', lease_ms, 1)
 local count = (#ARGV - more_args_at + 1) / more_args_width
 if count > 1000 then
@@ -24,9 +24,7 @@ local deadline, row_prefix = now_ms() + lease, base .. 'job:'
 local rejected, leases = {}, {}
 for pos = more_args_at, #ARGV, 2 do
   local id, token = ARGV[pos], ARGV[pos + 1]
-  local row = pcall('HMGET', row_prefix .. id, 'attempts')
-  local corrupt = row.err and is_wrong_type(row)
-  if not corrupt and row[1] == token and token ~= '0' and call('ZSCORE', active_key, id) then
+  if load_attempt(row_prefix .. id, token) and call('ZSCORE', active_key, id) then
     local used = #leases
     leases[used + 1], leases[used + 2] = deadline, id
   else

@@ -31,12 +31,15 @@ local fields = {
   'max_attempts', 'unbatched',
 }
 
-return map_rows('get_attempt_info', base_key, more_args_at, fields, function(row)
-  local deferrals = unknown_deferrals(row[1], row[5])
-  local entry = { count(row[2]), row[3], row[4], deferrals, count(row[6]), count(row[7]), count(row[8]), row[9] }
-  entry[9], entry[10] = row[10] and count(row[10]), row[11]
+return map_rows('get_attempt_info', base_key, more_args_at, fields, function(job)
+  local deferrals = unknown_deferrals(job.attempts, job.unknown)
+  local entry = {
+    count(job.unspent), job.checkpoint, job.cancel, deferrals, count(job.started), count(job.unstarted_claims),
+    count(job.crashes), job.failures,
+  }
+  entry[9], entry[10] = job.max_attempts and count(job.max_attempts), job.unbatched
   while #entry > 8 and not entry[#entry] do
     entry[#entry] = nil
   end
-  return entry, #(row[3] or '') + #(row[9] or '')
+  return entry, #(job.checkpoint or '') + #(job.failures or '')
 end)

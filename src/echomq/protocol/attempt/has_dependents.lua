@@ -19,7 +19,8 @@ if call('EXISTS', base_key .. 'glimit', base_key .. 'unique') > 0 or pcall('HGET
 end
 for pos = more_args_at, #ARGV do
   local row = pcall('HMGET', base_key .. 'job:' .. ARGV[pos], 'watchers', 'parent')
-  if row.err or row[1] or row[2] then
+  local watchers, parent = unpack(row)
+  if row.err or watchers or parent then
     return 1
   end
 end

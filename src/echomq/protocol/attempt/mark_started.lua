@@ -10,7 +10,7 @@
 --   `[id, ...]`: jobs that were not marked because they are stale, missing, not active or corrupt
 --
 -- Removes the field `prefetched` and copies the token to `started`.
---@use is_wrong_type
+--@use load_attempt
 
 if (#ARGV - more_args_at + 1) / more_args_width > 1000 then
   return redis.error_reply('ERR mark_started takes at most 1000 jobs')
@@ -19,17 +19,15 @@ local rejected, accepted = {}, {}
 for pos = more_args_at, #ARGV, 2 do
   local id, token = ARGV[pos], ARGV[pos + 1]
   local job_key = base .. 'job:' .. id
-  local row = redis.pcall('HMGET', job_key, 'attempts')
-  local corrupt = row.err and is_wrong_type(row)
-  if not corrupt and row[1] == token and token ~= '0' and redis.call('ZSCORE', active_key, id) then
-    accepted[#accepted + 1] = { job_key, token }
+  if load_attempt(job_key, token) and redis.call('ZSCORE', active_key, id) then
+    accepted[#accepted + 1] = { key = job_key, token = token }
   else
     rejected[#rejected + 1] = id
   end
 end
 for i = 1, #accepted do
   -- HDEL first: it is allowed at maxmemory, and so is every write after the first.
-  redis.call('HDEL', accepted[i][1], 'prefetched')
-  redis.call('HSET', accepted[i][1], 'started', accepted[i][2])
+  redis.call('HDEL', accepted[i].key, 'prefetched')
+  redis.call('HSET', accepted[i].key, 'started', accepted[i].token)
 end
 return rejected

@@ -14,13 +14,13 @@
 --   `WRONGTYPE`: the row is not a hash
 --
 -- A failed publish is ignored, because the progress is already stored.
---@use check_token
+--@use check_optional_token
 --@use to_utf8
 
 if #progress > 4096 then
   return redis.error_reply('ERR the progress has ' .. #progress .. ' bytes and the limit is 4096')
 end
-local rejection = check_token(job_key, token)
+local rejection = check_optional_token(job_key, token)
 if rejection then
   return rejection
 end

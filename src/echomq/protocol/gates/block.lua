@@ -19,7 +19,8 @@
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- A job that was cancelled after `admit` is due at once instead, so that the next claim ends it.
---@use read_row
+--@use load_attempt
+--@use end_lease
 --@use or_raise
 --@use parse_counter
 --@use parse_priority
@@ -27,7 +28,6 @@
 --@use format_int
 --@use load_lane
 --@use load_concurrency
---@use adjust_in_flight
 --@use flush_lanes
 --@use parse_int
 --@use try_read
@@ -36,21 +36,19 @@
 --@use count_waiting
 
 local call = redis.call
-local row, rejection = read_row(job_key, 'attempts', 'group', 'unspent', 'unstarted_claims', 'priority', 'cancel')
-if not row then
-  return rejection
+local job, status, rejection =
+  load_attempt(job_key, token, 'group', 'unspent', 'unstarted_claims', 'priority', 'cancel')
+if not job then
+  return status == 'broken' and rejection or { status }
 end
-if not row[1] then
-  return { 'gone' }
-end
-if row[1] ~= token or not call('ZSCORE', active_key, id) then
+if not call('ZSCORE', active_key, id) then
   return { 'stale' }
 end
-local uncounted = parse_counter(row[3] or '0')
+local uncounted = parse_counter(job.unspent or '0')
 if not uncounted then
   return redis.error_reply(bad_counter_message(job_key, 'unspent'))
 end
-local lane = row[2] and or_raise(load_lane(base_key, row[2]))
+local lane = job.group and or_raise(load_lane(base_key, job.group))
 local held = parse_int('held_ms', held_ms, 0)
 local throttle = load_queue_throttle(base_key, try_read('HGET', base_key .. 'meta', 'rate'))
 call('HLEN', base_key .. 'gate_rules') -- type check
@@ -59,10 +57,8 @@ for _, key in ipairs({ schedule_key, waiting_key, gates_key }) do
   call('ZCARD', key) -- type check
 end
 
-call('ZREM', active_key, id) -- It is allowed at maxmemory, and so is every write after the first.
-changes.ended = 1
+end_lease(active_key, base_key, id, job.group, lane)
 if lane then
-  adjust_in_flight(lane, -1)
   return_token(lane.throttle, held)
 end
 if throttle then
@@ -70,10 +66,10 @@ if throttle then
   throttle.save()
 end
 call('HSET', job_key, 'state', 'scheduled', 'blocked_by', token .. ' ' .. gate, 'unspent', format_int(uncounted + 1),
-  'unstarted_claims', format_int((parse_counter(row[4] or '0') or 0) + 1))
-call('ZADD', schedule_key, row[6] and 0 or 'inf', id)
-if not row[6] then
-  count_waiting(base_key, gate, call('ZADD', waiting_key, 0 - parse_priority(row[5]), id))
+  'unstarted_claims', format_int((parse_counter(job.unstarted_claims or '0') or 0) + 1))
+call('ZADD', schedule_key, job.cancel and 0 or 'inf', id)
+if not job.cancel then
+  count_waiting(base_key, gate, call('ZADD', waiting_key, 0 - parse_priority(job.priority), id))
 end
 call('ZADD', gates_key, 0, gate)
 flush_lanes(base_key)

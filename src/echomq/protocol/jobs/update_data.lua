@@ -10,9 +10,9 @@
 --   `-1`: the job does not exist
 --   `EMQSTALE`: the caller does not hold the job
 --   `WRONGTYPE`: the row is not a hash
---@use check_token
+--@use check_optional_token
 
-local rejection = check_token(job_key, token)
+local rejection = check_optional_token(job_key, token)
 if rejection then
   return rejection
 end

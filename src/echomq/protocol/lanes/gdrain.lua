@@ -12,27 +12,20 @@
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- Active jobs and the lane's settings are not affected. A flow parent treats a deleted child as failed.
+--@use discard_job
 --@use parse_limit
 --@use or_raise
 --@use load_lane
 --@use call_in_chunks
---@use child_lost
---@use release_key_and_gates
---@use delete_job
---@use add_discard
 --@use flush_lanes
 
 local max_count = parse_limit('limit', limit, 1000)
 local lane = or_raise(load_lane(base_key, group))
-local row_prefix = base_key .. 'job:'
 local ids = redis.call('ZRANGE', lane_key, 0, max_count - 1)
 call_in_chunks('ZREM', lane_key, ids)
 lane.depth = lane.depth - #ids
 for i = 1, #ids do
-  child_lost(base_key, row_prefix .. ids[i], ids[i], 'removed')
-  release_key_and_gates(base_key, ids[i])
-  delete_job(row_prefix .. ids[i])
-  add_discard(base_key, ids[i], 'removed')
+  discard_job(base_key, ids[i], { reason = 'removed' })
 end
 flush_lanes(base_key)
 return #ids

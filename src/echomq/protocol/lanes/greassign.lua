@@ -18,8 +18,7 @@
 --   `-1`: the job does not exist or has no lane
 --   `-2`: the job is not waiting in its lane
 --   `WRONGTYPE`: a key has the wrong type
---@use is_wrong_type
---@use corrupt_row_error
+--@use read_row
 --@use or_raise
 --@use parse_priority
 --@use load_lane
@@ -27,22 +26,22 @@
 --@use remove_from_lane
 --@use flush_lanes
 
-local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'priority')
-if row.err and is_wrong_type(row) then
-  return corrupt_row_error(id)
+local job, rejection = read_row(job_key, 'attempts', 'group', 'priority')
+if not job then
+  return rejection
 end
-if not row[1] or not row[2] then
+if not job.attempts or not job.group then
   return -1
 end
-if row[2] == destination then
+if job.group == destination then
   return 0
 end
-local from, to = or_raise(load_lane(base, row[2])), or_raise(load_lane(base, destination))
+local from, to = or_raise(load_lane(base, job.group)), or_raise(load_lane(base, destination))
 -- ZREM is both the last check and the first write, and is allowed at maxmemory.
 if not remove_from_lane(from, id) then
   return -2
 end
 redis.call('HSET', job_key, 'group', destination)
-add_to_lane(to, id, parse_priority(row[3]))
+add_to_lane(to, id, parse_priority(job.priority))
 flush_lanes(base)
 return 1

@@ -13,19 +13,19 @@
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- An empty bucket is overdrawn, so the job goes ahead of those that have not been claimed yet.
+--@use load_attempt
 --@use parse_int
 --@use now_ms
---@use read_row
 --@use load_throttle
 --@use load_lane_limits
 --@use return_token
 
 local held, now = parse_int('held_ms', held_ms, 0), now_ms()
-local row, rejection = read_row(job_key, 'attempts', 'group')
-if not row or row[1] ~= token then
-  return rejection or 0
+local job, status, rejection = load_attempt(job_key, token, 'group')
+if not job then
+  return status == 'broken' and rejection or 0
 end
-local lane = { group = row[2] }
+local lane = { group = job.group }
 if load_lane_limits(base_key, now) and lane.group then
   lane_limits.apply(lane)
 end

@@ -12,15 +12,14 @@
 --
 -- Without `died_at`, the id's timestamp is used. Ids are in mint order, so the first one that is too recent ends the
 -- scan.
---@use is_wrong_type
+--@use read_fields
+--@use discard_job
 --@use parse_limit
 --@use now_ms
 --@use parse_counter
 --@use minted_at
 --@use range_after
 --@use call_in_chunks
---@use release_key_and_gates
---@use delete_job
 
 local max_count = parse_limit('limit', limit, 100)
 local cutoff = now_ms() - parse_int('age_ms', age_ms, 0)
@@ -35,19 +34,16 @@ for i = 1, #ids do
     next_after = ''
     break
   end
-  local row = redis.pcall('HMGET', row_prefix .. id, 'attempts', 'died_at', 'state')
-  local corrupt = row.err and is_wrong_type(row)
-  local is_job = not corrupt and row[1]
-  local died = is_job and row[2] and parse_counter(row[2]) or minted
+  local job = read_fields(row_prefix .. id, 'attempts', 'died_at', 'state')
+  local died = job.attempts and job.died_at and parse_counter(job.died_at) or minted
   -- If the row is in another state, this entry is a ghost whose id was enqueued again. Keep the new job.
-  local is_alive = is_job and row[3] and row[3] ~= '' and row[3] ~= 'dead'
+  local is_alive = job.attempts and job.state and job.state ~= '' and job.state ~= 'dead'
   if died <= cutoff and not is_alive then
     old[#old + 1] = id
   end
 end
 call_in_chunks('ZREM', dead_key, old)
 for i = 1, #old do
-  release_key_and_gates(base_key, old[i])
-  delete_job(row_prefix .. old[i])
+  discard_job(base_key, old[i], { reason = 'removed' })
 end
 return { 'purged', #old, next_after }

@@ -10,6 +10,7 @@
 --
 -- Jobs go to `dead` if their row says so, otherwise to their ready set. Waiting flow parents, moving jobs, partial rows
 -- and jobs in corrupt lanes are skipped. The ring and the `lanes` registry are corrected for every lane in the batch.
+--@use read_fields
 --@use parse_limit
 --@use load_lane
 --@use make_ready
@@ -44,13 +45,13 @@ for _, key in ipairs(batch[2]) do
   -- Skip subkeys, which contain a colon, and keys that SCAN returns twice.
   if not seen[id] and not string.find(id, ':', 1, true) then
     seen[id] = true
-    local row = call('HMGET', key, 'attempts', 'state', 'group')
-    local group, lane = row[1] and row[3] or nil, nil
+    local row = read_fields(key, 'attempts', 'state', 'group')
+    local group, lane = row.attempts and row.group or nil, nil
     if group then
       lane = load_lane(base, group)
     end
-    if row[1] and row[2] ~= 'awaiting_children' and row[2] ~= 'moving' and not is_in_a_set(id, lane) then
-      orphans[#orphans + 1] = { id = id, key = key, dead = row[2] == 'dead', group = group, lane = lane }
+    if row.attempts and row.state ~= 'awaiting_children' and row.state ~= 'moving' and not is_in_a_set(id, lane) then
+      orphans[#orphans + 1] = { id = id, key = key, dead = row.state == 'dead', group = group, lane = lane }
     end
   end
 end

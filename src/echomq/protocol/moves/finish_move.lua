@@ -10,11 +10,10 @@
 --   `count`: the number of jobs deleted; 0 if the move had already finished
 --
 -- Watchers are notified that a job was removed, and then look for it in the queues of `moved_to`.
+--@use erase_job
 --@use load_move
 --@use load_lane
 --@use place_job
---@use delete_job
---@use notify_watchers
 --@use flush_lanes
 
 local call, base = redis.call, base_key
@@ -39,12 +38,8 @@ for _, job in ipairs(jobs) do
     call('DEL', job.key .. ':lock')
     place_job(base, job)
   else
-    local watchers = call('HGET', job.key, 'watchers')
-    delete_job(job.key)
+    erase_job(base, job.id)
     count = count + 1
-    if watchers then
-      notify_watchers(base, watchers, 'removed', job.id)
-    end
   end
 end
 flush_lanes(base)

@@ -10,15 +10,11 @@
 --   `count`: jobs deleted; call again if it equals the limit
 --
 -- Active jobs, dead jobs, lanes and schedules are not affected. A flow parent treats a deleted child as failed.
+--@use discard_job
 --@use parse_limit
 --@use call_in_chunks
---@use child_lost
---@use release_key_and_gates
---@use delete_job
---@use add_discard
 
 local max_count = parse_limit('limit', limit, 1000)
-local row_prefix = base_key .. 'job:'
 local waiting = redis.call('ZRANGE', pending_key, 0, max_count - 1)
 local scheduled = {}
 if schedule_key then
@@ -33,10 +29,7 @@ if #scheduled > 0 then
 end
 for _, ids in ipairs({ waiting, scheduled }) do
   for i = 1, #ids do
-    child_lost(base_key, row_prefix .. ids[i], ids[i], 'removed')
-    release_key_and_gates(base_key, ids[i])
-    delete_job(row_prefix .. ids[i])
-    add_discard(base_key, ids[i], 'removed')
+    discard_job(base_key, ids[i], { reason = 'removed' })
   end
 end
 return #waiting + #scheduled

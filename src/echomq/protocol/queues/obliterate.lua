@@ -15,10 +15,10 @@
 --
 -- Each call empties the job sets first, so a job enqueued meanwhile is deleted entirely or not at all. SCAN then finds
 -- the other keys. `meta` is deleted last, which keeps the queue paused until the end.
+--@use erase_job
 --@use parse_limit
 --@use call_in_chunks
 --@use is_wrong_type
---@use delete_job
 --@use prefix_pattern
 --@use parse_cursor
 
@@ -46,7 +46,7 @@ local function drain_set(set_key)
     return true
   end
   for i = 1, #ids do
-    delete_job(row_prefix .. ids[i])
+    erase_job(base_key, ids[i])
   end
   call_in_chunks('ZREM', set_key, ids)
   max_count = max_count - #ids
@@ -64,7 +64,10 @@ for _, key in ipairs(batch[2]) do
   if sub(key, 1, #lanes) == lanes and sub(key, -8) == ':pending' and not drain_set(key) then
     return from
   end
-  if key ~= meta_key and not sets[key] then
+  local id = sub(key, 1, #row_prefix) == row_prefix and string.match(key, '^[^:]+$', #row_prefix + 1)
+  if id then -- The job is in no set, or in a lane that the scan has not reached.
+    erase_job(base_key, id)
+  elseif key ~= meta_key and not sets[key] then
     to_delete[#to_delete + 1] = key
   end
 end

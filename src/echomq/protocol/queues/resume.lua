@@ -15,11 +15,11 @@ if not base_key then
   redis.call('HDEL', meta_key, 'paused')
   return 1
 end
-local settings = redis.call('HMGET', meta_key, 'paused', 'concurrency')
-if not settings[1] then
+local paused, concurrency = unpack(redis.call('HMGET', meta_key, 'paused', 'concurrency'))
+if not paused then
   return 1
 end
-local max_count = settings[2] and parse_counter(settings[2])
+local max_count = concurrency and parse_counter(concurrency)
 local waiting = estimate_claimable(base_key, max_count and max_count >= 1 and max_count or nil)
 redis.call('HDEL', meta_key, 'paused')
 push_wakeups(base_key, 0, waiting)

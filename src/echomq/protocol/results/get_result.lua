@@ -20,15 +20,15 @@ local row, row_err = read_row(job_key, 'attempts', 'state', 'last_error', 'unsta
 if row_err then
   return row_err
 end
-if row[1] then
-  if row[2] == 'dead' then
-    return { 'dead', row[3] or '', count_attempts(row[1], row[4]) }
+if row.attempts then
+  if row.state == 'dead' then
+    return { 'dead', row.last_error or '', count_attempts(row.attempts, row.unstarted_claims) }
   end
-  return { 'waiting', row[2] or '', row[1] }
+  return { 'waiting', row.state or '', row.attempts }
 end
-local stored = redis.call('HMGET', result_key, 'result', 'attempts', 'completed_at')
-if stored[1] then
-  return { 'completed', stored[1], stored[2], stored[3] }
+local result, attempts, completed_at = unpack(redis.call('HMGET', result_key, 'result', 'attempts', 'completed_at'))
+if result then
+  return { 'completed', result, attempts, completed_at }
 end
 local base, id = string.match(job_key, '^(.-}:)job:(.*)$')
 return base and find_receipt(base, id) or { 'gone' }

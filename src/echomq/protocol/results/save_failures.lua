@@ -12,21 +12,14 @@
 --   `WRONGTYPE`: the row is not a hash
 --
 -- Workers send this just before `retry`. It does not change the job's state.
---@use read_row
---@use stale_error
+--@use load_attempt
 
 if #failures > 16384 then
   return redis.error_reply('ERR the failures have ' .. #failures .. ' bytes and the limit is 16384')
 end
-local row, row_err = read_row(job_key, 'attempts')
-if row_err then
-  return row_err
-end
-if not row[1] then
-  return -1
-end
-if row[1] ~= token or token == '0' then
-  return stale_error()
+local job, status, rejection = load_attempt(job_key, token)
+if not job then
+  return status == 'gone' and -1 or rejection
 end
 -- HDEL first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('HDEL', job_key, 'failures')

@@ -10,11 +10,11 @@
 --
 -- A job keeps its 8 most recent listeners. The reply stops after 4 MiB of results and errors, with at least one entry;
 -- request the rest again.
---@use is_wrong_type
+--@use read_fields
 --@use find_receipt
 --@use count_attempts
 
-local call, pcall = redis.call, redis.pcall
+local call = redis.call
 if #listener < 1 or #listener > 64 or string.find(listener, '[^!-~]') then
   return redis.error_reply('ERR the listener must be 1 to 64 printable characters without spaces')
 end
@@ -38,28 +38,28 @@ end
 
 local function watch(id)
   local row_key = row_prefix .. id
-  local row = pcall('HMGET', row_key, 'attempts', 'state', 'last_error', 'watchers', 'unstarted_claims')
-  if row.err and is_wrong_type(row) then
+  local job, row_err = read_fields(row_key, 'attempts', 'state', 'last_error', 'watchers', 'unstarted_claims')
+  if row_err then
     return { 'broken' }
   end
-  if row[1] and row[2] == 'dead' then
-    return { 'dead', row[3] or '', count_attempts(row[1], row[5]) }
+  if job.attempts and job.state == 'dead' then
+    return { 'dead', job.last_error or '', count_attempts(job.attempts, job.unstarted_claims) }
   end
-  if row[1] then
-    local watchers = add_listener(row[4] or '')
+  if job.attempts then
+    local watchers = add_listener(job.watchers or '')
     if watchers then
       -- HDEL first: it is allowed at maxmemory, and so is every write after the first.
       call('HDEL', row_key, 'watchers')
       call('HSET', row_key, 'watchers', watchers)
     end
-    return { 'waiting', row[2] or '', row[1] }
+    return { 'waiting', job.state or '', job.attempts }
   end
-  local stored = pcall('HMGET', row_key .. ':result', 'result', 'attempts', 'completed_at')
-  if stored.err and is_wrong_type(stored) then
+  local stored, result_err = read_fields(row_key .. ':result', 'result', 'attempts', 'completed_at')
+  if result_err then
     return { 'broken' }
   end
-  if stored[1] then
-    return { 'completed', stored[1], stored[2] or '', stored[3] or '' }
+  if stored.result then
+    return { 'completed', stored.result, stored.attempts or '', stored.completed_at or '' }
   end
   return find_receipt(base_key, id)
 end

@@ -22,21 +22,15 @@
 --
 -- Fenced like `complete`, so a handler that outlives its attempt cannot write. Works at maxmemory, because the step's
 -- side effect has already happened. A step is progress, so it clears `crashes`. A checkpoint does not.
---@use read_row
+--@use load_attempt
 --@use due_time
 --@use plan_record
 
-local row, row_err = read_row(job_key, 'attempts', 'group')
-if row_err then
-  return row_err
+local job, status, rejection = load_attempt(job_key, token, 'group')
+if not job then
+  return status == 'broken' and rejection or { status }
 end
-local attempts, group = row[1], row[2]
-if not attempts then
-  return { 'gone' }
-end
-if attempts ~= token or token == '0' then
-  return { 'stale' }
-end
+local group = job.group
 if not redis.call('ZSCORE', active_key, id)
   and not redis.call('ZSCORE', group and base_key .. 'g:' .. group .. ':pending' or base_key .. 'pending', id) then
   return { 'stale' }

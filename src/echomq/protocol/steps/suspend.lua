@@ -20,8 +20,8 @@
 --
 -- The job is ready at once if it is due, was asked to cancel, or waits for signals and has more than `seen`.
 -- `last_error` is cleared, because the job is not waiting for a retry.
+--@use load_attempt
 --@use stale_error
---@use read_row
 --@use or_raise
 --@use parse_int
 --@use parse_counter
@@ -34,20 +34,19 @@
 --@use flush_lanes
 
 local call, base = redis.call, base_key
-local row, rejection = read_row(job_key, 'attempts', 'group', 'unspent', 'cancel', 'signals', 'suspended')
-if not row then
+local job, _, rejection = load_attempt(job_key, token, 'group', 'unspent', 'cancel', 'signals', 'suspended')
+if not job then
   return rejection
-elseif not row[1] then
-  return redis.error_reply('EMQSTALE job gone')
-elseif row[1] ~= token or token == '0' or string.match(row[6] or '', '^%d+') == token then
+end
+if string.match(job.suspended or '', '^%d+') == token then
   return stale_error()
 end
-local group, uncounted = row[2] or nil, parse_counter(row[3] or '0')
+local group, uncounted = job.group or nil, parse_counter(job.unspent or '0')
 if not uncounted then
   return redis.error_reply(bad_counter_message(job_key, 'unspent'))
 end
 local due_ms, seen_count, now = parse_int('due', due, 0), parse_int('seen', seen, 0), now_ms()
-local has_news = signals ~= '' and (tonumber(string.match(row[5] or '', '^(%d+) %d+$')) or 0) > seen_count
+local has_news = signals ~= '' and (tonumber(string.match(job.signals or '', '^(%d+) %d+$')) or 0) > seen_count
 local lane = load_destination(base, group)
 or_raise(nil, load_concurrency(base, active_key))
 call('ZCARD', schedule_key) -- type check
@@ -58,7 +57,7 @@ if not end_lease(active_key, base, id, group, lane) then
 end
 call('HDEL', job_key, 'last_error')
 call('HSET', job_key, 'unspent', uncounted + 1, 'suspended', token .. '\n' .. step .. signals)
-if row[4] or has_news or due_ms <= now then
+if job.cancel or has_news or due_ms <= now then
   make_ready(base, id, job_key, group, lane)
   call('HSET', job_key, 'ready_at', now)
 else

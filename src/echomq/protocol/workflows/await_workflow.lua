@@ -19,8 +19,8 @@
 -- A draft workflow is committed and recorded as the step, unless the job has been asked to cancel or its journal is
 -- full. The row's `awaited` field holds this attempt's token minus `unstarted_claims`, and the workflow's id. Retrying
 -- the dead job resets that number to 0.
+--@use load_attempt
 --@use stale_error
---@use read_row
 --@use or_raise
 --@use parse_counter
 --@use bad_counter_message
@@ -35,19 +35,17 @@
 --@use flush_lanes
 
 local call, base = redis.call, base_key
-local row, rejection = read_row(job_key, 'attempts', 'group', 'unspent', 'cancel', 'awaited', 'unstarted_claims')
-if not row then
+local job, _, rejection = load_attempt(job_key, token, 'group', 'unspent', 'cancel', 'awaited', 'unstarted_claims')
+if not job then
   return rejection
-elseif not row[1] then
-  return redis.error_reply('EMQSTALE job gone')
 end
-local last_attempt = string.match(row[5] or '', '^[^ ]*')
-local attempts, unstarted_claims = parse_counter(token), parse_counter(row[6] or '0')
+local last_attempt = string.match(job.awaited or '', '^[^ ]*')
+local attempts, unstarted_claims = parse_counter(token), parse_counter(job.unstarted_claims or '0')
 local attempt = attempts and unstarted_claims and string.format('%.0f', attempts - unstarted_claims) or token
-if row[1] ~= token or token == '0' or last_attempt == attempt then
+if last_attempt == attempt then
   return stale_error()
 end
-local group, uncounted = row[2] or nil, parse_counter(row[3] or '0')
+local group, uncounted = job.group or nil, parse_counter(job.unspent or '0')
 if not uncounted then
   return redis.error_reply(bad_counter_message(job_key, 'unspent'))
 end
@@ -68,7 +66,7 @@ local is_running = child and has_row and child.fields.state == 'running' and get
 if not end_lease(active_key, base, id, group, lane) then
   return stale_error()
 end
-if row[4] or not (is_new or is_running) then
+if job.cancel or not (is_new or is_running) then
   make_ready(base, id, job_key, group, lane)
 else
   if is_new then

@@ -22,7 +22,8 @@ end
 for pos = more_args_at, #ARGV do
   local index = ARGV[pos]
   local values = redis.call('HMGET', key, 'd' .. index, 'a' .. index, 's' .. index, 'r' .. index)
-  replies[#replies + 1], bytes = values, bytes + #(values[2] or '') + #(values[4] or '')
+  local _, dependencies, _, value = unpack(values)
+  replies[#replies + 1], bytes = values, bytes + #(dependencies or '') + #(value or '')
   if bytes > 4194304 then
     break
   end

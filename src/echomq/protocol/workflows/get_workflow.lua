@@ -12,7 +12,8 @@
 
 local values = redis.call('HMGET', base_key .. 'workflow:' .. id, 'state', 'name', 'size', 'output', 'created_at',
   'finished_at', 'failed_step', 'reason', 'waiting', 'enqueued', 'completed', 'failed', 'skipped', 'cancelled')
-if not values[1] or values[1] == 'draft' or values[1] == 'deleted' then
+local state = unpack(values)
+if not state or state == 'draft' or state == 'deleted' then
   return {}
 end
 return values

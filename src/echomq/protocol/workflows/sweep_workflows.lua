@@ -19,6 +19,7 @@ if #ids == 0 then
 end
 
 --@use try_read
+--@use read_fields
 --@use load_workflow
 --@use check_workflow_keys
 --@use schedule_check
@@ -29,8 +30,8 @@ end
 check_workflow_keys(base_key)
 redis.call('LLEN', base_key .. 'flow:outbox') -- type check
 
-local function read_row(id)
-  return try_read('HMGET', base_key .. 'job:' .. id, 'attempts', 'parent') or {}
+local function has_row(id)
+  return try_read('HEXISTS', base_key .. 'job:' .. id, 'attempts') == 1
 end
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
@@ -46,20 +47,20 @@ for _, id in ipairs(ids) do
     end
   elseif workflow.fields.state ~= 'running' then
     local parent = get_field(workflow, 'parent')
-    if parent and read_row(parent)[1] then
+    if parent and has_row(parent) then
       redis.call('ZADD', due_key, now + 3600000, id)
     else
       discard_workflow(workflow)
     end
   else
-    local row = read_row(id)
+    local row = read_fields(base_key .. 'job:' .. id, 'attempts', 'parent')
     schedule_check(workflow)
     if get_field(workflow, 'stale') then
       set_field(workflow, 'stale', '1')
     end
-    local is_abandoned = not row[1] or (row[2] and not read_row(row[2])[1])
+    local is_abandoned = not row.attempts or (row.parent and not has_row(row.parent))
     if is_abandoned and not get_field(workflow, 'reason') then
-      stop_workflow(workflow, row[1] and 'the parent job was removed' or 'the workflow was removed')
+      stop_workflow(workflow, row.attempts and 'the parent job was removed' or 'the workflow was removed')
     elseif not has_work(workflow) then
       start_pass(workflow, 'check')
     end

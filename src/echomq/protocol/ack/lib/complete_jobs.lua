@@ -1,6 +1,7 @@
 -- Complete the jobs in ARGV, starting at index `jobs_at`.
 --
 -- Returns the reply, the ids of the completed jobs, and the positions in ARGV of those that store no result.
+--@use check_token
 --@use parse_int
 --@use format_int
 local function complete_jobs(name, base, active_key, jobs_at)
@@ -14,7 +15,9 @@ local function complete_jobs(name, base, active_key, jobs_at)
   for i = 1, count do
     ids[i] = args[jobs_at + (i - 1) * 4]
     local row = redis.pcall('HMGET', row_prefix .. ids[i], 'attempts', 'group', 'parent', 'watchers')
-    rows[i], has_lanes, has_parents = row, has_lanes or row[2], has_parents or row[3]
+    local attempts, group, parent, watchers = unpack(row)
+    rows[i] = row.err and row or { attempts = attempts, group = group, parent = parent, watchers = watchers }
+    has_lanes, has_parents = has_lanes or group, has_parents or parent
   end
   local leases = count > 0 and call('ZMSCORE', active_key, unpack(ids))
   -- The jobs are simple if all are leased, none has a parent, and the queue has no concurrency limit.
@@ -46,12 +49,11 @@ local function complete_jobs(name, base, active_key, jobs_at)
     if row.err then
       --@use is_wrong_type
       replies[i] = is_wrong_type(row) and 'broken'
-    elseif not row[1] or ttls[id] ~= nil then
+    elseif ttls[id] ~= nil then
       replies[i] = 'gone'
-    elseif row[1] ~= token or token == '0' then
-      replies[i] = 'stale'
     else
-      replies[i] = is_simple and 'completed' or check_follow_ups(id, key, row, leases[i], args[pos + 3])
+      replies[i] = check_token(row.attempts, token) or is_simple and 'completed'
+        or check_follow_ups(id, key, row, leases[i], args[pos + 3])
     end
     if replies[i] == 'completed' then
       local used = #to_delete
@@ -75,20 +77,20 @@ local function complete_jobs(name, base, active_key, jobs_at)
         --@use delete_flow_keys
         delete_flow_keys(row_prefix .. id)
       end
-      if not now and (ttls[id] or row[4]) then
+      if not now and (ttls[id] or row.watchers) then
         --@use now_ms
         now = format_int(now_ms())
       end
       if ttls[id] then
         local result_key = row_prefix .. id .. ':result'
-        call('HSET', result_key, 'result', args[pos + 3], 'attempts', row[1], 'completed_at', now)
+        call('HSET', result_key, 'result', args[pos + 3], 'attempts', row.attempts, 'completed_at', now)
         call('PEXPIRE', result_key, ttls[id])
       else
         without_result[#without_result + 1] = pos
       end
-      if row[4] then
+      if row.watchers then
         --@use notify_watchers
-        notify_watchers(base, row[4], 'completed', id, row[1], now, args[pos + 3])
+        notify_watchers(base, row.watchers, 'completed', id, row.attempts, now, args[pos + 3])
       end
     end
   end

@@ -2,7 +2,7 @@
 local function list_groups(rows)
   local groups, seen = {}, {}
   for i = 1, #rows do
-    local group = rows[i][2]
+    local group = rows[i].group
     if group and not seen[group] then
       seen[group], groups[#groups + 1] = true, group
     end

@@ -15,7 +15,7 @@ local function plan_follow_ups(base, active_key, rows)
   preload_lanes(base, list_groups(rows))
   local late_jobs, children = {}, {}
   local function check(id, job_key, row, is_leased, result)
-    local group, lane, parent, corruption = row[2], nil, nil, nil
+    local group, lane, parent, corruption = row.group, nil, nil, nil
     if group then
       lane, corruption = load_lane(base, group)
     end
@@ -25,8 +25,8 @@ local function plan_follow_ups(base, active_key, rows)
         return ready_err and 'broken' or 'stale'
       end
     end
-    if not corruption and row[3] then
-      parent, corruption = load_parent(base, row[3], redis.call('HGET', job_key, 'parent_queue'))
+    if not corruption and row.parent then
+      parent, corruption = load_parent(base, row.parent, redis.call('HGET', job_key, 'parent_queue'))
     end
     if corruption then
       return 'broken'

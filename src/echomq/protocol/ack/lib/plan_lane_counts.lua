@@ -24,7 +24,7 @@ local function plan_lane_counts(base, rows)
 
   return function(statuses)
     for i = 1, #rows do
-      local group = rows[i][2]
+      local group = rows[i].group
       if group and statuses[i] == 'completed' then
         in_flights[group] = in_flights[group] - 1
       end

@@ -1,8 +1,8 @@
 -- Build one reply entry for each job id in ARGV, starting at index `first`.
 --
--- `build` receives the row's `fields` and returns the entry and the number of bytes read. The first field must be one
--- that every job has. Missing jobs yield 'gone' and corrupt rows 'broken'. Stops after 4 MiB, with at least one entry.
---@use is_wrong_type
+-- `build` receives the row's `fields` and returns the entry and the number of bytes read. The fields must include
+-- `attempts`. Missing jobs yield 'gone' and corrupt rows 'broken'. Stops after 4 MiB, with at least one entry.
+--@use read_fields
 local function map_rows(name, base, first, fields, build)
   local replies, total_bytes = {}, 0
   local count = #ARGV - first + 1
@@ -10,14 +10,14 @@ local function map_rows(name, base, first, fields, build)
     return redis.error_reply('ERR ' .. name .. ' takes at most 1000 jobs')
   end
   for i = 1, count do
-    local row = redis.pcall('HMGET', base .. 'job:' .. ARGV[first + i - 1], unpack(fields))
-    if row.err and is_wrong_type(row) then
+    local job, corruption = read_fields(base .. 'job:' .. ARGV[first + i - 1], unpack(fields))
+    if corruption then
       replies[i] = 'broken'
-    elseif not row[1] then
+    elseif not job.attempts then
       replies[i] = 'gone'
     else
       local bytes
-      replies[i], bytes = build(row)
+      replies[i], bytes = build(job)
       total_bytes = total_bytes + bytes
       if total_bytes > 4194304 then
         break

@@ -2,15 +2,12 @@
 --
 -- The child's `policy` is 'id' (ignore the failure) or 'fp' (fail the parent). Only the script that fails a parent
 -- notifies the grandparent, so that notification is sent once and never for a parent that is still alive.
---@use queue_name
 --@use remove_from_ready
 --@use resolve_dependency
---@use notify_watchers
 --@use failure_entry
 local function child_died(base, parent, id, policy, reason, now)
-  local outbox_key = base .. 'flow:outbox'
   if parent.queue then
-    redis.call('RPUSH', outbox_key, failure_entry(parent.queue, parent.id, id, policy, reason))
+    redis.call('RPUSH', base .. 'flow:outbox', failure_entry(parent.queue, parent.id, id, policy, reason))
     return
   end
   if policy == 'id' then
@@ -23,8 +20,7 @@ local function child_died(base, parent, id, policy, reason, now)
     return
   end
   -- Read the parent now, because the same batch may have moved it.
-  local row = redis.call('HMGET', parent.key, 'state', 'watchers', 'attempts', 'last_error')
-  local state = row[1]
+  local state = redis.call('HGET', parent.key, 'state')
   if state ~= 'awaiting_children' and state ~= 'pending' then
     return
   end
@@ -33,14 +29,6 @@ local function child_died(base, parent, id, policy, reason, now)
   if parent.group then
     remove_from_ready(base, parent.id, parent.group, parent.lane)
   end
-  redis.call('HSET', parent.key, 'state', 'dead', 'died_at', now)
-  redis.call('ZADD', base .. 'dead', 0, parent.id)
-  if row[2] then
-    redis.call('HDEL', parent.key, 'watchers')
-    notify_watchers(base, row[2], 'dead', parent.id, row[3], nil, row[4] or '')
-  end
-  if parent.parent then
-    local queue = parent.parent_queue or queue_name(base)
-    redis.call('RPUSH', outbox_key, failure_entry(queue, parent.parent, parent.id, parent.policy, reason))
-  end
+  --@use dead_letter
+  dead_letter(base, parent.id, now, { cause = reason })
 end

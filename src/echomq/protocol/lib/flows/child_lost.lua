@@ -3,12 +3,14 @@
 --
 -- The report goes through the outbox even for a local parent, so that no other key has to be validated. It is omitted
 -- for a dead job, which was reported when it died, and if the row or the outbox is corrupt.
+--@use read_fields
+--@use failure_entry
 --@use queue_name
 local function child_lost(base, job_key, id, reason)
-  local row = redis.pcall('HMGET', job_key, 'parent', 'parent_queue', 'parent_policy', 'state')
-  if row[1] and row[4] ~= 'dead' then
-    local policy = row[3] == 'id' and 'id' or 'fp'
-    local entry = table.concat({ '', 'fail', row[2] or queue_name(base), row[1], id, policy, reason }, '\0')
+  local job = read_fields(job_key, 'parent', 'parent_queue', 'parent_policy', 'state')
+  if job.parent and job.state ~= 'dead' then
+    local policy = job.parent_policy == 'id' and 'id' or 'fp'
+    local entry = failure_entry(job.parent_queue or queue_name(base), job.parent, id, policy, reason)
     redis.pcall('RPUSH', base .. 'flow:outbox', entry)
   end
 end

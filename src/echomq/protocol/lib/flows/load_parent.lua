@@ -3,7 +3,7 @@
 -- Returns nil if the parent's row is missing, partial or corrupt; such a row must not be written to. If the child
 -- has a `parent_queue`, even this one, the parent is notified through the outbox and has only `id` and `queue`.
 -- The second return value is an error message if a key to be written is corrupt.
---@use is_wrong_type
+--@use read_fields
 --@use parse_counter
 --@use try_read
 --@use load_lane
@@ -39,16 +39,12 @@ local function load_parent(base, parent, queue)
   local found = parents[parent]
   if found == nil then
     local key = base .. 'job:' .. parent
-    local row = redis.pcall('HMGET', key, 'attempts', 'group', 'parent', 'parent_queue', 'parent_policy')
-    local corrupt = row.err and is_wrong_type(row)
-    found = not corrupt and row[1] and {
+    local job = read_fields(key, 'attempts', 'group')
+    found = job.attempts and {
       id = parent,
       key = key,
-      group = row[2] or nil,
-      lane = row[2] and load_lane(base, row[2]) or nil,
-      parent = row[3],
-      parent_queue = row[4],
-      policy = row[5] == 'id' and 'id' or 'fp',
+      group = job.group or nil,
+      lane = job.group and load_lane(base, job.group) or nil,
     } or false
     if found then
       found.corruption = check_parent_keys(base, found)

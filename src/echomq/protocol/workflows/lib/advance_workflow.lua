@@ -14,9 +14,9 @@
 local function load_step(workflow, index)
   local step = workflow.steps[index]
   if not step then
-    local stored = redis.call('HMGET', workflow.key, 'd' .. index, 's' .. index)
-    local trigger, needs, job, target = string.match(stored[1] or '', '^(%Z*)%z(%Z*)%z(%Z*)%z(%Z*)%z')
-    local state, left, cause = string.match(stored[2] or '', '^(%l+) (%d+) (%-?%d+)$')
+    local definition, status = unpack(redis.call('HMGET', workflow.key, 'd' .. index, 's' .. index))
+    local trigger, needs, job, target = string.match(definition or '', '^(%Z*)%z(%Z*)%z(%Z*)%z(%Z*)%z')
+    local state, left, cause = string.match(status or '', '^(%l+) (%d+) (%-?%d+)$')
     needs = needs and needs ~= '0' and string.find(needs, '^%d+$') and tonumber(needs) or 0
     step = {
       index = index,

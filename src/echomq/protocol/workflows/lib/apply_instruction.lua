@@ -2,17 +2,13 @@
 --
 -- Call check_instruction_keys before the first write and flush_instructions at the end. A problem with one job is
 -- reported as the failure of that job, so that it cannot hold up other instructions.
---@use try_read
+--@use read_fields
 --@use or_raise
 --@use parse_counter
 --@use load_lane
 --@use load_wake_length
 --@use revive
---@use remove_from_ready
---@use delete_job
---@use add_discard
 --@use failure_entry
---@use notify_watchers
 --@use flush_lanes
 --@use parse_options
 --@use create_job
@@ -29,11 +25,11 @@ end
 
 -- Return the row of a step's job, or nil if there is none, and an error message if the id cannot be used.
 local function read_step_row(job_key, workflow_id)
-  local row, corruption = try_read('HMGET', job_key, 'attempts', 'state', 'group', 'parent', 'last_error', 'watchers')
-  if corruption or not row[1] then
+  local row, corruption = read_fields(job_key, 'attempts', 'state', 'group', 'parent', 'last_error')
+  if corruption or not row.attempts then
     return nil, corruption
   end
-  if row[4] ~= workflow_id then
+  if row.parent ~= workflow_id then
     return nil, 'another job has the id of this step'
   end
   return row
@@ -70,11 +66,11 @@ local function enqueue_job(base, source, workflow_id, id, spec, now)
   if exists then
     row, problem = read_step_row(job_key, workflow_id)
   end
-  if problem or (row and row[2] ~= 'dead') then
+  if problem or (row and row.state ~= 'dead') then
     return problem
   end
   if row then
-    group = row[3] or nil
+    group = row.group or nil
   end
   if group then
     lane, problem = load_lane(base, group)
@@ -84,7 +80,7 @@ local function enqueue_job(base, source, workflow_id, id, spec, now)
   end
   if row then
     redis.call('ZREM', base .. 'dead', id)
-    revive(base, id, job_key, row[1], group, lane, '1')
+    revive(base, id, job_key, row.attempts, group, lane, '1')
     return nil
   end
   local payload = string.sub(spec, payload_at)
@@ -95,29 +91,19 @@ end
 -- Like `cancel`, but without a report, which could arrive after a retry of the workflow.
 local function cancel_job(base, workflow_id, id, reason)
   --@use request_cancel
-  --@use abandon_workflow
-  --@use release_key_and_gates
+  --@use unlist_job
+  --@use discard_job
   local job_key = base .. 'job:' .. id
   local row = read_step_row(job_key, workflow_id)
-  if not row or row[2] == 'dead' then
+  if not row or row.state == 'dead' then
     return
   end
   if redis.call('ZSCORE', base .. 'active', id) then
     request_cancel(base, id, reason)
     return
   end
-  redis.call('ZREM', base .. 'schedule', id)
-  redis.call('ZREM', base .. 'pending', id)
-  if row[3] then
-    remove_from_ready(base, id, row[3], (load_lane(base, row[3])))
-  end
-  release_key_and_gates(base, id)
-  abandon_workflow(base, job_key)
-  delete_job(job_key)
-  add_discard(base, id, 'cancelled', reason)
-  if row[6] then
-    notify_watchers(base, row[6], 'removed', id)
-  end
+  unlist_job(base, id, row.group)
+  discard_job(base, id, { reason = 'cancelled', detail = reason, notify_parent = function() end })
 end
 
 -- If the job has reported its outcome, that entry is ahead of this failure, which is then ignored.
@@ -126,7 +112,7 @@ local function check_job(base, workflow_id, id)
   if not row then
     return problem or 'the job was removed'
   end
-  return row[2] == 'dead' and (row[5] or '') or nil
+  return row.state == 'dead' and (row.last_error or '') or nil
 end
 
 local function apply_instruction(base, source, kind, workflow_id, id, rest, now)

@@ -2,7 +2,7 @@
 --
 -- Returns nil if there is no such workflow, and an error message as well if its key has the wrong type. Other fields
 -- are read on demand through get_field, and written through set_field. See docs/protocol/workflows.md.
---@use try_read
+--@use read_fields
 --@use parse_counter
 --@use call_in_chunks
 local loaded_workflows, workflows_by_id = {}, {}
@@ -11,14 +11,11 @@ local workflow_header = { 'state', 'token', 'size', 'depth', 'waiting', 'enqueue
 local function load_workflow(base, id)
   if not workflows_by_id[id] then
     local key = base .. 'workflow:' .. id
-    local values, corruption = try_read('HMGET', key, unpack(workflow_header))
-    if corruption or not values[1] then
+    local fields, corruption = read_fields(key, unpack(workflow_header))
+    if not fields.state then
       return nil, corruption
     end
-    local workflow = { base = base, id = id, key = key, fields = {}, changed = {}, steps = {}, stack = {}, top = 0 }
-    for i, name in ipairs(workflow_header) do
-      workflow.fields[name] = values[i]
-    end
+    local workflow = { base = base, id = id, key = key, fields = fields, changed = {}, steps = {}, stack = {}, top = 0 }
     workflows_by_id[id], loaded_workflows[#loaded_workflows + 1] = workflow, workflow
   end
   return workflows_by_id[id]

@@ -1,0 +1,39 @@
+-- Put a job that has left its set into `dead`, and notify its dependents. The caller has checked the types of `dead`
+-- and of the row. The fields of `ending` are:
+--
+--   last_error     the error to store, or nil to keep the row's
+--   cause          the error for the flow parent, if it differs
+--   is_counted     whether the job's own attempt has failed, which is all that the base protocol counts
+--   notify_parent  from plan_child_failure; without it, the parent is notified through the outbox
+--
+-- A dead job holds no unique key. It stays in the line of an ordered gate, whose rule decides whether others may pass.
+--@use read_fields
+--@use child_lost
+--@use load_counter
+--@use format_int
+--@use notify_watchers
+local function dead_letter(base, id, now, ending)
+  local job_key, cause = base .. 'job:' .. id, ending.cause or ending.last_error
+  local job = read_fields(job_key, 'attempts', 'last_error', 'watchers', 'gate', 'parent')
+  if ending.notify_parent then
+    ending.notify_parent(cause)
+  elseif job.parent then
+    child_lost(base, job_key, id, cause)
+  end
+  redis.call('ZADD', base .. 'dead', 0, id)
+  if ending.last_error then
+    redis.call('HSET', job_key, 'last_error', ending.last_error)
+  end
+  redis.call('HSET', job_key, 'state', 'dead', 'died_at', now)
+  local failures = ending.is_counted and load_counter(base .. 'metrics:failed', 'count')
+  if failures then -- A cancellation can fail a parent, and the producer role may not increment.
+    redis.call('HSET', base .. 'metrics:failed', 'count', format_int(failures + 1))
+  end
+  if job.gate then
+    redis.pcall('ZADD', base .. 'gates', 'XX', 0, job.gate)
+  end
+  if job.watchers then
+    redis.call('HDEL', job_key, 'watchers')
+    notify_watchers(base, job.watchers, 'dead', id, job.attempts, nil, ending.last_error or job.last_error or '')
+  end
+end

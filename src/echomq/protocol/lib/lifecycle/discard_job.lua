@@ -1,0 +1,31 @@
+-- Delete a job that will not run and has left its set, and notify its dependents. The row may be missing or corrupt.
+-- Call this after a first write that is allowed at maxmemory. The fields of `ending` are:
+--
+--   reason         'cancelled', 'removed' or 'superseded'
+--   detail         the reason of a cancellation, or the id of the successor
+--   payload        the payload for the notice; batches omit it, as they would copy what they are meant to free
+--   notify_parent  from plan_child_failure; without it, the parent is notified through the outbox
+--
+-- A dead job was reported when it died, so it leaves no notice.
+--@use read_fields
+--@use child_lost
+--@use release_key_and_gates
+--@use abandon_workflow
+--@use erase_job
+--@use add_discard
+local function discard_job(base, id, ending)
+  local job_key = base .. 'job:' .. id
+  local job, corruption = read_fields(job_key, 'attempts', 'state', 'parent', 'awaited')
+  local cause = ending.detail and ending.reason .. ': ' .. ending.detail or ending.reason
+  if ending.notify_parent then
+    ending.notify_parent(cause)
+  elseif job.parent then
+    child_lost(base, job_key, id, cause)
+  end
+  release_key_and_gates(base, id)
+  abandon_workflow(base, job)
+  erase_job(base, id)
+  if corruption or (job.attempts and job.state ~= 'dead') then
+    add_discard(base, id, ending.reason, ending.detail, ending.payload)
+  end
+end

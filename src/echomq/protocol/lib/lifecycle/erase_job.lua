@@ -1,0 +1,12 @@
+-- Delete a job and notify only its watchers. Use discard_job unless the job has moved or its queue is being deleted.
+--@use read_fields
+--@use delete_job
+--@use notify_watchers
+local function erase_job(base, id)
+  local job_key = base .. 'job:' .. id
+  local job = read_fields(job_key, 'attempts', 'watchers')
+  delete_job(job_key)
+  if job.attempts and job.watchers then
+    notify_watchers(base, job.watchers, 'removed', id)
+  end
+end
