@@ -98,6 +98,7 @@ def test_calls_do_not_read_client_clock(case: Case, monkeypatch: pytest.MonkeyPa
 
     for name in ("time", "time_ns", "monotonic", "monotonic_ns"):
         monkeypatch.setattr(f"time.{name}", clock)
+    monkeypatch.setattr("echomq._utils.clock.SYSTEM_CLOCK.monotonic", clock)
     for sample in SAMPLES:
         _, call = sample.build(case)
         assert call.args is not None

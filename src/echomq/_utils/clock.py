@@ -1,14 +1,19 @@
-"""Injectable sources of time and randomness, and conversion of protocol timestamps.
+"""The package's only sources of time and randomness, and conversion of protocol timestamps.
+
+Code reads `SYSTEM_CLOCK` and `SYSTEM_RANDOM`, directly or as the default of a parameter, and a lint rule bans the
+standard library's equivalents. `use_sources` can therefore run the whole package in virtual time and replay it exactly.
 
 The local clock is only used for ids, backoff and client-side timeouts. Leases and due times use the server's clock.
 """
 
 import random
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Final, Protocol
 
-__all__ = ["SYSTEM_CLOCK", "SYSTEM_RANDOM", "Clock", "RandomSource", "from_unix_ms"]
+__all__ = ["SYSTEM_CLOCK", "SYSTEM_RANDOM", "Clock", "RandomSource", "TimeSource", "from_unix_ms", "use_sources"]
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -41,22 +46,80 @@ class RandomSource(Protocol):
         ...
 
 
-class _SystemClock:
-    __slots__ = ()
+class TimeSource(Protocol):
+    """The functions of the `time` module that `SYSTEM_CLOCK` is built on."""
 
-    def unix_ms(self) -> int:
-        return time.time_ns() // 1_000_000
+    def time_ns(self) -> int:
+        """Return the wall-clock time in Unix nanoseconds."""
+        ...
+
+    def monotonic(self) -> float:
+        """Return monotonic time in seconds, on the same scale as the event loop's time."""
+        ...
+
+    def sleep(self, seconds: float, /) -> None:
+        """Block the calling thread."""
+        ...
+
+
+class _SystemClock:
+    __slots__ = ("monotonic", "source")
+
+    def __init__(self) -> None:
+        self.use(time)
+
+    def use(self, source: TimeSource) -> None:
+        self.source = source
+        # Read several times per job, so it is not wrapped in a method. Do not keep a reference to it at import time.
+        self.monotonic = source.monotonic
 
     def monotonic_ms(self) -> int:
-        return time.monotonic_ns() // 1_000_000
+        return int(self.monotonic() * 1000)
+
+    def unix_ms(self) -> int:
+        return self.source.time_ns() // 1_000_000
+
+    def time(self) -> float:
+        return self.source.time_ns() / 1e9
+
+    def now(self) -> datetime:
+        return _EPOCH + timedelta(microseconds=self.source.time_ns() // 1000)
+
+    def sleep(self, seconds: float) -> None:
+        # Looked up on each call, because gevent and eventlet may replace it after this module is imported.
+        self.source.sleep(seconds)
 
 
 class _SystemRandom:
-    __slots__ = ()
+    __slots__ = ("source",)
+
+    def __init__(self) -> None:
+        # Identifiers must differ between processes, even after a fork or an application's `random.seed()`.
+        self.source: random.Random = random.SystemRandom()
 
     def fraction(self) -> float:
-        return random.random()  # noqa: S311 - jitter, not a secret
+        return self.source.random()
+
+    def below(self, limit: int) -> int:
+        return self.source.randrange(limit)
+
+    def token_hex(self, size: int) -> str:
+        """Return an identifier of `size` random bytes. Use `secrets` for anything that grants access."""
+        return self.source.randbytes(size).hex()
 
 
-SYSTEM_CLOCK: Clock = _SystemClock()
-SYSTEM_RANDOM: RandomSource = _SystemRandom()
+SYSTEM_CLOCK: Final = _SystemClock()
+SYSTEM_RANDOM: Final = _SystemRandom()
+
+
+@contextmanager
+def use_sources(time_source: TimeSource, random_source: random.Random) -> Iterator[None]:
+    """Replace time and randomness in the whole process. Enter this before connecting or creating a worker."""
+    previous_time, previous_random = SYSTEM_CLOCK.source, SYSTEM_RANDOM.source
+    SYSTEM_CLOCK.use(time_source)
+    SYSTEM_RANDOM.source = random_source
+    try:
+        yield
+    finally:
+        SYSTEM_CLOCK.use(previous_time)
+        SYSTEM_RANDOM.source = previous_random

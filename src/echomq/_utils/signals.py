@@ -3,9 +3,10 @@
 import contextlib
 import math
 import signal
-import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
+
+from echomq._utils.clock import SYSTEM_CLOCK
 
 __all__ = [
     "CONTROL_SIGNALS",
@@ -37,7 +38,7 @@ class InterruptCounter:
         """Record a signal. Return the number of presses so far, or 0 if it is not SIGINT."""
         if signum != signal.SIGINT:
             return 0
-        if (now := time.monotonic()) - self._pressed_at > _FORWARDING_DELAY_S:
+        if (now := SYSTEM_CLOCK.monotonic()) - self._pressed_at > _FORWARDING_DELAY_S:
             self._count, self._pressed_at = self._count + 1, now
         return self._count
 

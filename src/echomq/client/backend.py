@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-import time
 from collections.abc import AsyncGenerator, Coroutine, Generator, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
@@ -11,6 +10,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from echomq._utils.aio import BlockingCallGuard
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._async.clients import AsyncClients
 from echomq.client._sync.clients import SyncClients
 from echomq.client.deferred import DeferredSends
@@ -144,17 +144,17 @@ class ClientBackend:
         A blocking call cannot be interrupted, so once a call fails after the deadline, no further calls are made.
         """
         self._guard.check("result", "aresult")
-        now = time.monotonic()
+        now = SYSTEM_CLOCK.monotonic()
         deadline = math.inf if timeout_ms is None else now + timeout_ms / 1000
         try:
             self.sync.check_task(handle)
         except LOOKUP_ERRORS as error:
-            if error.is_transient and time.monotonic() >= deadline:
+            if error.is_transient and SYSTEM_CLOCK.monotonic() >= deadline:
                 return describe_lookup_error(error)
         outcome = self._wait(handle, min(now + diagnostics.SLOW_WAIT_S, deadline))
-        if not isinstance(outcome, TerminalState) and time.monotonic() < deadline:
+        if not isinstance(outcome, TerminalState) and SYSTEM_CLOCK.monotonic() < deadline:
             self._diagnostics.report_slow_wait(handle, outcome)
-            if time.monotonic() < deadline:
+            if SYSTEM_CLOCK.monotonic() < deadline:
                 outcome = self._wait(handle, deadline)
         return self.sync.check_history(handle, outcome or self._final_check(handle))
 
@@ -219,8 +219,8 @@ class ClientBackend:
             except EchoMQError as error:
                 if not error.is_transient:
                     raise
-                time.sleep(max(0, min(MAX_POLL_INTERVAL_S, deadline - time.monotonic())))
-                if time.monotonic() >= deadline:
+                SYSTEM_CLOCK.sleep(max(0, min(MAX_POLL_INTERVAL_S, deadline - SYSTEM_CLOCK.monotonic())))
+                if SYSTEM_CLOCK.monotonic() >= deadline:
                     return describe_lookup_error(error)
 
     async def _await(self, handle: JobHandle[Any]) -> TerminalState:
@@ -242,7 +242,7 @@ class ClientBackend:
         deadlock_check = DEADLOCK_CHECK.get()
         interval_s = math.inf if deadlock_check is None else diagnostics.DEADLOCK_CHECK_INTERVAL_S
         while True:
-            until = min(deadline, time.monotonic() + interval_s)
+            until = min(deadline, SYSTEM_CLOCK.monotonic() + interval_s)
             outcome: TerminalState | str | None
             try:
                 outcome = self.sessions.current.result_waiter(keys).wait(keys, handle.job_id, deadline=until)

@@ -6,7 +6,6 @@ its jobs are then forgotten. From there on the server's answer is true: they do 
 
 import asyncio
 import threading
-import time
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextvars import copy_context
@@ -15,6 +14,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client.records.outbox import OutboxRow
 from echomq.errors import NotCommittedError, ResultTimeoutError
 from echomq.protocol.ids import JobId
@@ -168,7 +168,7 @@ class DeferredSends(Generic[T]):
             ResultTimeoutError: The timeout has passed.
         """
         for timeout_ms in self._poll(job_id, timeout_ms):  # noqa: B007, B020 - the last value is returned
-            time.sleep(_POLL_INTERVAL_S)
+            SYSTEM_CLOCK.sleep(_POLL_INTERVAL_S)
         return timeout_ms
 
     async def await_(self, job_id: JobId, timeout_ms: int | None = None) -> int | None:
@@ -179,12 +179,15 @@ class DeferredSends(Generic[T]):
 
     def _poll(self, job_id: JobId, timeout_ms: int | None) -> Iterator[int | None]:
         """Yield the remaining timeout for as long as the caller has to wait."""
-        start = time.monotonic()
+        start = SYSTEM_CLOCK.monotonic()
         while (entry := self.find(job_id)) and (entry.cancel_reason is None or entry.sender is not None):
             if entry.sender is None and entry.owner == threading.get_ident():
                 raise NotCommittedError(str(job_id), entry.name)
             remaining_ms = None
-            if timeout_ms is not None and (remaining_ms := timeout_ms - int((time.monotonic() - start) * 1000)) <= 0:
+            if (
+                timeout_ms is not None
+                and (remaining_ms := timeout_ms - int((SYSTEM_CLOCK.monotonic() - start) * 1000)) <= 0
+            ):
                 raise ResultTimeoutError(str(job_id), entry.name, timeout_ms, "its transaction has not committed")
             yield remaining_ms
 

@@ -6,7 +6,6 @@ A cluster broadcasts published messages to all of its nodes, so one connection s
 import asyncio
 import logging
 import math
-import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -15,6 +14,7 @@ from typing import Final, Literal, Self
 from msgspec import Struct
 
 from echomq._utils.aio import wait_event
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq._utils.validation import Duration, check_number, to_ms
@@ -79,7 +79,7 @@ class _Subscription:
     def _report(self, gap: EventGap) -> None:
         if self._on_gap is not None:
             self._on_gap(gap)
-        elif self._log_throttle.should_log(gap.reason, now=int(time.monotonic() * 1000)):
+        elif self._log_throttle.should_log(gap.reason, now=SYSTEM_CLOCK.monotonic_ms()):
             _log.warning("Event subscription: %s", gap)
 
 
@@ -171,7 +171,7 @@ class AsyncSubscription(_Subscription):
                 raise task.result()
             if is_last_check:
                 return None
-            if (remaining_s := deadline - time.monotonic()) > 0:
+            if (remaining_s := deadline - SYSTEM_CLOCK.monotonic()) > 0:
                 await wait_event(self._changed, None if timeout is None else remaining_s)
             else:
                 is_last_check = True
@@ -275,20 +275,20 @@ class Subscription(_Subscription):
                 raise ClosedError(_NOT_OPEN)
             if self._session.is_closed:
                 raise ClosedError("The application is closed")
-            reconnects, wait_s = pubsub.reconnects, min(deadline - time.monotonic(), _CHECK_INTERVAL_S)
+            reconnects, wait_s = pubsub.reconnects, min(deadline - SYSTEM_CLOCK.monotonic(), _CHECK_INTERVAL_S)
             message = None
             try:
                 message = pubsub.get(timeout_ms=max(math.ceil(wait_s * 1000), 1), return_on_reconnect=True)
             except EchoMQError as error:
                 if not error.is_transient:
                     raise
-                time.sleep(_RETRY_INTERVAL_S)
+                SYSTEM_CLOCK.sleep(_RETRY_INTERVAL_S)
             if pubsub.reconnects != reconnects:
                 self._report(EventGap("reconnect"))
             if message is not None and (event := self._decode(self._channels[message.channel], message.payload)):
                 return event
             # Skipped messages that were already received do not use up the timeout.
-            if time.monotonic() >= deadline and not pubsub.has_messages:
+            if SYSTEM_CLOCK.monotonic() >= deadline and not pubsub.has_messages:
                 return None
 
     def close(self) -> None:
@@ -299,4 +299,4 @@ class Subscription(_Subscription):
 
 
 def _deadline(timeout: Duration | None) -> float:
-    return math.inf if timeout is None else time.monotonic() + to_ms("timeout", timeout) / 1000
+    return math.inf if timeout is None else SYSTEM_CLOCK.monotonic() + to_ms("timeout", timeout) / 1000

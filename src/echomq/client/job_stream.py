@@ -2,13 +2,13 @@
 
 import asyncio
 import logging
-import time
 from collections import deque
 from collections.abc import AsyncGenerator, Generator, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import Any, Final, assert_never
 
 from echomq._utils.aio import wait_event
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.events import Subscription
 from echomq.client.results.common import TerminalState
@@ -134,16 +134,16 @@ class _EventBuffer:
 
 def _receive(subscription: Subscription, buffer: _EventBuffer, timeout_s: float) -> None:
     """Wait for an event of the job, and buffer the messages that have already arrived."""
-    deadline = time.monotonic() + timeout_s
+    deadline = SYSTEM_CLOCK.monotonic() + timeout_s
     try:
         subscription.__enter__()
         for _ in range(_MAX_BUFFERED_EVENTS):
-            wait_s = 0 if buffer.changed.is_set() else max(0, deadline - time.monotonic())
+            wait_s = 0 if buffer.changed.is_set() else max(0, deadline - SYSTEM_CLOCK.monotonic())
             if (event := subscription.get(wait_s)) is None:
                 break
             buffer.add(event)
     except EchoMQError:  # Polling still works, and the next call subscribes again.
-        time.sleep(max(0, deadline - time.monotonic()))
+        SYSTEM_CLOCK.sleep(max(0, deadline - SYSTEM_CLOCK.monotonic()))
     buffer.changed.clear()
 
 

@@ -14,7 +14,6 @@ a lease, and relies on the same collision check. It asks for a lease again whene
 """
 
 import os
-import secrets
 import threading
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
@@ -22,7 +21,7 @@ from typing import Final, assert_never
 
 from msgspec import Struct
 
-from echomq._utils.clock import SYSTEM_CLOCK, Clock
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock
 from echomq._utils.locks import NonReentrantLock
 from echomq.errors import (
     ClockOutOfRangeError,
@@ -223,9 +222,9 @@ class _ProcessState:
         self.minter = minter
         self.node_id = node_id
         self.is_leased = False
-        self.owner = secrets.token_hex(16).encode()
+        self.owner = SYSTEM_RANDOM.token_hex(16).encode()
         self.renew_at_ms = 0 if node_id is None else MAX_ID_TIMESTAMP_MS + 1  # A fixed id is never renewed.
-        self._preferred_id = secrets.randbelow(MAX_NODE_ID + 1)
+        self._preferred_id = SYSTEM_RANDOM.below(MAX_NODE_ID + 1)
         self._high_water_ms = 0
         self._generation = 0
         self._in_flight: LeaseFuture | None = None
@@ -265,7 +264,7 @@ class _ProcessState:
             if request is None or request.generation == self._generation:
                 was_leased, self.is_leased = self.is_leased, node_id is not None
                 if node_id is None:
-                    node_id = secrets.randbelow(MAX_NODE_ID + 1) if self.node_id is None else self.node_id
+                    node_id = SYSTEM_RANDOM.below(MAX_NODE_ID + 1) if self.node_id is None else self.node_id
                 if node_id == self.node_id and was_leased:
                     self.minter.extend(mark_ms=mark_ms)
                 else:

@@ -9,11 +9,11 @@ is not a daemon, which lets a script enqueue one job and exit.
 import logging
 import os
 import threading
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client.connections import SyncConnectionManager
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import NoPermissionError
@@ -61,7 +61,7 @@ class QueueRegistrar:
 
     def take_due(self, calls: Sequence[Call[Any]]) -> list[QueueKeys]:
         """Return the queues that the caller has to register along with these calls."""
-        now = time.monotonic()
+        now = SYSTEM_CLOCK.monotonic()
         due: list[QueueKeys] = []
         if len(self._due_at) > _MAX_TRACKED:
             self.reset()
@@ -76,7 +76,7 @@ class QueueRegistrar:
         if not isinstance(result, Exception):
             return
         _log.debug("Failed to register queue %s: %s", queues[0].queue, result)
-        due_at = time.monotonic() + _DENIED_INTERVAL_S if isinstance(result, NoPermissionError) else 0.0
+        due_at = SYSTEM_CLOCK.monotonic() + _DENIED_INTERVAL_S if isinstance(result, NoPermissionError) else 0.0
         for keys in queues:
             self._postpone(keys, due_at)
 

@@ -10,7 +10,6 @@ import logging
 import os
 import ssl
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from functools import partial
@@ -406,7 +405,7 @@ class SessionManager:
 
     def recent_layouts(self) -> dict[str, ShardLayout]:
         """Like `layouts`, for clients that follow changes on the server. Entries are dropped every few seconds."""
-        period = self.current, int(time.monotonic() / _STORED_LAYOUT_TTL_S)
+        period = self.current, int(SYSTEM_CLOCK.monotonic() / _STORED_LAYOUT_TTL_S)
         if period != self._recent_period:
             self._recent_layouts, self._recent_period = {}, period
         return self._recent_layouts

@@ -3,13 +3,13 @@
 import asyncio
 import inspect
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, TypeVar
 
 from echomq._utils.aio import run_in_thread
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client.node_lease import LEASE_WAIT_MS, LeaseFuture
 from echomq.client.registrar import QueueRegistrar
 from echomq.tasks.retry import Fail
@@ -25,7 +25,7 @@ class SyncWaits:
     @staticmethod
     def sleep(seconds: float) -> None:
         """Wait for a number of seconds."""
-        time.sleep(seconds)
+        SYSTEM_CLOCK.sleep(seconds)
 
     @staticmethod
     def call_step(function: Callable[[], Any]) -> Any:

@@ -9,10 +9,10 @@ script. It goes to the end of the pipeline, which is why batches do not guarante
 import logging
 import math
 import re
-import time
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol, TypeAlias, cast
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.connector.handshake import ServerInfo
 from echomq.connector.resp import pack
 from echomq.errors import ProtocolError
@@ -237,7 +237,9 @@ class ModuleDispatcher:
 
     def supports(self, transition: Transition) -> bool:
         """Return False for a blocking transition whose native command is unavailable or has just declined."""
-        return not transition.blocking or (transition.name in self._native and time.monotonic() >= self._can_block_at)
+        return not transition.blocking or (
+            transition.name in self._native and SYSTEM_CLOCK.monotonic() >= self._can_block_at
+        )
 
     def prepare(self, transition: Transition) -> bytes | None:
         """Return SCRIPT LOAD if the transition runs in Lua and is not loaded yet."""
@@ -253,7 +255,7 @@ class ModuleDispatcher:
         # Native commands have no key count argument, so calls that omit optional keys must use Lua.
         if transition.name not in self._native or len(call.keys) != len(transition.keys) or call.needs_script:
             return self._lua.encode(call)
-        if self._declined and time.monotonic() < self._declined.get(_decline_scope(call), -math.inf):
+        if self._declined and SYSTEM_CLOCK.monotonic() < self._declined.get(_decline_scope(call), -math.inf):
             return self._lua.encode(call)
         return _pack_call((f"EMQ.{transition.name.upper()}".encode(),), call)
 
@@ -262,7 +264,7 @@ class ModuleDispatcher:
         transition, is_declined = call.transition, reply.code == "EMQDECLINE"
         if transition.blocking:
             if is_declined or _COMMAND_UNAVAILABLE.match(reply.text):
-                self._can_block_at = time.monotonic() + _DECLINE_TTL_S if is_declined else math.inf
+                self._can_block_at = SYSTEM_CLOCK.monotonic() + _DECLINE_TTL_S if is_declined else math.inf
             return None
         if is_declined:
             return self._fall_back_after_decline(call)
@@ -283,7 +285,7 @@ class ModuleDispatcher:
             self._declined.clear()
         scope = _decline_scope(call)
         is_repeated = scope in self._declined  # The first EVAL has cached the script for the rest of a pipeline.
-        self._declined[scope] = time.monotonic() + _DECLINE_TTL_S
+        self._declined[scope] = SYSTEM_CLOCK.monotonic() + _DECLINE_TTL_S
         return self._lua.encode(call) if is_repeated else self._lua.encode_eval(call)
 
 

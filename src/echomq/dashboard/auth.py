@@ -10,7 +10,6 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from http import HTTPStatus
-from time import monotonic
 from typing import Final, Literal, TypeAlias
 
 from starlette.concurrency import run_in_threadpool
@@ -18,6 +17,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.dashboard.proxies import parse_address
 from echomq.errors import ValidationError
 
@@ -109,11 +109,11 @@ class _GuessLimiter:
 
     def wait_s(self, request: Request) -> float:
         buckets, key = self._find_bucket(request)
-        return buckets.get(key, -math.inf) - monotonic() - (_MAX_GUESS_BURST - 1) * _GUESS_INTERVAL_S
+        return buckets.get(key, -math.inf) - SYSTEM_CLOCK.monotonic() - (_MAX_GUESS_BURST - 1) * _GUESS_INTERVAL_S
 
     def record_failure(self, request: Request) -> None:
         buckets, key = self._find_bucket(request)
-        self._store(buckets, key, max(buckets.get(key, -math.inf), monotonic()) + _GUESS_INTERVAL_S)
+        self._store(buckets, key, max(buckets.get(key, -math.inf), SYSTEM_CLOCK.monotonic()) + _GUESS_INTERVAL_S)
 
     def record_success(self, request: Request) -> None:
         if len(cookie := request.cookies.get(CSRF_COOKIE, "")) == _COOKIE_LENGTH:

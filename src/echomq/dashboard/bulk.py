@@ -6,13 +6,13 @@ the next request may reach another process.
 
 import asyncio
 import logging
-import secrets
 from contextlib import suppress
 from typing import Final, Literal
 
 import msgspec
 
 from echomq._utils.aio import allow_abandoning, wait_event
+from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.app import EchoMQ
 from echomq.client.records.bulk import BulkAction, BulkPhase, BulkProgress, BulkRequest
 from echomq.dashboard.formatting import clip
@@ -47,7 +47,7 @@ class BulkRun(msgspec.Struct, kw_only=True):
         error: Why the run failed.
     """
 
-    id: str = msgspec.field(default_factory=lambda: secrets.token_hex(8))
+    id: str = msgspec.field(default_factory=lambda: SYSTEM_RANDOM.token_hex(8))
     action: BulkAction
     filter: str
     to: str | None = None

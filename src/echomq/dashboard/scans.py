@@ -1,12 +1,12 @@
 """Run whole-queue scans in the background, so that no page takes time proportional to the backlog."""
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from echomq._utils.aio import allow_abandoning, create_lazy_task, wait_event
+from echomq._utils.clock import SYSTEM_CLOCK
 
 __all__ = ["Scans", "Snapshot"]
 
@@ -53,11 +53,15 @@ class Scans:
     """
 
     def __init__(
-        self, *, max_entries: int = 256, max_idle: float = 120.0, clock: Callable[[], float] = time.monotonic
+        self,
+        *,
+        max_entries: int = 256,
+        max_idle: float = 120.0,
+        clock: Callable[[], float] | None = None,
     ) -> None:
         self._max_entries = max_entries
         self._max_idle = max_idle
-        self._clock = clock
+        self._clock = clock or SYSTEM_CLOCK.monotonic
         self._scans: dict[Hashable, _Scan[Any]] = {}  # Least recently used first.
         self._tasks: set[asyncio.Task[None]] = set()
         self._paused_until = 0.0

@@ -3,7 +3,7 @@
 import hmac
 import ipaddress
 import re
-import secrets
+import secrets  # noqa: TID251 - a CSRF token must never be predictable
 from collections.abc import Iterable, Sequence
 from http import HTTPStatus
 from typing import Final, Literal

@@ -4,7 +4,6 @@ import asyncio
 import functools
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, TypeVar, overload
@@ -19,6 +18,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.app import EchoMQ
 from echomq.client import Backlog
 from echomq.client.records.audit import MAX_TARGET_FIELDS, within_action
@@ -119,7 +119,7 @@ def render(request: Request, template: str, /, *, status_code: int = HTTPStatus.
             "url": functools.partial(url, request),
             "static": lambda path: f"{_prefix(request)}/static/{path}",
             "current_url": functools.partial(_current_url, request),
-            "now": datetime.now(UTC),
+            "now": SYSTEM_CLOCK.now(),
             "flash": clip(flash, _MAX_FLASH_LENGTH),
             "flash_is_ok": flash_kind == "ok",
             **context,

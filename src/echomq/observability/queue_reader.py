@@ -7,12 +7,12 @@ import asyncio
 import logging
 import math
 import os
-import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.loop_thread import LoopThread
@@ -107,12 +107,12 @@ class _Poller:
         self.thread = LoopThread("echomq-metrics")
 
     async def read(self, timeout_s: float) -> Reading:
-        deadline = time.monotonic() + timeout_s
+        deadline = SYSTEM_CLOCK.monotonic() + timeout_s
         for read in self._all_reads():  # Known queues do not wait for the registry, which may be on a failed node.
             read.refresh()
         for _ in range(2):  # The second round is for the queues that the first one discovers.
             if tasks := [read.task for read in self._all_reads() if read.task is not None]:
-                await asyncio.wait(tasks, timeout=max(0.0, deadline - time.monotonic()))
+                await asyncio.wait(tasks, timeout=max(0.0, deadline - SYSTEM_CLOCK.monotonic()))
         is_readable = self._names.value is not None and self._workers.value is not None
         return Reading({name: read.value for name, read in self._queues.items()}, self._workers.value, is_readable)
 
@@ -173,7 +173,7 @@ class _CachedRead(Generic[T]):
 
     def refresh(self) -> None:
         """Start a read if the value has expired."""
-        if self.task is None and time.monotonic() >= self._expires_at:
+        if self.task is None and SYSTEM_CLOCK.monotonic() >= self._expires_at:
             self.task = asyncio.create_task(self._run())
 
     async def _run(self) -> None:
@@ -185,4 +185,4 @@ class _CachedRead(Generic[T]):
             level, is_bug = self._throttle.level(type(error).__name__), not isinstance(error, EchoMQError)
             _log.log(level, "Cannot read %s: %s", self._description, error, exc_info=is_bug)
         finally:
-            self.task, self._expires_at = None, time.monotonic() + self._lifetime_s(self.value)
+            self.task, self._expires_at = None, SYSTEM_CLOCK.monotonic() + self._lifetime_s(self.value)

@@ -4,7 +4,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from time import monotonic
 from types import UnionType
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NoReturn, ParamSpec, Protocol, TypeVar, cast, overload
 from uuid import UUID, uuid5
@@ -12,6 +11,7 @@ from uuid import UUID, uuid5
 import msgspec
 
 from echomq._utils.blocking import blocking, blocking_wait
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.validation import Duration, to_ms, to_unix_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
@@ -317,7 +317,7 @@ class Context:
         timeout, started_at = self._job.timeout, self._job.started_at
         if timeout is None or started_at is None:
             return timeout
-        return max(0.0, started_at + timeout - monotonic())
+        return max(0.0, started_at + timeout - SYSTEM_CLOCK.monotonic())
 
     @property
     def cancelled(self) -> str | None:

@@ -2,14 +2,13 @@
 
 import inspect
 import logging
-import os
-import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 
 import msgspec
 
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.declaration import Declaration
 from echomq._utils.introspection import get_signature
 from echomq._utils.redaction import RedactLogFilter
@@ -369,7 +368,7 @@ class MiddlewareStack:
         try:
             yield
         except EchoMQError:
-            first = JobId.smallest_at(time.time_ns() // 1_000_000).snowflake + int.from_bytes(os.urandom(3)) // 4
+            first = JobId.smallest_at(SYSTEM_CLOCK.unix_ms()).snowflake + SYSTEM_RANDOM.below(2**22)
             with_ids = [
                 message.with_options(job_id=message.options.job_id or JobId.from_snowflake(first + index))
                 for index, message in enumerate(messages)

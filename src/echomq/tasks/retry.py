@@ -4,12 +4,12 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC
 from typing import TYPE_CHECKING, Final, Self
 
 from msgspec import Struct
 
-from echomq._utils.clock import RandomSource
+from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq._utils.lazy import LazyModule
 from echomq._utils.validation import Duration, to_ms
 from echomq.errors import DecodeError, InvalidOptionError, InvalidResultError, WorkflowFailedError
@@ -185,7 +185,7 @@ def _parse_retry_after(header: str) -> float:
     except ValueError:
         with suppress(ValueError, OverflowError):
             moment = email_utils.parsedate_to_datetime(header)
-            seconds = (moment.replace(tzinfo=moment.tzinfo or UTC) - datetime.now(UTC)).total_seconds()
+            seconds = (moment.replace(tzinfo=moment.tzinfo or UTC) - SYSTEM_CLOCK.now()).total_seconds()
     if math.isnan(seconds):
         return _DEFAULT_HEADER_PAUSE_S
     return min(max(seconds, _MIN_HEADER_PAUSE_S), _MAX_HEADER_PAUSE_S)

@@ -1,10 +1,9 @@
 """A manual clock and a fixed random source, for deterministic tests."""
 
-import time
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from echomq._utils.clock import RandomSource
+from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq._utils.validation import Duration, to_ms, to_unix_ms
 from echomq.errors import InvalidOptionError
 
@@ -25,7 +24,7 @@ class ManualClock:
     __slots__ = ("_now_ms",)
 
     def __init__(self, at: datetime | None = None) -> None:
-        self._now_ms = time.time_ns() // 1_000_000 if at is None else to_unix_ms("at", at)
+        self._now_ms = SYSTEM_CLOCK.unix_ms() if at is None else to_unix_ms("at", at)
 
     def __repr__(self) -> str:
         return f"ManualClock({self.now.isoformat()})"

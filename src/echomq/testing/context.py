@@ -3,12 +3,12 @@
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
-from time import monotonic
+from datetime import datetime
 from typing import Any, Final, cast
 
 import msgspec
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client.records.iteration import check_iterable
 from echomq.client.waits import AsyncWaits
 from echomq.errors import InvalidOptionError
@@ -68,7 +68,7 @@ class FakeJob:
     lane: str | None = None
     attempt: int = 1
     is_last_attempt: bool = False
-    enqueued_at: datetime = field(default_factory=lambda: datetime.now(UTC), compare=False)
+    enqueued_at: datetime = field(default_factory=SYSTEM_CLOCK.now, compare=False)
     state: dict[str, Any] = field(default_factory=dict)
     payload: bytes | None = None
     headers: Mapping[str, str] = field(default_factory=dict)
@@ -84,7 +84,12 @@ class FakeJob:
     sleeps: list[str] = field(default_factory=list)
     workflows: list[Workflow[Any]] = field(default_factory=list)
     recorded_retry: tuple[BaseException, int] | None = None
-    started_at: float | None = field(default_factory=monotonic, init=False, repr=False, compare=False)
+    started_at: float | None = field(
+        default_factory=lambda: SYSTEM_CLOCK.monotonic(),  # noqa: PLW0108 - the source can be replaced
+        init=False,
+        repr=False,
+        compare=False,
+    )
 
     @property
     def token(self) -> int:

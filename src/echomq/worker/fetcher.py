@@ -22,16 +22,14 @@ them, and release at once what a long poll returns after the slots have run out.
 
 import asyncio
 import logging
-import secrets
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
-from time import monotonic
 from typing import Final
 
 from echomq._utils.backoff import ExponentialBackoff
-from echomq._utils.clock import Clock, RandomSource
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client._async.queue.limits import AsyncLimitDeclarer
@@ -138,7 +136,7 @@ class Fetcher(Service):
         self._lease_ms = options.lease_ms
         self._poll_interval_ms = min(options.poll_interval_ms, MAX_PARK_MS)
         # The server assigns the next due time to one idle worker, the watcher, which it identifies by this id.
-        self._watcher_id = secrets.token_hex(8)
+        self._watcher_id = SYSTEM_RANDOM.token_hex(8)
 
         self._linger = Linger(options.batch_window_ms)
         self._waiter = IdleWaiter(jobs.keys, session, stats, self._capacity)
@@ -472,7 +470,7 @@ class Fetcher(Service):
         # The local deadline must not be later than the server's, and `waited_ms` may have been rounded up.
         deadline_ms = request.sent_ms + (waited_ms - 1 if waited_ms else 0) + self._lease_ms
         queue, is_prefetch = self._jobs.queue, request.is_prefetch
-        grace_ms, now = failover_grace_ms(self._options, self._session), monotonic()
+        grace_ms, now = failover_grace_ms(self._options, self._session), SYSTEM_CLOCK.monotonic()
         jobs = [
             ActiveJob(
                 job.job_id,

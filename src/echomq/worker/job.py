@@ -9,11 +9,11 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cache, lru_cache
-from time import monotonic
 from typing import Any, Final, NamedTuple, Self
 
 import msgspec
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.app import EchoMQ
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.workflows import AsyncWorkflows
@@ -190,7 +190,7 @@ class ActiveJob(AttemptState):
     @property
     def duration(self) -> float | None:
         """The run time in seconds, or None if the job has not started."""
-        return None if self.started_at is None else (self.finished_at or monotonic()) - self.started_at
+        return None if self.started_at is None else (self.finished_at or SYSTEM_CLOCK.monotonic()) - self.started_at
 
     @property
     def timeout(self) -> float | None:

@@ -12,12 +12,13 @@ import re
 import select
 import sys
 import threading
-import time
 import traceback
 from collections.abc import Iterable, Sequence
+from time import strftime  # noqa: TID251 - reads no clock
 from types import TracebackType
 from typing import Any, Final
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.redaction import RedactLogFilter, Redactor, redact
 from echomq.errors import CANCELLED, parse_dead_reason
 from echomq.protocol import Completed, Dead, Delayed, Released, Scheduled
@@ -101,7 +102,7 @@ class TextLogFormatter(logging.Formatter):
 
     def format_prefix(self, created: float, level: str, pid: int | None, logger: str) -> str:
         """Return the part of a line that precedes the message."""
-        timestamp = f"{time.strftime(self.default_time_format, self.converter(created))},{int(created % 1 * 1000):03d}"
+        timestamp = f"{strftime(self.default_time_format, self.converter(created))},{int(created % 1 * 1000):03d}"
         return f"{timestamp} {level} {pid} {logger} " if self._with_pid else f"{timestamp} {level} {logger} "
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - overrides logging.Formatter
@@ -164,7 +165,7 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
             or logging.Logger.callHandlers.__module__ != "logging"  # Sentry replaces it.
         ):
             return False
-        prefix = self.formatter.format_prefix(time.time(), "INFO", os.getpid(), COMPLETED_LOG.name)
+        prefix = self.formatter.format_prefix(SYSTEM_CLOCK.time(), "INFO", os.getpid(), COMPLETED_LOG.name)
         try:
             self._write_lines([f"{prefix}Job completed [{_describe_job(job)}]" for job in jobs])
         except Exception:

@@ -13,10 +13,10 @@ import os
 import resource
 from collections.abc import AsyncIterator
 from math import inf
-from time import monotonic
 from typing import Final
 
 from echomq._utils.aio import in_background
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.signals import STOP_SIGNALS
 from echomq.tasks.retry import Retry
 from echomq.worker.attempt.outcome import dictates_action
@@ -55,7 +55,7 @@ class ProgramMonitor:
 
     def record_signal(self) -> None:
         """Record that this process has received a stop signal."""
-        self._signalled_at = min(self._signalled_at, monotonic())
+        self._signalled_at = min(self._signalled_at, SYSTEM_CLOCK.monotonic())
 
     def record_stop(self) -> None:
         """Record that the whole command is stopping. Otherwise a job that signals its own group would never fail."""
@@ -63,7 +63,7 @@ class ProgramMonitor:
 
     def record_end(self) -> None:
         """Record that a program has just ended."""
-        self._ended_at = monotonic()
+        self._ended_at = SYSTEM_CLOCK.monotonic()
 
     def may_explain(self, error: BaseException, *, since: float) -> bool:
         """Return whether a program has ended since a time on the monotonic clock, and the error is open to doubt."""
@@ -76,11 +76,11 @@ class ProgramMonitor:
 
     async def was_ended_by_shutdown(self, error: BaseException) -> bool:
         """Return whether the last program that ended did so because of a shutdown. May wait for the signal."""
-        ended_at, failed_at = self._ended_at, monotonic()
+        ended_at, failed_at = self._ended_at, SYSTEM_CLOCK.monotonic()
         was_signalled = _get_returncode(error) in _SIGNALLED_CODES
         while not (self._is_stopping and self._signalled_at < inf):
             is_likely = was_signalled or self._is_stopping or self._signalled_at < inf
-            if monotonic() - failed_at > (_LONG_WAIT_S if is_likely else _SHORT_WAIT_S):
+            if SYSTEM_CLOCK.monotonic() - failed_at > (_LONG_WAIT_S if is_likely else _SHORT_WAIT_S):
                 return False
             await asyncio.sleep(_POLL_INTERVAL_S)
         return ended_at >= self._signalled_at - _LONG_WAIT_S

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -37,7 +38,7 @@ async def get(site: ASGIApp, peer: str, **options: Any) -> httpx.Response:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     now = [1000.0]
-    monkeypatch.setattr(auth, "monotonic", lambda: now[0])
+    monkeypatch.setattr(auth, "SYSTEM_CLOCK", SimpleNamespace(monotonic=lambda: now[0]))
     return now
 
 

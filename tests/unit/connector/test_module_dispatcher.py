@@ -91,7 +91,7 @@ def test_decline_is_remembered_for_a_while_for_one_queue_and_command(
     dispatcher: ModuleDispatcher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_s = [0.0]
-    monkeypatch.setattr("echomq.connector.dispatch.time", SimpleNamespace(monotonic=lambda: now_s[0]))
+    monkeypatch.setattr("echomq.connector.dispatch.SYSTEM_CLOCK", SimpleNamespace(monotonic=lambda: now_s[0]))
     dispatcher.fallback(CALL, DECLINED)
     dispatcher.fallback(BLOCKING_CALL, DECLINED)
     calls = (CALL, enqueue(QueueKeys("other"), JOB, b""), take(KEYS, lease_ms=5, size=1))

@@ -141,7 +141,7 @@ def test_another_thread_waits_for_the_commit(call: Invoke) -> None:
 
 def test_cancellation_during_the_send_reaches_the_server(test: MemoryApp, monkeypatch: pytest.MonkeyPatch) -> None:
     job, is_waiting, verdicts = double.enqueue(1), threading.Event(), []
-    monkeypatch.setattr("echomq.client.deferred.time.sleep", lambda _: is_waiting.set())
+    monkeypatch.setattr("time.sleep", lambda _: is_waiting.set())
     with ThreadPoolExecutor() as pool:
 
         def cancel_elsewhere() -> None:

@@ -19,6 +19,6 @@ from echomq._utils import signals
 def test_only_a_deliberate_ctrl_c_counts(received: list[tuple[float, int]], expected: list[int]) -> None:
     counter, results = signals.InterruptCounter(), []
     for now, signum in received:
-        with mock.patch.object(signals, "time", mock.Mock(monotonic=mock.Mock(return_value=now))):
+        with mock.patch.object(signals, "SYSTEM_CLOCK", mock.Mock(monotonic=mock.Mock(return_value=now))):
             results.append(counter.record(signum))
     assert results == expected

@@ -2,6 +2,7 @@
 
 import subprocess
 from time import monotonic
+from types import SimpleNamespace
 
 import pytest
 
@@ -31,7 +32,7 @@ async def test_needs_a_signal_to_the_whole_tree(
 async def test_program_that_ended_before_the_signal_explains_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monitor = programs.ProgramMonitor()
     monitor.record_end()
-    monkeypatch.setattr(programs, "monotonic", lambda: monotonic() + 60)
+    monkeypatch.setattr(programs, "SYSTEM_CLOCK", SimpleNamespace(monotonic=lambda: monotonic() + 60))
     monitor.record_signal()
     monitor.record_stop()
     assert not await monitor.was_ended_by_shutdown(RuntimeError())

@@ -3,12 +3,13 @@
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.text import pluralize
 from echomq._utils.validation import parse_duration_ms
 from echomq.cli.base import command, command_group, require_extra
@@ -91,7 +92,7 @@ def export_jobs(
     """
     due_before = None
     if due_within is not None:
-        due_before = datetime.now(UTC) + timedelta(milliseconds=parse_duration_ms("--due-within", due_within))
+        due_before = SYSTEM_CLOCK.now() + timedelta(milliseconds=parse_duration_ms("--due-within", due_within))
     with _open_migration(target, broker, queues) as migration:
         if not (dry_run or force):
             _refuse_if_running(migration.echomq_workers())

@@ -1,11 +1,11 @@
 """`echomq events`: print the life-cycle events of queues as they happen."""
 
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from typing import Annotated, Final
 
 import typer
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import did_you_mean, ellipsize, pluralize
 from echomq.app import EchoMQ
@@ -83,7 +83,7 @@ def _explain_silence(app: EchoMQ, queues: Sequence[str]) -> None:
 
 
 def _print_event(event: QueueEvent, redactor: Redactor, *, queue_width: int, json: bool) -> None:
-    received_at = format_datetime(datetime.now(UTC))
+    received_at = format_datetime(SYSTEM_CLOCK.now())
     shown = {name: _redact_field(event, name, redactor) for name in event.fields}
     if json:
         record: Record = {"received_at": received_at, "queue": event.queue, "event": event.type}

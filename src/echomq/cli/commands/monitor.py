@@ -1,7 +1,6 @@
 """The `echomq top` command."""
 
 import contextlib
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -9,6 +8,7 @@ from typing import Annotated, Final
 
 import typer
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.text import pluralize
 from echomq.app import EchoMQ
 from echomq.cli.commands.workers import format_age, server_time, worker_fields, worker_row
@@ -112,14 +112,14 @@ def _watch(app: EchoMQ, queues: Sequence[str], snapshot: _Snapshot, interval_s: 
     with live_view() as show:
         while True:
             show(snapshot.title, snapshot.tables(), errors)
-            time.sleep(max(interval_s, _REST_FACTOR * busy_s))
-            started_s = time.monotonic()
+            SYSTEM_CLOCK.sleep(max(interval_s, _REST_FACTOR * busy_s))
+            started_s = SYSTEM_CLOCK.monotonic()
             try:
                 snapshot = _read(app, queues)
             except EchoMQError as error:
                 errors, busy_s = [f"not up to date: {error}"], 0.0
             else:
-                errors, busy_s = snapshot.errors, 0.0 if snapshot.errors else time.monotonic() - started_s
+                errors, busy_s = snapshot.errors, 0.0 if snapshot.errors else SYSTEM_CLOCK.monotonic() - started_s
 
 
 def _read(app: EchoMQ, queues: Sequence[str]) -> _Snapshot:

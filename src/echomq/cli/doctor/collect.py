@@ -6,11 +6,11 @@ No administrator permissions are required. If the server rejects a command, its 
 import platform
 import re
 import statistics
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Protocol
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.cli.doctor.snapshot import (
     AclPermissions,
     BundledModule,
@@ -81,7 +81,7 @@ def collect_snapshot(
     queue: str | None = None,
     namespace: str | None = None,
     role: Role = Role.WORKER,
-    now_s: Callable[[], float] = time.time,
+    now_s: Callable[[], float] = SYSTEM_CLOCK.time,
 ) -> ServerSnapshot:
     """Query a server for everything the checks need.
 
@@ -132,9 +132,9 @@ def _round_trip_ms(prober: _Prober) -> float:
     """Measure the median latency, which ignores a slow first request."""
     durations: list[float] = []
     for _ in range(_LATENCY_SAMPLES):
-        start = time.perf_counter()
+        start = SYSTEM_CLOCK.monotonic()
         prober.send("GET", VERSION_KEY)
-        durations.append(time.perf_counter() - start)
+        durations.append(SYSTEM_CLOCK.monotonic() - start)
     return statistics.median(durations) * 1000
 
 

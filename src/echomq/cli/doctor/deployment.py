@@ -1,11 +1,11 @@
 """Collect a `DeploymentSnapshot` from every primary and sentinel."""
 
-import time
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import Final
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.cli.doctor.collect import CommandSender, parse_map
 from echomq.cli.doctor.snapshot import DeploymentSnapshot, SentinelSnapshot, ServerLocation, ServerSnapshot
 from echomq.connector.address import Address, Endpoint, tls_context
@@ -71,7 +71,7 @@ def _probe_sentinel(node: Address, service: str) -> SentinelSnapshot:
     try:
         tls = None if node.tls is None else tls_context(node.tls)
         with closing(SyncConnection(node, options, LuaDispatcher(), tls)) as connection:
-            deadline = time.monotonic() + _SENTINEL_TIMEOUT_S
+            deadline = SYSTEM_CLOCK.monotonic() + _SENTINEL_TIMEOUT_S
             details, quorum = connection.exchange(calls, deadline, _SENTINEL_TIMEOUT_S, is_raw=True)
     except StaleConnectionError as stale:
         details = quorum = stale.error

@@ -1,10 +1,10 @@
 """Create the clients of an application, and run the requests of job handles."""
 
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import cache, partial
 from typing import Any, Final, Protocol, TypeVar
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._async.audit import AsyncAuditLog
 from echomq.client._async.bulk import AsyncBulk
 from echomq.client._async.inspection.history import AsyncHistory, find_completed
@@ -209,13 +209,13 @@ class AsyncClients:
     async def result(self, handle: JobHandle[Any], timeout_ms: int | None) -> Any:
         """Wait for the job to finish and return its result."""
         remaining_ms = await self._backend.deferred_jobs.await_(handle.job_id, timeout_ms)
-        started, may_be_unsent = time.monotonic(), True
+        started, may_be_unsent = SYSTEM_CLOCK.monotonic(), True
         outcome = await self._backend.await_finished(handle, remaining_ms)
         while isinstance(outcome, Gone | Removed):
             find = self._find_missing if may_be_unsent and isinstance(outcome, Gone) else self.follow_move
             if (found := await find(handle)) is None:
                 break
-            left_ms = remaining_ms and max(remaining_ms - int((time.monotonic() - started) * 1000), 0)
+            left_ms = remaining_ms and max(remaining_ms - int((SYSTEM_CLOCK.monotonic() - started) * 1000), 0)
             if isinstance(found, JobHandle):
                 outcome, may_be_unsent = await self._backend.await_finished(found, left_ms), False
             elif left_ms == 0:

@@ -1,10 +1,10 @@
 """Run calls on the current session, with the policy that their transition declares."""
 
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, Protocol, TypeVar, Unpack
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._async.retry import AsyncRetrier
 from echomq.client.connections import CommandOptions
 from echomq.client.session import SessionManager
@@ -56,7 +56,9 @@ class AsyncSessionRunner:
     async def run(self, call: Call[T]) -> T:
         """Run a call and return its verdict."""
         session, transition = self._sessions.current, call.transition
-        if transition.retry == "resend_missing" and not session.registrar.is_due(call, started := time.monotonic()):
+        if transition.retry == "resend_missing" and not session.registrar.is_due(
+            call, started := SYSTEM_CLOCK.monotonic()
+        ):
             try:  # Nearly every single enqueue ends here, without the lists of a pipeline.
                 verdict = await session.aio_writer.run(call)
             except EchoMQError as error:
@@ -68,7 +70,7 @@ class AsyncSessionRunner:
         if transition.registry == "adds" or transition.confirm != "never":
             return verdicts_or_raise(await self.run_all([call]))[0]
         if transition.retry == "outside_cluster":
-            return await AsyncRetrier(session, time.monotonic()).lease_node_id(call)
+            return await AsyncRetrier(session, SYSTEM_CLOCK.monotonic()).lease_node_id(call)
         if transition.registry is not None:  # Let this process's own registrations reach the registry first.
             await AsyncWaits.for_registrations(session.registrar)
             if transition.registry == "changes":
@@ -79,7 +81,7 @@ class AsyncSessionRunner:
         """Pipeline calls with the policy of the first, and return a verdict or an exception for each, in order."""
         session = self._sessions.current
         if calls and (calls[0].transition.registry == "adds" or calls[0].transition.confirm == "always"):
-            return await AsyncRetrier(session, time.monotonic()).write(calls)
+            return await AsyncRetrier(session, SYSTEM_CLOCK.monotonic()).write(calls)
         if calls and calls[0].transition.confirm == "instructions" and session.aio_writer is not session.aio:
             return await self._run_pumps(calls)
         return await session.aio.run_all(calls)
@@ -90,7 +92,7 @@ class AsyncSessionRunner:
 
     async def retry(self, operation: Callable[[], Awaitable[T]]) -> T:
         """Run an idempotent operation that an enqueue depends on, and retry it like the enqueue."""
-        return await AsyncRetrier(self._sessions.current, time.monotonic()).retry(operation)
+        return await AsyncRetrier(self._sessions.current, SYSTEM_CLOCK.monotonic()).retry(operation)
 
     async def enqueue_time_ms(self) -> int:
         """Return the server's time in Unix milliseconds. Reading it is retried as a part of an enqueue."""
@@ -114,7 +116,7 @@ class AsyncSessionRunner:
         session = self._sessions.current
         results = await session.aio.run_all(calls)
         sending = {i: result for i, result in enumerate(results) if isinstance(result, Pumped) and result.batches}
-        confirmed = await AsyncRetrier(session, time.monotonic()).send([calls[index] for index in sending])
+        confirmed = await AsyncRetrier(session, SYSTEM_CLOCK.monotonic()).send([calls[index] for index in sending])
         for (index, first), second in zip(sending.items(), confirmed, strict=True):
             results[index] = second
             if isinstance(second, Pumped):

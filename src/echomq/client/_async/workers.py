@@ -1,12 +1,11 @@
 """Remote control of running workers."""
 
-import secrets
-import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, TypeAlias
 
 import msgspec
 
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.text import did_you_mean
 from echomq._utils.validation import Duration, to_ms
 from echomq.client._async.audit import AsyncAuditLog
@@ -98,7 +97,7 @@ class AsyncWorkers:
 
     async def request_stacks(self, workers: Targets, *, timeout: Duration = 10) -> dict[str, ControlOutcome]:
         """Make workers store the stacks of their running jobs, for `get_stacks`."""
-        return await self._request("request_stacks", workers, "stacks", secrets.randbits(48), timeout)
+        return await self._request("request_stacks", workers, "stacks", SYSTEM_RANDOM.below(2**48), timeout)
 
     async def get_stacks(self, worker: WorkerInfo) -> StackDump | None:
         """Return the stacks that a worker has stored on request in the last 10 minutes, if any."""
@@ -121,9 +120,9 @@ class AsyncWorkers:
         log, labels = AsyncAuditLog(self._runner, self._namespace), ", ".join(worker.label for worker in workers)
         async with log.action(name, workers=labels, concurrency=concurrency) as action:
             await run_or_raise(self._runner, list(calls.values()))
-            deadline = time.monotonic() + wait_s
+            deadline = SYSTEM_CLOCK.monotonic() + wait_s
             pending = list(calls)
-            while pending and time.monotonic() < deadline:
+            while pending and SYSTEM_CLOCK.monotonic() < deadline:
                 await AsyncWaits.sleep(_POLL_INTERVAL_S)
                 pending = await self._unconfirmed(pending, field, value)
             outcomes = {w.id: ControlOutcome.APPLIED if w.id in calls else ControlOutcome.UNSUPPORTED for w in workers}

@@ -1,11 +1,11 @@
 # Generated from client/_async/clients.py by tools/generate_sync.py. Do not edit.
 """Create the clients of an application, and run the requests of job handles."""
 
-import time
 from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import Any, Final, Protocol, TypeVar
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._sync.audit import AuditLog
 from echomq.client._sync.bulk import Bulk
 from echomq.client._sync.inspection.history import History, find_completed
@@ -208,13 +208,13 @@ class SyncClients:
     def result(self, handle: JobHandle[Any], timeout_ms: int | None) -> Any:
         """Wait for the job to finish and return its result."""
         remaining_ms = self._backend.deferred_jobs.wait(handle.job_id, timeout_ms)
-        started, may_be_unsent = time.monotonic(), True
+        started, may_be_unsent = SYSTEM_CLOCK.monotonic(), True
         outcome = self._backend.wait_finished(handle, remaining_ms)
         while isinstance(outcome, Gone | Removed):
             find = self._find_missing if may_be_unsent and isinstance(outcome, Gone) else self.follow_move
             if (found := find(handle)) is None:
                 break
-            left_ms = remaining_ms and max(remaining_ms - int((time.monotonic() - started) * 1000), 0)
+            left_ms = remaining_ms and max(remaining_ms - int((SYSTEM_CLOCK.monotonic() - started) * 1000), 0)
             if isinstance(found, JobHandle):
                 outcome, may_be_unsent = self._backend.wait_finished(found, left_ms), False
             elif left_ms == 0:

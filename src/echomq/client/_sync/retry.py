@@ -6,12 +6,11 @@ missing ones are sent, because the server accepts an id again once its job has c
 """
 
 import logging
-import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
 from echomq._utils.backoff import backoff_delay_ms
-from echomq._utils.clock import SYSTEM_RANDOM
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq.client.connections import SyncConnectionManager
 from echomq.client.node_lease import CLUSTER_LEASE_TIMEOUT_MS, LeaseUnreachableError
 from echomq.client.records.retries import PendingEnqueue, Presence
@@ -181,7 +180,7 @@ class SyncRetrier:
     def _pause(self, delay_s: float, error: object) -> None:
         """Wait before a retry. Explains why callers are waiting, without logging a warning for each of them."""
         session = self._session
-        level = logging.WARNING if session.retry_log.should_log(now=int(time.monotonic())) else logging.DEBUG
+        level = logging.WARNING if session.retry_log.should_log(now=int(SYSTEM_CLOCK.monotonic())) else logging.DEBUG
         _log.log(level, "Enqueue failed, retrying for up to %gs: %s", session.retry_timeout_s, error)
         SyncWaits.sleep(delay_s)
         session.registrar.reset()  # The server may come back without its data.
@@ -189,7 +188,7 @@ class SyncRetrier:
     def _delays(self) -> Iterator[float]:
         """Yield the pause before each retry, in seconds, for as long as there is time left."""
         attempt = 0
-        while (remaining_s := self._deadline - time.monotonic()) > 0:
+        while (remaining_s := self._deadline - SYSTEM_CLOCK.monotonic()) > 0:
             delay_ms = backoff_delay_ms(attempt, SYSTEM_RANDOM, initial_ms=_INITIAL_DELAY_MS, max_ms=_MAX_DELAY_MS)
             yield min(delay_ms / 1000, remaining_s)
             attempt += 1

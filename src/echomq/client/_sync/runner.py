@@ -1,11 +1,11 @@
 # Generated from client/_async/runner.py by tools/generate_sync.py. Do not edit.
 """Run calls on the current session, with the policy that their transition declares."""
 
-import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, Protocol, TypeVar, Unpack
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._sync.retry import SyncRetrier
 from echomq.client.connections import CommandOptions
 from echomq.client.session import SessionManager
@@ -55,7 +55,9 @@ class SyncSessionRunner:
     def run(self, call: Call[T]) -> T:
         """Run a call and return its verdict."""
         session, transition = self._sessions.current, call.transition
-        if transition.retry == "resend_missing" and not session.registrar.is_due(call, started := time.monotonic()):
+        if transition.retry == "resend_missing" and not session.registrar.is_due(
+            call, started := SYSTEM_CLOCK.monotonic()
+        ):
             try:  # Nearly every single enqueue ends here, without the lists of a pipeline.
                 verdict = session.sync_writer.run(call)
             except EchoMQError as error:
@@ -67,7 +69,7 @@ class SyncSessionRunner:
         if transition.registry == "adds" or transition.confirm != "never":
             return verdicts_or_raise(self.run_all([call]))[0]
         if transition.retry == "outside_cluster":
-            return SyncRetrier(session, time.monotonic()).lease_node_id(call)
+            return SyncRetrier(session, SYSTEM_CLOCK.monotonic()).lease_node_id(call)
         if transition.registry is not None:  # Let this process's own registrations reach the registry first.
             SyncWaits.for_registrations(session.registrar)
             if transition.registry == "changes":
@@ -78,7 +80,7 @@ class SyncSessionRunner:
         """Pipeline calls with the policy of the first, and return a verdict or an exception for each, in order."""
         session = self._sessions.current
         if calls and (calls[0].transition.registry == "adds" or calls[0].transition.confirm == "always"):
-            return SyncRetrier(session, time.monotonic()).write(calls)
+            return SyncRetrier(session, SYSTEM_CLOCK.monotonic()).write(calls)
         if calls and calls[0].transition.confirm == "instructions" and session.sync_writer is not session.sync:
             return self._run_pumps(calls)
         return session.sync.run_all(calls)
@@ -89,7 +91,7 @@ class SyncSessionRunner:
 
     def retry(self, operation: Callable[[], T]) -> T:
         """Run an idempotent operation that an enqueue depends on, and retry it like the enqueue."""
-        return SyncRetrier(self._sessions.current, time.monotonic()).retry(operation)
+        return SyncRetrier(self._sessions.current, SYSTEM_CLOCK.monotonic()).retry(operation)
 
     def enqueue_time_ms(self) -> int:
         """Return the server's time in Unix milliseconds. Reading it is retried as a part of an enqueue."""
@@ -113,7 +115,7 @@ class SyncSessionRunner:
         session = self._sessions.current
         results = session.sync.run_all(calls)
         sending = {i: result for i, result in enumerate(results) if isinstance(result, Pumped) and result.batches}
-        confirmed = SyncRetrier(session, time.monotonic()).send([calls[index] for index in sending])
+        confirmed = SyncRetrier(session, SYSTEM_CLOCK.monotonic()).send([calls[index] for index in sending])
         for (index, first), second in zip(sending.items(), confirmed, strict=True):
             results[index] = second
             if isinstance(second, Pumped):

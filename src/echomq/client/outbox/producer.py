@@ -4,7 +4,6 @@ import math
 import os
 import queue
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
@@ -73,7 +72,7 @@ class OutboxProducer:
         self._get_layout = cache(lambda queue: directory.layout_of(queue, [directory.require_count(queue)]))
         self._paused: tuple[int, Session, float] | None = None
         self._shared = clients.shared
-        self._checked_at = time.monotonic()
+        self._checked_at = SYSTEM_CLOCK.monotonic()
         self._marked_at = -math.inf
         self._log_throttle = LogThrottle()
 
@@ -151,8 +150,8 @@ class OutboxProducer:
 
     def _check_relays(self, table: OutboxTable) -> None:
         """Jobs run without relays too, so nothing else shows that they are missing until an outage."""
-        if time.monotonic() - self._checked_at >= CHECK_INTERVAL_S:
-            self._checked_at = time.monotonic()
+        if SYSTEM_CLOCK.monotonic() - self._checked_at >= CHECK_INTERVAL_S:
+            self._checked_at = SYSTEM_CLOCK.monotonic()
             if (age_ms := table.unclaimed_for_ms()) > _MAX_UNCLAIMED_MS:
                 LOG.warning(
                     "No worker has relayed the outbox for %d minutes. Its table keeps growing, and jobs that could not"
@@ -178,8 +177,8 @@ class OutboxProducer:
                 entry.on_duplicate(outcome.duplicate_of)
         if errors := [error for error in outcomes if isinstance(error, EchoMQError) and error.is_transient]:
             raise errors[0]
-        if time.monotonic() - self._marked_at >= CHECK_INTERVAL_S:
-            self._marked_at = time.monotonic()
+        if SYSTEM_CLOCK.monotonic() - self._marked_at >= CHECK_INTERVAL_S:
+            self._marked_at = SYSTEM_CLOCK.monotonic()
             with suppress(EchoMQError):
                 self._shared.add_markers(USE_MARKER, [USE_MARKER])
 
@@ -201,11 +200,13 @@ class OutboxProducer:
     def _is_paused(self) -> bool:
         paused = self._paused
         return (
-            paused is not None and paused[:2] == (os.getpid(), self._sessions.current) and time.monotonic() < paused[2]
+            paused is not None
+            and paused[:2] == (os.getpid(), self._sessions.current)
+            and SYSTEM_CLOCK.monotonic() < paused[2]
         )
 
     def _pause(self, reason: object) -> None:
-        self._paused = os.getpid(), self._sessions.current, time.monotonic() + PAUSE_S
+        self._paused = os.getpid(), self._sessions.current, SYSTEM_CLOCK.monotonic() + PAUSE_S
         level = self._log_throttle.level("unavailable")
         LOG.log(level, "The server is unavailable, so jobs wait in the outbox until a worker sends them: %s", reason)
 

@@ -6,12 +6,13 @@ import socket
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Annotated, Final, Literal, Self, TypeVar
 
 import msgspec
 from msgspec import Struct
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.redaction import redact
 from echomq._utils.text import ellipsize
 from echomq.protocol import (
@@ -168,7 +169,7 @@ def create_entry(action: str, target: Mapping[str, object], outcome: Outcome, me
     actor = ACTOR.get() or Actor.local("python")
     fields = {name: str(value) for name, value in list(target.items())[:MAX_TARGET_FIELDS]}
     return AuditEntry(
-        time=datetime.now(UTC),
+        time=SYSTEM_CLOCK.now(),
         source=actor.source,
         user=actor.user and _clean(actor.user, 150),
         address=actor.address and _clean(actor.address, 50),

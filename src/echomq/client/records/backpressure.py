@@ -1,13 +1,12 @@
 """When to resend the jobs that a backlog limit has rejected, and which ones."""
 
-import time
 from collections import deque
 from collections.abc import Sequence
 from itertools import islice
 from typing import Any, Final
 
 from echomq._utils.backoff import ExponentialBackoff
-from echomq._utils.clock import SYSTEM_RANDOM
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq.tasks import Message
 
 __all__ = ["CapacityWait", "UnsentJobs"]
@@ -24,11 +23,11 @@ class CapacityWait:
     def __init__(self, timeout_ms: int) -> None:
         self.backoff = ExponentialBackoff(SYSTEM_RANDOM, initial_ms=_INITIAL_DELAY_MS, max_ms=_MAX_DELAY_MS)
         self._remaining_s = timeout_ms / 1000
-        self._deadline = time.monotonic() + self._remaining_s
+        self._deadline = SYSTEM_CLOCK.monotonic() + self._remaining_s
 
     def next_delay_s(self) -> float | None:
         """Return the next delay, or None if the time is up. A delay counts in full even if a test skips it."""
-        self._remaining_s = min(self._remaining_s, self._deadline - time.monotonic())
+        self._remaining_s = min(self._remaining_s, self._deadline - SYSTEM_CLOCK.monotonic())
         if self._remaining_s <= 0:
             return None
         delay_s = min(self.backoff.next_delay_ms() / 1000, self._remaining_s)

@@ -5,12 +5,12 @@ the jobs of tasks and options that it does not know.
 """
 
 import hashlib
-import secrets
 from collections.abc import Sequence
 from typing import Any, Final
 
 import msgspec
 
+from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.protocol import NewJob, UniqueRule
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import enqueue_job
@@ -90,7 +90,7 @@ def workflow_row(
 
 def _new_row(keys: QueueKeys, job_id: JobId, name: str, order_key: str | None, data: RowData) -> OutboxRow:
     encoded = msgspec.msgpack.encode(data)
-    return OutboxRow(secrets.token_hex(16), job_id, keys.queue, name[:_MAX_NAME_LENGTH], order_key, encoded)
+    return OutboxRow(SYSTEM_RANDOM.token_hex(16), job_id, keys.queue, name[:_MAX_NAME_LENGTH], order_key, encoded)
 
 
 def _order_key(keys: QueueKeys, job: NewJob) -> str | None:

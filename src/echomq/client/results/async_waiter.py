@@ -15,13 +15,13 @@ or missing ACL permissions), the task polls instead.
 import asyncio
 import contextvars
 import logging
-import secrets
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
 from echomq._utils.aio import wait_event
+from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.client.connections import AsyncConnectionManager
 from echomq.client.results.common import (
     MAX_PIPELINED_CALLS,
@@ -87,7 +87,7 @@ class AsyncResultWaiter:
         self.pubsub = pubsub
         self._connections = connections
         self._check_slots = asyncio.Semaphore(_MAX_CONCURRENT_CHECKS)
-        self._listener = secrets.token_urlsafe(12)
+        self._listener = SYSTEM_RANDOM.token_hex(8)
         self._watched: dict[_JobKey, _WatchedJob] = {}
         self._unchecked: dict[_JobKey, _WatchedJob] = {}
         self._queues: set[bytes] = set()

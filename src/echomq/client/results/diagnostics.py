@@ -7,12 +7,12 @@ import asyncio
 import logging
 import math
 import os
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final, Protocol
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ServerError
 from echomq.protocol.ids import JobId
 from echomq.tasks import JobHandle, JobStatus
@@ -105,7 +105,7 @@ class WaitDiagnostics:
             _log_slow_wait(handle, describe_lookup_error(error))
 
     def _should_log(self, queue: str) -> bool:
-        now = time.monotonic()
+        now = SYSTEM_CLOCK.monotonic()
         if now - self._logged_at.get(queue, -math.inf) < _LOG_INTERVAL_S:
             return False
         self._logged_at[queue] = now

@@ -9,13 +9,12 @@ A signal handler can raise at any point, so every step leaves state that the nex
 """
 
 import logging
-import secrets
 import threading
-import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq.client.connections import SyncConnectionManager
 from echomq.client.results.common import (
     MAX_PIPELINED_CALLS,
@@ -72,7 +71,7 @@ class WaitingThread:
     @property
     def is_timed_out(self) -> bool:
         """Whether the deadline has passed without an outcome."""
-        return not self.is_done and time.monotonic() >= self.deadline
+        return not self.is_done and SYSTEM_CLOCK.monotonic() >= self.deadline
 
     def sleep(self, seconds: float) -> None:
         """Block until woken. Returns immediately if `wake` was called since the last sleep."""
@@ -94,7 +93,7 @@ class SyncResultWaiter:
     def __init__(self, connections: SyncConnectionManager, home: QueueKeys) -> None:
         self._use_polling = False
         self._connections = connections
-        self._listener = secrets.token_urlsafe(12)
+        self._listener = SYSTEM_RANDOM.token_hex(8)
         self._lock = threading.Lock()
         self._waiting: dict[tuple[bytes, JobId], list[WaitingThread]] = {}
         self._unchecked: dict[WaitingThread, float] = {}  # When each came to need a check.
@@ -117,7 +116,7 @@ class SyncResultWaiter:
         try:
             self._register(waiter)
             while not self._use_polling:
-                self._step(waiter, max(deadline - time.monotonic(), 0.0))
+                self._step(waiter, max(deadline - SYSTEM_CLOCK.monotonic(), 0.0))
                 if waiter.error is not None:
                     raise waiter.error
                 if waiter.state is not None or waiter.is_timed_out:
@@ -142,7 +141,7 @@ class SyncResultWaiter:
         base = waiter.keys.base
         with self._lock:
             self._waiting.setdefault(waiter.key, []).append(waiter)
-            self._unchecked[waiter] = time.monotonic()
+            self._unchecked[waiter] = SYSTEM_CLOCK.monotonic()
             if base in self._subscribed:
                 return
             self._to_subscribe[base] = waiter.keys.done(self._listener)
@@ -210,7 +209,7 @@ class SyncResultWaiter:
                 _log.warning("Pub/sub is unavailable, polling for results instead: %s", error)
             self._resolve_all(None if self._use_polling else error)
             return
-        now = time.monotonic()
+        now = SYSTEM_CLOCK.monotonic()
         with self._lock:
             if now >= self._recheck_at:
                 self._recheck_at = now + RECHECK_INTERVAL_S
@@ -292,7 +291,7 @@ class SyncResultWaiter:
 
     def _check_batches(self, batches: Sequence[Sequence[WaitingThread]]) -> None:
         calls = [watch_many(batch[0].keys, self._listener, [waiter.job_id for waiter in batch]) for batch in batches]
-        sent_at = time.monotonic()
+        sent_at = SYSTEM_CLOCK.monotonic()
         for batch, result in zip(batches, self._connections.run_all(calls), strict=True):
             if isinstance(result, EchoMQError):
                 if result.is_transient:
@@ -324,7 +323,7 @@ class SyncResultWaiter:
 
     def _resolve(self, waiter: WaitingThread, outcome: TerminalState | EchoMQError | None) -> None:
         if outcome is None:
-            self._unchecked[waiter] = time.monotonic()
+            self._unchecked[waiter] = SYSTEM_CLOCK.monotonic()
         elif isinstance(outcome, EchoMQError):
             waiter.error = outcome
             self._unchecked.pop(waiter, None)
@@ -341,7 +340,7 @@ class SyncResultWaiter:
 
     def _mark_all_unchecked(self) -> None:
         for group in self._waiting.values():
-            self._unchecked.update(dict.fromkeys(group, time.monotonic()))
+            self._unchecked.update(dict.fromkeys(group, SYSTEM_CLOCK.monotonic()))
 
     def _poll(self, keys: QueueKeys, job_id: JobId, deadline: float) -> TerminalState | None:
         delay_s = MIN_POLL_INTERVAL_S
@@ -351,10 +350,10 @@ class SyncResultWaiter:
                 if not isinstance(result, Waiting):
                     return result
             except EchoMQError as error:
-                if not error.is_transient or time.monotonic() >= deadline:
+                if not error.is_transient or SYSTEM_CLOCK.monotonic() >= deadline:
                     raise
-            delay_s = min(delay_s, deadline - time.monotonic())
+            delay_s = min(delay_s, deadline - SYSTEM_CLOCK.monotonic())
             if delay_s <= 0:
                 return None
-            time.sleep(delay_s)
+            SYSTEM_CLOCK.sleep(delay_s)
             delay_s = min(delay_s * 2, MAX_POLL_INTERVAL_S)

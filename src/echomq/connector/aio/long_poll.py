@@ -14,12 +14,12 @@ There are two ways to wait:
 import asyncio
 import math
 import os
-import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
+from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.connector.address import Address
 from echomq.connector.aio.connection import AsyncConnection, PendingCall
 from echomq.connector.aio.reconnect import ConnectionFactory
@@ -66,7 +66,7 @@ class LongPollConnection:
         commands: CommandRunner,
     ) -> None:
         self._key = key
-        self._interrupt_key = b"%b:%b" % (key, secrets.token_hex(8).encode())
+        self._interrupt_key = b"%b:%b" % (key, SYSTEM_RANDOM.token_hex(8).encode())
         self._commands = commands
         self._blocked_call: tuple[AsyncConnection, asyncio.Future[Reply], Callable[[], Awaitable[bool]]] | None = None
         self._interrupt_task: asyncio.Task[None] | None = None

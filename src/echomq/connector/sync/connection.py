@@ -6,10 +6,10 @@ import select
 import socket
 import ssl
 import struct
-import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.connector.address import Address, no_reply_hint, timeout_hint, tls_error_hint
 from echomq.connector.commands import handshake_settings
 from echomq.connector.dispatch import AnyCall, Dispatcher
@@ -56,7 +56,7 @@ class StaleConnectionError(Exception):
 
     def raise_if_expired(self, deadline: float) -> None:
         """Raise the underlying error if there is no time left to retry."""
-        if time.monotonic() > deadline:
+        if SYSTEM_CLOCK.monotonic() > deadline:
             raise self.error from None
 
 
@@ -91,7 +91,9 @@ class SyncConnection:
         self._options = options
         self._dispatcher = dispatcher
         self._settings = handshake_settings(address, options).with_current_credentials()
-        self._reauth_at = time.monotonic() + options.reauth_interval_s if self._settings.uses_callback else math.inf
+        self._reauth_at = (
+            SYSTEM_CLOCK.monotonic() + options.reauth_interval_s if self._settings.uses_callback else math.inf
+        )
         self._protocol: RespProtocol[_Entry] = RespProtocol(self._settings)
         self._is_subscribed = False
         self._pushes: list[Reply] = []
@@ -101,7 +103,7 @@ class SyncConnection:
         self._failed_spins = 0
         self._spins_to_skip = 0
         self._shared_core_skips = 0
-        deadline = time.monotonic() + options.connect_timeout_s
+        deadline = SYSTEM_CLOCK.monotonic() + options.connect_timeout_s
         self._socket = self._open_socket(deadline, tls)
         # The sockets of TLS, gevent and eventlet do their own waiting, so they ignore the kernel's timeouts and flags.
         self._is_plain_socket = type(self._socket).__module__ == "socket"
@@ -113,7 +115,7 @@ class SyncConnection:
         except BaseException:
             self.close()
             raise
-        self._last_read_at = time.monotonic()
+        self._last_read_at = SYSTEM_CLOCK.monotonic()
 
     @property
     def resp(self) -> int:
@@ -141,7 +143,7 @@ class SyncConnection:
             if self._poll(0):
                 self._read_available()
             if ping:
-                now = time.monotonic()
+                now = SYSTEM_CLOCK.monotonic()
                 if now > self._reauth_at:
                     self._reauthenticate()
                 if now - self._last_read_at > self._ping_s:
@@ -229,7 +231,7 @@ class SyncConnection:
 
     def _open_socket(self, deadline: float, tls: ssl.SSLContext | None) -> socket.socket:
         """Connect. If the node may be replaced meanwhile, use short attempts and check in between."""
-        while self._is_replaced is not None and (step := time.monotonic() + 2 * _CHECK_INTERVAL_S) < deadline:
+        while self._is_replaced is not None and (step := SYSTEM_CLOCK.monotonic() + 2 * _CHECK_INTERVAL_S) < deadline:
             try:
                 return self._try_open_socket(step, tls)
             except ConnectTimeoutError:
@@ -256,7 +258,7 @@ class SyncConnection:
             raise DisconnectedError(f"{address} cannot be reached over TLS ({error}){tls_error_hint(error)}") from error
 
     def _handshake(self, deadline: float) -> None:
-        self._set_timeout(max(deadline - time.monotonic(), 0.001))
+        self._set_timeout(max(deadline - SYSTEM_CLOCK.monotonic(), 0.001))
         try:
             while not self._protocol.is_ready:
                 self._write(self._protocol.data_to_send(), is_first=False)
@@ -392,7 +394,7 @@ class SyncConnection:
         if self._spins_to_skip:
             self._spins_to_skip -= 1
             return
-        poll, now = self._poll, time.monotonic
+        poll, now = self._poll, SYSTEM_CLOCK.monotonic
         until = now() + self._spin_s
         while not poll(0):
             if now() > until:
@@ -418,12 +420,12 @@ class SyncConnection:
     def _wait_readable(self, remaining_s: float) -> None:
         if isinstance(self._socket, ssl.SSLSocket) and self._socket.pending():
             return
-        deadline = time.monotonic() + remaining_s
+        deadline = SYSTEM_CLOCK.monotonic() + remaining_s
         while not self._poll(max(min(remaining_s, _CHECK_INTERVAL_S), 0) * 1000):
             if remaining_s <= 0:
                 raise self._reply_timeout_error()
             self._raise_if_replaced()
-            remaining_s = deadline - time.monotonic()
+            remaining_s = deadline - SYSTEM_CLOCK.monotonic()
 
     def _raise_if_replaced(self) -> None:
         if self._is_replaced is not None and self._is_replaced():
@@ -440,7 +442,7 @@ class SyncConnection:
     def _feed(self, data: bytes) -> list[tuple[_Entry | None, Reply]]:
         if not data:
             raise DisconnectedError(f"Lost connection to {self.address} (closed by the server)")
-        self._last_read_at = time.monotonic()
+        self._last_read_at = SYSTEM_CLOCK.monotonic()
         replies = self._protocol.receive(data)
         if self._is_subscribed:
             self._pushes += [reply for entry, reply in replies if entry is None]
@@ -471,7 +473,7 @@ class SyncConnection:
             self._settings = settings
         except CredentialsError as error:
             _log.warning("Cannot renew the credentials for %s: %s", self.address, error)
-        self._reauth_at = time.monotonic() + self._options.reauth_interval_s
+        self._reauth_at = SYSTEM_CLOCK.monotonic() + self._options.reauth_interval_s
 
     def _round_trip(self, command: bytes) -> Reply:
         self._set_timeout(self._options.reply_timeout_s)
@@ -521,7 +523,7 @@ def _timeval(seconds: float) -> bytes:
 
 
 def _connect_socket(address: Address, deadline: float) -> socket.socket:
-    seconds = max(deadline - time.monotonic(), 0.001)
+    seconds = max(deadline - SYSTEM_CLOCK.monotonic(), 0.001)
     if address.unix_path is None:
         sock = socket.create_connection((address.host, address.port), timeout=seconds)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -2,7 +2,6 @@
 
 import math
 import os
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -11,7 +10,7 @@ from functools import cache, partial
 from typing import Self, TypeVar
 
 from echomq._utils.backoff import ExponentialBackoff
-from echomq._utils.clock import SYSTEM_RANDOM, RandomSource
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, RandomSource
 from echomq._utils.locks import NonReentrantLock
 from echomq.connector.address import Address, apply_url, tls_context
 from echomq.connector.commands import CommandArg, command_call, decode_or_error
@@ -81,7 +80,7 @@ class SyncConnector:
         self._options = options
         self._dispatcher_factory = dispatcher_factory
         self._rng = rng
-        self._sleep = sleep or time.sleep  # gevent and eventlet may replace it after this module is imported.
+        self._sleep = sleep or SYSTEM_CLOCK.sleep
         self._reply_timeout = options.reply_timeout_s
         self._tls_context = cache(tls_context)
         self._router = Router(endpoint, connect_timeout_s=options.connect_timeout_s, rng=rng)
@@ -120,7 +119,7 @@ class SyncConnector:
             self._prepare()
             delivery = Delivery(self._router, batch, timeout_s=timeout_s, rng=self._rng)
             for hop in delivery.start():
-                self._deliver(delivery, [hop], time.monotonic() + timeout_s, is_raw=False)
+                self._deliver(delivery, [hop], SYSTEM_CLOCK.monotonic() + timeout_s, is_raw=False)
             try:
                 replies = delivery.finish()
             except EchoMQError as error:
@@ -229,7 +228,7 @@ class SyncConnector:
     ) -> Reply:
         self._prepare()
         timeout_s = self._reply_timeout if reply_timeout_ms is None else reply_timeout_ms / 1000
-        deadline = time.monotonic() + timeout_s
+        deadline = SYSTEM_CLOCK.monotonic() + timeout_s
         # Most calls succeed on the first node, so they skip the cost of a Delivery.
         address = node or self._router.node_for(call.keys[0] if call.keys else None)
         result: Reply | EchoMQError = None
@@ -242,7 +241,11 @@ class SyncConnector:
                 return result
         delivery = Delivery(self._router, (call,), timeout_s=timeout_s, rng=self._rng, node=node)
         hop = Hop(address, (0,))
-        hops = [hop] if address is None else delivery.record(hop, (result,), remaining_s=deadline - time.monotonic())
+        hops = (
+            [hop]
+            if address is None
+            else delivery.record(hop, (result,), remaining_s=deadline - SYSTEM_CLOCK.monotonic())
+        )
         self._deliver(delivery, hops, deadline, is_raw=is_raw)
         return delivery.finish_one()
 
@@ -254,7 +257,7 @@ class SyncConnector:
             try:
                 queue += self._execute(delivery, hop, deadline, is_raw=is_raw)
             except ConnectionFailedError as error:
-                queue += delivery.fail(hop, error, remaining_s=deadline - time.monotonic())
+                queue += delivery.fail(hop, error, remaining_s=deadline - SYSTEM_CLOCK.monotonic())
 
     def _execute(self, delivery: Delivery, hop: Hop, deadline: float, *, is_raw: bool) -> list[Hop]:
         if hop.node is None:
@@ -263,14 +266,14 @@ class SyncConnector:
             self._discovery.ensure_known(deadline)
             self._discovery.refresh_if_due()
             return delivery.split(hop)
-        now = time.monotonic()
+        now = SYSTEM_CLOCK.monotonic()
         if now >= deadline:
             raise DisconnectedError(f"Timed out before the call could be sent to {hop.node}")
         calls = delivery.calls_of(hop)
         # Changing the socket's timeout costs system calls, so only shorten it for retries.
         timeout_s = deadline - now if hop.attempt else delivery.timeout_s
         results = self._exchange(hop.node, calls, deadline, timeout_s, is_raw=is_raw, asking=hop.asking)
-        return delivery.record(hop, results, remaining_s=deadline - time.monotonic())
+        return delivery.record(hop, results, remaining_s=deadline - SYSTEM_CLOCK.monotonic())
 
     def _exchange(
         self,
@@ -348,7 +351,7 @@ class SyncConnector:
 
     def _back_off(self, node: _Node, deadline: float, error: ConnectionFailedError) -> None:
         delay_ms = node.backoff.next_delay_ms()
-        remaining_s = deadline - time.monotonic()
+        remaining_s = deadline - SYSTEM_CLOCK.monotonic()
         if remaining_s <= delay_ms / 1000:
             raise DisconnectedError(f"Timed out connecting: {error}") from error
         self._sleep(delay_ms / 1000)
@@ -356,7 +359,7 @@ class SyncConnector:
     def _locate(self, key: bytes) -> Address:
         self._prepare()
         while (address := self._router.node_for(key)) is None:
-            self._discovery.ensure_known(time.monotonic() + self._reply_timeout)
+            self._discovery.ensure_known(SYSTEM_CLOCK.monotonic() + self._reply_timeout)
         return address
 
     def _follow(self, key: bytes) -> SyncConnection:
@@ -399,7 +402,7 @@ class SyncConnector:
         tls = None if address.tls is None else self._tls_context(address.tls)
         options = self._options
         if deadline is not None:
-            remaining_s = max(deadline - time.monotonic(), 0.001)
+            remaining_s = max(deadline - SYSTEM_CLOCK.monotonic(), 0.001)
             if remaining_s < options.connect_timeout_s:
                 options = replace(options, connect_timeout=remaining_s)
         connection_type = SyncDurableConnection if isinstance(options, DurableOptions) else SyncConnection

@@ -1,11 +1,11 @@
 """Keep the topology of a synchronous connector current, without a background thread."""
 
 import threading
-import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Final
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.locks import NonReentrantLock
 from echomq.connector.address import Address
 from echomq.connector.commands import command_call
@@ -48,14 +48,16 @@ class SyncDiscovery:
             if not self._router.is_known:
                 self._refresh(deadline)
 
-        if not self._lock.call(discover, timeout_s=min(max(deadline - time.monotonic(), 0), threading.TIMEOUT_MAX)):
+        if not self._lock.call(
+            discover, timeout_s=min(max(deadline - SYSTEM_CLOCK.monotonic(), 0), threading.TIMEOUT_MAX)
+        ):
             raise DisconnectedError(f"Timed out connecting to {self._router.endpoint}")
 
     def refresh_if_due(self) -> None:
         """Refresh a known topology, unless it is recent or another thread is refreshing it."""
         router = self._router
         if router.seconds_until_refresh() <= 0 and router.is_dynamic and router.is_known and not self._lock.is_owned():
-            self._lock.call(lambda: self._refresh(time.monotonic() + _MAX_REFRESH_S), timeout_s=0)
+            self._lock.call(lambda: self._refresh(SYSTEM_CLOCK.monotonic() + _MAX_REFRESH_S), timeout_s=0)
 
     def close(self) -> None:
         """Wait for the current refresh and disconnect."""
@@ -78,7 +80,7 @@ class SyncDiscovery:
         self._on_refresh()
 
     def _run_query(self, query: Query, deadline: float) -> Reply | EchoMQError:
-        now = time.monotonic()
+        now = SYSTEM_CLOCK.monotonic()
         timeout_s = min(query.timeout_s, deadline - now)
         if timeout_s <= 0:
             return ConnectTimeoutError(f"Timed out connecting to {query.node}")

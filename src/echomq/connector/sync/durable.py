@@ -4,11 +4,11 @@
 """
 
 import threading
-import time
 from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any, TypeVar
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.locks import NonReentrantLock
 from echomq.connector.dispatch import AnyCall
 from echomq.connector.durability import Confirmer, Steps, unconfirmed_error
@@ -63,7 +63,7 @@ class SyncDurableConnection(SyncConnection):
     def _run_raw(self, calls: Sequence[AnyCall], timeout_s: float) -> list[Reply | EchoMQError]:
         """Run raw commands with a deadline of their own, and return any error instead of raising it."""
         try:
-            return super().exchange(calls, time.monotonic() + timeout_s, timeout_s, is_raw=True)
+            return super().exchange(calls, SYSTEM_CLOCK.monotonic() + timeout_s, timeout_s, is_raw=True)
         except (StaleConnectionError, EchoMQError) as error:
             return [DisconnectedError(str(error))] * len(calls)
 

@@ -1,11 +1,10 @@
 """Pub/sub for synchronous code."""
 
-import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final, Self
 
-from echomq._utils.clock import RandomSource
+from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import PubSubMessage, parse_push
 from echomq.connector.sync.connection import SyncConnection
@@ -90,9 +89,9 @@ class SyncPubSub:
         """
         reconnects = self.reconnects
         seconds = _MAX_WAIT_S if timeout_ms is None else timeout_ms / 1000
-        deadline = time.monotonic() + seconds
+        deadline = SYSTEM_CLOCK.monotonic() + seconds
         while not self._messages:
-            remaining_s = deadline - time.monotonic()
+            remaining_s = deadline - SYSTEM_CLOCK.monotonic()
             if remaining_s <= 0:
                 return None
             try:
@@ -127,9 +126,9 @@ class SyncPubSub:
     def _wait(self, remaining_s: float) -> None:
         """Reconnect if necessary. Otherwise wait for messages until the next health check is due."""
         if self._connection is None:
-            delay_s = self._retry_at - time.monotonic()
+            delay_s = self._retry_at - SYSTEM_CLOCK.monotonic()
             if delay_s > 0:
-                time.sleep(min(delay_s, remaining_s))
+                SYSTEM_CLOCK.sleep(min(delay_s, remaining_s))
                 return
             self._subscribe()
             return
@@ -158,7 +157,7 @@ class SyncPubSub:
     def _subscribe_on(self, connection: SyncConnection, channels: list[bytes]) -> None:
         if connection.resp != 3:
             raise RequiresResp3Error(f"Pub/sub requires RESP3, but the connection to {connection.address} uses RESP2")
-        reply = connection.subscribe(channels, time.monotonic() + self._options.reply_timeout_s)
+        reply = connection.subscribe(channels, SYSTEM_CLOCK.monotonic() + self._options.reply_timeout_s)
         if isinstance(reply, ErrorReply):
             raise ServerError(reply.text, operation="SUBSCRIBE")
 
@@ -174,4 +173,4 @@ class SyncPubSub:
             self._connection.close()
             self._connection = None
         delay_ms = self._backoff.next_delay_ms()
-        self._retry_at = time.monotonic() + delay_ms / 1000
+        self._retry_at = SYSTEM_CLOCK.monotonic() + delay_ms / 1000

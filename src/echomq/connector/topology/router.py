@@ -7,13 +7,12 @@ If no source responds, the last known topology stays in use.
 
 import logging
 import math
-import time
 from collections.abc import Callable, Generator
 from typing import Final, TypeAlias
 
 from msgspec import Struct
 
-from echomq._utils.clock import RandomSource
+from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq.connector.address import Address, Endpoint
 from echomq.connector.handshake import ServerInfo, ServerNotReadyError
 from echomq.connector.topology.base import DynamicTopology, Standalone, Topology
@@ -78,7 +77,7 @@ class Router:
         *,
         connect_timeout_s: float,
         rng: RandomSource,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] | None = None,
     ) -> None:
         self.endpoint = endpoint
         self.topology: Topology
@@ -94,7 +93,7 @@ class Router:
         self._fixed_node = None if self.is_dynamic else endpoint.seeds[0]
         self._connect_timeout_s = connect_timeout_s
         self._rng = rng
-        self._clock = clock
+        self._clock = clock or SYSTEM_CLOCK.monotonic
         self._source: Address | None = None
         self._failing: dict[Address, float] = {}  # With the time of the last failure.
         self._has_new_failure = False

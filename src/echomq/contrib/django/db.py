@@ -2,7 +2,6 @@
 
 import logging
 import threading
-import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
@@ -14,6 +13,7 @@ from django.db import Error, connections, reset_queries, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.app import EchoMQ
 from echomq.contrib.django.isolation import is_under_test
 from echomq.errors import PartialEnqueueError, QueueFullError
@@ -310,7 +310,7 @@ def _check_pools() -> None:
 
     On its own, a pool backs off after each dead connection that it finds, and times out after the fifth.
     """
-    now = time.monotonic()
+    now = SYSTEM_CLOCK.monotonic()
     for alias, database in connections.settings.items():
         if database["OPTIONS"].get("pool") and now - _pool_checked_at.get(alias, 0) >= _POOL_CHECK_INTERVAL_S:
             _pool_checked_at[alias] = now

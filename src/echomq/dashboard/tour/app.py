@@ -1,7 +1,6 @@
 """The tour's ASGI application."""
 
 import asyncio
-import secrets
 from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Any, Final, TypeVar
@@ -12,6 +11,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
+from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.connector.options import ConnectionOptions
 from echomq.dashboard.security import SecurityMiddleware
 from echomq.dashboard.tour import figures
@@ -98,7 +98,7 @@ class Tour:
             return self._render(request, "tour/play.html", state.step, **context)
         async with request.form(max_files=0) as form, self._play_lock:
             state = await advance(state, ACTIONS[choice_param(form, "action", ACTIONS)], self._options, self._namespace)
-        _remember(self._plays, run := secrets.token_hex(4), state)
+        _remember(self._plays, run := SYSTEM_RANDOM.token_hex(4), state)
         return RedirectResponse(url(request, "play", run=run), HTTPStatus.SEE_OTHER)
 
     def _render(self, request: Request, template: str, step: Step | None, **context: Any) -> Response:

@@ -1,7 +1,6 @@
 """Run transitions on a scratch queue and capture what was sent, what was returned and what changed."""
 
 import asyncio
-import secrets
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
@@ -12,6 +11,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar
 import hiredis
 import msgspec
 
+from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.dispatch import AnyCall, ModuleDispatcher
 from echomq.connector.handshake import ServerInfo
@@ -142,7 +142,7 @@ class ScratchQueue:
             AsyncConnector(options, dispatcher_factory=partial(_RecordingDispatcher, self._sent.append, native=native))
             for native in (False, True)
         )
-        self._minter = Minter(secrets.randbelow(MAX_NODE_ID + 1))
+        self._minter = Minter(SYSTEM_RANDOM.below(MAX_NODE_ID + 1))
         self._known_keys = dict(_QUEUE_KEYS)
         self._snapshot: Snapshot = {}
 
@@ -259,7 +259,7 @@ async def open_scratch_queue(
     options: ConnectionOptions, namespace: str | None = None, *, keys: QueueKeys | None = None
 ) -> AsyncIterator[ScratchQueue]:
     """Create a scratch queue, and delete its keys on exit. Pass the `keys` of an earlier one to reuse its name."""
-    queue = ScratchQueue(options, keys or QueueKeys(f"tour-{secrets.token_hex(4)}", namespace))
+    queue = ScratchQueue(options, keys or QueueKeys(f"tour-{SYSTEM_RANDOM.token_hex(4)}", namespace))
     try:
         yield queue
     finally:

@@ -3,13 +3,13 @@
 import asyncio
 from collections import Counter
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from typing import Final
 
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client import Backlog, QueueInfo, QueueLimitInfo
 from echomq.dashboard.charts import PERIODS, latency_chart, period_param, rate_chart, throughput_chart
 from echomq.dashboard.listing import read_retrying
@@ -43,7 +43,7 @@ async def _overview(request: Request) -> Response:
     rows, unreachable = await read_each(names, read_row)
     minutes = [] if unreachable or request.state.registry_failed else await inspector.series(minutes=PERIODS[period])
     infos = [row.info for row in rows.values()]
-    now = max((info.now for info in infos), default=datetime.now(UTC))
+    now = max((info.now for info in infos), default=SYSTEM_CLOCK.now())
     return render(
         request,
         "overview.html",

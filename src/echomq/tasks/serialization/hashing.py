@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import repeat
-from time import thread_time
+from time import thread_time  # noqa: TID251 - measures CPU use
 from typing import Any, Final
 
 import msgspec

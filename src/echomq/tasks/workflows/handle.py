@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar
 
 from echomq._utils.blocking import blocking, blocking_wait
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.text import AttributeHint, pluralize
 from echomq._utils.validation import Duration, to_ms, to_timeout_ms
 from echomq.errors import InvalidOptionError
@@ -92,7 +93,7 @@ class WorkflowStatus:
     @classmethod
     def unstarted(cls, workflow_id: JobId, name: str, queue: str, steps: int) -> Self:
         """Return the status of a workflow that the server does not have. Without steps, it has completed."""
-        now = datetime.now(UTC)
+        now = SYSTEM_CLOCK.now()
         return cls(
             workflow_id=workflow_id,
             name=name,

@@ -2,11 +2,11 @@
 
 import contextlib
 import tempfile
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.connector.isolation import allow_test_server
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
@@ -55,10 +55,10 @@ def private_server() -> Iterator[PrivateServer]:
 
 def _wait_until_stopped(paths: ServerPaths) -> None:
     """Wait for the server and its daemon to exit, so that the directory can be deleted."""
-    deadline = time.monotonic() + _STOP_TIMEOUT_S
+    deadline = SYSTEM_CLOCK.monotonic() + _STOP_TIMEOUT_S
     while is_held(paths.daemon_lock) or is_held(paths.server_lock):
-        if time.monotonic() > deadline:
+        if SYSTEM_CLOCK.monotonic() > deadline:
             raise EmbeddedServerError(
                 f"The private server in {paths.state_dir} did not stop within {_STOP_TIMEOUT_S}s. Is it still in use?"
             )
-        time.sleep(POLL_MS / 1000)
+        SYSTEM_CLOCK.sleep(POLL_MS / 1000)

@@ -3,10 +3,9 @@
 import os
 import socket
 from collections.abc import Sequence
-from time import monotonic
 from typing import Final, Protocol, TypeVar
 
-from echomq._utils.clock import Clock
+from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.validation import to_ms
 from echomq.protocol import Retention
 from echomq.tasks.definition import DEFAULT_RESULT_TTL_MS
@@ -70,7 +69,7 @@ class HistoryWriter:
         recorded: list[A] = []
         unrecorded: list[A] = []
         rows: list[StoredCompletion] = []
-        max_bytes, now = self._max_value_bytes, monotonic()
+        max_bytes, now = self._max_value_bytes, SYSTEM_CLOCK.monotonic()
         for ack in acks:
             job = ack.job
             mode = _history_mode(job)
@@ -105,7 +104,7 @@ class HistoryWriter:
         is_loaded = job.token == 1 or job.earlier.failures is not None
         if not (self._is_enabled and is_loaded and _history_mode(job)):
             return None
-        origin_s, finished = self._origin_s(), job.finished_at or monotonic()
+        origin_s, finished = self._origin_s(), job.finished_at or SYSTEM_CLOCK.monotonic()
         started_s, finished_s = origin_s + (job.started_at or finished), origin_s + finished
         return add_failure(job.earlier.failures, StoredAttempt(job.attempt, self._worker, started_s, finished_s, error))
 
@@ -119,7 +118,7 @@ class HistoryWriter:
 
     def _origin_s(self) -> float:
         """Return the Unix time at which the monotonic clock was zero."""
-        return self._clock.unix_ms() / 1000 - monotonic()
+        return self._clock.unix_ms() / 1000 - SYSTEM_CLOCK.monotonic()
 
 
 def _history_mode(job: ActiveJob) -> bool | str:

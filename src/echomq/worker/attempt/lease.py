@@ -1,11 +1,11 @@
 """The worker's view of a job's lease."""
 
 import math
-from time import monotonic
 from typing import Final
 
 from msgspec import Struct
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client.session import Session
 from echomq.worker.job_table import NO_POSITION, JobTable, RecordState
 from echomq.worker.options import WorkerOptions
@@ -56,7 +56,7 @@ class Lease(Struct, eq=False, gc=False):
 
     def held_ms(self) -> int | None:
         """Return the time since the claim, if it is known."""
-        return None if self.received_at is None else math.ceil((monotonic() - self.received_at) * 1000)
+        return None if self.received_at is None else math.ceil((SYSTEM_CLOCK.monotonic() - self.received_at) * 1000)
 
     def record_renewal(self, deadline_ms: int) -> None:
         """Set the new deadline."""

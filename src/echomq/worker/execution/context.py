@@ -7,9 +7,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from time import monotonic
 from typing import Final
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client._async.tasks import steps as async_steps
 from echomq.client._sync.tasks import steps as sync_steps
@@ -146,7 +146,7 @@ class LocalContextBackend(_StepBackend):
 
     def _is_backing_off(self) -> bool:
         """Count an update as dropped if the last one has only just failed."""
-        if monotonic() >= self._retry_at:
+        if SYSTEM_CLOCK.monotonic() >= self._retry_at:
             return False
         with self._lock:
             self._stats.dropped_updates += 1
@@ -155,11 +155,11 @@ class LocalContextBackend(_StepBackend):
     @contextmanager
     def _drop_on_outage(self, job: ActiveJob) -> Iterator[None]:
         """Progress and log lines are not worth failing a job for."""
-        started_at = monotonic()
+        started_at = SYSTEM_CLOCK.monotonic()
         try:
             yield
         except (ConnectionFailedError, ServerError, OutcomeUnknownError) as error:
-            now = monotonic()
+            now = SYSTEM_CLOCK.monotonic()
             if now - started_at > _SLOW_FAILURE_S:  # Otherwise a task would wait out a timeout for every line.
                 self._retry_at = now + (now - started_at)
             with self._lock:

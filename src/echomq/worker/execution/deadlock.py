@@ -5,8 +5,8 @@ lets the awaited jobs run.
 """
 
 import asyncio
-from time import monotonic
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client.results import diagnostics
 from echomq.errors import DeadlockError
@@ -50,7 +50,7 @@ class DeadlockDetector:
             asyncio.run_coroutine_threadsafe(self._check(job, queue, job_id), self._loop).result()
 
     async def _check(self, job: ActiveJob, queue: str, job_id: JobId) -> None:
-        job.last_wait_at = monotonic()
+        job.last_wait_at = SYSTEM_CLOCK.monotonic()
         if self._exhausted_resource() is None or not await self._is_unstarted(queue, job_id):
             return
         if (resource := self._exhausted_resource()) is not None:  # Another job may have given up in the meantime.
@@ -59,7 +59,7 @@ class DeadlockDetector:
 
     def _exhausted_resource(self) -> str | None:
         """Describe what the waiting jobs have used up, if anything."""
-        since = monotonic() - 2 * diagnostics.DEADLOCK_CHECK_INTERVAL_S
+        since = SYSTEM_CLOCK.monotonic() - 2 * diagnostics.DEADLOCK_CHECK_INTERVAL_S
         waiting = [job for job in self._running() if job.last_wait_at is not None and job.last_wait_at > since]
         if len(waiting) >= self.concurrency:
             return f"slot (concurrency={self.concurrency})"

@@ -31,11 +31,10 @@ from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
 from threading import Lock, get_ident
-from time import monotonic
 from typing import Final, Protocol, cast
 
 from echomq._utils.aio import create_lazy_task
-from echomq._utils.clock import RandomSource
+from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq.client.server_clock import ServerClock
 from echomq.errors import EXPIRED
 from echomq.protocol import Completion
@@ -231,12 +230,12 @@ class Executor:
         jobs, self._new_jobs = self._new_jobs, []
         if self._late_report_timer is None:
             self._report_late_starts(set())
-        time_slice_end = monotonic() + _TIME_SLICE_S  # Decoding can be slow, and may run user code.
+        time_slice_end = SYSTEM_CLOCK.monotonic() + _TIME_SLICE_S  # Decoding can be slow, and may run user code.
         for job in jobs:
             if (suspect := self._resources.isolation.suspect) is not None and suspect.batch is not job:
                 self.stop(job, Event.RELEASE, "another job has to run alone")
             elif job in self.running:
-                self._context_vars.copy().run(self._start_job, job, monotonic() < time_slice_end)
+                self._context_vars.copy().run(self._start_job, job, SYSTEM_CLOCK.monotonic() < time_slice_end)
         if with_tasks := [job for job in jobs if job.asyncio_task is not None]:
             self._loop.call_soon(self._watch_unstarted, with_tasks)
         elif len(jobs) == 1 and self._queue.fetch.is_idle:  # Without a backlog, the job is more urgent than a fetch.
@@ -319,9 +318,9 @@ class Executor:
         Otherwise many async jobs that block would delay acknowledgements and shutdown until the last one returns.
         """
         if self._time_slice_end is not None:
-            return monotonic() > self._time_slice_end
+            return SYSTEM_CLOCK.monotonic() > self._time_slice_end
         if len(self.running) > 1:
-            self._time_slice_end = monotonic() + _TIME_SLICE_S
+            self._time_slice_end = SYSTEM_CLOCK.monotonic() + _TIME_SLICE_S
             self._loop.call_soon(self._reset_time_slice)
         return False
 
@@ -349,7 +348,7 @@ class Executor:
                 continue
             assert job.request is not None
             job.apply(_ASSIGN_SLOT)
-            job.started_at = monotonic()
+            job.started_at = SYSTEM_CLOCK.monotonic()
             batch.jobs[job] = BatchItem(getattr(job.request.arguments, ITEM_PARAMETER), Context(job, self._backend))
         if not batch.jobs:
             raise EndAttempt(ReleaseAction())
@@ -363,7 +362,7 @@ class Executor:
             self._on_prepared()
 
     def _start_timer(self, job: ActiveJob, *, needs_loop: bool = True) -> None:
-        job.started_at = monotonic()
+        job.started_at = SYSTEM_CLOCK.monotonic()
         if job.timeout_ms is not None:
             self._timeouts.add(job, job.timeout_ms)
             deadline_ms = int(job.started_at * 1000) + job.timeout_ms + self._grace_ms(job)
@@ -553,7 +552,7 @@ class Executor:
 
     def _clean_up(self, job: ActiveJob) -> None:
         self.running.pop(job, None)
-        job.finished_at = monotonic()
+        job.finished_at = SYSTEM_CLOCK.monotonic()
         job.asyncio_task = None  # Break the reference cycle through CURRENT_JOB.
         if job.timeout_ms is not None:
             if not self._timeouts.discard(job, job.timeout_ms):

@@ -12,10 +12,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from threading import get_ident
-from time import monotonic
 from typing import Final, Generic, TypeVar
 
-from echomq._utils.clock import RandomSource
+from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.tasks.graphs import load_inputs
 from echomq.client.server_clock import ServerClock
@@ -148,7 +147,7 @@ class JobPreparer:
         received_at = job.lease.received_at
         if received_at is None or received_at < self._unlimited_until:
             return False
-        return monotonic() - received_at > _MAX_START_DELAY_S and job.batch is None
+        return SYSTEM_CLOCK.monotonic() - received_at > _MAX_START_DELAY_S and job.batch is None
 
     async def report_start(self, job: ActiveJob) -> None:
         """Report the start of a job, or of all jobs of a batch, and wait for the rate limits. Call this last.
@@ -160,7 +159,7 @@ class JobPreparer:
             reserve = partial(self._jobs.consumer.reserve_start, job.job_id, job.token)
             wait_ms = await _retry(job, "check the rate limits", lambda: reserve(held_ms=job.lease.held_ms() or 0))
             if wait_ms is None:
-                self._unlimited_until = monotonic() + _UNLIMITED_TTL_S
+                self._unlimited_until = SYSTEM_CLOCK.monotonic() + _UNLIMITED_TTL_S
             else:
                 await asyncio.sleep(wait_ms / 1000)
         if any(map(self._must_mark_started, job.members)):

@@ -18,13 +18,12 @@ import socket
 import sys
 import threading
 from contextvars import copy_context
-from time import monotonic
 from types import ModuleType
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from echomq._utils.clock import SYSTEM_RANDOM
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.signals import CONTROL_SIGNALS, STACK_SIGNALS, handle_signals, ignore_signal, unblock_signals
 from echomq.client.results.diagnostics import DEADLOCK_CHECK
 from echomq.client.session import keep_sessions_open
@@ -257,7 +256,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
         ),
         max_attempts=request.max_attempts,
         checkpoint_data=request.checkpoint,
-        started_at=monotonic(),
+        started_at=SYSTEM_CLOCK.monotonic(),
     )
     CURRENT_JOB.set(job)
     invoker = resolver.resolve(job)

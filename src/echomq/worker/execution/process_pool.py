@@ -13,7 +13,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context
@@ -22,6 +21,7 @@ from typing import Any, Final, Self, cast
 import msgspec
 import psutil
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client.results.diagnostics import DEADLOCK_CHECK
 from echomq.errors import EXPIRED, DeadlockError, TaskProcessExitedError
@@ -194,9 +194,9 @@ class ProcessPool:
             process = idle
             await on_started(process.interrupt)
             process.job_count += 1
-            sent_at = time.monotonic()
+            sent_at = SYSTEM_CLOCK.monotonic()
             result = await process.exchange(request, None, on_update)
-            self.has_short_jobs = time.monotonic() - sent_at < _SHORT_JOB_S
+            self.has_short_jobs = SYSTEM_CLOCK.monotonic() - sent_at < _SHORT_JOB_S
         except BaseException:
             if process is not None:
                 self._discard(process)
@@ -415,7 +415,7 @@ class TaskProcess(asyncio.Protocol):
         self._run_id += 1
         self._is_importing = preload is not None
         self.flags[SharedFlag.HAS_READ_REQUEST] = False
-        self._startup_deadline = time.monotonic() + _STARTUP_TIMEOUT_S
+        self._startup_deadline = SYSTEM_CLOCK.monotonic() + _STARTUP_TIMEOUT_S
         try:
             self._send(msgspec.structs.replace(request, preload=preload, run_id=self._run_id))
             while True:
@@ -471,9 +471,9 @@ class TaskProcess(asyncio.Protocol):
         """Return the contents of `SHARED_STACK`, or nothing if native code keeps the process from responding."""
         self.flags[SharedFlag.WANTS_STACK] = True
         self._signal(signal.SIGUSR1)
-        deadline = time.monotonic() + _STACK_TIMEOUT_S
+        deadline = SYSTEM_CLOCK.monotonic() + _STACK_TIMEOUT_S
         while self.flags[SharedFlag.WANTS_STACK]:
-            if time.monotonic() > deadline:
+            if SYSTEM_CLOCK.monotonic() > deadline:
                 return ""
             await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
         return self.flags[SHARED_STACK].rstrip(b"\0").decode(errors="replace")
@@ -484,8 +484,8 @@ class TaskProcess(asyncio.Protocol):
                 os.kill(self.pid, signum)
 
     async def _exits_within(self, seconds: float) -> bool:
-        deadline = time.monotonic() + seconds
-        while self.is_alive and time.monotonic() < deadline:  # noqa: ASYNC110 - see `await_finished`
+        deadline = SYSTEM_CLOCK.monotonic() + seconds
+        while self.is_alive and SYSTEM_CLOCK.monotonic() < deadline:  # noqa: ASYNC110 - see `await_finished`
             await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
         return not self.is_alive
 
@@ -519,7 +519,7 @@ class TaskProcess(asyncio.Protocol):
             self._kill()  # Killing the forks closes the socket without losing buffered messages.
             # A fork that has left the session survives that, so also close this end.
             self._monitor = self._loop.call_later(_LIVENESS_INTERVAL_S, self._transport.abort)
-        elif is_starting and time.monotonic() > self._startup_deadline:
+        elif is_starting and SYSTEM_CLOCK.monotonic() > self._startup_deadline:
             self.connection_lost(TimeoutError())
         else:
             self._monitor = self._loop.call_later(_LIVENESS_INTERVAL_S, self._check_liveness)

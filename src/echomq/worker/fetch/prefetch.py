@@ -6,8 +6,9 @@ wait much longer than that, the jobs have become slower. The run queue then rele
 """
 
 from collections.abc import Callable
-from time import monotonic
 from typing import Final
+
+from echomq._utils.clock import SYSTEM_CLOCK
 
 __all__ = ["PrefetchLimit"]
 
@@ -30,11 +31,11 @@ class PrefetchLimit:
         finished: The jobs that have freed a slot since the last sample. The caller increments it.
     """
 
-    def __init__(self, maximum: int = 0, *, concurrency: int = 1, now_s: Callable[[], float] = monotonic) -> None:
+    def __init__(self, maximum: int = 0, *, concurrency: int = 1, now_s: Callable[[], float] | None = None) -> None:
         self._maximum = maximum
         self.concurrency = concurrency
-        self._now_s = now_s
-        self._sampled_at_s = self._resumes_at_s = now_s()
+        self._now_s = now_s or SYSTEM_CLOCK.monotonic
+        self._sampled_at_s = self._resumes_at_s = self._now_s()
         self._limit = 0
         self.finished = 0
 

@@ -5,9 +5,9 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from time import monotonic, time
 from typing import Final
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.protocol.ids import approximate_mint_time
 from echomq.protocol.series import BUCKET_BOUNDS, MAX_TASKS, OTHER_TASKS
 from echomq.worker.job import ActiveJob
@@ -148,8 +148,8 @@ class QueueMetrics:
                 counters.run.aggregate()
 
     def _record(self, jobs: Sequence[ActiveJob], *, completed: int) -> None:
-        now = monotonic()
-        origin = time() - now
+        now = SYSTEM_CLOCK.monotonic()
+        origin = SYSTEM_CLOCK.time() - now
         for job in jobs:
             counters = self._tasks.get(job.task_name) or self._counters(job.task_name)
             counters.completed += completed

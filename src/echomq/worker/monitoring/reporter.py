@@ -11,9 +11,7 @@ import importlib.metadata
 import logging
 import os
 import platform
-import secrets
 import socket
-import time
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -23,6 +21,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client.records.activity import OutboxStatus, ReportedJob, WorkerReport
 from echomq.client.records.control import DesiredState, ReportedControl
@@ -162,10 +161,10 @@ class StatusReporter(Reporter):
         self._consumers = consumers
         self._outbox = outbox
         self._host = socket.gethostname()
-        self.id = f"{self._host}:{os.getpid()}:{secrets.token_hex(3)}"
+        self.id = f"{self._host}:{os.getpid()}:{SYSTEM_RANDOM.token_hex(3)}"
         self.control = ReportedControl(self.id, DesiredState())
         self._is_confirmed = True
-        self._started_at_ms = int(time.time() * 1000)
+        self._started_at_ms = SYSTEM_CLOCK.unix_ms()
         self._ttl_ms = options.report_interval_ms * _MISSED_REPORTS
         self._intervals = self._next_registration = self._next_repeat = 0
         self._last_activity: object = None
@@ -206,8 +205,8 @@ class StatusReporter(Reporter):
             self._next_registration = 0  # The server may have lost its data.
 
     def _build_report(self, *, is_blocked: bool = False) -> WorkerReport:
-        running, now = self._consumers.running_jobs(), time.monotonic()
-        origin, configured = time.time() - now, self._options.concurrency
+        running, now = self._consumers.running_jobs(), SYSTEM_CLOCK.monotonic()
+        origin, configured = SYSTEM_CLOCK.time() - now, self._options.concurrency
         concurrency = self.control.applied.concurrency or configured
         held = [*(member for job in running for member in job.members), *self._consumers.collected_jobs()]
         oldest = heapq.nsmallest(_MAX_REPORTED_JOBS, held, key=lambda job: job.started_at or now)

@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import os
 import signal
-import time
 from collections.abc import Mapping
 from dataclasses import replace
 from enum import IntEnum, auto
@@ -18,6 +17,7 @@ from typing import Final, Protocol
 import msgspec
 
 from echomq._utils.aio import in_background
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client.records.control import DesiredState, ReportedControl
 from echomq.connector.credentials import Credentials
 from echomq.protocol.sizes import MAX_BATCH_SIZE
@@ -187,7 +187,7 @@ class ChildProcess:
     @property
     def was_healthy(self) -> bool:
         """Whether the exited process can be replaced without a delay."""
-        uptime_s = time.monotonic() - self._ready_at
+        uptime_s = SYSTEM_CLOCK.monotonic() - self._ready_at
         return self.has_started and (self._has_exited_cleanly or uptime_s >= _HEALTHY_UPTIME_S)
 
     async def wait_until(self, state: ProcessState) -> None:
@@ -331,7 +331,7 @@ class ChildProcess:
                 self.watchdog = Watchdog(
                     self._table, ready, lease_ms=options.lease_ms, max_attempts=options.max_attempts
                 )
-                self._ready_at = time.monotonic()
+                self._ready_at = SYSTEM_CLOCK.monotonic()
                 self._advance(ProcessState.SERVING)
                 self._listener.handle_ready(self)
                 LOG.info("%s started", self)

@@ -5,7 +5,6 @@ import logging
 import os
 import sys
 import threading
-import time
 import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, fields
@@ -15,6 +14,7 @@ from typing import Final, NoReturn, Self
 
 import msgspec
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.errors import ValidationError
 from echomq.worker.runtime.config import RuntimeConfig
 from echomq.worker.runtime.log_config import LOG
@@ -172,7 +172,7 @@ class ForceExitTimer:
 
     def exit_within(self, seconds: float) -> None:
         """Set a deadline. The earliest one wins. Safe to call from any thread or from a signal handler."""
-        self._deadlines.put(time.monotonic() + seconds)
+        self._deadlines.put(SYSTEM_CLOCK.monotonic() + seconds)
 
     def limit_worker_shutdown(self, worker: Worker, config: RuntimeConfig) -> None:
         """Set a deadline whenever the worker enters a shutdown phase that has one."""
@@ -208,7 +208,7 @@ class ForceExitTimer:
         deadline = self._deadlines.get()
         with contextlib.suppress(Empty):
             while True:
-                deadline = min(deadline, self._deadlines.get(timeout=max(0.0, deadline - time.monotonic())))
+                deadline = min(deadline, self._deadlines.get(timeout=max(0.0, deadline - SYSTEM_CLOCK.monotonic())))
         self._timed_out.set()
         self._reporter.join(_FLUSH_TIMEOUT_S)
         os._exit(self._code)

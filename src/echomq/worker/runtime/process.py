@@ -7,7 +7,6 @@ import importlib
 import os
 import signal
 import threading
-import time
 from collections.abc import Coroutine, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -18,6 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from echomq._utils.aio import run_in_thread
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.signals import (
     CONTROL_SIGNALS,
     STACK_SIGNALS,
@@ -274,7 +274,7 @@ class _WorkerProcess:
         """Record which job is blocking the event loop, and suspend the process along with the supervisor."""
         table, ticks = self._table, -1
         while True:
-            time.sleep(2 * _TICK_S)
+            SYSTEM_CLOCK.sleep(2 * _TICK_S)
             previous, ticks = ticks, table[TableField.LOOP_TICKS]
             if ticks == previous:
                 job = self._worker.find_job(asyncio.current_task(loop))

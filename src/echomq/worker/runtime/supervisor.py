@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import logging
 import os
-import secrets
 import signal
 from collections.abc import Callable
 from functools import partial
@@ -142,7 +141,7 @@ class Supervisor:
         """Keep one process serving until shutdown, while those that it has replaced drain."""
         backoff = ExponentialBackoff(SYSTEM_RANDOM, initial_ms=_INITIAL_RESTART_DELAY_MS, max_ms=_MAX_RESTART_DELAY_MS)
         retired: set[asyncio.Task[None]] = set()
-        control_id = secrets.token_hex(8)
+        control_id = SYSTEM_RANDOM.token_hex(8)
         while not (self._stopping.is_set() or self._is_out_of_service(number)):
             wakeup = self._wakeup  # Captured first, so that a change during a failing startup is not missed.
             try:

@@ -10,7 +10,6 @@ A schedule that no live worker declares stays on the server, and `ScheduleFilter
 
 import asyncio
 import logging
-import secrets
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,7 +20,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from echomq._utils.aio import wait_event
-from echomq._utils.clock import RandomSource
+from echomq._utils.clock import SYSTEM_RANDOM, RandomSource
 from echomq.app import EchoMQ
 from echomq.errors import EchoMQError, NoPermissionError, ShardCountError, WrongTypeError
 from echomq.protocol import NewSchedule, ScheduleChange
@@ -124,7 +123,7 @@ class Declarations:
         self._without_limits = set() if is_raw else {*queues} - app.declared_limits.keys()
         self._on_mismatch = on_mismatch
         self._new_service = partial(PeriodicService, stats=stats, rng=rng, outage=outage)
-        self._worker_id = secrets.token_hex(8)
+        self._worker_id = SYSTEM_RANDOM.token_hex(8)
         self._mismatch: ShardCountError | None = None
         self._is_entered = False
         self._first_rounds: list[asyncio.Event] = []

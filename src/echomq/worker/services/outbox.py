@@ -4,12 +4,11 @@ import asyncio
 import contextlib
 import logging
 import threading
-import time
 from collections.abc import Sequence
 from typing import Final, Self
 
 from echomq._utils.aio import run_in_thread
-from echomq._utils.clock import RandomSource
+from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.redaction import redact
 from echomq._utils.text import ellipsize
@@ -70,11 +69,11 @@ class _RelayThread(threading.Thread):
         self._stopping = threading.Event()
         self._caught_up = threading.Event()
         self._status: OutboxStatus | None = None
-        self._read_at = time.monotonic()
+        self._read_at = SYSTEM_CLOCK.monotonic()
         self._log_throttle = LogThrottle()
 
     def status(self) -> OutboxStatus | None:
-        if time.monotonic() - self._read_at > _STALE_STATUS_S:
+        if SYSTEM_CLOCK.monotonic() - self._read_at > _STALE_STATUS_S:
             return OutboxStatus(error="The database does not respond.")
         return self._status
 
@@ -104,11 +103,15 @@ class _RelayThread(threading.Thread):
                 # The other services report an outage.
                 level = logging.DEBUG if error.is_transient else self._log_throttle.level(error.__class__.__name__)
                 LOG.log(level, "Failed to relay the outbox, retrying: %s", error)
-            if self._status is None or self._status.error or time.monotonic() - self._read_at > _STATUS_INTERVAL_S:
-                self._status, self._read_at = self._relay.status(), time.monotonic()
+            if (
+                self._status is None
+                or self._status.error
+                or SYSTEM_CLOCK.monotonic() - self._read_at > _STATUS_INTERVAL_S
+            ):
+                self._status, self._read_at = self._relay.status(), SYSTEM_CLOCK.monotonic()
         except Exception as error:  # Each driver has its own exceptions.
             reason = ellipsize(redact(f"{type(error).__name__}: {error}").partition("\n")[0], _MAX_ERROR_LENGTH)
-            self._status, self._read_at = OutboxStatus(error=reason), time.monotonic()
+            self._status, self._read_at = OutboxStatus(error=reason), SYSTEM_CLOCK.monotonic()
             LOG.log(self._log_throttle.level(reason), "Failed to use the outbox table, retrying: %s", reason)
             with contextlib.suppress(Exception):
                 self._relay.close()

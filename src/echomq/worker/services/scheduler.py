@@ -4,11 +4,11 @@ Every worker runs a scheduler; there is no leader. A tick is still fired only on
 if the schedule's due time has changed since the worker read it.
 """
 
-import time
 from collections import Counter, defaultdict
 from math import inf
 from typing import Final
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.client._async.queue.schedules import AsyncSchedules
@@ -80,7 +80,7 @@ class ScheduleFilter:
 
         The server reports a due time to only one idle worker, which may not declare the schedule.
         """
-        return bool(self.declared) and time.monotonic() >= self._late_at
+        return bool(self.declared) and SYSTEM_CLOCK.monotonic() >= self._late_at
 
     def reset(self) -> None:
         """Forget what is known about the due list, because a schedule has been registered."""
@@ -92,7 +92,7 @@ class ScheduleFilter:
         cursor, now_ms = result.cursor, result.now_ms
         # The result lacks the next run of a schedule that was registered meanwhile, or that another caller fired first.
         next_ms = (result.next_at_ms or inf) - now_ms if self.changes == changes_before else 0
-        self._late_at = time.monotonic() + (next_ms + _LATE_AFTER_MS) / 1000
+        self._late_at = SYSTEM_CLOCK.monotonic() + (next_ms + _LATE_AFTER_MS) / 1000
         self._skipped_count = len(self._skipped) + (0 if self.cursor is None else self._skipped_count)
         while self._skipped:
             self._log_skipped(self._skipped.popitem()[1], now_ms)

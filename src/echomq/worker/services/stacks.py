@@ -6,11 +6,10 @@ import heapq
 import os
 import signal
 import threading
-import time
 from collections.abc import Callable, Sequence
-from datetime import UTC, datetime
 from typing import Final
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.text import pluralize
 from echomq.client.records.control import JobStack, StackDump
 from echomq.tasks.definition import TaskKind
@@ -46,7 +45,7 @@ class StackReader:
 
     async def dump(self) -> StackDump:
         """Return the stacks. Await this in another thread if the worker's event loop is blocked."""
-        in_processes, now = await self._processes.read_stacks(), time.monotonic()
+        in_processes, now = await self._processes.read_stacks(), SYSTEM_CLOCK.monotonic()
         jobs = heapq.nsmallest(
             _MAX_JOBS, self._running_jobs(), key=lambda job: (not self._is_on_loop(job), job.started_at or now)
         )
@@ -63,7 +62,7 @@ class StackReader:
         )
         is_unexplained = threading.get_ident() != self._loop_thread_id and not any(job.blocks_loop for job in stacks)
         loop_stack = format_thread_stack(self._loop_thread_id) if is_unexplained else ""
-        return StackDump(taken_at=datetime.now(UTC), jobs=stacks, loop_stack=loop_stack)
+        return StackDump(taken_at=SYSTEM_CLOCK.now(), jobs=stacks, loop_stack=loop_stack)
 
     def _is_on_loop(self, job: ActiveJob) -> bool:
         return job.asyncio_task is not None and job.asyncio_task is asyncio.current_task(self._loop)

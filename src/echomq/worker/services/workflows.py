@@ -11,10 +11,9 @@ import contextlib
 from collections.abc import Sized
 from functools import partial
 from math import inf
-from time import monotonic
 from typing import Final
 
-from echomq._utils.clock import RandomSource
+from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.errors import EchoMQError
 from echomq.worker.log import describe_shard
@@ -65,7 +64,7 @@ class WorkflowPump:
         self._active_until = -inf
 
         def is_quiet() -> bool:
-            return not (fetch.has_backlog or running) and monotonic() > self._active_until
+            return not (fetch.has_backlog or running) and SYSTEM_CLOCK.monotonic() > self._active_until
 
         periodic = partial(
             PeriodicService,
@@ -135,5 +134,5 @@ class WorkflowPump:
 
     def _record(self, work: int) -> BatchResult:
         if work:
-            self._active_until = monotonic() + _ACTIVITY_WINDOW_S
+            self._active_until = SYSTEM_CLOCK.monotonic() + _ACTIVITY_WINDOW_S
         return BatchResult(moved=work > 0, more=False)

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -254,8 +255,10 @@ async def test_timeout_kills_subprocess_and_excludes_time_spent_waiting_for_it(
 
 
 async def test_time_left_counts_down(harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("echomq.worker.execution.executor.monotonic", lambda: 100.0)
-    monkeypatch.setattr("echomq.tasks.context.monotonic", iter([100.0, 120.0, 200.0]).__next__)
+    monkeypatch.setattr("echomq.worker.execution.executor.SYSTEM_CLOCK", SimpleNamespace(monotonic=lambda: 100.0))
+    monkeypatch.setattr(
+        "echomq.tasks.context.SYSTEM_CLOCK", SimpleNamespace(monotonic=iter([100.0, 120.0, 200.0]).__next__)
+    )
     task = harness.task("coroutine", lambda ctx: [ctx.time_left for _ in range(3)])
     assert await harness.run(task.options(timeout=60)) == completion(b"[60.0,40.0,0.0]")
     assert await harness.run(task) == completion(b"[null,null,null]")

@@ -2,12 +2,12 @@
 
 import contextlib
 import os
-import time
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.cli.output import discard_stdout, notice
 from echomq.embedded.binaries import find_server
 from echomq.embedded.daemon import StopSignal, WakeReason
@@ -61,7 +61,7 @@ def server(
     executable = find_server(paths.state_dir / "bin")
     with StopSignal() as stop:
         # Holding the daemon lock stops clients from starting a second server for this directory.
-        lock = FileLock.acquire(paths.daemon_lock, shared=False, deadline=time.monotonic() + _LOCK_TIMEOUT_S)
+        lock = FileLock.acquire(paths.daemon_lock, shared=False, deadline=SYSTEM_CLOCK.monotonic() + _LOCK_TIMEOUT_S)
         lock = lock or _wait_for_daemon_exit(paths, stop)
         if lock is not None:
             with contextlib.closing(lock):
@@ -87,11 +87,11 @@ def _wait_for_daemon_exit(paths: ServerPaths, stop: StopSignal) -> FileLock | No
     if not paths.private:  # Only the server in the user's state directory stops when idle.
         raise EmbeddedServerError(f"{conflict}; stop it or use another --data-dir")
     notice(f"{conflict}; waiting for it to stop")
-    last_idle = last_busy = time.monotonic()
+    last_idle = last_busy = SYSTEM_CLOCK.monotonic()
     while not stop.is_set:
         if lock := FileLock.try_acquire(paths.daemon_lock, shared=False):
             return lock
-        now = time.monotonic()
+        now = SYSTEM_CLOCK.monotonic()
         if _has_clients(paths):
             last_busy = now
         else:

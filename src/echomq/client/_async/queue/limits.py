@@ -6,10 +6,10 @@ change therefore survives restarts, until the code changes that same limit.
 
 import logging
 import math
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._async.runner import AsyncCallRunner, run_or_raise
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.client.records.limits import (
@@ -141,7 +141,7 @@ class AsyncLimitDeclarer:
         """Store limits that affect producers, once per session. A failure does not fail the enqueue."""
         due_at = self._due_at()
         for queue in self.declared.keys() & queues if self.declared else ():
-            if due_at.get(queue, 0) > time.monotonic():
+            if due_at.get(queue, 0) > SYSTEM_CLOCK.monotonic():
                 continue
             try:
                 if self.declared[queue].affects_producers:
@@ -149,7 +149,7 @@ class AsyncLimitDeclarer:
             except EchoMQError as error:
                 level = logging.WARNING if isinstance(error, ServerError) else logging.DEBUG
                 _log.log(level, "Queue %s: failed to store the declared limits: %s", queue, error)
-                due_at[queue] = time.monotonic() + _PRODUCER_RETRY_S
+                due_at[queue] = SYSTEM_CLOCK.monotonic() + _PRODUCER_RETRY_S
             else:
                 due_at[queue] = math.inf
 

@@ -1,9 +1,9 @@
 """Run the steps of a move between two shards. Any client can complete a move. See docs/protocol/moves.md."""
 
-import secrets
 from collections.abc import Sequence
 from typing import Final
 
+from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.client._async.runner import AsyncCallRunner
 from echomq.errors import EchoMQError
 from echomq.protocol import Gone
@@ -40,7 +40,7 @@ async def move_jobs(
     """Move those of the jobs that are in `state`. Return for each the reason why it stays, or None."""
     reasons: list[str | None] = []
     while batch := job_ids[len(reasons) : len(reasons) + MAX_MOVE_SIZE]:
-        move_id = "" if dry_run else secrets.token_hex(12)
+        move_id = "" if dry_run else SYSTEM_RANDOM.token_hex(12)
         entries = await runner.run(begin_move(source, move_id, target, state, batch))
         copies = tuple(entry for entry in entries if isinstance(entry, JobCopy))
         accepted = await _complete(runner, source, Move(move_id, target, copies)) if copies else ()

@@ -2,13 +2,13 @@
 
 import builtins
 import logging
-import secrets
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import count
 from types import NoneType
 from typing import Any, Final
 
+from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.client._async.audit import audited
 from echomq.client._async.base import AsyncQueueBase
 from echomq.client.records.pump import PumpState
@@ -89,7 +89,7 @@ class AsyncWorkflows(AsyncQueueBase):
         Raises:
             ValidationError: A step or an option is invalid. Nothing was written.
         """
-        keys, token = await self._home(workflow_id, shard), secrets.token_hex(8).encode()
+        keys, token = await self._home(workflow_id, shard), SYSTEM_RANDOM.token_hex(8).encode()
         calls: list[Call[Any]] = [
             *await self._draft_calls(keys, workflow_id, steps, token, name, retention_ms, success_retention_ms, output),
             commit_workflow(keys, workflow_id, token, cancel_reason=cancel_reason),
@@ -115,7 +115,7 @@ class AsyncWorkflows(AsyncQueueBase):
         Returns:
             The token to commit it with, or None if a workflow with this id exists.
         """
-        keys, token = await self._home(workflow_id, shard), secrets.token_hex(8).encode()
+        keys, token = await self._home(workflow_id, shard), SYSTEM_RANDOM.token_hex(8).encode()
         calls = await self._draft_calls(
             keys, workflow_id, steps, token, name, retention_ms, success_retention_ms, output
         )

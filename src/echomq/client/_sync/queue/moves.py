@@ -1,10 +1,10 @@
 # Generated from client/_async/queue/moves.py by tools/generate_sync.py. Do not edit.
 """Run the steps of a move between two shards. Any client can complete a move. See docs/protocol/moves.md."""
 
-import secrets
 from collections.abc import Sequence
 from typing import Final
 
+from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.errors import EchoMQError
 from echomq.protocol import Gone
@@ -41,7 +41,7 @@ def move_jobs(
     """Move those of the jobs that are in `state`. Return for each the reason why it stays, or None."""
     reasons: list[str | None] = []
     while batch := job_ids[len(reasons) : len(reasons) + MAX_MOVE_SIZE]:
-        move_id = "" if dry_run else secrets.token_hex(12)
+        move_id = "" if dry_run else SYSTEM_RANDOM.token_hex(12)
         entries = runner.run(begin_move(source, move_id, target, state, batch))
         copies = tuple(entry for entry in entries if isinstance(entry, JobCopy))
         accepted = _complete(runner, source, Move(move_id, target, copies)) if copies else ()

@@ -3,13 +3,13 @@
 
 import builtins
 import logging
-import secrets
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import count
 from types import NoneType
 from typing import Any, Final
 
+from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.client._sync.audit import audited
 from echomq.client._sync.base import SyncQueueBase
 from echomq.client.records.pump import PumpState
@@ -90,7 +90,7 @@ class Workflows(SyncQueueBase):
         Raises:
             ValidationError: A step or an option is invalid. Nothing was written.
         """
-        keys, token = self._home(workflow_id, shard), secrets.token_hex(8).encode()
+        keys, token = self._home(workflow_id, shard), SYSTEM_RANDOM.token_hex(8).encode()
         calls: list[Call[Any]] = [
             *self._draft_calls(keys, workflow_id, steps, token, name, retention_ms, success_retention_ms, output),
             commit_workflow(keys, workflow_id, token, cancel_reason=cancel_reason),
@@ -116,7 +116,7 @@ class Workflows(SyncQueueBase):
         Returns:
             The token to commit it with, or None if a workflow with this id exists.
         """
-        keys, token = self._home(workflow_id, shard), secrets.token_hex(8).encode()
+        keys, token = self._home(workflow_id, shard), SYSTEM_RANDOM.token_hex(8).encode()
         calls = self._draft_calls(keys, workflow_id, steps, token, name, retention_ms, success_retention_ms, output)
         verdict, _ = self._run_submission(keys, workflow_id, calls)
         return token if verdict is Submission.ACCEPTED else None

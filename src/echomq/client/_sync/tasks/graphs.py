@@ -1,12 +1,11 @@
 # Generated from client/_async/tasks/graphs.py by tools/generate_sync.py. Do not edit.
 """Submit workflows of tasks, and read their results. `workflows.py` is the client for encoded steps underneath."""
 
-import secrets
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq.client._sync.outbox import defer_in_outage, find_or_send, mint_ids
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.workflows import Workflows, find_workflow
@@ -151,7 +150,7 @@ class SyncGraphClient:
         self, request: WorkflowRequest, workflow_id: JobId, messages: Sequence[Message[Any]], cancel_reason: str | None
     ) -> OutboxEntry:
         """Like `send`, but return the calls as a row."""
-        outbox, token = self._get_outbox(), secrets.token_hex(8).encode()
+        outbox, token = self._get_outbox(), SYSTEM_RANDOM.token_hex(8).encode()
         assert outbox is not None
         home = outbox.layout(request.queue).for_job(workflow_id, None)
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
@@ -206,7 +205,7 @@ class SyncGraphClient:
         timeout_ms = self._deferred.wait(workflow_id, timeout_ms)
         if (entry := self._deferred.find(workflow_id)) and entry.cancel_reason is not None:
             raise WorkflowFailedError(str(workflow_id))
-        start, remaining_ms = time.monotonic(), timeout_ms
+        start, remaining_ms = SYSTEM_CLOCK.monotonic(), timeout_ms
         queue = handle.queue or (self.get(None, workflow_id)).queue
         while True:
             self._wait(queue, workflow_id, remaining_ms)
@@ -214,7 +213,7 @@ class SyncGraphClient:
             if info.state is not WorkflowState.RUNNING:
                 return load_result(self._get_workflows(queue), info, self._registry)
             if timeout_ms is not None:
-                remaining_ms = timeout_ms - int((time.monotonic() - start + _MIN_WAIT_INTERVAL_S) * 1000)
+                remaining_ms = timeout_ms - int((SYSTEM_CLOCK.monotonic() - start + _MIN_WAIT_INTERVAL_S) * 1000)
                 if remaining_ms <= 0:
                     status = WorkflowStatus.from_info(info)
                     reason = f"the workflow is {status}. `echomq workflow show {workflow_id}` lists its steps"

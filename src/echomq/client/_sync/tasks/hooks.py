@@ -2,10 +2,10 @@
 """Run the `on_enqueue`, `around_send` and `on_discard` hooks for the jobs that are sent."""
 
 import logging
-import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypeVar
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._sync.outbox import defer_in_outage, mint_ids
 from echomq.client._sync.queue.enqueue import MAX_COLLISION_RETRIES
 from echomq.client._sync.queue.jobs import Jobs
@@ -118,7 +118,7 @@ class SyncHookedProducer:
                 again, _ = self._middleware.run_enqueue_hooks([original.with_options(job_id=job_id)])
                 [handles[index]] = self.send(again, [original], retries=retries - 1)
         if self._middleware.subscription.discards:
-            due_at, now = self._subscribed_until(), time.monotonic()
+            due_at, now = self._subscribed_until(), SYSTEM_CLOCK.monotonic()
             queues = {queue for message in messages if due_at.get(queue := message.definition.queue, 0) <= now}
             due_at.update(dict.fromkeys(queues, now + _RESUBSCRIBE_S))
             subscribe_to_discards(map(self._get_jobs, queues))
