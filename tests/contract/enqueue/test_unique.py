@@ -113,7 +113,7 @@ def test_dead_job_does_not_hold_its_period(case: Case) -> None:
 
 DELETIONS: dict[str, tuple[Callable[[Seed], Seed], Callable[[QueueKeys], Call[object]]]] = {
     "cancel": (lambda seed: seed.pending(J1), lambda keys: cancel(keys, J1, reason="")),
-    "remove": (lambda seed: seed.active(J1, 1, expires=1), lambda keys: remove(keys, J1)),
+    "remove": (lambda seed: seed.active(J1, 1, expires=-1), lambda keys: remove(keys, J1)),
     "drain": (lambda seed: seed.pending(J1), drain),
     "drain scheduled": (lambda seed: seed.scheduled(J1, due=1), lambda keys: drain(keys, schedule=True)),
     "gdrain": (lambda seed: seed.pending(J1, group=LANE), lambda keys: gdrain(keys, RED)),

@@ -337,6 +337,7 @@ def test_repair_cancel_and_obliterate_see_blocked_jobs(case: Case) -> None:
     assert worker.run(repair(case.keys)).job_ids == ()
     worker.run(cancel(case.keys, J2))
     assert worker.finish(J1) == [J3]
+    worker.run(release(case.keys, J3, worker.tokens[J3]))
     worker.run(pause(case.keys))
     worker.run(obliterate(case.keys, force=True))
     case.assert_state({})

@@ -283,6 +283,11 @@ def obliterate(
             while isinstance(verdict, MoreToObliterate):
                 verdict = jobs.obliterate(force=force, cursor=verdict.cursor)
             action.record_verdict(verdict)
+    if isinstance(verdict, HasActiveJobs) and force:
+        raise CommandError(
+            f"queue {queue} is now paused but is running jobs with a task limit or a unique key;"
+            " wait for them or stop them with `echomq job cancel`"
+        )
     if isinstance(verdict, HasActiveJobs):
         raise CommandError(f"queue {queue} is now paused but has new active jobs; wait for them or pass --force")
     if isinstance(verdict, NotPaused):

@@ -66,7 +66,7 @@ _PAST_TENSE: Final = dict(zip(BulkAction, ("Ran", "Retried", "Cancelled", "Delet
 _SKIP_REASONS: Final = {
     "changed": "no longer in the state that matched",
     "gone": "no longer in the queue",
-    "locked": "locked, or being moved",
+    "locked": "locked, being moved, or running and must be cancelled first",
     "workflow": "part of a workflow",
     "unique": "bound to the queue by a unique key",
     "ordered": "bound to the queue by an ordered key",

@@ -56,7 +56,7 @@ _NO_EFFECT: Final[dict[type, str]] = {
     Duplicate: "already has this signal with the same value",
     JournalFull: "cannot store more signals",
     AlreadyDead: "is already dead",
-    Locked: "is being moved, or is locked by another client; try again later",
+    Locked: "is being moved or is locked; cancel it if it is running, or else try again later",
 }
 
 

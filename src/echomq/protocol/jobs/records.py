@@ -63,7 +63,10 @@ class AlreadyDead(Struct, frozen=True):
 
 
 class Locked(Struct, frozen=True):
-    """The job is being moved, or another client implementation has locked it. Try again later."""
+    """The job is being moved, or another client implementation has locked it. Try again later.
+
+    `remove` also returns this for a running job that has a task limit or a unique key. Use `cancel` instead.
+    """
 
     job_id: JobId
 

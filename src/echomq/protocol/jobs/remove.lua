@@ -15,10 +15,11 @@
 --   `1`: removed
 --   `-1`: there is no row and no stored result
 --   `["changed"]`: the job has completed, or its row has another state than `state`
---   `EMQLOCK`: another client has locked the job
+--   `EMQLOCK`: another client has locked the job, or it is running and has a gate or a unique key
 --
 -- Also deletes corrupt and partial rows. The lane's bookkeeping is updated as far as its keys are valid. A flow
 -- parent treats the job as failed.
+--@use excludes_others
 --@use read_fields
 --@use unlist_job
 --@use end_lease
@@ -51,6 +52,9 @@ if call('EXISTS', job_key) == 1 and is_locked(job_key, job.lock, leased) then
   return redis.error_reply('EMQLOCK a worker holds ' .. id)
 end
 local base = queue_base(job_key, id)
+if leased() and excludes_others(base, { id }) then
+  return redis.error_reply('EMQLOCK ' .. id .. ' is running under a task limit or a unique key; cancel it instead')
+end
 local lane = job.group and load_lane(base, job.group)
 load_concurrency(base, active_key)
 call('ZCARD', pending_key) -- type check

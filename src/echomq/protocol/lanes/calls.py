@@ -280,7 +280,7 @@ GDRAIN = Transition(
 
 
 def gdrain(keys: QueueKeys, lane: LaneName, *, limit: int = 1000) -> Call[Drained]:
-    """Delete one batch of a lane's waiting jobs, without notifying flow parents.
+    """Delete one batch of a lane's waiting jobs.
 
     Safe to retry, but each call deletes another batch.
     """

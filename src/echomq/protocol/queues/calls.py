@@ -136,7 +136,7 @@ DRAIN = Transition(
 def drain(keys: QueueKeys, *, schedule: bool = False, limit: int = 1000) -> Call[Drained]:
     """Delete one batch of jobs from the flat set and, if `schedule` is true, from the scheduled jobs.
 
-    Flow parents are not notified. Safe to retry, but each call deletes another batch.
+    Safe to retry, but each call deletes another batch.
     """
     base_keys = (keys.base, keys.pending)
     return Call(
@@ -166,7 +166,8 @@ def obliterate(
 
     Args:
         keys: The queue's keys.
-        force: Also delete active jobs. Their workers get `Gone` when they acknowledge.
+        force: Also delete active jobs. Their workers get `Gone` when they acknowledge. Running jobs with a gate or a
+            unique key must be cancelled first.
         budget: Approximate number of jobs and keys to process.
         cursor: The cursor of the previous `MoreToObliterate` verdict.
     """

@@ -11,10 +11,13 @@
 --   `0`: done (an integer)
 --   `cursor`: call again with this string, even if it is "0"
 --   `EMQSTATE not paused`: pause the queue first
---   `EMQSTATE active jobs present`: wait, or use force
+--   `EMQSTATE active jobs present`: wait, or use force; a running job with a gate or a unique key must be cancelled
 --
 -- Each call empties the job sets first, so a job enqueued meanwhile is deleted entirely or not at all. SCAN then finds
 -- the other keys. `meta` is deleted last, which keeps the queue paused until the end.
+--@use try_read
+--@use now_ms
+--@use excludes_others
 --@use erase_job
 --@use parse_limit
 --@use call_in_chunks
@@ -27,7 +30,9 @@ local max_count = parse_limit('budget', budget, 1000)
 if call('HEXISTS', meta_key, 'paused') == 0 then
   return redis.error_reply('EMQSTATE not paused')
 end
-if force ~= 'force' and call('ZCARD', base_key .. 'active') > 0 then
+local active_key = base_key .. 'active'
+local running = try_read('ZRANGE', active_key, now_ms() + 1, '+inf', 'BYSCORE', 'LIMIT', 0, 1000) or {}
+if (force ~= 'force' and call('ZCARD', active_key) > 0) or excludes_others(base_key, running) then
   return redis.error_reply('EMQSTATE active jobs present')
 end
 local from = parse_cursor(cursor)

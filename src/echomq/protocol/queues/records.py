@@ -32,7 +32,10 @@ class NotPaused(Struct, frozen=True):
 
 
 class HasActiveJobs(Struct, frozen=True):
-    """Nothing was deleted, because jobs are active. Wait for them, or pass `force=True`."""
+    """Nothing was deleted, because jobs are active. Wait for them, or pass `force=True`.
+
+    Force does not delete a running job that has a task limit or a unique key. Cancel it first.
+    """
 
 
 class ConcurrencyUpdated(Struct, frozen=True):

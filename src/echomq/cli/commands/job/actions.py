@@ -259,6 +259,8 @@ def _remove_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, yes: bool, json: bool
     verdict = jobs.remove(job_id)
     if isinstance(verdict, Gone):
         raise job_not_found(app, jobs.queue, job_id)
+    if isinstance(verdict, Locked) and get_state(jobs, job_id) == JobState.ACTIVE:
+        raise CommandError(f"job {job_id} is running and is locked by its worker; stop it with `echomq job cancel`")
     if isinstance(verdict, Locked):
         raise _job_locked(job_id)
     print_record({"queue": jobs.queue, "job_id": str(job_id), "removed": True}, json=json)

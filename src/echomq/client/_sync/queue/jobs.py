@@ -218,7 +218,10 @@ class Jobs(SyncFlowEnqueuer):
 
     @audited("delete_job", routine=True)
     def remove(self, job_id: JobId | str, *, dedup_id: str | None = None) -> Removed | Gone | Locked:
-        """Delete a job in any state, with its logs, its result and the deduplication key `dedup_id`."""
+        """Delete a job in any state, with its logs, its result and the deduplication key `dedup_id`.
+
+        A running job with a task limit or a unique key is `Locked`, or the next would start beside it. Use `cancel`.
+        """
         return self._run_for_job(remove, job_id, dedup_id=dedup_id)
 
     @audited("cancel_job", routine=True)
@@ -488,7 +491,8 @@ class Jobs(SyncFlowEnqueuer):
         A cursor belongs to one server. After a failover or a slot migration, start again, or some keys may remain.
 
         Args:
-            force: Proceed even if jobs are active. The queue must still be paused.
+            force: Proceed even if jobs are active. The queue must still be paused, and running jobs with a task limit
+                or a unique key must be cancelled first.
             budget: The batch size.
             cursor: The cursor returned by the previous call.
 
