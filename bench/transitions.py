@@ -12,7 +12,7 @@ preceded by a warm-up pipeline.
 To reduce noise, the result is the lower quartile of the half of the samples with the least scheduler delay.
 
 `--json` prints the module-to-Lua ratio for enqueue, claim and complete, and the microseconds per job for a batched
-enqueue_many, take and complete_many.
+enqueue_many, take and complete_recorded.
 """
 
 import argparse
@@ -27,15 +27,13 @@ from typing import TypeVar, cast
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from echomq.protocol import Completion, NewJob, Token
-from echomq.protocol.ack.calls import complete, complete_many, release, retry
-from echomq.protocol.attempt.calls import extend, extend_many
+from echomq.protocol import Completion, NewJob, Retention, Token
+from echomq.protocol.ack.calls import complete_recorded
 from echomq.protocol.call import Call, ErrorReply
-from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
+from echomq.protocol.claim.calls import claim, take
 from echomq.protocol.enqueue.calls import enqueue, enqueue_many, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.maintenance.calls import promote, reap
 from echomq.protocol.scripts import load_script
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.servers import RealServer, built_module, valkey_server
@@ -47,22 +45,22 @@ BATCH = 100
 LANES = 100
 FIRST = Token(1)
 PAYLOAD = b"x" * 100
+RETENTION = Retention(receipt_ttl_ms=LEASE_MS, max_jobs=1_000, max_bytes=1 << 22, max_age_ms=LEASE_MS)
 NOT_MEASURED = ""
 MODES = ("lua", "module")
-SINGLE_JOB = ("enqueue", "claim", "complete")
-CYCLE = ("enqueue_many", "take", "complete_many")
+SINGLE_JOB = ("enqueue", "claim", "complete_recorded")
+CYCLE = ("enqueue_many", "take", "complete_recorded")
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One transition applied to many jobs. A step named NOT_MEASURED only prepares the next one."""
+    """One transition applied to many jobs."""
 
     name: str
     size: int
     calls: Sequence[Call[object]]
-    commands: Sequence[Sequence[CommandPart]] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,23 +80,11 @@ def individually(keys: QueueKeys, jobs: Sequence[JobId], lanes: int) -> Iterator
     if lanes:
         enqueues = [genqueue(keys, job, PAYLOAD, lane=f"lane-{n % lanes}") for n, job in enumerate(jobs)]
         yield Step("genqueue", 1, enqueues)
-        yield Step("gclaim", 1, [gclaim(keys, lease_ms=LEASE_MS) for _ in jobs[::2]])
-        yield Step("gwclaim", 1, [gwclaim(keys, lease_ms=LEASE_MS) for _ in jobs[::2]])
     else:
         yield Step("enqueue", 1, [enqueue(keys, job, PAYLOAD) for job in jobs])
-        yield Step("wake", 1, [wake(keys, wakeups=1) for _ in jobs])
-        yield Step("claim", 1, [claim(keys, lease_ms=LEASE_MS) for _ in jobs])
-    yield Step("extend", 1, [extend(keys, job, FIRST, lease_ms=LEASE_MS) for job in jobs])
-    done, rest = jobs[::2], jobs[1::2]
-    yield Step("complete", 1, [complete(keys, job, FIRST) for job in done])
-    back, failed = rest[::2], rest[1::2]
-    yield Step("release", 1, [release(keys, job, FIRST) for job in back])
-    yield Step("retry", 1, [retry(keys, job, FIRST, delay_ms=1000, max_attempts=9, error="no") for job in failed])
-    yield make_due(keys, failed)
-    yield Step("promote", 1, [promote(keys, limit=1) for _ in failed])
-    yield Step("take", 1, [take(keys, lease_ms=LEASE_MS, size=1) for _ in rest])
-    yield expire_leases(keys, rest)
-    yield Step("reap", 1, [reap(keys, limit=1) for _ in rest])
+        yield Step("claim", 1, [claim(keys, lease_ms=LEASE_MS) for _ in jobs[::2]])
+    yield Step("take", 1, [take(keys, lease_ms=LEASE_MS, size=1) for _ in (jobs if lanes else jobs[1::2])])
+    yield Step("complete_recorded", 1, [completion(keys, [job]) for job in jobs])
 
 
 def in_batches(keys: QueueKeys, jobs: Sequence[JobId], lanes: int) -> Iterator[Step]:
@@ -106,37 +92,17 @@ def in_batches(keys: QueueKeys, jobs: Sequence[JobId], lanes: int) -> Iterator[S
     new_jobs = [NewJob(job, PAYLOAD, lane=f"lane-{n % lanes}" if lanes else None) for n, job in enumerate(jobs)]
     yield Step("enqueue_many", BATCH, [enqueue_many(keys, batch) for batch in batched(new_jobs)])
     yield Step("take", BATCH, [take(keys, lease_ms=LEASE_MS, size=BATCH) for _ in batched(jobs)])
-    holders = [(job, FIRST) for job in jobs]
-    yield Step("extend_many", BATCH, [extend_many(keys, batch, lease_ms=LEASE_MS) for batch in batched(holders)])
-    middle = len(jobs) // 2
-    done, rest = [Completion(job, FIRST) for job in jobs[:middle]], jobs[middle:]
-    yield Step("complete_many", BATCH, [complete_many(keys, batch) for batch in batched(done)])
-    yield expire_leases(keys, rest)
-    yield Step("reap", BATCH, [reap(keys, limit=BATCH) for _ in batched(rest)])
-    if lanes:
-        size = len(rest) // lanes
-        yield Step("gbclaim", size, [gbclaim(keys, lease_ms=LEASE_MS, size=size) for _ in range(lanes)])
-    else:
-        yield Step("claim_many", BATCH, [claim_many(keys, lease_ms=LEASE_MS, size=BATCH) for _ in batched(rest)])
-    retries = [retry(keys, job, Token(2), delay_ms=1000, max_attempts=9, error="no") for job in rest]
-    yield Step(NOT_MEASURED, 1, retries)
-    yield make_due(keys, rest)
-    yield Step("promote", BATCH, [promote(keys, limit=BATCH) for _ in batched(rest)])
+    yield Step("complete_recorded", BATCH, [completion(keys, batch) for batch in batched(jobs)])
+
+
+def completion(keys: QueueKeys, jobs: Sequence[JobId]) -> Call[object]:
+    """Return the call that completes jobs and records them in the history."""
+    return complete_recorded(keys, [Completion(job, FIRST) for job in jobs], PAYLOAD * len(jobs), RETENTION)
 
 
 def batched(items: Sequence[T]) -> list[Sequence[T]]:
     """Split items into batches."""
     return [items[offset : offset + BATCH] for offset in range(0, len(items), BATCH)]
-
-
-def make_due(keys: QueueKeys, jobs: Sequence[JobId]) -> Step:
-    """Make scheduled jobs due."""
-    return Step(NOT_MEASURED, 1, (), [["ZADD", keys.schedule, "XX", "1", job] for job in jobs])
-
-
-def expire_leases(keys: QueueKeys, jobs: Sequence[JobId]) -> Step:
-    """Expire the leases of active jobs."""
-    return Step(NOT_MEASURED, 1, (), [["ZADD", keys.active, "XX", "1", job] for job in jobs])
 
 
 def encode(call: Call[object], mode: str) -> list[CommandPart]:
@@ -159,8 +125,7 @@ class Runner:
         self._connection.execute("FLUSHALL")
         for steps in zip(*cycles.values(), strict=True):
             commands = {
-                mode: [encode(call, mode) for call in step.calls] or list(step.commands)
-                for mode, step in zip(cycles, steps, strict=True)
+                mode: [encode(call, mode) for call in step.calls] for mode, step in zip(cycles, steps, strict=True)
             }
             name, size = steps[0].name, steps[0].size
             self._load(steps[0])
@@ -174,8 +139,7 @@ class Runner:
         )
 
     def _load(self, step: Step) -> None:
-        if step.calls:
-            self._connection.execute("SCRIPT", "LOAD", load_script(step.calls[0].transition, standalone=True).text)
+        self._connection.execute("SCRIPT", "LOAD", load_script(step.calls[0].transition, standalone=True).text)
 
     def _run(self, name: str, size: int, mode: str, commands: Sequence[Sequence[CommandPart]]) -> None:
         if not commands:

@@ -19,12 +19,12 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 REFERENCE: Final = ROOT / "docs" / "reference" / "module.md"
 
 TRANSITIONS: Final = (
-    *((name, 1) for name in ("enqueue", "claim", "complete", "take", "retry")),
-    *((name, 100) for name in ("enqueue_many", "take", "complete_many", "promote", "reap")),
+    *((name, 1) for name in ("enqueue", "claim", "take", "complete_recorded")),
+    *((name, 100) for name in ("enqueue_many", "take", "complete_recorded")),
 )
 """The rows of the per-transition table, as (name, jobs per call)."""
 
-_LIFECYCLE: Final = ("enqueue_many", "take", "complete_many")
+_LIFECYCLE: Final = ("enqueue_many", "take", "complete_recorded")
 _COMMAND_ENTRY: Final = re.compile(r'X\("(EMQ\.\w+)",(.*?"\s*)\)(?=\s*(?:X\(|$))', re.DOTALL)
 _BENCH_TITLE: Final = re.compile(r"^µs per job: (.+?)  .*script +module", re.MULTILINE)
 _BENCH_ROW: Final = re.compile(r"^(\w+) +(\d+) per call +([\d.]+) +([\d.]+) +[\d.]+ +([\d.]+) +([\d.]+)$", re.MULTILINE)

@@ -11,12 +11,8 @@
 #include "commands/claim.h"
 #include "commands/complete.h"
 #include "commands/enqueue.h"
-#include "commands/lease.h"
-#include "commands/maintenance.h"
-#include "commands/retry.h"
 #include "commands/take.h"
 #include "commands/take_block.h"
-#include "commands/wake.h"
 #include "core/context.h"
 #include "core/text.h"
 #include "core/types.h"
@@ -36,44 +32,16 @@
       "Enqueues a job in a lane.")                                                                                     \
     X("EMQ.CLAIM", claim, "write fast", 1, 1, 0, KEYS({"pending", RW}, {"active", RW}, {"base", NOT_KEY}),             \
       "pending active base", "lease_ms", "Leases the first ready job of the flat set.")                                \
-    X("EMQ.GCLAIM", gclaim, "write fast", 2, 2, 0, KEYS({"ring", RW}, {"active", RW}, {"meta", RO}),                   \
-      "ring active [meta]", "base lease_ms", "Leases the first job of the next lane.")                                 \
-    X("EMQ.GWCLAIM", gwclaim, "write", 2, 2, 0, KEYS({"ring", RW}, {"active", RW}, {"meta", RO}),                      \
-      "ring active [meta]", "base lease_ms", "Leases jobs from the next lane, up to its weight.")                      \
-    X("EMQ.GBCLAIM", gbclaim, "write", 2, 3, 0, KEYS({"ring", RW}, {"active", RW}, {"meta", RO}),                      \
-      "ring active [meta]", "base lease_ms [cap]", "Leases a batch of jobs from the next lane.")                       \
-    X("EMQ.CLAIM_MANY", claim_many, "write", 2, 2, 0,                                                                  \
-      KEYS({"pending", RW}, {"active", RW}, {"meta", RO}, {"dead", RW}, {"base", NOT_KEY}),                            \
-      "pending active meta dead base", "lease_ms size", "Leases the first ready jobs of the flat set.")                \
     X("EMQ.TAKE", take, "write blocking", 2, 6, 0,                                                                     \
       KEYS({"ring", RW}, {"pending", RW}, {"active", RW}, {"meta", RO}, {"wake", RW}, {"dead", RW},                    \
            {"base", NOT_KEY}),                                                                                         \
       "ring pending active meta wake dead base", "lease_ms size [worth] [watcher] [park_ms] [prefetch]",               \
       "Leases jobs from the lanes and the flat set in weighted round-robin order.")                                    \
-    X("EMQ.WAKE", wake, "write fast", 1, 2, 0, KEYS({"wake", RW}, {"ring", RO}, {"pending", RO}, {"base", NOT_KEY}),   \
-      "wake ring pending base", "worth [watcher]", "Forwards the wake-up of a worker that stops waiting.")             \
-    X("EMQ.COMPLETE", complete, "write fast", 3, 5, 0, KEYS({"active", RW}, {"job", RW}), "active job",                \
-      "id token base [result_ttl_ms] [result]", "Completes a job.")                                                    \
-    X("EMQ.RETRY", retry, "write fast", 6, 7, 0, KEYS({"active", RW}, {"schedule", RW}, {"dead", RW}, {"job", RW}),    \
-      "active schedule dead job", "id token delay_ms max_attempts reason base [crashed]",                              \
-      "Schedules a retry of a failed job, or dead-letters it.")                                                        \
-    X("EMQ.RELEASE", release, "write fast", 2, 3, 0, KEYS({"active", RW}, {"job", RW}, {"base", NOT_KEY}),             \
-      "active job base", "id token [unstarted]", "Requeues a job without counting the attempt.")                       \
-    X("EMQ.EXTEND", extend, "write fast", 3, 3, 0, KEYS({"active", RW}, {"job", RO}), "active job",                    \
-      "id token lease_ms", "Extends the lease of a job.")                                                              \
     X("EMQ.ENQUEUE_MANY", enqueue_many, "write deny-oom", 0, 0, 5, KEYS({"pending", RW}, {"base", NOT_KEY}),           \
       "pending base", "{id payload max_attempts group options}", "Enqueues a batch of jobs.")                          \
-    X("EMQ.COMPLETE_MANY", complete_many, "write", 0, 0, 4, KEYS({"active", RW}, {"base", NOT_KEY}), "active base",    \
-      "{id token result_ttl_ms result}", "Completes a batch of jobs.")                                                 \
     X("EMQ.COMPLETE_RECORDED", complete_recorded, "write", 5, 0, 4, KEYS({"active", RW}, {"base", NOT_KEY}),           \
       "active base", "receipt_ttl_ms max_jobs max_bytes max_age_ms records {id token result_ttl_ms result}",           \
-      "Completes a batch of jobs and records them in the history.")                                                    \
-    X("EMQ.EXTEND_MANY", extend_many, "write", 2, 0, 2, KEYS({"active", RW}), "active", "base lease_ms {id token}",    \
-      "Extends a batch of leases to the same deadline.")                                                               \
-    X("EMQ.PROMOTE", promote, "write", 1, 2, 0, KEYS({"schedule", RW}, {"pending", RW}), "schedule pending",           \
-      "base [limit]", "Makes due jobs ready.")                                                                         \
-    X("EMQ.REAP", reap, "write", 1, 6, 0, KEYS({"active", RW}, {"pending", RW}), "active pending",                     \
-      "base [limit] [max_attempts] [naming] [unused] [max_crashes]", "Recovers jobs whose lease expired.")
+      "Completes a batch of jobs and records them in the history.")
 
 /* Each command needs its own entry point, because the server passes no user data to it. */
 static int run(RedisModuleCtx *ctx, RedisModuleString **argv, int argc, int index);
@@ -100,7 +68,7 @@ EMQ_COMMANDS(EMQ_ENTRY)
      .args_per_job = per_job_,                                                                                         \
      .summary = summary_,                                                                                              \
      .blocks = N_##name_ == N_take,                                                                                    \
-     .declares_all_keys = N_##name_ == N_enqueue || N_##name_ == N_extend},
+     .declares_all_keys = N_##name_ == N_enqueue},
 static struct emq_spec SPECS[COMMAND_COUNT] = {EMQ_COMMANDS(EMQ_SPEC)};
 
 static int run(RedisModuleCtx *ctx, RedisModuleString **argv, int argc, int index) {
@@ -201,9 +169,9 @@ static bool has_command(RedisModuleCtx *ctx, const char *name) {
 /* Return the first unavailable command that the module calls or replicates as. If one were renamed, the server would
  * skip replication or crash. PUBLISH and CLIENT are optional. */
 static const char *missing_command(RedisModuleCtx *ctx) {
-    static const char *const required[] = {"COMMAND", "ZADD", "ZREM",      "HSET",   "HDEL",   "LPUSH", "RPUSH",
-                                           "LPOP",    "LREM", "LTRIM",     "DECR",   "DEL",    "SET",   "PEXPIREAT",
-                                           "SADD",    "SREM", "SISMEMBER", "ZRANGE", "APPEND", "LINDEX", "ZCOUNT"};
+    static const char *const required[] = {"COMMAND", "ZADD",      "ZREM",   "HSET",   "HDEL",   "LPUSH",     "RPUSH",
+                                           "LPOP",    "LREM",      "LTRIM",  "DEL",    "SET",    "PEXPIREAT", "SADD",
+                                           "SREM",    "SISMEMBER", "ZRANGE", "APPEND", "LINDEX", "ZCOUNT"};
     for (size_t i = 0; i < sizeof required / sizeof *required; i++) {
         if (!has_command(ctx, required[i])) return required[i];
     }

@@ -417,7 +417,7 @@ SAMPLES: Final = (
     Sample(
         "complete_recorded",
         lambda c: (
-            _with_history(c, _child(c).active(J2, 1, expires=1)),
+            _with_history(c, c.seed().active(J1, 1, expires=1, group=b"red", watchers=b"a").active(J2, 1, expires=1)),
             complete_recorded(c.keys, [Completion(J1, _ONE, b"r", HOUR), Completion(J2, _ONE)], b"new", _RETENTION),
         ),
     ),

@@ -17,7 +17,7 @@ from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.keys import QueueKeys
 from tests.support.connection import RawConnection
 from tests.support.jobs import J1, J2
-from tests.support.module_body import documented_usage, native_arg_count, native_commands
+from tests.support.module_body import documented_usage, native_commands
 from tests.support.servers import RealServer, valkey_server
 from tests.support.unloading import assert_server_survives, unload
 
@@ -50,8 +50,7 @@ def test_command_docs_match_transition(connection: RawConnection, name: str) -> 
     words = re.sub(r"[\[\]]", "", documented_usage(connection, f"EMQ.{name.upper()}"))
     group = ["{" + " ".join(transition.more_args) + "}"] if transition.more_args else []
     block = ["BLOCK block_ms"] if name == "take" else []  # Only the native command can block.
-    args = transition.args[: native_arg_count(transition)]
-    assert words == " ".join([*transition.keys, *args, *group, *block])
+    assert words == " ".join([*transition.keys, *transition.args, *group, *block])
 
 
 def test_only_enqueue_commands_are_denied_when_out_of_memory(connection: RawConnection) -> None:

@@ -291,7 +291,7 @@ def test_grant_enables_module_commands(server: RealServer, connection: RawConnec
         claimed = jobs.consumer.claim(lease_ms=10_000)
         assert isinstance(claimed, Claimed)
         assert jobs.consumer.complete(claimed.job_id, claimed.token) == Completed(claimed.job_id)
-    assert sorted(native_calls(connection)) == ["CLAIM", "COMPLETE"]
+    assert sorted(native_calls(connection)) == ["CLAIM"]
 
 
 def test_acl_file_with_module_commands_requires_module(tmp_path: Path) -> None:

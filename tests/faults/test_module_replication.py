@@ -6,17 +6,18 @@ from typing import cast
 import pytest
 
 from echomq.connector.dispatch import NATIVE_COMMANDS
-from echomq.protocol import Token
-from echomq.protocol.ack.calls import complete
+from echomq.protocol import Completion, Token
+from echomq.protocol.ack.calls import complete_recorded
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.claim.calls import claim
 from echomq.protocol.keys import QueueKeys
 from tests.contract.samples import SAMPLES
+from tests.module.helpers import RETENTION
 from tests.support.blocking_take import TakeRequest, blocked_clients, wait_for_blocked
 from tests.support.case import Case
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.features import needs
-from tests.support.jobs import J1, J2, PARENT
+from tests.support.jobs import J1, J2, J3, PARENT
 from tests.support.module_body import ModuleBody
 from tests.support.servers import RealServer, valkey_server
 from tests.support.state import HOUR
@@ -69,13 +70,14 @@ def test_ttls_match_on_replica(primary: RealServer, replica: RealServer) -> None
     rows = [keys.job(J1), keys.job(J2)]
     fields = [(keys.metrics_completed, "count"), *[(row, name) for row in rows for name in ("attempts", "state")]]
     try:
-        seed = Case(body, keys).seed().pending(J1).pending(J2, parent=PARENT.encode()).completed(3)
+        seed = Case(body, keys).seed().pending(J1).pending(J2, parent=PARENT.encode()).pending(J3).completed(3)
         seed.row(PARENT, state=b"awaiting_children").string(keys.job(PARENT) + b":dependencies", b"2")
         body.load(seed.state())
         for key, name in fields:
             assert body.connection.execute("HPEXPIRE", key, 900_000, "FIELDS", 1, name) == [1]
         assert body.connection.execute("PEXPIRE", keys.job(PARENT) + b":dependencies", 900_000) == 1
-        for call in (claim(keys, lease_ms=HOUR), claim(keys, lease_ms=HOUR), complete(keys, J2, Token(1))):
+        completions = [complete_recorded(keys, [Completion(job, Token(1))], b"", RETENTION) for job in (J2, J3)]
+        for call in (*[claim(keys, lease_ms=HOUR)] * 3, *completions):
             assert not isinstance(body.reply(call), ErrorReply)
         assert body.connection.execute("WAIT", 1, 10_000) == 1
         with RawConnection(replica.unix_path) as replica_connection:

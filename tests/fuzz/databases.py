@@ -99,7 +99,9 @@ def _job(rng: Random, job: bytes, now_ms: int) -> list[Command]:
     group = fields[fields.index(b"group") + 1] if b"group" in fields[::2] else None
     lane = BASE + b"g:" + (group if group is not None else rng.choice(GROUPS)) + b":pending"
     ready_set = BASE + b"pending" if group is None else lane
-    sets = [ready_set, ready_set, BASE + b"active", BASE + b"schedule", BASE + b"pending", lane]
+    sets = [ready_set, ready_set, BASE + b"active", BASE + b"schedule"]
+    if rng.random() < 0.2:  # Rarely, because a misplaced job makes the module decline a take.
+        sets += [BASE + b"pending", lane]
     commands += [
         [b"ZADD", set_key, b"0" if rng.random() < 0.6 else _score(rng, now_ms), job]
         for set_key in rng.sample(sets, rng.choice([1, 1, 2]))

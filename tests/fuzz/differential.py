@@ -6,7 +6,7 @@ transaction so that both see the same clock. The fuzzer checks that:
 * the server does not crash and the sanitizers report nothing;
 * a call that returns an error changes nothing;
 * a well-formed call has the same reply and effects as in Lua;
-* a well-formed call is declined if, and only if, it needs a feature that the module does not implement;
+* a well-formed call is declined only if the queue or one of its jobs needs the script;
 * users without access to the whole queue are rejected;
 * a replica without the module stays identical.
 
@@ -15,6 +15,7 @@ To reproduce a failure, pass the reported `--seed` and `--case`.
 
 import argparse
 import json
+import re
 import shutil
 import sys
 import tempfile
@@ -31,7 +32,7 @@ from tests.fuzz.databases import BASE, random_database
 from tests.fuzz.server import fuzz_server, wait_for_replication
 from tests.fuzz.state import FuzzError, State, comparable, compare_replica, difference, dump, tokens
 from tests.support.connection import RawConnection
-from tests.support.module_body import is_declined, native_arg_count, native_commands
+from tests.support.module_body import is_declined, native_commands
 from tests.support.servers import free_port
 
 __all__ = ["ALLOCATION_FAILED", "Fuzzer", "main"]
@@ -56,17 +57,36 @@ def _comparable_reply(reply: Reply) -> object:
     return ("error", reply.code) if isinstance(reply, ErrorReply) else reply
 
 
-def _has_lua_only_args(call: FuzzCall) -> bool:
-    """Return whether a well-formed call has arguments that only the script knows."""
-    transition = call.transition
-    return not transition.more_args and len(call.parts) > len(transition.keys) + native_arg_count(transition)
+def _has_unusual_job(call: FuzzCall, state: State) -> bool:
+    """Return whether the queue has a job that makes this command decline if it reaches it."""
+    if call.transition.name == "complete_recorded":
+        return any(b"parent" in (_row(state, job) or {}) for job in call.parts)
+    return call.transition.name == "take" and any(
+        _needs_repair(_row(state, job), key)
+        for key, (kind, members, *_) in state.items()
+        if key.endswith(b":pending") and kind == b"zset"
+        for job in cast("list[bytes]", members)[::2]
+    )
+
+
+def _row(state: State, job: bytes) -> dict[bytes, bytes] | None:
+    """Return a job's fields, or None if its row is not a hash."""
+    kind, fields, *_ = state.get(BASE + b"job:" + job, (b"hash", {}))
+    return cast("dict[bytes, bytes]", fields) if kind == b"hash" else None
+
+
+def _needs_repair(row: dict[bytes, bytes] | None, ready_set: bytes) -> bool:
+    if row is None or b"attempts" not in row:
+        return row is None
+    own_set = BASE + (b"g:%b:pending" % row[b"group"] if b"group" in row else b"pending")
+    return ready_set != own_set or not re.fullmatch(rb"0|-?[1-9]\d{0,13}", row[b"attempts"])
 
 
 def _check_decline(call: FuzzCall, reply: Reply, state: State) -> None:
-    """Check that the module declined a well-formed call exactly if it does not implement it."""
+    """Check that the module declined a well-formed call on a marked queue, and no call without a reason."""
     marks = [b"lua_only", b"backlog"] if call.transition.name in _ENQUEUES else [b"lua_only"]
-    needs_script = _has_lua_only_args(call) or any(BASE + mark in state for mark in marks)
-    if is_declined(reply) and not needs_script:
+    needs_script = any(BASE + mark in state for mark in marks)
+    if is_declined(reply) and not needs_script and not _has_unusual_job(call, state):
         raise FuzzError(f"module declined a call that it implements: {reply}")
     if needs_script and not isinstance(reply, ErrorReply):
         raise FuzzError(f"module ran a call that requires the script: {reply!r:.300}")
@@ -151,7 +171,7 @@ class Fuzzer:
         lua_replies: list[Reply] = []
         if user:
             reply = self.users[user].execute(*call.command)
-            declares_all_keys = transition.name in ("enqueue", "extend") and user == "partial_access"
+            declares_all_keys = transition.name == "enqueue" and user == "partial_access"
             if user != "full_access" and not declares_all_keys and not isinstance(reply, ErrorReply):
                 raise FuzzError(f"user {user} was not rejected: {reply!r:.300}")
         elif standalone:

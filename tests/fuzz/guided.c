@@ -296,7 +296,7 @@ static int run_input(const uint8_t *bytes, size_t count) {
         step.read = 0;
         unsigned action = next(&step);
         choose_job(&step);
-        if (action < 8 * COMMAND_COUNT) call_module(&step, &PICK(SPECS, action));
+        if (action < 24 * COMMAND_COUNT) call_module(&step, &PICK(SPECS, action));
         else if (action < 192) write_job(&step);
         else if (action < 212) write_lane(&step);
         else if (action == 212 && bulk_steps++ == 0) write_many_jobs(&step); /* slow, so only once */

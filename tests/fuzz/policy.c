@@ -48,7 +48,6 @@ static void fuzz_parsing(void) {
     struct emq_span input = {exact, len}, me = {"me", 2};
     emq_plan_parking(random_below(2) ? 5e3 : 1.0 / 0.0, 1000, 1 + random_below(3600000), me, input);
     assert(emq_wakeups_to_forward(input, random_below(1000), random_below(100000)) >= 0);
-    emq_is_watch_of(input, me);
     free(exact);
 }
 

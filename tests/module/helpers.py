@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from echomq.connector.dispatch import NATIVE_COMMANDS
+from echomq.protocol import Retention
 from echomq.protocol.call import Call
 from tests.contract.samples import SAMPLES
 from tests.support.connection import CommandPart
@@ -19,6 +20,8 @@ POLICY_SOURCES = [path for path in SOURCES if path.parent.name in ("util", "poli
 
 UBSAN_FLAGS = ("-O1", "-Wall", "-Wextra", "-Werror", "-fsanitize=undefined,bounds", "-fno-sanitize-recover=all")
 """Unlike ASan, UBSan needs no preloading, so it works in libraries loaded through ctypes."""
+
+RETENTION = Retention(receipt_ttl_ms=0, max_jobs=1, max_bytes=1, max_age_ms=1)
 
 NATIVE_SAMPLES = [
     sample for sample in SAMPLES if sample.name.split()[0] in NATIVE_COMMANDS and sample.name != "enqueue tagged"

@@ -158,7 +158,7 @@ def test_user_with_partial_access_gets_noperm(server: RealServer, body: ModuleBo
     call, _, before = load_both_queues(body, sample)
     with connect_as(server, user) as connection:
         reply = connection.execute(*native_command(call))
-        if call.transition.name in ("enqueue", "extend"):
+        if call.transition.name == "enqueue":
             assert not isinstance(reply, ErrorReply), "this command declares all its keys"
             return
         assert isinstance(reply, ErrorReply)
@@ -190,21 +190,14 @@ def test_claim_requires_base_key_but_enqueue_does_not(server: RealServer, body: 
     assert claimed.code == "NOPERM"
 
 
-@pytest.mark.parametrize("by", ["command", "script", "transaction"])
-def test_parent_in_another_queue_is_notified_only_through_outbox(server: RealServer, body: ModuleBody, by: str) -> None:
+def test_parent_in_another_queue_is_notified_only_through_outbox(server: RealServer, body: ModuleBody) -> None:
     """Row contents must not let a user write to another queue."""
     case, other_case = Case(body, MINE), Case(body, THEIRS)
     own = case.seed().active(J1, 1, expires=1, parent=PARENT.encode(), parent_queue=b"b")
     body.load({**own.state(), **other_case.seed().row(PARENT, state=b"awaiting_children").state()})
     before, call = body.dump(), complete(MINE, J1, Token(1), result=b"r")
     with connect_as(server, "whole") as connection:
-        match by:
-            case "command":
-                reply = connection.execute(*native_command(call))
-            case "script":
-                reply = connection.execute(*lua_command(call, [*call.keys, *call.args]))
-            case _:
-                reply = cast("list[Reply]", connection.pipeline([["MULTI"], native_command(call), ["EXEC"]])[-1])[0]
+        reply = connection.execute(*lua_command(call, [*call.keys, *call.args]))
     assert reply == 1
     after = body.dump()
     assert queue_state(after, THEIRS) == queue_state(before, THEIRS)

@@ -21,7 +21,7 @@ from tests.support.servers import RealServer, valkey_server
 from tests.support.unloading import unload
 
 KEYS = QueueKeys("kinds")
-FAST = {"enqueue", "genqueue", "claim", "gclaim", "wake", "complete", "retry", "release", "extend"}
+FAST = {"enqueue", "genqueue", "claim"}
 
 
 @pytest.fixture(scope="module")

@@ -21,10 +21,7 @@ LANE = KEYS.base + b"g:a:pending"
 ROWS = [KEYS.job(job) for job in (J1, J2, J3)]
 SETS = [KEYS.pending, KEYS.schedule, KEYS.active, KEYS.ring, KEYS.meta, LANE]
 CALLS: dict[str, tuple[CommandPart, ...]] = {
-    "promote": ("EMQ.PROMOTE", KEYS.schedule, KEYS.pending, KEYS.base),
-    "reap": ("EMQ.REAP", KEYS.active, KEYS.pending, KEYS.base),
-    "gclaim": ("EMQ.GCLAIM", KEYS.ring, KEYS.active, KEYS.meta, KEYS.base, 1000),
-    "extend_many": ("EMQ.EXTEND_MANY", KEYS.active, KEYS.base, 1000, J2, 1),
+    "complete_recorded": ("EMQ.COMPLETE_RECORDED", KEYS.active, KEYS.base, 0, 1, 1, 1, "", J2, 1, "", ""),
     "claim": ("EMQ.CLAIM", KEYS.pending, KEYS.active, KEYS.base, 1000),
     "take": take_command(KEYS, 1000, 1),
     "enqueue_many": ("EMQ.ENQUEUE_MANY", KEYS.pending, KEYS.base, J1, "again", "", "", ""),

@@ -11,13 +11,16 @@ from echomq import EchoMQ, Worker
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
-from echomq.protocol import Duplicate, Enqueued
+from echomq.protocol import Completion, Duplicate, Enqueued, Token
+from echomq.protocol.ack.calls import complete_recorded
+from echomq.protocol.claim.calls import take
 from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from tests.contract.samples import Sample
-from tests.module.helpers import NATIVE_SAMPLES, native_command
+from tests.module.helpers import NATIVE_SAMPLES, RETENTION, native_command
 from tests.support.blocking_take import TakeRequest, blocked_takers, wait_for_blocked
+from tests.support.case import Case
 from tests.support.connection import RawConnection
 from tests.support.module_body import ModuleBody, is_declined
 from tests.support.servers import RealServer, valkey_server
@@ -59,6 +62,28 @@ def test_declined_command_changes_nothing(body: ModuleBody, sample: Sample) -> N
 
     body.connection.execute("HDEL", *MARK[1:3])
     assert not is_declined(body.connection.execute(*native_command(call)))
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [("SET", "not a hash"), ("HSET", "attempts", "many"), ("HSET", "group", "elsewhere")],
+    ids=["wrong type", "malformed token", "misplaced"],
+)
+def test_take_declines_at_a_job_that_needs_repair(body: ModuleBody, damage: tuple[str, ...]) -> None:
+    for call in CALLS:
+        body.run(call)
+    body.connection.execute(damage[0], KEYS.job(JOBS[1]), *damage[1:])
+    before = body.dump()
+    assert is_declined(body.connection.execute(*native_command(take(KEYS, lease_ms=60_000, size=3))))
+    assert body.dump() == before
+
+
+def test_completion_declines_the_whole_batch_if_a_job_has_a_parent(body: ModuleBody) -> None:
+    seed = Case(body, KEYS).seed().active(JOBS[0], 1, expires=1).active(JOBS[1], 1, expires=1, parent=JOBS[2])
+    body.load(seed.state())
+    call = complete_recorded(KEYS, [Completion(job, Token(1)) for job in JOBS[:2]], b"records", RETENTION)
+    assert is_declined(body.connection.execute(*native_command(call)))
+    assert body.dump() == seed.state()
 
 
 def test_blocked_take_declines_when_it_is_woken(server: RealServer, connection: RawConnection) -> None:

@@ -6,8 +6,8 @@ import pytest
 
 from echomq.connector.dispatch import NATIVE_COMMANDS
 from echomq.protocol.call import Call, ErrorReply
-from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take
-from echomq.protocol.enqueue.calls import enqueue, genqueue
+from echomq.protocol.claim.calls import claim, take
+from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.scripts import load_script
 from tests.contract.samples import SAMPLES
@@ -25,10 +25,6 @@ LEASE_MS = 60_000
 LONG = b"1" * (64 * 1024 + 1)
 CLAIMS: dict[str, Callable[[QueueKeys], Call[object]]] = {
     "claim": lambda keys: claim(keys, lease_ms=LEASE_MS),
-    "claim_many": lambda keys: claim_many(keys, lease_ms=LEASE_MS, size=1),
-    "gclaim": lambda keys: gclaim(keys, lease_ms=LEASE_MS),
-    "gwclaim": lambda keys: gwclaim(keys, lease_ms=LEASE_MS),
-    "gbclaim": lambda keys: gbclaim(keys, lease_ms=LEASE_MS),
     "take": lambda keys: take(keys, lease_ms=LEASE_MS, size=1),
 }
 CALLS: dict[str, Call[object]] = {
@@ -106,8 +102,7 @@ def test_rejects_one_key_used_as_two_types(body: ModuleBody, keys: QueueKeys) ->
 
 @pytest.mark.parametrize("name", CLAIMS)
 def test_native_claim_writes_claimed_at(body: ModuleBody, keys: QueueKeys, name: str) -> None:
-    in_a_lane = name.startswith("g")
-    body.run(genqueue(keys, J1, b"x", lane="a") if in_a_lane else enqueue(keys, J1, b"x"))
+    body.run(enqueue(keys, J1, b"x"))
     server_ms = body.connection.execute("TIME")
 
     assert body.connection.execute("HGET", keys.job(J1), "claimed_at") is None

@@ -49,7 +49,7 @@ def test_lua_continues_from_aof_written_by_module(tmp_path: Path, seed: int, mod
         server = _server(tmp_path)
         server.start()
         with RawConnection(server.unix_path) as connection:
-            assert "unknown command" in str(connection.execute("EMQ.WAKE"))
+            assert "unknown command" in str(connection.execute("EMQ.CLAIM"))
             assert _without_ttl(dump(connection)[0]) == _without_ttl(before[0])
             _run_lua_calls(connection, rng)
     finally:
@@ -68,7 +68,7 @@ def test_module_can_be_unloaded_and_reloaded_with_jobs(tmp_path: Path, module: s
                 assert unload(connection) == b"OK"
                 assert_server_survives(connection)
                 assert _without_ttl(dump(connection)[0]) == _without_ttl(before[0])
-                assert "unknown command" in str(connection.execute("EMQ.WAKE"))
+                assert "unknown command" in str(connection.execute("EMQ.CLAIM"))
                 _run_lua_calls(connection, rng)
                 assert connection.execute("MODULE", "LOAD", module) in (b"OK", "OK")
     finally:

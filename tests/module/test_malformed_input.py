@@ -15,13 +15,13 @@ from tests.fuzz.databases import NUMBERS
 from tests.module.helpers import NATIVE_SAMPLES
 from tests.support.case import Case
 from tests.support.connection import CommandPart, RawConnection
-from tests.support.jobs import J1, PARENT
-from tests.support.module_body import ModuleBody
+from tests.support.jobs import J1
+from tests.support.module_body import ModuleBody, is_declined
 from tests.support.servers import RealServer, valkey_server
 from tests.support.state import to_bytes
 
 ONE_PER_COMMAND = list({sample.name.split()[0]: sample for sample in NATIVE_SAMPLES}.values())
-DATA_ARGS = {"payload", "result", "reason", "records"}
+DATA_ARGS = {"payload", "result", "records"}
 KEYS = QueueKeys("hostile")
 MB = 1 << 20
 
@@ -72,41 +72,22 @@ def test_rejects_long_key_id_or_number_in_any_position(body: ModuleBody, sample:
 
 
 @pytest.mark.slow
-def test_accepts_large_payload_error_and_result(body: ModuleBody) -> None:
-    case, text = Case(body, KEYS), b"p" * (24 * MB)
+def test_accepts_large_payload_and_result(body: ModuleBody) -> None:
+    text = b"p" * (24 * MB)
     connection, row = body.connection, KEYS.job(J1)
     assert connection.execute("EMQ.ENQUEUE", row, KEYS.pending, KEYS.wake, J1, text) == 1
     taken = cast("list[Reply]", connection.execute("EMQ.CLAIM", KEYS.pending, KEYS.active, KEYS.base, 60_000))
     assert taken == [J1.encode(), text, 1]
-    retry: list[CommandPart] = ["EMQ.RETRY", KEYS.active, KEYS.schedule, KEYS.dead, row, J1, 1, 0, 9, text, KEYS.base]
-    assert connection.execute(*retry) == b"scheduled"
-    assert connection.execute("HGET", row, "last_error") == text
-    connection.execute("HSET", row, "parent", PARENT.encode(), "parent_queue", "elsewhere")
-    body.load(case.seed().member(KEYS.active, J1, 1).state())
-    assert connection.execute("EMQ.COMPLETE", KEYS.active, row, J1, 1, KEYS.base, 600_000, text) == 1
-    assert connection.execute("LRANGE", KEYS.flow_outbox, 0, -1) == [
-        b"elsewhere\0%b\0%b\0%b" % (PARENT.encode(), J1.encode(), text)
-    ]
+    head, _ = BATCHES["COMPLETE_RECORDED"]
+    assert connection.execute("EMQ.COMPLETE_RECORDED", *head, J1, 1, 600_000, text) == [b"completed"]
     assert connection.execute("HGET", row + b":result", "result") == text
-
-
-def test_forwards_large_error_to_parent(body: ModuleBody) -> None:
-    connection, row, reason = body.connection, KEYS.job(J1), b"r" * (8 * MB)
-    body.load(Case(body, KEYS).seed().active(J1, 1, expires=1, parent=PARENT, parent_queue=b"b").state())
-    retry: list[CommandPart] = ["EMQ.RETRY", KEYS.active, KEYS.schedule, KEYS.dead, row, J1, 1, 0, 1, reason, KEYS.base]
-    assert connection.execute(*retry) == b"dead"
-    assert connection.execute("LRANGE", KEYS.flow_outbox, 0, -1) == [
-        b"\0fail\0b\0%b\0%b\0fp\0%b" % (PARENT.encode(), J1.encode(), reason)
-    ]
 
 
 # Argument counts
 
 BATCHES: dict[str, tuple[list[bytes], list[bytes]]] = {
     "ENQUEUE_MANY": ([KEYS.pending, KEYS.base], [b"JOB", b"p", b"", b"", b""]),
-    "COMPLETE_MANY": ([KEYS.active, KEYS.base], [b"JOB", b"1", b"", b""]),
     "COMPLETE_RECORDED": ([KEYS.active, KEYS.base, b"1", b"1", b"1", b"1", b"r"], [b"JOB", b"1", b"", b""]),
-    "EXTEND_MANY": ([KEYS.active, KEYS.base, b"1000"], [b"JOB", b"1"]),
 }
 
 
@@ -126,7 +107,7 @@ def test_rejects_more_than_1000_jobs(body: ModuleBody, name: str, count: int) ->
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("name", ["ENQUEUE_MANY", "COMPLETE_MANY"])
+@pytest.mark.parametrize("name", BATCHES)
 def test_length_validation_is_not_quadratic(body: ModuleBody, name: str) -> None:
     """Compare server time for a huge batch with and without large payloads at its end."""
     head, job_args = BATCHES[name]
@@ -247,7 +228,8 @@ def test_extreme_or_malformed_counter_matches_lua(body: ModuleBody, sample: Samp
             for row in rows:
                 body.connection.execute("HSET", row, field, text)
             parts = [text if part == 1 and field == "attempts" else part for part in (*call.keys, *call.args)]
-            replies.append(run(body.connection, call, parts))
+            reply = run(body.connection, call, parts)
+            replies.append(run_lua(body.connection, call, parts) if is_declined(reply) else reply)
             states.append({key: entry for key, entry in body.dump().items() if not key.endswith(b":watch")})
         assert states[0].keys() == states[1].keys(), (text, replies)
         assert [isinstance(r, ErrorReply) for r in replies] in ([True, True], [False, False]), (text, replies)

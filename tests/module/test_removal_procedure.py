@@ -83,7 +83,7 @@ def acl_list(admin: RawConnection) -> str:
 
 
 def test_remove_and_reload_module(server: RealServer, admin: RawConnection, module: str) -> None:
-    assert process_job(server, admin) == {"ENQUEUE", "CLAIM", "COMPLETE"}
+    assert process_job(server, admin) == {"ENQUEUE", "CLAIM"}
     assert admin.execute(*acl_command("revoke")) == b"OK"
     assert process_job(server, admin) == set()
     assert admin.execute("CONFIG", "SET", "echomq.blocking", "no") == b"OK"
@@ -96,7 +96,7 @@ def test_remove_and_reload_module(server: RealServer, admin: RawConnection, modu
     assert admin.execute("MODULE", "LOAD", module) == b"OK"
     assert admin.execute("CONFIG", "GET", "echomq.blocking") == [b"echomq.blocking", b"yes"]
     assert admin.execute(*acl_command("grant")) == b"OK"
-    assert process_job(server, admin) == {"ENQUEUE", "CLAIM", "COMPLETE"}
+    assert process_job(server, admin) == {"ENQUEUE", "CLAIM"}
 
 
 def test_unload_fails_while_acl_names_commands(admin: RawConnection) -> None:
@@ -129,7 +129,7 @@ def test_permissions_survive_restart(server: RealServer, admin: RawConnection, c
     assert "+emq.take" in config.read_text(encoding="utf-8").lower()
     server.restart()
     with RawConnection(server.unix_path) as restarted:
-        assert process_job(server, restarted) == {"ENQUEUE", "CLAIM", "COMPLETE"}
+        assert process_job(server, restarted) == {"ENQUEUE", "CLAIM"}
 
 
 def test_leftover_module_setting_prevents_startup(server: RealServer, config: Path) -> None:

@@ -8,7 +8,7 @@ from typing import cast
 
 import pytest
 
-from echomq.protocol.ack.calls import COMPLETE_MANY
+from echomq.protocol.ack.calls import COMPLETE_RECORDED
 from echomq.protocol.call import Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -18,6 +18,7 @@ from tests.support.servers import valkey_server
 
 NATIVE_QUEUE, LUA_QUEUE = QueueKeys("module"), QueueKeys("script")
 _CHUNK = 5000
+_NO_HISTORY = (0, 1, 1, 1, "")
 
 
 @pytest.fixture
@@ -54,8 +55,10 @@ def fill(connection: RawConnection, keys: QueueKeys, ring: Sequence[int]) -> Non
 def complete(connection: RawConnection, keys: QueueKeys, leaving: Sequence[int]) -> Reply:
     completions = [part for number in leaving for part in (job(number), 1, "", "")]
     if keys is NATIVE_QUEUE:
-        return connection.execute("EMQ.COMPLETE_MANY", keys.active, keys.base, *completions)
-    return connection.execute("EVAL", load_script(COMPLETE_MANY).text, 2, keys.active, keys.base, *completions)
+        return connection.execute("EMQ.COMPLETE_RECORDED", keys.active, keys.base, *_NO_HISTORY, *completions)
+    return connection.execute(
+        "EVAL", load_script(COMPLETE_RECORDED).text, 2, keys.active, keys.base, *_NO_HISTORY, *completions
+    )
 
 
 def server_time_us(connection: RawConnection, keys: QueueKeys, leaving: Sequence[int]) -> int:
@@ -63,7 +66,7 @@ def server_time_us(connection: RawConnection, keys: QueueKeys, leaving: Sequence
     connection.execute("CONFIG", "RESETSTAT")
     complete(connection, keys, leaving)
     stats = cast("bytes", connection.execute("INFO", "commandstats")).lower()
-    name = b"emq.complete_many" if keys is NATIVE_QUEUE else b"eval"
+    name = b"emq.complete_recorded" if keys is NATIVE_QUEUE else b"eval"
     return int(stats.split(b"cmdstat_%b:calls=1,usec=" % name)[1].split(b",")[0])
 
 

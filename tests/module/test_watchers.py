@@ -6,13 +6,14 @@ from typing import cast
 import pytest
 
 from echomq.protocol import Completion, Failed, Finished, Gone, Token
-from echomq.protocol.ack.calls import bury, complete, complete_many
+from echomq.protocol.ack.calls import bury, complete, complete_recorded
 from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import reap
 from echomq.protocol.results.calls import decode_notification
 from echomq.protocol.scripts import load_script
+from tests.module.helpers import RETENTION
 from tests.support.case import Case
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.jobs import J1
@@ -22,12 +23,18 @@ from tests.support.servers import RealServer, valkey_server
 KEYS, DATABASE, TOKEN = QueueKeys("a"), 9, Token(1)
 FINAL_CALLS: dict[str, Callable[[], Call[object]]] = {
     "complete": lambda: complete(KEYS, J1, TOKEN, result=b"r"),
-    "complete_many": lambda: complete_many(KEYS, [Completion(J1, TOKEN, b"r")]),
+    "complete_recorded": lambda: complete_recorded(KEYS, [Completion(J1, TOKEN, b"r")], b"", RETENTION),
     "retry": lambda: bury(KEYS, J1, TOKEN, error="e"),
     "reap": lambda: reap(KEYS, max_attempts=1),
 }
-for_each_call = pytest.mark.parametrize("name", FINAL_CALLS)
-for_each_mode = pytest.mark.parametrize("mode", ["command", "script", "transaction"])
+for_each_call = pytest.mark.parametrize(
+    ("name", "mode"),
+    [
+        *((name, "script") for name in FINAL_CALLS),
+        ("complete_recorded", "command"),
+        ("complete_recorded", "transaction"),
+    ],
+)
 
 
 @pytest.fixture(scope="module")
@@ -71,7 +78,6 @@ def notification_type(message: bytes) -> type[Finished | Failed | Gone | JobId |
 
 
 @for_each_call
-@for_each_mode
 @pytest.mark.parametrize(("user", "channels"), [("all", "ab"), ("none", ""), ("one", "b")])
 def test_publishes_only_to_permitted_channels(
     primary: RealServer, body: ModuleBody, name: str, mode: str, user: str, channels: str
@@ -94,7 +100,6 @@ def test_publishes_only_to_permitted_channels(
 @pytest.mark.slow
 @pytest.mark.sample(3)
 @for_each_call
-@for_each_mode
 def test_notifications_reach_replica(primary: RealServer, body: ModuleBody, name: str, mode: str) -> None:
     with (
         valkey_server("--replicaof", f"127.0.0.1 {primary.port}") as replica,

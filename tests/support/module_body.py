@@ -3,17 +3,16 @@
 from dataclasses import replace
 from typing import cast
 
-from echomq.protocol.call import Call, ErrorReply, Reply, Transition
+from echomq.protocol.ack.calls import COMPLETE_MANY, COMPLETE_RECORDED
+from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.catalog import TRANSITIONS
 from tests.support.connection import RawConnection
 from tests.support.lua_body import LuaBody
 from tests.support.state import State
 
-__all__ = ["ModuleBody", "documented_usage", "is_declined", "native_arg_count", "native_commands", "runs_natively"]
+__all__ = ["ModuleBody", "documented_usage", "is_declined", "native_commands", "runs_natively"]
 
 _CLAIMED_AT = b"claimed_at"
-# Trailing arguments that a script gained after the module was frozen.
-_FIRST_LUA_ONLY_ARG = {"release": "crashed", "complete": "superseded"}
 
 
 def native_commands(connection: RawConnection) -> frozenset[str]:
@@ -23,12 +22,6 @@ def native_commands(connection: RawConnection) -> frozenset[str]:
     served = frozenset(name for name, info in zip(names, docs, strict=True) if info is not None)
     assert served, "the server has no EMQ.* commands"
     return served
-
-
-def native_arg_count(transition: Transition) -> int:
-    """Return how many of the transition's `args` its command implements. It declines calls that pass the others."""
-    first_unknown = _FIRST_LUA_ONLY_ARG.get(transition.name)
-    return transition.args.index(first_unknown) if first_unknown else len(transition.args)
 
 
 def documented_usage(connection: RawConnection, command: str) -> str:
@@ -73,9 +66,10 @@ class ModuleBody(LuaBody):
         self.commands = native_commands(self.connection)
 
     def reply(self, call: Call[object]) -> Reply:
-        if runs_natively(self.commands, call):
+        native = _as_recorded(call) if call.transition is COMPLETE_MANY else call
+        if runs_natively(self.commands, native):
             self._next_millisecond()
-            reply = self.connection.execute(f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args)
+            reply = self.connection.execute(f"EMQ.{native.transition.name.upper()}", *native.keys, *native.args)
             self._last_ms = self.connection.now_ms()
             if not is_declined(reply):
                 return reply
@@ -88,6 +82,11 @@ class ModuleBody(LuaBody):
             if isinstance(entry.value, dict) and _CLAIMED_AT in entry.value and b":job:" in key:
                 state[key] = replace(entry, value={f: v for f, v in entry.value.items() if f != _CLAIMED_AT})
         return state
+
+
+def _as_recorded(call: Call[object]) -> Call[object]:
+    """Express `complete_many` as a `complete_recorded` that records nothing, so that its tests cover the C code too."""
+    return Call(COMPLETE_RECORDED, call.keys, (0, 1, 1, 1, b"", *call.args), call.decode, "")
 
 
 def _without_claimed_at(row: list[Reply]) -> list[Reply]:

@@ -48,15 +48,15 @@ static void decline_arguments(struct emq_cmd *cmd) {
 /* Return whether argument `pos` is user data, which has no size limit. Positions in a batch are mapped to the first
  * job, so the cost does not grow with the batch size. */
 static bool is_data_arg(const struct emq_spec *spec, int pos) {
-    static const char *const data_args[] = {"payload", "result", "reason", "records", "[result", "result}"};
+    static const char *const data_args[] = {"payload", "records", "result}"};
     int first = emq_key_count(spec) + spec->min_args;
     if (spec->args_per_job > 0 && pos > first) pos = first + (pos - first) % spec->args_per_job;
     const char *word = spec->args;
     for (int current = emq_key_count(spec); *word != '\0'; current++) {
-        size_t len = strcspn(word, " "), name_len = len > 0 && word[len - 1] == ']' ? len - 1 : len;
+        size_t len = strcspn(word, " ");
         if (current == pos) {
             for (size_t i = 0; i < sizeof data_args / sizeof *data_args; i++) {
-                if (strlen(data_args[i]) == name_len && memcmp(data_args[i], word, name_len) == 0) return true;
+                if (strlen(data_args[i]) == len && memcmp(data_args[i], word, len) == 0) return true;
             }
             return false;
         }
@@ -123,14 +123,8 @@ static bool check_single_queue(struct emq_cmd *cmd) {
 }
 
 int emq_find_base(const struct emq_spec *spec) {
-    int current = 0;
-    for (; spec->keys[current].name != NULL; current++) {
-        if (strcmp(spec->keys[current].name, "base") == 0) return current;
-    }
-    for (const char *word = spec->args; *word != '\0'; current++) {
-        size_t len = strcspn(word, " ");
-        if (len == 4 && memcmp(word, "base", 4) == 0) return current;
-        word += len + strspn(word + len, " ");
+    for (int pos = 0; spec->keys[pos].name != NULL; pos++) {
+        if (strcmp(spec->keys[pos].name, "base") == 0) return pos;
     }
     return -1;
 }
@@ -139,9 +133,9 @@ bool emq_decline_if_exists(struct emq_cmd *cmd, enum emq_key_id key_id, const ch
     RedisModuleString *name = emq_queue_key_name(cmd, key_id, suffix);
     if (emq_reply_if_out_of_memory(cmd)) return true;
     if (!RedisModule_KeyExists(cmd->ctx, name)) return false;
-    char text[96];
-    snprintf(text, sizeof text, "EMQDECLINE the queue has the key %s, which requires the script", suffix);
-    emq_reply_error_text(cmd, text);
+    char reason[64];
+    snprintf(reason, sizeof reason, "the queue has the key %s", suffix);
+    emq_decline(cmd, reason);
     return true;
 }
 

@@ -9,11 +9,10 @@
 
 int emq_key_count(const struct emq_spec *spec);
 
-/* Return the position of `base` among the keys and arguments, or -1. */
+/* Return the position of `base` among the keys, or -1. */
 int emq_find_base(const struct emq_spec *spec);
 
-/* If the key <base><suffix> exists, reply with EMQDECLINE, which makes the client run the script instead. Returns
- * whether it has replied. Call this before the first write. */
+/* Decline the call if the key <base><suffix> exists. Returns whether it has replied. */
 bool emq_decline_if_exists(struct emq_cmd *cmd, enum emq_key_id key_id, const char *suffix);
 
 /* Validate the call and set cmd->base. Replies and returns false if the call is rejected or declined. */

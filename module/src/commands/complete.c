@@ -1,4 +1,4 @@
-/* EMQ.COMPLETE, EMQ.COMPLETE_MANY and EMQ.COMPLETE_RECORDED: acknowledge successful jobs.
+/* EMQ.COMPLETE_RECORDED: acknowledge successful jobs.
  *
  * The fencing token must match, and the job must be either leased, or reaped but not yet claimed again. */
 #include "commands/complete.h"
@@ -10,8 +10,6 @@
 #include "core/string_cache.h"
 #include "core/text.h"
 #include "policy/lanes.h"
-#include "queue/fencing.h"
-#include "queue/flows.h"
 #include "queue/history.h"
 #include "queue/lane_state.h"
 #include "queue/watchers.h"
@@ -38,55 +36,7 @@ static void store_result(struct emq_cmd *cmd, struct emq_key *result_key, RedisM
     emq_expire(cmd, result_key, ttl_ms);
 }
 
-int emq_complete(struct emq_cmd *cmd) {
-    enum { ACTIVE, JOB, ID, TOKEN, BASE, RESULT_TTL, RESULT };
-    RedisModuleString *id = cmd->argv[ID];
-    long long ttl_ms = 0, count;
-    struct emq_key *row = emq_open_arg(cmd, JOB, EMQ_HASH, true);
-    if (row->wrong_type) return emq_reply_error(cmd, emq_corrupt_row_error(id));
-    static const enum emq_interned_id fields[4] = {EMQ_ATTEMPTS, EMQ_GROUP, EMQ_PARENT, EMQ_WATCHERS};
-    RedisModuleString *values[4];
-    emq_hget4(cmd, row, fields, values);
-    RedisModuleString *attempts = values[0], *group = values[1], *parent_id = values[2], *watchers = values[3];
-    if (attempts == NULL) return emq_reply_int(cmd, 0);
-    if (!emq_token_matches(attempts, cmd->argv[TOKEN])) return emq_reply_stale(cmd);
-    if (emq_has_arg(cmd, RESULT_TTL) && !emq_int_arg(cmd, RESULT_TTL, "result_ttl_ms", 0, EMQ_MAX_INT, &ttl_ms)) {
-        return REDISMODULE_OK;
-    }
-    struct emq_key *active = emq_open_arg(cmd, ACTIVE, EMQ_ZSET, true);
-    struct emq_key *metrics = emq_queue_key(cmd, EMQ_KEY_COMPLETED);
-    struct emq_error error = emq_load_counter(cmd, metrics, emq_interned[EMQ_COUNT], &count);
-    if (error.code == EMQ_OK) error = emq_load_free_slots(cmd, active);
-
-    struct emq_lane_ref *lane = group != NULL ? emq_load_lane(cmd, group) : NULL;
-    if (lane != NULL && lane->state.corrupt) return emq_reply_error(cmd, lane->error);
-    struct emq_parent parent = {0};
-    if (parent_id != NULL && error.code == EMQ_OK) {
-        error = emq_load_parent(cmd, parent_id, emq_hget(cmd, row, emq_interned[EMQ_PARENT_QUEUE]), &parent);
-    }
-    if (!emq_check_ack(cmd, active, id, lane, error)) return REDISMODULE_OK;
-    struct emq_key *result_key = ttl_ms > 0 ? open_result(cmd, row) : NULL;
-    /* An existing value of another type is overwritten, unless this command is using that key. */
-    if (result_key != NULL && result_key->handle == NULL) return emq_reply_error(cmd, emq_type_error(result_key));
-    if (!emq_begin_writes(cmd, 16)) return REDISMODULE_OK;
-
-    /* This is both the last check and the first write. */
-    if (!emq_end_lease(cmd, active, id, lane)) return emq_reply_not_held(cmd, lane);
-    RedisModuleString *result = emq_has_arg(cmd, RESULT) ? cmd->argv[RESULT] : NULL;
-    emq_delete_job(cmd, row);
-    if (result_key != NULL)
-        store_result(cmd, result_key, attempts, result != NULL ? result : emq_interned[EMQ_EMPTY], ttl_ms);
-    emq_hincr(cmd, metrics, emq_interned[EMQ_COUNT], count, 1);
-    emq_child_completed(cmd, &parent, id, result != NULL ? result : id);
-    struct emq_job_event event = {id, attempts, result != NULL ? result : emq_interned[EMQ_EMPTY], true};
-    emq_notify_watchers(cmd, watchers, &event);
-    emq_flush_lanes(cmd);
-    return emq_reply_int(cmd, 1);
-}
-
-/* ---- EMQ.COMPLETE_MANY and EMQ.COMPLETE_RECORDED ----------------------------------------------------------------- */
-
-enum { ACTIVE, BASE };
+enum { ACTIVE, BASE, RECEIPT_TTL, MAX_JOBS, MAX_BYTES, MAX_AGE, RECORDS, JOBS };
 enum { ID, TOKEN, RESULT_TTL, RESULT, ARGS_PER_JOB }; /* relative to each job */
 
 enum verdict { COMPLETED, GONE, STALE, CORRUPT };
@@ -95,20 +45,17 @@ struct completion {
     struct emq_key *row, *result_key; /* result_key is NULL if no result is stored */
     struct emq_lane_ref *lane;
     RedisModuleString **args, *attempts, *watchers;
-    struct emq_parent *parent; /* may be NULL */
     long long ttl_ms;
-    bool duplicate, leased;
+    bool duplicate, leased, has_parent;
     enum verdict verdict;
 };
 
 struct batch {
     struct completion jobs[EMQ_MAX_BATCH];
-    struct emq_parent parents[EMQ_MAX_BATCH];
     RedisModuleString *leases[EMQ_MAX_BATCH];
     struct emq_key *rows[EMQ_MAX_BATCH]; /* of completed jobs */
-    uint32_t count, parent_count, leased, completed;
+    uint32_t count, leased, completed;
     struct emq_key *active;
-    int first_arg;
 };
 
 static bool was_completed(const struct batch *batch, uint32_t pos) {
@@ -128,8 +75,9 @@ static enum verdict check_completion(struct emq_cmd *cmd, struct batch *batch, u
     static const enum emq_interned_id fields[4] = {EMQ_ATTEMPTS, EMQ_GROUP, EMQ_PARENT, EMQ_WATCHERS};
     RedisModuleString *values[4];
     emq_hget4(cmd, row, fields, values);
-    RedisModuleString *group = values[1], *parent_id = values[2];
+    RedisModuleString *group = values[1];
     completion->attempts = values[0];
+    completion->has_parent = values[2] != NULL;
     completion->watchers = values[3];
     if (completion->attempts == NULL || was_completed(batch, pos)) return GONE;
     if (!emq_token_matches(completion->attempts, completion->args[TOKEN])) return STALE;
@@ -141,10 +89,7 @@ static enum verdict check_completion(struct emq_cmd *cmd, struct batch *batch, u
         if (ready->wrong_type) return CORRUPT;
         if (!emq_zscore(ready, *completion->args, &score)) return STALE;
     }
-    if (parent_id == NULL) return COMPLETED;
-    completion->parent = &batch->parents[batch->parent_count++];
-    RedisModuleString *queue = emq_hget(cmd, row, emq_interned[EMQ_PARENT_QUEUE]);
-    return emq_load_parent(cmd, parent_id, queue, completion->parent).code == EMQ_OK ? COMPLETED : CORRUPT;
+    return COMPLETED;
 }
 
 static void update_ready_set(struct emq_cmd *cmd, struct completion *completion) {
@@ -159,12 +104,9 @@ static void update_ready_set(struct emq_cmd *cmd, struct completion *completion)
 
 static void publish_result(struct emq_cmd *cmd, struct completion *completion) {
     RedisModuleString *id = *completion->args, *result = completion->args[RESULT];
-    if (completion->parent != NULL) {
-        emq_child_completed(cmd, completion->parent, id, emq_span_of(result).len > 0 ? result : id);
-    }
     if (completion->result_key != NULL)
         store_result(cmd, completion->result_key, completion->attempts, result, completion->ttl_ms);
-    struct emq_job_event event = {id, completion->attempts, result, true};
+    struct emq_job_event event = {id, completion->attempts, result};
     emq_notify_watchers(cmd, completion->watchers, &event);
 }
 
@@ -180,22 +122,26 @@ static void write_batch(struct emq_cmd *cmd, struct batch *batch) {
     }
 }
 
-/* Replies and returns false if an argument is invalid. Corrupt data affects only the job it belongs to. */
+/* Replies and returns false if the call is rejected or declined. Corrupt data affects only the job it belongs to. */
 static bool plan_batch(struct emq_cmd *cmd, struct batch *batch) {
-    /* Open all rows first, so a repeated id is not confused with a job that is another job's parent. */
+    /* Open all rows first, so that `duplicate` can only mean a repeated id. */
     for (uint32_t pos = 0; pos < batch->count; pos++) {
         struct completion *completion = &batch->jobs[pos];
-        *completion = (struct completion){.args = cmd->argv + batch->first_arg + (size_t)pos * ARGS_PER_JOB};
-        completion->row = emq_batch_row(cmd, batch->first_arg + (int)pos * ARGS_PER_JOB, true, &completion->duplicate);
+        *completion = (struct completion){.args = cmd->argv + JOBS + (size_t)pos * ARGS_PER_JOB};
+        completion->row = emq_batch_row(cmd, JOBS + (int)pos * ARGS_PER_JOB, true, &completion->duplicate);
     }
     for (uint32_t pos = 0; pos < batch->count; pos++) {
         struct completion *completion = &batch->jobs[pos];
-        int ttl_pos = batch->first_arg + (int)pos * ARGS_PER_JOB + RESULT_TTL;
+        int ttl_pos = JOBS + (int)pos * ARGS_PER_JOB + RESULT_TTL;
         if (emq_has_arg(cmd, ttl_pos) &&
             !emq_int_arg(cmd, ttl_pos, "result_ttl_ms", 0, EMQ_MAX_INT, &completion->ttl_ms)) {
             return false;
         }
         completion->verdict = check_completion(cmd, batch, pos);
+        if (completion->verdict == COMPLETED && completion->has_parent) {
+            emq_decline(cmd, "a job has a parent");
+            return false;
+        }
         if (completion->verdict == COMPLETED && completion->ttl_ms > 0) {
             completion->result_key = open_result(cmd, completion->row);
             if (completion->result_key->handle == NULL) completion->verdict = CORRUPT; /* in use as another type */
@@ -219,10 +165,9 @@ static int reply_verdicts(struct emq_cmd *cmd, const struct batch *batch) {
 }
 
 /* Replies and returns false if the call is rejected. */
-static bool complete_batch(struct emq_cmd *cmd, struct batch *batch, int first_arg) {
-    batch->first_arg = first_arg;
-    batch->parent_count = batch->leased = batch->completed = 0;
-    if (!emq_batch_count(cmd, first_arg, ARGS_PER_JOB, &batch->count)) return false;
+static bool complete_batch(struct emq_cmd *cmd, struct batch *batch) {
+    batch->leased = batch->completed = 0;
+    if (!emq_batch_count(cmd, JOBS, ARGS_PER_JOB, &batch->count)) return false;
     struct emq_key *active = batch->active = emq_open_arg(cmd, ACTIVE, EMQ_ZSET, true);
     /* A corrupt wake list does not fail the batch, but a corrupt active set does. */
     struct emq_error limit_error = emq_load_free_slots(cmd, active);
@@ -238,7 +183,7 @@ static bool complete_batch(struct emq_cmd *cmd, struct batch *batch, int first_a
     bool can_count = !metrics->wrong_type &&
                      (stored == NULL || RedisModule_StringToLongLong(stored, &counter) == REDISMODULE_OK) &&
                      counter <= LLONG_MAX - batch->completed;
-    if (!emq_begin_writes(cmd, 8 * (size_t)batch->parent_count + 2 * (size_t)batch->completed + 8)) return false;
+    if (!emq_begin_writes(cmd, 2 * (size_t)batch->completed + 8)) return false;
     if (batch->completed == 0) return true;
 
     write_batch(cmd, batch);
@@ -247,13 +192,7 @@ static bool complete_batch(struct emq_cmd *cmd, struct batch *batch, int first_a
     return true;
 }
 
-int emq_complete_many(struct emq_cmd *cmd) {
-    struct batch batch;
-    return complete_batch(cmd, &batch, BASE + 1) ? reply_verdicts(cmd, &batch) : REDISMODULE_OK;
-}
-
 int emq_complete_recorded(struct emq_cmd *cmd) {
-    enum { RECEIPT_TTL = BASE + 1, MAX_JOBS, MAX_BYTES, MAX_AGE, RECORDS, JOBS };
     struct batch batch;
     struct emq_history_limits limits;
     long long receipt_ttl_ms;
@@ -261,7 +200,7 @@ int emq_complete_recorded(struct emq_cmd *cmd) {
         !emq_int_arg(cmd, MAX_JOBS, "max_jobs", 1, EMQ_MAX_INT, &limits.max_jobs) ||
         !emq_int_arg(cmd, MAX_BYTES, "max_bytes", 1, EMQ_MAX_INT, &limits.max_bytes) ||
         !emq_int_arg(cmd, MAX_AGE, "max_age_ms", 1, EMQ_MAX_INT, &limits.max_age_ms) ||
-        !complete_batch(cmd, &batch, JOBS)) {
+        !complete_batch(cmd, &batch)) {
         return REDISMODULE_OK;
     }
     struct emq_completed_job jobs[EMQ_MAX_BATCH];

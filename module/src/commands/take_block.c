@@ -55,7 +55,7 @@ static long long waited_ms(RedisModuleCtx *ctx) {
 
 /* Whether there are leased jobs or dead-lettered ids to report. */
 static bool has_results(const struct take *take) {
-    return take->served > 0 || take->skipped.count > take->skipped.relocated;
+    return take->served > 0;
 }
 
 /* Jobs can remain without enough wake-up tokens to cover them, so let the other blocked clients retry. */

@@ -79,7 +79,7 @@ static enum emq_head classify_job(void *context, long long pos, int slot) {
     struct emq_ready_job *job = &cursor->slot[slot];
     job->id = id;
     if (id == NULL) return EMQ_HEAD_NONE;
-    return emq_classify_head(take->cmd, id, cursor->group, job, &take->skipped);
+    return emq_classify_head(take->cmd, id, cursor->group, job, &take->needs_repair);
 }
 
 static bool is_fresh(void *context, long long pos) {
@@ -218,7 +218,7 @@ static struct emq_error plan_jobs(struct take *take) {
     take->ring_left = rotation->length - rotation->popped + rotation->tail_count;
     take->flat_left = take->flat_lane.depth;
     take->corrupt_lanes = rotation->corrupt_lanes;
-    return take->skipped.count > 0 ? emq_plan_skipped(cmd, &take->skipped) : EMQ_NO_ERROR;
+    return EMQ_NO_ERROR;
 }
 
 bool take_has_more(const struct take *take) {
@@ -368,14 +368,18 @@ enum take_status take_plan(struct take *take) {
     cursor_close(&take->flat);
     if (emq_reply_if_out_of_memory(take->cmd)) return TAKE_FAILED;
     if (paused) return TAKE_PAUSED;
+    if (take->needs_repair) {
+        emq_decline(take->cmd, "a job is corrupt or misplaced");
+        return TAKE_FAILED;
+    }
     if (error.code == EMQ_OK) return TAKE_PLANNED;
     emq_reply_error(take->cmd, error);
     return TAKE_FAILED;
 }
 
 bool take_begin_writes(struct take *take) {
-    enum { BOOKKEEPING_STRINGS = 16 };
-    return emq_begin_writes(take->cmd, emq_claim_string_count(take->served, &take->skipped) + BOOKKEEPING_STRINGS);
+    enum { BOOKKEEPING_STRINGS = 24 };
+    return emq_begin_writes(take->cmd, (size_t)take->served + BOOKKEEPING_STRINGS);
 }
 
 bool take_plan_parking(struct take *take) {
@@ -399,7 +403,7 @@ void take_init(struct take *take, struct emq_cmd *cmd) {
     take->flat.iterating = false;
     take->flat.page = NULL;
     take->visited = take->served = take->removal_count = 0;
-    take->skipped.count = take->skipped.relocated = 0;
+    take->needs_repair = false;
     memset(take->stored, 0, sizeof take->stored);
     memset(take->field_names, 0, sizeof take->field_names);
 }

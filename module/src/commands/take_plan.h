@@ -87,7 +87,7 @@ struct take {
     struct emq_rotation rotation;
     struct emq_ready_job jobs[EMQ_MAX_CLAIM];
     struct removal removals[EMQ_MAX_ROWS];
-    struct emq_skipped skipped;
+    bool needs_repair; /* see emq_classify_head */
 };
 
 static inline struct take_cursor *take_cursor_at(const struct take *take, uint32_t pos) {

@@ -103,16 +103,9 @@ static void write_jobs(struct take *take) {
     remove_from_set(take, &take->flat);
     rotate_ring(take);
     save_rotation(take);
-    /* As in the script, leasing comes last: a job may be served from one set and relocated from another. */
-    emq_move_skipped(cmd, &take->skipped);
     emq_lease_all(cmd, take->active, take->jobs, take->served, take->lease_ms, take->is_prefetch);
     emq_start_jobs(cmd, &take->throttle, take->served);
     emq_flush_lanes(cmd);
-    /* Relocated jobs are servable but were not part of the plan. */
-    if (take->skipped.relocated > 0) {
-        take->ring_left = emq_length(take->ring);
-        take->flat_left = emq_length(take->pending);
-    }
 }
 
 /* A lower bound: the flat set, one job per ring entry, and the exact count for lanes that were served. */
@@ -152,9 +145,9 @@ int take_reply(struct take *take) {
     RedisModule_ReplyWithLongLong(ctx, more);
     RedisModule_ReplyWithLongLong(ctx, more ? 0 : take->parking.due);
     RedisModule_ReplyWithLongLong(ctx, more ? 0 : take->parking.wait_ms);
-    emq_reply_corrupt_ids(take->cmd, &take->skipped);
+    RedisModule_ReplyWithArray(ctx, 0); /* the ids that were dead-lettered */
     RedisModule_ReplyWithArray(ctx, (long)take->served);
-    for (uint32_t i = 0; i < take->served; i++) emq_reply_job(take->cmd, &take->jobs[i], true);
+    for (uint32_t i = 0; i < take->served; i++) emq_reply_job(take->cmd, &take->jobs[i]);
     if (take->block_ms > 0) RedisModule_ReplyWithLongLong(ctx, take->waited_ms);
     return REDISMODULE_OK;
 }

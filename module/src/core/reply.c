@@ -33,28 +33,23 @@ int emq_reply_error_text(struct emq_cmd *cmd, const char *text) {
 }
 
 /* These messages are part of the wire format and must match the Lua scripts. */
-static size_t format_error(struct emq_error error, char *text, size_t capacity) {
+static void format_error(struct emq_error error, char *text, size_t capacity) {
     int key = (int)(error.key.len < MAX_QUOTED_BYTES ? error.key.len : MAX_QUOTED_BYTES);
     int field = (int)(error.field.len < MAX_QUOTED_BYTES ? error.field.len : MAX_QUOTED_BYTES);
-    int len = 0;
     switch (error.code) {
     case EMQ_WRONG_TYPE:
-        len = snprintf(text, capacity, "WRONGTYPE the key %.*s holds a value of another type", key, error.key.ptr);
+        snprintf(text, capacity, "WRONGTYPE the key %.*s holds a value of another type", key, error.key.ptr);
         break;
     case EMQ_FIELD_NOT_INTEGER:
-        len = snprintf(text, capacity, "ERR the field %.*s of %.*s is not a valid integer", field, error.field.ptr,
-                       key, error.key.ptr);
-        break;
-    case EMQ_KEY_NOT_INTEGER:
-        len = snprintf(text, capacity, "ERR %.*s is not a valid integer", key, error.key.ptr);
+        snprintf(text, capacity, "ERR the field %.*s of %.*s is not a valid integer", field, error.field.ptr,
+                 key, error.key.ptr);
         break;
     case EMQ_CORRUPT_ROW:
-        len = snprintf(text, capacity, "WRONGTYPE the row of %.*s is not a hash", key, error.key.ptr);
+        snprintf(text, capacity, "WRONGTYPE the row of %.*s is not a hash", key, error.key.ptr);
         break;
     case EMQ_OK:
         break;
     }
-    return len < 0 ? 0 : (size_t)len < capacity ? (size_t)len : capacity - 1;
 }
 
 int emq_reply_error(struct emq_cmd *cmd, struct emq_error error) {
@@ -63,14 +58,10 @@ int emq_reply_error(struct emq_cmd *cmd, struct emq_error error) {
     return emq_reply_error_text(cmd, text);
 }
 
-RedisModuleString *emq_error_string(struct emq_cmd *cmd, struct emq_error error) {
-    char text[3 * MAX_QUOTED_BYTES] = "";
-    size_t len = format_error(error, text, sizeof text);
-    return emq_own(cmd, RedisModule_CreateString(NULL, text, len));
-}
-
-int emq_reply_stale(struct emq_cmd *cmd) {
-    return emq_reply_error_text(cmd, "EMQSTALE the token is not the current one, or the job is not leased");
+void emq_decline(struct emq_cmd *cmd, const char *reason) {
+    char text[160];
+    snprintf(text, sizeof text, "EMQDECLINE %s, which requires the script", reason);
+    emq_reply_error_text(cmd, text);
 }
 
 bool emq_reply_if_out_of_memory(struct emq_cmd *cmd) {

@@ -10,8 +10,9 @@ int emq_reply_status(struct emq_cmd *cmd, const char *status); /* a one-element 
 /* Reply with an error message. Line breaks are replaced, since keys and ids can contain any bytes. */
 int emq_reply_error_text(struct emq_cmd *cmd, const char *text);
 int emq_reply_error(struct emq_cmd *cmd, struct emq_error error);
-int emq_reply_stale(struct emq_cmd *cmd);
-RedisModuleString *emq_error_string(struct emq_cmd *cmd, struct emq_error error);
+
+/* Reply with EMQDECLINE, which makes the client run the script instead. Call this before the first write. */
+void emq_decline(struct emq_cmd *cmd, const char *reason);
 
 /* Reply with OOM and return true if an allocation failed. The other reply functions check this themselves. */
 bool emq_reply_if_out_of_memory(struct emq_cmd *cmd);

@@ -19,7 +19,6 @@ struct emq_error {
         EMQ_OK = 0,
         EMQ_WRONG_TYPE,
         EMQ_FIELD_NOT_INTEGER, /* `field` of the hash `key` */
-        EMQ_KEY_NOT_INTEGER,
         EMQ_CORRUPT_ROW /* `key` is the job id */
     } code;
     struct emq_span key, field;
@@ -50,10 +49,7 @@ enum emq_key_id {
     EMQ_KEY_META,
     EMQ_KEY_FRESH_NEXT,
     EMQ_KEY_PENDING,
-    EMQ_KEY_DEAD,
-    EMQ_KEY_OUTBOX,
     EMQ_KEY_COMPLETED,
-    EMQ_KEY_FAILED,
     EMQ_KEY_GDEFAULTS,
     EMQ_KEY_GRATE,
     EMQ_KEY_GPAUSES,

@@ -51,11 +51,6 @@ struct emq_parking emq_plan_parking(double next_due_ms, long long now_ms, long l
     return parking;
 }
 
-bool emq_is_watch_of(struct emq_span watch, struct emq_span watcher) {
-    return watcher.len > 0 && watch.len > watcher.len && watch.ptr[watcher.len] == ' ' &&
-           memcmp(watch.ptr, watcher.ptr, watcher.len) == 0;
-}
-
 long long emq_wakeups_to_forward(struct emq_span wakeups, long long claimed, long long left) {
     if (wakeups.len == 0) return 0;
     if (equals(wakeups, "beat", 4)) {

@@ -21,9 +21,6 @@ struct emq_parking {
 struct emq_parking emq_plan_parking(double next_due_ms, long long now_ms, long long max_wait_ms,
                                     struct emq_span watcher, struct emq_span watch);
 
-/* Return whether the `watch` value belongs to `watcher`. */
-bool emq_is_watch_of(struct emq_span watch, struct emq_span watcher);
-
 /* Return how many wake-ups a worker passes on after claiming `claimed` jobs, with at least `left` remaining. */
 long long emq_wakeups_to_forward(struct emq_span wakeups, long long claimed, long long left);
 

@@ -5,15 +5,12 @@
 #include "core/memory.h"
 #include "core/string_cache.h"
 #include "core/text.h"
-#include "queue/flows.h"
-#include "queue/lane_state.h"
 #include "storage/batch.h"
 #include "storage/keys.h"
 #include "storage/rows.h"
-#include "storage/write.h"
 
 enum emq_head emq_classify_head(struct emq_cmd *cmd, RedisModuleString *id, RedisModuleString *group,
-                                struct emq_ready_job *job, struct emq_skipped *skipped) {
+                                struct emq_ready_job *job, bool *needs_repair) {
     struct emq_key *row = emq_open_row(cmd, emq_span_of(id));
     RedisModuleString *attempts = NULL, *payload = NULL, *row_group = NULL, *unspent = NULL;
     long long attempt_count, uncounted;
@@ -27,51 +24,13 @@ enum emq_head emq_classify_head(struct emq_cmd *cmd, RedisModuleString *id, Redi
         unspent = emq_own(cmd, unspent);
     }
     if (attempts == NULL && !row->wrong_type) return EMQ_HEAD_NONE;
-    bool is_misplaced = !row->wrong_type && !emq_equal(row_group, group);
-    if (!row->wrong_type && !is_misplaced && emq_to_counter(attempts, 0, &attempt_count)) {
+    if (!row->wrong_type && emq_equal(row_group, group) && emq_to_counter(attempts, 0, &attempt_count)) {
         *job = (struct emq_ready_job){row, id, payload, group != NULL ? group : emq_interned[EMQ_EMPTY], attempt_count};
         if (!emq_to_counter(unspent, 0, &uncounted)) uncounted = 0;
         return attempt_count <= uncounted ? EMQ_HEAD_FRESH : EMQ_HEAD_RETRY;
     }
-    if (skipped->count < EMQ_MAX_ROWS) {
-        skipped->jobs[skipped->count++] = (struct emq_skipped_job){
-            .row = row->wrong_type ? NULL : row, .id = id, .group = row_group, .is_misplaced = is_misplaced};
-    }
+    *needs_repair = true;
     return EMQ_HEAD_NONE;
-}
-
-struct emq_error emq_plan_skipped(struct emq_cmd *cmd, struct emq_skipped *skipped) {
-    for (uint32_t i = 0; i < skipped->count; i++) {
-        struct emq_skipped_job *job = &skipped->jobs[i];
-        if (job->is_misplaced) {
-            job->error = emq_load_destination(cmd, job->group, &job->destination);
-            if (job->error.code != EMQ_OK && job->group == NULL) return job->error;
-        } else if (job->row != NULL) {
-            job->error = emq_field_error(job->row, EMQ_ATTEMPTS);
-        }
-        job->relocate = job->is_misplaced && job->error.code == EMQ_OK;
-        skipped->relocated += job->relocate;
-    }
-    return skipped->relocated == skipped->count ? EMQ_NO_ERROR : emq_type_error(emq_queue_key(cmd, EMQ_KEY_DEAD));
-}
-
-size_t emq_claim_string_count(uint32_t served, const struct emq_skipped *skipped) {
-    return (size_t)served + 2 * skipped->count + 8;
-}
-
-void emq_move_skipped(struct emq_cmd *cmd, struct emq_skipped *skipped) {
-    for (uint32_t i = 0; i < skipped->count; i++) {
-        struct emq_skipped_job *job = &skipped->jobs[i];
-        if (job->relocate) continue;
-        emq_zadd(cmd, emq_queue_key(cmd, EMQ_KEY_DEAD), 0, job->id);
-        if (job->error.code == EMQ_OK) continue;
-        emq_report_corrupt(cmd, job->row);
-        emq_mark_corrupt(cmd, job->row, job->error);
-    }
-    for (uint32_t i = 0; i < skipped->count; i++) {
-        struct emq_skipped_job *job = &skipped->jobs[i];
-        if (job->relocate) emq_make_ready(cmd, job->row, job->id, job->destination);
-    }
 }
 
 /* Only the module writes claimed_at; other clients may ignore it. */
@@ -110,15 +69,8 @@ long long emq_queue_limit(struct emq_cmd *cmd, struct emq_key *meta) {
     return text != NULL && emq_to_counter(text, 0, &limit) && limit >= 1 ? limit : 0;
 }
 
-void emq_reply_corrupt_ids(struct emq_cmd *cmd, const struct emq_skipped *skipped) {
-    RedisModule_ReplyWithArray(cmd->ctx, (long)(skipped->count - skipped->relocated));
-    for (uint32_t i = 0; i < skipped->count; i++) {
-        if (!skipped->jobs[i].relocate) RedisModule_ReplyWithString(cmd->ctx, skipped->jobs[i].id);
-    }
-}
-
-void emq_reply_job(struct emq_cmd *cmd, const struct emq_ready_job *job, bool with_lane) {
-    RedisModule_ReplyWithArray(cmd->ctx, with_lane ? 4 : 3);
+void emq_reply_job(struct emq_cmd *cmd, const struct emq_ready_job *job) {
+    RedisModule_ReplyWithArray(cmd->ctx, 4);
     RedisModule_ReplyWithString(cmd->ctx, job->id);
     if (job->payload != NULL) {
         RedisModule_ReplyWithString(cmd->ctx, job->payload);
@@ -126,5 +78,5 @@ void emq_reply_job(struct emq_cmd *cmd, const struct emq_ready_job *job, bool wi
         RedisModule_ReplyWithNull(cmd->ctx);
     }
     RedisModule_ReplyWithLongLong(cmd->ctx, job->attempt_count + 1);
-    if (with_lane) RedisModule_ReplyWithString(cmd->ctx, job->name);
+    RedisModule_ReplyWithString(cmd->ctx, job->name);
 }

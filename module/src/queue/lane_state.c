@@ -90,13 +90,6 @@ struct emq_lane_ref *emq_load_ring_lane(struct emq_cmd *cmd, RedisModuleString *
     return lane;
 }
 
-struct emq_error emq_load_destination(struct emq_cmd *cmd, RedisModuleString *group, struct emq_lane_ref **lane) {
-    *lane = group != NULL ? emq_load_lane(cmd, group) : NULL;
-    if (group != NULL) return (*lane)->error;
-    return first_error(emq_type_error(emq_queue_key(cmd, EMQ_KEY_PENDING)),
-                       emq_type_error(emq_queue_key(cmd, EMQ_KEY_WAKE)));
-}
-
 struct emq_error emq_load_free_slots(struct emq_cmd *cmd, struct emq_key *active) {
     long long limit;
     RedisModuleString *text = emq_hget(cmd, emq_queue_key(cmd, EMQ_KEY_META), emq_interned[EMQ_CONCURRENCY]);
@@ -121,24 +114,9 @@ bool emq_remove_from_lane(struct emq_cmd *cmd, struct emq_lane_ref *lane, RedisM
 }
 
 void emq_make_ready(struct emq_cmd *cmd, struct emq_key *row, RedisModuleString *id, struct emq_lane_ref *lane) {
-    int priority = emq_row_priority(row);
-    if (lane != NULL) {
-        emq_add_to_lane(cmd, lane, id, priority);
-    } else {
-        emq_zadd(cmd, emq_queue_key(cmd, EMQ_KEY_PENDING), -priority, id);
-        cmd->flat_added++;
-    }
+    emq_add_to_lane(cmd, lane, id, emq_row_priority(row));
     RedisModuleString *pairs[] = {emq_interned[EMQ_STATE], emq_interned[EMQ_PENDING]};
     emq_hset(cmd, row, pairs, 2);
-}
-
-bool emq_end_lease(struct emq_cmd *cmd, struct emq_key *active, RedisModuleString *id, struct emq_lane_ref *lane) {
-    if (emq_zrem(cmd, active, id)) {
-        cmd->leases_ended++;
-        if (lane != NULL) emq_adjust_in_flight(&lane->state, -1);
-        return true;
-    }
-    return lane != NULL ? emq_remove_from_lane(cmd, lane, id) : emq_zrem(cmd, emq_queue_key(cmd, EMQ_KEY_PENDING), id);
 }
 
 /* ---- Removing lanes from the ring -------------------------------------------------------------------------------- */

@@ -12,21 +12,14 @@ struct emq_lane_ref *emq_load_lane(struct emq_cmd *cmd, RedisModuleString *group
 /* Like emq_load_lane, for a lane that a claim is about to pop from the ring. */
 struct emq_lane_ref *emq_load_ring_lane(struct emq_cmd *cmd, RedisModuleString *group);
 
-/* Validate the set that emq_make_ready will write to. A NULL `group` means the flat set and yields a NULL lane. */
-struct emq_error emq_load_destination(struct emq_cmd *cmd, RedisModuleString *group, struct emq_lane_ref **lane);
-
 /* Record the free slots below the queue concurrency limit, so that ending a lease can wake a worker. */
 struct emq_error emq_load_free_slots(struct emq_cmd *cmd, struct emq_key *active);
 
 void emq_add_to_lane(struct emq_cmd *cmd, struct emq_lane_ref *lane, RedisModuleString *id, int priority);
 bool emq_remove_from_lane(struct emq_cmd *cmd, struct emq_lane_ref *lane, RedisModuleString *id);
 
-/* Mark a job as pending and add it to its lane, or to the flat set if `lane` is NULL, at its row's priority. */
+/* Mark a job as pending and add it to its lane, at its row's priority. */
 void emq_make_ready(struct emq_cmd *cmd, struct emq_key *row, RedisModuleString *id, struct emq_lane_ref *lane);
-
-/* Remove a job from the active set, or from its ready set if the lease was already reaped. Returns false, with
- * nothing written, if it is in neither. */
-bool emq_end_lease(struct emq_cmd *cmd, struct emq_key *active, RedisModuleString *id, struct emq_lane_ref *lane);
 
 /* Write in-flight counts, ring membership, the lane registry and wake-ups. Call once, after all job moves. */
 void emq_flush_lanes(struct emq_cmd *cmd);

@@ -6,8 +6,6 @@
 #include "access/acl.h"
 #include "core/context.h"
 #include "core/text.h"
-#include "storage/keys.h"
-#include "storage/write.h"
 
 enum { MAX_LISTENERS = 8, MAX_LISTENER_BYTES = 64, MAX_BODY_BYTES = 64 * 1024 };
 
@@ -32,17 +30,15 @@ static void append_number(RedisModuleString *message, const char *name, RedisMod
 
 static RedisModuleString *format_event(struct emq_cmd *cmd, const struct emq_job_event *event) {
     RedisModuleString *message = RedisModule_CreateString(NULL, "{\"event\":\"", 10);
-    struct emq_span body = emq_span_of(event->body);
-    append(message, emq_literal(event->completed ? "completed" : "dead"));
+    struct emq_span body = emq_span_of(event->result);
+    append(message, emq_literal("completed"));
     append(message, emq_literal("\",\"job\":\""));
     append(message, emq_span_of(event->id));
     append_number(message, "\",\"attempts\":", event->attempts);
-    if (event->completed) {
-        RedisModuleString *timestamp = RedisModule_CreateStringFromLongLong(NULL, emq_now(cmd));
-        append(message, emq_literal(",\"completed_at\":"));
-        append(message, emq_span_of(timestamp));
-        RedisModule_FreeString(NULL, timestamp);
-    }
+    RedisModuleString *timestamp = RedisModule_CreateStringFromLongLong(NULL, emq_now(cmd));
+    append(message, emq_literal(",\"completed_at\":"));
+    append(message, emq_span_of(timestamp));
+    RedisModule_FreeString(NULL, timestamp);
     append(message, emq_literal("}"));
     if (body.len <= MAX_BODY_BYTES) {
         append(message, emq_literal("\n"));
@@ -77,12 +73,4 @@ void emq_notify_watchers(struct emq_cmd *cmd, RedisModuleString *watchers, const
         from += name.len;
     }
     RedisModule_FreeString(NULL, message);
-}
-
-void emq_notify_dead(struct emq_cmd *cmd, struct emq_key *row, RedisModuleString *id, RedisModuleString *error) {
-    RedisModuleString *watchers = emq_hget(cmd, row, emq_interned[EMQ_WATCHERS]);
-    if (watchers == NULL) return;
-    struct emq_job_event event = {.id = id, .attempts = emq_hget(cmd, row, emq_interned[EMQ_ATTEMPTS]), .body = error};
-    emq_hdel(cmd, row, emq_interned[EMQ_WATCHERS]);
-    emq_notify_watchers(cmd, watchers, &event);
 }

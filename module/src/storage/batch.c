@@ -22,13 +22,6 @@ bool emq_batch_count(struct emq_cmd *cmd, int first_pos, int args_per_job, uint3
     return false;
 }
 
-bool emq_limit_arg(struct emq_cmd *cmd, int pos, uint32_t *limit) {
-    long long requested = EMQ_DEFAULT_LIMIT;
-    if (emq_has_arg(cmd, pos) && !emq_int_arg(cmd, pos, "limit", 1, EMQ_MAX_INT, &requested)) return false;
-    *limit = (uint32_t)(requested < EMQ_MAX_BATCH ? requested : EMQ_MAX_BATCH);
-    return true;
-}
-
 struct emq_key *emq_batch_row(struct emq_cmd *cmd, int pos, bool for_write, bool *duplicate) {
     uint32_t opened = cmd->keys.count;
     struct emq_key *row = emq_open_derived(cmd, "job:", emq_arg(cmd, pos), "", EMQ_HASH, for_write);
@@ -48,13 +41,6 @@ uint32_t emq_due_ids(struct emq_cmd *cmd, struct emq_key *set, long long max_sco
     }
     RedisModule_ZsetRangeStop(set->handle);
     return count;
-}
-
-void emq_mark_corrupt(struct emq_cmd *cmd, struct emq_key *row, struct emq_error error) {
-    RedisModuleString *pairs[] = {emq_interned[EMQ_LAST_ERROR], emq_error_string(cmd, error),
-                                  emq_interned[EMQ_STATE],      emq_interned[EMQ_DEAD],
-                                  emq_interned[EMQ_DIED_AT],    emq_timestamp_string(cmd, emq_now(cmd))};
-    emq_hset(cmd, row, pairs, sizeof pairs / sizeof *pairs);
 }
 
 static void notify_zset(struct emq_cmd *cmd, struct emq_key *key, const char *event) {
@@ -155,10 +141,4 @@ void emq_delete_jobs(struct emq_cmd *cmd, struct emq_key **rows, uint32_t count)
     }
     RedisModule_Replicate(cmd->ctx, "DEL", "v", removed, (size_t)count);
     for (uint32_t i = 0; i < count; i++) emq_delete_job(cmd, rows[i]); /* deletes the auxiliary keys */
-}
-
-int emq_reply_ids(struct emq_cmd *cmd, RedisModuleString **ids, uint32_t count) {
-    RedisModule_ReplyWithArray(cmd->ctx, (long)count);
-    for (uint32_t i = 0; i < count; i++) RedisModule_ReplyWithString(cmd->ctx, ids[i]);
-    return REDISMODULE_OK;
 }

@@ -12,18 +12,12 @@
 /* Count the jobs in the arguments from `first_pos` on. Replies and returns false if there are too many. */
 bool emq_batch_count(struct emq_cmd *cmd, int first_pos, int args_per_job, uint32_t *count);
 
-/* Parse an optional limit, clamped to EMQ_MAX_BATCH. Replies and returns false if it is invalid. */
-bool emq_limit_arg(struct emq_cmd *cmd, int pos, uint32_t *limit);
-
 /* Open the row of the job id at argument `pos`. Sets `duplicate` if this command already opened it. */
 struct emq_key *emq_batch_row(struct emq_cmd *cmd, int pos, bool for_write, bool *duplicate);
 
 /* Read up to `limit` ids with a score of at most `max_score`, and return their number. */
 uint32_t emq_due_ids(struct emq_cmd *cmd, struct emq_key *set, long long max_score, uint32_t limit,
                      RedisModuleString **ids);
-
-/* Mark a row as dead because of corrupt data. This does not count as a job failure. */
-void emq_mark_corrupt(struct emq_cmd *cmd, struct emq_key *row, struct emq_error error);
 
 /* Batch versions of emq_zadd and emq_zrem. emq_zadd_all returns the number of new members. */
 uint32_t emq_zadd_all(struct emq_cmd *cmd, struct emq_key *key, long long score, RedisModuleString **ids,
@@ -50,8 +44,5 @@ void emq_add_to_lanes(struct emq_cmd *cmd, const struct emq_lane_job *jobs, uint
 
 /* Delete jobs and their auxiliary keys. The rows must exist and be distinct. */
 void emq_delete_jobs(struct emq_cmd *cmd, struct emq_key **rows, uint32_t count);
-
-/* Emit an array of ids, as the whole reply or as one element of it. */
-int emq_reply_ids(struct emq_cmd *cmd, RedisModuleString **ids, uint32_t count);
 
 #endif

@@ -23,26 +23,6 @@ bool emq_token_matches(const RedisModuleString *attempts, const RedisModuleStrin
     return emq_equal(attempts, token) && !emq_equal_cstr(token, "0");
 }
 
-struct emq_error emq_load_attempts_left(struct emq_cmd *cmd, struct emq_key *row, const RedisModuleString *attempts,
-                                        long long max_attempts, enum emq_attempts_left *left) {
-    long long attempt_count, uncounted, row_limit;
-    RedisModuleString *stored_limit = emq_hget(cmd, row, emq_interned[EMQ_MAX_ATTEMPTS]);
-    if (!emq_to_counter(attempts, 0, &attempt_count)) return emq_field_error(row, EMQ_ATTEMPTS);
-    if (!emq_to_counter(emq_hget(cmd, row, emq_interned[EMQ_UNSPENT]), 0, &uncounted)) {
-        return emq_field_error(row, EMQ_UNSPENT);
-    }
-    if (!emq_to_counter(stored_limit, 0, &row_limit)) return emq_field_error(row, EMQ_MAX_ATTEMPTS);
-    long long used = attempt_count - uncounted;
-    if (stored_limit != NULL) max_attempts = row_limit;
-    *left = used >= max_attempts ? EMQ_NONE_LEFT : EMQ_SOME_LEFT;
-    return EMQ_NO_ERROR;
-}
-
-long long emq_next_crash(struct emq_cmd *cmd, struct emq_key *row) {
-    long long crashes;
-    return emq_to_counter(emq_hget(cmd, row, emq_interned[EMQ_CRASHES]), 0, &crashes) ? crashes + 1 : 1;
-}
-
 bool emq_parse_priority(struct emq_span text, int *priority) {
     long long number;
     if (!emq_parse_counter(text.ptr, text.len, &number)) return false;

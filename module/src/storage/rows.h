@@ -12,15 +12,6 @@ struct emq_error emq_field_error(const struct emq_key *key, enum emq_interned_id
 /* Return whether `token` is the job's current fencing token. Tokens are compared as bytes. */
 bool emq_token_matches(const RedisModuleString *attempts, const RedisModuleString *token);
 
-enum emq_attempts_left { EMQ_SOME_LEFT, EMQ_NONE_LEFT };
-
-/* Determine how many attempts remain. A limit stored in the row overrides `max_attempts`. */
-struct emq_error emq_load_attempts_left(struct emq_cmd *cmd, struct emq_key *row, const RedisModuleString *attempts,
-                                        long long max_attempts, enum emq_attempts_left *left);
-
-/* Return the row's crash count plus one. A malformed count is treated as 0. */
-long long emq_next_crash(struct emq_cmd *cmd, struct emq_key *row);
-
 /* Parse a priority. Returns false and leaves `priority` unchanged if it is malformed or out of range. */
 bool emq_parse_priority(struct emq_span text, int *priority);
 

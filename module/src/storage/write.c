@@ -101,14 +101,6 @@ void emq_hincr(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *fiel
     notify(cmd, key, REDISMODULE_NOTIFY_HASH, "hincrby");
 }
 
-bool emq_hsetnx(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *field, RedisModuleString *value) {
-    if (is_unwritable(key) || emq_hget(cmd, key, field) != NULL) return false;
-    RedisModule_HashSet(key->handle, REDISMODULE_HASH_NONE, field, value, NULL);
-    RedisModule_Replicate(cmd->ctx, "HSET", "sss", key->name, field, value);
-    notify(cmd, key, REDISMODULE_NOTIFY_HASH, "hset");
-    return true;
-}
-
 void emq_hdel_all(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString **fields, size_t count) {
     RedisModuleString *removed[EMQ_LANES_PER_WRITE];
     size_t removed_count = 0;
@@ -161,9 +153,6 @@ void emq_rpush_all(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *
 void emq_lpush(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *value) {
     emq_lpush_all(cmd, key, &value, 1);
 }
-void emq_rpush(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *value) {
-    emq_rpush_all(cmd, key, &value, 1);
-}
 
 void emq_lpop(struct emq_cmd *cmd, struct emq_key *key, long long count) {
     long long popped = 0;
@@ -205,16 +194,6 @@ void emq_ltrim(struct emq_cmd *cmd, struct emq_key *key, long long max) {
     if (!trimmed) return;
     RedisModule_Replicate(cmd->ctx, "LTRIM", "scl", key->name, "0", max - 1);
     notify(cmd, key, REDISMODULE_NOTIFY_LIST, "ltrim");
-}
-
-/* StringSet clears the TTL but DECR does not, so restore it. */
-void emq_decr(struct emq_cmd *cmd, struct emq_key *key, long long from) {
-    if (is_unwritable(key)) return;
-    long long expiry = RedisModule_GetAbsExpire(key->handle);
-    RedisModule_StringSet(key->handle, emq_own(cmd, RedisModule_CreateStringFromLongLong(NULL, from - 1)));
-    if (expiry != REDISMODULE_NO_EXPIRE) RedisModule_SetAbsExpire(key->handle, expiry);
-    RedisModule_Replicate(cmd->ctx, "DECR", "s", key->name);
-    notify(cmd, key, REDISMODULE_NOTIFY_STRING, "incrby");
 }
 
 void emq_delete(struct emq_cmd *cmd, struct emq_key *key) {

@@ -21,7 +21,6 @@ void emq_set_until(struct emq_cmd *cmd, struct emq_key *key, struct emq_span val
 void emq_hset(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString **pairs, size_t count);
 
 void emq_hincr(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *field, long long from, long long by);
-bool emq_hsetnx(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *field, RedisModuleString *value);
 void emq_hdel(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *field);
 
 /* At most EMQ_LANES_PER_WRITE fields. */
@@ -31,7 +30,6 @@ void emq_hdel_all(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString **
 void emq_srem(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *member);
 
 void emq_lpush(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *value);
-void emq_rpush(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *value);
 void emq_lpush_all(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString **values, size_t count);
 void emq_rpush_all(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString **values, size_t count);
 void emq_lpop(struct emq_cmd *cmd, struct emq_key *key, long long count);
@@ -41,7 +39,6 @@ void emq_lrem_at(struct emq_cmd *cmd, struct emq_key *key, long offset, RedisMod
 
 void emq_lrem_last(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *value);
 void emq_ltrim(struct emq_cmd *cmd, struct emq_key *key, long long max);
-void emq_decr(struct emq_cmd *cmd, struct emq_key *key, long long from);
 void emq_delete(struct emq_cmd *cmd, struct emq_key *key);
 void emq_expire(struct emq_cmd *cmd, struct emq_key *key, long long after_ms);
 

@@ -181,29 +181,7 @@ class LuaDispatcher:
 MODULE_VERSION: Final = 1
 """The version of the native module whose commands match the scripts. Any other version is not used."""
 
-NATIVE_COMMANDS: Final = frozenset(
-    {
-        "claim",
-        "claim_many",
-        "complete",
-        "complete_many",
-        "complete_recorded",
-        "enqueue",
-        "enqueue_many",
-        "extend",
-        "extend_many",
-        "gbclaim",
-        "gclaim",
-        "genqueue",
-        "gwclaim",
-        "promote",
-        "reap",
-        "release",
-        "retry",
-        "take",
-        "wake",
-    }
-)
+NATIVE_COMMANDS: Final = frozenset({"claim", "complete_recorded", "enqueue", "enqueue_many", "genqueue", "take"})
 """Transitions that have a native command. A test compares this set with the table in module/src/module.c."""
 
 _COMMAND_UNAVAILABLE: Final = re.compile(

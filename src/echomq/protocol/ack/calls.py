@@ -322,7 +322,7 @@ def delay(
 
 
 def _optional_args(*values: Arg | bool) -> list[Arg]:
-    """Encode flags, and omit the trailing empty arguments. A native command declines those that it does not know."""
+    """Encode flags, and omit the trailing empty arguments."""
     args: list[Arg] = [b"1" if value is True else b"" if value is False else value for value in values]
     while args and args[-1] == b"":
         args.pop()

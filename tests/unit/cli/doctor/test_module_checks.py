@@ -56,15 +56,15 @@ def test_module_is_unused_over_resp2() -> None:
 
 
 def test_lists_commands_missing_from_loaded_module() -> None:
-    finding = check_dispatch(with_permissions(all_but=("emq.take", "emq.wake"), instead=Permission.ABSENT))
-    assert_finding(finding, Level.NOTE, "lacks EMQ.TAKE and EMQ.WAKE", "echomq module path")
-    assert (finding.facts["commands"], finding.facts["commands_missing"]) == (TOTAL - 2, ["EMQ.TAKE", "EMQ.WAKE"])
+    finding = check_dispatch(with_permissions(all_but=("emq.genqueue", "emq.take"), instead=Permission.ABSENT))
+    assert_finding(finding, Level.NOTE, "lacks EMQ.GENQUEUE and EMQ.TAKE", "echomq module path")
+    assert (finding.facts["commands"], finding.facts["commands_missing"]) == (TOTAL - 2, ["EMQ.GENQUEUE", "EMQ.TAKE"])
 
 
 @pytest.mark.parametrize(
     ("denied", "dispatch", "text"),
     [
-        (("emq.claim", "emq.take", "emq.wake"), "module", "cannot run EMQ.CLAIM, EMQ.TAKE and EMQ.WAKE"),
+        (("emq.claim", "emq.genqueue", "emq.take"), "module", "cannot run EMQ.CLAIM, EMQ.GENQUEUE and EMQ.TAKE"),
         (ALL_COMMANDS, "scripts", "cannot run any command"),
     ],
 )
