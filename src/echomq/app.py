@@ -654,29 +654,6 @@ class EchoMQ:
         """
         return self._backend.aio.directory.require_count(queue)
 
-    @blocking
-    def add_shards(self, queue: str, count: int) -> int:
-        """Raise the number of shards of a queue on the server, as `echomq queue shard` does.
-
-        Jobs stay where they are. Settings are copied and schedules are moved to the shards that now need them. This
-        does not change the count that any application declares. If it fails, call it again.
-
-        Args:
-            queue: The queue name. The queue may be unsharded, or not exist yet.
-            count: The new total number of shards.
-
-        Returns:
-            The previous number of shards.
-
-        Raises:
-            InvalidOptionError: `count` is below the current number, above 192 or above the queue's concurrency limit.
-        """
-        return self._backend.sync.resharder(queue).grow(count)
-
-    async def aadd_shards(self, queue: str, count: int) -> int:
-        """Asynchronous version of `add_shards`."""
-        return await self._backend.aio.resharder(queue).grow(count)
-
     def jobs(self, queue: str) -> Jobs:
         """Return the low-level client for the jobs in `queue`. Does not contact the server.
 

@@ -231,9 +231,8 @@ class ShardCountError(ValidationError):
     def __init__(self, queue: str, declared: int, stored: int) -> None:
         found = "is not sharded" if stored == 1 else f"has {stored} shards"
         advice = (
-            f"Add shards with `echomq queue shard {queue} {declared}` first."
-            if declared > stored
-            else f"Pass shards={{{queue!r}: {stored}}} to EchoMQ(), or set SHARDS in Django's ECHOMQ setting."
+            f"A queue's shard count is fixed. Pass shards={{{queue!r}: {stored}}} to EchoMQ(), or set SHARDS in"
+            " Django's ECHOMQ setting. To use another count, enqueue to a new queue and let this one empty."
         )
         super().__init__(f"Queue {queue} {found} on the server, but this application expects {declared}. {advice}")
         self.queue = queue

@@ -113,7 +113,7 @@ from echomq.protocol.queues.calls import (
     pause,
     resume,
     set_concurrency,
-    shard_counts,
+    shard_count,
 )
 from echomq.protocol.results.calls import get_result, read_history, save_failures, watch_many
 from echomq.protocol.schedules.calls import (
@@ -621,8 +621,8 @@ SAMPLES: Final = (
     Sample("waiting", lambda c: (_lanes(c), waiting(c.keys))),
     Sample("declared_limits", lambda c: (_lanes(c), declared_limits(c.keys))),
     Sample("declared_limits store", lambda c: (_lanes(c), declared_limits(c.keys, b"{}"))),
-    Sample("shard_counts", lambda c: (_lanes(c), shard_counts(c.keys))),
-    Sample("shard_counts store", lambda c: (_lanes(c), shard_counts(c.keys, counts=(1, 12)))),
+    Sample("shard_count", lambda c: (_lanes(c), shard_count(c.keys))),
+    Sample("shard_count store", lambda c: (_lanes(c), shard_count(c.keys, count=12))),
     Sample("set_concurrency", lambda c: (_lanes(c), set_concurrency(c.keys, 5))),
     Sample("set_concurrency none", lambda c: (_lanes(c).concurrency(2), set_concurrency(c.keys, None))),
     Sample("resume with work", lambda c: (_lanes(c).paused().concurrency(2), resume(c.keys))),

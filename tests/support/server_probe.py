@@ -15,7 +15,7 @@ __all__ = ["ServerProbe", "open_probe", "record_commands"]
 
 _PERIODIC = {
     "purge",
-    "shard_counts",
+    "shard_count",
     "register_queues",
     "report_worker",
     "remove_worker",

@@ -69,6 +69,14 @@ class Outbox(Protocol):
         """Return an estimate of the server's time. Blocks for a moment at most."""
         ...
 
+    def needs_shard_check(self, queue: str) -> bool:
+        """Return whether the queue's shard count has yet to be compared with the server's."""
+        ...
+
+    def check_shards(self, queue: str) -> None:
+        """Raise `ShardCountError` if the server has another shard count. Blocks for a moment at most."""
+        ...
+
     def layout(self, queue: str) -> ShardLayout:
         """Return the shards that the application declares."""
         ...

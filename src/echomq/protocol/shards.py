@@ -4,13 +4,10 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 from zlib import crc32
 
-from msgspec.structs import replace
-
 from echomq.errors import InvalidOptionError
 from echomq.protocol.enqueue.records import NewJob, UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane, check_schedule, lane_name
-from echomq.protocol.lanes.records import LaneInfo
 from echomq.protocol.queries.records import BrowsedJob, Page
 from echomq.protocol.schedules.records import ScheduleCursor, SchedulePage, StoredSchedule
 from echomq.protocol.states import SetName
@@ -19,7 +16,6 @@ __all__ = [
     "ShardLayout",
     "job_shard",
     "merge_jobs",
-    "merge_lane_info",
     "merge_pages",
     "merge_schedule_pages",
     "placement",
@@ -56,15 +52,13 @@ class ShardLayout:
 
     Attributes:
         shards: The keys of each shard.
-        counts: Every shard count that the queue has had, oldest first.
         only: The keys of the shard if there is just one, and otherwise None. Hot paths use it to skip routing.
     """
 
-    __slots__ = ("counts", "only", "shards")
+    __slots__ = ("only", "shards")
 
-    def __init__(self, shards: Sequence[QueueKeys], counts: Sequence[int] = ()) -> None:
+    def __init__(self, shards: Sequence[QueueKeys]) -> None:
         self.shards = tuple(shards)
-        self.counts = tuple(counts) or (len(self.shards),)
         self.only = self.shards[0] if len(self.shards) == 1 else None
 
     def for_job(self, job_id: JobId, lane: LaneName | None, unique: UniqueKey | None = None) -> QueueKeys:
@@ -94,10 +88,9 @@ class ShardLayout:
         """Return the shard that stores a schedule and receives its jobs."""
         return self.shards[crc32(check_schedule(name) if lane is None else check_lane(lane)) % len(self.shards)]
 
-    def for_lane(self, lane: LaneName) -> list[QueueKeys]:
-        """Return the shard of a lane, followed by those that held it before shards were added."""
-        checksum = crc32(check_lane(lane))
-        return [self.shards[index] for index in dict.fromkeys(checksum % count for count in reversed(self.counts))]
+    def for_lane(self, lane: LaneName) -> QueueKeys:
+        """Return the shard of a lane."""
+        return self.shards[crc32(check_lane(lane)) % len(self.shards)]
 
     def open_cursor(self, cursor: str | None) -> tuple[QueueKeys, str | None]:
         """Return the shard and its own cursor at which to continue a walk over all shards.
@@ -153,14 +146,3 @@ def merge_schedule_pages(pages: Sequence[SchedulePage], limit: int) -> ScheduleP
 
 def _schedule_order(stored: StoredSchedule) -> tuple[bool, int, str]:
     return stored.next_at_ms is None, stored.next_at_ms or 0, stored.name
-
-
-def merge_lane_info(infos: Sequence[LaneInfo]) -> LaneInfo:
-    """Combine what a lane's current shard, which comes first, and its previous shards report."""
-    return replace(
-        infos[0],
-        depth=sum(info.depth for info in infos),
-        in_flight=sum(info.in_flight for info in infos),
-        paused=any(info.paused for info in infos),
-        oldest=min((info.oldest for info in infos if info.oldest is not None), default=None),
-    )

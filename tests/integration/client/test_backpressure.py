@@ -141,17 +141,6 @@ def test_limit_is_divided_among_shards(server: RealServer, queue: str) -> None:
         assert len(raised.value.remaining) == 190
 
 
-def test_idle_lanes_keep_their_limits_when_shards_are_added(app: EchoMQ, server: RealServer, queue: str) -> None:
-    for lane in range(8):
-        app.lanes(queue).set_limits(lane, max_backlog=1)
-    app.add_shards(queue, 4)
-    with EchoMQ(server.url, shards={queue: 4}) as sharded:
-        for lane in range(8):
-            sharded.jobs(queue).enqueue(b"x", lane=lane)
-            with pytest.raises(QueueFullError):
-                sharded.jobs(queue).enqueue(b"x", lane=lane)
-
-
 @pytest.mark.slow
 def test_wait_takes_no_real_time_in_memory() -> None:
     app = EchoMQ()

@@ -207,14 +207,12 @@ async def test_why_uses_what_workers_report(server: RealServer) -> None:
         assert [reason.code for reason in await inspector.why(running.job_id)] == ["completed"]
 
 
-def test_lanes_that_span_shards_after_adding_some_are_listed_once(server: RealServer) -> None:
+def test_lanes_of_a_sharded_queue_are_listed_once(server: RealServer) -> None:
     namespace, names = next(_namespaces), [f"lane{number}" for number in range(6)]
-    for count in (1, 4):
-        with EchoMQ(server.url, namespace=namespace, shards={QUEUE: count}) as app:
-            app.add_shards(QUEUE, count)
-            for name in names:
-                app.jobs(QUEUE).enqueue(b"x", lane=name)
-                app.lanes(QUEUE).set_weight(f"idle-{name}", 2)
+    with EchoMQ(server.url, namespace=namespace, shards={QUEUE: 4}) as app:
+        for name in names:
+            app.jobs(QUEUE).enqueue_many([b"x"] * 2, lane=name)
+            app.lanes(QUEUE).set_weight(f"idle-{name}", 2)
     with EchoMQ(server.url, namespace=namespace) as other:  # Does not declare the shards.
         inspector = other.inspector()
         listed = [(lane.lane, lane.pending) for page in pages(inspector.lanes, QUEUE, limit=4) for lane in page.lanes]

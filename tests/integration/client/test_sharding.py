@@ -24,7 +24,6 @@ from echomq.protocol import (
     Reassigned,
     ScheduleGone,
     StoredJob,
-    StoredSchedule,
     Taken,
 )
 from echomq.protocol.ids import JobId
@@ -115,6 +114,17 @@ def test_queue_in_use_is_not_sharded_implicitly(jobs: Jobs, open_app: OpenApp, q
     with pytest.raises(ShardCountError) as raised:
         jobs.enqueue(b"x")
     assert raised.value.stored == 1
+
+
+def test_deleted_queue_can_be_created_with_another_count(jobs: Jobs, open_app: OpenApp, queue: str) -> None:
+    jobs.enqueue_many([b"x"] * 30)
+    jobs.pause()
+    verdict = jobs.obliterate()
+    while isinstance(verdict, MoreToObliterate):
+        verdict = jobs.obliterate(cursor=verdict.cursor)
+    larger = open_app(2 * SHARDS).jobs(queue)
+    larger.enqueue_many([b"x"] * 50)
+    assert len(take_everywhere(larger)) == 50
 
 
 def test_lost_count_is_restored(jobs: Jobs, open_app: OpenApp, app: EchoMQ, queue: str) -> None:
@@ -343,54 +353,6 @@ def test_schedule_pages_are_ordered_across_shards(app: EchoMQ, queue: str) -> No
     assert [stored.name for stored in schedules.list_all(limit=3)] == names[7:] + names[:7]
 
 
-# Adding shards
-
-
-@pytest.mark.parametrize("before", [1, 2])
-def test_added_shards_strand_nothing(open_app: OpenApp, queue: str, before: int) -> None:
-    old = open_app(before)
-    paused, limited = lane_on(3), lane_on(5)
-    ids = [job.job_id for job in old.jobs(queue).enqueue_many([b"x"] * 20)]
-    held = [old.jobs(queue).enqueue(b"x", lane=paused).job_id]
-    old.lanes(queue).pause(paused)
-    old.lanes(queue).set_limits(limited, concurrency=1)
-    old.jobs(queue).set_limits(concurrency=600)
-    old.jobs(queue).pause()
-    old.schedules(queue).register("tick", HOURLY, b"x", lane=limited)
-
-    assert [old.add_shards(queue, SHARDS) for _ in range(2)] == [before, SHARDS]
-
-    new = open_app(SHARDS)
-    jobs, lanes = new.jobs(queue), new.lanes(queue)
-    assert (jobs.is_paused(), new.inspector().queue_info(queue).concurrency) == (True, 600)
-    has_schedule = [isinstance(shard.get("tick"), StoredSchedule) for shard in new.schedules(queue).shards()]
-    assert has_schedule == [False] * 5 + [True]
-    jobs.resume()
-    held.append(jobs.enqueue(b"x", lane=paused).job_id)
-    ids.append(jobs.enqueue_many([b"x"] * 2, lane=limited)[0].job_id)
-    assert sorted((info.lane, info.depth) for info in lanes.list_all()) == sorted([(paused, 2), (limited, 2)])
-    assert sorted(job.job_id for job in take_everywhere(jobs)) == sorted(ids)
-    lanes.resume(paused)
-    assert [job.job_id for job in take_everywhere(jobs)] == held
-
-
-def test_running_producer_keeps_working_after_shards_are_added(open_app: OpenApp, queue: str) -> None:
-    running = open_app(1).jobs(queue)
-    running.enqueue(b"x")
-    new = open_app(SHARDS)
-    new.add_shards(queue, SHARDS)
-    running.enqueue(b"x")
-    assert len(take_everywhere(new.jobs(queue))) == 2
-    with pytest.raises(ShardCountError):
-        open_app(1).jobs(queue).enqueue(b"x")
-
-
-def test_shards_cannot_be_removed(app: EchoMQ, jobs: Jobs, queue: str) -> None:
-    jobs.check_shards()
-    with pytest.raises(InvalidOptionError):
-        app.add_shards(queue, SHARDS - 1)
-
-
 # The command line
 
 
@@ -399,7 +361,7 @@ def test_commands_use_the_stored_count(server: RealServer, jobs: Jobs, queue: st
     def run(command: str) -> dict[str, Any]:
         return dict(cli(f"{command} --url {server.url} --json").data)
 
-    assert run(f"queue shard {queue} {SHARDS} --yes") == {"queue": queue, "shards": SHARDS, "previous": 1}
+    jobs.check_shards()
     lanes = sorted(lane_on(shard) for shard in range(SHARDS))
     ids = [run(f"job add {queue} x --lane {lane}")["job_id"] for lane in lanes]
     assert [row["queue"] for row in run("queue list")["queues"]].count(queue) == 1

@@ -281,8 +281,9 @@ async def test_follows_shard_counts_that_the_application_does_not_declare(
     monkeypatch.setattr(session, "_STORED_LAYOUT_TTL_S", 0.01)
     view = app.with_stored_shards()
     assert len(await view.ajobs("mail").shards()) == 1
-    async with EchoMQ(server.url, shards="stored") as other:
-        await other.aadd_shards("mail", 4)
+    server.execute("FLUSHALL")
+    with EchoMQ(server.url, shards={"mail": 4}) as other:
+        add_schedule(other)
     await asyncio.sleep(0.02)
     assert len(await view.ajobs("mail").shards()) == 4
     async with asgi_client(Dashboard(app, auth="none")) as client:

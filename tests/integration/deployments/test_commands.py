@@ -132,7 +132,9 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     run("queue obliterate controlled --yes")
     assert [entry["action"] for entry in run("audit")["entries"][:2]] == ["obliterate_queue", "stop_workers"]
 
-    run(f"queue shard {queue} 6 --yes")
+    run(f"queue obliterate {queue} --yes")
+    with EchoMQ(cluster.url, shards={queue: 6}) as app:
+        app.jobs(queue).check_shards()
     sharded_ids = [run(f"job add {queue} x --lane {lane}")["job_id"] for lane in "abcdef"]
     assert {row["job_id"] for row in run(f"job list {queue} pending")["jobs"]} == set(sharded_ids)
     run(f"queue obliterate {queue} --yes")

@@ -358,7 +358,7 @@ class Tour:
         async def negate(number: int) -> int:
             return -number
 
-        await self.app.add_shards(SHARDED_QUEUE, SHARDS)
+        await self._app.ajobs(SHARDED_QUEUE).check_shards()
         await self.inspector.layout(SHARDED_QUEUE)
         handles = await _Recorded(self, negate).enqueue_many([(number,) for number in range(2 * SHARDS)])
         async with running_worker(Worker(self._app, queues=[SHARDED_QUEUE], options=fast_options())):

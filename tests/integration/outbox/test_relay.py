@@ -26,7 +26,7 @@ from echomq.client.outbox.sender import RowSender
 from echomq.client.outbox.table import OutboxTable
 from echomq.client.records.outbox import RowData
 from echomq.connector.options import ConnectionOptions
-from echomq.errors import ConnectionFailedError
+from echomq.errors import ConnectionFailedError, ShardCountError
 from echomq.observability.prometheus import QueueCollector
 from echomq.protocol import StoredJob
 from echomq.protocol.catalog import TRANSITIONS
@@ -198,28 +198,22 @@ def test_workflow_runs_once_even_after_it_has_been_deleted(shop: Shop) -> None:
     assert (shop.complete_jobs(), shop.rows()) == ([3], [])
 
 
-@pytest.mark.slow
 @sqlite_only
-def test_rows_keep_their_shard_when_shards_are_added(open_shop: OpenShop) -> None:
-    old = open_shop(shards={"default": 2})
-    with old.transaction():
-        old.ship.enqueue_many([old.ship.message(number) for number in range(20)])
-    with old.crashing_transaction():
-        old.ship.enqueue_many([old.ship.message(number) for number in range(20, 40)])
-    assert len(old.complete_jobs(0) + old.complete_jobs(1)) == 20
-    old.app.add_shards("default", 5)
-
-    (new := open_shop(shards={"default": 5})).relay()
-
-    assert sorted(new.complete_jobs(0) + new.complete_jobs(1)) == list(range(20, 40))
-    assert (new.app.inspector().backlog("default").pending, new.rows()) == (0, [])
+@pytest.mark.parametrize("declared", [1, 6])
+def test_producer_with_another_shard_count_stores_no_row(open_shop: OpenShop, declared: int) -> None:
+    open_shop(shards={"default": 3}).ship.enqueue(0)
+    wrong = open_shop(shards={"default": declared})
+    with pytest.raises(ShardCountError), wrong.transaction():
+        wrong.ship.enqueue(1)
+    assert wrong.rows() == []
 
 
 @sqlite_only
 def test_row_for_a_shard_that_does_not_exist_is_kept(open_shop: OpenShop) -> None:
     (correct := open_shop()).ship.enqueue(0)
     wrong = open_shop(shards={"default": 2})
-    with wrong.transaction():
+    server_unavailable = mock.patch("echomq.client.outbox.producer.OutboxProducer._is_paused", return_value=True)
+    with server_unavailable, wrong.transaction():
         jobs = wrong.ship.enqueue_many([wrong.ship.message(number) for number in range(40)])
 
     correct.relay()

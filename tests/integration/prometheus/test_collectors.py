@@ -132,7 +132,7 @@ def test_queues_beyond_the_limit_share_a_label_and_do_not_displace_others(app: E
     assert set(read(app, "x", "y", max_queues=1).by("queue", "queue_up")) == {"x", "y", "(other)"}
 
 
-def test_follows_namespaces_added_shards_and_deleted_queues(app: EchoMQ, server: RealServer) -> None:
+def test_follows_namespaces_and_recreated_and_deleted_queues(app: EchoMQ, server: RealServer) -> None:
     enqueue(app, "elsewhere")
     with (
         EchoMQ(server.url, namespace="shop") as shop,
@@ -141,11 +141,11 @@ def test_follows_namespaces_added_shards_and_deleted_queues(app: EchoMQ, server:
         enqueue(shop, "mail")
         assert collect(collector).by("queue", "queue_runnable_jobs") == {"mail": 1}
 
-        cli(f"queue shard mail 4 --yes --namespace shop --url {server.url}")
+        cli(f"queue obliterate mail --yes --namespace shop --url {server.url}")
         with EchoMQ(server.url, namespace="shop", shards={"mail": 4}) as sharded:
             for lane in "abcdefgh":
                 enqueue(sharded, "mail", lane=lane)
-        assert collect(collector).by("queue", "queue_runnable_jobs") == {"mail": 9}
+        assert collect(collector).by("queue", "queue_runnable_jobs") == {"mail": 8}
 
         cli(f"queue obliterate mail --yes --namespace shop --url {server.url}")
         metrics = collect(collector)

@@ -182,15 +182,6 @@ async def test_data_loss_during_a_deployment_runs_no_tick_twice(releases: Releas
     assert len(dict(releases.runs)) == len(releases.runs)
 
 
-async def test_added_shards_are_restored_after_a_rollback_of_the_server(releases: Releases, server: RealServer) -> None:
-    meta = QueueKeys("a").meta.decode()
-    server.execute("HSET", meta, "shards", "2 3")
-    await releases.start(await releases.release("only", shards=3))
-    await releases.wait_for_runs("only", 1)
-    server.execute("HSET", meta, "shards", "2")
-    await until(lambda: server.execute("HGET", meta, "shards") == b"$3\r\n2 3\r\n")
-
-
 async def test_limits_do_not_alternate_and_follow_a_rollback(releases: Releases) -> None:
     old, new = await releases.release("same"), await releases.release("same")
     old.limits("a", concurrency=5, max_backlog=1000)

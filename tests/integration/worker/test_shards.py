@@ -275,7 +275,7 @@ async def test_worker_finishes_its_jobs_and_stops_when_the_count_changes(
     worker = Worker(app, options=fast_options(shutdown_timeout=3600))
     run = asyncio.create_task(worker.arun())
     await workload.wait_for_starts(1)
-    server.execute("HSET", QueueKeys(queue).meta.decode(), "shards", f"{SHARDS} 12")
+    server.execute("HSET", QueueKeys(queue).meta.decode(), "shards", "12")
     await poll_until(lambda: worker.is_stopping)
     workload.gate.set()
     with pytest.raises(ShardCountError):

@@ -32,10 +32,7 @@ COMMANDS = dict(walk("echomq", ROOT_COMMAND))
 def test_command_list() -> None:
     assert set(COMMANDS) == {
         *(f"echomq {name}" for name in ("demo", "doctor", "server", "version", "worker", "module path")),
-        *(
-            f"echomq queue {name}"
-            for name in ("list", "counts", "pause", "resume", "limit", "shard", "drain", "obliterate")
-        ),
+        *(f"echomq queue {name}" for name in ("list", "counts", "pause", "resume", "limit", "drain", "obliterate")),
         *(f"echomq celery {name}" for name in ("import", "export", "schedules")),
         "echomq audit",
         "echomq dashboard",

@@ -69,20 +69,19 @@ def test_each_lane_gets_the_default_or_its_override(shards: int) -> None:
 
 
 @pytest.mark.parametrize("rate", ["1/m", "100/s", "1000000/31d", "30/m burst 20", "7/250ms burst 100000"])
-def test_limits_read_back_unchanged_when_shards_are_added(rate: str) -> None:
-    with memory_app(EchoMQ(shards="stored")) as test:
-        app = test.app
-        jobs, lanes = app.jobs("default"), app.lanes("default")
-        redeclare(app, concurrency=50, rate="5/s", lane_rate=rate, lane_concurrency=2, max_backlog=1000)
-        jobs.set_limits(rate=rate)
-        for lane in "abcdef":
-            lanes.set_limits(lane, rate=rate, concurrency="unlimited", max_backlog=3)
-        before = jobs.get_limits(), lanes.get_limits_many([*"abcdefg"])
-        assert before[0].rate == before[0].lane_rate == before[1]["a"].own["rate"] == Rate.parse(rate)
-        for count in (3, 12):
-            app.add_shards("default", count)
-            app.store_limits("default")
-            assert (jobs.get_limits(), lanes.get_limits_many([*"abcdefg"])) == before
+def test_limits_read_back_the_same_with_any_shard_count(rate: str) -> None:
+    found = []
+    for count in (1, 3, 12):
+        with memory_app(EchoMQ(shards={"default": count})) as test:
+            jobs, lanes = test.app.jobs("default"), test.app.lanes("default")
+            redeclare(test.app, concurrency=50, rate="5/s", lane_rate=rate, lane_concurrency=2, max_backlog=1000)
+            jobs.set_limits(rate=rate)
+            for lane in "abcdef":
+                lanes.set_limits(lane, rate=rate, concurrency="unlimited", max_backlog=3)
+            found.append((jobs.get_limits(), lanes.get_limits_many([*"abcdefg"])))
+    queue_limits, lane_limits = found[0]
+    assert queue_limits.rate == queue_limits.lane_rate == lane_limits["a"].own["rate"] == Rate.parse(rate)
+    assert found == [found[0]] * 3
 
 
 def test_sharded_queue_shares_one_rate() -> None:

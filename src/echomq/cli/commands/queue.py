@@ -30,7 +30,6 @@ from echomq.cli.output import (
 )
 from echomq.client import Backlog, QueueInfo
 from echomq.protocol import HasActiveJobs, MoreToObliterate, NotPaused
-from echomq.protocol.keys import MAX_SHARDS
 from echomq.protocol.states import CountName
 from echomq.tasks.limits import check_queue_limits
 
@@ -43,7 +42,6 @@ __all__ = [
     "register",
     "resume",
     "set_limits",
-    "shard",
     "show_counts",
 ]
 
@@ -190,34 +188,6 @@ def set_limits(
     if limits.overridden:
         restore = f"echomq queue limit {queue} {to_options(limits.overridden)}"
         notice(f"the application declares other limits; restore them with `{restore}`")
-
-
-@command(group, examples=["echomq queue shard mail 12", "echomq queue shard mail 24 --yes"])
-def shard(
-    queue: QueueArgument,
-    count: Annotated[int, typer.Argument(metavar="N", min=1, max=MAX_SHARDS, help="The new total number of shards.")],
-    *,
-    yes: YesOption = False,
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
-) -> None:
-    """Add shards to a queue, to spread it over the nodes of a cluster.
-
-    Existing jobs stay where they are and still run. Shards cannot be removed. Workers that declare the old count shut
-    down, and producers that declare it can no longer start, so deploy the new count right away.
-    If the command is interrupted, run it again.
-    """
-    with open_app(url, namespace) as app:
-        previous = len(app.jobs(queue).shards())
-        if count > previous:
-            warn_if_queue_unknown(app, queue)
-            action = f"give queue {queue} {count} shards, which cannot be undone and stops its current workers"
-            confirm(action, yes=yes)
-        app.add_shards(queue, count)
-    print_record({"queue": queue, "shards": count, "previous": previous}, json=json)
-    if count > previous:
-        notice(f"now deploy your workers and then your producers with shards={{{queue!r}: {count}}}")
 
 
 @command(group, examples=["echomq queue drain mail", "echomq queue drain mail --scheduled --yes"])

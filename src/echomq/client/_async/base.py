@@ -112,9 +112,8 @@ class AsyncQueueBase:
             raise InvalidOptionError("queue", self.queue, "unsharded for this operation", hint=hint)
         return layout.only
 
-    async def _lane_shards(self, lane: LaneName) -> Sequence[QueueKeys]:
-        """Return the shard of a lane, followed by its previous ones, which may still hold some of its jobs."""
-        return (await self._layout(lambda layout: layout.for_lane(lane)[0])).for_lane(lane)
+    async def _lane_shard(self, lane: LaneName) -> QueueKeys:
+        return (await self._layout(lambda layout: layout.for_lane(lane))).for_lane(lane)
 
     async def _locate_job(self, job_id: JobId | str) -> QueueKeys:
         """Return the shard that has the job, its result or its receipt. If none does, return any shard."""
@@ -173,9 +172,9 @@ class AsyncQueueBase:
         self._validate(lambda keys: build(keys, parsed, *args, **kwargs))
         return await self._runner.run(build(await self._locate_job(parsed), parsed, *args, **kwargs))
 
-    async def _run_for_lane(self, lane: LaneName, build_call: Callable[[QueueKeys], Call[T]]) -> list[T]:
+    async def _run_for_lane(self, lane: LaneName, build_call: Callable[[QueueKeys], Call[T]]) -> T:
         self._validate(build_call)
-        return await self._run_on(await self._lane_shards(lane), build_call)
+        return await self._runner.run(build_call(await self._lane_shard(lane)))
 
     async def _run_on_shards(self, build_call: Callable[[QueueKeys], Call[T]]) -> list[T]:
         """Run a call on every shard. If one fails, the others still get theirs before the error is raised."""

@@ -15,7 +15,6 @@ from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.lanes import AsyncLanes
 from echomq.client._async.queue.limits import AsyncLimitDeclarer
 from echomq.client._async.queue.moves import find_moved
-from echomq.client._async.queue.resharding import AsyncResharder
 from echomq.client._async.queue.schedules import AsyncSchedules
 from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.client._async.runner import AsyncSessionRunner
@@ -175,10 +174,6 @@ class AsyncClients:
             namespace=self._sessions.namespace,
             publishes_events=self._settings.publishes_events,
         )
-
-    def resharder(self, queue: str) -> AsyncResharder:
-        """Return a client for adding shards to a queue."""
-        return AsyncResharder(self.runner, self.directory, self.jobs(queue), self.lanes(queue), self.schedules(queue))
 
     def jobs_for(self, handle: JobHandle[Any]) -> AsyncJobs:
         """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""

@@ -1,6 +1,6 @@
 """What the clients do differently if the application has a transactional outbox, whose methods block."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -9,9 +9,10 @@ from echomq.client.deferred import Outbox
 from echomq.client.waits import AsyncWaits
 from echomq.protocol.ids import JobId
 from echomq.tasks import Message
+from echomq.tasks.message import Message
 from echomq.tasks.middleware import Deferral
 
-__all__ = ["defer_in_outage", "find_or_send", "mint_ids"]
+__all__ = ["check_shard_counts", "defer_in_outage", "find_or_send", "mint_ids"]
 
 T = TypeVar("T")
 
@@ -38,3 +39,11 @@ async def find_or_send(job_id: JobId, find: Callable[[], Awaitable[T | None]], o
         return found
     await AsyncWaits.for_call(partial(outbox.send_stored, job_id))
     return await find()
+
+
+async def check_shard_counts(messages: Iterable[Message[Any]], outbox: Outbox | None) -> None:
+    """Raise `ShardCountError` before rows are stored for the wrong shards, if the server responds."""
+    if outbox is not None:
+        for queue in dict.fromkeys(message.definition.queue for message in messages):
+            if outbox.needs_shard_check(queue):
+                await AsyncWaits.for_call(partial(outbox.check_shards, queue))

@@ -1,7 +1,7 @@
 """The shard counts of an application's queues, checked against those on the server."""
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Final, Literal
 
 from echomq.client._async.runner import AsyncSessionRunner
@@ -14,8 +14,8 @@ from echomq.errors import (
     ShardCountError,
 )
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.queues.calls import shard_counts
-from echomq.protocol.queues.records import ShardCounts
+from echomq.protocol.queues.calls import shard_count
+from echomq.protocol.queues.records import ShardCount
 from echomq.protocol.shards import ShardLayout
 
 __all__ = ["AsyncShardDirectory"]
@@ -56,9 +56,9 @@ class AsyncShardDirectory:
             raise InvalidOptionError("shards", "stored", "a mapping of queue names to counts in order to run jobs")
         return count
 
-    def layout_of(self, queue: str, counts: Sequence[int]) -> ShardLayout:
-        """Return the layout of a queue with these counts, of which the last is current."""
-        return ShardLayout([QueueKeys(queue, self._namespace, shard) for shard in range(counts[-1])], counts)
+    def layout_of(self, queue: str, count: int) -> ShardLayout:
+        """Return the layout of a queue with this many shards."""
+        return ShardLayout([QueueKeys(queue, self._namespace, shard) for shard in range(count)])
 
     async def load(self, queue: str, select: Callable[[ShardLayout], QueueKeys] | None = None) -> ShardLayout:
         """Read and check a queue's layout. The first client of a new sharded queue stores its count.
@@ -86,57 +86,55 @@ class AsyncShardDirectory:
     async def _load(
         self, queue: str, declared: int | None, select: Callable[[ShardLayout], QueueKeys] | None
     ) -> ShardLayout:
-        expected = self.layout_of(queue, [declared or _FALLBACK_SHARDS])
+        expected = self.layout_of(queue, declared or _FALLBACK_SHARDS)
         preferred = [select(expected)] if select is not None and declared is not None else []
         try:
             stored = await self._read([*preferred, *expected.shards[:_FALLBACK_SHARDS]], expected, declared)
         except OutcomeUnknownError as error:  # The caller's own request was certainly not sent.
             raise DisconnectedError(f"Could not read the shard count of queue {queue}: {error.reason}") from error
-        if declared not in (None, stored[-1]):
-            raise ShardCountError(queue, declared or 1, stored[-1])
+        if declared not in (None, stored):
+            raise ShardCountError(queue, declared or 1, stored)
         return self.layout_of(queue, stored)
 
-    async def _read(self, candidates: list[QueueKeys], expected: ShardLayout, declared: int | None) -> Sequence[int]:
-        """Return the counts from the first shard that has them. If shard 0 has none, the queue has none."""
+    async def _read(self, candidates: list[QueueKeys], expected: ShardLayout, declared: int | None) -> int:
+        """Return the count from the first shard that has it. If shard 0 has none, the queue has none."""
         failure: EchoMQError | None = None
         for keys in {keys.shard: keys for keys in candidates}.values():
             try:
-                found = await self._runner.run(shard_counts(keys))
+                found = await self._runner.run(shard_count(keys))
             except (DisconnectedError, ConnectTimeoutError, OutcomeUnknownError) as error:
                 failure = failure or error
                 continue
-            known = self.checked().get(keys.queue)
-            if known and known.only is None and found.counts == known.counts[: len(found.counts)] != known.counts:
-                if keys.shard == 0:  # Counts are only ever added, so the server has lost data.
-                    return await self._restore(known, found.counts)
-            elif found.counts:
-                return found.counts
-            if keys.shard == 0:
-                return (1,) if declared in (None, 1) else await self._create(expected, is_in_use=found.is_in_use)
+            if found.count is not None:
+                return found.count
+            if keys.shard != 0:
+                continue
+            if (known := self.checked().get(keys.queue)) is not None and known.only is None:
+                stored = await self._store(keys.queue, len(known.shards))
+                _log.warning("Queue %s: the shard count was missing on the server and has been restored", keys.queue)
+                return stored
+            return 1 if declared in (None, 1) else await self._create(expected, is_in_use=found.is_in_use)
         assert failure is not None
         raise failure
 
-    async def _restore(self, known: ShardLayout, found: Sequence[int]) -> Sequence[int]:
-        """Store counts again that the server had before."""
-        first, *others = known.shards
-        stored = (await self._runner.run(shard_counts(first, counts=known.counts, expected=found))).counts
-        await self._runner.run_all([shard_counts(keys, counts=stored, expected=found) for keys in others])
-        _log.warning("Queue %s: the shard count was missing on the server and has been restored", first.queue)
-        return stored
-
-    async def _create(self, layout: ShardLayout, *, is_in_use: bool) -> Sequence[int]:
+    async def _create(self, layout: ShardLayout, *, is_in_use: bool) -> int:
         """Store the count of a queue that has none, unless it is in use as an unsharded queue."""
         first, *others = layout.shards
-        counts = layout.counts
+        count = len(layout.shards)
         if is_in_use:
             # If other shards are in use too, the count was lost, for example to a restart while clients were running.
-            results = await self._runner.run_all([shard_counts(keys) for keys in others])
-            used = [found for found in results if isinstance(found, ShardCounts) and found.is_in_use]
+            results = await self._runner.run_all([shard_count(keys) for keys in others])
+            used = [found for found in results if isinstance(found, ShardCount) and found.is_in_use]
             if not used:
-                return (1,)
-            counts = next((found.counts for found in used if found.counts), counts)
-        stored = (await self._runner.run(shard_counts(first, counts=counts))).counts
-        if stored == layout.counts:
+                return 1
+            count = next((found.count for found in used if found.count), count)
+        return await self._store(first.queue, count)
+
+    async def _store(self, queue: str, count: int) -> int:
+        """Store a count and return the one in effect. Shard 0 decides between concurrent callers."""
+        first, *others = self.layout_of(queue, count).shards
+        stored = (await self._runner.run(shard_count(first, count=count))).count or count
+        if stored == count:
             # A shard that misses its copy falls back on shard 0, so errors are ignored.
-            await self._runner.run_all([shard_counts(keys, counts=stored) for keys in others])
+            await self._runner.run_all([shard_count(keys, count=count) for keys in others])
         return stored

@@ -16,7 +16,6 @@ from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.limits import SyncLimitDeclarer
 from echomq.client._sync.queue.moves import find_moved
-from echomq.client._sync.queue.resharding import SyncResharder
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.client._sync.queue.workflows import Workflows
 from echomq.client._sync.runner import SyncSessionRunner
@@ -176,10 +175,6 @@ class SyncClients:
             namespace=self._sessions.namespace,
             publishes_events=self._settings.publishes_events,
         )
-
-    def resharder(self, queue: str) -> SyncResharder:
-        """Return a client for adding shards to a queue."""
-        return SyncResharder(self.runner, self.directory, self.jobs(queue), self.lanes(queue), self.schedules(queue))
 
     def jobs_for(self, handle: JobHandle[Any]) -> Jobs:
         """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""

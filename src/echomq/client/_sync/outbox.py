@@ -1,7 +1,7 @@
 # Generated from client/_async/outbox.py by tools/generate_sync.py. Do not edit.
 """What the clients do differently if the application has a transactional outbox, whose methods block."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -10,9 +10,10 @@ from echomq.client.deferred import Outbox
 from echomq.client.waits import SyncWaits
 from echomq.protocol.ids import JobId
 from echomq.tasks import Message
+from echomq.tasks.message import Message
 from echomq.tasks.middleware import Deferral
 
-__all__ = ["defer_in_outage", "find_or_send", "mint_ids"]
+__all__ = ["check_shard_counts", "defer_in_outage", "find_or_send", "mint_ids"]
 
 T = TypeVar("T")
 
@@ -39,3 +40,11 @@ def find_or_send(job_id: JobId, find: Callable[[], T | None], outbox: Outbox | N
         return found
     SyncWaits.for_call(partial(outbox.send_stored, job_id))
     return find()
+
+
+def check_shard_counts(messages: Iterable[Message[Any]], outbox: Outbox | None) -> None:
+    """Raise `ShardCountError` before rows are stored for the wrong shards, if the server responds."""
+    if outbox is not None:
+        for queue in dict.fromkeys(message.definition.queue for message in messages):
+            if outbox.needs_shard_check(queue):
+                SyncWaits.for_call(partial(outbox.check_shards, queue))

@@ -20,7 +20,7 @@ from echomq.client.deferred import DeferredSend, OutboxEntry, RowOutcome
 from echomq.client.outbox.sender import LOG, RowSender
 from echomq.client.outbox.table import Database, Execute, OutboxTable
 from echomq.client.session import Session, SessionManager
-from echomq.errors import EchoMQError, NodeLeaseExpiredError
+from echomq.errors import EchoMQError, NodeLeaseExpiredError, ShardCountError
 from echomq.protocol.ids import JobId
 from echomq.protocol.outbox.records import Relayed
 from echomq.protocol.shards import ShardLayout
@@ -68,8 +68,8 @@ class OutboxProducer:
         self._thread = _RequestThread()
         self._commits = deque[_Commit]()
         self._get_jobs = cache(clients.jobs)
-        directory = clients.directory
-        self._get_layout = cache(lambda queue: directory.layout_of(queue, [directory.require_count(queue)]))
+        self._directory = directory = clients.directory
+        self._get_layout = cache(lambda queue: directory.layout_of(queue, directory.require_count(queue)))
         self._paused: tuple[int, Session, float] | None = None
         self._shared = clients.shared
         self._checked_at = SYSTEM_CLOCK.monotonic()
@@ -91,6 +91,14 @@ class OutboxProducer:
         """Return the server's time, or the local time if it cannot be read."""
         clock = self._sessions.current.server_clock
         return clock.cached_ms() or self._try(clock.now_ms) or SYSTEM_CLOCK.unix_ms()
+
+    def needs_shard_check(self, queue: str) -> bool:
+        """Return whether the queue's shard count has yet to be compared with the server's."""
+        return queue not in self._directory.checked() and not self._is_paused()
+
+    def check_shards(self, queue: str) -> None:
+        """Raise `ShardCountError` if the server responds in time and has another shard count."""
+        self._try(partial(self._directory.load, queue))
 
     def layout(self, queue: str) -> ShardLayout:
         """Return the shards that the application declares. Whoever sends a row checks that its shard exists."""
@@ -191,6 +199,8 @@ class OutboxProducer:
             return None
         try:
             return self._thread.submit(operation).result(MAX_WAIT_S)
+        except ShardCountError:
+            raise
         except (EchoMQError, RuntimeError) as error:  # The latter means that no thread can be started.
             self._pause(error)
         except TimeoutError:

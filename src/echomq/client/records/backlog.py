@@ -1,4 +1,4 @@
-"""Combine what the shards of a queue report about its lanes."""
+"""Describe what the shards of a queue report about its lanes."""
 
 from collections.abc import Iterable
 from contextlib import suppress
@@ -9,19 +9,8 @@ from echomq.errors import InvalidIdError
 from echomq.protocol import LaneInfo, WaitingLane
 from echomq.protocol.ids import JobId
 from echomq.protocol.limits.calls import UNLIMITED_CONCURRENCY
-from echomq.protocol.shards import merge_lane_info
 
-__all__ = ["describe_backlog", "earliest", "enqueued_at_ms", "lane_stats", "merge_by_name", "seconds_since"]
-
-
-def merge_by_name(parts: Iterable[WaitingLane]) -> list[WaitingLane]:
-    """Sort lanes by name, combining those that are on several shards because shards were added."""
-    merged: dict[str, WaitingLane] = {}
-    for part in parts:
-        if (other := merged.setdefault(part.info.lane, part)) is not part:
-            since_ms = earliest([part.since_ms, other.since_ms])
-            merged[part.info.lane] = WaitingLane(merge_lane_info([part.info, other.info]), since_ms)
-    return [merged[name] for name in sorted(merged)]
+__all__ = ["describe_backlog", "earliest", "enqueued_at_ms", "lane_stats", "seconds_since"]
 
 
 def lane_stats(lane: WaitingLane, now_ms: int) -> LaneStats:

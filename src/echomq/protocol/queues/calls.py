@@ -1,6 +1,5 @@
 """Transitions that control a whole queue: pause, resume, limit, shard, drain and obliterate."""
 
-from collections.abc import Sequence
 from functools import partial
 
 from echomq._utils.validation import check_number
@@ -14,7 +13,7 @@ from echomq.protocol.queues.records import (
     NotPaused,
     Obliterated,
     Resumed,
-    ShardCounts,
+    ShardCount,
 )
 from echomq.protocol.records import Drained, Paused
 from echomq.protocol.sizes import MAX_BATCH_SIZE
@@ -28,7 +27,7 @@ __all__ = [
     "PAUSE",
     "RESUME",
     "SET_CONCURRENCY",
-    "SHARD_COUNTS",
+    "SHARD_COUNT",
     "declared_limits",
     "drain",
     "is_paused",
@@ -36,7 +35,7 @@ __all__ = [
     "pause",
     "resume",
     "set_concurrency",
-    "shard_counts",
+    "shard_count",
 ]
 
 
@@ -100,25 +99,21 @@ def declared_limits(keys: QueueKeys, declaration: bytes = b"") -> Call[bytes]:
     return DECLARED_LIMITS.for_queue(keys, args, decode_bytes)
 
 
-SHARD_COUNTS = Transition(name="shard_counts", keys=("meta", "base"), args=("expected", "counts"), idempotent=True)
+SHARD_COUNT = Transition(name="shard_count", keys=("meta", "base"), args=("count",), idempotent=True)
 
 
-def shard_counts(keys: QueueKeys, *, counts: Sequence[int] = (), expected: Sequence[int] = ()) -> Call[ShardCounts]:
-    """Return the shard counts stored in one shard. If they equal `expected`, store `counts` first. Safe to retry."""
-    args = (_encode_counts(expected), _encode_counts(counts))
-    return SHARD_COUNTS.for_queue(keys, args, _decode_shard_counts)
+def shard_count(keys: QueueKeys, *, count: int | None = None) -> Call[ShardCount]:
+    """Return the shard count stored in one shard. If there is none, store `count` first. Safe to retry."""
+    encoded = b"" if count is None else b"%d" % check_number("shards", count, minimum=1, maximum=MAX_SHARDS)
+    return SHARD_COUNT.for_queue(keys, (encoded,), _decode_shard_count)
 
 
-def _encode_counts(counts: Sequence[int]) -> bytes:
-    return b" ".join(b"%d" % check_number("shards", count, minimum=1, maximum=MAX_SHARDS) for count in counts)
-
-
-def _decode_shard_counts(reply: Reply) -> ShardCounts:
+def _decode_shard_count(reply: Reply) -> ShardCount:
     match reply:
-        case [bytes(text), int(in_use)] if all(word.isdigit() and len(word) <= 3 for word in text.split()):
-            counts = [int(word) for word in text.split()]
-            if counts == sorted(counts) and all(1 <= count <= MAX_SHARDS for count in counts):
-                return ShardCounts(tuple(counts), is_in_use=bool(in_use))
+        case [b"", int(in_use)]:
+            return ShardCount(None, is_in_use=bool(in_use))
+        case [bytes(text), int(in_use)] if text.isdigit() and len(text) <= 3 and 1 <= int(text) <= MAX_SHARDS:
+            return ShardCount(int(text), is_in_use=bool(in_use))
     raise MalformedReplyError
 
 

@@ -9,7 +9,7 @@ __all__ = [
     "NotPaused",
     "Obliterated",
     "Resumed",
-    "ShardCounts",
+    "ShardCount",
 ]
 
 
@@ -44,13 +44,13 @@ class ConcurrencyUpdated(Struct, frozen=True):
     limit: int | None
 
 
-class ShardCounts(Struct, frozen=True):
+class ShardCount(Struct, frozen=True):
     """What one shard knows about its queue.
 
     Attributes:
-        counts: Every shard count that the queue has had, oldest first. Empty if none is stored.
+        count: The number of shards, or None if none is stored.
         is_in_use: Whether the shard has jobs, settings or completions.
     """
 
-    counts: tuple[int, ...]
+    count: int | None
     is_in_use: bool

@@ -43,7 +43,8 @@ __all__ = ["Declarations"]
 _INTERVAL_MS: Final = 5_000
 _TTL_MS: Final = 15_000
 
-# A queue that is not sharded has no count to restore. It is only checked in case shards have been added.
+# A queue that is not sharded has no count to restore. But while it is unused, another process can create it
+# with shards.
 _UNSHARDED_INTERVALS: Final = 3
 
 # While a schedule is in another queue, nobody fires it between the exit of that queue's workers and the next renewal.
@@ -326,7 +327,7 @@ class Declarations:
 def _declare_schedule(app: EchoMQ, periodic: PeriodicTask) -> _Schedule:
     """Name what a schedule has to hold: its place in its queue, and its identity, which it keeps in another queue."""
     new, queue = periodic.to_schedule(), periodic.queue
-    layout = app.async_clients.directory.layout_of(queue, [app.shard_count(queue)])
+    layout = app.async_clients.directory.layout_of(queue, app.shard_count(queue))
     keys = layout.for_schedule(new.name, new.lane)
     location = f"{queue}/{keys.shard}/{new.name}"
     version = digest([location, *register_schedule(keys, new).args])

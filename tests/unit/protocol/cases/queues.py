@@ -27,9 +27,9 @@ from echomq.protocol.queues.calls import (
     pause,
     resume,
     set_concurrency,
-    shard_counts,
+    shard_count,
 )
-from echomq.protocol.queues.records import ShardCounts
+from echomq.protocol.queues.records import ShardCount
 from tests.unit.protocol.cases.base import KEYS, CallCase, call_case
 
 __all__ = ["CASES"]
@@ -41,12 +41,12 @@ CASES: tuple[CallCase, ...] = (
     call_case(set_concurrency(KEYS, 4), "meta .", (4,), (1, ConcurrencyUpdated(4))),
     call_case(set_concurrency(KEYS, None), "meta .", (b"",), (1, ConcurrencyUpdated(None))),
     call_case(declared_limits(KEYS, b"{}"), "meta", (b"{}",), (b"{}", b"{}")),
-    call_case(shard_counts(KEYS), "meta .", (b"", b""), ([b"", 0], ShardCounts((), is_in_use=False))),
+    call_case(shard_count(KEYS), "meta .", (b"",), ([b"", 0], ShardCount(None, is_in_use=False))),
     call_case(
-        shard_counts(KEYS, counts=(3, 12), expected=(3,)),
+        shard_count(KEYS, count=12),
         "meta .",
-        (b"3", b"3 12"),
-        ([b"3 12", 1], ShardCounts((3, 12), is_in_use=True)),
+        (b"12",),
+        ([b"12", 1], ShardCount(12, is_in_use=True)),
     ),
     call_case(set_max_backlog(KEYS, 4), "backlog gbacklog", (b"max", 4), (1, None)),
     call_case(set_max_backlog(KEYS, None, each_lane=True), "backlog gbacklog", (b"lane_max", b"")),

@@ -1,7 +1,7 @@
 """Read the sizes of a queue and of its lanes, over all of its shards."""
 
 import heapq
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from typing import Final
 
 from msgspec.structs import replace
@@ -9,14 +9,14 @@ from msgspec.structs import replace
 from echomq._utils.clock import from_unix_ms
 from echomq.client._async.queue.reconcile import AsyncLaneIndexer
 from echomq.client._async.runner import AsyncCallRunner, run_or_raise
-from echomq.client.records.backlog import earliest, enqueued_at_ms, lane_stats, merge_by_name, seconds_since
+from echomq.client.records.backlog import earliest, enqueued_at_ms, lane_stats, seconds_since
 from echomq.client.records.inspection import MAX_RANKED_LANES, Backlog, LaneStats, LaneStatsPage, QueueInfo
 from echomq.errors import InvalidOptionError, ServerError
 from echomq.protocol import LaneInfo, Overview, WaitingLane
-from echomq.protocol.keys import LaneName, QueueKeys, check_lane, is_lane_name
+from echomq.protocol.keys import LaneName, QueueKeys, check_lane
 from echomq.protocol.lanes.calls import IDLE_LANES, get_lane, lanes, waiting
 from echomq.protocol.queries.calls import overview
-from echomq.protocol.shards import ShardLayout, merge_lane_info
+from echomq.protocol.shards import ShardLayout
 
 __all__ = ["AsyncBacklogReader"]
 
@@ -94,7 +94,7 @@ class AsyncBacklogReader:
                 since_ms = earliest([since_ms, batch.since_ms])
                 ranked += (lane for lane in batch.top if lane.info.depth)
             cursors = {keys: batch.after for keys, batch in batches.items() if batch.after is not None}
-            ranked = merge_by_name(ranked)
+            ranked.sort(key=lambda lane: lane.info.lane)
             largest = heapq.nlargest(MAX_RANKED_LANES, ranked, key=lambda lane: lane.info.depth)
             slowest = heapq.nsmallest(MAX_RANKED_LANES, ranked, key=lambda lane: lane.since_ms or now_ms)
             ranked = [*{lane.info.lane: lane for lane in largest + slowest}.values()]
@@ -114,17 +114,16 @@ class AsyncBacklogReader:
                 return
 
     async def lane(self, name: LaneName, now_ms: int) -> LaneStats:
-        """Read one lane from every shard that may hold a part of it."""
-        shards, after = self._layout.for_lane(name), _just_before(check_lane(name))
+        """Read one lane from its shard."""
+        keys, after = self._layout.for_lane(name), _just_before(check_lane(name))
         info = await self.lane_info(name)
-        batches = await run_or_raise(self._runner, [waiting(keys, after=after, limit=1, top=1) for keys in shards])
-        since_ms = earliest(lane.since_ms for batch in batches for lane in batch.top if lane.info.lane == info.lane)
+        batch = await self._runner.run(waiting(keys, after=after, limit=1, top=1))
+        since_ms = earliest(lane.since_ms for lane in batch.top if lane.info.lane == info.lane)
         return lane_stats(WaitingLane(info, since_ms or enqueued_at_ms(info)), now_ms)
 
     async def lane_info(self, name: LaneName) -> LaneInfo:
         """Return a lane's counts, settings and first job."""
-        calls = [get_lane(keys, name) for keys in self._layout.for_lane(name)]
-        return merge_lane_info(await run_or_raise(self._runner, calls))
+        return await self._runner.run(get_lane(self._layout.for_lane(name), name))
 
     async def lanes(self, prefix: str, cursor: str | None, limit: int, now_ms: int) -> LaneStatsPage:
         """List the lanes with jobs, and then the others. A cursor is `live:<name>` or `<shard>:<its cursor>`."""
@@ -151,7 +150,8 @@ class AsyncBacklogReader:
                 if "the cursor must be" in str(error):
                     raise InvalidOptionError("cursor", cursor, "the `cursor` of the previous page") from error
                 raise
-            idle = await self._idle_lanes(keys, [info for info in page.lanes if info.lane.startswith(prefix)], now_ms)
+            matching = [info for info in page.lanes if info.lane.startswith(prefix)]
+            idle = [lane_stats(WaitingLane(info, enqueued_at_ms(info)), now_ms) for info in matching]
             if len(found) + len(idle) > limit:
                 break
             found += idle
@@ -164,21 +164,9 @@ class AsyncBacklogReader:
         """Return up to `limit` (at most 999) lanes with jobs from the name `first` on, and the name of the next."""
         after = _just_before(first.encode(errors="replace"))
         calls = [waiting(keys, after=after, limit=limit + 1, top=limit + 1) for keys in self._layout.shards]
-        found = merge_by_name(lane for batch in await run_or_raise(self._runner, calls) for lane in batch.top)
+        found = [lane for batch in await run_or_raise(self._runner, calls) for lane in batch.top]
+        found.sort(key=lambda lane: lane.info.lane)
         return found[:limit], found[limit].info.lane if len(found) > limit else None
-
-    async def _idle_lanes(self, keys: QueueKeys, infos: Sequence[LaneInfo], now_ms: int) -> list[LaneStats]:
-        """Describe lanes that one shard has not registered. Settings remain on a lane's previous shards."""
-        found = []
-        for info in infos:
-            shards = self._layout.for_lane(info.lane) if is_lane_name(info.lane) else [keys]
-            if len(shards) == 1 or keys not in shards:
-                found.append(lane_stats(WaitingLane(info, enqueued_at_ms(info)), now_ms))
-            elif keys is shards[0]:
-                merged = await self.lane(info.lane, now_ms)
-                if (merged.pending, merged.active) == (info.depth, info.in_flight):  # Otherwise it was listed before.
-                    found.append(merged)
-        return found
 
     async def _overviews(self) -> list[Overview]:
         return await run_or_raise(self._runner, [overview(keys) for keys in self._layout.shards])

@@ -214,9 +214,7 @@ class AsyncEnqueuer(AsyncQueueBase):
         """Fast path of `send_many` for jobs that have the options of a batchable `template`. Internal."""
         layout = await self._layout_for(ids[0], template.lane)
         everything = range(len(ids))
-        groups = (
-            layout.group_jobs(ids, None) if template.lane is None else {layout.for_lane(template.lane)[0]: everything}
-        )
+        groups = layout.group_jobs(ids, None) if template.lane is None else {layout.for_lane(template.lane): everything}
         parts = [
             _Part(positions, enqueue_uniform(keys, template, _pick(ids, positions), batch))
             for keys, positions, batch in _split_groups(groups, payloads, len)

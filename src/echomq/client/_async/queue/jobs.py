@@ -333,8 +333,9 @@ class AsyncJobs(AsyncFlowEnqueuer):
         def build_call(keys: QueueKeys) -> Call[Page]:
             return browse(keys, SetName(name), lane=lane, limit=limit, newest_first=newest_first, after=after)
 
-        pages = await (self._run_on_shards(build_call) if lane is None else self._run_for_lane(lane, build_call))
-        return merge_pages(pages, limit, newest_first=newest_first)
+        if lane is not None:
+            return await self._run_for_lane(lane, build_call)
+        return merge_pages(await self._run_on_shards(build_call), limit, newest_first=newest_first)
 
     async def counts(self, names: Sequence[CountName | str] = COUNT_NAMES) -> Counts:
         """Return the number of jobs per state, and the completed and failed totals. Excludes jobs pending in lanes.

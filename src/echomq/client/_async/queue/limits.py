@@ -62,10 +62,10 @@ class AsyncLimitStore:
         return merge_queue_limits(parts[: len(shards)], parts[len(shards) :], DeclaredLimits.decode(declared))
 
     async def read_lanes(self, lanes: Sequence[LaneName]) -> dict[str, LaneLimitInfo]:
-        """Return the limits of lanes, as their current shards have them."""
+        """Return the limits of lanes."""
         by_shard: dict[QueueKeys, list[str]] = {}
         for lane in lanes:
-            by_shard.setdefault(self._layout.for_lane(lane)[0], []).append(lane_name(lane))
+            by_shard.setdefault(self._layout.for_lane(lane), []).append(lane_name(lane))
         found: dict[str, LaneLimitInfo] = {}
         for keys, names in by_shard.items():
             for start in range(0, len(names), MAX_BATCH_SIZE):
@@ -99,9 +99,8 @@ class AsyncLimitStore:
         lane_calls = [
             call
             for lane, changes in lanes.items()
-            for keys in self._layout.for_lane(lane)
-            if keys in targets
-            for call in lane_limit_calls(keys, lane, changes)
+            if (home := self._layout.for_lane(lane)) in targets
+            for call in lane_limit_calls(home, lane, changes)
         ]
         # Overrides come first, so that a new default never holds back a lane that is exempt from it.
         await run_or_raise(self._runner, lane_calls)

@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
-from echomq.client._async.outbox import defer_in_outage, find_or_send, mint_ids
+from echomq.client._async.outbox import check_shard_counts, defer_in_outage, find_or_send, mint_ids
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.workflows import AsyncWorkflows, find_workflow
 from echomq.client._async.tasks.hooks import subscribe_to_discards
@@ -101,6 +101,7 @@ class AsyncGraphClient:
         else:
             with self._middleware.reporting_unsent(messages):
                 check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
+                await check_shard_counts(messages, self._get_outbox())
             entry = Unsent(
                 request.name, WorkflowStatus.unstarted(workflow_id, request.name, request.queue, len(messages))
             )

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq.client._async.outbox import defer_in_outage, mint_ids
+from echomq.client._async.outbox import check_shard_counts, defer_in_outage, mint_ids
 from echomq.client._async.queue.enqueue import MAX_COLLISION_RETRIES
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.tasks.producer import AsyncProducer, shard_of
@@ -167,6 +167,8 @@ class AsyncHookedProducer:
             is_sent = True
 
         outbox, now_ms = self._get_outbox(), 0
+        with self._middleware.reporting_unsent(messages):
+            await check_shard_counts(messages, outbox)
         if outbox is not None and any(message.options.expires_in_ms for message in messages):
             now_ms = await AsyncWaits.for_call(outbox.server_time_ms)
 

@@ -277,7 +277,7 @@ class ConsumerClient(SyncQueueBase):
         release_call = release(own, parsed, token)  # Built first, so that invalid arguments pause nothing.
         known = None if self._directory is None else self._directory.checked().get(self.queue)
         lane = lane if lane is not None and is_lane_name(lane) else None
-        others = [] if known is None else known.shards if lane is None else known.for_lane(lane)
+        others = known.shards if known is not None and lane is None else ()
         shards = [own, *(keys for keys in others if keys.shard != own.shard)]
         paused = self._runner.run_all([pause_for(keys, duration_ms=duration_ms, lane=lane) for keys in shards])
         if isinstance(paused[0], EchoMQError):

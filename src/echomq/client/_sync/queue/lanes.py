@@ -27,14 +27,13 @@ from echomq.protocol import (
 )
 from echomq.protocol.claim.calls import gbclaim, gclaim, gwclaim
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, QueueKeys, is_lane_name, lane_name
+from echomq.protocol.keys import LaneName, QueueKeys, lane_name
 from echomq.protocol.lanes.calls import depth, get_lane, gpause, greassign, gresume, gweight, lanes, waiting
 from echomq.protocol.limits.calls import pause_for
 from echomq.protocol.limits.records import PausedUntil
 from echomq.protocol.maintenance.calls import greap_group
 from echomq.protocol.queries.calls import browse
 from echomq.protocol.results.calls import get_result
-from echomq.protocol.shards import ShardLayout, merge_lane_info, merge_pages
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import SetName
 from echomq.protocol.validation import check_limit
@@ -60,7 +59,7 @@ class Lanes(SyncQueueBase):
     @audited("weight_lane")
     def set_weight(self, lane: LaneName, weight: int | None) -> LaneUpdated:
         """Set the number of jobs served per turn, from 1 to 1000. None restores the default of 1. Idempotent."""
-        return (self._run_for_lane(lane, lambda keys: gweight(keys, lane, weight)))[0]
+        return self._run_for_lane(lane, lambda keys: gweight(keys, lane, weight))
 
     @audited("limit_lane")
     def set_limits(self, lane: LaneName, **limits: Unpack[LaneLimitOptions]) -> None:
@@ -74,7 +73,7 @@ class Lanes(SyncQueueBase):
             InvalidOptionError: A limit is invalid. Nothing was changed.
         """
         changes = {lane_name(lane): check_lane_limits(lane, limits)}
-        layout = self._layout(lambda layout: layout.for_lane(lane)[0])
+        layout = self._layout(lambda layout: layout.for_lane(lane))
         SyncLimitStore(self._runner, layout).write({}, changes)
 
     def get_limits(self, lane: LaneName) -> LaneLimitInfo:
@@ -92,18 +91,18 @@ class Lanes(SyncQueueBase):
         Active jobs keep running and new jobs can be enqueued. Takes time proportional to the number of lanes in the
         rotation.
         """
-        return (self._run_for_lane(lane, lambda keys: gpause(keys, lane)))[0]
+        return self._run_for_lane(lane, lambda keys: gpause(keys, lane))
 
     @audited("pause_lane", routine=True)
     def pause_for(self, lane: LaneName, *, duration_ms: int) -> PausedUntil:
         """Pause the lane for a time. A longer timed pause is kept, unless the duration is 0."""
-        return (self._run_for_lane(lane, lambda keys: pause_for(keys, duration_ms=duration_ms, lane=lane)))[0]
+        return self._run_for_lane(lane, lambda keys: pause_for(keys, duration_ms=duration_ms, lane=lane))
 
     @audited("resume_lane")
     def resume(self, lane: LaneName) -> LaneUpdated:
         """Resume a paused lane, and end its timed pause. Idempotent."""
         self.pause_for(lane, duration_ms=0)
-        return (self._run_for_lane(lane, lambda keys: gresume(keys, lane)))[0]
+        return self._run_for_lane(lane, lambda keys: gresume(keys, lane))
 
     # Managing jobs
 
@@ -118,8 +117,8 @@ class Lanes(SyncQueueBase):
         Raises:
             InvalidOptionError: The lane is on another shard than the job.
         """
-        allowed = {keys.shard for keys in self._lane_shards(lane)}
-        if (keys := self._locate_job(job_id)).shard not in allowed:
+        target = self._lane_shard(lane)
+        if (keys := self._locate_job(job_id)).shard != target.shard:
             if isinstance(verdict := self._runner.run(get_result(keys, JobId.parse(job_id))), Gone):
                 return verdict
             hint = "Cancel the job and enqueue it again instead."
@@ -130,7 +129,7 @@ class Lanes(SyncQueueBase):
     def drain(self, lane: LaneName) -> int:
         """Delete the lane's pending and blocked jobs, and return their number. Works like `Jobs.drain`."""
         name = lane_name(lane)
-        return sum([drain_lane(self._runner, keys, name) for keys in self._lane_shards(name)])
+        return drain_lane(self._runner, self._lane_shard(name), name)
 
     def reap(self, lane: LaneName, *, limit: int = 100, max_attempts: int | None = None) -> int:
         """Recover the lane's jobs whose leases have expired. Workers do this automatically.
@@ -143,9 +142,7 @@ class Lanes(SyncQueueBase):
         Returns:
             The number of jobs recovered.
         """
-        return sum(
-            self._run_for_lane(lane, lambda keys: greap_group(keys, lane, limit=limit, max_attempts=max_attempts))
-        )
+        return self._run_for_lane(lane, lambda keys: greap_group(keys, lane, limit=limit, max_attempts=max_attempts))
 
     # Claiming
 
@@ -172,7 +169,7 @@ class Lanes(SyncQueueBase):
 
     def depth(self, lane: LaneName) -> int:
         """Return the number of pending jobs in the lane."""
-        return sum(self._run_for_lane(lane, lambda keys: depth(keys, lane)))
+        return self._run_for_lane(lane, lambda keys: depth(keys, lane))
 
     def waiting(self) -> int:
         """Return the total number of pending jobs in all lanes.
@@ -193,7 +190,7 @@ class Lanes(SyncQueueBase):
 
     def get(self, lane: LaneName) -> LaneInfo:
         """Return a lane's job counts and settings. An unknown lane has no jobs and the default settings."""
-        return merge_lane_info(self._run_for_lane(lane, lambda keys: get_lane(keys, lane)))
+        return self._run_for_lane(lane, lambda keys: get_lane(keys, lane))
 
     def browse(
         self, lane: LaneName, *, limit: int = 100, newest_first: bool = True, after: BrowsedJob | None = None
@@ -206,11 +203,10 @@ class Lanes(SyncQueueBase):
             newest_first: The sort order.
             after: The `after` value of the previous page.
         """
-        pages = self._run_for_lane(
+        return self._run_for_lane(
             lane,
             lambda keys: browse(keys, SetName.PENDING, lane=lane, limit=limit, newest_first=newest_first, after=after),
         )
-        return merge_pages(pages, limit, newest_first=newest_first)
 
     def list(self, *, cursor: str | None = None, limit: int = 100) -> LanePage:
         """Return a page of lanes: first those with jobs, by name, then those that only have settings.
@@ -225,8 +221,7 @@ class Lanes(SyncQueueBase):
         layout = self._layout()
         keys, inner = layout.open_cursor(cursor)
         page = self._runner.run(lanes(keys, cursor=inner, limit=limit))
-        infos = page.lanes if len(layout.counts) == 1 else self._merge_moved(layout, keys, page.lanes)
-        return LanePage(infos, layout.next_cursor(keys, page.cursor))
+        return LanePage(page.lanes, layout.next_cursor(keys, page.cursor))
 
     def list_all(self, *, limit: int = MAX_BATCH_SIZE) -> Iterator[LaneInfo]:
         """Iterate over all lanes, reading `limit` (1 to 1000) per call.
@@ -241,22 +236,3 @@ class Lanes(SyncQueueBase):
             if page.cursor is None:
                 return
             cursor = page.cursor
-
-    def _merge_moved(self, layout: ShardLayout, listed: QueueKeys, infos: Sequence[LaneInfo]) -> tuple[LaneInfo, ...]:
-        """Combine the parts of lanes that have changed shards. Each is listed by the first shard that knows it."""
-        homes = [layout.for_lane(info.lane) if is_lane_name(info.lane) else [listed] for info in infos]
-        calls = [
-            get_lane(keys, info.lane)
-            for info, shards in zip(infos, homes, strict=True)
-            for keys in shards
-            if keys is not listed
-        ]
-        replies = iter(self._run_all(calls, pipeline_size=MAX_BATCH_SIZE))
-        merged = []
-        for info, shards in zip(infos, homes, strict=True):
-            parts = {keys: info if keys is listed else next(replies) for keys in shards}
-            if listed not in parts:  # Enqueued by a client that ignores the routing rules.
-                merged.append(info)
-            elif next((keys for keys, part in parts.items() if part.is_in_use), listed) is listed:
-                merged.append(merge_lane_info([*parts.values()]))
-        return tuple(merged)

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
-from echomq.client._sync.outbox import defer_in_outage, find_or_send, mint_ids
+from echomq.client._sync.outbox import check_shard_counts, defer_in_outage, find_or_send, mint_ids
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.workflows import Workflows, find_workflow
 from echomq.client._sync.tasks.hooks import subscribe_to_discards
@@ -102,6 +102,7 @@ class SyncGraphClient:
         else:
             with self._middleware.reporting_unsent(messages):
                 check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
+                check_shard_counts(messages, self._get_outbox())
             entry = Unsent(
                 request.name, WorkflowStatus.unstarted(workflow_id, request.name, request.queue, len(messages))
             )

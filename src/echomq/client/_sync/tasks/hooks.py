@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq.client._sync.outbox import defer_in_outage, mint_ids
+from echomq.client._sync.outbox import check_shard_counts, defer_in_outage, mint_ids
 from echomq.client._sync.queue.enqueue import MAX_COLLISION_RETRIES
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.tasks.producer import SyncProducer, shard_of
@@ -168,6 +168,8 @@ class SyncHookedProducer:
             is_sent = True
 
         outbox, now_ms = self._get_outbox(), 0
+        with self._middleware.reporting_unsent(messages):
+            check_shard_counts(messages, outbox)
         if outbox is not None and any(message.options.expires_in_ms for message in messages):
             now_ms = SyncWaits.for_call(outbox.server_time_ms)
 

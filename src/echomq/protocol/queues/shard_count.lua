@@ -1,15 +1,17 @@
--- shard_counts: Read the shard counts stored in one shard, and optionally replace them.
+-- shard_count: Read the shard count stored in one shard, or store the first one.
 --
 -- Keys:
 --   meta      queue settings (hash)
 --   base      the queue's key prefix
 -- Args:
---   expected  the value to replace, or empty if none is stored
---   counts    the new value, or empty to change nothing
+--   count     the count to store if there is none, or empty to change nothing
 -- Reply:
---   `[counts, in_use]`: the stored value or empty, and 1 if the shard had jobs, settings or completions before the call
---
--- The value lists every count that the queue has had, oldest first and separated by spaces.
+--   `[count, in_use]`: the stored value or empty, and 1 if the shard had jobs, settings or completions before the call
+--@use parse_int
+
+if count ~= '' then
+  count = tostring(parse_int('count', count, 1, 192))
+end
 
 local stored = redis.call('HGET', meta_key, 'shards') or ''
 local in_use = redis.call(
@@ -18,10 +20,10 @@ local in_use = redis.call(
   base_key .. 'gdefaults', base_key .. 'grate', base_key .. 'schedules', base_key .. 'metrics:completed',
   base_key .. 'backlog'
 )
-if counts ~= '' and stored == expected then
+if count ~= '' and stored == '' then
   -- HDEL first, so that HSET succeeds at maxmemory.
   redis.call('HDEL', meta_key, 'shards')
-  redis.call('HSET', meta_key, 'shards', counts)
-  stored = counts
+  redis.call('HSET', meta_key, 'shards', count)
+  stored = count
 end
 return { stored, math.min(in_use, 1) }

@@ -1,4 +1,4 @@
-"""`shard_counts`: the stored shard counts of a queue."""
+"""`shard_count`: the stored shard count of a queue."""
 
 from collections.abc import Callable
 
@@ -9,8 +9,8 @@ from echomq.protocol.enqueue.calls import enqueue, enqueue_in, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import glimit, gpause, gweight
-from echomq.protocol.queues.calls import pause, shard_counts
-from echomq.protocol.queues.records import ShardCounts
+from echomq.protocol.queues.calls import pause, shard_count
+from echomq.protocol.queues.records import ShardCount
 from tests.support.case import Case
 
 JOB = JobId.parse("JOB0NgWefAEJfs")
@@ -25,17 +25,14 @@ USES: dict[str, Callable[[QueueKeys], Call[object]]] = {
 }
 
 
-def test_counts_are_replaced_only_if_they_are_as_expected(case: Case) -> None:
+def test_first_count_is_never_replaced(case: Case) -> None:
     run, keys = case.body.run, case.keys
-    assert run(shard_counts(keys, counts=(3,))) == ShardCounts((3,), is_in_use=False)
-    assert run(shard_counts(keys, counts=(6,))).counts == (3,)
-    assert run(shard_counts(keys, counts=(2, 6), expected=(2,))).counts == (3,)
-    assert run(shard_counts(keys, counts=(3, 6), expected=(3,))).counts == (3, 6)
-    assert run(shard_counts(keys)).counts == (3, 6)
+    assert run(shard_count(keys, count=3)) == ShardCount(3, is_in_use=False)
+    assert [run(shard_count(keys, count=count)).count for count in (6, 2, None)] == [3, 3, 3]
 
 
 @pytest.mark.parametrize("use", USES)
 def test_jobs_and_settings_mark_a_shard_as_in_use(case: Case, use: str) -> None:
-    assert case.body.run(shard_counts(case.keys)) == ShardCounts((), is_in_use=False)
+    assert case.body.run(shard_count(case.keys)) == ShardCount(None, is_in_use=False)
     case.body.run(USES[use](case.keys))
-    assert case.body.run(shard_counts(case.keys)) == ShardCounts((), is_in_use=True)
+    assert case.body.run(shard_count(case.keys)) == ShardCount(None, is_in_use=True)
