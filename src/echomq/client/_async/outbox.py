@@ -9,7 +9,6 @@ from echomq.client.deferred import Outbox
 from echomq.client.waits import AsyncWaits
 from echomq.protocol.ids import JobId
 from echomq.tasks import Message
-from echomq.tasks.message import Message
 from echomq.tasks.middleware import Deferral
 
 __all__ = ["check_shard_counts", "defer_in_outage", "find_or_send", "mint_ids"]
