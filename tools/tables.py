@@ -55,8 +55,6 @@ STATE_CHANGES = [
     (JobState.ACTIVE, "extend_many", JobState.ACTIVE),
     (JobState.ACTIVE, "reap", JobState.PENDING),
     (JobState.ACTIVE, "reap", JobState.DEAD),
-    (None, "enqueue_ordered", JobState.PENDING),
-    (None, "enqueue_ordered", JobState.SCHEDULED),
     (JobState.ACTIVE, "block", JobState.BLOCKED),
     (JobState.BLOCKED, "advance_gates", JobState.PENDING),
     (JobState.BLOCKED, "advance_gates", JobState.SCHEDULED),

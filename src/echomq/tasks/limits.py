@@ -132,7 +132,7 @@ class Limit:
             has finished, including its delay and its retries.
         on_dead: What a dead job does to its successors in that order: `"block"` them until it is retried or deleted,
             or let them `"skip"` it.
-        name: Tasks of a queue whose limits have the same name share them. Defaults to the name of the task.
+        name: Tasks whose limits have the same name share them, and need the same queue. Defaults to the task's name.
 
     Raises:
         ValidationError: A value is invalid, or contradicts another one.
@@ -166,6 +166,11 @@ class Limit:
             raise InvalidOptionError("on_dead", self.on_dead, "'block' or 'skip', together with `ordered=True`")
         if self.name is not None:
             check_task_name(self.name)
+
+    @property
+    def parameters(self) -> frozenset[str]:
+        """The names of the parameters that `key` uses. Internal."""
+        return frozenset(path[0] for path in self.paths)
 
     def check_parameters(self, task: str, names: Sequence[str]) -> None:
         """Raise `InvalidOptionError` unless `key` only uses some of these parameter names."""

@@ -168,6 +168,14 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         gate = definition.gate(codec, codec.decode(self.arguments), options.lane)
         return msgspec.structs.replace(job, gate=gate, is_ordered=limit.ordered)
 
+    def ordered_gate(self) -> str | None:
+        """Return the gate whose line the job joins, or None if its task is not ordered. Internal."""
+        definition, limit = self.definition, self.definition.limit
+        if limit is None or not limit.ordered:
+            return None
+        codec = definition.schema.arguments(definition.encoding)
+        return definition.gate(codec, codec.decode_some(self.arguments, limit.parameters), self.options.lane)
+
     def check_placement(self, shards: int) -> None:
         """Raise `InvalidOptionError` if a job that only its lane can place on a shard would escape its task's limit."""
         limit = self.definition.limit

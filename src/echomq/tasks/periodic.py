@@ -277,6 +277,7 @@ def build_schedule(
         overlaps=overlaps,
         source=source,
         unique=message.unique_key(),
+        ordered_gate=message.ordered_gate(),
     )
 
 

@@ -23,7 +23,6 @@ HANDLES = {
     "cancel": ("cancel", "cancel_in_state"),
     "remove": ("remove", "remove_in_state"),
     "enqueue_many": ("enqueue_many", "enqueue_uniform"),
-    "enqueue_ordered": ("enqueue_job",),
     "lanes": ("lanes", "get_lane"),
     "list_schedules": ("list_schedules", "get_schedule"),
     "retry": ("retry", "bury"),

@@ -57,7 +57,7 @@ class _Route(NamedTuple):
     target: QueueKeys | None
 
 
-_Selected = defaultdict[_Route, dict[JobId, None]]  # The inner dicts are ordered sets.
+_Selected = defaultdict[_Route, set[JobId]]
 
 
 class AsyncBulk:
@@ -129,7 +129,7 @@ class AsyncBulk:
 
     async def preview(self, request: BulkRequest) -> AsyncIterator[BulkProgress]:
         """Yield the progress of a dry run. Internal."""
-        selected = _Selected(dict)
+        selected = _Selected(set)
         async for progress in self._select(request, selected):
             selected.clear()
             yield progress
@@ -143,7 +143,7 @@ class AsyncBulk:
         on_progress: Callable[[BulkProgress], None] | None = None,
     ) -> BulkProgress:
         """Carry out a request. Internal."""
-        report, selected = on_progress or (lambda _: None), _Selected(dict)
+        report, selected = on_progress or (lambda _: None), _Selected(set)
         if request.action is BulkAction.MOVE and not dry_run:
             await self._finish_moves(request.jobs)
         async for progress in self._select(request, selected):
@@ -152,7 +152,8 @@ class AsyncBulk:
             return progress
         async with self._audit_log.action(f"bulk_{request.action}", **request.audit_target) as action:
             for route, unique_ids in selected.items():
-                job_ids = list(unique_ids)
+                # Workers start a job at once, also because the one ahead of it was deleted.
+                job_ids = sorted(unique_ids, reverse=request.action in (BulkAction.CANCEL, BulkAction.REMOVE))
                 for start in range(0, len(job_ids), _BATCH_SIZE):
                     reasons = await self._change(request, route, job_ids[start : start + _BATCH_SIZE])
                     progress = progress.after_changes(reasons)
@@ -183,7 +184,7 @@ class AsyncBulk:
                 if reason is not None:
                     skipped.append(reason)
                 elif job.record.job_id not in selected[route]:
-                    selected[route][job.record.job_id] = None
+                    selected[route].add(job.record.job_id)
                     chosen.append(job)
             progress = progress.after_scan(scan, chosen, skipped)
             if scan.is_complete or progress.selected == request.limit:

@@ -36,10 +36,13 @@ class CapacityWait:
 
 
 class UnsentJobs:
-    """The positions of the jobs to send, by queue and lane. Lanes take turns, so a full one blocks no other."""
+    """The positions of the jobs to send, by queue and lane. Lanes take turns, so a full one blocks no other.
+
+    The jobs of an ordered key stay together, as if that were their lane.
+    """
 
     def __init__(self, messages: Sequence[Message[Any]]) -> None:
-        self._lane_of = [(message.definition.queue, message.options.lane) for message in messages]
+        self._lane_of = [(message.definition.queue, message.ordered_gate() or message.options.lane) for message in messages]
         self._lanes: dict[tuple[str, str | None], deque[int]] = {}
 
     def put_back(self, positions: Sequence[int]) -> None:

@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from echomq._utils.clock import SYSTEM_RANDOM
-from echomq.protocol import NewJob, UniqueRule
+from echomq.protocol import NewJob
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import enqueue_job
 from echomq.protocol.ids import JobId
@@ -94,8 +94,4 @@ def _new_row(keys: QueueKeys, job_id: JobId, name: str, order_key: str | None, d
 
 
 def _order_key(keys: QueueKeys, job: NewJob) -> str | None:
-    """Return a key for a job whose order of arrival matters. Other jobs are ordered by their ids."""
-    name = job.gate if job.is_ordered else None
-    if job.unique is not None and job.unique.rule is UniqueRule.DEBOUNCE:  # The last arguments win.
-        name = job.unique.dedup_id
-    return name and hashlib.sha256(keys.base + name.encode()).hexdigest()[:32]
+    return job.order_key and hashlib.sha256(keys.base + job.order_key.encode()).hexdigest()[:32]

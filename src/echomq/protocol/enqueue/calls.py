@@ -27,7 +27,7 @@ from echomq.protocol.enqueue.records import (
     UniqueKey,
 )
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, QueueKeys, check_gate, check_lane
+from echomq.protocol.keys import LaneName, QueueKeys, check_lane
 from echomq.protocol.records import Gone
 from echomq.protocol.states import JobState
 from echomq.protocol.tags import has_tags
@@ -43,7 +43,6 @@ __all__ = [
     "ENQUEUE",
     "ENQUEUE_FLOW",
     "ENQUEUE_MANY",
-    "ENQUEUE_ORDERED",
     "ENQUEUE_UNIQUE",
     "GENQUEUE",
     "GET_CHILDREN",
@@ -132,12 +131,6 @@ ENQUEUE_UNIQUE = _creating(
     optional_args=1,
 )
 
-ENQUEUE_ORDERED = _creating(
-    name="enqueue_ordered",
-    keys=("job", "line", "gates", "schedule", "base"),
-    args=("id", "payload", "max_attempts", "group", "mode", "value", "options", "gate"),
-)
-
 ENQUEUE_MANY = _creating(
     name="enqueue_many",
     keys=("pending", "base"),
@@ -164,13 +157,9 @@ def enqueue_job(keys: QueueKeys, job: NewJob) -> Call[Enqueued | Scheduled | Dup
     due = (b"", b"") if is_ready else check_due(delay_ms=job.delay_ms, at_ms=job.at_ms)
     call_keys: tuple[bytes, ...]
     args: tuple[Arg, ...]
-    if job.is_ordered:
-        if job.unique is not None:
-            raise InvalidOptionError("unique", job.unique, "unset for a job with an ordered limit")
-        transition, gate = ENQUEUE_ORDERED, job.gate or ""
-        call_keys = (row, keys.gate("line", gate), keys.gates, keys.schedule, keys.base)
-        args = (job_id, payload, max_attempts, group, *due, options, check_gate(gate))
-    elif (key := job.unique) is not None:
+    if (key := job.unique) is not None:
+        if job.is_ordered:
+            raise InvalidOptionError("unique", key, "unset for a job with an ordered limit")
         transition = ENQUEUE_UNIQUE
         call_keys = (row, keys.dedup(key.dedup_id), keys.unique, keys.schedule, keys.base)
         expiry = b"" if key.expires_at_ms is None else check_number("expires_at_ms", key.expires_at_ms)
@@ -199,7 +188,7 @@ def _encode_job(job: NewJob) -> tuple[JobId, bytes, Arg, bytes, bytes]:
         check_bytes("payload", job.payload),
         b"" if job.max_attempts is None else check_max_attempts(job.max_attempts),
         b"" if job.lane is None else check_lane(job.lane),
-        encode_options(job.payload, job.priority),
+        encode_options(job.payload, job.priority, job.gate, is_ordered=job.is_ordered),
     )
 
 
@@ -283,7 +272,7 @@ def enqueue_many(keys: QueueKeys, jobs: Sequence[NewJob]) -> Call[tuple[Enqueued
     args: list[Arg] = []
     for job in jobs:
         if not job.is_batchable:
-            raise InvalidOptionError("jobs", job, "neither scheduled, unique nor ordered")
+            raise InvalidOptionError("jobs", job, "neither scheduled nor unique")
         args += _encode_job(job)
     return _batch_call(keys, [JobId.parse(job.job_id) for job in jobs], args)
 

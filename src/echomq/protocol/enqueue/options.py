@@ -7,13 +7,13 @@ from echomq.protocol.validation import check_priority
 __all__ = ["encode_options", "has_named_options"]
 
 
-def encode_options(payload: bytes, priority: int = 0, gate: str | None = None) -> bytes:
+def encode_options(payload: bytes, priority: int = 0, gate: str | None = None, *, is_ordered: bool = False) -> bytes:
     """Return a job's priority, followed by a line `<name> <value>` for each other option. The defaults are empty."""
     options = b"%d" % priority if check_priority(priority) else b""
     if has_tags(payload) and (tags := read_tags(payload)):
         options += b"\ntags " + b" ".join(tags)
     if gate is not None:
-        options += b"\ngate " + check_gate(gate)
+        options += b"\ngate " + check_gate(gate) + (b"\nordered 1" if is_ordered else b"")
     return options
 
 

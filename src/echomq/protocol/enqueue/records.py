@@ -89,8 +89,15 @@ class NewJob(Struct, frozen=True, gc=False):
 
     @property
     def is_batchable(self) -> bool:
-        """Whether the job can share an `enqueue_many` call, because it is not scheduled, unique or ordered."""
-        return self.delay_ms is None and self.at_ms is None and self.unique is None and not self.is_ordered
+        """Whether the job can share an `enqueue_many` call, because it is neither scheduled nor unique."""
+        return self.delay_ms is None and self.at_ms is None and self.unique is None
+
+    @property
+    def order_key(self) -> str | None:
+        """A name shared by the jobs that have to reach the server in order, or None if their ids order them."""
+        if self.unique is not None and self.unique.rule is UniqueRule.DEBOUNCE:  # The last arguments win.
+            return self.unique.dedup_id
+        return self.gate if self.is_ordered else None
 
 
 class Enqueued(Struct, frozen=True, gc=False):

@@ -74,10 +74,14 @@ call('HDEL', job_key, 'blocked_by') -- It is allowed at maxmemory, and so is eve
 if declared then
   declare_rule(gate_rules_key, rule_name, rule, stored_rule, now)
   call('HSET', job_key, 'gate', gate)
-  if declared.is_ordered and not closed then
-    call('ZADD', declared.line, -1, id) -- It has started, so even an older job that joins late has to wait.
-  elseif declared.is_ordered and not call('ZSCORE', declared.line, id) then
-    join_line(declared.line, id)
+  if declared.is_ordered then
+    local place = call('ZSCORE', declared.line, id)
+    if not place then
+      join_line(base, gate, id)
+    end
+    if not closed then -- It has started, so even an older job that joins late has to wait.
+      call('ZADD', declared.line, format_int(math.min(tonumber(place or 0), 0) - 1), id)
+    end
   end
 end
 local needs_advance = false

@@ -7,7 +7,7 @@ from typing import Final
 from echomq._utils.validation import check_number
 from echomq.protocol.call import Arg, Call, Reply, Transition, encode_args
 from echomq.protocol.decoding import decode_count_reply, decode_job_id
-from echomq.protocol.enqueue.calls import ENQUEUE, ENQUEUE_ORDERED, ENQUEUE_UNIQUE, GENQUEUE, SCHEDULE, queue_full_error
+from echomq.protocol.enqueue.calls import ENQUEUE, ENQUEUE_UNIQUE, GENQUEUE, SCHEDULE, queue_full_error
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.outbox.records import MarkRule, NotRelayed, Relayed, StoredCall
@@ -28,7 +28,7 @@ RELAY = Transition(
     args=("deadline", "mark", "transition"),
     more_keys="key",
     more_args=("argument",),
-    wraps=(ENQUEUE, GENQUEUE, SCHEDULE, ENQUEUE_UNIQUE, ENQUEUE_ORDERED, DRAFT_WORKFLOW, COMMIT_WORKFLOW),
+    wraps=(ENQUEUE, GENQUEUE, SCHEDULE, ENQUEUE_UNIQUE, DRAFT_WORKFLOW, COMMIT_WORKFLOW),
     idempotent=True,
     confirm="created",
     registry="adds",

@@ -7,7 +7,7 @@
 -- Args:
 --   deadline    Unix time in ms after which the row must be read again
 --   mark        `created` if a reply of 0 is an id collision, `exists` if a success, `never` sets no marker, `cancel` only sets it
---   transition  `enqueue`, `genqueue`, `schedule`, `enqueue_unique`, `enqueue_ordered`, `draft_workflow` or `commit_workflow`
+--   transition  `enqueue`, `genqueue`, `schedule`, `enqueue_unique`, `draft_workflow` or `commit_workflow`
 --   {argument}  the arguments of the transition
 -- Reply:
 --   `1`: created, or cancelled

@@ -64,6 +64,7 @@ class NewSchedule(Struct, frozen=True, kw_only=True):
         source: The application that declares the schedule in code, if any: 1 to 128 printable ASCII characters without
             spaces.
         unique: The key of each occurrence. Ticks are dropped while a job holds it.
+        ordered_gate: The gate whose line each occurrence joins.
         version: Set by workers for the schedules that they declare.
     """
 
@@ -77,6 +78,7 @@ class NewSchedule(Struct, frozen=True, kw_only=True):
     overlaps: bool = True
     source: str | None = None
     unique: UniqueKey | None = None
+    ordered_gate: str | None = None
     version: ScheduleVersion | None = None
 
 

@@ -184,7 +184,7 @@ def _encode_job(job: StepJob) -> bytes:
     return b"%b\0%b\0%b\0%d\0%b" % (
         b"" if job.lane is None else check_lane(job.lane),
         b"" if job.max_attempts is None else b"%d" % check_max_attempts(job.max_attempts),
-        encode_options(payload, job.priority),
+        encode_options(payload, job.priority, job.ordered_gate, is_ordered=True),
         check_number("delay_ms", job.delay_ms, maximum=MAX_TIMESTAMP_MS),
         payload,
     )

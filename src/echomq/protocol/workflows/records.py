@@ -67,7 +67,7 @@ class WorkflowState(StrEnum):
 
 
 class StepJob(Struct, frozen=True, gc=False):
-    """The job of a step. `delay_ms` counts from when the step is enqueued."""
+    """The job of a step. When the step is enqueued, `delay_ms` starts and it joins the line of `ordered_gate`."""
 
     job_id: JobId
     queue: str
@@ -76,6 +76,7 @@ class StepJob(Struct, frozen=True, gc=False):
     max_attempts: int | None = None
     priority: int = 0
     delay_ms: int = 0
+    ordered_gate: str | None = None
 
 
 class NewStep(Struct, frozen=True, gc=False):

@@ -10,7 +10,7 @@ call in one step each. Any other call, and any call that fails, is processed one
 
 import inspect
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Container, Callable, Iterable, Mapping, Sequence
 from inspect import Parameter
 from typing import Any, Final, NamedTuple, Union, get_args, get_origin
 
@@ -259,6 +259,14 @@ class ArgumentCodec:
             if not (param.has_default and self._is_default(param, value)):
                 parts[param.name] = self._untyped.canonicalize(value)
         return msgspec.msgpack.encode(sorted(parts.items()))
+
+    def decode_some(self, encoded: bytes, names: Container[str]) -> Arguments:
+        """Like `decode`, but leave all other arguments unset. Those of a workflow step may have no value yet."""
+        values: dict[str, object] = dict.fromkeys(self._codecs, UNSET)
+        for name, raw in self._assign(self._split(encoded)).items():
+            if name in names:
+                values[name] = self._decode_value(name, raw, self._codecs[name])
+        return self._struct(**values)
 
     def select(self, arguments: Arguments, paths: Sequence[tuple[str, ...]]) -> bytes:
         """Return bytes that are the same for calls with equal values at these paths, whatever their names are.

@@ -258,6 +258,12 @@ class Step(Workflow[R_co]):
             encoded, open_arguments = codec.encode_partial(args, kwargs, _is_open)
         else:
             encoded, open_arguments = codec.encode(args, kwargs), []
+        limit = definition.limit
+        if limit is not None and limit.ordered and limit.parameters & {argument.name for argument in open_arguments}:
+            raise InvalidWorkflowError(
+                f"the key of the ordered task {definition.name} cannot be the result of another step."
+                " Pass it as a value, or enqueue the job from that step."
+            )
         hint = NoneType if definition.kind is TaskKind.GENERATOR else definition.schema.signature.returns
         self._message: Message[Any] = Message(definition, encoded, resolved_options)
         self._backend = backend

@@ -47,7 +47,7 @@ class Graph:
         output: The encoded `StepInput` that describes the workflow's result.
 
     Raises:
-        InvalidWorkflowError: The graph has a cycle or too many steps.
+        InvalidWorkflowError: The graph has a cycle, too many steps, or parallel steps that could block each other.
     """
 
     def __init__(
@@ -72,6 +72,7 @@ class Graph:
                 f"it has {len(self._steps):,} steps and the limit is {MAX_STEPS:,}."
                 " Give each step more items, or split the work with `ctx.wait_for`."
             )
+        self._check_ordered_steps()
         self.messages = [node.message for node, _ in self._steps if node.message is not None]
         self.output = msgspec.json.encode(self._describe(output))
 
@@ -113,6 +114,7 @@ class Graph:
                 max_attempts=options.max_attempts,
                 priority=options.priority,
                 delay_ms=options.delay_ms or 0,
+                ordered_gate=message.ordered_gate(),
             )
             trigger = Trigger.ALWAYS if node in self._cleanups else Trigger.SUCCESS
             steps.append(NewStep(definition.name, job, dependencies, trigger))
@@ -125,6 +127,30 @@ class Graph:
         else:
             self._indexes[node] = len(self._steps)
             self._steps.append((node, indexes))
+
+    def _check_ordered_steps(self) -> None:
+        """Reject steps that could wait behind a dead step of this workflow, which would then never end."""
+        latest: dict[str, int] = {}
+        for index, (node, _) in enumerate(self._steps):
+            if (message := node.message) is None or (limit := message.definition.limit) is None:
+                continue
+            if limit.on_dead == "block" and (gate := message.ordered_gate()) is not None:
+                if gate in latest and not self._depends_on(index, latest[gate]):
+                    raise InvalidWorkflowError(
+                        f"{message.definition.name} shares its ordered key with a parallel step, which would block the"
+                        ' workflow if it failed. Put the two in a chain, or use `Limit(..., on_dead="skip")`.'
+                    )
+                latest[gate] = index
+
+    def _depends_on(self, index: int, earlier: int) -> bool:
+        seen: set[int] = set()
+        unvisited = [index]
+        while unvisited and earlier not in seen:
+            _, dependencies = self._steps[unvisited.pop()]
+            found = {other for other in dependencies if other >= earlier} - seen
+            seen |= found
+            unvisited += found
+        return earlier in seen
 
     def _describe(self, source: Source) -> StepInput:
         if isinstance(source, Node):

@@ -93,7 +93,7 @@ local function open_gates(base, names, ended, now)
     local unlisted = find_unlisted(gate)
     if unlisted then
       --@use join_line
-      join_line(gate.line, unlisted)
+      join_line(base, gate.name, unlisted)
     end
     return unlisted or #gate.finished == 100
   end

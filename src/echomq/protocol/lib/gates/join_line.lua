@@ -1,15 +1,41 @@
--- Put a job into the line of an ordered gate. The caller has checked the type of the key.
+-- Give a job its place in the line of an ordered gate. It cannot fail, and skips keys of the wrong type.
 --
--- The score is the time in the job's id, so a job that joins late finds its place by age. With `is_last`, the score is
--- raised as far as necessary, because the order of arrival must not depend on the clocks of producers.
+-- A new job (`is_last`) goes to the end, whatever the clock of its producer says. A job that joins late or again finds
+-- its place by the time in its id. Jobs that have started have negative scores, so neither kind gets ahead of them.
+--
+-- A dead step cannot hold up its own workflow, whose later steps handle that failure. They go in front of it.
+--@use try_read
+--@use read_fields
 --@use format_int
+--@use now_ms
 --@use minted_at
 --@use byte_less
-local function join_line(line_key, id, is_last)
+--@use idle_score
+local function join_line(base, gate, id, is_last)
+  local line_key, job_key = base .. 'gate:line:' .. gate, base .. 'job:' .. id
+  local job = read_fields(job_key, 'attempts', 'parent')
   local score = minted_at(id)
   if is_last then
-    local last = redis.call('ZRANGE', line_key, -1, -1, 'WITHSCORES')
-    score = last[1] and math.max(score, last[2] + (byte_less(last[1], id) and 0 or 1)) or score
+    local last, last_score = unpack(try_read('ZRANGE', line_key, -1, -1, 'WITHSCORES') or {})
+    score = last and math.max(score, last_score + (byte_less(last, id) and 0 or 1)) or score
+  else
+    score = tonumber(try_read('ZSCORE', line_key, id) or score)
   end
-  redis.call('ZADD', line_key, format_int(score), id)
+  local front = job.parent and try_read('ZRANGE', line_key, 0, 99, 'WITHSCORES') or {}
+  for i = 1, #front, 2 do
+    local head = read_fields(base .. 'job:' .. front[i], 'state', 'parent')
+    if head.state == 'dead' and head.parent == job.parent then
+      score = front[i + 1] - 1
+    end
+    if head.state then
+      break
+    end
+  end
+  redis.pcall('ZADD', line_key, format_int(score), id)
+  if job.attempts then
+    redis.call('HSET', job_key, 'ordered', 1)
+  end
+  if not try_read('ZSCORE', base .. 'gates', gate) then
+    redis.pcall('ZADD', base .. 'gates', format_int(idle_score(now_ms())), gate)
+  end
 end

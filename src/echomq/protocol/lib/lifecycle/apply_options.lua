@@ -5,4 +5,11 @@ local function apply_options(job_key, options)
   if options.tags then
     index_tags(base, id, options.tags)
   end
+  if options.gate then
+    redis.call('HSET', job_key, 'gate', options.gate)
+    if options.ordered then
+      --@use join_line
+      join_line(base, options.gate, id, true)
+    end
+  end
 end

@@ -6,7 +6,7 @@
 --   is_counted     whether the job's own attempt has failed, which is all that the base protocol counts
 --   notify_parent  from plan_child_failure; without it, the parent is notified through the outbox
 --
--- A dead job holds no unique key. It stays in the line of an ordered gate, whose rule decides whether others may pass.
+-- A dead job holds no unique key. It keeps its place in the line of an ordered gate, unless the rule skips dead jobs.
 --@use read_fields
 --@use child_lost
 --@use load_counter
@@ -30,6 +30,12 @@ local function dead_letter(base, id, now, ending)
     redis.call('HSET', base .. 'metrics:failed', 'count', format_int(failures + 1))
   end
   if job.gate then
+    --@use try_read
+    --@use split_rule
+    local _, _, mode = split_rule(try_read('HGET', base .. 'gate_rules', string.match(job.gate, '^[^:]*:?')))
+    if mode == 'skip' then
+      redis.pcall('ZREM', base .. 'gate:line:' .. job.gate, id)
+    end
     redis.pcall('ZADD', base .. 'gates', 'XX', 0, job.gate)
   end
   if job.watchers then

@@ -22,4 +22,9 @@ local function revive(base, id, job_key, attempts, group, lane, fresh)
   end
   redis.call('HSET', job_key, 'ready_at', now_ms())
   make_ready(base, id, job_key, group, lane)
+  local gate, is_ordered = unpack(redis.call('HMGET', job_key, 'gate', 'ordered'))
+  if gate and is_ordered then
+    --@use join_line
+    join_line(base, gate, id)
+  end
 end
