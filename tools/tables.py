@@ -113,6 +113,7 @@ EXTENSION_KEYS = [
     ("grate", "hash", "Rate limit per lane"),
     ("gates", "zset", "[Gates](gates.md) that have jobs; score is the time of the next check"),
     ("gate_rules", "hash", "The [rules](gates.md#rules) of tasks"),
+    ("gate_lanes", "zset", "Blocked jobs that have a lane; score is a [hash of the lane](backlog.md)"),
     ("gate:holders:<gate>", "zset", "Jobs that have a slot; score is 0, or the end of a reservation"),
     ("gate:waiting:<gate>", "zset", "Jobs that the gate blocks; score is the negated priority"),
     ("gate:line:<gate>", "zset", "Unfinished jobs of an ordered gate; the score gives their [order](gates.md#order)"),

@@ -290,6 +290,9 @@ class EchoMQ:
         The worker checks the name and the arguments. Results are not converted to the task's return type. Of the
         `task_defaults`, those that the worker applies, such as `timeout` and `max_attempts`, are left to it.
 
+        A task with a `limit` that this application defines is returned itself. For one that it does not define,
+        enqueueing raises `InvalidTaskError` if the job would bypass that limit.
+
         Example:
             ```py
             job = app.task_by_name("shop.mail.send", queue="mail").enqueue(42, subject="Welcome")
@@ -303,6 +306,9 @@ class EchoMQ:
         Raises:
             ValidationError: The name, queue or version is invalid.
         """
+        known = self._registry.find(name)
+        if known is not None and known.definition.limit is not None and known.definition.version == version:
+            return known if queue is None else known.options(queue=queue)
         queue = self._default_queue if queue is None else queue
         return Task(self._registry.reference(name, queue=queue, version=version), self._task_backend)
 
@@ -465,6 +471,7 @@ class EchoMQ:
             InvalidOptionError: The trigger or an option is invalid.
         """
         schedule = self._build_schedule(name, message, trigger, misfire=misfire, overlaps=overlaps)
+        self._backend.sync.references.check([message.definition])
         return self.schedules(message.definition.queue).register_many([schedule])[0]
 
     async def aschedule(
@@ -478,6 +485,7 @@ class EchoMQ:
     ) -> ScheduleRegistered:
         """Asynchronous version of `schedule`."""
         schedule = self._build_schedule(name, message, trigger, misfire=misfire, overlaps=overlaps)
+        await self.async_clients.references.check([message.definition])
         verdicts = await self.aschedules(message.definition.queue).register_many([schedule])
         return verdicts[0]
 

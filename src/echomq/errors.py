@@ -865,13 +865,13 @@ class JobTimeoutError(EchoMQError, TimeoutError):
 
 
 class DeadlockError(EchoMQError):
-    """A task is waiting for a job that cannot start, because its worker is full of tasks that are also waiting."""
+    """A task is waiting for a job that cannot start, because waiting tasks hold what that job needs."""
 
     def __init__(self, job_id: str, resource: str) -> None:
         super().__init__(
-            f"Deadlock: job {job_id} cannot start because every {resource} of this worker is held by a task that is"
-            " waiting for a result. Run the awaited task on a queue with its own worker, or enqueue the next step from"
-            " that task instead of waiting."
+            f"Deadlock: job {job_id} cannot start because every {resource} is held by a task that is waiting for a"
+            " result. Give the awaited task its own worker or limit, or enqueue the next step from that task instead of"
+            " waiting."
         )
         self.job_id = job_id
         self.resource = resource

@@ -26,7 +26,6 @@ from echomq.protocol.enqueue.calls import (
     enqueue_at,
     enqueue_flow,
     enqueue_in,
-    enqueue_job,
     enqueue_many,
     enqueue_unique,
     genqueue,
@@ -597,9 +596,6 @@ SAMPLES: Final = (
     Sample(
         "reserve_start",
         lambda c: (_child(c).fields(c.keys.meta, rate=_HOURLY.encode()), reserve_start(c.keys, J1, _ONE, held_ms=HOUR)),
-    ),
-    Sample(
-        "enqueue_ordered", lambda c: (_gated(c), enqueue_job(c.keys, NewJob(J4, b"p", gate="t:k", is_ordered=True)))
     ),
     Sample("admit", lambda c: (_gated(c), gates.admit(c.keys, J3, _ONE, declared=("t:other", _ORDERED), task="u"))),
     Sample("block", lambda c: (_gated(c), gates.block(c.keys, J3, _ONE, "t:k"))),

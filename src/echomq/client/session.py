@@ -129,6 +129,8 @@ class Session:
         self.limits_due_at: dict[str, float] = {}
         # By queue, the monotonic time at which a producer next subscribes to notices of discarded jobs.
         self.subscribed_until: dict[str, float] = {}
+        # By task and queue, the monotonic time at which a producer next checks that it may enqueue by name.
+        self.references_due_at: dict[tuple[str, str], float] = {}
         self.is_simulated = fakes is not None
         self.is_closed = False
         # Each waiter is listed with the key that its subscription follows, because addresses change in a failover.

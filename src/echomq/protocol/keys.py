@@ -228,6 +228,7 @@ class QueueKeys:
         "events",
         "flow_outbox",
         "fresh_next",
+        "gate_lanes",
         "gate_rules",
         "gates",
         "group_active",
@@ -305,6 +306,7 @@ class QueueKeys:
         self.group_defaults: bytes = base + b"gdefaults"
         self.group_pauses: bytes = base + b"gpauses"
         self.gates: bytes = base + b"gates"
+        self.gate_lanes: bytes = base + b"gate_lanes"
         self.gate_rules: bytes = base + b"gate_rules"
         self.throttled: bytes = base + b"throttled"
         self.bucket: bytes = base + b"bucket"

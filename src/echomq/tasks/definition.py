@@ -340,6 +340,10 @@ class TaskDefinition:
         self.limit.check_parameters(self.name, codec.names)
         return self.limit.gate(self.name, lane, codec.select(arguments, self.limit.paths))
 
+    def accepts_by_name(self, queue: str, shards: int) -> bool:
+        """Return whether the task's limit holds for a job on this queue whose producer did not know the limit."""
+        return self.limit is None or (queue == self.queue and shards == 1 and not self.limit.ordered)
+
     def is_same_task(self, other: "TaskDefinition") -> bool:
         """Return whether the definitions differ at most in their queue."""
         return self.by_queue is other.by_queue
@@ -430,7 +434,7 @@ def define_task(
         on_commit=check_on_commit(options.get("on_commit")),
         unique=check_unique(options.get("unique")),
         tags=check_tag_templates(options["tags"], None if batch else function) if "tags" in options else (),
-        limit=_check_limit(options),
+        limit=_check_limit(options, batch),
     )
     for option in (definition.unique, definition.limit):
         if option is not None and batch is None:  # `Message.to_job` does the exact check.
@@ -445,7 +449,9 @@ def define_reference(
     """Build the definition of a task that is defined elsewhere. It accepts any arguments and any result."""
     # A limit that is stored with the job would replace the task's own. Without one, the worker applies the right one.
     options: TaskOptions = {"name": check_task_name(name), "queue": queue, "version": version, "max_attempts": None}
-    return replace(define_task(_remote_function, options, types, defaults=defaults), is_reference=True)
+    definition = define_task(_remote_function, options, types, defaults=defaults)
+    writer = type(definition.writer)(name, version, definition.encoding, by_name=True)
+    return replace(definition, writer=writer, is_reference=True)
 
 
 def check_defaults(defaults: TaskDefaults) -> TaskDefaults:
@@ -498,13 +504,26 @@ def check_on_commit(value: object) -> bool | None:
     return value
 
 
-def _check_limit(options: TaskOptions) -> Limit | None:
+def _check_limit(options: TaskOptions, batch: BatchPolicy | None) -> Limit | None:
     limit = options.get("limit")
     if not isinstance(limit, Limit | None):
         raise InvalidOptionError("limit", limit, 'a limit such as Limit(concurrency=1, key="order_id")')
     if limit is not None and limit.ordered and options.get("unique"):
         raise InvalidOptionError("unique", options["unique"], "omitted when the limit is `ordered`")
+    if limit is not None and batch is not None:
+        _check_batch_limit(limit, batch)
     return limit
+
+
+def _check_batch_limit(limit: Limit, batch: BatchPolicy) -> None:
+    """A limit admits jobs, not batches, so reject one under which a batch could never fill."""
+    if limit.ordered:
+        hint = "An ordered key runs one job at a time. Use `@app.task`, and pass several items to each job."
+        raise InvalidOptionError("ordered", limit.ordered, "omitted for a batch task", hint=hint)
+    has_one_gate = limit.key is None and (batch.per_lane or not limit.per_lane)
+    if has_one_gate and limit.concurrency is not None and limit.concurrency < batch.max_size:
+        hint = "The limit counts jobs, not batches. Raise it, or lower `max_size`."
+        raise InvalidOptionError("concurrency", limit.concurrency, f"at least `max_size` ({batch.max_size})", hint=hint)
 
 
 def _check_supplied(names: object) -> tuple[str, ...]:

@@ -21,6 +21,7 @@ from echomq.protocol.validation import MAX_CONCURRENCY_LIMIT
 from echomq.tasks.naming import check_task_name
 
 __all__ = [
+    "BY_NAME_HINT",
     "MAX_BURST",
     "MAX_RATE_COUNT",
     "MAX_RATE_PERIOD_MS",
@@ -35,12 +36,15 @@ __all__ = [
     "check_lane_limits",
     "check_queue_limits",
     "check_task_limits",
+    "declare_limited_task",
     "parse_limit",
 ]
 
 _UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
 _UNIT_NAMES: Final = {"sec": "s", "second": "s", "min": "m", "minute": "m", "hour": "h", "day": "d"}
 _RATE_PATTERN: Final = re.compile(r"(\d{1,15}) */ *(\d{1,15})? *([a-z]+)(?:,? +burst[ =](\d{1,15}))?", re.ASCII)
+
+BY_NAME_HINT: Final = "Import the task, or define one with the same name, queue, parameters and `limit`."
 
 MAX_BURST: Final = 100_000
 MAX_RATE_COUNT: Final = 1_000_000
@@ -180,6 +184,11 @@ class Limit:
         """Return the name of a job's gate, given its key in canonical form. The key is hashed: it may be a secret."""
         name = f"{self.name or task}:{hashlib.sha256(key).hexdigest()[:24] if self.paths else ''}"
         return f"{name}:{lane}" if self.per_lane and lane is not None else name
+
+
+def declare_limited_task(name: str, by_name_queue: str = "") -> Declared:
+    """Return the declaration that a task has a limit, with the queue, if any, on which it can be enqueued by name."""
+    return Declared(f"limited {name}", digest([by_name_queue]), by_name_queue)
 
 
 LimitValue = int | Rate | Unlimited

@@ -131,6 +131,10 @@ class TaskRegistry:
             self._by_name = {name: other for name, other in self._by_name.items() if other is not old}
             self.on_replace(self._tasks.pop(old), old, task)
 
+    def find(self, name: str) -> Task[..., Any] | None:
+        """Return the task with this name or alias, or None."""
+        return self._by_name.get(check_task_name(name))
+
     def get(self, name: str) -> Task[..., Any]:
         """Return the task with this name or alias, or raise `UnknownTaskError`."""
         task = self._by_name.get(name)
@@ -211,10 +215,13 @@ class TaskRegistry:
             return
         for other in self:
             theirs = None if other in replaced else other.definition.limit
-            is_shared = theirs is not None and (theirs.name or other.name) == (limit.name or task.name)
-            if is_shared and theirs is not None and replace(theirs, key=limit.key, name=limit.name) != limit:
-                reason = f"its limit has the same name as that of {other.name}, so the two may only differ in `key`"
-                raise InvalidTaskError(task.name, reason)
+            if theirs is None or (theirs.name or other.name) != (limit.name or task.name):
+                continue
+            shared = f"its limit has the same name as that of {other.name}"
+            if replace(theirs, key=limit.key, name=limit.name) != limit:
+                raise InvalidTaskError(task.name, f"{shared}, so the two may only differ in `key`")
+            if other.definition.queue != task.definition.queue:
+                raise InvalidTaskError(task.name, f"{shared}. Put the two on one queue, or use separate names.")
 
     def _check_imported_once(self, task: Task[..., Any]) -> None:
         """Reject a second import of a file, which would duplicate its tasks and schedules under other names."""

@@ -236,6 +236,7 @@ class Task(Generic[P, R]):
 
         Keyword Args:
             queue: The queue to use instead of the task's. A worker must consume it; see `echomq worker --queues`.
+                A task with a `limit` cannot change its queue.
             lane: The lane to wait in (a string, integer or UUID), or None for no lane.
             priority: From -100 to 100. Higher runs first among the jobs of the same lane, or those without a lane.
             delay: How long to wait before the job can run.
@@ -263,6 +264,9 @@ class Task(Generic[P, R]):
         task.resolved_options = resolve_options(self.resolved_options, options)
         if "queue" in options:
             task.definition = self.definition.on_queue(options["queue"])
+            if task.definition is not self.definition and self.definition.limit is not None:
+                expected = f"{self.definition.queue!r}, which enforces the limit of {self.name}"
+                raise InvalidOptionError("queue", options["queue"], expected, hint="Use `priority` for an urgent job.")
         task.overrides = {**self.overrides, **options}
         return task
 

@@ -98,16 +98,17 @@ def test_interrupted_move_can_be_read_or_begun_again(case: Case) -> None:
 
 @pytest.mark.parametrize(
     ("field", "reason"),
-    [("parent", "workflow"), ("awaited", "workflow"), ("unique", "unique"), ("schedule", "schedule")],
+    [
+        ("parent", "workflow"),
+        ("awaited", "workflow"),
+        ("unique", "unique"),
+        ("schedule", "schedule"),
+        ("gate", "limited"),
+    ],
 )
 def test_job_that_is_tied_to_its_queue_stays(case: Case, field: str, reason: str) -> None:
     case.given(case.seed().pending(J1, **{field: b"x"}))
     case.assert_no_change(begin_move(case.keys, "t", TARGET, JobState.PENDING, [J1]), (reason,))
-
-
-def test_job_with_an_ordered_key_stays(case: Case) -> None:
-    case.given(case.seed().pending(J1, gate=b"g:k").member(case.keys.base + b"gate:line:g:k", J1, 1))
-    case.assert_no_change(begin_move(case.keys, "t", TARGET, JobState.PENDING, [J1]), ("ordered",))
 
 
 def test_only_intact_jobs_in_the_expected_state_are_detached(case: Case) -> None:

@@ -6,7 +6,9 @@ from collections import Counter
 
 import pytest
 
-from echomq import EchoMQ, Limit, Worker
+from echomq import EchoMQ, Fail, Limit, Worker
+from echomq.client.results import diagnostics
+from echomq.errors import DeadlockError, InvalidTaskError
 from tests.integration.worker.helpers import poll_until
 from tests.integration.worker.test_limits import server_ms, without_polling
 from tests.support.servers import RealServer
@@ -114,3 +116,80 @@ async def test_declared_limit_survives_the_loss_of_all_data_and_a_pause_does_not
         assert [(info.is_declared, info.concurrency) for info in await jobs.get_task_limits()] == [(True, 1)]
         may_end.set()
         await wait_for_counts(jobs, completed=3)
+
+
+@pytest.mark.slow
+async def test_order_holds_while_a_bulk_enqueue_waits_for_capacity(app: EchoMQ, queue: str) -> None:
+    applied: list[int] = []
+
+    @app.task(name="apply", queue=queue, limit=Limit(ordered=True))
+    async def apply(number: int, padding: str) -> None:
+        applied.append(number)
+
+    await app.ajobs(queue).set_limits(max_backlog=50)
+    async with running_worker(Worker(app, queue)):
+        await apply.options(wait_for_capacity=120).aenqueue_many([(number, "x" * 500) for number in range(400)])
+        await wait_for_counts(app.ajobs(queue), completed=400)
+    assert applied == list(range(400))
+
+
+async def test_skipped_jobs_are_retried_in_order_while_workers_run(app: EchoMQ, queue: str) -> None:
+    applied: list[int] = []
+    is_broken = True
+
+    @app.task(name="apply", queue=queue, limit=Limit(ordered=True, on_dead="skip"))
+    async def apply(number: int) -> None:
+        if is_broken:
+            raise Fail("broken")
+        applied.append(number)
+
+    await apply.aenqueue_many([(number,) for number in range(30)])
+    async with running_worker(Worker(app, queue)), running_worker(Worker(app, queue)):
+        await wait_for_counts(app.ajobs(queue), dead=30)
+        is_broken = False
+        await app.abulk().retry(f"queue:{queue} state:dead")
+        await wait_for_counts(app.ajobs(queue), completed=30)
+    assert applied == list(range(30))
+
+
+async def test_enqueue_by_name_is_refused_if_it_would_bypass_a_declared_limit(app: EchoMQ, queue: str) -> None:
+    async def work() -> None: ...
+
+    # References that are created before their task know as little as those of another application.
+    ordered, exclusive = (app.task_by_name(f"{queue}.{name}", queue=queue) for name in ("ordered", "exclusive"))
+    known = app.task(name=ordered.name, queue=queue, limit=Limit(ordered=True))(work)
+    app.task(name=exclusive.name, queue=queue, limit=Limit(concurrency=1))(work)
+    async with running_worker(Worker(app, queue)):
+        await known.aenqueue()
+        await wait_for_counts(app.ajobs(queue), completed=1)
+        for refused in (
+            ordered.aenqueue(),
+            ordered.aenqueue_many([(), ()]),
+            ordered.aenqueue_many([ordered.message()]),
+            ordered.step().aenqueue(),
+            app.aschedule("hourly", ordered.message(), every=3600),
+            exclusive.options(queue=f"{queue}-urgent").aenqueue(),
+            asyncio.to_thread(ordered.enqueue),
+            asyncio.to_thread(app.schedule, "hourly", ordered.message(), every=3600),
+        ):
+            with pytest.raises(InvalidTaskError):
+                await refused
+        await exclusive.aenqueue()
+        await wait_for_counts(app.ajobs(queue), completed=2, dead=0)
+
+
+@pytest.mark.parametrize("limit", [Limit(ordered=True), Limit(concurrency=1)])
+async def test_waiting_for_a_job_of_the_same_key_is_a_deadlock(
+    app: EchoMQ, queue: str, limit: Limit, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(diagnostics, "DEADLOCK_CHECK_INTERVAL_S", 0.01)
+
+    @app.task(name="nest", queue=queue, limit=limit)
+    async def nest(depth: int) -> str:
+        try:
+            return await (await nest.aenqueue(0)).aresult() if depth else "inner"
+        except DeadlockError:
+            return "deadlock"
+
+    async with running_worker(Worker(app, queue)):
+        assert await (await nest.aenqueue(1)).aresult(timeout=WAIT_TIMEOUT_S) == "deadlock"

@@ -68,6 +68,7 @@ FIXED_KEYS = {
     "group_pauses": b"gpauses",
     "throttled": b"throttled",
     "gates": b"gates",
+    "gate_lanes": b"gate_lanes",
     "gate_rules": b"gate_rules",
     "bucket": b"bucket",
 }

@@ -23,6 +23,7 @@ from echomq.client._async.shared import AsyncSharedState
 from echomq.client._async.tasks.graphs import AsyncGraphClient
 from echomq.client._async.tasks.hooks import AsyncHookedProducer
 from echomq.client._async.tasks.producer import AsyncProducer
+from echomq.client._async.tasks.references import AsyncReferenceChecker
 from echomq.client._async.workers import AsyncWorkers
 from echomq.client.deferred import DeferredSends, Outbox, RowOutcome
 from echomq.client.results.common import TerminalState
@@ -99,10 +100,16 @@ class AsyncClients:
         self.limits = AsyncLimitDeclarer(
             runner, directory, settings.declared_limits, lambda: sessions.current.limits_due_at
         )
+        self.references = AsyncReferenceChecker(runner, sessions)
         # Unlike the public client, its base class does not check on every call whether it is being awaited.
         enqueuers = cache(partial(AsyncEnqueuer, **self.jobs.keywords))
         self.producer = AsyncProducer(
-            enqueuers, runner, backend, max_payload_bytes=max_payload_bytes, limits=self.limits
+            enqueuers,
+            runner,
+            backend,
+            max_payload_bytes=max_payload_bytes,
+            limits=self.limits,
+            references=self.references,
         )
         self.hooked_producer = AsyncHookedProducer(
             self.producer,
@@ -120,6 +127,7 @@ class AsyncClients:
             self.workflows,
             settings.middleware,
             settings.registry,
+            references=self.references,
             list_queues=self.inspector().queues,
             wait=self._wait_for_workflow,
             send_deferred=backend.send_deferred_workflow,

@@ -58,7 +58,7 @@ class _Route(NamedTuple):
     target: QueueKeys | None
 
 
-_Selected = defaultdict[_Route, dict[JobId, None]]  # The inner dicts are ordered sets.
+_Selected = defaultdict[_Route, set[JobId]]
 
 
 class Bulk:
@@ -130,7 +130,7 @@ class Bulk:
 
     def preview(self, request: BulkRequest) -> Iterator[BulkProgress]:
         """Yield the progress of a dry run. Internal."""
-        selected = _Selected(dict)
+        selected = _Selected(set)
         for progress in self._select(request, selected):
             selected.clear()
             yield progress
@@ -144,7 +144,7 @@ class Bulk:
         on_progress: Callable[[BulkProgress], None] | None = None,
     ) -> BulkProgress:
         """Carry out a request. Internal."""
-        report, selected = on_progress or (lambda _: None), _Selected(dict)
+        report, selected = on_progress or (lambda _: None), _Selected(set)
         if request.action is BulkAction.MOVE and not dry_run:
             self._finish_moves(request.jobs)
         for progress in self._select(request, selected):
@@ -153,7 +153,8 @@ class Bulk:
             return progress
         with self._audit_log.action(f"bulk_{request.action}", **request.audit_target) as action:
             for route, unique_ids in selected.items():
-                job_ids = list(unique_ids)
+                # Workers start a job at once, also because the one ahead of it was deleted.
+                job_ids = sorted(unique_ids, reverse=request.action in (BulkAction.CANCEL, BulkAction.REMOVE))
                 for start in range(0, len(job_ids), _BATCH_SIZE):
                     reasons = self._change(request, route, job_ids[start : start + _BATCH_SIZE])
                     progress = progress.after_changes(reasons)
@@ -182,7 +183,7 @@ class Bulk:
                 if reason is not None:
                     skipped.append(reason)
                 elif job.record.job_id not in selected[route]:
-                    selected[route][job.record.job_id] = None
+                    selected[route].add(job.record.job_id)
                     chosen.append(job)
             progress = progress.after_scan(scan, chosen, skipped)
             if scan.is_complete or progress.selected == request.limit:

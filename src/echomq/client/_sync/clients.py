@@ -24,6 +24,7 @@ from echomq.client._sync.shared import SharedState
 from echomq.client._sync.tasks.graphs import SyncGraphClient
 from echomq.client._sync.tasks.hooks import SyncHookedProducer
 from echomq.client._sync.tasks.producer import SyncProducer
+from echomq.client._sync.tasks.references import SyncReferenceChecker
 from echomq.client._sync.workers import Workers
 from echomq.client.deferred import DeferredSends, Outbox, RowOutcome
 from echomq.client.results.common import TerminalState
@@ -100,10 +101,16 @@ class SyncClients:
         self.limits = SyncLimitDeclarer(
             runner, directory, settings.declared_limits, lambda: sessions.current.limits_due_at
         )
+        self.references = SyncReferenceChecker(runner, sessions)
         # Unlike the public client, its base class does not check on every call whether it is being awaited.
         enqueuers = cache(partial(SyncEnqueuer, **self.jobs.keywords))
         self.producer = SyncProducer(
-            enqueuers, runner, backend, max_payload_bytes=max_payload_bytes, limits=self.limits
+            enqueuers,
+            runner,
+            backend,
+            max_payload_bytes=max_payload_bytes,
+            limits=self.limits,
+            references=self.references,
         )
         self.hooked_producer = SyncHookedProducer(
             self.producer,
@@ -121,6 +128,7 @@ class SyncClients:
             self.workflows,
             settings.middleware,
             settings.registry,
+            references=self.references,
             list_queues=self.inspector().queues,
             wait=self._wait_for_workflow,
             send_deferred=backend.send_deferred_workflow,

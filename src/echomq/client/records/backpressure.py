@@ -42,7 +42,9 @@ class UnsentJobs:
     """
 
     def __init__(self, messages: Sequence[Message[Any]]) -> None:
-        self._lane_of = [(message.definition.queue, message.ordered_gate() or message.options.lane) for message in messages]
+        self._lane_of = [
+            (message.definition.queue, message.ordered_gate() or message.options.lane) for message in messages
+        ]
         self._lanes: dict[tuple[str, str | None], deque[int]] = {}
 
     def put_back(self, positions: Sequence[int]) -> None:

@@ -69,7 +69,7 @@ _SKIP_REASONS: Final = {
     "locked": "locked, being moved, or running and must be cancelled first",
     "workflow": "part of a workflow",
     "unique": "bound to the queue by a unique key",
-    "ordered": "bound to the queue by an ordered key",
+    "limited": "bound to the queue by the limit of its task",
     "schedule": "bound to the queue by a schedule",
     "refused": "refused by the target queue",
     "same_queue": "already in the target queue",

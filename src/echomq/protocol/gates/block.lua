@@ -34,6 +34,7 @@
 --@use load_queue_throttle
 --@use return_token
 --@use count_waiting
+--@use lane_score
 
 local call = redis.call
 local job, status, rejection =
@@ -70,6 +71,9 @@ call('HSET', job_key, 'state', 'scheduled', 'blocked_by', token .. ' ' .. gate, 
 call('ZADD', schedule_key, job.cancel and 0 or 'inf', id)
 if not job.cancel then
   count_waiting(base_key, gate, call('ZADD', waiting_key, 0 - parse_priority(job.priority), id))
+  if job.group then
+    redis.pcall('ZADD', base_key .. 'gate_lanes', lane_score(job.group), id)
+  end
 end
 call('ZADD', gates_key, 0, gate)
 flush_lanes(base_key)

@@ -46,6 +46,7 @@ end
 local reply = open_gates(base_key, names, {}, now)
 reply[3] = #names == 100 and 1 or reply[3]
 if reply[4] == 0 then -- Without gates, only the rules are needed. This also corrects counts after a key was corrupt.
+  call('DEL', base_key .. 'gate_lanes')
   for i = 1, #stored, 2 do
     if string.sub(stored[i], 1, 1) == '#' then
       call('HDEL', gate_rules_key, stored[i])

@@ -11,7 +11,7 @@
 -- Reply:
 --   `[entry, ...]`: per job, its copy `[id, state, due, [field, value, ...], [line, ...]]` or the reason why it stays
 --
--- The reasons are "gone", "changed", "locked", "corrupt", "workflow", "unique", "schedule" and "ordered". A check
+-- The reasons are "gone", "changed", "locked", "corrupt", "workflow", "unique", "schedule" and "limited". A check
 -- replies "movable" instead of a copy.
 --
 -- A detached job is in no set, so it cannot be claimed, and is locked, so it cannot be cancelled or removed. The reply
@@ -80,8 +80,8 @@ local function load_job(id)
   if call('EXISTS', key .. ':dependencies', key .. ':processed', key .. ':failed', key .. ':unsuccessful') > 0 then
     return nil, 'workflow'
   end
-  if row[4] and call('ZSCORE', base .. 'gate:line:' .. row[4], id) then
-    return nil, 'ordered'
+  if row[4] then
+    return nil, 'limited'
   end
   -- A job that waits at a gate is due at once. It asks again wherever it ends up.
   return { id = id, key = key, lane = lane, due = row[5] and tonumber(due) == math.huge and '0' or due }

@@ -10,7 +10,7 @@ call in one step each. Any other call, and any call that fails, is processed one
 
 import inspect
 import re
-from collections.abc import Container, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from inspect import Parameter
 from typing import Any, Final, NamedTuple, Union, get_args, get_origin
 

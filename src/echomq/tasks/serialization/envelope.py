@@ -108,6 +108,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         task: The task name.
         args: The arguments, still encoded.
         v: The version of the task's argument schema.
+        by_name: Whether the producer only knew the name of the task, and so not its limit.
         compression: The format of the arguments, if they are compressed.
         expires_at: The deadline for starting the job, in Unix milliseconds on the server clock.
         expires_in_ms: For the job of a schedule, the deadline for starting it, counted from its tick.
@@ -125,6 +126,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     task: Annotated[str, Meta(min_length=1, max_length=128)]
     args: Raw = _MISSING
     v: Annotated[int, Meta(ge=1, le=MAX_VERSION)] = 1
+    by_name: bool = False
     compression: str | None = None
     expires_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     expires_in_ms: Annotated[int, Meta(ge=1, le=MAX_SAFE_INTEGER)] | None = None
@@ -240,9 +242,19 @@ class EnvelopeWriter:
 
     __slots__ = ("_encoding", "_fields", "_prefix", "_suffix")
 
-    def __init__(self, task: str, version: int, encoding: Encoding, *, compression: Compression | None = None) -> None:
+    def __init__(
+        self,
+        task: str,
+        version: int,
+        encoding: Encoding,
+        *,
+        by_name: bool = False,
+        compression: Compression | None = None,
+    ) -> None:
         self._encoding = encoding
         self._fields: dict[str, object] = {"task": task} if version == 1 else {"task": task, "v": version}
+        if by_name:
+            self._fields["by_name"] = True
         if compression is not None:  # Only labels the arguments, which the caller compresses.
             self._fields["compression"] = compression
         # Precompute the bytes around the arguments, so that the common case is a concatenation.
@@ -295,9 +307,9 @@ class CompressingWriter(EnvelopeWriter):
 
     __slots__ = ("_compressed",)
 
-    def __init__(self, task: str, version: int, encoding: Encoding) -> None:
-        super().__init__(task, version, encoding)
-        self._compressed = EnvelopeWriter(task, version, encoding, compression="zlib")
+    def __init__(self, task: str, version: int, encoding: Encoding, *, by_name: bool = False) -> None:
+        super().__init__(task, version, encoding, by_name=by_name)
+        self._compressed = EnvelopeWriter(task, version, encoding, by_name=by_name, compression="zlib")
 
     def write(self, arguments: bytes) -> bytes:
         """Return an envelope without optional fields."""

@@ -3,6 +3,7 @@
 All stores in a process share one interpreter, so a script is compiled once, when it is first used.
 """
 
+import hashlib
 import json
 import os
 import threading
@@ -41,7 +42,7 @@ class Interpreter:
         runtime = LuaRuntime(encoding=None, register_eval=False, register_builtins=False)
         sandbox = Path(__file__).with_name("sandbox.lua").read_bytes()
         self._table, self._table_from = runtime.table, runtime.table_from
-        self._compile = runtime.execute(sandbox, _encode_json, _raise_unsupported)
+        self._compile = runtime.execute(sandbox, _encode_json, _sha1hex, _raise_unsupported)
         self._compiled: dict[bytes, Callable[..., object]] = {}
 
     def run(self, store: Store, script: Script, keys: Iterable[bytes], args: Iterable[Arg]) -> Reply:
@@ -105,6 +106,10 @@ def _from_lua(value: Any) -> Reply:
     while (item := value[len(items) + 1]) is not None:
         items.append(_from_lua(item))
     return items
+
+
+def _sha1hex(text: bytes) -> bytes:
+    return hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
 
 
 def _encode_json(table: Any) -> bytes:

@@ -1,7 +1,7 @@
 -- The environment that a server gives to scripts. Returns a function that compiles a script.
 --
 -- Python exceptions arrive here as userdata. Scripts cannot catch them, and they are returned to be raised again.
-local encode_json, unsupported = ...
+local encode_json, sha1hex, unsupported = ...
 local execute -- Runs a command on the store of the current call.
 
 -- Return a read-only view of a table. Reading a missing member calls `on_missing`.
@@ -38,6 +38,7 @@ local globals = {
     end,
     pcall = function(...) return execute(...) end,
     error_reply = function(text) return { err = string.find(text, ' ') and text or 'ERR ' .. text } end,
+    sha1hex = sha1hex,
     acl_check_cmd = function() return true end,
   }),
   cjson = library('cjson', { encode = encode_json }),

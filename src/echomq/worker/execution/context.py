@@ -47,13 +47,13 @@ class _StepBackend(ABC):
 
     def steps(self, job: ActiveJob) -> sync_steps.SyncStepRunner:
         """Return the synchronous runner of a job's steps."""
-        wait_for = partial(self._workflow_backend.wait_for, job.queue, self._shard)
+        wait_for = partial(self._workflow_backend.wait_for, job.queue, self._shard, job.job_id)
         request = partial(self._request_journal, job)
         return sync_steps.SyncStepRunner(self._replay(job), request, wait_for, lambda: self.stopping)
 
     def asteps(self, job: ActiveJob) -> async_steps.AsyncStepRunner:
         """Return the asynchronous runner of a job's steps."""
-        wait_for = partial(self._workflow_backend.await_for, job.queue, self._shard)
+        wait_for = partial(self._workflow_backend.await_for, job.queue, self._shard, job.job_id)
         request = partial(self._arequest_journal, job)
         return async_steps.AsyncStepRunner(self._replay(job), request, wait_for, lambda: self.stopping)
 

@@ -10,6 +10,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client.results import diagnostics
 from echomq.errors import DeadlockError
+from echomq.protocol import StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 from echomq.worker.job import CURRENT_JOB, ActiveJob, ActiveJobSet
@@ -51,6 +52,8 @@ class DeadlockDetector:
 
     async def _check(self, job: ActiveJob, queue: str, job_id: JobId) -> None:
         job.last_wait_at = SYSTEM_CLOCK.monotonic()
+        if await self._is_blocked_by(job, queue, job_id):
+            raise DeadlockError(str(job_id), "slot of its limit")
         if self._exhausted_resource() is None or not await self._is_unstarted(queue, job_id):
             return
         if (resource := self._exhausted_resource()) is not None:  # Another job may have given up in the meantime.
@@ -62,14 +65,25 @@ class DeadlockDetector:
         since = SYSTEM_CLOCK.monotonic() - 2 * diagnostics.DEADLOCK_CHECK_INTERVAL_S
         waiting = [job for job in self._running() if job.last_wait_at is not None and job.last_wait_at > since]
         if len(waiting) >= self.concurrency:
-            return f"slot (concurrency={self.concurrency})"
+            return f"slot (concurrency={self.concurrency}) of this worker"
         if sum(job.interrupt_process is not None for job in waiting) >= self.pool_size:
-            return f"task process (process_pool_size={self.pool_size})"
+            return f"task process (process_pool_size={self.pool_size}) of this worker"
         return None
 
     def _running(self) -> set[ActiveJob]:
         claimed = (job for _, shards in self._queues.values() for active in shards for job in active.snapshot())
         return {job.batch or job for job in claimed if not job.is_resolved}
+
+    async def _is_blocked_by(self, job: ActiveJob, queue: str, job_id: JobId) -> bool:
+        """Return whether `job` has the only slot of a limit that the awaited job shares."""
+        limit = job.request and job.request.definition.limit
+        if not limit or job.gates is None or not (limit.ordered or limit.concurrency == 1):
+            return False
+        try:
+            awaited = await self._queues[queue][0].get_job(job_id)
+        except diagnostics.LOOKUP_ERRORS:
+            return False
+        return isinstance(awaited, StoredJob) and awaited.extra.get(b"gate", b"").decode() == job.gates.declared
 
     async def _is_unstarted(self, queue: str, job_id: JobId) -> bool:
         jobs, shards = self._queues[queue]

@@ -22,6 +22,7 @@ from echomq.errors import EXPIRED, DecodeError, EchoMQError, SignatureMismatchEr
 from echomq.protocol import AttemptInfo, StoredJob
 from echomq.protocol.gates.records import Admitted, Refused
 from echomq.tasks.definition import TaskKind
+from echomq.tasks.limits import BY_NAME_HINT
 from echomq.tasks.retry import Backoff
 from echomq.tasks.serialization.envelope import StepLink, peek_step, peek_task_name
 from echomq.worker.attempt.outcome import (
@@ -124,10 +125,20 @@ class JobPreparer:
             if (now_ms := self._server_clock.cached_ms()) is None:
                 now_ms = await _retry(job, "read the server clock", self._server_clock.anow_ms)
             _check_expiry(job, expires_at_ms - now_ms)
+        if not _may_have_run(job, info):
+            self._check_producer_knew_limit(job)
         await self._pass_gates(job)
         if info is not None and invoker.kind is not TaskKind.PROCESS and self._is_suspect(job, info):
             await self._isolate(job, info)
         return invoker
+
+    def _check_producer_knew_limit(self, job: ActiveJob) -> None:
+        request = job.request
+        if request is None or not request.envelope.by_name:
+            return
+        if not request.definition.accepts_by_name(job.queue, self._jobs.declared_shards or 1):
+            reason = "the job was enqueued by name, which bypasses the limit of its task"
+            raise EndAttempt(BuryAction(f"refused: {reason}. {BY_NAME_HINT} Retry this job to run it regardless."))
 
     async def _pass_gates(self, job: ActiveJob) -> None:
         if job.gates is not None and job.request is not None:

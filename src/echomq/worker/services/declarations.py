@@ -10,7 +10,7 @@ A schedule that no live worker declares stays on the server, and `ScheduleFilter
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -31,7 +31,7 @@ from echomq.protocol.queues.calls import declared_limits
 from echomq.protocol.schedules.calls import confirm_schedules, hand_over_schedule, register_schedule
 from echomq.protocol.schedules.records import ScheduleVersion
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.tasks.limits import DeclaredLimits
+from echomq.tasks.limits import DeclaredLimits, declare_limited_task
 from echomq.tasks.periodic import PeriodicTask
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
@@ -136,6 +136,8 @@ class Declarations:
         self._schedules = [_declare_schedule(app, item) for item in periodic]
         limits = [declared.to_declared(queue) for queue, declared in app.declared_limits.items() if queue in queues]
         subjects = [subject for schedule in self._schedules for subject in schedule.subjects]
+        if not is_raw:
+            subjects += _declare_limited_tasks(app, queues)
         self._declared = sorted({*subjects, *limits}, key=lambda item: item.subject)
         self._in_effect: list[InEffect | None] = []
         if self._declared:
@@ -322,6 +324,15 @@ class Declarations:
         except (NoPermissionError, WrongTypeError) as error:  # Its workers stop firing it when they next renew.
             LOG.warning("Queue %s: cannot take over the next run and pause of schedule %s: %s", queue, name, error)
             return b""
+
+
+def _declare_limited_tasks(app: EchoMQ, queues: Collection[str]) -> Iterator[Declared]:
+    """Let producers that only know the name of a task find out that they would bypass its limit."""
+    for task in app.registry:
+        definition, queue = task.definition, task.definition.queue
+        if definition.limit is not None and queue in queues:
+            by_name_queue = queue if definition.accepts_by_name(queue, app.shard_count(queue)) else ""
+            yield from (declare_limited_task(name, by_name_queue) for name in definition.names)
 
 
 def _declare_schedule(app: EchoMQ, periodic: PeriodicTask) -> _Schedule:

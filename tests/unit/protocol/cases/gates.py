@@ -18,8 +18,8 @@ _ADVANCED = (
 CASES: tuple[CallCase, ...] = (
     call_case(
         enqueue_job(KEYS, NewJob(JOB, b"p", gate="t:k", is_ordered=True)),
-        "$ gate:line:t:k gates schedule .",
-        (JOB, b"p", b"", b"", b"", b"", b"", b"t:k"),
+        "$ pending wake",
+        (JOB, b"p", b"", b"\ngate t:k\nordered 1"),
         (1, Enqueued(JOB)),
         (0, Duplicate(JOB)),
     ),

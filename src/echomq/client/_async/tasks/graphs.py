@@ -9,11 +9,13 @@ from echomq.client._async.outbox import check_shard_counts, defer_in_outage, fin
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.workflows import AsyncWorkflows, find_workflow
 from echomq.client._async.tasks.hooks import subscribe_to_discards
+from echomq.client._async.tasks.references import AsyncReferenceChecker
 from echomq.client.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.client.records.outbox import workflow_row
 from echomq.client.waits import AsyncWaits
 from echomq.errors import (
     DecodeError,
+    InvalidWorkflowError,
     NoPermissionError,
     OutcomeUnknownError,
     ResultTimeoutError,
@@ -22,6 +24,7 @@ from echomq.errors import (
     WorkflowNotFoundError,
     WrongTypeError,
 )
+from echomq.protocol import StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import check_sizes
@@ -58,6 +61,7 @@ class AsyncGraphClient:
         get_workflows: Returns the workflows client of a queue.
         middleware: The application's middleware.
         registry: The application's tasks, whose return types decode the results.
+        references: Checks the steps that only name their task.
         list_queues: Returns the queues that are registered on the server.
         wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
         send_deferred: The synchronous client's `send`.
@@ -73,6 +77,7 @@ class AsyncGraphClient:
         middleware: MiddlewareStack,
         registry: TaskRegistry,
         *,
+        references: AsyncReferenceChecker,
         list_queues: Callable[[], Awaitable[list[str]]],
         wait: Callable[[str, JobId, int | None], Awaitable[object]],
         send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]], str | None], None],
@@ -84,6 +89,7 @@ class AsyncGraphClient:
         self._get_workflows = get_workflows
         self._middleware = middleware
         self._registry = registry
+        self._references = references
         self._list_queues = list_queues
         self._wait = wait
         self._send_deferred = send_deferred
@@ -242,7 +248,15 @@ class AsyncGraphClient:
         return await self._get_workflows(info.queue).retry(handle.workflow_id)
 
     async def wait_for(
-        self, queue: str, shard: int, step: str, workflow: Workflow[Any], started: JobId | None, *, continues: bool
+        self,
+        queue: str,
+        shard: int,
+        job_id: JobId,
+        step: str,
+        workflow: Workflow[Any],
+        started: JobId | None,
+        *,
+        continues: bool,
     ) -> Any:
         """Return the result of a job's child workflow, or raise `Suspend`.
 
@@ -252,6 +266,7 @@ class AsyncGraphClient:
         Args:
             queue: The job's queue, which also stores the workflow.
             shard: The job's shard.
+            job_id: The job that waits.
             step: The name of the step that waits.
             workflow: What to start, unless an earlier attempt has.
             started: The workflow that an earlier attempt has started.
@@ -259,7 +274,9 @@ class AsyncGraphClient:
         """
         workflows = self._get_workflows(queue).shard(shard)
         if started is None:
-            raise Suspend(await self._draft(workflows, step, workflow))
+            graph = build_graph(workflow)
+            await _check_not_behind(self._get_jobs(queue).shard(shard), job_id, graph)
+            raise Suspend(await self._draft(workflows, step, graph))
         if (info := await workflows.get(started)) is None:
             raise WorkflowNotFoundError(str(started), queue)
         is_retried = info.state is WorkflowState.FAILED and continues
@@ -269,9 +286,9 @@ class AsyncGraphClient:
             raise Suspend(Suspension(step, workflow_id=str(started)))
         return await load_result(workflows, info, self._registry)
 
-    async def _draft(self, workflows: AsyncWorkflows, step: str, workflow: Workflow[Any]) -> Suspension:
+    async def _draft(self, workflows: AsyncWorkflows, step: str, graph: Graph) -> Suspension:
         """Store a workflow for the job's acknowledgement to start."""
-        request = WorkflowRequest.create(build_graph(workflow), None, None, None)
+        request = WorkflowRequest.create(graph, None, None, None)
         # Nothing starts before the task has exited, so there is no need to defer.
         workflow_id, messages, _ = await self._run_enqueue_hooks(request.graph, workflows.queue, on_commit=False)
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
@@ -291,6 +308,10 @@ class AsyncGraphClient:
         self, graph: Graph, queue: str, **options: object
     ) -> tuple[JobId, list[Message[Any]], Deferral | None]:
         """Return a new workflow id, the messages with their ids and final headers, and any deferral."""
+        for message in graph.messages:
+            message.check_placement(self._get_jobs(message.definition.queue).declared_shards or 1)
+        if self._get_outbox() is None:  # With one, the caller must not wait for the server.
+            await self._references.check(message.definition for message in graph.messages)
         with self._middleware.minting(graph.messages):
             workflow_id, *job_ids = await mint_ids(self._get_jobs(queue), len(graph.messages) + 1, self._get_outbox())
         pairs = zip(graph.messages, job_ids, strict=True)
@@ -300,12 +321,21 @@ class AsyncGraphClient:
     def _build_steps(
         self, graph: Graph, workflow_id: JobId, home: QueueKeys, messages: Sequence[Message[Any]]
     ) -> list[NewStep]:
-        for message in messages:
-            message.check_placement(self._get_jobs(message.definition.queue).declared_shards or 1)
         job_ids = [*map(id_of, messages)]
         steps = graph.build_steps(messages, job_ids, workflow_id=workflow_id, queue=home.queue, shard=home.shard)
         check_sizes("payload", [step.job.payload for step in steps if step.job], self._max_payload_bytes)
         return steps
+
+
+async def _check_not_behind(jobs: AsyncJobs, job_id: JobId, graph: Graph) -> None:
+    """Raise `InvalidWorkflowError` if a step would wait behind the job that is about to wait for it."""
+    tasks = {gate.encode(): message.definition.name for message in graph.messages if (gate := message.ordered_gate())}
+    job = await jobs.get_job(job_id) if tasks else None
+    if isinstance(job, StoredJob) and (task := tasks.get(job.extra.get(b"gate", b""))):
+        raise InvalidWorkflowError(
+            f"{task} has the same ordered key as the job that waits for it, so it could never start."
+            " Call its function with `ctx.step`, or enqueue it without waiting."
+        )
 
 
 async def load_inputs(workflows: AsyncWorkflows, payload: bytes, link: StepLink) -> bytes:

@@ -8,6 +8,7 @@ from echomq.client._async.queue.enqueue import AsyncEnqueuer
 from echomq.client._async.queue.limits import AsyncLimitDeclarer
 from echomq.client._async.runner import AsyncSessionRunner
 from echomq.client._async.tasks.backpressure import enqueue_many_with_wait, enqueue_with_wait
+from echomq.client._async.tasks.references import AsyncReferenceChecker
 from echomq.errors import EchoMQError, PartialEnqueueError, PayloadTooLargeError, QueueFullError
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled
 from echomq.protocol.ids import JobId
@@ -32,15 +33,19 @@ class AsyncProducer:
         *,
         max_payload_bytes: int,
         limits: AsyncLimitDeclarer,
+        references: AsyncReferenceChecker,
     ) -> None:
         self._get_jobs = get_jobs
         self._runner = runner
         self._backend = backend
         self._limits = limits
+        self.references = references
         self._max_payload_bytes = max_payload_bytes
 
     async def enqueue(self, message: Message[R]) -> JobHandle[R]:
         """Enqueue one job."""
+        if message.definition.is_reference:
+            await self.references.check([message.definition])
         if self._limits.declared:
             await self._limits.before_enqueue([message.definition.queue])
         options = message.options
@@ -67,6 +72,7 @@ class AsyncProducer:
         """
         if not messages:
             return []
+        await self.references.check(message.definition for message in messages)
         await self._limits.before_enqueue(message.definition.queue for message in messages)
         if any(message.options.wait_for_capacity_ms for message in messages):
             return await enqueue_many_with_wait(self.enqueue_many, messages, self._runner.sleep)
@@ -104,6 +110,7 @@ class AsyncProducer:
         """Fast path of `enqueue_many` for immediate jobs that differ only in their arguments. Mints `ids` if empty."""
         if not arguments:
             return []
+        await self.references.check([definition])
         await self._limits.before_enqueue([definition.queue])
         payloads = definition.writer.write_batch(arguments)
         check_sizes("payload", payloads, self._max_payload_bytes)

@@ -1,8 +1,10 @@
 # Generated from client/_async/queue/enqueue.py by tools/generate_sync.py. Do not edit.
 """Minting job ids and enqueueing jobs."""
 
+from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import cache
+from itertools import compress
 from operator import methodcaller
 from typing import Any, Final, NamedTuple, TypeVar, Unpack, cast
 
@@ -24,7 +26,7 @@ from echomq.errors import (
 )
 from echomq.protocol import Duplicate, Enqueued, JobOptions, NewJob, Scheduled, UniqueKey
 from echomq.protocol.call import Call
-from echomq.protocol.enqueue.calls import enqueue_job, enqueue_many, enqueue_uniform
+from echomq.protocol.enqueue.calls import enqueue_job, enqueue_many, enqueue_uniform, select_jobs
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.shards import ShardLayout, placement
@@ -244,6 +246,11 @@ class SyncEnqueuer(SyncQueueBase):
 
     def _plan(self, layout: ShardLayout, jobs: Sequence[NewJob], positions: Sequence[int]) -> list[Sequence[_Part]]:
         """Validate the jobs at these positions, and return their calls grouped into round trips."""
+        return [parts for stage in _split_stages(jobs, positions) for parts in self._plan_stage(layout, jobs, stage)]
+
+    def _plan_stage(
+        self, layout: ShardLayout, jobs: Sequence[NewJob], positions: Sequence[int]
+    ) -> list[Sequence[_Part]]:
         batchable = [index for index in positions if jobs[index].is_batchable]
         members = [jobs[index] for index in batchable]
         lanes = None if layout.only else [placement(job) for job in members]
@@ -273,7 +280,7 @@ class SyncEnqueuer(SyncQueueBase):
     ) -> list[_Verdict]:
         """Run the calls and retry collisions. The jobs themselves are only needed for duplicates, events and errors."""
         verdicts: list[_Verdict | None] = [None] * count
-        failure = self._run_round_trips(round_trips, verdicts)
+        failure = self._run_round_trips(round_trips, verdicts, get_jobs)
         for _ in range(MAX_COLLISION_RETRIES if Duplicate in {*map(type, verdicts)} else 0):
             collided = [
                 index
@@ -285,7 +292,7 @@ class SyncEnqueuer(SyncQueueBase):
             jobs = get_jobs()
             for index in collided:
                 jobs[index], verdicts[index] = self._replace_collided_id(jobs[index]), None
-            failure = self._run_round_trips(self._plan(layout, jobs, collided), verdicts)
+            failure = self._run_round_trips(self._plan(layout, jobs, collided), verdicts, get_jobs)
         if self.publishes_events:
             events = [
                 (layout.route(job), verdict, job.payload, job.lane)
@@ -301,11 +308,15 @@ class SyncEnqueuer(SyncQueueBase):
         raise PartialEnqueueError(verdicts, remaining, failure) from failure
 
     def _run_round_trips(
-        self, round_trips: list[Sequence[_Part]], verdicts: list[_Verdict | None]
+        self, round_trips: list[Sequence[_Part]], verdicts: list[_Verdict | None], get_jobs: Callable[[], list[NewJob]]
     ) -> EchoMQError | None:
         """Fill in the verdicts and return any error. Only a backlog limit lets the later round trips be sent."""
         failure = None
-        for parts in round_trips:
+        rejected_keys: set[str] = set()
+        for planned in round_trips:
+            parts = _without_keys(planned, get_jobs(), rejected_keys) if rejected_keys else planned
+            if not parts:
+                continue
             results = self._run_until_failure([part.call for part in parts], pipeline_size=len(parts))
             for (positions, call), result in zip(parts, results, strict=True):
                 if not isinstance(result, EchoMQError):
@@ -313,7 +324,10 @@ class SyncEnqueuer(SyncQueueBase):
                 elif isinstance(result, QueueFullError) and result.verdicts:
                     _fill(verdicts, positions, result.verdicts)
             failure = select_batch_error([failure, *results])
-            if failure is not None and not isinstance(failure, QueueFullError):
+            if isinstance(failure, QueueFullError):
+                rejected = [get_jobs()[index] for part in parts for index in part.positions if verdicts[index] is None]
+                rejected_keys.update(job.order_key for job in rejected if job.order_key)
+            elif failure is not None:
                 break
         return failure
 
@@ -347,6 +361,40 @@ class SyncEnqueuer(SyncQueueBase):
         except BaseException as error:
             lease.fail(request, error)
             raise
+
+
+def _split_stages(jobs: Sequence[NewJob], positions: Sequence[int]) -> Iterator[Sequence[int]]:
+    """Split jobs into stages, to be sent one after another, in which all jobs of an order key are in a single call.
+
+    Any call of a pipeline can be rejected or resent while the next one succeeds. A batch is atomic, and once it has
+    rejected a job, it rejects the rest of that lane.
+    """
+    if not any(jobs[index].order_key for index in positions):
+        yield positions
+        return
+    for batch in split_batches(positions, lambda index: len(jobs[index].payload)):
+        stages = defaultdict[int, list[int]](list)
+        latest: dict[str, tuple[int, NewJob]] = {}
+        for index in batch:
+            job, stage = jobs[index], 0
+            if (key := job.order_key) is not None:
+                if key in latest:
+                    stage, previous = latest[key]
+                    if not (previous.is_batchable and job.is_batchable and previous.lane == job.lane):
+                        stage += 1
+                latest[key] = stage, job
+            stages[stage].append(index)
+        yield from stages.values()
+
+
+def _without_keys(parts: Sequence[_Part], jobs: Sequence[NewJob], order_keys: Container[str]) -> list[_Part]:
+    """Leave out the jobs that would overtake a rejected one."""
+    remaining = []
+    for positions, call in parts:
+        selected = [jobs[index].order_key not in order_keys for index in positions]
+        if any(selected):
+            remaining.append(_Part([*compress(positions, selected)], select_jobs(call, selected)))
+    return remaining
 
 
 def _split_groups(

@@ -10,11 +10,13 @@ from echomq.client._sync.outbox import check_shard_counts, defer_in_outage, find
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.workflows import Workflows, find_workflow
 from echomq.client._sync.tasks.hooks import subscribe_to_discards
+from echomq.client._sync.tasks.references import SyncReferenceChecker
 from echomq.client.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.client.records.outbox import workflow_row
 from echomq.client.waits import SyncWaits
 from echomq.errors import (
     DecodeError,
+    InvalidWorkflowError,
     NoPermissionError,
     OutcomeUnknownError,
     ResultTimeoutError,
@@ -23,6 +25,7 @@ from echomq.errors import (
     WorkflowNotFoundError,
     WrongTypeError,
 )
+from echomq.protocol import StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import check_sizes
@@ -59,6 +62,7 @@ class SyncGraphClient:
         get_workflows: Returns the workflows client of a queue.
         middleware: The application's middleware.
         registry: The application's tasks, whose return types decode the results.
+        references: Checks the steps that only name their task.
         list_queues: Returns the queues that are registered on the server.
         wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
         send_deferred: The synchronous client's `send`.
@@ -74,6 +78,7 @@ class SyncGraphClient:
         middleware: MiddlewareStack,
         registry: TaskRegistry,
         *,
+        references: SyncReferenceChecker,
         list_queues: Callable[[], list[str]],
         wait: Callable[[str, JobId, int | None], object],
         send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]], str | None], None],
@@ -85,6 +90,7 @@ class SyncGraphClient:
         self._get_workflows = get_workflows
         self._middleware = middleware
         self._registry = registry
+        self._references = references
         self._list_queues = list_queues
         self._wait = wait
         self._send_deferred = send_deferred
@@ -243,7 +249,15 @@ class SyncGraphClient:
         return self._get_workflows(info.queue).retry(handle.workflow_id)
 
     def wait_for(
-        self, queue: str, shard: int, step: str, workflow: Workflow[Any], started: JobId | None, *, continues: bool
+        self,
+        queue: str,
+        shard: int,
+        job_id: JobId,
+        step: str,
+        workflow: Workflow[Any],
+        started: JobId | None,
+        *,
+        continues: bool,
     ) -> Any:
         """Return the result of a job's child workflow, or raise `Suspend`.
 
@@ -253,6 +267,7 @@ class SyncGraphClient:
         Args:
             queue: The job's queue, which also stores the workflow.
             shard: The job's shard.
+            job_id: The job that waits.
             step: The name of the step that waits.
             workflow: What to start, unless an earlier attempt has.
             started: The workflow that an earlier attempt has started.
@@ -260,7 +275,9 @@ class SyncGraphClient:
         """
         workflows = self._get_workflows(queue).shard(shard)
         if started is None:
-            raise Suspend(self._draft(workflows, step, workflow))
+            graph = build_graph(workflow)
+            _check_not_behind(self._get_jobs(queue).shard(shard), job_id, graph)
+            raise Suspend(self._draft(workflows, step, graph))
         if (info := workflows.get(started)) is None:
             raise WorkflowNotFoundError(str(started), queue)
         is_retried = info.state is WorkflowState.FAILED and continues
@@ -270,9 +287,9 @@ class SyncGraphClient:
             raise Suspend(Suspension(step, workflow_id=str(started)))
         return load_result(workflows, info, self._registry)
 
-    def _draft(self, workflows: Workflows, step: str, workflow: Workflow[Any]) -> Suspension:
+    def _draft(self, workflows: Workflows, step: str, graph: Graph) -> Suspension:
         """Store a workflow for the job's acknowledgement to start."""
-        request = WorkflowRequest.create(build_graph(workflow), None, None, None)
+        request = WorkflowRequest.create(graph, None, None, None)
         # Nothing starts before the task has exited, so there is no need to defer.
         workflow_id, messages, _ = self._run_enqueue_hooks(request.graph, workflows.queue, on_commit=False)
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
@@ -292,6 +309,10 @@ class SyncGraphClient:
         self, graph: Graph, queue: str, **options: object
     ) -> tuple[JobId, list[Message[Any]], Deferral | None]:
         """Return a new workflow id, the messages with their ids and final headers, and any deferral."""
+        for message in graph.messages:
+            message.check_placement(self._get_jobs(message.definition.queue).declared_shards or 1)
+        if self._get_outbox() is None:  # With one, the caller must not wait for the server.
+            self._references.check(message.definition for message in graph.messages)
         with self._middleware.minting(graph.messages):
             workflow_id, *job_ids = mint_ids(self._get_jobs(queue), len(graph.messages) + 1, self._get_outbox())
         pairs = zip(graph.messages, job_ids, strict=True)
@@ -301,12 +322,21 @@ class SyncGraphClient:
     def _build_steps(
         self, graph: Graph, workflow_id: JobId, home: QueueKeys, messages: Sequence[Message[Any]]
     ) -> list[NewStep]:
-        for message in messages:
-            message.check_placement(self._get_jobs(message.definition.queue).declared_shards or 1)
         job_ids = [*map(id_of, messages)]
         steps = graph.build_steps(messages, job_ids, workflow_id=workflow_id, queue=home.queue, shard=home.shard)
         check_sizes("payload", [step.job.payload for step in steps if step.job], self._max_payload_bytes)
         return steps
+
+
+def _check_not_behind(jobs: Jobs, job_id: JobId, graph: Graph) -> None:
+    """Raise `InvalidWorkflowError` if a step would wait behind the job that is about to wait for it."""
+    tasks = {gate.encode(): message.definition.name for message in graph.messages if (gate := message.ordered_gate())}
+    job = jobs.get_job(job_id) if tasks else None
+    if isinstance(job, StoredJob) and (task := tasks.get(job.extra.get(b"gate", b""))):
+        raise InvalidWorkflowError(
+            f"{task} has the same ordered key as the job that waits for it, so it could never start."
+            " Call its function with `ctx.step`, or enqueue it without waiting."
+        )
 
 
 def load_inputs(workflows: Workflows, payload: bytes, link: StepLink) -> bytes:

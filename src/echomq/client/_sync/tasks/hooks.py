@@ -192,6 +192,7 @@ class SyncHookedProducer:
     def _deferred_handle(self, message: Message[R]) -> DeferredHandle[R]:
         jobs, job = self._get_jobs(message.definition.queue), message.to_job(id_of(message), b"")
         if self._get_outbox() is None:
+            self._producer.references.check([message.definition])
             jobs.keys_for(job.job_id, job.lane, job.unique)  # Checks the shard count.
         shard = shard_of(jobs, job, job.job_id)
         return DeferredHandle.expecting(

@@ -9,6 +9,7 @@ from echomq.client._sync.queue.enqueue import SyncEnqueuer
 from echomq.client._sync.queue.limits import SyncLimitDeclarer
 from echomq.client._sync.runner import SyncSessionRunner
 from echomq.client._sync.tasks.backpressure import enqueue_many_with_wait, enqueue_with_wait
+from echomq.client._sync.tasks.references import SyncReferenceChecker
 from echomq.errors import EchoMQError, PartialEnqueueError, PayloadTooLargeError, QueueFullError
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled
 from echomq.protocol.ids import JobId
@@ -33,15 +34,19 @@ class SyncProducer:
         *,
         max_payload_bytes: int,
         limits: SyncLimitDeclarer,
+        references: SyncReferenceChecker,
     ) -> None:
         self._get_jobs = get_jobs
         self._runner = runner
         self._backend = backend
         self._limits = limits
+        self.references = references
         self._max_payload_bytes = max_payload_bytes
 
     def enqueue(self, message: Message[R]) -> JobHandle[R]:
         """Enqueue one job."""
+        if message.definition.is_reference:
+            self.references.check([message.definition])
         if self._limits.declared:
             self._limits.before_enqueue([message.definition.queue])
         options = message.options
@@ -68,6 +73,7 @@ class SyncProducer:
         """
         if not messages:
             return []
+        self.references.check(message.definition for message in messages)
         self._limits.before_enqueue(message.definition.queue for message in messages)
         if any(message.options.wait_for_capacity_ms for message in messages):
             return enqueue_many_with_wait(self.enqueue_many, messages, self._runner.sleep)
@@ -105,6 +111,7 @@ class SyncProducer:
         """Fast path of `enqueue_many` for immediate jobs that differ only in their arguments. Mints `ids` if empty."""
         if not arguments:
             return []
+        self.references.check([definition])
         self._limits.before_enqueue([definition.queue])
         payloads = definition.writer.write_batch(arguments)
         check_sizes("payload", payloads, self._max_payload_bytes)

@@ -1,4 +1,4 @@
--- Enforce the backlog limits of a queue. Only needed if its `backlog` key exists.
+-- Enforce the backlog limits of a queue, which count ready and blocked jobs. Only needed if its `backlog` key exists.
 --
 -- load_backlog reads the limits for a script that wants to add up to `wanted` jobs. admit_job reserves room for one and
 -- returns nil, or returns the reply `["full", group, backlog, limit]`, where `group` is empty for the queue's limit.
@@ -6,6 +6,7 @@
 --@use try_read
 --@use parse_counter
 --@use count_backlog
+--@use lane_score
 local function parse_max_backlog(text)
   local limit = text and parse_counter(text)
   return limit and limit > 0 and limit or nil
@@ -16,15 +17,22 @@ local function load_backlog(base, wanted)
   local backlog = { base = base, limit = parse_max_backlog(limits[1]), lane_max = limits[2], lanes = {}, admitted = 0 }
   if backlog.limit then
     backlog.size, backlog.save = count_backlog(base, backlog.limit, wanted)
+    backlog.size = backlog.size + (try_read('ZCOUNT', base .. 'schedule', 'inf', 'inf') or 0)
   end
   return backlog
+end
+
+local function count_lane_backlog(base, group)
+  local score = lane_score(group)
+  local blocked = try_read('ZCOUNT', base .. 'gate_lanes', score, score) or 0
+  return blocked + (try_read('ZCARD', base .. 'g:' .. group .. ':pending') or 0)
 end
 
 local function admit_job(backlog, group)
   local base, lane = backlog.base, backlog.lanes[group or '']
   if not lane and group and group ~= '' then
     lane = { limit = parse_max_backlog(try_read('HGET', base .. 'gbacklog', group) or backlog.lane_max) }
-    lane.size = lane.limit and try_read('ZCARD', base .. 'g:' .. group .. ':pending') or 0
+    lane.size = lane.limit and count_lane_backlog(base, group) or 0
     backlog.lanes[group] = lane
   end
   if lane and lane.limit and lane.size >= lane.limit then

@@ -1,19 +1,19 @@
 -- Make a job ready after removing it from `dead`, and clear its error, its crash count and any cancellation request.
 --
 -- With `fresh`, all earlier attempts become uncounted. `attempts` is the fencing token and must never decrease.
--- Setting `started` keeps an expired job from expiring again.
+-- Setting `started` keeps a job that expired or was refused from ending that way again.
 -- Setting the attempt in `awaited` to 0 lets the next attempt continue a workflow that has failed.
 --@use make_ready
 --@use now_ms
 local function revive(base, id, job_key, attempts, group, lane, fresh)
-  local has_expired = string.find(redis.call('HGET', job_key, 'last_error') or '', '^expired:')
+  local cause = string.match(redis.call('HGET', job_key, 'last_error') or '', '^(%l+):')
   if fresh == '1' then
     redis.call('HDEL', job_key, 'last_error', 'died_at', 'cancel', 'crashes', 'unbatched', 'stalled')
     redis.call('HSET', job_key, 'unspent', attempts)
   else
     redis.call('HDEL', job_key, 'last_error', 'died_at', 'cancel', 'crashes', 'unbatched')
   end
-  if has_expired then
+  if cause == 'expired' or cause == 'refused' then
     redis.call('HSET', job_key, 'started', attempts)
   end
   local workflows = string.match(redis.call('HGET', job_key, 'awaited') or '', ' .*$')
