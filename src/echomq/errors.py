@@ -359,7 +359,7 @@ class QueueFullError(ServerError):
     Attributes:
         queue: The queue name.
         lane: The lane that is full, or None if the queue is.
-        backlog: The number of jobs that are ready to run there. For a sharded queue, in the job's shard.
+        backlog: The number of ready or blocked jobs there. For a sharded queue, in the job's shard.
         max_backlog: The limit. For a sharded queue, that shard's part of it.
     """
 

@@ -204,7 +204,7 @@ class LaneLimitOptions(TypedDict, total=False):
     Attributes:
         concurrency: The maximum number of the lane's jobs that are active at once.
         rate: How often the lane's jobs may start.
-        max_backlog: The number of the lane's pending jobs at which enqueueing fails or waits.
+        max_backlog: The number of the lane's pending and blocked jobs at which enqueueing fails or waits.
     """
 
     concurrency: int | Unlimited | None
@@ -218,7 +218,7 @@ class LimitOptions(TypedDict, total=False):
     Attributes:
         concurrency: The maximum number of active jobs in the queue.
         rate: How often jobs may start in the queue, as a `Rate` or a string such as "30/m".
-        max_backlog: The number of pending jobs in the queue at which enqueueing fails or waits.
+        max_backlog: The number of pending and blocked jobs in the queue at which enqueueing fails or waits.
         lane_concurrency: The maximum number of active jobs in each lane that has no limit of its own.
         lane_rate: How often jobs may start in each lane that has no rate of its own.
         lane_max_backlog: The backlog limit of each lane that has none of its own.
