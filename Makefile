@@ -117,10 +117,8 @@ soak: $(DEV)
 
 fuzz: $(DEV)
 	$(MAKE) -C module sanitize fail-alloc
-	PYTHONPATH=. $(BIN)/python -m tests.fuzz.differential --seconds $$(( $(SECONDS) * 3 / 8 ))
+	PYTHONPATH=. $(BIN)/python -m tests.fuzz.differential --seconds $$(( $(SECONDS) * 5 / 8 ))
 	PYTHONPATH=. $(BIN)/python -m tests.fuzz.guided --seconds $$(( $(SECONDS) / 8 ))
-	PYTHONPATH=. $(BIN)/python -m tests.fuzz.blocking --seconds $$(( $(SECONDS) / 8 ))
-	PYTHONPATH=. $(BIN)/python -m tests.fuzz.blocking --seconds $$(( $(SECONDS) / 8 )) --fail-alloc
 	PYTHONPATH=. $(BIN)/python -m tests.fuzz.differential --seconds $$(( $(SECONDS) / 4 )) --fail-alloc
 
 coverage: $(DEV)

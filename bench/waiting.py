@@ -2,9 +2,8 @@
 
     python bench/waiting.py [--json] [--samples N] [--max-waiters N]
 
-Connections wait in `EMQ.TAKE ... BLOCK` or in `BLPOP`; a worker process uses one per queue. Each sample times an
-enqueue
-and a following PING, because the server serves blocked clients before it reads the next command. The output is the
+Connections wait in `BLPOP`; a worker process uses one per queue. Each sample times an enqueue and a following PING,
+because the server serves blocked clients before it reads the next command. The output is the
 extra time compared with no waiters. Set ECHOMQ_TEST_SERVER to use another server binary.
 """
 
@@ -14,19 +13,22 @@ import os
 import statistics
 import sys
 import time
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
+from echomq.protocol.claim.calls import take
 from echomq.protocol.keys import QueueKeys
-from tests.support.blocking_take import BlockingTaker, TakeRequest, take_command, wait_for_blocked
+from tests.support.blocked_clients import wait_for_blocked
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer, built_module, valkey_server
 from tests.support.state import make_job_id
 
 NUMBERS = (1, 10, 100, 1000)
 KEYS = QueueKeys("bench")
+WAIT = ("BLPOP", KEYS.wake, 600)
+TAKE = take(KEYS, lease_ms=60_000, size=1)
 
 
 def main() -> None:
@@ -41,27 +43,24 @@ def main() -> None:
         raise SystemExit("building the native module requires a C compiler")
     results: dict[str, float] = {}
     with valkey_server("--loadmodule", module) as server:
-        baseline_us = _enqueue_us(server, 0, options.samples, use_blpop=False)
+        baseline_us = _enqueue_us(server, 0, options.samples)
         print(f"Median extra microseconds over an enqueue with no waiters ({baseline_us:.0f} us)")
-        print(f"{'waiters':>10} {'BLOCK':>10} {'BLPOP':>12}")
+        print(f"{'waiters':>10} {'BLPOP':>12}")
         for number in [number for number in NUMBERS if number <= options.max_waiters]:
-            block, parked = (
-                _enqueue_us(server, number, options.samples, use_blpop=use_blpop) - baseline_us
-                for use_blpop in (False, True)
-            )
-            print(f"{number:10} {block:10.0f} {parked:12.0f}")
-            results |= {f"block_{number}_us": round(block, 1), f"list_{number}_us": round(parked, 1)}
+            parked = _enqueue_us(server, number, options.samples) - baseline_us
+            print(f"{number:10} {parked:12.0f}")
+            results[f"list_{number}_us"] = round(parked, 1)
     results["load"] = os.getloadavg()[0]
     if options.json:
         print(json.dumps(results))
 
 
-def _enqueue_us(server: RealServer, number: int, samples: int, *, use_blpop: bool) -> float:
+def _enqueue_us(server: RealServer, number: int, samples: int) -> float:
     """Return the median time of an enqueue and a PING with `number` waiters."""
     with ExitStack() as stack, RawConnection(server.unix_path) as connection:
-        waiters = [stack.enter_context(closing(BlockingTaker(server.unix_path))) for _ in range(number)]
+        waiters = [stack.enter_context(RawConnection(server.unix_path)) for _ in range(number)]
         for count, waiter in enumerate(waiters, 1):
-            _wait(waiter, use_blpop=use_blpop)
+            waiter.send([WAIT])
             wait_for_blocked(connection, count)
         spent_us = []
         for sample in range(samples):
@@ -72,22 +71,14 @@ def _enqueue_us(server: RealServer, number: int, samples: int, *, use_blpop: boo
             spent_us.append((time.perf_counter() - start_s) * 1e6)
             if waiters:
                 woken = waiters[sample % number]
-                woken.connection.receive()
-                if use_blpop:
-                    woken.connection.execute(*take_command(KEYS, 60_000, 1))
-                _wait(woken, use_blpop=use_blpop)
+                woken.receive()
+                woken.execute("EMQ.TAKE", *TAKE.keys, *TAKE.args)
+                woken.send([WAIT])
                 wait_for_blocked(connection, number)
         connection.execute("FLUSHALL")
     with RawConnection(server.unix_path) as connection:
         wait_for_blocked(connection, 0)
     return statistics.median(spent_us)
-
-
-def _wait(waiter: BlockingTaker, *, use_blpop: bool) -> None:
-    if use_blpop:
-        waiter.connection.send([("BLPOP", KEYS.wake, 600)])
-    else:
-        waiter.send(KEYS, TakeRequest(park_ms=3_600_000, block_ms=3_600_000))
 
 
 if __name__ == "__main__":

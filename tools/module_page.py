@@ -49,8 +49,7 @@ def read_commands() -> list[Command]:
     for name, fields in _COMMAND_ENTRY.findall(table.strip()):
         keys, arguments, summary = re.findall(r'"([^"]*)"', fields)[-3:]
         required_keys = re.sub(r"[\[\]]", "", keys)  # keys are optional only in Lua
-        block = " [BLOCK block_ms]" if name == "EMQ.TAKE" else ""
-        commands.append(Command(name, f"{required_keys} {arguments}{block}", summary))
+        commands.append(Command(name, f"{required_keys} {arguments}", summary))
     return commands
 
 

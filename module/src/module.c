@@ -12,7 +12,6 @@
 #include "commands/complete.h"
 #include "commands/enqueue.h"
 #include "commands/take.h"
-#include "commands/take_block.h"
 #include "core/context.h"
 #include "core/text.h"
 #include "core/types.h"
@@ -32,7 +31,7 @@
       "Enqueues a job in a lane.")                                                                                     \
     X("EMQ.CLAIM", claim, "write fast", 1, 1, 0, KEYS({"pending", RW}, {"active", RW}, {"base", NOT_KEY}),             \
       "pending active base", "lease_ms", "Leases the first ready job of the flat set.")                                \
-    X("EMQ.TAKE", take, "write blocking", 2, 6, 0,                                                                     \
+    X("EMQ.TAKE", take, "write", 2, 6, 0,                                                                              \
       KEYS({"ring", RW}, {"pending", RW}, {"active", RW}, {"meta", RO}, {"wake", RW}, {"dead", RW},                    \
            {"base", NOT_KEY}),                                                                                         \
       "ring pending active meta wake dead base", "lease_ms size [worth] [watcher] [park_ms] [prefetch]",               \
@@ -67,7 +66,6 @@ EMQ_COMMANDS(EMQ_ENTRY)
      .max_args = max_,                                                                                                 \
      .args_per_job = per_job_,                                                                                         \
      .summary = summary_,                                                                                              \
-     .blocks = N_##name_ == N_take,                                                                                    \
      .declares_all_keys = N_##name_ == N_enqueue},
 static struct emq_spec SPECS[COMMAND_COUNT] = {EMQ_COMMANDS(EMQ_SPEC)};
 
@@ -99,7 +97,7 @@ static int set_command_info(RedisModuleCtx *ctx, const struct emq_spec *spec) {
     static const RedisModuleCommandInfoVersion version = {
         1, sizeof(RedisModuleCommandHistoryEntry), sizeof(RedisModuleCommandKeySpec), sizeof(RedisModuleCommandArg)};
     RedisModuleCommandKeySpec keys[EMQ_MAX_KEYS + 1] = {{0}};
-    RedisModuleCommandArg args[EMQ_MAX_KEYS + EMQ_MAX_ARGS + 3] = {{0}}, job_args[EMQ_MAX_ARGS + 1] = {{0}};
+    RedisModuleCommandArg args[EMQ_MAX_KEYS + EMQ_MAX_ARGS + 2] = {{0}}, job_args[EMQ_MAX_ARGS + 1] = {{0}};
     char usage[160];
     int count = emq_key_count(spec);
     for (int i = 0; i < count; i++) {
@@ -123,13 +121,6 @@ static int set_command_info(RedisModuleCtx *ctx, const struct emq_spec *spec) {
                                                 .flags = REDISMODULE_CMD_ARG_MULTIPLE,
                                                 .subargs = job_args};
     }
-    if (spec->blocks) {
-        args[count] = (RedisModuleCommandArg){.name = "block_ms",
-                                              .type = REDISMODULE_ARG_TYPE_INTEGER,
-                                              .key_spec_index = -1,
-                                              .token = "BLOCK",
-                                              .flags = REDISMODULE_CMD_ARG_OPTIONAL};
-    }
     /* Accept any arity here, so that emq_validate_call can decline arguments that only the Lua script knows. */
     RedisModuleCommandInfo info = {.version = &version,
                                    .summary = spec->summary,
@@ -148,9 +139,7 @@ static int set_acl_categories(RedisModuleCtx *ctx, const struct emq_spec *spec) 
     if (RedisModule_SetCommandACLCategories == NULL) return REDISMODULE_OK;
     RedisModuleCommand *command = RedisModule_GetCommand(ctx, spec->command);
     if (command == NULL) return REDISMODULE_ERR;
-    char categories[64];
-    snprintf(categories, sizeof categories, "write %s%s", strstr(spec->flags, "fast") != NULL ? "fast" : "slow",
-             spec->blocks ? " blocking" : "");
+    const char *categories = strstr(spec->flags, "fast") != NULL ? "write fast" : "write slow";
     return RedisModule_SetCommandACLCategories(command, categories);
 }
 
@@ -176,8 +165,8 @@ static const char *missing_command(RedisModuleCtx *ctx) {
         if (!has_command(ctx, required[i])) return required[i];
     }
     if (emq_in_cluster && !has_command(ctx, "EXISTS")) return "EXISTS";
-    /* See stay_blocked in take_block.c and has_user in acl.c. */
-    bool needs_ping = RedisModule_CachedMicroseconds == NULL || ValkeyModule_ACLCheckKeyPrefixPermissions == NULL;
+    /* See has_user in acl.c. */
+    bool needs_ping = ValkeyModule_ACLCheckKeyPrefixPermissions == NULL;
     return needs_ping && !has_command(ctx, "PING") ? "PING" : NULL;
 }
 
@@ -216,5 +205,5 @@ int RedisModule_OnLoad(RedisModuleCtx *ctx, RedisModuleString **argv, int argc) 
             return REDISMODULE_ERR;
         }
     }
-    return emq_register_blocking_config(ctx) ? REDISMODULE_OK : REDISMODULE_ERR;
+    return REDISMODULE_OK;
 }

@@ -47,7 +47,7 @@ CLIENT_COMMANDS = {
         *("subscribe", "unsubscribe", "publish", "pubsub|numsub", "hget", "zcard", "zscore"),
         *("cluster|slots", "asking", "wait", "waitaof"),
     },
-    Role.WORKER: {"blpop", "client|unblock", "info", "lpush", "del", "pexpire", "hgetall", "lrange", "zrange"},
+    Role.WORKER: {"blpop", "info", "lpush", "del", "pexpire", "hgetall", "lrange", "zrange"},
     Role.ADMIN: {"acl|whoami", "cluster|info", "cluster|nodes", "hset", "rpush", "zadd"},
 }
 lua_only = pytest.mark.parametrize("body", ["lua"], indirect=True)  # The in-memory server has no ACLs.

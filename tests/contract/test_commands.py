@@ -49,8 +49,7 @@ def test_command_docs_match_transition(connection: RawConnection, name: str) -> 
     transition = next(transition for transition in NATIVE_TRANSITIONS if transition.name == name)
     words = re.sub(r"[\[\]]", "", documented_usage(connection, f"EMQ.{name.upper()}"))
     group = ["{" + " ".join(transition.more_args) + "}"] if transition.more_args else []
-    block = ["BLOCK block_ms"] if name == "take" else []  # Only the native command can block.
-    assert words == " ".join([*transition.keys, *transition.args, *group, *block])
+    assert words == " ".join([*transition.keys, *transition.args, *group])
 
 
 def test_only_enqueue_commands_are_denied_when_out_of_memory(connection: RawConnection) -> None:

@@ -335,8 +335,7 @@ def test_wrong_arity_is_rejected_before_writing(case: Case, sample: Sample) -> N
         before = case.body.dump()
         reply = case.body.reply(other)
         assert isinstance(reply, ErrorReply)
-        # The native `take` accepts an extra BLOCK argument.
-        assert reply.text.removesuffix(" [BLOCK block_ms]") == f"ERR {transition.usage}"
+        assert reply.text == f"ERR {transition.usage}"
         assert case.body.dump() == before
 
 

@@ -9,12 +9,10 @@ from typing import Any
 import pytest
 
 from echomq.protocol.call import Call, ErrorReply, Reply
-from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.keys import QueueKeys, key_slot
 from echomq.protocol.queries.calls import get_job
 from echomq.protocol.scripts import load_script
 from tests.contract.samples import SAMPLES, Sample
-from tests.support.blocking_take import TakeRequest, blocked_takers
 from tests.support.case import Case
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.jobs import J1
@@ -190,23 +188,3 @@ def test_atomic_migration_carries_the_effects_of_every_transition(
     assert state() == b"success"
     atomic_cluster.wait_for_owner(min(slots), target.node)
     assert target.digests(b"emq:*") == expected != snapshot
-
-
-@pytest.mark.usefixtures("module")
-def test_blocked_take_is_served_during_atomic_migration_and_redirected_after(
-    atomic_cluster: ClusterDeployment, peers: dict[Node, Peer]
-) -> None:
-    source, target = source_and_target(peers, KEYS.base)
-    slot = key_slot(KEYS.base)
-    with blocked_takers(source.node, KEYS, TakeRequest(), TakeRequest()) as [first, second]:
-        source.call("DEBUG", "SLOTMIGRATION", "PREVENT-PAUSE", 1)
-        source.call("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", slot, slot, "NODE", target.cluster_id)
-        wait_until(lambda: b"waiting-to-pause" in source.call("CLUSTER", "GETSLOTMIGRATIONS")[0], "the snapshot")
-        source.body.run_exact(enqueue(KEYS, J1, b"x"))
-        assert first.receive().ids == [J1]
-        expected = source.digests(KEYS.base + b"[aj]*")
-        source.call("DEBUG", "SLOTMIGRATION", "PREVENT-PAUSE", 0)
-        assert second.receive_error().code in ("MOVED", "TRYAGAIN")
-    atomic_cluster.wait_for_owner(slot, target.node)
-    assert target.digests(KEYS.base + b"[aj]*") == expected
-    assert expected.keys() == {KEYS.active, KEYS.job(J1)}

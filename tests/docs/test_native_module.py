@@ -312,15 +312,13 @@ async def test_worker_survives_module_removal_and_reload(
     async def handler(run: Context) -> None:
         payloads.put_nowait(run.payload)
 
-    off, unload = blocks("valkey-cli", "Remove the module")
+    (unload,) = blocks("valkey-cli", "Remove the module")
     (load,) = blocks("valkey-cli", "Upgrade the module")
     async with EchoMQ(server.url) as app, running_worker(Worker.raw(app, keys.queue, handler, options=fast_options())):
         jobs = app.ajobs(keys.queue)
         await jobs.enqueue(b"native")
         assert await payloads.get() == b"native"
         assert "TAKE" in native_calls(connection)
-        run_transcript(connection, off)
-        await eventually(lambda: no_client_is_blocked(connection))
         run_transcript(connection, unload)
         assert_server_survives(connection)
         await jobs.enqueue(b"lua")
@@ -333,12 +331,6 @@ async def test_worker_survives_module_removal_and_reload(
         await app.ajobs(keys.queue).enqueue(b"native again")
         assert await payloads.get() == b"native again"
     assert {"ENQUEUE", "TAKE"} <= set(native_calls(connection))
-
-
-async def no_client_is_blocked(connection: RawConnection) -> bool:
-    listed = connection.execute("CLIENT", "LIST")
-    assert isinstance(listed, bytes)
-    return b"cmd=EMQ.TAKE" not in listed
 
 
 @pytest.mark.parametrize("first", ["module", "script"])

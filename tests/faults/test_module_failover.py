@@ -11,11 +11,9 @@ from echomq.connector.dispatch import NATIVE_COMMANDS
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import ReadOnlyError
-from echomq.protocol.call import ErrorReply
 from echomq.protocol.keys import QueueKeys
 from tests.faults.workload import Workload
 from tests.fuzz.server import wait_for_replication
-from tests.support.blocking_take import TakeRequest, wait_for_blocked
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer, valkey_server
 
@@ -80,7 +78,7 @@ def run_until_error(workload: Workload) -> None:
 def test_failover_completes_every_job_exactly_once(keys: QueueKeys, seed: int, module: str) -> None:
     with ExitStack() as stack:
         primary, replica = stack.enter_context(replicated_pair(module))
-        old, new, idle = (stack.enter_context(RawConnection(s.unix_path)) for s in (primary, replica, primary))
+        old, new = (stack.enter_context(RawConnection(s.unix_path)) for s in (primary, replica))
         client = stack.enter_context(SyncConnector(ConnectionOptions(url=primary.url)))
         workload = Workload(client, keys, Random(seed))
         workload.set_up(old)
@@ -91,17 +89,12 @@ def test_failover_completes_every_job_exactly_once(keys: QueueKeys, seed: int, m
                 assert differing_keys(new, old) == [], f"the replica differs after {number} steps"
         stats = cast("bytes", old.execute("INFO", "commandstats")).decode().lower()
         assert all(f"cmdstat_emq.{name}:" in stats for name in NATIVE_COMMANDS), "a command was not used"
-        idle.send([TakeRequest(block_ms=60_000).command(QueueKeys("idle"))])
-        wait_for_blocked(old, 1)
 
         while states(old, keys) != EVERY_STATE:
             workload.step()
         assert old.execute("FAILOVER") == b"OK"
         with pytest.raises(ReadOnlyError):
             run_until_error(workload)
-        reply = idle.receive()
-        assert isinstance(reply, ErrorReply)
-        assert reply.code == "UNBLOCKED"
         assert any(role(new) == b"master" for _ in range(POLLS))
 
         workload.client = stack.enter_context(SyncConnector(ConnectionOptions(url=replica.url)))

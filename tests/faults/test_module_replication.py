@@ -1,21 +1,19 @@
 """The module replicates as built-in commands, so neither replicas nor the AOF need it."""
 
 from collections.abc import Iterator
-from typing import cast
 
 import pytest
 
 from echomq.connector.dispatch import NATIVE_COMMANDS
 from echomq.protocol import Completion, Token
 from echomq.protocol.ack.calls import complete_recorded
-from echomq.protocol.call import ErrorReply, Reply
+from echomq.protocol.call import ErrorReply
 from echomq.protocol.claim.calls import claim
 from echomq.protocol.keys import QueueKeys
 from tests.contract.samples import SAMPLES
 from tests.module.helpers import RETENTION
-from tests.support.blocking_take import TakeRequest, blocked_clients, wait_for_blocked
 from tests.support.case import Case
-from tests.support.connection import CommandPart, RawConnection
+from tests.support.connection import RawConnection
 from tests.support.features import needs
 from tests.support.jobs import J1, J2, J3, PARENT
 from tests.support.module_body import ModuleBody
@@ -38,29 +36,6 @@ def replica(primary: RealServer) -> Iterator[RealServer]:
             assert connection.execute("SET", "{emq}:joined", "1") == b"OK"
             assert connection.execute("WAIT", 1, 10_000) == 1
         yield server
-
-
-def test_cleanup_by_blocked_client_is_replicated(primary: RealServer, replica: RealServer) -> None:
-    """The client removes stale ring entries and ghosts without being unblocked."""
-    keys = QueueKeys("cleared")
-    stray: list[list[CommandPart]] = [["RPUSH", keys.ring, "stale"], ["ZADD", keys.pending, 0, J1]]
-    with (
-        RawConnection(primary.unix_path) as connection,
-        RawConnection(primary.unix_path) as waiter,
-        RawConnection(replica.unix_path) as replica_connection,
-    ):
-        waiter.send([TakeRequest(block_ms=60_000).command(keys)])
-        wait_for_blocked(connection, 1)
-        for command in stray * 3:
-            assert connection.execute(*command) == 1
-            assert connection.execute("EXISTS", keys.ring, keys.pending) == 0
-        assert blocked_clients(connection) == 1
-        assert connection.execute("EMQ.ENQUEUE", keys.job(J2), keys.pending, keys.wake, J2, b"x") == 1
-        reply = cast("list[list[list[Reply]]]", waiter.receive())
-        assert reply[5][0][0] == J2.encode()
-        assert connection.execute("SET", "{emq}:joined", "2") == b"OK"
-        assert connection.execute("WAIT", 1, 10_000) == 1
-        assert digest(replica_connection) == digest(connection)
 
 
 @needs("field_ttl")

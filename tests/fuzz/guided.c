@@ -6,8 +6,8 @@
  * and high values select malformed ones. The module allocates with malloc, so the sanitizer knows the block
  * boundaries, and an input can make one allocation fail.
  *
- * A run fails on a crash, a sanitizer report, a leak, or an error reply after a write. The other fuzzers cover
- * blocking and replication. */
+ * A run fails on a crash, a sanitizer report, a leak, or an error reply after a write. The differential fuzzer
+ * covers replication. */
 #include <signal.h>
 #include <stdlib.h>
 
@@ -191,7 +191,6 @@ static void call_module(struct step *step, const struct emq_spec *spec) {
         add_arguments(step, strchr(spec->args, '{') + 1);
     }
     if (shape >= UNUSUAL + 16) {
-        add_arg(step, "BLOCK");
         add_random_arg(step);
     } else if (shape >= UNUSUAL) {
         for (unsigned dropped = shape - UNUSUAL; dropped > 0 && step->count > 0; dropped--) {

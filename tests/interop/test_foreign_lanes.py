@@ -13,7 +13,7 @@ from echomq.observability.prometheus import QueueCollector
 from echomq.protocol.keys import QueueKeys
 from echomq.worker.services import maintenance
 from tests.interop.foreign_client import ForeignClient
-from tests.support.blocking_take import wait_for_blocked
+from tests.support.blocked_clients import wait_for_blocked
 from tests.support.cli import cli
 from tests.support.connection import RawConnection
 from tests.support.jobs import BLUE, RED

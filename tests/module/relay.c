@@ -1,4 +1,4 @@
-/* A test module. RELAY calls a command without a user, as modules do. RELAYK also allows the command to block. */
+/* A test module. RELAY calls a command without a user, as modules do. */
 #include "core/server_api.h"
 
 static RedisModuleCallReply *(*call)(RedisModuleCtx *ctx, const char *name, const char *fmt, ...);
@@ -6,13 +6,10 @@ static int (*reply_with)(RedisModuleCtx *ctx, RedisModuleCallReply *reply);
 static int (*reply_error)(RedisModuleCtx *ctx, const char *text);
 static const char *(*text_of)(const RedisModuleString *string, size_t *len);
 
-static int relay_as(RedisModuleCtx *ctx, const char *format, RedisModuleString **argv, int argc) {
-    RedisModuleCallReply *reply = call(ctx, text_of(argv[1], 0), format, argv + 2, (size_t)argc - 2);
+static int relay(RedisModuleCtx *ctx, RedisModuleString **argv, int argc) {
+    RedisModuleCallReply *reply = call(ctx, text_of(argv[1], 0), "vE", argv + 2, (size_t)argc - 2);
     return reply != 0 ? reply_with(ctx, reply) : reply_error(ctx, "ERR no reply");
 }
-
-static int relay(RedisModuleCtx *ctx, RedisModuleString **argv, int argc) { return relay_as(ctx, "vE", argv, argc); }
-static int relayk(RedisModuleCtx *ctx, RedisModuleString **argv, int argc) { return relay_as(ctx, "vEK", argv, argc); }
 
 __attribute__((visibility("default"))) int RedisModule_OnLoad(RedisModuleCtx *ctx, RedisModuleString **argv, int argc);
 int RedisModule_OnLoad(RedisModuleCtx *ctx, RedisModuleString **argv, int argc) {
@@ -27,5 +24,5 @@ int RedisModule_OnLoad(RedisModuleCtx *ctx, RedisModuleString **argv, int argc) 
     get("RedisModule_SetModuleAttribs", &name);
     get("RedisModule_CreateCommand", &create);
     name(ctx, "relay", 1, REDISMODULE_APIVER_1);
-    return create(ctx, "RELAY", relay, "write", 0, 0, 0) || create(ctx, "RELAYK", relayk, "write", 0, 0, 0);
+    return create(ctx, "RELAY", relay, "write", 0, 0, 0);
 }

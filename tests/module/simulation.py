@@ -1,12 +1,12 @@
 """A random simulation that detects lost wake-ups.
 
-Workers wait on one queue, either in EMQ.TAKE ... BLOCK or in BLPOP on the wake list. After each random step, all
+Workers wait in BLPOP on the wake list of one queue, and fetch with EMQ.TAKE. After each random step, all
 replies are processed. No worker may then be waiting while a job is servable.
 """
 
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from random import Random
 from typing import Final, Self, cast
@@ -14,16 +14,18 @@ from typing import Final, Self, cast
 from echomq.connector.dispatch import LuaDispatcher
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
-from echomq.protocol import Completion, NewJob, Token
-from echomq.protocol.ack.calls import complete, complete_many, release, retry
+from echomq.protocol import Completion, NewJob, Taken, Token
+from echomq.protocol.ack.calls import complete, complete_recorded, release, retry
 from echomq.protocol.call import Reply
+from echomq.protocol.claim.calls import take
 from echomq.protocol.enqueue.calls import enqueue, enqueue_in, enqueue_many, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import glimit, gpause, greassign, gresume, gweight
 from echomq.protocol.maintenance.calls import promote, reap
 from echomq.protocol.queues.calls import pause, resume, set_concurrency
-from tests.support.blocking_take import BlockingTaker, TakeReply, TakeRequest, blocked_clients, take_command
+from tests.module.helpers import RETENTION, native_command
+from tests.support.blocked_clients import blocked_clients
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer
 from tests.support.state import make_job_id
@@ -40,26 +42,19 @@ _TIMEOUT_S: Final = 20.0
 class _Worker:
     """A simulated worker, which is either waiting or busy."""
 
-    taker: BlockingTaker
+    connection: RawConnection
+    client_id: int
     size: int
-    uses_blpop: bool
     is_waiting: bool = False
-    has_waited: bool = False
-    """False after an immediate reply, which is exempt from the first-come, first-served check."""
 
 
 @dataclass(slots=True)
 class Simulation:
-    """The state of one simulation.
-
-    With `reliable_wakeups`, every step pushes the wake-up tokens that the protocol requires. Otherwise some steps write
-    to the keys directly, and only workers in EMQ.TAKE are expected to notice.
-    """
+    """The state of one simulation."""
 
     server: RealServer
     keys: QueueKeys
     random: Random
-    reliable_wakeups: bool
     stack: ExitStack = field(default_factory=ExitStack)
     leased: dict[bytes, int] = field(default_factory=dict)
     wait_order: list[_Worker] = field(default_factory=list)
@@ -94,47 +89,44 @@ class Simulation:
 
     # Workers
 
-    def add_worker(self, *, uses_blpop: bool) -> None:
-        taker = self.stack.enter_context(closing(BlockingTaker(self.server.unix_path)))
-        worker = _Worker(taker, self.random.choice((1, 1, 2, 5)), uses_blpop)
+    def add_worker(self) -> None:
+        connection = self.stack.enter_context(RawConnection(self.server.unix_path))
+        worker = _Worker(connection, cast("int", connection.execute("CLIENT", "ID")), self.random.choice((1, 1, 2, 5)))
         self.workers.append(worker)
         self._fetch(worker)
 
     def _fetch(self, worker: _Worker) -> None:
         """Request jobs, and wait until the worker is blocked or has a reply."""
-        if worker.uses_blpop:
-            if not self._take(worker, b""):
-                return
-            worker.taker.connection.send([("BLPOP", self.keys.wake, 600)])
-        else:
-            worker.taker.send(self.keys, TakeRequest(size=worker.size, park_ms=_HOUR_MS, block_ms=_HOUR_MS))
+        if not self._take(worker, b""):
+            return
+        worker.connection.send([("BLPOP", self.keys.wake, 600)])
         worker.is_waiting = True
         self.wait_order.append(worker)
         self._wait_until_blocked()
-        worker.has_waited = not worker.taker.has_reply()
 
     def _wait_until_blocked(self) -> None:
         """Wait until every waiting worker is blocked or has a reply."""
         deadline = time.monotonic() + _TIMEOUT_S
         while blocked_clients(self.connection) - self.unrelated_blocked != sum(
-            not worker.taker.has_reply() for worker in self.wait_order
+            not worker.connection.has_reply() for worker in self.wait_order
         ):
             assert time.monotonic() < deadline, "a worker is neither blocked nor has a reply"
 
     def _take(self, worker: _Worker, wakeups: bytes) -> bool:
-        """Run a non-blocking take, and return whether the worker may park."""
-        reply = worker.taker.connection.execute(*take_command(self.keys, _HOUR_MS, worker.size, wakeups, "", _HOUR_MS))
-        assert isinstance(reply, list), reply
-        taken = TakeReply.decode([*reply, 0])
+        """Run a take, and return whether the worker may park."""
+        call = take(self.keys, lease_ms=_HOUR_MS, size=worker.size, wakeups=wakeups, park_ms=_HOUR_MS)
+        taken = call.decode(worker.connection.execute(*native_command(call)))
+        if not isinstance(taken, Taken):
+            return True
         self._record(taken)
-        if taken.more and not taken.ids:
+        if taken.more and not taken.jobs:
             return self._take(worker, b"")
-        return not taken.more and len(taken.ids) < worker.size
+        return not taken.more and len(taken.jobs) < worker.size
 
-    def _record(self, taken: TakeReply) -> None:
-        for job, token, _ in taken.jobs:
-            assert job.encode() not in self.leased, f"{job!r} was leased twice"
-            self.leased[job.encode()] = token
+    def _record(self, taken: Taken) -> None:
+        for job in taken.jobs:
+            assert job.job_id.encode() not in self.leased, f"{job!r} was leased twice"
+            self.leased[job.job_id.encode()] = job.token
         if taken.due:
             self.client.run(promote(self.keys))
             self.client.run(reap(self.keys))
@@ -142,15 +134,9 @@ class Simulation:
     def _handle_reply(self, worker: _Worker) -> None:
         worker.is_waiting = False
         self.wait_order.remove(worker)
-        if worker.uses_blpop:
-            reply = worker.taker.connection.receive()
-            assert isinstance(reply, list), reply
-            if self._take(worker, cast("bytes", reply[1])) or self.random.random() < 0.5:
-                self._fetch(worker)
-            return
-        taken = worker.taker.receive()
-        self._record(taken)
-        if not taken.ids or self.random.random() < 0.5:
+        reply = worker.connection.receive()
+        assert isinstance(reply, list), reply
+        if self._take(worker, cast("bytes", reply[1])) or self.random.random() < 0.5:
             self._fetch(worker)
 
     # Between steps
@@ -159,10 +145,7 @@ class Simulation:
         """Process replies until none are left, then check the invariants."""
         for _ in range(_MAX_ROUNDS):
             self.connection.execute("PING")
-            blocked = [worker for worker in self.wait_order if worker.has_waited and not worker.uses_blpop]
-            replied = [worker for worker in self.wait_order if worker.taker.has_reply()]
-            first = [worker for worker in blocked if worker in replied]
-            assert first == blocked[: len(first)], "blocked workers were served out of order"
+            replied = [worker for worker in self.wait_order if worker.connection.has_reply()]
             if not replied:
                 return self._check()
             for worker in replied:
@@ -172,9 +155,8 @@ class Simulation:
     def _check(self) -> None:
         self._check_leases()
         servable = self._servable()
-        stranded = [worker for worker in self.wait_order if not worker.uses_blpop or self.reliable_wakeups]
-        assert not (servable and stranded), f"a worker is waiting although {servable} is servable"
-        if any(not worker.uses_blpop for worker in self.wait_order):
+        assert not (servable and self.wait_order), f"a worker is waiting although {servable} is servable"
+        if self.wait_order:
             assert self.connection.execute("LRANGE", self.keys.wake, 0, -1) == [], "a wake-up token was not consumed"
 
     def _check_leases(self) -> None:
@@ -202,7 +184,7 @@ class Simulation:
 
     def step(self) -> None:
         """Run one random action."""
-        protocol_steps: Sequence[Callable[[], object]] = (
+        steps: Sequence[Callable[[], object]] = (
             self._enqueue,
             self._enqueue,
             self._enqueue_in_lane,
@@ -230,15 +212,7 @@ class Simulation:
             self._fetch_again,
             self._kill,
         )
-        raw_steps = (
-            self._enqueue_raw,
-            self._enqueue_raw,
-            self._ghost,
-            self._enqueue_in_transaction,
-            self._misplaced,
-            self._unblock,
-        )
-        step = self.random.choice(protocol_steps if self.reliable_wakeups else (*protocol_steps, *raw_steps))
+        step = self.random.choice(steps)
         self.history.append(step.__name__)
         step()
 
@@ -265,25 +239,6 @@ class Simulation:
         lanes = [self.random.choice((None, *_LANES)) for _ in range(self.random.randint(2, 12))]
         self.client.run(enqueue_many(self.keys, [NewJob(self._new_job_id(), b"x", lane=lane) for lane in lanes]))
 
-    def _enqueue_in_transaction(self) -> None:
-        keys, jobs = self.keys, [self._new_job_id() for _ in range(3)]
-        commands = [("EMQ.ENQUEUE", keys.job(job), keys.pending, keys.wake, job, "x") for job in jobs]
-        self.connection.pipeline([("MULTI",), *commands, ("EXEC",)])
-
-    def _enqueue_raw(self) -> None:
-        job = self._new_job_id()
-        self.connection.execute("HSET", self.keys.job(job), "state", "pending", "attempts", 0, "payload", "x")
-        self.connection.execute("ZADD", self.keys.pending, 0, job)
-
-    def _misplaced(self) -> None:
-        job = self._new_job_id()
-        fields = ("state", "pending", "attempts", 0, "payload", "x", "group", self._lane())
-        self.connection.execute("HSET", self.keys.job(job), *fields)
-        self.connection.execute("ZADD", self.keys.pending, 0, job)
-
-    def _ghost(self) -> None:
-        self.connection.execute("ZADD", self.keys.pending, 0, make_job_id(1_000_000 + self.random.randint(0, 9)))
-
     def _complete(self) -> None:
         if lease := self._pop_lease():
             self.client.run(complete(self.keys, *lease))
@@ -292,7 +247,7 @@ class Simulation:
     def _complete_many(self) -> None:
         completions = [Completion(*lease) for _ in range(self.random.randint(1, 5)) if (lease := self._pop_lease())]
         if completions:
-            self.client.run(complete_many(self.keys, completions))
+            self.client.run(complete_recorded(self.keys, completions, b"", RETENTION))
             self.completed += len(completions)
 
     def _release(self) -> None:
@@ -355,18 +310,12 @@ class Simulation:
         if not self.wait_order or self.random.random() < 0.7:
             return
         victim = self.random.choice(self.wait_order)
-        assert self.connection.execute("CLIENT", "KILL", "ID", victim.taker.id) == 1
+        assert self.connection.execute("CLIENT", "KILL", "ID", victim.client_id) == 1
         self.wait_order.remove(victim)
         self.workers.remove(victim)
-        victim.taker.close()
+        victim.connection.close()
         self._wait_until_blocked()
-        self.add_worker(uses_blpop=victim.uses_blpop)
-
-    def _unblock(self) -> None:
-        """Unblock the longest-waiting worker. Any other would trip the ordering check."""
-        first = next((worker for worker in self.wait_order if not worker.uses_blpop), None)
-        if first is not None:
-            assert self.connection.execute("CLIENT", "UNBLOCK", first.taker.id) == 1
+        self.add_worker()
 
     def finish(self) -> None:
         """Remove all pauses and limits, and check that the workers complete every job."""

@@ -2,7 +2,6 @@
 
 import itertools
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import cast
 
@@ -20,7 +19,6 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.scripts import load_script
 from tests.contract.samples import Sample
 from tests.module.helpers import NATIVE_SAMPLES, compile_c, native_command
-from tests.support.blocking_take import TakeReply, TakeRequest, wait_for_blocked
 from tests.support.case import Case
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.features import needs
@@ -245,78 +243,3 @@ def test_other_module_can_call_without_user(server: RealServer, body: ModuleBody
     reply = body.connection.execute(*args)
     assert not isinstance(reply, ErrorReply), reply.text
     assert cast("list[Reply]", reply)[0] == J1.encode()
-
-
-@needs("module_categories")
-def test_other_module_is_never_blocked(server: RealServer, body: ModuleBody) -> None:
-    """Servers crash if a module abandons the promise for a blocked module command."""
-    reply = TakeReply.decode(body.connection.execute("RELAYK", *TakeRequest(block_ms=60_000).command(MINE)))
-    assert reply.waited_ms == -1
-    assert body.connection.execute("INFO", "clients") is not None
-
-
-@contextmanager
-def blocked_guest(server: RealServer, admin: RawConnection) -> Iterator[RawConnection]:
-    assert admin.execute("ACL", "SETUSER", "guest", "on", "nopass", "+@all", "~emq:{a}:*") == b"OK"
-    try:
-        with connect_as(server, "guest") as connection:
-            connection.send([TakeRequest(block_ms=60_000).command(MINE)])
-            wait_for_blocked(admin, 1)
-            yield connection
-    finally:
-        admin.execute("ACL", "DELUSER", "guest")
-
-
-@needs("database_acl")
-def test_blocked_user_limited_to_current_database_is_served(server: RealServer, body: ModuleBody) -> None:
-    admin = body.connection
-    with blocked_guest(server, admin) as connection:
-        assert admin.execute("ACL", "SETUSER", "guest", "resetdbs", f"db={DATABASE}") == b"OK"
-        assert admin.execute(*native_command(enqueue(MINE, J1, b"x"))) == 1
-        assert TakeReply.decode(connection.receive()).ids == [J1]
-
-
-@pytest.mark.parametrize(
-    "rules",
-    [
-        "resetkeys ~emq:{a}:p*",
-        "resetkeys",
-        "-emq.take",
-        "nocommands",
-        pytest.param("resetdbs db=0", marks=needs("database_acl")),
-    ],
-)
-def test_revoked_permissions_unblock_with_noperm(server: RealServer, body: ModuleBody, rules: str) -> None:
-    admin = body.connection
-    with blocked_guest(server, admin) as connection:
-        assert admin.execute("ACL", "SETUSER", "guest", *rules.split()) == b"OK"
-        assert admin.execute(*native_command(enqueue(MINE, J1, b"x"))) == 1
-        reply = connection.receive()
-    assert isinstance(reply, ErrorReply)
-    assert reply.code == "NOPERM"
-    assert "EMQ.TAKE" in reply.text
-    assert set(body.dump()) == {MINE.job(J1), MINE.pending, MINE.wake}
-
-
-def test_deleted_user_takes_nothing(server: RealServer, body: ModuleBody) -> None:
-    """Until it is disconnected, the client belongs to the unrestricted default user."""
-    admin = body.connection
-    with blocked_guest(server, admin):
-        args: list[list[CommandPart]] = [
-            ["MULTI"],
-            ["ACL", "DELUSER", "guest"],
-            native_command(enqueue(MINE, J1, b"x")),
-            ["EXEC"],
-        ]
-        assert admin.pipeline(args)[-1] == [1, 1]
-        wait_for_blocked(admin, 0)
-    assert set(body.dump()) == {MINE.job(J1), MINE.pending, MINE.wake}
-
-
-def test_disabled_user_is_still_served(server: RealServer, body: ModuleBody) -> None:
-    """Disabling a user does not affect existing connections, as for built-in commands."""
-    admin = body.connection
-    with blocked_guest(server, admin) as connection:
-        assert admin.execute("ACL", "SETUSER", "guest", "off") == b"OK"
-        assert admin.execute(*native_command(enqueue(MINE, J1, b"x"))) == 1
-        assert TakeReply.decode(connection.receive()).ids == [J1]

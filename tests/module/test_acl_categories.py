@@ -58,7 +58,7 @@ def test_command_categories(admin: RawConnection) -> None:
     assert commands_in(admin, "write") == NATIVE_COMMANDS
     assert commands_in(admin, "fast") == FAST
     assert commands_in(admin, "slow") == NATIVE_COMMANDS - FAST
-    assert commands_in(admin, "blocking") == {"take"}
+    assert commands_in(admin, "blocking") == set()
 
 
 @needs("module_categories")
@@ -84,8 +84,8 @@ def test_explicit_grant_overrides_category(server: RealServer, admin: RawConnect
 
 
 @needs("module_categories")
-def test_denying_blocking_makes_take_use_lua(server: RealServer, admin: RawConnection) -> None:
-    with connect_guest(server, admin, "~*", "+@all", "-@blocking") as client:
+def test_denied_take_uses_lua(server: RealServer, admin: RawConnection) -> None:
+    with connect_guest(server, admin, "~*", "+@all", "-emq.take") as client:
         client.run(enqueue(KEYS, J1, b"x"))
         taken = client.run(take(KEYS, lease_ms=1000, size=1))
         assert isinstance(taken, Taken)

@@ -9,8 +9,9 @@ from typing import cast
 import pytest
 
 from echomq.protocol.call import ErrorReply, Reply
+from echomq.protocol.claim.calls import take
 from echomq.protocol.keys import QueueKeys, key_slot
-from tests.support.blocking_take import TakeRequest, blocked_takers, take_command
+from tests.module.helpers import native_command
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.jobs import J1, J2, J3
 from tests.support.servers import RealServer, free_port, valkey_server
@@ -23,7 +24,7 @@ SETS = [KEYS.pending, KEYS.schedule, KEYS.active, KEYS.ring, KEYS.meta, LANE]
 CALLS: dict[str, tuple[CommandPart, ...]] = {
     "complete_recorded": ("EMQ.COMPLETE_RECORDED", KEYS.active, KEYS.base, 0, 1, 1, 1, "", J2, 1, "", ""),
     "claim": ("EMQ.CLAIM", KEYS.pending, KEYS.active, KEYS.base, 1000),
-    "take": take_command(KEYS, 1000, 1),
+    "take": tuple(native_command(take(KEYS, lease_ms=1000, size=1))),
     "enqueue_many": ("EMQ.ENQUEUE_MANY", KEYS.pending, KEYS.base, J1, "again", "", "", ""),
 }
 
@@ -109,28 +110,3 @@ def test_node_without_rows_replies_tryagain(cluster: Cluster, node: str, name: s
 @pytest.mark.parametrize("name", CALLS)
 def test_commands_work_on_stable_slot(cluster: Cluster, name: str) -> None:
     assert not isinstance(cluster.source.execute(*CALLS[name]), ErrorReply)
-
-
-def test_blocking_take_works_on_stable_slot(cluster: Cluster) -> None:
-    cluster.source.execute("DEL", KEYS.ring, KEYS.pending, KEYS.schedule, KEYS.active)
-    with blocked_takers(cluster.servers[0], KEYS, TakeRequest()) as [waiter]:
-        assert cluster.source.execute("ZADD", KEYS.pending, 0, J1) == 1
-        assert waiter.receive().ids == [J1]
-
-
-def test_wakeup_during_migration_drops_no_job(cluster: Cluster) -> None:
-    """Keys cannot be created in a migrating slot, so one transaction creates the key and resumes the migration."""
-    cluster.source.execute("DEL", KEYS.ring, KEYS.pending, KEYS.schedule, KEYS.active)
-    with blocked_takers(cluster.servers[0], KEYS, TakeRequest()) as [waiter], cluster.migrating(ROWS):
-        target = cast("bytes", cluster.target.execute("CLUSTER", "MYID"))
-        cluster.source.execute(*SETSLOT, "STABLE")
-        cluster.source.pipeline([["MULTI"], ["ZADD", KEYS.pending, 0, J1], [*SETSLOT, "MIGRATING", target], ["EXEC"]])
-        assert cluster.source.execute("ZRANGE", KEYS.pending, 0, -1) == [J1.encode()]
-        assert waiter.receive_error().code == "TRYAGAIN"
-
-
-def test_unblock_during_migration_replies_tryagain(cluster: Cluster) -> None:
-    cluster.source.execute("DEL", KEYS.ring, KEYS.pending, KEYS.schedule, KEYS.active)
-    with blocked_takers(cluster.servers[0], KEYS, TakeRequest()) as [waiter], cluster.migrating([KEYS.meta]):
-        assert cluster.source.execute("CLIENT", "UNBLOCK", waiter.id) == 1
-        assert waiter.receive_error().code == "TRYAGAIN"

@@ -19,7 +19,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from tests.contract.samples import Sample
 from tests.module.helpers import NATIVE_SAMPLES, RETENTION, native_command
-from tests.support.blocking_take import TakeRequest, blocked_takers, wait_for_blocked
+from tests.support.blocked_clients import wait_for_blocked
 from tests.support.case import Case
 from tests.support.connection import RawConnection
 from tests.support.module_body import ModuleBody, is_declined
@@ -86,14 +86,6 @@ def test_completion_declines_the_whole_batch_if_a_job_has_a_parent(body: ModuleB
     assert body.dump() == seed.state()
 
 
-def test_blocked_take_declines_when_it_is_woken(server: RealServer, connection: RawConnection) -> None:
-    with blocked_takers(server, KEYS, TakeRequest()) as (taker,):
-        connection.pipeline([("MULTI",), native_command(CALLS[0]), MARK, ("EXEC",)])
-        assert is_declined(taker.receive_error())
-    assert connection.execute("ZRANGE", KEYS.pending, 0, -1) == [JOBS[0].encode()]
-    assert connection.execute("LLEN", KEYS.wake) == 1
-
-
 def test_sync_client_gets_the_verdict_of_the_script(server: RealServer, marked: RawConnection) -> None:
     with SyncConnector(ConnectionOptions(url=server.url)) as client:
         assert client.run_all(CALLS[:2]) == [Enqueued(JOBS[0]), Enqueued(JOBS[1])]
@@ -145,7 +137,7 @@ async def test_waiting_worker_switches_to_the_scripts(server: RealServer, connec
             for number in range(3):
                 assert await (await double.aenqueue(number)).aresult(timeout=60) == 2 * number
     calls, declined = native_calls(connection)
-    assert declined >= max(calls - 1, 1)  # The server does not count the blocked take as failed.
+    assert declined == calls > 0
 
 
 @pytest.mark.slow

@@ -67,12 +67,6 @@ def test_optional_keys_are_required(body: ModuleBody, call: Call[object]) -> Non
     assert text.startswith(f"EMQDECLINE {call.transition.name} takes the keys ")
 
 
-def test_take_usage_mentions_block(body: ModuleBody) -> None:
-    assert assert_rejected(body, *native_command(CALLS["take"]), "1", "2", "3", "4", "5").endswith(
-        " [prefetch] [BLOCK block_ms]"
-    )
-
-
 @pytest.mark.parametrize("spelling", ["+7", " 7", "07", "7.0", "7e0", "0x7", ""])
 def test_rejects_non_canonical_numbers(body: ModuleBody, keys: QueueKeys, spelling: str) -> None:
     text = assert_rejected(body, "EMQ.CLAIM", keys.pending, keys.active, keys.base, spelling)

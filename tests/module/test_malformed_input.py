@@ -154,9 +154,8 @@ def test_rejects_too_few_arguments(body: ModuleBody, sample: Sample) -> None:
     assert digest(body.connection) == before
 
 
-@pytest.mark.parametrize("block", [[], ["", "BLOCK", "1"]], ids=["non-blocking", "blocking"])
 @pytest.mark.parametrize("state", ["stale", "corrupt", "served"])
-def test_same_key_as_ring_and_wake_does_not_crash(body: ModuleBody, state: str, block: list[CommandPart]) -> None:
+def test_same_key_as_ring_and_wake_does_not_crash(body: ModuleBody, state: str) -> None:
     """The list is read by index as the ring, and then deleted as the wake list."""
     case = Case(body, KEYS)
     seed = case.seed().pending(J1, group=b"red") if state == "served" else case.seed()
@@ -166,7 +165,7 @@ def test_same_key_as_ring_and_wake_does_not_crash(body: ModuleBody, state: str, 
         body.connection.execute("HSET", KEYS.group_active, "stale", "not a number")
     key_names = [KEYS.ring, KEYS.pending, KEYS.active, KEYS.meta, KEYS.ring, KEYS.dead, KEYS.base]
     for size in ("1", "100"):
-        reply = body.connection.execute("EMQ.TAKE", *key_names, 60_000, size, "7", "me", 1000, *block)
+        reply = body.connection.execute("EMQ.TAKE", *key_names, 60_000, size, "7", "me", 1000)
         assert isinstance(reply, list), reply
     assert body.connection.execute("PING") == b"PONG"
 

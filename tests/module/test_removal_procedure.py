@@ -17,7 +17,6 @@ from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.keys import QueueKeys
 from tests.docs.pages import page
 from tests.support.acl import role_rules
-from tests.support.blocking_take import TakeRequest, wait_for_blocked
 from tests.support.cli import cli
 from tests.support.connection import RawConnection
 from tests.support.features import has_feature
@@ -60,7 +59,7 @@ def admin(server: RealServer) -> Iterator[RawConnection]:
 
 def module_settings(config: Path) -> list[str]:
     """Return the configuration lines that refer to the module."""
-    return [line for line in config.read_text(encoding="utf-8").splitlines() if "emq.so" in line or "echomq." in line]
+    return [line for line in config.read_text(encoding="utf-8").splitlines() if "emq.so" in line]
 
 
 def process_job(server: RealServer, admin: RawConnection) -> set[str]:
@@ -86,7 +85,6 @@ def test_remove_and_reload_module(server: RealServer, admin: RawConnection, modu
     assert process_job(server, admin) == {"ENQUEUE", "CLAIM"}
     assert admin.execute(*acl_command("revoke")) == b"OK"
     assert process_job(server, admin) == set()
-    assert admin.execute("CONFIG", "SET", "echomq.blocking", "no") == b"OK"
     assert unload(admin) == b"OK"
     assert_server_survives(admin)
     assert "emq." not in acl_list(admin)
@@ -94,7 +92,6 @@ def test_remove_and_reload_module(server: RealServer, admin: RawConnection, modu
     assert process_job(server, admin) == set()
 
     assert admin.execute("MODULE", "LOAD", module) == b"OK"
-    assert admin.execute("CONFIG", "GET", "echomq.blocking") == [b"echomq.blocking", b"yes"]
     assert admin.execute(*acl_command("grant")) == b"OK"
     assert process_job(server, admin) == {"ENQUEUE", "CLAIM"}
 
@@ -132,27 +129,9 @@ def test_permissions_survive_restart(server: RealServer, admin: RawConnection, c
         assert process_job(server, restarted) == {"ENQUEUE", "CLAIM"}
 
 
-def test_leftover_module_setting_prevents_startup(server: RealServer, config: Path) -> None:
-    with RawConnection(server.unix_path) as connection:
-        assert connection.execute("CONFIG", "SET", "echomq.blocking", "no") == b"OK"
-        assert connection.execute("CONFIG", "REWRITE") == b"OK"
-    found = module_settings(config)
-    assert [line.split()[0] for line in found] == ["loadmodule", "echomq.blocking"]
-    text = config.read_text(encoding="utf-8")
-    config.write_text(text.replace(f"{found[0]}\n", ""), encoding="utf-8")
-    message = "Module Configuration detected without loadmodule directive"
-    assert message in PAGE
-    with pytest.raises(RuntimeError, match=message), valkey_server(config=config):
-        pass
-    config.write_text(text.replace(f"{found[0]}\n", "").replace(f"{found[1]}\n", ""), encoding="utf-8")
-    with valkey_server(config=config):
-        pass
-
-
 def test_config_rewrite_after_unload_removes_module_settings(server: RealServer, config: Path) -> None:
     with RawConnection(server.unix_path) as connection:
-        for args in ("CONFIG SET echomq.blocking no", "CONFIG REWRITE"):
-            assert connection.execute(*args.split()) == b"OK"
+        assert connection.execute("CONFIG", "REWRITE") == b"OK"
         assert unload(connection) == b"OK"
         assert connection.execute("CONFIG", "REWRITE") == b"OK"
     assert [line for line in module_settings(config) if not line.startswith("#")] == []
@@ -162,7 +141,6 @@ def test_config_rewrite_after_unload_removes_module_settings(server: RealServer,
 
 LOAD_MESSAGE = "Legacy Redis Module"
 SHUTDOWN_MESSAGES = {
-    "blocked client": "the module has blocked clients",
     "connected client": "OnUnload failed",
     "ACL rule": "ACL users reference commands",
 }
@@ -172,10 +150,8 @@ SHUTDOWN_MESSAGES = {
 def test_documented_log_messages_are_harmless(server: RealServer, obstacle: str) -> None:
     assert LOAD_MESSAGE in PAGE
     assert SHUTDOWN_MESSAGES[obstacle] in PAGE
-    blocks = obstacle == "blocked client"
     with RawConnection(server.unix_path) as other, RawConnection(server.unix_path) as admin:
-        other.send([TakeRequest(block_ms=60_000).command(KEYS) if blocks else ("PING",)])
-        wait_for_blocked(admin, 1 if blocks else 0)
+        other.execute("PING")
         if obstacle == "ACL rule":
             assert admin.execute("ACL", "SETUSER", "named", "+emq.claim") == b"OK"
         server.stop()

@@ -12,7 +12,7 @@ import pytest
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.keys import QueueKeys
 from tests.fuzz.server import wait_for_replication
-from tests.support.blocking_take import TakeRequest, wait_for_blocked
+from tests.support.blocked_clients import wait_for_blocked
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.jobs import J1
 from tests.support.servers import RealServer, valkey_server
@@ -154,18 +154,6 @@ def test_allowed_in_transaction_that_kills_clients(
     with RawConnection(server.unix_path) as new_client:
         reply = new_client.execute(*ENQUEUE)
         assert reply == 0 if reload else isinstance(reply, ErrorReply)
-    assert_server_survives(connection)
-
-
-def test_blocked_client_requires_second_attempt(
-    server: RealServer, connection: RawConnection, other: RawConnection
-) -> None:
-    other.send([TakeRequest().command(KEYS)])
-    wait_for_blocked(connection, 1)
-    reply = unload(connection)
-    assert isinstance(reply, ErrorReply)
-    assert "the module has blocked clients" in reply.text
-    assert unload(connection) == b"OK"
     assert_server_survives(connection)
 
 

@@ -47,7 +47,6 @@ FEATURES: Final = {
     "waitaof": Feature("WAITAOF", {"Valkey": (7, 2), "Redis": (7, 2)}),
     "no_touch": Feature("CLIENT NO-TOUCH", {"Valkey": (7, 2), "Redis": (7, 2)}),
     "module_categories": Feature("ACL categories for module commands (@write)", {"Valkey": (7, 2), "Redis": (7, 2)}),
-    "database_acl": Feature("per-database ACL permissions (ACL SETUSER … db=0)", {"Valkey": (9, 1)}),
     "prefix_acl": Feature("ACL checks for key prefixes", {"Valkey": (9, 1)}),
 }
 

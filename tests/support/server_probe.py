@@ -64,7 +64,7 @@ async def open_probe(server: RealServer) -> AsyncIterator[ServerProbe]:
 async def record_commands(server: RealServer, probe: ServerProbe) -> AsyncIterator[list[str]]:
     """Record client commands with `MONITOR`. The yielded list is filled when the block exits.
 
-    Transitions are listed by name, and a long poll as `take_blocking`. Commands sent by scripts or the probe are
+    Transitions are listed by name. Commands sent by scripts or the probe are
     omitted, and so are the calls that every worker sends on a timer, and queue registrations.
     """
     by_sha1 = {load_script(transition, standalone=True).sha1: transition.name for transition in TRANSITIONS}
@@ -90,5 +90,5 @@ def _command_name(args: list[str], by_sha1: dict[bytes, str]) -> str:
     if args[0] == "EVALSHA":
         return by_sha1[args[1].encode()]
     if args[0].startswith("EMQ."):
-        return args[0].removeprefix("EMQ.").lower() + ("_blocking" if args[-2] == "BLOCK" else "")
+        return args[0].removeprefix("EMQ.").lower()
     return args[0]

@@ -10,14 +10,10 @@
 
 enum { READ_WRITE = REDISMODULE_CMD_KEY_ACCESS | REDISMODULE_CMD_KEY_UPDATE };
 
-RedisModuleString *emq_client_user(RedisModuleCtx *ctx) {
-    return RedisModule_GetClientUserNameById(ctx, RedisModule_GetClientId(ctx));
-}
-
 /* Older servers crash in GetCurrentUserName if the context has no user. A connected client always has one. For
  * scripts and other modules, find out by running a command as the current user. */
 static bool has_user(RedisModuleCtx *ctx) {
-    RedisModuleString *name = emq_client_user(ctx);
+    RedisModuleString *name = RedisModule_GetClientUserNameById(ctx, RedisModule_GetClientId(ctx));
     if (name != NULL) {
         RedisModule_FreeString(NULL, name);
         return true;
@@ -51,31 +47,6 @@ static void reply_noperm(struct emq_cmd *cmd, const char *detail) {
     char text[160];
     snprintf(text, sizeof text, "NOPERM this user has no permissions to run %s%s", cmd->spec->command, detail);
     emq_reply_error_text(cmd, text);
-}
-
-/* When its user is deleted, a client belongs to the default user until it is disconnected. */
-static bool is_client_of(RedisModuleCtx *ctx, const RedisModuleString *user) {
-    RedisModuleString *name = emq_client_user(ctx);
-    bool matches = name != NULL && emq_equal(name, user);
-    if (name != NULL) RedisModule_FreeString(NULL, name);
-    return matches;
-}
-
-/* On servers with per-database ACLs, the older function would require access to every database. */
-static bool can_run(struct emq_cmd *cmd, RedisModuleUser *user, RedisModuleString **argv, int argc) {
-    if (ValkeyModule_ACLCheckPermissions == NULL) {
-        return RedisModule_ACLCheckCommandPermissions(user, argv, argc) == REDISMODULE_OK;
-    }
-    int db = RedisModule_GetSelectedDb(cmd->ctx);
-    return ValkeyModule_ACLCheckPermissions(user, argv, argc, db, NULL) == REDISMODULE_OK;
-}
-
-bool emq_recheck_permissions(struct emq_cmd *cmd, RedisModuleString *user, RedisModuleString **argv, int argc) {
-    RedisModuleUser *current = is_client_of(cmd->ctx, user) ? RedisModule_GetModuleUserFromUserName(user) : NULL;
-    bool allowed = current != NULL && can_run(cmd, current, argv, argc);
-    if (current != NULL) RedisModule_FreeModuleUser(current);
-    if (!allowed) reply_noperm(cmd, "");
-    return allowed;
 }
 
 bool emq_check_queue_access(struct emq_cmd *cmd) {

@@ -11,13 +11,6 @@
 /* Reply with NOPERM and return false unless the user can read and write every key of the queue. */
 bool emq_check_queue_access(struct emq_cmd *cmd);
 
-/* Return the connected client's user name, or NULL if the caller is not a client. The caller frees it. */
-RedisModuleString *emq_client_user(RedisModuleCtx *ctx);
-
-/* Check that a blocked client still belongs to `user` and may still run the command. Replies and returns false if
- * not. */
-bool emq_recheck_permissions(struct emq_cmd *cmd, RedisModuleString *user, RedisModuleString **argv, int argc);
-
 bool emq_can_publish(struct emq_cmd *cmd, RedisModuleString *channel);
 
 #endif

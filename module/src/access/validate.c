@@ -4,7 +4,6 @@
 
 #include <stdio.h>
 #include <string.h>
-#include <strings.h>
 
 #include "access/acl.h"
 #include "access/cluster.h"
@@ -21,16 +20,9 @@ int emq_key_count(const struct emq_spec *spec) {
     return count;
 }
 
-static bool has_block_option(const struct emq_cmd *cmd, int args) {
-    if (!cmd->spec->blocks || args != cmd->spec->max_args + 2) return false;
-    struct emq_span word = emq_arg(cmd, cmd->argc - 2);
-    return word.len == strlen("BLOCK") && strncasecmp(word.ptr, "BLOCK", word.len) == 0;
-}
-
 static bool has_valid_arity(const struct emq_cmd *cmd) {
     const struct emq_spec *spec = cmd->spec;
     int args = cmd->argc - emq_key_count(spec);
-    if (has_block_option(cmd, args)) return true;
     if (args < spec->min_args) return false;
     return spec->max_args > 0 ? args <= spec->max_args
                               : (args - spec->min_args) % (spec->args_per_job > 0 ? spec->args_per_job : 1) == 0;
@@ -40,8 +32,8 @@ static bool has_valid_arity(const struct emq_cmd *cmd) {
 static void decline_arguments(struct emq_cmd *cmd) {
     char text[320];
     const struct emq_spec *spec = cmd->spec;
-    snprintf(text, sizeof text, "EMQDECLINE %s takes the keys %s and the arguments %s%s", spec->name,
-             spec->keys_usage, spec->args, spec->blocks ? " [BLOCK block_ms]" : "");
+    snprintf(text, sizeof text, "EMQDECLINE %s takes the keys %s and the arguments %s", spec->name,
+             spec->keys_usage, spec->args);
     emq_reply_error_text(cmd, text);
 }
 

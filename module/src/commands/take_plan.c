@@ -317,8 +317,7 @@ static bool parse_numbers(struct take *take) {
     enum { HOUR_MS = 3600000 };
     return emq_int_arg(cmd, TAKE_LEASE, "lease_ms", 1, EMQ_MAX_INT, &take->lease_ms) &&
            (!emq_has_arg(cmd, TAKE_SIZE) || emq_int_arg(cmd, TAKE_SIZE, "size", 1, EMQ_MAX_INT, &take->size)) &&
-           (!emq_has_arg(cmd, TAKE_PARK) || emq_int_arg(cmd, TAKE_PARK, "park_ms", 1, HOUR_MS, &take->max_wait_ms)) &&
-           (TAKE_BLOCK >= cmd->argc || emq_int_arg(cmd, TAKE_BLOCK_MS, "BLOCK", 1, HOUR_MS, &take->block_ms));
+           (!emq_has_arg(cmd, TAKE_PARK) || emq_int_arg(cmd, TAKE_PARK, "park_ms", 1, HOUR_MS, &take->max_wait_ms));
 }
 
 bool take_parse_args(struct take *take) {
@@ -377,7 +376,7 @@ enum take_status take_plan(struct take *take) {
     return TAKE_FAILED;
 }
 
-bool take_begin_writes(struct take *take) {
+static bool take_begin_writes(struct take *take) {
     enum { BOOKKEEPING_STRINGS = 24 };
     return emq_begin_writes(take->cmd, (size_t)take->served + BOOKKEEPING_STRINGS);
 }
@@ -394,8 +393,7 @@ void take_init(struct take *take, struct emq_cmd *cmd) {
     take->cmd = cmd;
     take->size = 1;
     take->max_wait_ms = 1000;
-    take->block_ms = take->waited_ms = 0;
-    take->has_waited = take->may_park = false;
+    take->may_park = false;
     take->wakeups = take->watcher = EMQ_EMPTY_SPAN;
     take->capacity = take->ring_left = take->flat_left = take->corrupt_lanes = 0;
     take->parking = (struct emq_parking){false, 0, false, false, 0};

@@ -32,9 +32,7 @@ enum {
     TAKE_WAKEUPS,
     TAKE_WATCHER,
     TAKE_PARK,
-    TAKE_PREFETCH,
-    TAKE_BLOCK, /* the keyword */
-    TAKE_BLOCK_MS
+    TAKE_PREFETCH
 };
 
 /* Fields of the `rota` hash. */
@@ -67,8 +65,7 @@ struct removal {
 struct take {
     struct emq_cmd *cmd;
     long long lease_ms, size, max_wait_ms;
-    long long block_ms, waited_ms; /* block_ms is 0 without BLOCK */
-    bool has_waited, is_prefetch;
+    bool is_prefetch;
     struct emq_span wakeups, watcher;
     struct emq_key *ring, *pending, *active, *wake; /* ring and pending are open only if capacity > 0 */
     struct emq_key *rotation_key, *fresh_next_key, *weights, *watch;
@@ -101,14 +98,13 @@ bool take_parse_args(struct take *take);
 /* Choose the jobs to lease. */
 enum take_status take_plan(struct take *take);
 
-/* Decide how long the caller may park, then call take_begin_writes. */
+/* Decide how long the caller may park, then call emq_begin_writes. */
 bool take_plan_parking(struct take *take);
 
 /* After the jobs are written, shorten the parking to when a limit next admits a job. Returns true if the caller will
  * not park, so that another worker must be woken to watch for that time. */
 bool take_plan_opening_wait(struct take *take);
 
-bool take_begin_writes(struct take *take);
 RedisModuleString *take_field_name(struct take *take, int field);
 
 /* Return whether another take would find a job. Valid both before and after take_write. */

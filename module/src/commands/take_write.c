@@ -96,8 +96,6 @@ static void save_rotation(struct take *take) {
 
 static void write_jobs(struct take *take) {
     struct emq_cmd *cmd = take->cmd;
-    /* For a blocked client, some servers end the replicated transaction at every RedisModule_Call. Do this first, so
-     * the split cannot fall between removing a job and leasing it. */
     save_fresh_next(take);
     for (uint32_t i = 0; i < take->visited; i++) remove_from_set(take, take_cursor_at(take, i));
     remove_from_set(take, &take->flat);
@@ -119,11 +117,9 @@ static long long min_jobs_left(const struct take *take) {
 }
 
 /* Split the remaining wake-ups over two tokens, so that they fan out exponentially while the list stays short. An
- * existing token normally means that no worker is parked, except while the server is still iterating over blocked
- * clients. */
+ * existing token means that no worker is parked. */
 static void forward_wakeups(struct take *take) {
-    long long max_existing = take->has_waited ? EMQ_MAX_WAKE_TOKENS - 2 : 0;
-    if (take->wakeups.len == 0 || emq_length(take->wake) > max_existing) return;
+    if (take->wakeups.len == 0 || emq_length(take->wake) > 0) return;
     long long rest = emq_wakeups_to_forward(take->wakeups, take->served, min_jobs_left(take)), half = rest / 2;
     if (rest > 0) emq_lpush(take->cmd, take->wake, emq_int_string(take->cmd, rest - half));
     if (half > 0) emq_lpush(take->cmd, take->wake, emq_int_string(take->cmd, half));
@@ -140,7 +136,7 @@ int take_reply(struct take *take) {
     RedisModuleCtx *ctx = take->cmd->ctx;
     bool more = take_has_more(take);
     const char *status = take->capacity <= 0 ? "full" : take->served > 0 ? "taken" : "empty";
-    RedisModule_ReplyWithArray(ctx, take->block_ms > 0 ? 7 : 6);
+    RedisModule_ReplyWithArray(ctx, 6);
     RedisModule_ReplyWithStringBuffer(ctx, status, strlen(status));
     RedisModule_ReplyWithLongLong(ctx, more);
     RedisModule_ReplyWithLongLong(ctx, more ? 0 : take->parking.due);
@@ -148,15 +144,7 @@ int take_reply(struct take *take) {
     RedisModule_ReplyWithArray(ctx, 0); /* the ids that were dead-lettered */
     RedisModule_ReplyWithArray(ctx, (long)take->served);
     for (uint32_t i = 0; i < take->served; i++) emq_reply_job(take->cmd, &take->jobs[i]);
-    if (take->block_ms > 0) RedisModule_ReplyWithLongLong(ctx, take->waited_ms);
     return REDISMODULE_OK;
-}
-
-int take_reply_paused(struct take *take) {
-    if (take->block_ms == 0) return emq_reply_status(take->cmd, "paused");
-    RedisModule_ReplyWithArray(take->cmd->ctx, 2);
-    RedisModule_ReplyWithStringBuffer(take->cmd->ctx, "paused", strlen("paused"));
-    return RedisModule_ReplyWithLongLong(take->cmd->ctx, take->waited_ms);
 }
 
 void take_write(struct take *take) {

@@ -6,6 +6,5 @@
 
 void take_write(struct take *take);
 int take_reply(struct take *take);
-int take_reply_paused(struct take *take);
 
 #endif

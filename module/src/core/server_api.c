@@ -8,7 +8,6 @@ EMQ_API_REQUIRED(EMQ_API_DEFINE)
 EMQ_API_OPTIONAL(EMQ_API_DEFINE)
 int (*ValkeyModule_ACLCheckKeyPrefixPermissions)(RedisModuleUser *user, const char *prefix, size_t len,
                                                  unsigned int flags);
-int (*ValkeyModule_ACLCheckPermissions)(RedisModuleUser *user, RedisModuleString **argv, int argc, int db, int *reason);
 int (*ValkeyModule_GetModuleOptionsAll)(void);
 #undef EMQ_API_DEFINE
 
@@ -27,9 +26,6 @@ const char *emq_api_load(RedisModuleCtx *ctx) {
     if (get_api("ValkeyModule_ACLCheckKeyPrefixPermissions", (void *)&ValkeyModule_ACLCheckKeyPrefixPermissions) !=
         REDISMODULE_OK) {
         ValkeyModule_ACLCheckKeyPrefixPermissions = NULL;
-    }
-    if (get_api("ValkeyModule_ACLCheckPermissions", (void *)&ValkeyModule_ACLCheckPermissions) != REDISMODULE_OK) {
-        ValkeyModule_ACLCheckPermissions = NULL;
     }
     if (get_api("ValkeyModule_GetModuleOptionsAll", (void *)&ValkeyModule_GetModuleOptionsAll) != REDISMODULE_OK) {
         ValkeyModule_GetModuleOptionsAll = NULL;

@@ -13,7 +13,6 @@ typedef struct RedisModuleString RedisModuleString;
 typedef struct RedisModuleKey RedisModuleKey;
 typedef struct RedisModuleCallReply RedisModuleCallReply;
 typedef struct RedisModuleCommand RedisModuleCommand;
-typedef struct RedisModuleBlockedClient RedisModuleBlockedClient;
 typedef struct RedisModuleUser RedisModuleUser;
 typedef int (*RedisModuleCmdFunc)(RedisModuleCtx *ctx, RedisModuleString **argv, int argc);
 
@@ -44,7 +43,6 @@ typedef int (*RedisModuleCmdFunc)(RedisModuleCtx *ctx, RedisModuleString **argv,
 #define REDISMODULE_ZADD_ADDED (1 << 2)
 #define REDISMODULE_NEGATIVE_INFINITE (-1.0 / 0.0)
 #define REDISMODULE_POSITIVE_INFINITE (1.0 / 0.0)
-#define REDISMODULE_NO_EXPIRE (-1)
 
 #define REDISMODULE_NOTIFY_GENERIC (1 << 2)
 #define REDISMODULE_NOTIFY_STRING (1 << 3)
@@ -56,16 +54,6 @@ typedef int (*RedisModuleCmdFunc)(RedisModuleCtx *ctx, RedisModuleString **argv,
 #define VALKEYMODULE_OPTIONS_HANDLE_ATOMIC_SLOT_MIGRATION (1 << 5)
 
 #define REDISMODULE_CTX_FLAGS_CLUSTER (1 << 5)
-
-/* Context flags of callers that must not block. */
-#define REDISMODULE_CTX_FLAGS_LUA (1 << 0)
-#define REDISMODULE_CTX_FLAGS_MULTI (1 << 1)
-#define REDISMODULE_CTX_FLAGS_DENY_BLOCKING (1 << 21)
-
-#define REDISMODULE_CONFIG_DEFAULT 0
-typedef int (*RedisModuleConfigGetBoolFunc)(const char *name, void *privdata);
-typedef int (*RedisModuleConfigSetBoolFunc)(const char *name, int val, void *privdata, RedisModuleString **err);
-typedef int (*RedisModuleConfigApplyFunc)(RedisModuleCtx *ctx, void *privdata, RedisModuleString **err);
 
 /* Flags and types for SetCommandInfo, which feeds COMMAND INFO, COMMAND DOCS and ACLs. */
 #define REDISMODULE_CMD_KEY_RO (1ULL << 0)
@@ -198,7 +186,6 @@ typedef struct {
     X(int, KeyType, (RedisModuleKey * key))                                                                            \
     X(size_t, ValueLength, (RedisModuleKey * key))                                                                     \
     X(int, DeleteKey, (RedisModuleKey * key))                                                                          \
-    X(long long, GetAbsExpire, (RedisModuleKey * key))                                                                 \
     X(int, SetAbsExpire, (RedisModuleKey * key, long long at_ms))                                                      \
     X(int, HashGet, (RedisModuleKey * key, int flags, ...))                                                            \
     X(int, HashSet, (RedisModuleKey * key, int flags, ...))                                                            \
@@ -221,26 +208,17 @@ typedef struct {
     X(int, CallReplyType, (RedisModuleCallReply * reply))                                                              \
     X(long long, CallReplyInteger, (RedisModuleCallReply * reply))                                                     \
     X(RedisModuleString *, CreateStringFromCallReply, (RedisModuleCallReply * reply))                                  \
-    X(size_t, CallReplyLength, (RedisModuleCallReply * reply))                                                         \
     X(RedisModuleCallReply *, CallReplyArrayElement, (RedisModuleCallReply * reply, size_t pos))                       \
     X(int, Replicate, (RedisModuleCtx * ctx, const char *cmdname, const char *fmt, ...))                               \
     X(int, SignalModifiedKey, (RedisModuleCtx * ctx, RedisModuleString * keyname))                                     \
     X(int, NotifyKeyspaceEvent, (RedisModuleCtx * ctx, int type, const char *event, RedisModuleString *key))           \
-    X(int, GetSelectedDb, (RedisModuleCtx * ctx))                                                                      \
     X(int, GetContextFlags, (RedisModuleCtx * ctx))                                                                    \
     X(int, KeyExists, (RedisModuleCtx * ctx, RedisModuleString * name))                                                \
-    X(RedisModuleBlockedClient *, BlockClientOnKeys,                                                                   \
-      (RedisModuleCtx * ctx, RedisModuleCmdFunc reply_callback, RedisModuleCmdFunc timeout_callback,                   \
-       void (*free_privdata)(RedisModuleCtx * ctx, void *privdata), long long timeout_ms, RedisModuleString **keys,    \
-       int numkeys, void *privdata))                                                                                   \
-    X(void *, GetBlockedClientPrivateData, (RedisModuleCtx * ctx))                                                     \
-    X(void, SignalKeyAsReady, (RedisModuleCtx * ctx, RedisModuleString * key))                                         \
     X(unsigned long long, GetClientId, (RedisModuleCtx * ctx))                                                         \
     X(RedisModuleString *, GetClientUserNameById, (RedisModuleCtx * ctx, uint64_t id))                                 \
     X(RedisModuleString *, GetCurrentUserName, (RedisModuleCtx * ctx))                                                 \
     X(RedisModuleUser *, GetModuleUserFromUserName, (RedisModuleString * name))                                        \
     X(void, FreeModuleUser, (RedisModuleUser * user))                                                                  \
-    X(int, ACLCheckCommandPermissions, (RedisModuleUser * user, RedisModuleString * *argv, int argc))                  \
     X(int, ACLCheckKeyPermissions, (RedisModuleUser * user, RedisModuleString * key, int flags))                       \
     X(int, ACLCheckChannelPermissions, (RedisModuleUser * user, RedisModuleString * channel, int flags))               \
     X(int, ReplyWithError, (RedisModuleCtx * ctx, const char *err))                                                    \
@@ -253,14 +231,7 @@ typedef struct {
 
 #define EMQ_API_OPTIONAL(X)                                                                                            \
     X(void *, TryAlloc, (size_t bytes))                                                                                \
-    X(int, AvoidReplicaTraffic, (void))                                                                                \
     X(long long, CachedMicroseconds, (void))                                                                           \
-    X(uint64_t, MonotonicMicroseconds, (void))                                                                         \
-    X(int, RegisterBoolConfig,                                                                                         \
-      (RedisModuleCtx * ctx, const char *name, int default_val, unsigned int flags,                                    \
-       RedisModuleConfigGetBoolFunc getfn, RedisModuleConfigSetBoolFunc setfn, RedisModuleConfigApplyFunc applyfn,     \
-       void *privdata))                                                                                                \
-    X(int, LoadConfigs, (RedisModuleCtx * ctx))                                                                        \
     X(int, SetCommandACLCategories, (RedisModuleCommand * command, const char *categories))
 
 #define REDISMODULE_REPLY_STRING 0
@@ -274,10 +245,6 @@ EMQ_API_OPTIONAL(EMQ_API_DECLARE)
 /* Loaded under its Valkey name, because Redis has a function of the same name with different parameters. */
 extern int (*ValkeyModule_ACLCheckKeyPrefixPermissions)(RedisModuleUser *user, const char *prefix, size_t len,
                                                         unsigned int flags);
-
-/* Valkey 9.1 and later. `reason` may be NULL. */
-extern int (*ValkeyModule_ACLCheckPermissions)(RedisModuleUser *user, RedisModuleString **argv, int argc, int db,
-                                               int *reason);
 
 /* Loaded under its Valkey name, because Redis assigns the newer option bits independently. */
 extern int (*ValkeyModule_GetModuleOptionsAll)(void);

@@ -96,7 +96,6 @@ struct emq_spec {
     const char *keys_usage;               /* key list in a declined call, identical to the Lua script's */
     int min_args, max_args, args_per_job; /* max_args is 0 for batch commands */
     const char *summary;
-    bool blocks;            /* accepts a trailing BLOCK <ms> */
     bool declares_all_keys; /* opens no other keys, so the server's ACL check is sufficient */
     int base_pos;           /* position of `base` in argv, or -1; set at load time */
 };

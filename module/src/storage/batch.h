@@ -7,7 +7,6 @@
 #include "core/types.h"
 
 #define EMQ_MAX_BATCH 1000
-#define EMQ_DEFAULT_LIMIT 100 /* jobs per promote or reap call */
 
 /* Count the jobs in the arguments from `first_pos` on. Replies and returns false if there are too many. */
 bool emq_batch_count(struct emq_cmd *cmd, int first_pos, int args_per_job, uint32_t *count);

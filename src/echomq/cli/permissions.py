@@ -51,7 +51,7 @@ _ADDED_COMMANDS: Final = {
         zadd <key> 0 x; zcard <key>; zcount <key> 0 0; zmscore <key> x; zrange <key> 0 0; zrem <key> x; zscore <key> x
         decr <key>; del <key>; exists <key>
     """,
-    Role.WORKER: "blpop <key> 0; client unblock 0; info;"
+    Role.WORKER: "blpop <key> 0; info;"
     + ";".join(" ".join([name.lower(), "<key>", *arguments]) for name, arguments in WORKER_COMMANDS.items()),
     Role.ADMIN: "scan 0; unlink <key>; acl whoami; cluster info; cluster nodes",
 }
@@ -111,7 +111,7 @@ OLDEST_SERVER: Final = ServerVersion("redis", (7, 0))
 
 
 def role_commands(role: Role) -> list[str]:
-    """Return the ACL names of the core commands that a role may use on the newest server with the native module."""
+    """Return the ACL names of the core commands that a role may use on the newest server."""
     included = list(Role)[: list(Role).index(role) + 1]
     return sorted(name for other in included for name in _parse_samples(_ADDED_COMMANDS[other]))
 
@@ -153,8 +153,8 @@ def acl_rules(
     """
     patterns = key_patterns(namespace, queues)
     commands = [name for name in role_commands(role) if server.has(name)]
-    # CLIENT UNBLOCK affects other clients, and only a blocking EMQ.TAKE needs it.
-    commands = commands + native_commands(role) if module else [name for name in commands if name != "client|unblock"]
+    if module:
+        commands += native_commands(role)
     return [
         "resetkeys",
         *(f"~{pattern}" for pattern in (*patterns, DEPLOYMENT_PATTERN)),

@@ -44,10 +44,6 @@ class Dispatcher(Protocol):
         """Receive the handshake result. Called once, before any other method."""
         ...
 
-    def supports(self, transition: Transition) -> bool:
-        """Return whether the transition can run on this connection."""
-        ...
-
     def prepare(self, transition: Transition) -> bytes | None:
         """Return a setup command to send ahead of the call, if one is needed. Called for every call."""
         ...
@@ -132,10 +128,6 @@ class LuaDispatcher:
         """Choose the variant of the scripts. Only a server that is known to be standalone cannot migrate slots."""
         self._is_standalone = info.is_standalone
 
-    def supports(self, transition: Transition) -> bool:
-        """Return False for blocking transitions, because scripts cannot block."""
-        return not transition.blocking
-
     def prepare(self, transition: Transition) -> bytes | None:
         """Return SCRIPT LOAD for a transition that was not loaded on this connection."""
         if id(transition) in self._loaded:
@@ -196,28 +188,20 @@ class ModuleDispatcher:
     """Uses native commands if HELLO listed the module, and Lua otherwise.
 
     A command that is unloaded or forbidden by an ACL falls back to Lua for the rest of the connection. One that
-    declines a call does so for a minute and only for that queue, which saves most calls a second round trip. Blocking
-    calls have no Lua equivalent, so they fail and become unsupported for that long instead.
+    declines a call does so for a minute and only for that queue, which saves most calls a second round trip.
     """
 
-    __slots__ = ("_can_block_at", "_declined", "_lua", "_native")
+    __slots__ = ("_declined", "_lua", "_native")
 
     def __init__(self) -> None:
         self._lua = LuaDispatcher()
         self._native: frozenset[str] = frozenset()
         self._declined: dict[tuple[str, bytes], float] = {}  # When to try the native command again.
-        self._can_block_at = -math.inf
 
     def on_handshake(self, info: ServerInfo) -> None:
         """Enable the native commands if the right version of the module is loaded."""
         self._lua.on_handshake(info)
         self._native = NATIVE_COMMANDS if info.module_version == MODULE_VERSION else frozenset()
-
-    def supports(self, transition: Transition) -> bool:
-        """Return False for a blocking transition whose native command is unavailable or has just declined."""
-        return not transition.blocking or (
-            transition.name in self._native and SYSTEM_CLOCK.monotonic() >= self._can_block_at
-        )
 
     def prepare(self, transition: Transition) -> bytes | None:
         """Return SCRIPT LOAD if the transition runs in Lua and is not loaded yet."""
@@ -239,12 +223,8 @@ class ModuleDispatcher:
 
     def fallback(self, call: AnyCall, reply: ErrorReply) -> bytes | None:
         """Return the script if the native command has declined or is unavailable, or after NOSCRIPT."""
-        transition, is_declined = call.transition, reply.code == "EMQDECLINE"
-        if transition.blocking:
-            if is_declined or _COMMAND_UNAVAILABLE.match(reply.text):
-                self._can_block_at = SYSTEM_CLOCK.monotonic() + _DECLINE_TTL_S if is_declined else math.inf
-            return None
-        if is_declined:
+        transition = call.transition
+        if reply.code == "EMQDECLINE":
             return self._fall_back_after_decline(call)
         if transition.name in NATIVE_COMMANDS and _COMMAND_UNAVAILABLE.match(reply.text):
             if transition.name in self._native:

@@ -74,7 +74,6 @@ class ServerInfo:
         resp: The negotiated RESP version.
         version: The echomq protocol version stored on this node, if any.
         module_version: The version of the native module. None if it is not loaded, or with RESP2.
-        client_id: The server's id for this connection. None with RESP2.
         is_cluster: Whether the server is known to be a cluster node.
         is_standalone: Whether the server is known not to be one. Always False with RESP2.
         is_replica: Whether the server is a replica. Always False with RESP2.
@@ -83,7 +82,6 @@ class ServerInfo:
     resp: int
     version: bytes | None
     module_version: int | None = None
-    client_id: int | None = None
     is_cluster: bool = False
     is_standalone: bool = False
     is_replica: bool = False
@@ -119,12 +117,10 @@ def handshake(settings: HandshakeSettings) -> Handshake:
     version, is_redirected = (None, True) if isinstance(stored, ErrorReply) else (stored, False)
     if hello is None:
         return ServerInfo(resp=2, version=version, is_cluster=is_redirected)
-    client_id = hello.get(b"id")
     return ServerInfo(
         resp=3,
         version=version,
         module_version=_module_version(hello),
-        client_id=client_id if isinstance(client_id, int) else None,
         is_cluster=is_redirected or hello.get(b"mode") == b"cluster",
         is_standalone=not is_redirected and hello.get(b"mode") == b"standalone",
         is_replica=hello.get(b"role") == b"replica",

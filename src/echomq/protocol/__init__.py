@@ -23,7 +23,7 @@ Terms (see also `docs/architecture.md`):
 
 from echomq.protocol.ack.records import Completed, Completion, Dead, Delayed, Released, Retention
 from echomq.protocol.attempt.records import AttemptInfo, Extended, Logged, NotExtended
-from echomq.protocol.claim.records import Claimed, ClaimedMany, Empty, LongPollResult, Taken
+from echomq.protocol.claim.records import Claimed, ClaimedMany, Empty, Taken
 from echomq.protocol.enqueue.records import (
     Children,
     Duplicate,
@@ -157,7 +157,6 @@ __all__ = [
     "Locked",
     "Logged",
     "Logs",
-    "LongPollResult",
     "Metrics",
     "Minter",
     "MiscountedLane",

@@ -108,7 +108,6 @@ class Transition(Struct, frozen=True, kw_only=True):
         optional_keys: How many of the last `keys` may be omitted.
         wraps: The transitions that its script includes as functions.
         idempotent: Whether a call is safe to resend after a lost reply.
-        blocking: Whether a call can block on the server, and so needs a dedicated connection.
         fails_fast: Whether a call fails during a failover or a slot migration, instead of being resent until it ends.
         retry: What the client does after a transient error. `resend` sends the call again. `resend_missing` first looks
             up the jobs of a call that may have run, because the server accepts an id again once its job has completed.
@@ -129,7 +128,6 @@ class Transition(Struct, frozen=True, kw_only=True):
     optional_keys: int = 0
     wraps: tuple["Transition", ...] = ()
     idempotent: bool
-    blocking: bool = False
     fails_fast: bool = False
     retry: Literal["never", "resend", "resend_missing", "outside_cluster"] = "never"
     confirm: Literal["never", "created", "always", "instructions"] = "never"

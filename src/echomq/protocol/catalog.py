@@ -14,7 +14,7 @@ def _find_transitions() -> Iterator[Transition]:
     for family in files("echomq.protocol").iterdir():
         if family.joinpath("calls.py").is_file():
             for value in vars(import_module(f"echomq.protocol.{family.name}.calls")).values():
-                if isinstance(value, Transition) and not value.blocking:  # Scripts cannot block.
+                if isinstance(value, Transition):
                     yield value
 
 

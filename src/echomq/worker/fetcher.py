@@ -36,8 +36,8 @@ from echomq.client._async.queue.limits import AsyncLimitDeclarer
 from echomq.client.session import Session
 from echomq.connector.aio.long_poll import SERVER_TIMER_RESOLUTION_MS
 from echomq.errors import EchoMQError, OutcomeUnknownError
-from echomq.protocol import LongPollResult, Paused, Taken
-from echomq.protocol.claim.calls import MAX_PARK_MS, TAKE, TAKE_BLOCKING, take, take_blocking
+from echomq.protocol import Paused, Taken
+from echomq.protocol.claim.calls import MAX_PARK_MS, take
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.attempt.lease import Lease, failover_grace_ms
 from echomq.worker.fetch.batching import Linger
@@ -147,7 +147,6 @@ class Fetcher(Service):
         no_progress_backoff = partial(ExponentialBackoff, rng, initial_ms=20, max_ms=max_ms, immediate_retries=3)
         self._maintenance_backoff = no_progress_backoff()
         self._corrupt_lane_backoff = no_progress_backoff()
-        self._empty_poll_backoff = no_progress_backoff()
         self._error_backoff = ExponentialBackoff(rng, initial_ms=50, max_ms=MAX_OUTAGE_BACKOFF_MS)
         self._corrupt_lane_throttle = LogThrottle()
         self._error_throttle = LogThrottle()
@@ -349,7 +348,7 @@ class Fetcher(Service):
         finally:
             if expiry is not None:
                 expiry.cancel()
-        await self._handle_reply(verdict, request, waited_ms=None)
+        await self._handle_reply(verdict, request)
 
     def _cancel_reservation(self) -> None:
         """Give up the slots and the turn. Jobs that still arrive wait for a slot inside the worker."""
@@ -359,17 +358,16 @@ class Fetcher(Service):
         """Send a fetch that waits for jobs, and handle its reply. Return False if the worker has to park instead."""
         waiter = self._waiter
         self._enter(_State.PARKED)  # until it is connected
-        if not await waiter.prepare_long_poll(TAKE, self._due_timer.cap(connect_timeout_ms)):
+        if not await waiter.prepare_long_poll(self._due_timer.cap(connect_timeout_ms)):
             return False
-        is_native = await waiter.prepare_long_poll(TAKE_BLOCKING, 0)  # It is connected now, so this does not wait.
-        if not is_native and self._due_timer.remaining_ms is not None:
+        if self._due_timer.remaining_ms is not None:
             return False  # No token marks the time when a rate limit admits a job, and a BLPOP would end too late.
         self._enter(_State.LONG_POLLING)
         # The wait may end late, so ask for due times that much further ahead.
         park_ms = min(self._poll_interval_ms + SERVER_TIMER_RESOLUTION_MS, MAX_PARK_MS)
         block_ms = park_ms - SERVER_TIMER_RESOLUTION_MS
         request = self._new_request(size, park_ms, is_long_poll=True)
-        call = (partial(take_blocking, block_ms=block_ms) if is_native else take)(
+        call = take(
             self._jobs.keys,
             lease_ms=self._lease_ms,
             size=size,
@@ -379,21 +377,19 @@ class Fetcher(Service):
             prefetch=True,
         )
         result = await waiter.long_poll(call, block_ms)
-        if isinstance(result, LongPollResult):
-            await self._handle_reply(result.verdict, request, result.waited_ms)
-        elif isinstance(result, (Taken, Paused)):
-            await self._handle_pipelined_reply(result, request)
+        if result is not None:
+            await self._handle_long_poll_reply(result, request)
         return result is not None
 
-    async def _handle_pipelined_reply(self, verdict: Taken | Paused, request: _FetchRequest) -> None:
+    async def _handle_long_poll_reply(self, verdict: Taken | Paused, request: _FetchRequest) -> None:
         """Handle a fetch that ran behind a BLPOP, and so was told neither of the token nor of the time it waited."""
         wakeups = request.wakeups = self._waiter.take_buffered_wakeup() or NOT_WOKEN
         if not (isinstance(verdict, Taken) and verdict.jobs):
-            await self._handle_reply(verdict, request, waited_ms=None)
+            await self._handle_reply(verdict, request)
             return
         if self._clock.monotonic_ms() - request.sent_ms > self._lease_ms // 3:
             await self._renew_leases(verdict, request)
-        await self._handle_reply(verdict, request, waited_ms=None)
+        await self._handle_reply(verdict, request)
         # The server could not forward the unused wake-ups, so they go with the next fetch.
         if verdict.more and wakeups == NOT_WOKEN:
             self._wakeups = NOT_WOKEN
@@ -432,43 +428,36 @@ class Fetcher(Service):
         except (EchoMQError, TimeoutError) as error:
             LOG.debug("Queue %s: failed to forward a wake-up: %r", self._queue, error)
 
-    # Replies. `waited_ms` is how long a native long poll blocked on the server, and None for any other fetch.
+    # Replies
 
-    async def _handle_reply(
-        self, verdict: Taken | Paused | None, request: _FetchRequest, waited_ms: int | None
-    ) -> None:
+    async def _handle_reply(self, verdict: Taken | Paused, request: _FetchRequest) -> None:
         self._enter(_State.FETCHING)
         self._record_success(has_backlog=isinstance(verdict, Taken) and verdict.more)
         self.status.is_queue_empty = not isinstance(verdict, Taken)
-        if verdict is None:  # the long poll timed out
-            self._linger.reset()
-            self._wakeups = NOT_WOKEN
-            self._plan_wait(self._poll_interval_ms, waited_ms=None)
-            return
         self._maintenance.record_contact()
         if isinstance(verdict, Paused):
             self.status.is_idle = False
             self._slots.fetch_finished(is_backlogged=False)
-            self._plan_wait(self._poll_interval_ms, waited_ms)
+            self._plan_wait(self._poll_interval_ms)
             return
 
-        self._update_stats(verdict, request, waited_ms)
+        self._update_stats(verdict, request)
         if verdict.jobs:
             self.status.ruled_tasks = verdict.ruled_tasks
-            self._deliver(verdict, request, waited_ms)
+            self._deliver(verdict, request)
         self.status.is_idle = len(verdict.jobs) < request.size and not verdict.more
         self._slots.fetch_finished(is_backlogged=verdict.more)
         if verdict.jobs and not (verdict.more and self._capacity.free() >= self._capacity.min_batch):
             await asyncio.sleep(0)  # the next fetch is not urgent, so let the handlers start first
-        self._update_pacing(verdict, request, waited_ms)
+        self._update_pacing(verdict, request)
         if self.status.is_idle:
-            await self._handle_caught_up(verdict, request, waited_ms)
+            await self._handle_caught_up(verdict, request)
         elif not verdict.jobs and not verdict.corrupt:
             await self._handle_corrupt_lanes()
 
-    def _deliver(self, verdict: Taken, request: _FetchRequest, waited_ms: int | None) -> None:
-        # The local deadline must not be later than the server's, and `waited_ms` may have been rounded up.
-        deadline_ms = request.sent_ms + (waited_ms - 1 if waited_ms else 0) + self._lease_ms
+    def _deliver(self, verdict: Taken, request: _FetchRequest) -> None:
+        # The local deadline must not be later than the server's.
+        deadline_ms = request.sent_ms + self._lease_ms
         queue, is_prefetch = self._jobs.queue, request.is_prefetch
         grace_ms, now = failover_grace_ms(self._options, self._session), SYSTEM_CLOCK.monotonic()
         jobs = [
@@ -487,7 +476,7 @@ class Fetcher(Service):
         if request.is_long_poll and self._slots.is_shared:
             self._run_queue.release(job for job in jobs if job in self._run_queue.waiting)
 
-    async def _handle_caught_up(self, verdict: Taken, request: _FetchRequest, waited_ms: int | None) -> None:
+    async def _handle_caught_up(self, verdict: Taken, request: _FetchRequest) -> None:
         """Run due maintenance or prepare to wait, after a fetch that left no claimable jobs."""
         self._is_due = False  # superseded by `verdict.due`
         self._skip_batching = True
@@ -501,7 +490,7 @@ class Fetcher(Service):
             if self._linger.is_active or is_chain:
                 await self._linger_for(verdict.wait_ms)
             if not (self._linger.is_active or self._expects_job or self._is_due):
-                self._plan_wait(verdict.wait_ms, waited_ms)
+                self._plan_wait(verdict.wait_ms)
         elif await self._maintenance.catch_up():
             self._maintenance_backoff.reset()
         elif delay_ms := self._maintenance_backoff.next_delay_ms():
@@ -509,15 +498,10 @@ class Fetcher(Service):
             self.status.is_idle = False
             self._next_wait = _IdleWait(delay_ms, park_only=True)
 
-    def _plan_wait(self, timeout_ms: float, waited_ms: int | None) -> None:
+    def _plan_wait(self, timeout_ms: float) -> None:
         """Make the next iteration wait for jobs."""
         self._skip_batching = True
         self._next_wait = _IdleWait(timeout_ms)
-        if waited_ms:
-            self._empty_poll_backoff.reset()
-        elif waited_ms == 0 and (delay_ms := self._empty_poll_backoff.next_delay_ms()):
-            # Long polls keep returning immediately, for example because the `watch` key is evicted or overwritten.
-            self._next_wait = _IdleWait(min(timeout_ms, delay_ms), park_only=True)
 
     async def _handle_corrupt_lanes(self) -> None:
         """Back off if the server repeatedly reports pending jobs without returning any."""
@@ -557,24 +541,20 @@ class Fetcher(Service):
         elif self._backlog_since_ms is None:
             self._backlog_since_ms = self._clock.monotonic_ms()
 
-    def _update_stats(self, verdict: Taken, request: _FetchRequest, waited_ms: int | None) -> None:
+    def _update_stats(self, verdict: Taken, request: _FetchRequest) -> None:
         self._stats.claimed += len(verdict.jobs)
-        if waited_ms:
-            self._stats.woken += 1
-        if not verdict.jobs and (waited_ms or request.wakeups not in (b"", NOT_WOKEN)):
+        if not verdict.jobs and request.wakeups not in (b"", NOT_WOKEN):
             self._stats.spurious_wakeups += 1
         if verdict.corrupt:
             self._stats.corrupt += len(verdict.corrupt)
             LOG.error("Queue %s: dead-lettered corrupt jobs: %s", self._queue, ", ".join(map(str, verdict.corrupt)))
 
-    def _update_pacing(self, verdict: Taken, request: _FetchRequest, waited_ms: int | None) -> None:
+    def _update_pacing(self, verdict: Taken, request: _FetchRequest) -> None:
         """Update the arrival rate estimate and reset the backoffs whose cause has gone away."""
         if not request.is_long_poll:
             self._linger.record_fetch(len(verdict.jobs))
-        elif verdict.jobs or waited_ms:
+        elif verdict.jobs:
             self._linger.record_wakeup(len(verdict.jobs))
-        if verdict.jobs:
-            self._empty_poll_backoff.reset()
         if verdict.jobs or verdict.corrupt:
             self._maintenance_backoff.reset()
         if verdict.jobs or verdict.corrupt or not verdict.more:

@@ -1,23 +1,20 @@
-"""Running `EMQ.TAKE ... BLOCK` with `LongPollConnection.run_blocking`."""
+"""Running a take behind a BLPOP with `LongPollConnection.run_blocking`."""
 
 import asyncio
 import contextlib
 import os
-import threading
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
-from echomq.connector.address import Address
 from echomq.connector.aio import long_poll
-from echomq.connector.aio.connection import AsyncConnection
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.connector.options import ConnectionOptions
 from echomq.errors import ClosedError, DisconnectedError, OutcomeUnknownError, ReplyTimeoutError, WrongTypeError
-from echomq.protocol import LongPollResult, Paused, Taken
+from echomq.protocol import Paused, Taken
 from echomq.protocol.call import Call
-from echomq.protocol.claim.calls import TAKE_BLOCKING, take_blocking
+from echomq.protocol.claim import calls
 from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -44,21 +41,22 @@ async def _timeout(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
         yield
 
 
-def take_call(block_ms: int = HOUR_MS) -> Call[LongPollResult]:
-    return take_blocking(KEYS, lease_ms=60_000, size=1, park_ms=HOUR_MS, block_ms=block_ms)
+def take_call() -> Call[Taken | Paused]:
+    return calls.take(KEYS, lease_ms=60_000, size=1, park_ms=HOUR_MS)
 
 
-async def start_take(client: AsyncConnector, poller: LongPollConnection) -> "asyncio.Task[LongPollResult | None]":
-    """Start a blocking take and wait until it is blocked on the server."""
-    assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
+async def start_take(client: AsyncConnector, poller: LongPollConnection) -> "asyncio.Task[Taken | Paused | None]":
+    """Start a long poll and wait until it is blocked on the server."""
+    poller.take_token()
+    assert await poller.wait_until_ready(60_000)
     take = asyncio.ensure_future(poller.run_blocking(take_call(), HOUR_MS))
     await wait_for_blocked_clients(client, 1)
     return take
 
 
-def claimed_ids(result: LongPollResult | None) -> list[JobId]:
+def claimed_ids(result: Taken | Paused | None) -> list[JobId]:
     assert result is not None
-    return [claimed.job_id for claimed in result.verdict.jobs] if isinstance(result.verdict, Taken) else []
+    return [claimed.job_id for claimed in result.jobs] if isinstance(result, Taken) else []
 
 
 # Replies
@@ -72,44 +70,30 @@ async def test_returns_enqueued_job(client: AsyncConnector) -> None:
         assert claimed_ids(await take) == [job]
 
 
-async def test_timeout_returns_no_verdict(client: AsyncConnector) -> None:
+async def test_timeout_returns_no_jobs(client: AsyncConnector) -> None:
     poller = client.long_poll(KEYS.wake)
-    assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
-    result = await poller.run_blocking(take_call(20), 20)
-    assert result is not None
-    assert (result.verdict, result.can_block) == (None, True)
-    assert result.waited_ms >= 20
+    assert await poller.wait_until_ready(60_000)
+    result = await poller.run_blocking(take_call(), 20)
+    assert (claimed_ids(result), poller.take_token()) == ([], None)
 
 
 async def test_reports_paused_queue_after_timeout(client: AsyncConnector) -> None:
     await client.run(pause(KEYS))
     poller = client.long_poll(KEYS.wake)
-    assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
-    result = await poller.run_blocking(take_call(20), 20)
+    assert await poller.wait_until_ready(60_000)
+    result = await poller.run_blocking(take_call(), 20)
     assert result is not None
-    assert result.verdict == Paused()
-
-
-async def test_reports_blocking_disabled_on_server(client: AsyncConnector) -> None:
-    await client.command("CONFIG", "SET", "echomq.blocking", "no")
-    try:
-        poller = client.long_poll(KEYS.wake)
-        assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
-        result = await poller.run_blocking(take_call(), HOUR_MS)
-    finally:
-        await client.command("CONFIG", "SET", "echomq.blocking", "yes")
-    assert result is not None
-    assert (result.waited_ms, result.can_block) == (0, False)
-    poller.disable_blocking_calls()
-    assert not await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
+    assert result == Paused()
 
 
 async def test_server_error_is_raised_and_connection_stays_usable(client: AsyncConnector) -> None:
     poller = client.long_poll(KEYS.wake)
     await client.command("SET", KEYS.wake, "no list")
-    assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
+    assert await poller.wait_until_ready(60_000)
     with pytest.raises(WrongTypeError):
         await poller.run_blocking(take_call(), HOUR_MS)
+    with pytest.raises(WrongTypeError):
+        await poller.park(HOUR_MS)  # reports the error of the BLPOP
     await client.command("DEL", KEYS.wake)
     take = await start_take(client, poller)
     await client.run(enqueue(KEYS, JOBS[0], b"x"))
@@ -122,11 +106,11 @@ async def test_client_unblock_ends_the_call(client: AsyncConnector, mode: str) -
     take = await start_take(client, poller)
     listed = await client.command("CLIENT", "LIST")
     assert isinstance(listed, bytes)
-    (client_id,) = [line.split()[0].removeprefix(b"id=") for line in listed.splitlines() if b"cmd=EMQ.TAKE" in line]
+    (client_id,) = [line.split()[0].removeprefix(b"id=") for line in listed.splitlines() if b"cmd=blpop" in line]
     await client.command("CLIENT", "UNBLOCK", client_id, mode)
     result = await take
     assert result is not None
-    assert result.verdict is None
+    assert claimed_ids(result) == []
 
 
 # Interrupting
@@ -138,7 +122,7 @@ async def test_wake_ends_the_call(client: AsyncConnector) -> None:
     poller.wake()
     poller.wake()
     assert (result := await take) is not None
-    assert result.verdict is None
+    assert claimed_ids(result) == []
     take = await start_take(client, poller)  # Reuses the connection.
     await client.run(enqueue(KEYS, JOBS[0], b"x"))
     assert claimed_ids(await take) == [JOBS[0]]
@@ -148,18 +132,18 @@ async def test_unblock_is_retried_if_it_overtakes_the_call(
     client: AsyncConnector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     poller = client.long_poll(KEYS.wake)
-    unblock, tries = poller._unblock_client, 0
+    unblock, tries = poller._end_blpop, 0
 
-    async def miss_twice(node: Address, connection: AsyncConnection) -> bool:
+    async def miss_twice() -> bool:
         nonlocal tries
         tries += 1
-        return tries > 2 and await unblock(node, connection)
+        return tries > 2 and await unblock()
 
-    monkeypatch.setattr(poller, "_unblock_client", miss_twice)
+    monkeypatch.setattr(poller, "_end_blpop", miss_twice)
     take = await start_take(client, poller)
     poller.wake()
     assert (result := await take) is not None
-    assert (result.verdict, tries) == (None, 3)
+    assert (claimed_ids(result), tries) == ([], 3)
 
 
 @pytest.mark.slow
@@ -175,6 +159,7 @@ async def test_wake_never_loses_a_concurrently_claimed_job(client: AsyncConnecto
             claimed = claimed_ids(await take)
             await enqueuing
             assert claimed == ([] if await client.command("ZREM", KEYS.pending, job.encode()) == 1 else [job])
+            await client.command("DEL", KEYS.wake)
 
 
 async def test_close_ends_the_call(client: AsyncConnector) -> None:
@@ -182,16 +167,16 @@ async def test_close_ends_the_call(client: AsyncConnector) -> None:
     take = await start_take(client, poller)
     assert await poller.close() is None
     assert (result := await take) is not None
-    assert result.verdict is None
+    assert claimed_ids(result) == []
     await wait_for_blocked_clients(client, 0)
     with pytest.raises(ClosedError):
         await poller.run_blocking(take_call(), HOUR_MS)
     with pytest.raises(ClosedError):
-        await poller.wait_until_supported(TAKE_BLOCKING, 1)
+        await poller.wait_until_ready(1)
 
 
-async def test_wake_disconnects_without_unblock_permission(client: AsyncConnector, server: RealServer) -> None:
-    await client.command("ACL", "SETUSER", "plain", "on", ">secret", "~*", "&*", "+@all", "-client|unblock")
+async def test_wake_disconnects_without_push_permission(client: AsyncConnector, server: RealServer) -> None:
+    await client.command("ACL", "SETUSER", "plain", "on", ">secret", "~*", "&*", "+@all", "-lpush")
     url = server.url.replace("unix://", "unix://plain:secret@")
     async with AsyncConnector(ConnectionOptions(url=url)) as restricted:
         poller = restricted.long_poll(KEYS.wake)
@@ -238,8 +223,8 @@ async def test_disconnect_has_unknown_outcome_and_reconnects(client: AsyncConnec
 async def test_nothing_is_sent_while_disconnected() -> None:
     async with AsyncConnector(ConnectionOptions(url="unix:///nowhere/at.all")) as client:
         poller = client.long_poll(KEYS.wake)
-        assert not await poller.wait_until_supported(TAKE_BLOCKING, 1)
-        waiting = asyncio.ensure_future(poller.wait_until_supported(TAKE_BLOCKING, HOUR_MS))
+        assert not await poller.wait_until_ready(1)
+        waiting = asyncio.ensure_future(poller.wait_until_ready(HOUR_MS))
         await asyncio.sleep(0)
         poller.wake()
         assert not await waiting
@@ -247,70 +232,11 @@ async def test_nothing_is_sent_while_disconnected() -> None:
             await poller.run_blocking(take_call(), HOUR_MS)
 
 
-async def test_unsupported_without_module() -> None:
-    with valkey_server() as server:
-        async with AsyncConnector(ConnectionOptions(url=server.url)) as client:
-            poller = client.long_poll(KEYS.wake)
-            assert not await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
-            await client.command("LPUSH", KEYS.wake, "7")
-            assert await poller.park(HOUR_MS) == b"7"
-
-
-async def test_unsupported_until_reconnect_after_permission_error(client: AsyncConnector) -> None:
-    poller = client.long_poll(KEYS.wake)
-    await client.command("ACL", "SETUSER", "default", "-emq.take")
-    try:
-        assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
-        assert await poller.run_blocking(take_call(), HOUR_MS) is None
-        assert not await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
-    finally:
-        await client.command("ACL", "SETUSER", "default", "+emq.take")
-    assert not await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
-    waiting = asyncio.ensure_future(poller.park(HOUR_MS))
-    await wait_for_blocked_clients(client, 1)
-    await client.command("CLIENT", "KILL", "TYPE", "normal")
-    assert await waiting is None
-    assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
-
-
-async def test_unsupported_with_outdated_module() -> None:
-    def older(conn: ScriptedConnection) -> None:
-        conn.handshake(module=True)
-        conn.expect(b"EMQ.TAKE")
-        conn.send(b"-EMQDECLINE take takes the keys ring pending and the arguments lease_ms size\r\n")
-        conn.expect(b"BLPOP")
-        conn.send(b"*2\r\n$1\r\nk\r\n$1\r\n3\r\n")
-        conn.wait_closed()
-
-    with scripted_server(older) as peer:
-        async with AsyncConnector(ConnectionOptions(url=peer.url)) as client:
-            poller = client.long_poll(KEYS.wake)
-            assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
-            assert await poller.run_blocking(take_call(), HOUR_MS) is None
-            assert not await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
-            assert await poller.park(HOUR_MS) == b"3"
-
-
-async def test_unsupported_while_blpop_is_outstanding() -> None:
-    blpop_received, may_reply = threading.Event(), threading.Event()
-
-    def slow(conn: ScriptedConnection) -> None:
-        conn.handshake(module=True)
-        conn.expect(b"BLPOP")
-        blpop_received.set()
-        may_reply.wait(60)
-        conn.send(b"*-1\r\n")
-        conn.wait_closed()
-
-    with scripted_server(slow) as peer:
-        async with AsyncConnector(ConnectionOptions(url=peer.url)) as client:
-            poller = client.long_poll(KEYS.wake)
-            while not blpop_received.is_set():
-                assert await poller.park(20) is None
-            assert not await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
-            may_reply.set()
-            while not await poller.wait_until_supported(TAKE_BLOCKING, 60_000):  # noqa: ASYNC110 - no event to wait for
-                await asyncio.sleep(0.001)
+async def test_declined_take_is_resent_as_a_script(client: AsyncConnector) -> None:
+    take = await start_take(client, client.long_poll(KEYS.wake))
+    await client.command("HSET", KEYS.lua_only, "some_feature", 1)
+    await client.run(enqueue(KEYS, JOBS[0], b"x"))
+    assert claimed_ids(await take) == [JOBS[0]]
 
 
 @pytest.mark.slow
@@ -319,17 +245,18 @@ async def test_deadline_is_block_time_plus_reply_timeout(monkeypatch: pytest.Mon
 
     def silent(conn: ScriptedConnection) -> None:
         conn.handshake(module=True)
+        conn.expect(b"BLPOP")
         conn.expect(b"EMQ.TAKE")
         conn.wait_closed()
 
     with scripted_server(silent) as peer:
         async with AsyncConnector(ConnectionOptions(url=peer.url, reply_timeout=0.3)) as client:
             poller = client.long_poll(KEYS.wake)
-            assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
+            assert await poller.wait_until_ready(60_000)
             loop = asyncio.get_running_loop()
             started_at = loop.time()
             with pytest.raises(ReplyTimeoutError):
-                await poller.run_blocking(take_call(200), 200)
+                await poller.run_blocking(take_call(), 200)
             assert loop.time() - started_at >= 0.5
 
 

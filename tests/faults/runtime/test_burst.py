@@ -16,7 +16,7 @@ TWO_PROCESSES = ("--processes", "2", "--concurrency", "1", "--queues", "mail")
 
 @pytest.fixture(scope="module", params=["scripts", "module"])
 def server(request: pytest.FixtureRequest) -> Iterator[RealServer]:
-    """A server without the native module (BLPOP) and one with it (blocking EMQ.TAKE)."""
+    """A server without the native module and one with it."""
     module = built_module() if request.param == "module" else None
     if request.param == "module" and module is None:
         pytest.skip("the native module is not built")

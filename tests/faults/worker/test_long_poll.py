@@ -1,25 +1,22 @@
-"""Long polling with and without the native module: shutdown, crashes, fallback to parking and due jobs.
+"""Long polling with and without the native module: shutdown, crashes, fallback to Lua and due jobs.
 
 Where `poll_interval` is an hour, a job that the server fails to deliver times the test out.
 """
 
 import asyncio
-import contextlib
 import logging
 import signal
 import time
-from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from echomq import Context, EchoMQ, Worker
 from echomq.client._async.queue.jobs import AsyncJobs
-from echomq.connector.aio.connector import AsyncConnector
 from echomq.protocol import StoredJob
 from echomq.worker import WorkerOptions
 from tests.support.connection import RawConnection
-from tests.support.server_probe import ServerProbe, open_probe, record_commands
+from tests.support.server_probe import ServerProbe, open_probe
 from tests.support.servers import RealServer, built_module, valkey_server
 from tests.support.unloading import assert_server_survives, unload
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, running_worker, wait_for_counts, worker_process
@@ -161,7 +158,7 @@ async def test_worker_suspended_past_lease_does_not_run_delivered_job(
     await wait_for_counts(jobs, completed=2)
 
 
-# Fallback to parking
+# Fallback to Lua
 
 
 @pytest.mark.slow
@@ -176,7 +173,6 @@ async def test_worker_adapts_when_module_is_unloaded_and_reloaded(queue: str, ca
             async with running_worker(Worker.raw(app, queue, recorder, options=WorkerOptions(poll_interval=0.2))):
                 await jobs.enqueue(b"")
                 await recorder.wait_for_call()
-                await probe.client.command("CONFIG", "SET", "echomq.blocking", "no")
                 await wait_until_blocked_in(probe, "blpop")
                 await jobs.enqueue(b"")
                 await recorder.wait_for_call()
@@ -189,9 +185,10 @@ async def test_worker_adapts_when_module_is_unloaded_and_reloaded(queue: str, ca
                 await wait_until_blocked_in(probe, "blpop")
                 await probe.client.command("MODULE", "LOAD", module)
                 await probe.client.command("CLIENT", "KILL", "TYPE", "normal")  # all connections except the probe's
-                await wait_until_blocked_in(probe, "EMQ.TAKE")  # the handshake detects the module again
+                await wait_until_blocked_in(probe, "blpop")
                 await jobs.enqueue(b"")
                 await recorder.wait_for_call()
+                assert "cmdstat_EMQ.TAKE" in repr(await probe.client.command("INFO", "commandstats"))
             await wait_for_counts(jobs, completed=6)
     modes = [message.partition(" using ")[2] for message in caplog.messages if message.startswith("Connected to")]
     assert list(dict.fromkeys(modes)) == ["Lua scripts", "the native module (version 1)"]
@@ -206,46 +203,10 @@ async def wait_until_blocked_in(probe: ServerProbe, command: str) -> None:
     await eventually(is_blocked)
 
 
-@contextlib.asynccontextmanager
-async def blocking_disabled(client: AsyncConnector) -> AsyncIterator[None]:
-    await client.command("CONFIG", "SET", "echomq.blocking", "no")
-    try:
-        yield
-    finally:
-        await client.command("CONFIG", "SET", "echomq.blocking", "yes")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("paused", [False, True])
 @module_only
-async def test_disabled_blocking_costs_no_more_than_parking(
-    server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe, paused: bool
+async def test_uses_script_without_permission_for_native_take(
+    server: RealServer, queue: str, probe: ServerProbe
 ) -> None:
-    poll_interval = 0.2
-    if paused:
-        await app.ajobs(queue).pause()
-    options = WorkerOptions(
-        poll_interval=poll_interval, reap_interval=3600, promote_interval=3600, schedule_interval=3600
-    )
-    async with (
-        blocking_disabled(probe.client),
-        running_worker(Worker.raw(app, queue, RecordingHandler(), options=options)),
-    ):
-        await wait_until_blocked_in(probe, "blpop")
-        loop = asyncio.get_running_loop()
-        started_s = loop.time()
-        async with record_commands(server, probe) as sent:
-            await asyncio.sleep(5 * poll_interval)
-        intervals = (loop.time() - started_s) / poll_interval
-    sweeps = ("pump", "sweep_workflows")
-    assert max(map(sent.count, sweeps)) <= 1, "a worker sweeps at startup and every 15 seconds"
-    fetches = [name for name in sent if name not in sweeps]
-    assert set(fetches) == {"take", "BLPOP"}
-    assert len(fetches) <= 2 * (intervals + 1)
-
-
-@module_only
-async def test_parks_without_permission_for_native_take(server: RealServer, queue: str, probe: ServerProbe) -> None:
     await probe.client.command("ACL", "SETUSER", "scripts", "on", ">secret", "~*", "&*", "+@all", "-emq.take")
     recorder = RecordingHandler()
     async with EchoMQ(server.url.replace("unix://", "unix://scripts:secret@")) as app:
@@ -256,31 +217,6 @@ async def test_parks_without_permission_for_native_take(server: RealServer, queu
                 await app.ajobs(queue).enqueue(b"")
                 await recorder.wait_for_call()
         assert worker.stats.errors == 0
-
-
-@module_only
-async def test_long_polling_workers_are_served_before_parked_ones(
-    server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe
-) -> None:
-    """A long poll claims the job immediately, whereas a parked worker needs another round trip."""
-    await probe.client.command("ACL", "SETUSER", "scripts", "on", ">secret", "~*", "&*", "+@all", "-emq.take")
-    long_polling, parked = RecordingHandler(), RecordingHandler()
-    async with (
-        EchoMQ(server.url.replace("unix://", "unix://scripts:secret@")) as restricted_app,
-        running_worker(Worker.raw(restricted_app, queue, parked)),
-        running_worker(Worker.raw(app, queue, long_polling)),
-    ):
-        await probe.wait_for_blocked(2)
-        for _ in range(10):
-            await app.ajobs(queue).enqueue(b"")
-            await eventually(lambda: both_are_blocked(probe))
-        await wait_for_counts(app.ajobs(queue), completed=10)
-    assert len(long_polling.runs) >= 8
-    assert len(long_polling.runs) + len(parked.runs) == 10
-
-
-async def both_are_blocked(probe: ServerProbe) -> bool:
-    return len([client for client in await probe.list_clients() if "b" in client["flags"]]) == 2
 
 
 # Due jobs

@@ -258,7 +258,7 @@ async def test_batch_that_fits_one_worker_causes_one_wakeup(app: EchoMQ, queue: 
 
 @pytest.mark.slow
 async def test_idle_worker_sends_one_or_two_commands_per_poll_interval(
-    queue: str, with_module: bool, server_arguments: tuple[str, ...]
+    queue: str, server_arguments: tuple[str, ...]
 ) -> None:
     poll_interval, size = 0.2, 5
     options = WorkerOptions(poll_interval=poll_interval, reap_interval=0.1, promote_interval=0.1, schedule_interval=0.1)
@@ -280,9 +280,9 @@ async def test_idle_worker_sends_one_or_two_commands_per_poll_interval(
     sweeps = ("due_schedules", "pump", "sweep_workflows")
     assert max(map(sent.count, sweeps)) <= size, "each worker sweeps at startup and every 15 seconds"
     sent = [name for name in sent if name not in sweeps]
-    assert set(sent) == ({"take_blocking"} if with_module else {"take", "BLPOP"})
+    assert set(sent) == {"take", "BLPOP"}
     # Allow one extra interval, because a poll can fall on both edges of the window.
-    assert len(sent) <= size * (intervals + 1) * (1 if with_module else 2)
+    assert len(sent) <= size * (intervals + 1) * 2
 
 
 async def test_queue_concurrency_limit_stays_saturated(app: EchoMQ, queue: str) -> None:
@@ -314,7 +314,7 @@ async def test_queue_concurrency_limit_stays_saturated(app: EchoMQ, queue: str) 
 
 @pytest.mark.slow
 async def test_only_one_worker_watches_for_delayed_job(
-    server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe, with_module: bool
+    server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
     fleet = Fleet(app, queue, size=3, expected=1)
     async with running_workers(fleet.workers):
@@ -327,17 +327,10 @@ async def test_only_one_worker_watches_for_delayed_job(
     # The watcher runs maintenance once. On a stalled machine, its next fetch may still report the job as due.
     assert (sent.count("reap"), sent.count("promote")) in {(1, 1), (2, 2)}
     extra = sent.count("promote") - 1
-    if with_module:
-        # Long polls: the watcher's after being woken and after its timeout, and those of the worker that ran the job,
-        # which also sends one non-blocking fetch.
-        assert sent.count("take_blocking") <= 4 + extra
-        assert sent.count("take") <= 1 + extra
-        assert "BLPOP" not in sent
-    else:
-        # The watcher fetches when woken, at the due time and after promoting. The promotion may wake another worker,
-        # and the worker that ran the job fetches once more. Each may park again.
-        assert sent.count("take") <= 5 + extra
-        assert sent.count("BLPOP") <= 4 + extra
+    # The watcher fetches when woken, at the due time and after promoting. The promotion may wake another worker,
+    # and the worker that ran the job fetches once more. Each may park again.
+    assert sent.count("take") <= 5 + extra
+    assert sent.count("BLPOP") <= 4 + extra
 
 
 @pytest.mark.slow
@@ -412,22 +405,20 @@ async def test_idle_worker_reaps_expired_lease(app: EchoMQ, queue: str, probe: S
     assert sum(worker.stats.recovered for worker in fleet.workers) == 1
 
 
-async def test_finds_job_enqueued_without_wakeup(
-    app: EchoMQ, queue: str, probe: ServerProbe, with_module: bool
-) -> None:
+async def test_finds_job_enqueued_without_wakeup(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     jobs, ran = app.ajobs(queue), asyncio.Event()
 
     async def handler(ctx: Context) -> None:
         ran.set()
 
-    worker = Worker.raw(app, queue, handler, options=WorkerOptions(poll_interval=3600 if with_module else 0.1))
+    worker = Worker.raw(app, queue, handler, options=WorkerOptions(poll_interval=0.1))
     async with running_worker(worker):
         await probe.wait_for_blocked(1)
         call = enqueue(jobs.keys, await jobs.mint(), b"")
         await probe.client.run(replace(call, keys=call.keys[:2]))
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             await ran.wait()
-    assert worker.stats.woken == (1 if with_module else 0)
+    assert worker.stats.woken == 0
 
 
 async def test_lane_appears_in_context_and_log(app: EchoMQ, queue: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -545,8 +536,6 @@ async def test_stop_ends_a_pipelined_long_poll_without_losing_its_reply(
 
     rules = ("on", ">secret", "~*", "&*", "+@all", "-client|unblock")
     await probe.client.command("ACL", "SETUSER", "confined", *rules)
-    with contextlib.suppress(ServerError):  # Unknown without the module.
-        await probe.client.command("ACL", "SETUSER", "confined", "-emq.take")
     async with EchoMQ(server.url.replace("unix://", "unix://confined:secret@")) as app:
         worker = Worker.raw(app, queue, handler, options=WorkerOptions(poll_interval=3600))
         async with running_worker(worker):
@@ -595,14 +584,13 @@ async def test_stream_needs_less_than_one_fetch_command_per_job(
             for _ in range(total):
                 await jobs.enqueue(b"")
             await wait_for_counts(jobs, pending=0, active=0)
-    assert sent.count("take") + sent.count("BLPOP") + sent.count("take_blocking") < total
+    assert sent.count("take") + sent.count("BLPOP") < total
 
 
 async def test_falls_back_to_polling_without_blpop_permission(
-    server: RealServer, queue: str, probe: ServerProbe, with_module: bool, caplog: pytest.LogCaptureFixture
+    server: RealServer, queue: str, probe: ServerProbe, caplog: pytest.LogCaptureFixture
 ) -> None:
-    denied = ("-blpop", "-emq.take") if with_module else ("-blpop",)
-    await probe.client.command("ACL", "SETUSER", "polls", "on", ">secret", "~*", "&*", "+@all", *denied)
+    await probe.client.command("ACL", "SETUSER", "polls", "on", ">secret", "~*", "&*", "+@all", "-blpop")
     ran = asyncio.Event()
 
     async def handler(ctx: Context) -> None:

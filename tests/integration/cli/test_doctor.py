@@ -83,7 +83,7 @@ def location(url: str) -> ServerLocation:
 
 def test_server_with_module(module_server: RealServer) -> None:
     findings = run_doctor(module_server.url)
-    for check in ("dispatch", "blocking", "permissions", "version", "role"):
+    for check in ("dispatch", "permissions", "version", "role"):
         assert findings[check].level == Level.OK
     assert findings["dispatch"].facts["commands"] == len(NATIVE_COMMANDS)
     assert findings["dispatch"].facts["module_path"] == built_module()
@@ -93,19 +93,10 @@ def test_server_with_module(module_server: RealServer) -> None:
 def test_server_without_module(real_server: RealServer) -> None:
     findings = run_doctor(real_server.url)
     assert_finding(findings["dispatch"], Level.NOTE, "not loaded")
-    assert "blocking" not in findings
     if path := module_path():
         assert_finding(
             findings["module"], Level.NOTE, str(path), "install", "loadmodule", "LOAD is disabled", "optional"
         )
-
-
-def test_blocking_disabled(module_server: RealServer) -> None:
-    execute(module_server, "CONFIG", "SET", "echomq.blocking", "no")
-    try:
-        assert_finding(run_doctor(module_server.url)["blocking"], Level.NOTE, "disabled", "echomq.blocking yes")
-    finally:
-        execute(module_server, "CONFIG", "SET", "echomq.blocking", "yes")
 
 
 @pytest.mark.usefixtures("module")
@@ -232,7 +223,6 @@ def test_suggested_acl_rules_enable_native_commands(module_server: RealServer) -
     with restricted_user(module_server) as url:
         set_acl(
             module_server,
-            "+client|unblock",
             *(f"+emq.{name}" for name in NATIVE_COMMANDS if name not in ("claim", "take")),
         )
         finding = run_doctor(url)["dispatch"]
@@ -349,7 +339,7 @@ def test_snapshot_is_independent_of_resp_version(module_server: RealServer, resp
     assert snapshot.resp == resp
     assert snapshot.loaded_module == LoadedModule(version=1, path=built_module())
     assert snapshot.info["role"] == snapshot.hello["role"] == "master"
-    assert snapshot.config["echomq.blocking"] == "yes"
+    assert snapshot.config["appendfsync"] == "everysec"
     assert set(snapshot.permissions.commands.values()) <= {Permission.GRANTED, Permission.ABSENT}
     assert snapshot.rejected_commands == ()
 

@@ -326,9 +326,7 @@ async def test_context_variables_do_not_leak_to_next_job_in_slot(app: EchoMQ, qu
 
 
 @pytest.mark.slow
-async def test_idle_command_rate_does_not_grow_with_queue_count(
-    queue: str, with_module: bool, server_arguments: tuple[str, ...]
-) -> None:
+async def test_idle_command_rate_does_not_grow_with_queue_count(queue: str, server_arguments: tuple[str, ...]) -> None:
     poll_interval, queues = 0.04, [f"{queue}-{number}" for number in range(5)]
     loop = asyncio.get_running_loop()
     with valkey_server(*server_arguments) as server:
@@ -346,6 +344,6 @@ async def test_idle_command_rate_does_not_grow_with_queue_count(
     sweeps = ("due_schedules", "pump", "sweep_workflows")
     assert max(map(sent.count, sweeps)) <= len(queues), "each queue sweeps at startup and every 15 seconds"
     fetches = [name for name in sent if name not in sweeps]
-    assert set(fetches) == ({"take_blocking"} if with_module else {"take", "BLPOP"})
+    assert set(fetches) == {"take", "BLPOP"}
     # Allow one extra poll per queue, because a poll can fall on both edges of the window.
-    assert len(fetches) <= (intervals + len(queues)) * (1 if with_module else 2)
+    assert len(fetches) <= (intervals + len(queues)) * 2

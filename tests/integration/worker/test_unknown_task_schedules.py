@@ -90,4 +90,4 @@ async def test_idle_worker_does_not_spin_on_skipped_schedule(
         async with record_commands(server, probe) as commands:
             await asyncio.sleep(0.5)  # a spinning worker would send hundreds of commands in this time
     assert commands.count("due_schedules") <= max_checks
-    assert commands.count("take") + commands.count("take_blocking") <= max_checks + 1
+    assert commands.count("take") <= max_checks + 1

@@ -220,12 +220,6 @@ class TestVersionCheck:
             run_handshake(settings(), HELLO, None, ErrorReply("ERR what?"))
 
 
-def test_reads_client_id() -> None:
-    assert run_handshake(settings(), {**HELLO, b"id": 17}, VERSION).info.client_id == 17
-    assert run_handshake(settings(), {**HELLO, b"id": b"17"}, VERSION).info.client_id is None
-    assert run_handshake(settings(), HELLO, VERSION).info.client_id is None
-
-
 def test_reads_module_version() -> None:
     other = {b"name": b"search", b"ver": 20811, b"path": b"/x.so", b"args": []}
     echomq_module = {b"name": b"echomq", b"ver": 1, b"path": b"/emq.so", b"args": []}

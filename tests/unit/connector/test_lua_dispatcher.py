@@ -6,7 +6,6 @@ from echomq.connector.dispatch import LuaDispatcher
 from echomq.connector.handshake import ServerInfo
 from echomq.errors import ProtocolError
 from echomq.protocol.call import Call, ErrorReply
-from echomq.protocol.claim.calls import TAKE_BLOCKING
 from echomq.protocol.enqueue.calls import ENQUEUE, enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -79,11 +78,6 @@ def test_annotates_error_with_source_location() -> None:
 def test_error_without_line_number_is_unchanged() -> None:
     reply = ErrorReply("OOM command not allowed")
     assert LuaDispatcher().annotate_error(call(), reply) is reply
-
-
-def test_blocking_transitions_are_unsupported() -> None:
-    assert LuaDispatcher().supports(ENQUEUE)
-    assert not LuaDispatcher().supports(TAKE_BLOCKING)
 
 
 @pytest.mark.parametrize("is_standalone", [False, True])

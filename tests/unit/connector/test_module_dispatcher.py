@@ -9,7 +9,7 @@ from echomq.connector.dispatch import NATIVE_COMMANDS, ModuleDispatcher
 from echomq.connector.handshake import ServerInfo
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.catalog import TRANSITIONS
-from echomq.protocol.claim.calls import TAKE_BLOCKING, take, take_blocking
+from echomq.protocol.claim.calls import take
 from echomq.protocol.enqueue.calls import ENQUEUE, enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -93,14 +93,11 @@ def test_decline_is_remembered_for_a_while_for_one_queue_and_command(
     now_s = [0.0]
     monkeypatch.setattr("echomq.connector.dispatch.SYSTEM_CLOCK", SimpleNamespace(monotonic=lambda: now_s[0]))
     dispatcher.fallback(CALL, DECLINED)
-    dispatcher.fallback(BLOCKING_CALL, DECLINED)
     calls = (CALL, enqueue(QueueKeys("other"), JOB, b""), take(KEYS, lease_ms=5, size=1))
     assert [parse_command(dispatcher.encode(call))[0] for call in calls] == [b"EVALSHA", b"EMQ.ENQUEUE", b"EMQ.TAKE"]
-    assert not dispatcher.supports(TAKE_BLOCKING)
 
     now_s[0] += 61
     assert parse_command(dispatcher.encode(CALL))[0] == b"EMQ.ENQUEUE"
-    assert dispatcher.supports(TAKE_BLOCKING)
 
 
 def test_fallback_is_logged_once(dispatcher: ModuleDispatcher, caplog: pytest.LogCaptureFixture) -> None:
@@ -119,46 +116,6 @@ def test_noscript_falls_back_to_eval(dispatcher: ModuleDispatcher) -> None:
 )
 def test_other_errors_have_no_fallback(dispatcher: ModuleDispatcher, text: str) -> None:
     assert dispatcher.fallback(CALL, ErrorReply(text)) is None
-
-
-# Blocking calls
-
-BLOCKING_CALL = take_blocking(KEYS, lease_ms=5, size=2, block_ms=9)
-
-
-def test_encodes_blocking_call(dispatcher: ModuleDispatcher) -> None:
-    assert dispatcher.supports(TAKE_BLOCKING)
-    assert parse_command(dispatcher.encode(BLOCKING_CALL))[:2] == [b"EMQ.TAKE", KEYS.ring]
-    assert parse_command(dispatcher.encode(BLOCKING_CALL))[-2:] == [b"BLOCK", b"9"]
-    assert dispatcher.prepare(TAKE_BLOCKING) is None
-
-
-def test_blocking_requires_module() -> None:
-    dispatcher = ModuleDispatcher()
-    assert not dispatcher.supports(TAKE_BLOCKING)
-    dispatcher.on_handshake(WITHOUT_MODULE)
-    assert not dispatcher.supports(TAKE_BLOCKING)
-    assert dispatcher.supports(ENQUEUE)
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        "ERR unknown command 'EMQ.TAKE', with args beginning with: ",
-        "NOPERM User app has no permissions to run the 'emq.take' command",
-        TAKE_BLOCKING.usage.join(("EMQDECLINE ", "")),
-    ],
-)
-def test_unavailable_blocking_command_becomes_unsupported(dispatcher: ModuleDispatcher, text: str) -> None:
-    assert dispatcher.fallback(BLOCKING_CALL, ErrorReply(text)) is None
-    assert not dispatcher.supports(TAKE_BLOCKING)
-    assert dispatcher.supports(ENQUEUE)
-
-
-@pytest.mark.parametrize("text", ["NOPERM No permissions to access a key", "WRONGTYPE x", "UNBLOCKED x", "NOSCRIPT x"])
-def test_other_errors_keep_blocking_supported(dispatcher: ModuleDispatcher, text: str) -> None:
-    assert dispatcher.fallback(BLOCKING_CALL, ErrorReply(text)) is None
-    assert dispatcher.supports(TAKE_BLOCKING)
 
 
 def test_every_native_command_is_a_transition() -> None:

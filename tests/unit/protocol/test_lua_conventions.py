@@ -27,7 +27,6 @@ HANDLES = {
     "list_schedules": ("list_schedules", "get_schedule"),
     "retry": ("retry", "bury"),
     "schedule": ("enqueue_at", "enqueue_in"),
-    "take": ("take", "take_blocking"),
     "watch_many": ("watch_many", "watch_job"),
 }
 

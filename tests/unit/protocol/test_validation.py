@@ -27,7 +27,7 @@ from echomq.protocol.attempt.calls import (
     update_progress,
 )
 from echomq.protocol.call import Call
-from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, take_blocking, wake
+from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
 from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_in, enqueue_many, enqueue_uniform, genqueue
 from echomq.protocol.ids import MAX_ID_TIMESTAMP_MS, BrandedId, JobId
 from echomq.protocol.jobs.calls import MAX_REASON_BYTES, cancel, remove, reschedule, update_data
@@ -144,7 +144,6 @@ NUMBERS: dict[str, tuple[CallBuilder, int, int]] = {
     "take lease": (lambda n: take(KEYS, lease_ms=n, size=1), 1, MAX_LEASE_MS),
     "take size": (lambda n: take(KEYS, lease_ms=1, size=n), 1, MAX_BATCH_SIZE),
     "take park": (lambda n: take(KEYS, lease_ms=1, size=1, park_ms=n), 1, 3_600_000),
-    "take block": (lambda n: take_blocking(KEYS, lease_ms=1, size=1, block_ms=n), 1, 3_600_000),
     "waiting limit": (lambda n: waiting(KEYS, limit=n), 1, MAX_BATCH_SIZE),
     "wake wakeups": (lambda n: wake(KEYS, wakeups=n), 1, MAX_BATCH_SIZE),
     "lease_node node": (lambda n: lease_node(b"me", node=n, mark_ms=0, lease_ms=1), 0, 1023),

@@ -10,8 +10,9 @@ import pytest
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.errors import EchoMQError
-from echomq.protocol import Claimed, LongPollResult, Paused, Taken, Token
-from echomq.protocol.call import Call, Transition
+from echomq.protocol import Claimed, Paused, Taken, Token
+from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import MAX_PARK_MS
 from echomq.protocol.ids import JobId
 from echomq.tasks.registry import TaskRegistry
 from echomq.worker.gates import GateKeeper
@@ -47,13 +48,12 @@ class ManualLoopTime:
 class FakeLongPoll:
     """A `LongPollConnection` that blocks until the test supplies a result.
 
-    It only parks, unless `can_block` (the native module) or `can_pipeline` (a fetch behind BLPOP) is set.
+    It only parks, unless `can_long_poll` is set.
     """
 
     def __init__(self) -> None:
-        self.can_block = False
-        self.can_pipeline = False
-        self.calls: list[Call[LongPollResult]] = []
+        self.can_long_poll = False
+        self.calls: list[Call[Taken | Paused]] = []
         self._poll_result: asyncio.Future[object] | None = None
         self.waits_ms: list[float] = []
         self.last_token: bytes | None = None
@@ -78,26 +78,19 @@ class FakeLongPoll:
     def is_polling(self) -> bool:
         return self._poll_result is not None
 
-    def reply(
-        self, verdict: Taken | Paused | EchoMQError | None, waited_ms: int = 1, *, can_block: bool = True
-    ) -> None:
-        """End the current long poll with a verdict, an error, or None for a timeout."""
+    def reply(self, verdict: Taken | Paused | EchoMQError, token: bytes | None = b"1") -> None:
+        """End the current long poll with a verdict or an error. Without a token, its BLPOP has timed out."""
         assert self._poll_result is not None
         if isinstance(verdict, EchoMQError):
             self._poll_result.set_exception(verdict)
         else:
-            self._poll_result.set_result(LongPollResult(verdict, waited_ms, can_block))
-
-    def reply_after_blpop(self, verdict: Taken | Paused, token: bytes | None) -> None:
-        """End the current pipelined long poll."""
-        assert self._poll_result is not None
-        self._token = token
-        self._poll_result.set_result(verdict)
+            self._token = token
+            self._poll_result.set_result(verdict)
 
     def reject(self) -> None:
-        """Reject the current long poll as an unsupported command."""
+        """Reject the current long poll as a node does that is not serving the queue."""
         assert self._poll_result is not None
-        self.can_block = False
+        self.can_long_poll = False
         self._poll_result.set_result(None)
 
     def deliver_wakeup(self, token: bytes) -> None:
@@ -125,11 +118,10 @@ class FakeLongPoll:
         finally:
             self._park_result = None
 
-    async def wait_until_supported(self, transition: Transition, wait_ms: float) -> bool:
-        return self.can_block or (self.can_pipeline and not transition.blocking and self._token is None)
+    async def wait_until_ready(self, wait_ms: float) -> bool:
+        return self.can_long_poll and self._token is None
 
-    async def run_blocking(self, call: Call[LongPollResult], block_ms: int) -> object:
-        assert call.args[-1] == block_ms or not call.transition.blocking
+    async def run_blocking(self, call: Call[Taken | Paused], block_ms: int) -> object:
         self.calls.append(call)
         self._poll_result = asyncio.get_running_loop().create_future()
         try:
@@ -137,14 +129,11 @@ class FakeLongPoll:
         finally:
             self._poll_result = None
 
-    def disable_blocking_calls(self) -> None:
-        self.can_block = False
-
     def wake(self) -> None:
         if self._park_result is not None and not self._park_result.done():
             self._park_result.set_result(None)
         if self._poll_result is not None and not self._poll_result.done():
-            self._poll_result.set_result(LongPollResult(None, 1))
+            self._poll_result.set_result(Taken((), more=False, full=False, due=False, wait_ms=MAX_PARK_MS))
 
     async def close(self) -> bytes | None:
         self.is_closed = True

@@ -30,7 +30,6 @@ _OPTIONAL_COMMANDS: Final = {
     "waitaof": "an enqueue cannot wait for fsync",
     "hpttl": "a job that another client implementation has locked can be removed once its lease has expired",
     "ping": "idle connections cannot be health-checked",
-    "client|unblock": "a job delivered to an idle worker during shutdown waits for its lease to expire",
 }
 _CHANNEL_COMMANDS: Final = frozenset({"publish", "subscribe"})
 _CLUSTER_COMMANDS: Final = frozenset({"cluster|slots", "asking"})
@@ -103,8 +102,6 @@ def _needed_commands(snapshot: ServerSnapshot, permission: Permission) -> list[s
     ignored = {*_HARMLESS[permission], *_DIAGNOSTIC_ONLY}
     if snapshot.hello.get("mode") != "cluster":
         ignored |= _CLUSTER_COMMANDS
-    if acl.for_command("emq.take") is not Permission.GRANTED:
-        ignored.add("client|unblock")  # Only used to interrupt a blocking EMQ.TAKE.
     if _is_inconclusive(acl):
         ignored |= _CHANNEL_COMMANDS
     return [name for name in role_commands(acl.role) if acl.for_command(name) is permission and name not in ignored]

@@ -35,7 +35,6 @@ __all__ = ["CommandSender", "collect_snapshot", "parse_map", "sample_keys"]
 _CONFIG_SETTINGS: Final = (
     "appendfsync",
     "cluster-require-full-coverage",
-    "echomq.blocking",
     "enable-module-command",
     "hash-max-listpack-value",
     "min-replicas-to-write",

@@ -25,7 +25,6 @@ _SERVER_CHECKS: Final[tuple[Callable[[ServerSnapshot], Finding | None], ...]] = 
     server_checks.check_version,
     module_checks.check_dispatch,
     module_checks.check_calls,
-    module_checks.check_blocking,
     module_checks.check_module,
     acl_checks.check_permissions,
     server_checks.check_memory,

@@ -9,7 +9,7 @@ from echomq.cli.doctor.snapshot import Facts, Finding, Permission, ServerSnapsho
 from echomq.cli.permissions import native_commands
 from echomq.connector.dispatch import MODULE_VERSION, NATIVE_COMMANDS
 
-__all__ = ["REBUILD_ADVICE", "SCRIPT_COST", "check_blocking", "check_calls", "check_dispatch", "check_module"]
+__all__ = ["REBUILD_ADVICE", "SCRIPT_COST", "check_calls", "check_dispatch", "check_module"]
 
 
 SCRIPT_COST: Final = "two to seven times as much server time"
@@ -22,10 +22,7 @@ REBUILD_ADVICE: Final = (
 _GUIDE: Final = "docs/how-to/native-module.md"
 _INSTALL_PATH: Final = "/usr/lib/valkey/emq.so"
 _PYTHON_ENV_DIRS: Final = frozenset({"site-packages", "dist-packages", "venv", ".venv", "virtualenv"})
-_CONFIG_STEP: Final = (
-    f"Add to valkey.conf:  loadmodule {_INSTALL_PATH}  (if you remove this line later, also remove echomq.blocking, or"
-    " the server will not start)"
-)
+_CONFIG_STEP: Final = f"Add to valkey.conf:  loadmodule {_INSTALL_PATH}"
 _OPTIONAL_NOTE: Final = f"The module is optional: skip this if your provider does not allow modules (see {_GUIDE})"
 _ACL_WARNING: Final = (
     "Remove these ACL rules before removing the module. Otherwise Valkey cannot unload it, Redis 7.0 crashes after"
@@ -121,21 +118,6 @@ def check_calls(snapshot: ServerSnapshot) -> Finding | None:
 def _count_calls(snapshot: ServerSnapshot, prefix: str) -> int:
     stats = [value for name, value in snapshot.info.items() if name.lower().startswith(f"cmdstat_{prefix}")]
     return sum(int(match[1]) for value in stats if (match := re.match(r"calls=(\d+)", value)))
-
-
-def check_blocking(snapshot: ServerSnapshot) -> Finding | None:
-    """Report which command idle workers long-poll with."""
-    if not _uses_module(snapshot) or "CONFIG GET" in snapshot.rejected_commands:
-        return None
-    match snapshot.config.get("echomq.blocking"):
-        case "yes":
-            return ok("blocking", "Idle workers long-poll with EMQ.TAKE (echomq.blocking yes).", blocking=True)
-        case "no":
-            message = "Idle workers fall back to BLPOP because blocking is disabled (echomq.blocking no)."
-            return note("blocking", message, "CONFIG SET echomq.blocking yes", blocking=False)
-        case _:
-            message = "Idle workers fall back to BLPOP because the loaded module does not support blocking."
-            return note("blocking", message, blocking=None)
 
 
 def check_module(snapshot: ServerSnapshot) -> Finding | None:

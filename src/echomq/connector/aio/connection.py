@@ -186,10 +186,6 @@ class AsyncConnection(asyncio.Protocol):
         self._poll: select.poll | None = None
         self._deferred_iterations = 0
 
-    def supports(self, transition: Transition) -> bool:
-        """Return whether this server can run the transition. Blocking transitions need the native module."""
-        return self._dispatcher.supports(transition)
-
     def submit(self, pending: PendingCall | PendingBatchItem) -> None:
         """Queue a call. If this raises, nothing was queued."""
         call = pending.call

@@ -5,10 +5,9 @@ There are two ways to wait:
 - `park` waits for a wake-up token with BLPOP. The server checks blocking timeouts only about ten times per second, so
   the timeout is enforced locally and the BLPOP may outlive it. The next `park` reuses that BLPOP. A token that arrives
   in between is buffered and reported through a callback.
-- `run_blocking` has the server run a call at the end of the wait. The call either blocks by itself, like
-  `EMQ.TAKE ... BLOCK`, or is pipelined behind a BLPOP. Its reply may contain claimed jobs, so the wait is never
-  abandoned. `wake` makes the server reply early. It pushes to a private list that each BLPOP also waits for, which
-  needs no rights over other clients. Only a call that blocks by itself needs CLIENT UNBLOCK.
+- `run_blocking` pipelines a call behind the BLPOP, so the server runs it at the end of the wait. Its reply may contain
+  claimed jobs, so the wait is never abandoned. `wake` makes the server reply early. It pushes to a private list that
+  each BLPOP also waits for, which needs no rights over other clients.
 """
 
 import asyncio
@@ -16,7 +15,6 @@ import math
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from echomq._utils.clock import SYSTEM_RANDOM
@@ -27,7 +25,7 @@ from echomq.connector.commands import CommandArg, command_call
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import pack
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError, UnexpectedReplyError
-from echomq.protocol.call import CLUSTER_CODES, Call, ErrorReply, Reply, Transition
+from echomq.protocol.call import CLUSTER_CODES, Call, ErrorReply, Reply
 
 __all__ = ["SERVER_TIMER_RESOLUTION_MS", "CommandRunner", "LongPollConnection"]
 
@@ -40,8 +38,8 @@ SERVER_TIMER_RESOLUTION_MS: Final = 100
 class CommandRunner(Protocol):
     """Runs raw commands on another connection."""
 
-    async def command(self, *parts: CommandArg, key: bytes | None = None, node: Address | None = None) -> Reply:
-        """Run a command on `node` or on the owner of `key`."""
+    async def command(self, *parts: CommandArg, key: bytes | None = None) -> Reply:
+        """Run a command on the owner of `key`."""
         ...
 
 
@@ -54,7 +52,7 @@ _REDIRECT_PAUSE_S: Final = 0.2
 
 
 class LongPollConnection:
-    """Waits for wake-up tokens or blocking calls, for one task at a time. Connects lazily and reconnects."""
+    """Waits for wake-up tokens, for one task at a time. Connects lazily and reconnects."""
 
     def __init__(
         self,
@@ -68,9 +66,8 @@ class LongPollConnection:
         self._key = key
         self._interrupt_key = b"%b:%b" % (key, SYSTEM_RANDOM.token_hex(8).encode())
         self._commands = commands
-        self._blocked_call: tuple[AsyncConnection, asyncio.Future[Reply], Callable[[], Awaitable[bool]]] | None = None
+        self._blocked_call: tuple[AsyncConnection, asyncio.Future[Reply]] | None = None
         self._interrupt_task: asyncio.Task[None] | None = None
-        self._blpop_only_connection: AsyncConnection | None = None  # The server refuses to block its calls.
         self._reply_timeout = options.reply_timeout_s
         self._on_close = on_close
         self._on_token: Callable[[], None] | None = None
@@ -118,33 +115,27 @@ class LongPollConnection:
         self._check_open()
         return self.take_token()
 
-    async def wait_until_supported(self, transition: Transition, wait_ms: float) -> bool:
-        """Wait up to `wait_ms` for a connection, and return whether `run_blocking` can run the transition on it.
+    async def wait_until_ready(self, wait_ms: float) -> bool:
+        """Wait up to `wait_ms` for a connection, and return whether `run_blocking` can use it.
 
-        Returns False if `wake` interrupts the wait, or if `park` has a token or an error to return. A blocking
-        transition is also unsupported while an earlier BLPOP is outstanding.
+        Returns False if `wake` interrupts the wait, or if `park` has a token or an error to return.
         """
         self._check_open()
-        connection = self._node.connection
-        if connection is None:
+        if self._node.connection is None:
             try:
                 async with asyncio.timeout(wait_ms / 1000) as self._timeout:
-                    connection = await self._node.wait_connected(None)
+                    await self._node.wait_connected(None)
             except TimeoutError:
                 return False
             finally:
                 self._timeout = None
-        if transition.blocking and connection in (self._blpop_only_connection, self._blpop_connection):
-            return False
-        return self._token is None and self._error is None and connection.supports(transition)
+        return self._token is None and self._error is None
 
     async def run_blocking(self, call: Call[T], block_ms: int) -> T | None:
-        """Run a call that may block on the server for up to `block_ms`.
-
-        A call that cannot block by itself runs when a BLPOP has ended. `take_token` then returns the token, if any.
+        """Run a call after a BLPOP of up to `block_ms`. `take_token` then returns the token, if any.
 
         Returns:
-            The verdict, or None if the command is unavailable on this connection or the node is not serving the queue.
+            The verdict, or None if the node is not serving the queue.
 
         Raises:
             ConnectionFailedError: The call was not sent.
@@ -156,15 +147,11 @@ class LongPollConnection:
             raise DisconnectedError(f"{call.description} was not sent: not connected")
         future: asyncio.Future[Reply] = loop.create_future()
         deadline_s = loop.time() + (block_ms + SERVER_TIMER_RESOLUTION_MS) / 1000 + self._reply_timeout
-        unblock: Callable[[], Awaitable[bool]]
-        if call.transition.blocking:
-            unblock = partial(self._unblock_client, self._node.address, connection)
-        else:
-            if self._blpop_connection is None:
-                self._send_blpop(connection, block_ms, deadline_s)
-            unblock, deadline_s = self._end_blpop, max(deadline_s, self._blpop_deadline_s)
+        if self._blpop_connection is None:
+            self._send_blpop(connection, block_ms, deadline_s)
+        deadline_s = max(deadline_s, self._blpop_deadline_s)
         connection.submit(PendingCall(call, future, deadline_s, is_raw=False))
-        self._blocked_call = (connection, future, unblock)
+        self._blocked_call = (connection, future)
         try:
             reply = await future
         finally:
@@ -172,20 +159,16 @@ class LongPollConnection:
             if self._interrupt_task is not None:
                 await asyncio.wait([self._interrupt_task])
                 self._interrupt_task = None
-        if isinstance(reply, ErrorReply) and (reply.code in CLUSTER_CODES or not connection.supports(call.transition)):
+        if isinstance(reply, ErrorReply) and reply.code in CLUSTER_CODES:
             return None
         return call.decode(reply)
-
-    def disable_blocking_calls(self) -> None:
-        """Make `wait_until_supported` return False for blocking transitions until the next reconnect."""
-        self._blpop_only_connection = self._node.connection
 
     def wake(self) -> None:
         """Interrupt the current wait, if there is one."""
         if self._timeout is not None and not self._timeout.expired():
             self._timeout.reschedule(0)
         if self._blocked_call is not None and self._interrupt_task is None:
-            self._interrupt_task = asyncio.ensure_future(_interrupt_call(*self._blocked_call))
+            self._interrupt_task = asyncio.ensure_future(_interrupt_call(*self._blocked_call, self._end_blpop))
 
     async def close(self) -> bytes | None:
         """Close the connection within about a second. Idempotent, and does nothing in a forked child.
@@ -270,13 +253,6 @@ class LongPollConnection:
         key, run = self._interrupt_key, self._commands.command
         _, deleted = await asyncio.gather(run("LPUSH", key, 1, key=key), run("DEL", key, key=key))
         return deleted == 0
-
-    async def _unblock_client(self, node: Address, connection: AsyncConnection) -> bool:
-        """Return whether the connection was blocked. Only RESP3 has native commands, and it reports the client id."""
-        info = connection.protocol.server_info
-        if info is None or info.client_id is None:
-            return False
-        return await self._commands.command("CLIENT", "UNBLOCK", info.client_id, node=node) == 1
 
     def _handle_disconnect(self) -> None:
         self._blpop_connection = None

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
-from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
-from echomq.protocol.claim.records import Claimed, ClaimedMany, Empty, LongPollResult, Taken
+from echomq.protocol.call import Arg, Call, Reply, Transition
+from echomq.protocol.claim.records import Claimed, ClaimedMany, Empty, Taken
 from echomq.protocol.decoding import (
     MalformedReplyError,
     decode_int,
@@ -34,7 +34,6 @@ __all__ = [
     "GWCLAIM",
     "MAX_PARK_MS",
     "TAKE",
-    "TAKE_BLOCKING",
     "WAKE",
     "claim",
     "claim_many",
@@ -42,7 +41,6 @@ __all__ = [
     "gclaim",
     "gwclaim",
     "take",
-    "take_blocking",
     "wake",
 ]
 
@@ -172,8 +170,6 @@ TAKE = Transition(
     idempotent=False,
 )
 
-TAKE_BLOCKING = replace(TAKE, args=(*TAKE.args, "block", "block_ms"), optional_args=0, blocking=True)
-"""`EMQ.TAKE ... BLOCK`. It has no script, because scripts cannot block."""
 
 MAX_PARK_MS: Final = 3_600_000
 """The longest a worker may park: one hour."""
@@ -205,64 +201,23 @@ def take(
         prefetch: Whether the jobs may wait in the caller before they start. An expired lease then counts neither as an
             attempt nor as a crash, unless the caller has called `mark_started`.
     """
-    args = _take_args(lease_ms, size, wakeups, watcher, park_ms)
-    if prefetch:
-        args += (b"1",)
-    return Call(TAKE, _take_keys(keys), args, _decode_take, keys.queue)
-
-
-def take_blocking(
-    keys: QueueKeys,
-    *,
-    lease_ms: int,
-    size: int,
-    wakeups: bytes = b"",
-    watcher: str | None = None,
-    park_ms: int = 1000,
-    prefetch: bool = False,
-    block_ms: int,
-) -> Call[LongPollResult]:
-    """Like `take`, but block on the server for up to `block_ms` if there are no jobs.
-
-    Also returns when the caller becomes the watcher, and at the time it watches for. The server consumes wake-up tokens
-    on the caller's behalf. Requires the native module and a dedicated connection. Not safe to retry.
-    """
-    wait = (b"BLOCK", check_number("block_ms", block_ms, minimum=1, maximum=MAX_PARK_MS))
-    args = (*_take_args(lease_ms, size, wakeups, watcher, park_ms), b"1" if prefetch else b"", *wait)
-    return Call(TAKE_BLOCKING, _take_keys(keys), args, _decode_take_blocking, keys.queue)
-
-
-def _take_keys(keys: QueueKeys) -> tuple[bytes, ...]:
-    return (keys.ring, keys.pending, keys.active, keys.meta, keys.wake, keys.dead, keys.base)
-
-
-def _take_args(lease_ms: int, size: int, wakeups: bytes, watcher: str | None, park_ms: int) -> tuple[Arg, ...]:
-    return (
+    args: tuple[Arg, ...] = (
         check_lease(lease_ms),
         check_number("size", size, minimum=1, maximum=MAX_BATCH_SIZE),
         _check_wakeups(wakeups),
         check_watcher(watcher),
         check_number("park_ms", park_ms, minimum=1, maximum=MAX_PARK_MS),
     )
+    if prefetch:
+        args += (b"1",)
+    key_names = (keys.ring, keys.pending, keys.active, keys.meta, keys.wake, keys.dead, keys.base)
+    return Call(TAKE, key_names, args, _decode_take, keys.queue)
 
 
 def _check_wakeups(wakeups: bytes) -> bytes:
     if not isinstance(wakeups, bytes):
         raise InvalidOptionError("wakeups", wakeups, "a wake-up token, b'beat' or b''")
     return wakeups
-
-
-def _decode_take_blocking(reply: Reply) -> LongPollResult:
-    match reply:
-        case [b"empty", 0, 0, 0, [], [], int(waited_ms)]:
-            # A timeout: a take that ran and found nothing would have set `due` or `wait_ms`.
-            return LongPollResult(None, waited_ms)
-        case [*fields, int(waited_ms)]:
-            return LongPollResult(_decode_take(fields), max(0, waited_ms), can_block=waited_ms >= 0)
-        case ErrorReply(code="UNBLOCKED"):
-            return LongPollResult(None, 0)  # CLIENT UNBLOCK or a failover
-        case _:
-            raise MalformedReplyError
 
 
 def _decode_take(reply: Reply) -> Taken | Paused:

@@ -3,9 +3,9 @@
 from msgspec import Struct
 
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Paused, Token
+from echomq.protocol.records import Token
 
-__all__ = ["Claimed", "ClaimedMany", "Empty", "LongPollResult", "Taken"]
+__all__ = ["Claimed", "ClaimedMany", "Empty", "Taken"]
 
 
 class Claimed(Struct, frozen=True, gc=False):
@@ -61,17 +61,3 @@ class Taken(Struct, frozen=True):
     wait_ms: int
     corrupt: tuple[JobId, ...] = ()
     ruled_tasks: frozenset[str] = frozenset()
-
-
-class LongPollResult(Struct, frozen=True):
-    """The verdict of a blocking `take`.
-
-    Attributes:
-        verdict: The result, or None if the call timed out or was unblocked.
-        waited_ms: How long the call blocked on the server.
-        can_block: False if the server does not allow blocking, so that calling again immediately would spin.
-    """
-
-    verdict: Taken | Paused | None
-    waited_ms: int
-    can_block: bool = True

@@ -2,8 +2,8 @@
 
 An idle worker blocks on the server, using a dedicated connection, in one of two ways:
 
-- **Long polling** claims jobs as soon as there are any, so a job costs one round trip. With the native module it is
-  `EMQ.TAKE ... BLOCK`. Otherwise it is a `take` that is pipelined behind a `BLPOP`.
+- **Long polling** claims jobs as soon as there are any, so a job costs one round trip. It is a `take` that is
+  pipelined behind a `BLPOP`.
 - **Parking** is only the `BLPOP`, after which the worker fetches. It needs no slot, and can end at an exact time.
 
 `BLPOP` waits for a wake-up token, which is pushed when jobs become claimable. The token's value is its *wake-up count*:
@@ -22,8 +22,7 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq.client.session import Session
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
-from echomq.protocol import LongPollResult
-from echomq.protocol.call import Call, Transition
+from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.fetch.batching import Capacity
@@ -77,11 +76,11 @@ class IdleWaiter:
         if self._connection is not None:
             self._connection.wake()
 
-    async def prepare_long_poll(self, transition: Transition, timeout_ms: float) -> bool:
+    async def prepare_long_poll(self, timeout_ms: float) -> bool:
         """Wait for a connection and return whether `long_poll` may be called. If not, the caller must `park`."""
         try:
             connection = await self._open()
-            if self._interrupted.is_set() or not await connection.wait_until_supported(transition, timeout_ms):
+            if self._interrupted.is_set() or not await connection.wait_until_ready(timeout_ms):
                 return False
         except EchoMQError:
             return False  # `park` runs into the same error and logs it
@@ -90,10 +89,10 @@ class IdleWaiter:
     async def long_poll(self, call: Call[T], block_ms: int) -> T | None:
         """Fetch as soon as there are jobs. Must directly follow `prepare_long_poll`, or an interrupt could be missed.
 
-        A call that is pipelined behind a `BLPOP` leaves the token for `take_buffered_wakeup`.
+        The token that ended the wait is left for `take_buffered_wakeup`.
 
         Returns:
-            None if the call could not be sent or is not supported. The caller must then `park`.
+            None if the call could not be sent or was redirected. The caller must then `park`.
 
         Raises:
             OutcomeUnknownError: The connection was lost, and jobs may have been claimed.
@@ -107,8 +106,6 @@ class IdleWaiter:
         except DisconnectedError:
             return None
         self._interrupted.clear()
-        if isinstance(result, LongPollResult) and not result.can_block:
-            connection.disable_blocking_calls()
         return result
 
     async def park(self, timeout_ms: float) -> bytes:

@@ -61,7 +61,6 @@ HEALTHY = ServerSnapshot(
     },
     config={
         "appendfsync": "everysec",
-        "echomq.blocking": "yes",
         "enable-module-command": "no",
         "hash-max-listpack-value": "1024",
         "min-replicas-to-write": "0",

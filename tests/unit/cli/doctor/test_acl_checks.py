@@ -126,7 +126,6 @@ def test_unused_handshake_commands_are_not_required() -> None:
         ("subscribe", f"{MAIL_CHANNELS} +subscribe"),
         ("ping", "+ping"),
         ("waitaof", "+waitaof"),
-        ("client|unblock", "+client|unblock"),
     ],
 )
 def test_denied_optional_command_is_note(name: str, rules: str) -> None:
@@ -136,12 +135,6 @@ def test_denied_optional_command_is_note(name: str, rules: str) -> None:
         f"cannot run {name}",
         f"ACL SETUSER app {rules}",
     )
-
-
-@pytest.mark.parametrize("take", [Permission.ABSENT, Permission.DENIED])
-def test_client_unblock_is_only_needed_with_native_take(take: Permission) -> None:
-    snapshot = with_permissions(with_permissions(all_but=("client|unblock",)), all_but=("emq.take",), instead=take)
-    assert check_permissions(snapshot).level is Level.OK
 
 
 def test_server_without_acl_check_support() -> None:

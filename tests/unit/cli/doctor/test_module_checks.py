@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from echomq.cli.doctor.module_checks import check_blocking, check_calls, check_dispatch, check_module
-from echomq.cli.doctor.snapshot import BundledModule, Level, LoadedModule, Permission, ServerSnapshot
+from echomq.cli.doctor.module_checks import check_calls, check_dispatch, check_module
+from echomq.cli.doctor.snapshot import BundledModule, Level, LoadedModule, Permission
 from echomq.connector.dispatch import NATIVE_COMMANDS
 from tests.unit.cli.doctor.snapshots import (
     HEALTHY,
@@ -84,27 +84,6 @@ def test_dispatch_with_partial_key_access() -> None:
 def test_dispatch_with_unknown_permissions() -> None:
     finding = check_dispatch(with_permissions(all_but=ALL_COMMANDS, instead=Permission.UNKNOWN))
     assert_finding(finding, Level.NOTE, "could not be checked", "permissions")
-
-
-@pytest.mark.parametrize(
-    ("config", "level", "blocking"),
-    [
-        ({"echomq.blocking": "yes"}, Level.OK, True),
-        ({"echomq.blocking": "no"}, Level.NOTE, False),
-        ({}, Level.NOTE, None),
-    ],
-)
-def test_blocking(config: dict[str, str], level: Level, blocking: bool | None) -> None:
-    finding = check_blocking(replace(HEALTHY, config=config))
-    assert finding is not None
-    assert (finding.level, finding.facts) == (level, {"blocking": blocking})
-
-
-@pytest.mark.parametrize(
-    "snapshot", [NO_MODULE, replace(HEALTHY, resp=2), replace(HEALTHY, rejected_commands=("CONFIG GET",))]
-)
-def test_blocking_check_is_skipped_if_irrelevant_or_unknown(snapshot: ServerSnapshot) -> None:
-    assert check_blocking(snapshot) is None
 
 
 def test_counts_calls() -> None:

@@ -12,7 +12,6 @@ from echomq.protocol import (
     Empty,
     Extended,
     Gone,
-    LongPollResult,
     NotExtended,
     Paused,
     Released,
@@ -29,8 +28,7 @@ from echomq.protocol.attempt.calls import (
     has_dependents,
     mark_started,
 )
-from echomq.protocol.call import ErrorReply
-from echomq.protocol.claim.calls import claim, claim_many, take, take_blocking, wake
+from echomq.protocol.claim.calls import claim, claim_many, take, wake
 from tests.unit.protocol.cases.base import BASE, JOB, JOB_GONE, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case
 
 __all__ = ["CASES"]
@@ -126,23 +124,6 @@ CASES: tuple[CallCase, ...] = (
         take(KEYS, lease_ms=5, size=2, wakeups=b"9", watcher="me", park_ms=77),
         "ring pending active meta wake dead .",
         (5, 2, b"9", b"me", 77),
-    ),
-    call_case(
-        take_blocking(KEYS, lease_ms=5, size=2, watcher="me", park_ms=77, block_ms=9),
-        "ring pending active meta wake dead .",
-        (5, 2, b"", b"me", 77, b"", b"BLOCK", 9),
-        ([b"paused", 3], LongPollResult(Paused(), 3)),
-        ([b"paused", -1], LongPollResult(Paused(), 0, can_block=False)),
-        ([b"empty", 0, 0, 0, [], [], 12], LongPollResult(None, 12)),
-        (ErrorReply("UNBLOCKED by an operator"), LongPollResult(None, 0)),
-        (
-            [b"taken", 0, 0, 7, [], [[JOB, b"p", 3, b""]], 0],
-            LongPollResult(Taken((Claimed(JOB, b"p", TOKEN),), more=False, full=False, due=False, wait_ms=7), 0),
-        ),
-        (
-            [b"empty", 0, 0, 7, [], [], -1],
-            LongPollResult(Taken((), more=False, full=False, due=False, wait_ms=7), 0, can_block=False),
-        ),
     ),
     call_case(wake(KEYS, wakeups=9, watcher="me"), "wake ring pending .", (9, b"me"), (1, True), (0, False)),
     call_case(wake(KEYS, wakeups=9), "wake ring pending .", (9, b"")),

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.errors import EchoMQError
-from echomq.protocol import Claimed, LongPollResult, NotExtended, Paused, Taken, Token
+from echomq.protocol import Claimed, NotExtended, Paused, Taken, Token
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -106,13 +106,13 @@ class FetchHarness:
         slots: int,
         batch_window_ms: int = HOUR_MS,
         poll_interval: float = 2,
-        can_block: bool = False,
+        can_long_poll: bool = False,
     ) -> None:
         self.queue = FakeQueue(ready)
         self.clock = FakeClock(1_000)
         self.maintenance = FakeMaintenance()
         self.connection = FakeLongPoll()
-        self.connection.can_block = can_block
+        self.connection.can_long_poll = can_long_poll
         self.slots = slots
         self.running = 0
         self.stats = WorkerStats()
@@ -141,7 +141,7 @@ class FetchHarness:
     async def _new_long_poll(self, _keys: object) -> LongPollConnection:
         return cast("LongPollConnection", self.connection)
 
-    async def wait_for_long_poll(self) -> Call[LongPollResult]:
+    async def wait_for_long_poll(self) -> Call[Taken | Paused]:
         """Wait until a long poll is open and return its call."""
         await wait_until(lambda: self.connection.is_polling)
         return self.connection.calls[-1]

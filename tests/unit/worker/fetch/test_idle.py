@@ -14,8 +14,8 @@ from echomq.errors import (
     NoPermissionError,
     OutcomeUnknownError,
 )
-from echomq.protocol import LongPollResult, Paused
-from echomq.protocol.claim.calls import TAKE_BLOCKING, take_blocking
+from echomq.protocol import Paused, Taken
+from echomq.protocol.claim.calls import take
 from echomq.protocol.keys import QueueKeys
 from echomq.worker.fetch.idle import NOT_WOKEN, IdleWaiter, parse_wakeup_count
 from echomq.worker.stats import WorkerStats
@@ -147,16 +147,16 @@ async def test_close_returns_unused_wakeup() -> None:
 
 
 class LongPollHarness(ParkHarness):
-    """Simulates a server with the native module."""
+    """Has a connection that is ready for long polls."""
 
     async def _connect(self, _keys: object) -> FakeLongPoll:
         connection = await super()._connect(_keys)
-        connection.can_block = True
+        connection.can_long_poll = True
         return connection
 
-    async def start_long_poll(self) -> "asyncio.Task[LongPollResult | None]":
-        call = take_blocking(QueueKeys("q"), lease_ms=1_000, size=1, block_ms=HOUR_MS)
-        assert await self.waiter.prepare_long_poll(TAKE_BLOCKING, HOUR_MS)
+    async def start_long_poll(self) -> "asyncio.Task[Taken | Paused | None]":
+        call = take(QueueKeys("q"), lease_ms=1_000, size=1)
+        assert await self.waiter.prepare_long_poll(HOUR_MS)
         poll = asyncio.ensure_future(self.waiter.long_poll(call, HOUR_MS))
         await wait_until(lambda: bool(self.connections) and self.connections[-1].is_polling)
         return poll
@@ -166,16 +166,16 @@ async def test_long_poll_blocks_until_reply() -> None:
     harness = LongPollHarness()
     poll = await harness.start_long_poll()
     assert (poll.done(), harness.waiter.has_waited) == (False, True)
-    harness.connections[0].reply(Paused(), 7)
-    assert await poll == LongPollResult(Paused(), 7)
+    harness.connections[0].reply(Paused())
+    assert await poll == Paused()
 
 
-async def test_long_poll_is_unavailable_without_module_or_connection() -> None:
+async def test_long_poll_is_unavailable_without_connection() -> None:
     harness = ParkHarness()
-    assert not await harness.waiter.prepare_long_poll(TAKE_BLOCKING, HOUR_MS)
+    assert not await harness.waiter.prepare_long_poll(HOUR_MS)
     harness.connect_error = AuthenticationError("WRONGPASS")
     await harness.waiter.close()
-    assert not await harness.waiter.prepare_long_poll(TAKE_BLOCKING, HOUR_MS)
+    assert not await harness.waiter.prepare_long_poll(HOUR_MS)
     assert harness.stats.errors == 0, "the following park reports the error"
 
 
@@ -183,21 +183,13 @@ async def test_interrupt_ends_current_or_next_long_poll() -> None:
     harness = LongPollHarness()
     poll = await harness.start_long_poll()
     harness.waiter.interrupt()
-    assert await poll == LongPollResult(None, 1)
+    assert isinstance(await poll, Taken)
     harness.waiter.interrupt()
-    assert not await harness.waiter.prepare_long_poll(TAKE_BLOCKING, HOUR_MS)
+    assert not await harness.waiter.prepare_long_poll(HOUR_MS)
     assert await harness.waiter.park(HOUR_MS) == NOT_WOKEN
     poll = await harness.start_long_poll()
     harness.waiter.interrupt()
     await poll
-
-
-async def test_long_poll_is_disabled_if_server_cannot_block() -> None:
-    harness = LongPollHarness()
-    poll = await harness.start_long_poll()
-    harness.connections[0].reply(Paused(), 0, can_block=False)
-    await poll
-    assert not await harness.waiter.prepare_long_poll(TAKE_BLOCKING, HOUR_MS)
 
 
 async def test_long_poll_raises_only_if_call_was_sent() -> None:

@@ -338,7 +338,7 @@ class LongPollStream:
 
     def __init__(self, time: ManualLoopTime) -> None:
         self.time = time
-        self.harness = FetchHarness(ready=0, slots=10, batch_window_ms=WINDOW_MS, can_block=True)
+        self.harness = FetchHarness(ready=0, slots=10, batch_window_ms=WINDOW_MS, can_long_poll=True)
 
     async def start(self) -> None:
         self.harness.fetcher.start()
@@ -347,7 +347,7 @@ class LongPollStream:
 
     async def deliver_job(self, number: int) -> bool:
         """Return one job from the long poll, and report whether the fetcher then lingers."""
-        self.harness.connection.reply(taken(make_claimed(number), wait_ms=2_000), waited_ms=0)
+        self.harness.connection.reply(taken(make_claimed(number), wait_ms=2_100))
         await self.time.advance(0)
         self.harness.free(self.harness.running)
         return not self.harness.connection.is_polling

@@ -1,31 +1,31 @@
-"""Tests for the fetch loop with long polls, both native ones and those pipelined behind BLPOP."""
+"""Tests for the fetch loop with long polls."""
 
 import logging
 
 import pytest
 
 from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError
-from echomq.protocol import LongPollResult, NotExtended, Paused, Taken
+from echomq.protocol import NotExtended, Paused, Taken
 from echomq.protocol.call import Call
 from tests.unit.worker.fetch.harness import FetchHarness, taken
-from tests.unit.worker.helpers import ManualLoopTime, make_claimed, make_job_id, wait_until
+from tests.unit.worker.helpers import make_claimed, make_job_id, wait_until
 
 POLL_INTERVAL_MS = 2_000
 PARK_MS = POLL_INTERVAL_MS + 100
 
 
-def size_and_wakeups(call: Call[LongPollResult]) -> tuple[object, ...]:
+def size_and_wakeups(call: Call[Taken | Paused]) -> tuple[object, ...]:
     return tuple(call.args[1:3])
 
 
 async def test_idle_worker_long_polls_for_all_free_slots() -> None:
-    harness = FetchHarness(ready=1, slots=4, can_block=True)
+    harness = FetchHarness(ready=1, slots=4, can_long_poll=True)
     harness.fetcher.start()
     call = await harness.wait_for_long_poll()
     assert harness.queue.sizes == [4]
     assert harness.fetcher.status.is_idle
-    lease_ms, size, wakeups, watcher, park_ms, _, keyword, block_ms = call.args
-    assert (lease_ms, size, wakeups, keyword, block_ms) == (5_000, 3, b"", b"BLOCK", POLL_INTERVAL_MS)
+    lease_ms, size, wakeups, watcher, park_ms, _ = call.args
+    assert (lease_ms, size, wakeups) == (5_000, 3, b"")
     assert park_ms == POLL_INTERVAL_MS + 100, "includes a margin in case the server times out late"
     assert {watcher} == {name.encode() for name in harness.queue.watchers}
     assert harness.connection.waits_ms == []
@@ -33,10 +33,10 @@ async def test_idle_worker_long_polls_for_all_free_slots() -> None:
 
 
 async def test_delivers_jobs_and_long_polls_again() -> None:
-    harness = FetchHarness(ready=0, slots=4, can_block=True)
+    harness = FetchHarness(ready=0, slots=4, can_long_poll=True)
     harness.fetcher.start()
     await harness.wait_for_long_poll()
-    harness.connection.reply(taken(make_claimed(1), wait_ms=PARK_MS), waited_ms=700)
+    harness.connection.reply(taken(make_claimed(1), wait_ms=PARK_MS))
     await wait_until(lambda: harness.stats.claimed == 1)
     assert size_and_wakeups(await harness.wait_for_long_poll()) == (3, b"")
     assert harness.queue.sizes == [4], "no non-blocking fetch in between"
@@ -44,21 +44,19 @@ async def test_delivers_jobs_and_long_polls_again() -> None:
     await harness.stop()
 
 
-@pytest.mark.parametrize(("waited_ms", "deadline_ms"), [(0, 6_000), (1, 6_000), (700, 6_699)])
-async def test_local_lease_deadline_is_not_later_than_on_server(waited_ms: int, deadline_ms: int) -> None:
-    """The server may report 700 ms for a wait of 699.1 ms."""
-    harness = FetchHarness(ready=0, slots=4, can_block=True)
+async def test_local_lease_deadline_is_not_later_than_on_server() -> None:
+    harness = FetchHarness(ready=0, slots=4, can_long_poll=True)
     harness.fetcher.start()
     await harness.wait_for_long_poll()
     harness.clock.now_ms += 900  # network latency must not extend the deadline
-    harness.connection.reply(taken(make_claimed(1), wait_ms=PARK_MS), waited_ms=waited_ms)
+    harness.connection.reply(taken(make_claimed(1), wait_ms=PARK_MS))
     await wait_until(lambda: harness.stats.claimed == 1)
-    assert [job.lease.deadline_ms for job in harness.claimed] == [deadline_ms]
+    assert [job.lease.deadline_ms for job in harness.claimed] == [6_000]
     await harness.stop()
 
 
 async def test_slots_freed_during_long_poll_are_used_by_next_fetch() -> None:
-    harness = FetchHarness(ready=2, slots=4, can_block=True)
+    harness = FetchHarness(ready=2, slots=4, can_long_poll=True)
     harness.fetcher.start()
     assert size_and_wakeups(await harness.wait_for_long_poll()) == (2, b"")
     harness.free(1)
@@ -70,11 +68,11 @@ async def test_slots_freed_during_long_poll_are_used_by_next_fetch() -> None:
 
 
 async def test_polls_again_after_timeout() -> None:
-    harness = FetchHarness(ready=0, slots=4, can_block=True)
+    harness = FetchHarness(ready=0, slots=4, can_long_poll=True)
     harness.fetcher.start()
     for polls in range(1, 4):
-        assert size_and_wakeups(await harness.wait_for_long_poll()) == (4, b"" if polls == 1 else b"beat")
-        harness.connection.reply(None)
+        assert size_and_wakeups(await harness.wait_for_long_poll()) == (4, b"")
+        harness.connection.reply(taken(wait_ms=PARK_MS), token=None)
         await wait_until(lambda polls=polls: len(harness.connection.calls) > polls)  # type: ignore[misc]
     assert harness.queue.sizes == [4]
     assert harness.fetcher.status.is_idle
@@ -83,38 +81,38 @@ async def test_polls_again_after_timeout() -> None:
 
 
 async def test_counts_spurious_wakeups() -> None:
-    harness = FetchHarness(ready=0, slots=4, can_block=True)
+    harness = FetchHarness(ready=0, slots=4, can_long_poll=True)
     harness.fetcher.start()
-    for waited_ms in (5, 0, 5):
+    for token in (b"1", None, b"1"):
         await harness.wait_for_long_poll()
-        harness.connection.reply(taken(wait_ms=PARK_MS), waited_ms)
+        harness.connection.reply(taken(wait_ms=PARK_MS), token)
         await harness.run_pending()
     assert (harness.stats.woken, harness.stats.spurious_wakeups) == (2, 2)
     await harness.stop()
 
 
 async def test_long_polls_on_paused_queue_without_suspending_maintenance() -> None:
-    harness, idle_states = FetchHarness(ready=0, slots=4, can_block=True), []
+    harness, idle_states = FetchHarness(ready=0, slots=4, can_long_poll=True), []
     harness.fetcher.start()
     await harness.wait_for_long_poll()
     harness.connection.reply(taken(wait_ms=PARK_MS))
-    for verdict in (Paused(), None):  # a timeout reports no due times either
+    for token in (b"1", None):
         await harness.run_pending()
         await harness.wait_for_long_poll()
         idle_states.append(harness.fetcher.status.is_idle)
-        harness.connection.reply(verdict)
+        harness.connection.reply(Paused(), token)
     await harness.run_pending()
     assert [*idle_states, harness.fetcher.status.is_idle] == [True, False, False]
     await harness.stop()
 
 
 async def test_runs_due_maintenance_then_fetches_without_blocking() -> None:
-    harness = FetchHarness(ready=0, slots=4, can_block=True)
+    harness = FetchHarness(ready=0, slots=4, can_long_poll=True)
     harness.maintenance.due = 1
     harness.fetcher.start()
     await harness.wait_for_long_poll()
     harness.queue.ready = 1
-    harness.connection.reply(taken(due=True), waited_ms=0)
+    harness.connection.reply(taken(due=True))
     await wait_until(lambda: harness.stats.claimed == 1)
     assert (harness.maintenance.catch_ups, harness.queue.sizes) == (1, [4, 4])
     await harness.stop()
@@ -122,7 +120,7 @@ async def test_runs_due_maintenance_then_fetches_without_blocking() -> None:
 
 async def test_parks_when_maintenance_makes_no_progress() -> None:
     """A long poll would return immediately while something is due."""
-    harness = FetchHarness(ready=0, slots=4, poll_interval=0.2, can_block=True)
+    harness = FetchHarness(ready=0, slots=4, poll_interval=0.2, can_long_poll=True)
     harness.queue.scripted = [taken(due=True)] * 50
     harness.fetcher.start()
     for _ in range(3):
@@ -134,12 +132,12 @@ async def test_parks_when_maintenance_makes_no_progress() -> None:
     await harness.stop()
 
 
-# Without the module
+# Wake-up tokens and leases
 
 
 async def start_pipelined(*, slots: int) -> FetchHarness:
     harness = FetchHarness(ready=0, slots=slots, batch_window_ms=0)
-    harness.connection.can_pipeline = True
+    harness.connection.can_long_poll = True
     harness.fetcher.start()
     await harness.wait_for_long_poll()
     return harness
@@ -148,7 +146,7 @@ async def start_pipelined(*, slots: int) -> FetchHarness:
 async def test_pipelined_long_poll_is_the_only_request_per_job() -> None:
     harness = await start_pipelined(slots=10)
     for number in range(6):
-        harness.connection.reply_after_blpop(taken(make_claimed(number), wait_ms=PARK_MS), b"1")
+        harness.connection.reply(taken(make_claimed(number), wait_ms=PARK_MS), b"1")
         await harness.run_pending()
         assert size_and_wakeups(await harness.wait_for_long_poll()) == (9 - number, b"")
     assert (harness.queue.sizes, harness.queue.extended, harness.connection.waits_ms) == ([10], [], [])
@@ -161,7 +159,7 @@ async def test_pipelined_long_poll_is_the_only_request_per_job() -> None:
 )
 async def test_full_worker_forwards_unused_wakeups(token: bytes, more: bool, forwarded: list[int]) -> None:
     harness = await start_pipelined(slots=2)
-    harness.connection.reply_after_blpop(taken(make_claimed(1), make_claimed(2), more=more), token)
+    harness.connection.reply(taken(make_claimed(1), make_claimed(2), more=more), token)
     await harness.run_pending()
     assert [count for count, _ in harness.queue.wake_calls] == forwarded
     await harness.stop()
@@ -177,7 +175,7 @@ async def test_lease_is_confirmed_after_a_long_wait(renewal: NotExtended | EchoM
     harness = await start_pipelined(slots=2)
     harness.clock.now_ms += 10_000
     harness.queue.extend_reply = renewal
-    harness.connection.reply_after_blpop(taken(make_claimed(1), wait_ms=PARK_MS), b"1")
+    harness.connection.reply(taken(make_claimed(1), wait_ms=PARK_MS), b"1")
     await wait_until(lambda: bool(harness.claimed))
     assert [job.lease.deadline_ms for job in harness.claimed] == [deadline_ms]
     await harness.stop()
@@ -185,7 +183,7 @@ async def test_lease_is_confirmed_after_a_long_wait(renewal: NotExtended | EchoM
 
 async def test_watcher_parks_so_that_it_can_fetch_on_time() -> None:
     harness = await start_pipelined(slots=2)
-    harness.connection.reply_after_blpop(taken(wait_ms=1_500), b"1")
+    harness.connection.reply(taken(wait_ms=1_500), b"1")
     await harness.wait_until_parked()
     assert harness.connection.waits_ms[0] <= 1_500
     await harness.stop()
@@ -195,7 +193,7 @@ async def test_watcher_parks_so_that_it_can_fetch_on_time() -> None:
 
 
 async def test_due_timer_triggers_maintenance_during_long_poll() -> None:
-    harness = FetchHarness(ready=0, slots=4, can_block=True)
+    harness = FetchHarness(ready=0, slots=4, can_long_poll=True)
     harness.fetcher.start()
     await harness.wait_for_long_poll()
     harness.fetcher.job_scheduled(1)
@@ -205,27 +203,12 @@ async def test_due_timer_triggers_maintenance_during_long_poll() -> None:
     await harness.stop()
 
 
-async def test_watcher_keeps_due_time_across_long_polls(monkeypatch: pytest.MonkeyPatch) -> None:
-    time = ManualLoopTime(monkeypatch)
-    harness = FetchHarness(ready=0, slots=4, can_block=True)
-    harness.fetcher.start()
-    await harness.wait_for_long_poll()
-    harness.connection.reply(taken(wait_ms=50), waited_ms=0)
-    await wait_until(lambda: len(harness.connection.calls) == 2)
-    harness.connection.reply(None)  # a timeout reports no due time
-    await wait_until(lambda: len(harness.connection.calls) == 3)
-    await time.advance(51)
-    assert harness.maintenance.triggers == 1
-    assert harness.connection.is_polling
-    await harness.stop()
-
-
 async def test_timer_is_cleared_when_another_worker_is_watcher() -> None:
-    harness = FetchHarness(ready=0, slots=4, can_block=True)
-    harness.queue.scripted = [taken(wait_ms=50)]
+    harness = FetchHarness(ready=0, slots=4, can_long_poll=True)
+    harness.queue.scripted = [taken(wait_ms=1_500), taken(wait_ms=POLL_INTERVAL_MS)]
     harness.fetcher.start()
-    await harness.wait_for_long_poll()
-    harness.connection.reply(taken(wait_ms=PARK_MS), waited_ms=5)
+    await harness.wait_until_parked()
+    harness.connection.end_park(b"1")
     await harness.run_pending()
     await harness.wait_for_long_poll()
     assert harness.fetcher._due_timer.remaining_ms is None
@@ -236,7 +219,7 @@ async def test_timer_is_cleared_when_another_worker_is_watcher() -> None:
 
 
 async def test_parks_if_long_poll_is_rejected() -> None:
-    harness = FetchHarness(ready=0, slots=4, can_block=True)
+    harness = FetchHarness(ready=0, slots=4, can_long_poll=True)
     harness.fetcher.start()
     await harness.wait_for_long_poll()
     harness.connection.reject()
@@ -245,44 +228,6 @@ async def test_parks_if_long_poll_is_rejected() -> None:
     harness.connection.end_park(b"1")
     await wait_until(lambda: harness.stats.claimed == 1)
     assert harness.queue.wakeups == [b"", b"1"]
-    await harness.stop()
-
-
-@pytest.mark.parametrize("verdict", [taken(wait_ms=PARK_MS), Paused()], ids=["empty", "paused"])
-async def test_parks_if_server_cannot_block(verdict: Taken | Paused) -> None:
-    harness = FetchHarness(ready=0, slots=4, can_block=True)
-    harness.fetcher.start()
-    await harness.wait_for_long_poll()
-    assert not harness.connection.waits_ms
-    harness.connection.reply(verdict, 0, can_block=False)
-    await harness.wait_until_parked()
-    assert len(harness.connection.calls) == 1
-    await harness.stop()
-
-
-@pytest.mark.parametrize("verdict", [taken(wait_ms=500), Paused()], ids=["watch", "paused"])
-async def test_backs_off_if_long_polls_keep_returning_immediately(verdict: Taken | Paused) -> None:
-    """This happens if the `watch` key is evicted, because every call then assigns a new watcher."""
-    harness = FetchHarness(ready=0, slots=4, can_block=True)
-    harness.queue.scripted = [taken(wait_ms=POLL_INTERVAL_MS)] * 50
-    harness.fetcher.start()
-    for polls in (1, 2, 3, 4):
-        await harness.wait_for_long_poll()
-        assert (len(harness.connection.calls), harness.connection.waits_ms) == (polls, [])
-        harness.connection.reply(verdict, 0)
-        await harness.run_pending()
-    await harness.wait_until_parked()
-    harness.connection.end_park()
-    await harness.wait_for_long_poll()
-    harness.connection.reply(verdict, 0)
-    await harness.run_pending()
-    await harness.wait_until_parked()
-    assert harness.connection.waits_ms == [20, 40]
-    harness.connection.end_park()
-    await harness.wait_for_long_poll()
-    harness.connection.reply(verdict, 5)
-    await harness.run_pending()
-    assert harness.connection.is_polling, "a long poll that blocked resets the backoff"
     await harness.stop()
 
 
@@ -299,7 +244,7 @@ async def test_backs_off_if_long_polls_keep_returning_immediately(verdict: Taken
 async def test_failed_long_poll_is_logged_and_followed_by_fetch(
     error: EchoMQError, message: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    harness = FetchHarness(ready=0, slots=1, can_block=True)
+    harness = FetchHarness(ready=0, slots=1, can_long_poll=True)
     with caplog.at_level(logging.WARNING, "echomq.worker"):
         harness.fetcher.start()
         await harness.wait_for_long_poll()
@@ -313,7 +258,7 @@ async def test_failed_long_poll_is_logged_and_followed_by_fetch(
 
 
 async def test_unsent_long_poll_is_not_counted_as_error() -> None:
-    harness = FetchHarness(ready=0, slots=1, can_block=True)
+    harness = FetchHarness(ready=0, slots=1, can_long_poll=True)
     harness.fetcher.start()
     await harness.wait_for_long_poll()
     harness.connection.reply(DisconnectedError("not connected"))
@@ -323,7 +268,7 @@ async def test_unsent_long_poll_is_not_counted_as_error() -> None:
 
 
 async def test_delivers_jobs_that_arrive_during_stop() -> None:
-    harness = FetchHarness(ready=0, slots=2, can_block=True)
+    harness = FetchHarness(ready=0, slots=2, can_long_poll=True)
     harness.fetcher.start()
     await harness.wait_for_long_poll()
     harness.connection.reply(taken(make_claimed(1), wait_ms=PARK_MS))
@@ -335,7 +280,7 @@ async def test_delivers_jobs_that_arrive_during_stop() -> None:
 
 
 async def test_stop_ends_long_poll_and_gives_up_watcher_role() -> None:
-    harness = FetchHarness(ready=0, slots=2, can_block=True)
+    harness = FetchHarness(ready=0, slots=2, can_long_poll=True)
     harness.fetcher.start()
     await harness.wait_for_long_poll()
     await harness.stop()
@@ -343,7 +288,7 @@ async def test_stop_ends_long_poll_and_gives_up_watcher_role() -> None:
 
 
 async def test_gives_up_watcher_role_even_if_stop_drops_connection() -> None:
-    harness = FetchHarness(ready=0, slots=2, can_block=True)
+    harness = FetchHarness(ready=0, slots=2, can_long_poll=True)
     harness.fetcher.start()
     await harness.wait_for_long_poll()
     harness.connection.reply(OutcomeUnknownError("take of q", idempotent=False, reason="connection lost"))
@@ -354,7 +299,7 @@ async def test_gives_up_watcher_role_even_if_stop_drops_connection() -> None:
 
 
 async def test_counts_corrupt_jobs() -> None:
-    harness = FetchHarness(ready=0, slots=1, can_block=True)
+    harness = FetchHarness(ready=0, slots=1, can_long_poll=True)
     harness.fetcher.start()
     await harness.wait_for_long_poll()
     harness.connection.reply(taken(corrupt=(make_job_id(5),), wait_ms=PARK_MS))

@@ -11,17 +11,11 @@ from tests.support.servers import RealServer
 _STEPS = 120
 
 
-@pytest.mark.sample(6)
 @pytest.mark.parametrize("seed", range(6))
-@pytest.mark.parametrize("scenario", ["blocking only", "with BLPOP", "with raw writes"])
-def test_no_wakeup_is_lost(server: RealServer, keys: QueueKeys, scenario: str, seed: int) -> None:
-    with Simulation(
-        server, keys, Random(f"{scenario} {seed}"), reliable_wakeups=scenario != "with raw writes"
-    ) as simulation:
-        for _ in range(4):
-            simulation.add_worker(uses_blpop=False)
-        for _ in range(0 if scenario == "blocking only" else 3):
-            simulation.add_worker(uses_blpop=True)
+def test_no_wakeup_is_lost(server: RealServer, keys: QueueKeys, seed: int) -> None:
+    with Simulation(server, keys, Random(seed)) as simulation:
+        for _ in range(7):
+            simulation.add_worker()
         try:
             for _ in range(_STEPS):
                 simulation.step()
