@@ -282,7 +282,7 @@ _ORDERED = GateRule(1, mode=GateMode.BLOCK)
 def _gated(case: Case) -> Seed:
     """J1 has completed, J2 is blocked behind it, and J3 has just been claimed."""
     keys = case.keys
-    seed = case.seed().scheduled(J2, due=NEVER, attempts=1, blocked_by=b"1 t:k", gate=b"t:k").active(J3, 1, expires=1)
+    seed = case.seed().scheduled(J2, due=NEVER, attempts=1, wait=b"1 blocked t:k", gate=b"t:k").active(J3, 1, expires=1)
     seed.member(keys.gate("line", "t:k"), J1, 1).member(keys.gate("line", "t:k"), J2, 2)
     seed.member(keys.gate("waiting", "t:k"), J2, 0).member(keys.gate("holders", "t:k"), J1, -1)
     return seed.member(keys.gates, b"t:k", 0).fields(keys.gate_rules, **{"t:": b"1||block|99999999999999", "u": b"2||"})
@@ -464,7 +464,7 @@ SAMPLES: Final = (
     Sample("suspend due", lambda c: (_child(c), suspend(c.keys, J1, _ONE, Suspension("a")))),
     Sample(
         "send_signal",
-        lambda c: (c.seed().scheduled(J1, 1, due=1, suspended=b"1\na\ngo"), send_signal(c.keys, J1, "go", b"1")),
+        lambda c: (c.seed().scheduled(J1, 1, due=1, wait=b"1 signal a\ngo"), send_signal(c.keys, J1, "go", b"1")),
     ),
     Sample(
         "get_attempt_info",

@@ -10,9 +10,11 @@ from echomq.protocol import Duplicate, Enqueued, NewSchedule, Scheduled, UniqueK
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import enqueue_unique, sweep_unique
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import PROMOTE_NOW
 from echomq.protocol.maintenance.calls import PROMOTE
 from echomq.protocol.schedules.calls import register_schedule
 from echomq.protocol.timing import Every
+from echomq.protocol.waits import WaitKind, read_wait
 from tests.property.invariants import QueueView
 from tests.property.machine import GROUPS, POOL, Machine
 from tests.support.state import HOUR
@@ -64,9 +66,9 @@ class UniqueRules(Machine):
         self.step(sweep_unique(self.keys, recheck_ms=HOUR))
 
     def step(self, call: Call[Verdict], *, may_delete: Iterable[bytes] = ()) -> Verdict | None:
-        """Let `promote` delete the jobs that debounced ones follow."""
-        rows = QueueView(self.keys, self.state).jobs.values() if call.transition is PROMOTE else ()
-        followed = [row[b"follows"] for row in rows if b"follows" in row]
+        """Let a promotion delete the jobs that debounced ones follow."""
+        rows = QueueView(self.keys, self.state).jobs.values() if call.transition in (PROMOTE, PROMOTE_NOW) else ()
+        followed = [wait.detail.encode() for wait in map(read_wait, rows) if wait and wait.kind is WaitKind.FOLLOW]
         verdict = super().step(call, may_delete=[*may_delete, *followed])
         if followed:
             self.advance_time(1)  # Otherwise it would depend on real time whether a postponed job is due.

@@ -20,6 +20,7 @@ from echomq.protocol import Finished, HistoryBatch, StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.results.calls import MAX_FAILURES_BYTES
 from echomq.protocol.states import JobState
+from echomq.protocol.waits import Wait, WaitKind
 from echomq.tasks.serialization.celery_calls import is_celery_call, read_celery_arguments, read_celery_id
 from echomq.tasks.serialization.codecs import Encoding
 from echomq.tasks.serialization.envelope import MAX_DISPLAYED_BYTES, decode_envelope, peek_task_name
@@ -318,9 +319,7 @@ def record_from_row(queue: str, row: StoredJob) -> JobRecord:
         finished_at=from_unix_ms(row.died_at_ms or None),
         attempt_count=earlier + row.started_attempts,
         attempts=_to_attempts(_decode_failures(row.extra.get(b"failures")), enqueued_at, earlier),
-        is_retrying=row.state is JobState.SCHEDULED
-        and row.last_error is not None
-        and row.delayed_token != row.attempts,
+        is_retrying=row.wait == Wait(WaitKind.RETRY),
     )
 
 

@@ -94,10 +94,12 @@ class JobStatus:
         server: The server address, for display.
         progress: The last progress report, undecoded. See `fraction` and `message`.
         error: The error of the last failed attempt.
+        is_retrying: Whether the job is scheduled because of that error.
         cancel_reason: Set, possibly to an empty string, if the job has been asked to stop and has not ended yet.
         unknown_task_count: How many times in a row a worker deferred the job for an unknown task or argument.
         unique_rule: For a unique job, how long it blocks duplicates: `finished`, `started` or `debounce`.
         duplicates: How many enqueues have returned this job instead of creating one.
+        follows: The id of an earlier job with the same unique key, beside which this one does not start.
         journal: The job's durable steps and signals, undecoded.
         waiting_step: The name of the step in which a scheduled job is sleeping or waiting for a signal.
         awaited_signals: The names of the signals that end that wait.
@@ -142,10 +144,12 @@ class JobStatus:
     server: str | None = None
     progress: bytes | None = None
     error: str | None = None
+    is_retrying: bool = False
     cancel_reason: str | None = None
     unknown_task_count: int = 0
     unique_rule: str | None = None
     duplicates: int = 0
+    follows: str | None = None
     journal: Journal = field(default_factory=Journal, repr=False)
     waiting_step: str | None = None
     awaited_signals: tuple[str, ...] = ()
@@ -319,7 +323,7 @@ def _describe_unfinished(status: JobStatus) -> WaitReason:
             return WaitReason("overdue", f"{message}, overdue by {overdue_s}s")
         if status.waiting_step is not None:
             return _describe_suspension(status, status.waiting_step)
-        return WaitReason("delayed" if status.error is None else "retry_backoff", message)
+        return WaitReason("retry_backoff" if status.is_retrying else "delayed", message)
     if overdue_s is not None:
         message = f"the lease of attempt {status.attempts} expired {overdue_s}s ago"
         return WaitReason("lease_expired", message, "its worker crashed or hangs; another worker will recover the job")
@@ -469,6 +473,9 @@ def _last_attempt(status: JobStatus) -> Iterator[WaitReason]:
 def _uniqueness(status: JobStatus) -> Iterator[WaitReason]:
     if status.unique_rule is None or status.state is JobState.DEAD:
         return
+    if status.follows is not None:
+        message = f"does not start while the earlier job {status.follows} is running"
+        yield WaitReason("behind_job", message, f"see `echomq job why {status.follows}`")
     duplicates = pluralize(status.duplicates, "duplicate")
     if status.unique_rule != "debounce":
         yield WaitReason("unique", f"unique until it has {status.unique_rule}; {duplicates} dropped")

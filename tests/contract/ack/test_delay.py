@@ -15,7 +15,7 @@ from tests.support.state import HOUR
 def test_schedules_job_and_keeps_attempts(case: Case) -> None:
     seed = case.seed().active(J1, 2, expires=1, last_error=b"kept")
     case.given(seed)
-    after = seed.copy().scheduled(J1, due=3, delayed=2)  # It does not wait because of its error.
+    after = seed.copy().scheduled(J1, due=3, wait=b"2 delay")  # It does not wait because of its error.
     case.assert_step(delay(case.keys, J1, Token(2), delay_ms=3 * HOUR), Delayed(J1), after)
 
 
@@ -34,18 +34,22 @@ def test_attempt_can_be_uncounted(case: Case) -> None:
 
 
 def test_stores_unknown_task_count_with_token(case: Case) -> None:
-    seed = case.seed().active(J1, 2, expires=1, unknown=b"6 1")
+    seed = case.seed().active(J1, 2, expires=1, wait=b"1 unknown 6")
     case.given(seed)
     call = delay(case.keys, J1, Token(2), delay_ms=HOUR, uncounted=True, unknown_deferrals=7)
-    case.assert_step(call, Delayed(J1), seed.copy().scheduled(J1, due=1, unspent=1, unknown=b"7 2"))
+    case.assert_step(call, Delayed(J1), seed.copy().scheduled(J1, due=1, unspent=1, wait=b"2 unknown 7"))
 
 
 def test_unknown_task_count_is_written_only_when_given(case: Case) -> None:
-    seed = case.seed().active(J1, 2, expires=1).active(J2, 2, expires=1, unknown=b"6 1")
+    seed = case.seed().active(J1, 2, expires=1).active(J2, 2, expires=1, wait=b"1 unknown 6")
     case.given(seed)
-    seed = seed.copy().scheduled(J1, due=1, unknown=b"1 2")
+    seed = seed.copy().scheduled(J1, due=1, wait=b"2 unknown 1")
     case.assert_step(delay(case.keys, J1, Token(2), delay_ms=HOUR, unknown_deferrals=1), Delayed(J1), seed)
-    case.assert_step(delay(case.keys, J2, Token(2), delay_ms=HOUR), Delayed(J2), seed.copy().scheduled(J2, due=1))
+    case.assert_step(
+        delay(case.keys, J2, Token(2), delay_ms=HOUR),
+        Delayed(J2),
+        seed.copy().scheduled(J2, due=1).without(case.keys.job(J2), b"wait"),
+    )
 
 
 def test_records_that_the_job_did_not_start_or_must_run_alone(case: Case) -> None:

@@ -59,21 +59,22 @@ def test_invalid_counters_read_as_zero(case: Case, count: bytes) -> None:
 @pytest.mark.parametrize(
     ("unknown", "expected"),
     [
-        (b"3 4", 3),
-        (b"3 3", 0),  # Another attempt ran in between.
-        (b"3 5", 0),
-        (b"0 4", 0),
-        (b"-3 4", 0),
-        (b"03 4", 0),
+        (b"4 unknown 3", 3),
+        (b"3 unknown 3", 0),  # Another attempt ran in between.
+        (b"5 unknown 3", 0),
+        (b"4 unknown 0", 0),
+        (b"4 unknown -3", 0),
+        (b"4 unknown 03", 0),
         (b"3", 0),
-        (b" 4", 0),
-        (b"3 4 4", 0),
-        (b"9" * 16 + b" 4", 0),
+        (b"4 sleep 3", 0),
+        (b"4 unknown ", 0),
+        (b"4 unknown 3 4", 0),
+        (b"4 unknown " + b"9" * 16, 0),
         (b"", 0),
     ],
 )
 def test_unknown_task_count_applies_only_to_next_attempt(case: Case, unknown: bytes, expected: int) -> None:
-    case.given(case.seed().active(J1, 5, expires=1, unknown=unknown))
+    case.given(case.seed().active(J1, 5, expires=1, wait=unknown))
     case.assert_no_change(get_attempt_info(case.keys, [J1]), (AttemptInfo(J1, 0, unknown_deferrals=expected),))
 
 

@@ -160,7 +160,7 @@ def test_debounce_after_the_start_creates_another_job(case: Case) -> None:
     seed = with_key(case.seed().active(J1, 1, expires=1), J1)
     case.given(seed)
     with_key(seed.scheduled(J2, due=1, payload=b"x", unique=b"k", unique_rule=b"debounce"), J2, check_at=1)
-    seed.row(J2, follows=J1.encode()).fields(case.keys.lua_only, **{"follows:k": 1})
+    seed.row(J2, wait=b"0 follow " + J1.encode())
     case.assert_step(enqueue_unique(case.keys, J2, b"x", DEBOUNCED, delay_ms=HOUR), Scheduled(J2), seed.wake_tokens(1))
 
 
@@ -172,7 +172,7 @@ def test_earlier_duplicate_brings_a_delayed_job_forward(case: Case) -> None:
 
 
 def test_duplicate_does_not_release_a_held_tick(case: Case) -> None:
-    seed = with_key(case.seed().scheduled(J1, due=5, tick=1), J1)
+    seed = with_key(case.seed().scheduled(J1, due=5, tick=1, wait=b"0 hooks"), J1)
     case.given(seed)
     case.assert_step(enqueue_unique(case.keys, J2, b"x", FINISHED), Duplicate(J1), seed.row(J1, duplicates=1))
 
@@ -193,7 +193,7 @@ def test_debounced_job_waits_for_the_running_one_and_replaces_its_next_attempt(
     run(promote(keys))
     after = case.body.dump()
     assert run(get_state(keys, J2)) is JobState.PENDING
-    assert not {keys.job(J1), keys.lua_only} & after.keys()
+    assert keys.job(J1) not in after
 
 
 def test_job_that_is_being_cancelled_is_followed_instead_of_absorbing_a_duplicate(case: Case) -> None:
@@ -207,13 +207,6 @@ def test_job_that_is_being_cancelled_is_followed_instead_of_absorbing_a_duplicat
     case.body.advance(1)
     run(promote(keys))
     assert [run(get_state(keys, job)) for job in (J1, J2)] == [JobState.DEAD, JobState.PENDING]
-
-
-def test_cancelling_a_following_job_lets_the_module_serve_the_queue_again(case: Case) -> None:
-    case.given(with_key(case.seed().active(J1, 1, expires=9), J1))
-    case.body.run(enqueue_unique(case.keys, J2, b"x", DEBOUNCED))
-    case.body.run(cancel(case.keys, J2))
-    assert case.keys.lua_only not in case.body.dump()
 
 
 def test_sweep_deletes_free_keys_and_postpones_held_ones(case: Case) -> None:

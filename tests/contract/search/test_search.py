@@ -42,8 +42,8 @@ def test_pending_jobs_are_walked_lane_by_lane(case: Case, limit: int) -> None:
 
 @pytest.mark.parametrize("backwards", [False, True])
 def test_schedule_is_divided_into_retrying_delayed_and_blocked(case: Case, backwards: bool) -> None:
-    seed = case.seed().scheduled(J1, due=1).scheduled(J2, 2, due=2, last_error=b"e", delayed=1)
-    seed.scheduled(J3, 2, due=3, last_error=b"e", delayed=2).scheduled(J4, due=NEVER)
+    seed = case.seed().scheduled(J1, due=1).scheduled(J2, 2, due=2, last_error=b"e", wait=b"1 delay")
+    seed.scheduled(J3, 2, due=3, last_error=b"e", wait=b"2 delay").scheduled(J4, due=NEVER)
     case.given(seed.scheduled(J5, 1, due=NEVER, last_error=b"e"))
     expected = {"schedule": [J1, J2, J3], "retrying": [J2], "delayed": [J1, J3], "blocked": [J4, J5]}
     for source, jobs in expected.items():

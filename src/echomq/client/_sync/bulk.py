@@ -29,7 +29,7 @@ from echomq.client.records.bulk import (
 )
 from echomq.client.records.search import JobScan, ListedJob
 from echomq.errors import CorruptCounterError, EchoMQError, WrongTypeError
-from echomq.protocol import AlreadyDead, Cancelled, Gone, Locked, NotDead, NotScheduled
+from echomq.protocol import AlreadyDead, Cancelled, Duplicate, Gone, Locked, NotDead, NotScheduled
 from echomq.protocol.call import Call
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
@@ -45,6 +45,7 @@ __all__ = ["Bulk"]
 _BATCH_SIZE: Final = 250
 _REASONS: Final[dict[type, str]] = {
     Gone: "gone",
+    Duplicate: "replaced",
     Locked: "locked",
     **dict.fromkeys((StateChanged, NotDead, NotScheduled, AlreadyDead), "changed"),
 }

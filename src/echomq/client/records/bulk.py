@@ -67,6 +67,7 @@ _SKIP_REASONS: Final = {
     "changed": "no longer in the state that matched",
     "gone": "no longer in the queue",
     "locked": "locked, being moved, or running and must be cancelled first",
+    "replaced": "replaced by another job with the same unique key",
     "workflow": "part of a workflow",
     "unique": "bound to the queue by a unique key",
     "limited": "bound to the queue by the limit of its task",

@@ -7,6 +7,7 @@ from echomq.protocol import Position, StoredJob
 from echomq.protocol.limits.records import QueueLimits
 from echomq.protocol.states import JobState
 from echomq.protocol.steps.records import parse_journal
+from echomq.protocol.waits import Wait, WaitKind
 from echomq.tasks import JobStatus
 from echomq.tasks.serialization.envelope import peek_task_name
 
@@ -47,11 +48,7 @@ def add_position(status: JobStatus, position: Position, now_ms: int) -> JobStatu
 def status_from_row(queue: str, row: StoredJob, state: JobState) -> JobStatus:
     """Return the part of the status that the job's row shows."""
     claimed_at = row.extra.get(b"claimed_at", b"")  # Only the native module writes this field.
-    _token, *awaited = row.extra.get(b"awaited", b"").decode(errors="replace").split(" ")
-    token, *wait = row.extra.get(b"suspended", b"").decode(errors="replace").split("\n")
-    if state is not JobState.SCHEDULED or token != str(row.attempts):
-        wait = []
-    return JobStatus(
+    status = JobStatus(
         job_id=row.job_id,
         state=state,
         queue=queue,
@@ -63,17 +60,25 @@ def status_from_row(queue: str, row: StoredJob, state: JobState) -> JobStatus:
         progress=row.progress,
         error=row.last_error,
         cancel_reason=None if state.is_terminal else row.cancel_reason,
-        unknown_task_count=_unknown_task_count(row),
         unique_rule=row.unique_rule,
         duplicates=row.duplicates,
         journal=parse_journal(row.extra),
-        waiting_step=wait[0] if wait else None,
-        awaited_signals=tuple(wait[1:]),
-        awaited_workflow=awaited[-1] if awaited and state is JobState.AWAITING_CHILDREN else None,
     )
+    return status if row.wait is None else _add_wait(status, row.wait)
 
 
-def _unknown_task_count(row: StoredJob) -> int:
-    """Return the number of consecutive unknown-task deferrals, if the last attempt was one of them."""
-    count, _, attempts = row.extra.get(b"unknown", b"").partition(b" ")
-    return int(count) if count.isdigit() and attempts == b"%d" % row.attempts else 0
+def _add_wait(status: JobStatus, wait: Wait) -> JobStatus:
+    match wait.kind, status.state:
+        case WaitKind.RETRY, JobState.SCHEDULED:
+            return replace(status, is_retrying=True)
+        case WaitKind.FOLLOW, JobState.SCHEDULED:
+            return replace(status, follows=wait.detail)
+        case WaitKind.SLEEP | WaitKind.SIGNAL, JobState.SCHEDULED:
+            step, *signals = wait.detail.split("\n")
+            return replace(status, waiting_step=step, awaited_signals=tuple(signals))
+        case WaitKind.WORKFLOW, JobState.AWAITING_CHILDREN:
+            return replace(status, awaited_workflow=wait.detail)
+        case WaitKind.UNKNOWN_TASK, _ if wait.detail.isdecimal():
+            return replace(status, unknown_task_count=int(wait.detail))
+        case _:
+            return status

@@ -114,6 +114,8 @@ async def _retry_job(request: Request, form: FormData) -> ActionResult:
     verdict = await jobs.reprocess(job_id)
     if isinstance(verdict, Reprocessed):
         return _changed(request, jobs, f"Job {job_id} is queued to run again.")
+    if isinstance(verdict, Duplicate):
+        return _no_effect(request, jobs, verdict, "was replaced by another with the same unique key; enqueue it again")
     return _no_effect(request, jobs, verdict)
 
 
@@ -196,8 +198,8 @@ def _changed(request: Request, jobs: AsyncJobs, message: str, *, state: str | No
     return ActionResult(message, url(request, "job", job_id=request.path_params["job_id"], queue=jobs.queue))
 
 
-def _no_effect(request: Request, jobs: AsyncJobs, verdict: object) -> ActionResult:
-    message = f"Nothing was changed: job {request.path_params['job_id']} {_NO_EFFECT[type(verdict)]}."
+def _no_effect(request: Request, jobs: AsyncJobs, verdict: object, reason: str = "") -> ActionResult:
+    message = f"Nothing was changed: job {request.path_params['job_id']} {reason or _NO_EFFECT[type(verdict)]}."
     return ActionResult(message, _changed(request, jobs, message).next_url, ok=False)
 
 

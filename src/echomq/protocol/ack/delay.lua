@@ -32,11 +32,13 @@
 --@use ack_error
 --@use end_lease
 --@use flush_lanes
+--@use format_int
+--@use defer_job
 
 if string.sub(id, 1, 3) ~= 'JOB' then
   return redis.error_reply('EMQKIND ' .. id .. ' does not begin with JOB')
 end
-local job, _, rejection = load_attempt(job_key, token, 'group', 'unspent', 'unstarted_claims', 'last_error')
+local job, _, rejection = load_attempt(job_key, token, 'group', 'unspent', 'unstarted_claims')
 if not job then
   return rejection
 end
@@ -58,22 +60,14 @@ if not end_lease(active_key, base, id, group, lane) then
   return stale_error()
 end
 if unspent == '1' then
-  redis.call('HSET', job_key, 'state', 'scheduled', 'unspent', uncounted + 1)
+  redis.call('HSET', job_key, 'unspent', uncounted + 1)
   if unstarted == '1' then
-    redis.call('HSET', job_key, 'unstarted_claims', string.format('%.0f', (parse_counter(job.unstarted_claims or '0') or 0) + 1))
+    redis.call('HSET', job_key, 'unstarted_claims', format_int((parse_counter(job.unstarted_claims or '0') or 0) + 1))
   end
-else
-  redis.call('HSET', job_key, 'state', 'scheduled')
-end
-if job.last_error then -- The job does not wait because of that error, so it does not count as retrying.
-  redis.call('HSET', job_key, 'delayed', token)
-end
-if deferrals then
-  redis.call('HSET', job_key, 'unknown', string.format('%.0f %s', deferrals, token))
 end
 if unbatched == '1' then
   redis.call('HSET', job_key, 'unbatched', 1)
 end
-redis.call('ZADD', schedule_key, due, id)
+defer_job(base, id, due, token, deferrals and 'unknown' or 'delay', deferrals and format_int(deferrals) or nil)
 flush_lanes(base)
 return 1

@@ -74,11 +74,12 @@ if is_dead then
   --@use dead_letter
   dead_letter(base, id, now, { last_error = reason, is_counted = true, notify_parent = notify_parent })
 else
-  redis.call('HSET', job_key, 'last_error', reason, 'state', 'scheduled')
+  --@use defer_job
+  redis.call('HSET', job_key, 'last_error', reason)
   if crashed == '1' then
     redis.call('HSET', job_key, 'crashes', (parse_counter(job.crashes or '0') or 0) + 1)
   end
-  redis.call('ZADD', schedule_key, now + delay, id)
+  defer_job(base, id, now + delay, token, 'retry')
 end
 flush_lanes(base)
 return is_dead and 'dead' or 'scheduled'

@@ -15,24 +15,25 @@
 -- The reply stops after 4 MiB of checkpoints and failures, with at least one entry; request the rest again.
 --@use parse_counter
 --@use map_rows
+--@use read_wait
+--@use format_int
 
 local function count(text)
   return text and parse_counter(text) and text or '0'
 end
 
-local function unknown_deferrals(attempts, unknown)
-  local times, token = string.match(unknown or '', '^(%d+) (%d+)$')
-  local last = times and parse_counter(times) and parse_counter(token)
-  return last and parse_counter(attempts) == last + 1 and times or '0'
+local function unknown_deferrals(job)
+  local reason, times = read_wait(job, format_int((parse_counter(job.attempts) or 0) - 1))
+  return count(reason == 'unknown' and string.match(times, '^%d+$'))
 end
 
 local fields = {
-  'attempts', 'unspent', 'checkpoint', 'cancel', 'unknown', 'started', 'unstarted_claims', 'crashes', 'failures',
+  'attempts', 'unspent', 'checkpoint', 'cancel', 'wait', 'started', 'unstarted_claims', 'crashes', 'failures',
   'max_attempts', 'unbatched',
 }
 
 return map_rows('get_attempt_info', base_key, more_args_at, fields, function(job)
-  local deferrals = unknown_deferrals(job.attempts, job.unknown)
+  local deferrals = unknown_deferrals(job)
   local entry = {
     count(job.unspent), job.checkpoint, job.cancel, deferrals, count(job.started), count(job.unstarted_claims),
     count(job.crashes), job.failures,

@@ -28,9 +28,9 @@
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- The holder gets the higher of the two priorities and, until it has been claimed, the earlier due time. With
--- `debounce`, it gets the new payload, attempt limit and due time instead, and a new job `follows` an unfinished one.
+-- `debounce`, it gets the new payload, attempt limit and due time instead, and a new job follows an unfinished one.
 --
--- A holder that is being cancelled, or has expired without starting, does not count. The new job `follows` it if it
+-- A holder that is being cancelled, or has expired without starting, does not count. The new job follows it if it
 -- may be running.
 --@use now_ms
 --@use due_time
@@ -42,7 +42,8 @@
 --@use create_job
 --@use find_holder
 --@use hasten_holder
---@use parse_priority
+--@use raise_priority
+--@use set_wait
 
 local call, base, now = redis.call, base_key, now_ms()
 if rule ~= 'finished' and rule ~= 'started' and rule ~= 'debounce' then
@@ -62,29 +63,26 @@ call('ZCARD', schedule_key) -- type check
 local wake_length = or_raise(load_wake_length(base))
 
 local holder, is_fresh = find_holder(base, did, rule)
+local holder_key, replaces = holder and base .. 'job:' .. holder, rule == 'debounce' and is_fresh
+local job = holder and read_fields(holder_key, 'attempts', 'state', 'wait', 'cancel', 'expires_at', 'started',
+  'unspent', 'duplicates', 'debounce_until', 'priority', 'group')
 local predecessor
-if holder and not (rule == 'debounce' and is_fresh) then
-  local row = call('HMGET', base .. 'job:' .. holder, 'cancel', 'expires_at', 'state', 'started', 'attempts', 'unspent')
-  local is_active = row[3] == 'active'
-  local counted = (parse_counter(row[5] or '') or 0) - (parse_counter(row[6] or '') or 0)
-  local has_run = row[4] or counted > (is_active and 1 or 0)
-  if row[1] or (not has_run and (parse_counter(row[2] or '') or math.huge) <= now) then
-    holder, predecessor = nil, (row[1] or is_active) and holder
+if holder then
+  local is_active, reason, detail = job.state == 'active', read_wait(job)
+  local counted = (parse_counter(job.attempts or '') or 0) - (parse_counter(job.unspent or '') or 0)
+  local has_run = job.started or counted > (is_active and 1 or 0)
+  if job.cancel or (replaces and reason == 'hooks' and job.state == 'scheduled') then -- Hooks rewrite the payload.
+    holder, predecessor = nil, holder
+  elseif not (replaces or has_run) and (parse_counter(job.expires_at or '') or math.huge) <= now then
+    holder, predecessor = nil, is_active and holder or reason == 'follow' and detail
   end
 end
 if holder then
-  local holder_key = base .. 'job:' .. holder
-  local row = call('HMGET', holder_key, 'attempts', 'duplicates', 'debounce_until', 'priority', 'group')
-  if row[1] then
-    call('HSET', holder_key, 'duplicates', format_int((parse_counter(row[2] or '') or 0) + 1))
-    local new_priority = job_options.priority
-    if new_priority > parse_priority(row[4]) then
-      call('HSET', holder_key, 'priority', new_priority)
-      local ready_key = base .. (row[5] and 'g:' .. row[5] .. ':pending' or 'pending')
-      redis.pcall('ZADD', ready_key, 'XX', 0 - new_priority, holder)
-    end
+  if job.attempts then
+    call('HSET', holder_key, 'duplicates', format_int((parse_counter(job.duplicates or '') or 0) + 1))
+    raise_priority(base, holder, job, job_options.priority)
   end
-  if rule == 'debounce' and is_fresh then
+  if replaces then
     call('HSET', holder_key, 'payload', payload)
     if job_options.tags then
       --@use index_tags
@@ -100,9 +98,10 @@ if holder then
     else
       call('HDEL', holder_key, 'expires_at')
     end
-    local old_due = call('ZSCORE', schedule_key, holder)
+    -- A job that was claimed has had its delay. If it waits again, as at a gate, it keeps its place.
+    local old_due = job.attempts == '0' and call('ZSCORE', schedule_key, holder)
     if old_due then
-      local new_due = math.min(due or now, parse_counter(row[3] or '') or math.huge)
+      local new_due = math.min(due or now, parse_counter(job.debounce_until or '') or math.huge)
       call('ZADD', schedule_key, format_int(new_due), holder)
       if new_due < tonumber(old_due) then
         wake_if_earliest(schedule_key, base .. 'wake', wake_length, holder)
@@ -121,7 +120,6 @@ end
 
 predecessor = predecessor or rule == 'debounce' and find_holder(base, did, 'finished')
 if predecessor then
-  call('HLEN', base .. 'lua_only') -- type check
   due = due or now -- Only `promote` keeps the two apart.
 end
 local lane_name = group ~= '' and group or nil
@@ -151,8 +149,7 @@ if expiry then
   call('HSET', job_key, 'expires_at', expiry)
 end
 if predecessor then
-  call('HSET', job_key, 'follows', predecessor)
-  call('HSET', base .. 'lua_only', 'follows:' .. did, 1)
+  set_wait(job_key, '0', 'follow', predecessor)
 end
 acquire_key(base, did, rule, period, id, now, due or now)
 return 1

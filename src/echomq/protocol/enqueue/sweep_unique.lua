@@ -9,7 +9,8 @@
 -- Reply:
 --   `count`: keys checked; call again if it equals the limit
 --
--- This only frees memory. A key that no job holds never blocks an enqueue.
+-- This only frees memory. A key that no job holds never blocks an enqueue. The key of a dead debounced job stays,
+-- because it shows `reprocess` that there has been no newer one.
 --@use parse_int
 --@use parse_limit
 --@use now_ms
@@ -20,10 +21,17 @@
 local call, now = redis.call, now_ms()
 local next_check = format_int(now + parse_int('recheck_ms', recheck_ms, 1, 1e12))
 local due = call('ZRANGE', unique_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, parse_limit('limit', limit, 100))
+
+local function names_dead_debounced_job(did)
+  local id = try_read('GET', base_key .. 'de:' .. did)
+  local job = id and read_fields(base_key .. 'job:' .. id, 'state', 'unique_rule')
+  return job and job.state == 'dead' and job.unique_rule == 'debounce'
+end
+
 local held, free = {}, {}
 for _, did in ipairs(due) do
   -- A key of the wrong type is deleted like a free one.
-  if find_holder(base_key, did, 'finished') then
+  if find_holder(base_key, did, 'finished') or names_dead_debounced_job(did) then
     held[#held + 1], held[#held + 2] = next_check, did
   else
     free[#free + 1] = did
@@ -34,7 +42,6 @@ end
 call_in_chunks('ZREM', unique_key, due)
 for _, did in ipairs(free) do
   call('DEL', base_key .. 'de:' .. did, base_key .. 'de:' .. did .. ':period')
-  redis.pcall('HDEL', base_key .. 'lua_only', 'follows:' .. did)
 end
 call_in_chunks('ZADD', unique_key, held)
 return #due

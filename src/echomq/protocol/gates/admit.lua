@@ -21,14 +21,16 @@
 -- A job that the operator's limit refuses keeps a reservation at its other gate, so that the two do not pass jobs back
 -- and forth. One that is refused for a pause keeps nothing. A job whose key has changed leaves its former gate.
 --@use read_row
+--@use set_wait
 --@use now_ms
 --@use load_gate
 --@use check_rule
 --@use declare_rule
 --@use join_line
+--@use wait_gate
 
 local call, base, now = redis.call, base_key, now_ms()
-local row, rejection = read_row(job_key, 'attempts', 'cancel', 'blocked_by', 'gate')
+local row, rejection = read_row(job_key, 'attempts', 'cancel', 'wait', 'gate')
 if not row then
   return rejection
 end
@@ -53,9 +55,12 @@ if declared and row[4] and row[4] ~= gate then -- Otherwise two jobs could each 
   end
 end
 
+local last_gate, last_wait = wait_gate(row)
+local unblocked_by = last_wait == 'unblocked' and last_gate
+
 local function has_room(each)
   -- A job that asks again keeps its place. So does one that was unblocked, however long its claim has taken.
-  local is_reserved = forget_holder(each, id) ~= nil or row[3] == '0 ' .. each.name or row[3] == '0 ' .. task
+  local is_reserved = forget_holder(each, id) ~= nil or unblocked_by == each.name or unblocked_by == task
   local is_next = is_reserved or not each.has_waiting
   if each.is_ordered then
     is_next = (each.head == id or (not each.head and #each.finished < 100)) and not find_unlisted(each)
@@ -70,7 +75,7 @@ for _, each in ipairs({ declared or false, operator }) do
   closed = closed or (each and not has_room(each) and each)
 end
 
-call('HDEL', job_key, 'blocked_by') -- It is allowed at maxmemory, and so is every write after the first.
+set_wait(job_key) -- It is allowed at maxmemory, and so is every write after the first.
 if declared then
   declare_rule(gate_rules_key, rule_name, rule, stored_rule, now)
   call('HSET', job_key, 'gate', gate)

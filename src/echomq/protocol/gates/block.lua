@@ -35,6 +35,7 @@
 --@use return_token
 --@use count_waiting
 --@use lane_score
+--@use defer_job
 
 local call = redis.call
 local job, status, rejection =
@@ -66,10 +67,12 @@ if throttle then
   return_token(throttle, held)
   throttle.save()
 end
-call('HSET', job_key, 'state', 'scheduled', 'blocked_by', token .. ' ' .. gate, 'unspent', format_int(uncounted + 1),
+call('HSET', job_key, 'unspent', format_int(uncounted + 1),
   'unstarted_claims', format_int((parse_counter(job.unstarted_claims or '0') or 0) + 1))
-call('ZADD', schedule_key, job.cancel and 0 or 'inf', id)
-if not job.cancel then
+if job.cancel then
+  defer_job(base_key, id, 0, token, 'delay')
+else
+  defer_job(base_key, id, nil, token, 'blocked', gate)
   count_waiting(base_key, gate, call('ZADD', waiting_key, 0 - parse_priority(job.priority), id))
   if job.group then
     redis.pcall('ZADD', base_key .. 'gate_lanes', lane_score(job.group), id)

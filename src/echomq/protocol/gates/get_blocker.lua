@@ -14,12 +14,13 @@
 --@use read_row
 --@use now_ms
 --@use load_gate
+--@use wait_gate
 
-local row, rejection = read_row(job_key, 'blocked_by')
-if not row then
+local job, rejection = read_row(job_key, 'wait')
+if not job then
   return rejection
 end
-local name, now = string.match(row[1] or '', ' (.+)$'), now_ms()
+local name, now = wait_gate(job), now_ms()
 local gate = name and load_gate(base_key, name, now)
 if not gate or not (is_blocked(base_key, id) or (forget_holder(gate, id) or 0) > now + RESERVATION_MS) then
   return {}

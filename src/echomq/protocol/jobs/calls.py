@@ -11,6 +11,7 @@ from echomq.protocol.decoding import (
     decode_int,
     status_decoder,
 )
+from echomq.protocol.enqueue.records import Duplicate
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.records import (
     AlreadyDead,
@@ -135,15 +136,20 @@ REPROCESS = Transition(
 )
 
 
-def reprocess(keys: QueueKeys, job_id: JobId, *, reset_attempts: bool = False) -> Call[Reprocessed | NotDead | Gone]:
-    """Make a dead job ready again.
+def reprocess(
+    keys: QueueKeys, job_id: JobId, *, reset_attempts: bool = False
+) -> Call[Reprocessed | Duplicate | NotDead | Gone]:
+    """Make a dead job ready again, unless it is unique and another job has replaced it, which returns `Duplicate`.
 
     Without `reset_attempts`, a job that had used all its attempts gets only one more. Safe to retry: the second call
     returns `NotDead`.
     """
     args = (job_id, b"1") if reset_attempts else (job_id,)
     return REPROCESS.for_job(
-        keys, job_id, args, status_decoder(job_id, {1: Reprocessed, -1: Gone, "EMQSTATE": NotDead})
+        keys,
+        job_id,
+        args,
+        status_decoder(job_id, {1: Reprocessed, -1: Gone, "EMQSTATE": NotDead, b"duplicate": Duplicate}),
     )
 
 

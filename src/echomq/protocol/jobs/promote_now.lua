@@ -7,36 +7,46 @@
 -- Args:
 --   id        job id
 -- Reply:
---   `["promoted"]`: the job is ready
+--   `["promoted"]`: the job is ready, or only waits for the unique job that it follows
 --   `["not_scheduled"]`: the job is in another state
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
---@use is_wrong_type
---@use corrupt_row_error
 --@use load_destination
 --@use make_ready
 --@use now_ms
 --@use flush_lanes
+--@use read_row
+--@use find_predecessor
+--@use defer_job
+--@use wake_if_earliest
 
-local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'blocked_by')
-if row.err and is_wrong_type(row) then
-  return corrupt_row_error(id)
+local job, rejection = read_row(job_key, 'attempts', 'group', 'wait', 'gate')
+if not job then
+  return rejection
 end
-if not row[1] then
+if not job.attempts then
   return { 'gone' }
 end
 if not redis.call('ZSCORE', schedule_key, id) then
   return { 'not_scheduled' }
 end
-local group = row[2] or nil
+local group = job.group or nil
 local lane = load_destination(base_key, group)
+local predecessor, recheck_ms = find_predecessor(base_key, job)
+
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('ZREM', schedule_key, id)
-if row[3] then
+if recheck_ms then
+  defer_job(base_key, id, now_ms())
+  wake_if_earliest(schedule_key, base_key .. 'wake', load_wake_length(base_key), id)
+  return { 'promoted' }
+elseif predecessor then
+  --@use supersede
+  supersede(base_key, predecessor, id)
+elseif read_wait(job) == 'blocked' then
   --@use end_block
-  end_block(base_key, id, row[3])
+  end_block(base_key, id, job)
 end
-make_ready(base_key, id, job_key, group, lane)
-redis.call('HSET', job_key, 'ready_at', now_ms())
+make_ready(base_key, id, job_key, group, lane, now_ms())
 flush_lanes(base_key)
 return { 'promoted' }

@@ -20,7 +20,7 @@ __all__ = [
 
 
 class Promoted(Struct, frozen=True):
-    """The scheduled job is now ready."""
+    """The scheduled job is now ready, or only waits for a running job with the same unique key."""
 
     job_id: JobId
 

@@ -10,34 +10,49 @@
 -- Reply:
 --   `1`: the job is ready
 --   `-1`: the job does not exist
+--   `["duplicate"]`: another job holds its unique key, or a newer debounced job has had it
 --   `EMQSTATE`: the job is not dead
 --   `WRONGTYPE`: a key has the wrong type
---@use is_wrong_type
---@use corrupt_row_error
 --@use queue_base
 --@use parse_counter
 --@use bad_counter_message
 --@use load_destination
 --@use revive
 --@use flush_lanes
+--@use read_row
+--@use find_holder
+--@use acquire_key
 
-local row = redis.pcall('HMGET', job_key, 'attempts', 'group')
-if row.err and is_wrong_type(row) then
-  return corrupt_row_error(id)
+local job, rejection = read_row(job_key, 'attempts', 'group', 'unique', 'unique_rule')
+if not job then
+  return rejection
 end
-if not row[1] then
+if not job.attempts then
   return -1
 end
 if not redis.call('ZSCORE', dead_key, id) then
   return redis.error_reply('EMQSTATE ' .. id .. ' is not dead')
 end
-local base, group = queue_base(job_key, id), row[2] or nil
+local base, group = queue_base(job_key, id), job.group or nil
 local lane = load_destination(base, group)
-if not parse_counter(row[1]) then
+if not parse_counter(job.attempts) then
   return redis.error_reply(bad_counter_message(job_key, 'attempts'))
 end
+local has_lost_key = job.unique and try_read('GET', base .. 'de:' .. job.unique) ~= id
+local rule = job.unique_rule or 'finished'
+if has_lost_key then
+  if rule == 'debounce' or find_holder(base, job.unique, rule) then
+    return { 'duplicate' }
+  end
+  redis.call('ZCARD', base .. 'unique') -- type check
+end
+
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('ZREM', dead_key, id)
-revive(base, id, job_key, row[1], group, lane, fresh)
+revive(base, id, job_key, job.attempts, group, lane, fresh)
+if has_lost_key then
+  local now = now_ms()
+  acquire_key(base, job.unique, rule, 0, id, now, now)
+end
 flush_lanes(base)
 return 1

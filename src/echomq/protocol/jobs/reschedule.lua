@@ -13,16 +13,17 @@
 --   `["not_scheduled"]`: the job is in another state
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: the row is not a hash
---@use is_wrong_type
---@use corrupt_row_error
 --@use due_time
 --@use wake_if_earliest
+--@use read_row
+--@use end_block
+--@use queue_base
 
-local row = redis.pcall('HMGET', job_key, 'attempts', 'blocked_by')
-if row.err and is_wrong_type(row) then
-  return corrupt_row_error(id)
+local job, rejection = read_row(job_key, 'attempts', 'wait', 'gate')
+if not job then
+  return rejection
 end
-if not row[1] then
+if not job.attempts then
   return { 'gone' }
 end
 local due = due_time(mode, value)
@@ -34,10 +35,6 @@ local wake_length = wake_key and redis.call('LLEN', wake_key)
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('ZREM', schedule_key, id)
 redis.call('ZADD', schedule_key, due, id)
-if row[2] then
-  --@use end_block
-  --@use queue_base
-  end_block(queue_base(job_key, id), id, row[2])
-end
+end_block(queue_base(job_key, id), id, job)
 wake_if_earliest(schedule_key, wake_key, wake_length, id)
 return { 'scheduled', string.format('%.0f', due) }

@@ -17,16 +17,16 @@
 -- A detached job is in no set, so it cannot be claimed, and is locked, so it cannot be cancelled or removed. The reply
 -- stops after 4 MiB, with at least one entry. Send the other jobs again with a new move id. A repeated call only
 -- returns the copies again.
---@use is_wrong_type
 --@use is_locked
 --@use load_lane
 --@use remove_from_ready
 --@use load_move
 --@use export_job
---@use release_key_and_gates
 --@use now_ms
 --@use trim_lowest
 --@use flush_lanes
+--@use read_fields
+--@use detach_job
 
 -- Row fields that refer to data which stays in this queue, each with its reply.
 local TIES = {
@@ -49,42 +49,42 @@ local has_begun, detached = load_move(base, move_id)
 for _, job in ipairs(detached) do
   detached[job.id] = job
 end
-local names = { 'attempts', 'group', 'lock', 'gate', 'blocked_by' }
+local names = { 'attempts', 'group', 'lock', 'gate', 'wait' }
 for _, tie in ipairs(TIES) do
   names[#names + 1] = tie[1]
 end
 
 local function load_job(id)
   local key = base .. 'job:' .. id
-  local row = redis.pcall('HMGET', key, unpack(names))
-  if row.err and is_wrong_type(row) or string.find(id, '%s') then
+  local job, corruption = read_fields(key, unpack(names))
+  if corruption or string.find(id, '%s') then
     return nil, 'corrupt'
-  elseif not row[1] then
+  elseif not job.attempts then
     return nil, 'gone'
   end
-  local lane = state == 'pending' and row[2] and load_lane(base, row[2])
+  local lane = state == 'pending' and job.group and load_lane(base, job.group)
   if lane and lane.corruption then
     return nil, 'corrupt'
   end
   local due = call('ZSCORE', lane and lane.key or set_key, id)
   if not due then
     return nil, 'changed'
-  elseif is_locked(key, row[3], function() return false end) then
+  elseif is_locked(key, job.lock, function() return false end) then
     return nil, 'locked'
   end
-  for i, tie in ipairs(TIES) do
-    if row[5 + i] then
+  for _, tie in ipairs(TIES) do
+    if job[tie[1]] then
       return nil, tie[2]
     end
   end
   if call('EXISTS', key .. ':dependencies', key .. ':processed', key .. ':failed', key .. ':unsuccessful') > 0 then
     return nil, 'workflow'
   end
-  if row[4] then
+  if job.gate then
     return nil, 'limited'
   end
   -- A job that waits at a gate is due at once. It asks again wherever it ends up.
-  return { id = id, key = key, lane = lane, due = row[5] and tonumber(due) == math.huge and '0' or due }
+  return { id = id, key = key, lane = lane, wait = job.wait, due = wait_gate(job) and '0' or due }
 end
 
 local entries, jobs, ids, is_taken, total_bytes = {}, {}, {}, {}, 0
@@ -122,10 +122,7 @@ for _, job in ipairs(jobs) do
   else
     call('ZREM', set_key, job.id)
   end
-  release_key_and_gates(base, job.id)
-  call('HDEL', job.key, 'gate', 'blocked_by')
-  call('HSET', job.key, 'state', 'moving', 'moving', move_id .. ' ' .. state .. ' ' .. job.due)
-  call('SET', job.key .. ':lock', move_id)
+  detach_job(base, job, move_id, state)
 end
 flush_lanes(base)
 return entries

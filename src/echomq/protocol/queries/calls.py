@@ -38,6 +38,7 @@ from echomq.protocol.records import Absent, Gone
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import COUNT_NAMES, SET_NAMES, CountName, JobState, SetName
 from echomq.protocol.validation import check_limit
+from echomq.protocol.waits import WaitKind, read_wait
 
 __all__ = [
     "BROWSE",
@@ -243,8 +244,10 @@ def _decode_get_job(job_id: JobId, reply: Reply) -> StoredJob | Absent:
 
 def decode_row(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
     """Decode a complete row. The known fields are taken out of `fields`, which leaves the extra ones."""
+    wait = read_wait(fields)
+    fields.pop(b"wait", None)
     state = decode_state(fields.pop(b"state", b""))
-    if state is JobState.SCHEDULED and fields.get(b"blocked_by", b"").startswith(fields[b"attempts"] + b" "):
+    if state is JobState.SCHEDULED and wait is not None and wait.kind is WaitKind.BLOCKED:
         state = JobState.BLOCKED
     return StoredJob(
         job_id=job_id,
@@ -268,7 +271,7 @@ def decode_row(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
         dedup_id=_optional_str(fields.pop(b"unique", None)),
         unique_rule=_optional_str(fields.pop(b"unique_rule", None)),
         duplicates=_optional_int(fields.pop(b"duplicates", None)) or 0,
-        delayed_token=_optional_int(fields.pop(b"delayed", None)),
+        wait=wait,
         extra=fields,
     )
 

@@ -7,6 +7,7 @@ from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import CountName, JobState, SetName
+from echomq.protocol.waits import Wait
 
 __all__ = ["BrowsedJob", "Counts", "Logs", "Metrics", "Overview", "Page", "Position", "StoredJob"]
 
@@ -36,7 +37,7 @@ class StoredJob(Struct, frozen=True, kw_only=True):
         dedup_id: The key that a unique job was enqueued with.
         unique_rule: How long it holds that key, as a `UniqueRule` value.
         duplicates: How many enqueues have returned this job instead of creating one.
-        delayed_token: The attempt that delayed the job after an earlier one had failed. Such a job is not retrying.
+        wait: Why the job waits, or has waited since it was last claimed.
         extra: All other fields of the row, undecoded.
     """
 
@@ -61,7 +62,7 @@ class StoredJob(Struct, frozen=True, kw_only=True):
     dedup_id: str | None = None
     unique_rule: str | None = None
     duplicates: int = 0
-    delayed_token: int | None = None
+    wait: Wait | None = None
     extra: Mapping[bytes, bytes] = {}
 
     @property

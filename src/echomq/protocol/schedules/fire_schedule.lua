@@ -29,10 +29,10 @@
 --@use load_lane
 --@use load_destination
 --@use create_job
---@use find_holder
 --@use hasten_holder
 --@use enqueue_occurrences
 --@use flush_lanes
+--@use find_overlap
 
 local call, now = redis.call, now_ms()
 local count = (#ARGV - more_args_at + 1) / more_args_width
@@ -107,7 +107,7 @@ local overlaps = record.overlap == 'skip' and record.last_id and is_unfinished(r
 local holder
 if record.did then
   call('ZCARD', base_key .. 'unique') -- type check
-  holder = find_holder(base_key, record.did, record.rule)
+  holder = find_overlap(base_key, record)
   overlaps = overlaps or holder
 end
 for i = 1, #ticks do

@@ -25,10 +25,10 @@
 --@use load_schedule
 --@use load_destination
 --@use create_job
---@use find_holder
 --@use hasten_holder
 --@use enqueue_occurrences
 --@use flush_lanes
+--@use find_overlap
 
 local now = now_ms()
 local tick_ms = tick and tick ~= '' and parse_int('tick', tick, 0) or now
@@ -43,7 +43,7 @@ elseif reply then
 end
 if record.did then
   redis.call('ZCARD', base_key .. 'unique') -- type check
-  local holder = find_holder(base_key, record.did, record.rule)
+  local holder = find_overlap(base_key, record)
   if holder then
     hasten_holder(base_key, holder, now)
     return { 'duplicate', holder }

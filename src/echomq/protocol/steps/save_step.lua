@@ -25,6 +25,7 @@
 --@use load_attempt
 --@use due_time
 --@use plan_record
+--@use set_wait
 
 local job, status, rejection = load_attempt(job_key, token, 'group')
 if not job then
@@ -47,8 +48,8 @@ if not write then
   return { 'full' }
 end
 
--- HDEL first: it is allowed at maxmemory, and so is every write after the first.
-redis.call('HDEL', job_key, 'suspended')
+-- Clear first: it is allowed at maxmemory, and so is every write after the first.
+set_wait(job_key)
 if record then
   redis.call('HDEL', job_key, 'crashes')
 end

@@ -23,33 +23,34 @@
 --@use make_ready
 --@use now_ms
 --@use flush_lanes
+--@use read_wait
 
 local call, key = redis.call, name .. ' ' .. digest
-local row, row_err = read_row(job_key, 'attempts', 'group', 'state', 'suspended', 'signal:' .. key)
+local job, row_err = read_row(job_key, 'attempts', 'group', 'state', 'wait', 'signal:' .. key)
 if row_err then
   return row_err
-elseif not row[1] then
+elseif not job.attempts then
   return { 'gone' }
-elseif row[5] then
+elseif job['signal:' .. key] then
   return { 'duplicate' }
-elseif row[3] == 'moving' then
+elseif job.state == 'moving' then
   return { 'locked' }
 end
 local write = plan_record(job_key, 'signal', key, 'signal', 0, value)
 if not write then
   return { 'full' }
 end
-local token, awaited = string.match(row[4] or '', '^(%d+)\n[^\n]*(.*)$')
-local is_waiting = token == row[1] and awaited ~= '' and call('ZSCORE', schedule_key, id)
+local reason, detail = read_wait(job)
+local awaited = reason == 'signal' and string.match(detail, '\n.*')
+local is_waiting = awaited and call('ZSCORE', schedule_key, id)
 local wakes = is_waiting and string.find(awaited .. '\n', '\n' .. name .. '\n', 1, true)
-local group = row[2] or nil
+local group = job.group or nil
 local lane = wakes and load_destination(base_key, group)
 
 write()
 if wakes then
   call('ZREM', schedule_key, id)
-  make_ready(base_key, id, job_key, group, lane)
-  call('HSET', job_key, 'ready_at', now_ms())
+  make_ready(base_key, id, job_key, group, lane, now_ms())
   flush_lanes(base_key)
 end
 return { 'sent', is_waiting and not wakes and awaited or nil }

@@ -32,13 +32,17 @@
 --@use end_lease
 --@use make_ready
 --@use flush_lanes
+--@use read_wait
+--@use set_wait
+--@use defer_job
 
 local call, base = redis.call, base_key
-local job, _, rejection = load_attempt(job_key, token, 'group', 'unspent', 'cancel', 'signals', 'suspended')
+local job, _, rejection = load_attempt(job_key, token, 'group', 'unspent', 'cancel', 'signals', 'wait')
 if not job then
   return rejection
 end
-if string.match(job.suspended or '', '^%d+') == token then
+local last_wait = read_wait(job)
+if last_wait == 'sleep' or last_wait == 'signal' then -- This attempt has already ended.
   return stale_error()
 end
 local group, uncounted = job.group or nil, parse_counter(job.unspent or '0')
@@ -56,13 +60,13 @@ if not end_lease(active_key, base, id, group, lane) then
   return stale_error()
 end
 call('HDEL', job_key, 'last_error')
-call('HSET', job_key, 'unspent', uncounted + 1, 'suspended', token .. '\n' .. step .. signals)
+call('HSET', job_key, 'unspent', uncounted + 1)
+local reason = signals == '' and 'sleep' or 'signal'
 if job.cancel or has_news or due_ms <= now then
-  make_ready(base, id, job_key, group, lane)
-  call('HSET', job_key, 'ready_at', now)
+  set_wait(job_key, token, reason, step .. signals)
+  make_ready(base, id, job_key, group, lane, now)
 else
-  call('ZADD', schedule_key, due_ms, id)
-  call('HSET', job_key, 'state', 'scheduled')
+  defer_job(base, id, due_ms, token, reason, step .. signals)
 end
 flush_lanes(base)
 return 1

@@ -33,6 +33,7 @@
 --@use start_workflow
 --@use plan_record
 --@use flush_lanes
+--@use defer_job
 
 local call, base = redis.call, base_key
 local job, _, rejection = load_attempt(job_key, token, 'group', 'unspent', 'cancel', 'awaited', 'unstarted_claims')
@@ -80,7 +81,7 @@ else
   call('HDEL', job_key .. ':processed', workflow)
   call('HDEL', job_key .. ':unsuccessful', workflow)
   call('SET', job_key .. ':dependencies', 1)
-  call('HSET', job_key, 'state', 'awaiting_children')
+  defer_job(base, id, nil, token, 'workflow', workflow)
 end
 call('HSET', job_key, 'unspent', uncounted + 1, 'awaited', attempt .. ' ' .. workflow)
 flush_lanes(base)

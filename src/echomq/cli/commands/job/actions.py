@@ -18,7 +18,17 @@ from echomq.cli.output import Record, confirm, notice, print_record, progress_ba
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.records.bulk import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
 from echomq.errors import CANCELLED, InvalidIdError, ValidationError
-from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Finished, Gone, Locked, Promoted, Reprocessed
+from echomq.protocol import (
+    AlreadyDead,
+    Cancelled,
+    CancelRequested,
+    Duplicate,
+    Finished,
+    Gone,
+    Locked,
+    Promoted,
+    Reprocessed,
+)
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 from echomq.tasks.filters import JobFilter
@@ -224,6 +234,8 @@ def _retry_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, reset_attempts: bool) 
     verdict = jobs.promote_now(job_id) if is_retrying else jobs.reprocess(job_id, reset_attempts=reset_attempts)
     if isinstance(verdict, Gone) and not has_completed(jobs, job_id):
         raise job_not_found(app, jobs.queue, job_id)
+    if isinstance(verdict, Duplicate):
+        raise CommandError(f"job {job_id} was replaced by another with the same unique key; enqueue the task instead")
     if not isinstance(verdict, Promoted | Reprocessed):
         raise CommandError(f"job {job_id} is {get_state(jobs, job_id)}; only dead and retrying jobs can be retried")
     return {"queue": jobs.queue, "job_id": str(job_id), "retried": True}

@@ -20,6 +20,7 @@ from echomq.protocol.lanes.calls import get_lane
 from echomq.protocol.limits.calls import get_limits
 from echomq.protocol.queries.calls import get_position, overview
 from echomq.protocol.states import JobState, SetName
+from echomq.protocol.waits import WaitKind
 from echomq.protocol.workflows.calls import get_workflow
 from echomq.tasks import JobStatus
 from echomq.tasks.serialization.envelope import check_task
@@ -55,7 +56,8 @@ class AsyncStatusReader:
             check_task(row.payload, job_id, names)
         status = status_from_row(jobs.queue, row, state)
         if state in (JobState.PENDING, JobState.SCHEDULED, JobState.BLOCKED):
-            status = await self._add_task_state(jobs.keys, status, has_waited=b"blocked_by" in row.extra)
+            has_waited = row.wait is not None and row.wait.kind in (WaitKind.BLOCKED, WaitKind.UNBLOCKED)
+            status = await self._add_task_state(jobs.keys, status, has_waited=has_waited)
         if state in (JobState.PENDING, JobState.SCHEDULED, JobState.ACTIVE):
             return await self._add_queue_state(jobs.keys, status)
         return await self._add_workflow(jobs.keys, status)

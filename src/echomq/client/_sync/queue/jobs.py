@@ -24,6 +24,7 @@ from echomq.protocol import (
     CancelRequested,
     Corrupt,
     Counts,
+    Duplicate,
     Failed,
     Finished,
     Gone,
@@ -251,8 +252,13 @@ class Jobs(SyncFlowEnqueuer):
         return self._run_on_only_shard(take_notices, subscription, limit=limit)
 
     @audited("retry_job", routine=True)
-    def reprocess(self, job_id: JobId | str, *, reset_attempts: bool = False) -> Reprocessed | NotDead | Gone:
-        """Make a dead job pending again. With `reset_attempts`, earlier attempts no longer count."""
+    def reprocess(
+        self, job_id: JobId | str, *, reset_attempts: bool = False
+    ) -> Reprocessed | Duplicate | NotDead | Gone:
+        """Make a dead job pending again. With `reset_attempts`, earlier attempts no longer count.
+
+        A unique job that another has replaced stays dead, and the verdict is `Duplicate`. Enqueue the task instead.
+        """
         return self._run_for_job(reprocess, job_id, reset_attempts=reset_attempts)
 
     def purge(self, *, age_ms: int, limit: int = 100, after: JobId | None = None) -> Purged:

@@ -14,6 +14,9 @@
 --@use wake_if_earliest
 --@use call_in_chunks
 --@use flush_lanes
+--@use read_fields
+--@use read_wait
+--@use set_wait
 local function check_gate_keys(base)
   for _, suffix in ipairs({ 'gates', 'active', 'schedule', 'pending' }) do
     redis.call('ZCARD', base .. suffix) -- type check
@@ -40,17 +43,19 @@ local function open_gates(base, names, ended, now)
 
   local function unblock(gate, id, start_at)
     local job_key = base .. 'job:' .. id
-    local row = redis.pcall('HMGET', job_key, 'attempts', 'blocked_by', 'group')
-    if not (row[1] and row[2] == row[1] .. ' ' .. gate.name and is_blocked(base, id)) then
+    local job = read_fields(job_key, 'attempts', 'wait', 'group')
+    local reason, blocker = read_wait(job)
+    if not (reason == 'blocked' and blocker == gate.name and is_blocked(base, id)) then
       return
     end
-    local lane = row[3] and load_lane(base, row[3]) or nil
-    call('HSET', job_key, 'blocked_by', '0 ' .. gate.name, 'ready_at', now)
+    local lane = job.group and load_lane(base, job.group) or nil
+    set_wait(job_key, job.attempts, 'unblocked', gate.name)
+    call('HSET', job_key, 'ready_at', now)
     if start_at > now or (lane and lane.corruption) then -- `promote` deals with a corrupt lane.
       schedule_start(id, start_at)
     else
       call('ZREM', schedule_key, id)
-      make_ready(base, id, job_key, row[3], lane)
+      make_ready(base, id, job_key, job.group, lane)
       released = released + 1
     end
     if not (gate.is_open or (lane and lane.paused)) then -- A paused lane must not hold up the others.

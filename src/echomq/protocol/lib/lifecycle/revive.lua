@@ -20,8 +20,7 @@ local function revive(base, id, job_key, attempts, group, lane, fresh)
   if workflows then
     redis.call('HSET', job_key, 'awaited', '0' .. workflows)
   end
-  redis.call('HSET', job_key, 'ready_at', now_ms())
-  make_ready(base, id, job_key, group, lane)
+  make_ready(base, id, job_key, group, lane, now_ms())
   local gate, is_ordered = unpack(redis.call('HMGET', job_key, 'gate', 'ordered'))
   if gate and is_ordered then
     --@use join_line

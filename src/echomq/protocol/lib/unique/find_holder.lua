@@ -5,6 +5,7 @@
 --
 -- A key of the wrong type is free.
 --@use try_read
+--@use read_fields
 local function is_queued(base, id, group)
   for _, name in ipairs({ group and 'g:' .. group .. ':pending' or 'pending', 'active', 'schedule', 'pending' }) do
     if type(redis.pcall('ZSCORE', base .. name, id)) == 'string' then
@@ -20,12 +21,12 @@ local function find_holder(base, did, rule)
   if not id then
     return nil
   end
-  local row = redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'state', 'group', 'blocked_by', 'unstarted_claims')
-  if row.err or (row[1] and row[2] ~= 'awaiting_children' and not is_queued(base, id, row[3])) then
+  local job, corruption = read_fields(base .. 'job:' .. id, 'attempts', 'state', 'group', 'unstarted_claims')
+  if corruption or (job.attempts and job.state ~= 'awaiting_children' and not is_queued(base, id, job.group)) then
     return nil -- The job is corrupt, dead or orphaned.
   end
-  local is_fresh = row[1] == '0' or (row[4] and row[2] ~= 'active' and row[1] == row[5]) -- A gate has kept it waiting.
-  if is_fresh or (row[1] and rule == 'finished') or try_read('GET', key .. ':period') == id then
+  local is_fresh = job.attempts == '0' or (job.state ~= 'active' and job.attempts == (job.unstarted_claims or '0'))
+  if is_fresh or (job.attempts and rule == 'finished') or try_read('GET', key .. ':period') == id then
     return id, is_fresh
   end
   return nil

@@ -6,9 +6,11 @@
 --@use format_int
 --@use load_wake_length
 --@use wake_if_earliest
+--@use read_fields
+--@use read_wait
 local function hasten_holder(base, id, due)
-  local row = redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'tick')
-  local old_due = row[1] == '0' and not row[2] and try_read('ZSCORE', base .. 'schedule', id)
+  local job = read_fields(base .. 'job:' .. id, 'attempts', 'wait')
+  local old_due = job.attempts == '0' and read_wait(job) ~= 'hooks' and try_read('ZSCORE', base .. 'schedule', id)
   if old_due and due < tonumber(old_due) then
     redis.call('ZADD', base .. 'schedule', format_int(due), id)
     wake_if_earliest(base .. 'schedule', base .. 'wake', (load_wake_length(base)), id)

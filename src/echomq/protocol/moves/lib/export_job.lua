@@ -2,14 +2,16 @@
 --
 -- A log of the wrong type counts as empty.
 --@use try_read
-local NOT_COPIED = { state = true, moving = true, watchers = true, lock = true, gate = true, blocked_by = true }
+--@use wait_gate
+local NOT_COPIED = { state = true, moving = true, watchers = true, lock = true, gate = true }
 
 local function export_job(job_key, id, state, due)
   local row, fields, size = redis.call('HGETALL', job_key), {}, 0
   for i = 1, #row, 2 do
-    if not NOT_COPIED[row[i]] then
-      fields[#fields + 1], fields[#fields + 2] = row[i], row[i + 1]
-      size = size + #row[i + 1]
+    local name, value = row[i], row[i + 1]
+    if not (NOT_COPIED[name] or (name == 'wait' and wait_gate({ wait = value }))) then
+      fields[#fields + 1], fields[#fields + 2] = name, value
+      size = size + #value
     end
   end
   local lines = try_read('LRANGE', job_key .. ':logs', -1000, -1) or {}

@@ -11,6 +11,7 @@
 --@use acquire_key
 --@use hold_ticks
 --@use parse_options
+--@use set_wait
 local function enqueue_occurrences(base, name, record, lane, corruption, jobs, now)
   if #jobs == 0 then
     return
@@ -37,6 +38,9 @@ local function enqueue_occurrences(base, name, record, lane, corruption, jobs, n
   for i = 1, #jobs do
     local job = jobs[i]
     create_job(job.key, job.fields, state, record.template, group, options, 'schedule', name, 'tick', format_int(job.tick))
+    if state == 'scheduled' then
+      set_wait(job.key, '0', 'hooks')
+    end
     if corruption then
       mark_corrupt(job.key, corruption, now)
     elseif record.did then

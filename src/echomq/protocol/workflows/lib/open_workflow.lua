@@ -5,13 +5,14 @@
 --@use delete_job
 --@use set_workflow_state
 --@use schedule_check
+--@use create_job
 local function open_workflow(workflow)
   local row_key = workflow.base .. 'job:' .. workflow.id
   set_workflow_state(workflow, 'running')
   set_field(workflow, 'finished_at', false)
   delete_job(row_key)
   redis.call('DEL', row_key .. ':result')
-  redis.call('HSET', row_key, 'state', 'awaiting_children', 'attempts', '0', 'payload', '', 'workflow',
+  create_job(row_key, 0, 'awaiting_children', '', nil, { priority = 0 }, 'workflow',
     get_field(workflow, 'name') or '')
   redis.call('SET', row_key .. ':dependencies', '100000000000000')
   schedule_check(workflow)

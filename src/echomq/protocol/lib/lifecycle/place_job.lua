@@ -5,6 +5,7 @@
 --@use load_wake_length
 --@use make_ready
 --@use wake_if_earliest
+--@use defer_job
 local function check_sets(base)
   for _, name in ipairs({ 'pending', 'schedule', 'dead' }) do
     redis.call('ZCARD', base .. name) -- type check
@@ -15,13 +16,11 @@ end
 local function place_job(base, job)
   if job.state == 'pending' then
     make_ready(base, job.id, job.key, job.group, job.lane)
-    return
-  end
-  redis.call('HSET', job.key, 'state', job.state)
-  if job.state == 'dead' then
+  elseif job.state == 'dead' then -- Its dependents were notified when it died.
+    redis.call('HSET', job.key, 'state', 'dead')
     redis.call('ZADD', base .. 'dead', 0, job.id)
   else
-    redis.call('ZADD', base .. 'schedule', job.due, job.id)
+    defer_job(base, job.id, job.due)
     wake_if_earliest(base .. 'schedule', base .. 'wake', redis.call('LLEN', base .. 'wake'), job.id)
   end
 end

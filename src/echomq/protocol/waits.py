@@ -1,0 +1,43 @@
+"""Why a job waits, which its row records in the field `wait`. See docs/protocol/jobs.md."""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from enum import StrEnum
+
+from msgspec import Struct
+
+__all__ = ["Wait", "WaitKind", "read_wait"]
+
+
+class WaitKind(StrEnum):
+    """What a job waits for. The protocol reference describes each kind and its detail."""
+
+    DELAY = "delay"
+    RETRY = "retry"
+    UNKNOWN_TASK = "unknown"
+    HOOKS = "hooks"
+    FOLLOW = "follow"
+    BLOCKED = "blocked"
+    UNBLOCKED = "unblocked"
+    SLEEP = "sleep"
+    SIGNAL = "signal"
+    WORKFLOW = "workflow"
+
+
+class Wait(Struct, frozen=True):
+    """Why a job waits, or has waited since it was last claimed."""
+
+    kind: WaitKind
+    detail: str = ""
+
+
+def read_wait(row: Mapping[bytes, bytes]) -> Wait | None:
+    """Return the wait of a row. Without a record for its token, a scheduled job is in a wait of the base protocol."""
+    token, _, record = row.get(b"wait", b"").partition(b" ")
+    if token == row[b"attempts"]:
+        kind, _, detail = record.decode(errors="replace").partition(" ")
+        with suppress(ValueError):  # A later release may have other kinds.
+            return Wait(WaitKind(kind), detail)
+    if row.get(b"state") != b"scheduled":
+        return None
+    return Wait(WaitKind.RETRY if b"last_error" in row else WaitKind.DELAY)
