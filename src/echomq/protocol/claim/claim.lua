@@ -25,8 +25,8 @@
 --@use lease_jobs
 
 local lease = parse_int('lease_ms', lease_ms, 1)
-local settings = try_read('HMGET', base_key .. 'meta', 'rate', 'paused_until') or {}
-local throttle = load_queue_throttle(base_key, settings[1], settings[2])
+local rate, paused_until = unpack(try_read('HMGET', base_key .. 'meta', 'rate', 'paused_until') or {})
+local throttle = load_queue_throttle(base_key, rate, paused_until)
 if throttle and throttle.left == 0 then
   return {}
 end
@@ -43,7 +43,7 @@ while from < 1000 and not served do
     if row.err and is_wrong_type(row) then
       return corrupt_row_error(id)
     end
-    local attempts, group = row[1], row[3]
+    local attempts, payload, group = unpack(row)
     consumed[#consumed + 1] = id
     if attempts and group then
       misplaced[#misplaced + 1] = { id = id, key = job_key, group = group }
@@ -52,7 +52,7 @@ while from < 1000 and not served do
       if not attempt_count then
         return redis.error_reply(bad_counter_message(job_key, 'attempts'))
       end
-      served = { id, row[2], attempt_count + 1 }
+      served = { id, payload, attempt_count + 1 }
       break
     end
   end

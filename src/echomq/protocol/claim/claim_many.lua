@@ -28,16 +28,17 @@
 local lease = parse_int('lease_ms', lease_ms, 1)
 local max_count = parse_limit('size', size, 1)
 local call, base = redis.call, base_key
-local settings = call('HMGET', meta_key, 'paused', 'concurrency', 'rate', 'paused_until')
-if settings[1] then
+local paused, max_active, rate, paused_until =
+  unpack(call('HMGET', meta_key, 'paused', 'concurrency', 'rate', 'paused_until'))
+if paused then
   return { 'paused' }
 end
 local running = call('ZCARD', active_key)
-local concurrency, capacity = settings[2] and parse_counter(settings[2]), max_count
+local concurrency, capacity = max_active and parse_counter(max_active), max_count
 if concurrency and concurrency >= 1 then
   capacity = math.min(max_count, concurrency - running)
 end
-local throttle = load_queue_throttle(base, settings[3], settings[4])
+local throttle = load_queue_throttle(base, rate, paused_until)
 if throttle then
   capacity = math.min(capacity, throttle.left)
 end

@@ -41,19 +41,20 @@ if watcher_name and (#watcher_name > 64 or not string.find(watcher_name, '^[!-~]
 end
 
 -- Work out how many jobs may be claimed. docs/protocol/claiming.md describes the full algorithm.
-local settings = call('HMGET', meta_key, 'paused', 'concurrency', 'rate', 'paused_until', 'ruled_tasks')
-if settings[1] then
+local paused, max_active, rate, paused_until, ruled_tasks =
+  unpack(call('HMGET', meta_key, 'paused', 'concurrency', 'rate', 'paused_until', 'ruled_tasks'))
+if paused then
   return { 'paused' }
 end
 local now, free_slots, throttle = now_ms(), math.huge, nil
-if settings[2] then
+if max_active then
   --@use parse_counter
-  local concurrency = parse_counter(settings[2]) or 0
+  local concurrency = parse_counter(max_active) or 0
   free_slots = concurrency >= 1 and concurrency - call('ZCARD', active_key) or free_slots
 end
-if settings[3] or settings[4] then
+if rate or paused_until then
   --@use load_queue_throttle
-  throttle = load_queue_throttle(base, settings[3], settings[4], now)
+  throttle = load_queue_throttle(base, rate, paused_until, now)
   free_slots = throttle and math.min(free_slots, throttle.left) or free_slots
 end
 local capacity = math.min(max_count, free_slots)
@@ -130,7 +131,7 @@ if has_room and has_backlog then
     --@use forward_wakeups
     forward_wakeups(base, worth, #jobs, count_lane_jobs)
   end
-  return { status, 1, 0, 0, corrupt or {}, jobs, settings[5] or nil }
+  return { status, 1, 0, 0, corrupt or {}, jobs, ruled_tasks or nil }
 end
 
 -- Otherwise no worker needs to wake before a limit next admits a job. Lanes only matter if the queue has capacity.
@@ -151,4 +152,4 @@ if watch then
 elseif #jobs == max_count and opening_ms <= now + max_park_ms then
   call('LPUSH', wake_key, '1') -- The caller will not park, so another worker must watch.
 end
-return { status, 0, due, wait_ms, corrupt or {}, jobs, settings[5] or nil }
+return { status, 0, due, wait_ms, corrupt or {}, jobs, ruled_tasks or nil }

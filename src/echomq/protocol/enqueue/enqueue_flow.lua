@@ -27,6 +27,7 @@
 --@use make_ready
 --@use queue_name
 --@use flush_lanes
+--@use read_fields
 
 local call, base = redis.call, base_key
 if (#ARGV - more_args_at + 1) / more_args_width > 1000 then
@@ -55,8 +56,9 @@ for pos = more_args_at, #ARGV, more_args_width do
   if not added[id] and (parent == '' or parent_queue ~= '' or is_expected(id, parent)) then
     local result, reason = not rejection and call('HGET', key .. ':result', 'result'), nil
     if rejection then
-      local row = call('HMGET', key, 'parent', 'state', 'last_error')
-      reason = row[1] ~= parent and 'the id belongs to another job' or row[2] == 'dead' and (row[3] or '')
+      local other = or_raise(read_fields(key, 'parent', 'state', 'last_error'))
+      reason = other.parent ~= parent and 'the id belongs to another job'
+        or other.state == 'dead' and (other.last_error or '')
     elseif not result then
       if children > 0 then
         call('GET', key .. ':dependencies') -- type check

@@ -15,10 +15,11 @@ local row, corruption = read_row(job_key, 'attempts', 'state')
 if not row then
   return corruption
 end
-if not row[1] then
+if not row.attempts then
   return { 'gone' }
 end
-local reply = { row[2] or '', math.max(parse_counter(redis.call('GET', job_key .. ':dependencies') or '0') or 0, 0) }
+local remaining = parse_counter(redis.call('GET', job_key .. ':dependencies') or '0') or 0
+local reply = { row.state or '', math.max(remaining, 0) }
 for _, suffix in ipairs({ ':processed', ':unsuccessful', ':failed' }) do
   if redis.call('HLEN', job_key .. suffix) > 10000 then
     return redis.error_reply('ERR get_children reads at most 10000 children')

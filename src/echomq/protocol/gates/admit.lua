@@ -20,7 +20,6 @@
 --
 -- A job that the operator's limit refuses keeps a reservation at its other gate, so that the two do not pass jobs back
 -- and forth. One that is refused for a pause keeps nothing. A job whose key has changed leaves its former gate.
---@use read_row
 --@use set_wait
 --@use now_ms
 --@use load_gate
@@ -28,13 +27,14 @@
 --@use declare_rule
 --@use join_line
 --@use wait_gate
+--@use load_attempt
 
 local call, base, now = redis.call, base_key, now_ms()
-local row, rejection = read_row(job_key, 'attempts', 'cancel', 'wait', 'gate')
-if not row then
+local job, status, rejection = load_attempt(job_key, token, 'cancel', 'wait', 'gate')
+if status == 'broken' then
   return rejection
 end
-if row[1] ~= token or row[2] or not call('ZSCORE', active_key, id) then
+if not job or job.cancel or not call('ZSCORE', active_key, id) then
   return { 'stale' }
 end
 local rule_name = string.match(gate, '^[^:]+:')
@@ -45,17 +45,18 @@ local stored_rule = rule_name and call('HGET', gate_rules_key, rule_name)
 local declared, operator = rule_name and load_gate(base, gate, now, rule), task ~= '' and load_gate(base, task, now)
 call('ZCARD', gates_key) -- type check
 local leave_former_gate
-if declared and row[4] and row[4] ~= gate then -- Otherwise two jobs could each wait at the gate that the other holds.
+-- Otherwise two jobs could each wait at the gate that the other holds.
+if declared and job.gate and job.gate ~= gate then
   --@use open_gates
   --@use leave_gate
   check_gate_keys(base)
   leave_former_gate = function()
-    leave_gate(base, row[4], id)
-    open_gates(base, { row[4] }, {}, now)
+    leave_gate(base, job.gate, id)
+    open_gates(base, { job.gate }, {}, now)
   end
 end
 
-local last_gate, last_wait = wait_gate(row)
+local last_gate, last_wait = wait_gate(job)
 local unblocked_by = last_wait == 'unblocked' and last_gate
 
 local function has_room(each)

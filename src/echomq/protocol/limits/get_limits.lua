@@ -17,6 +17,8 @@
 --@use load_throttle
 --@use load_queue_throttle
 --@use load_lane_limits
+--@use or_raise
+--@use read_fields
 
 local base, now = base_key, now_ms()
 if #ARGV > 1000 then
@@ -37,8 +39,9 @@ local function describe(concurrency, rate, throttle)
   return { parse_concurrency(concurrency), rate, paused_until or '', limited_until or '' }
 end
 
-local settings = redis.call('HMGET', meta_key, 'concurrency', 'rate', 'paused_until')
-local queue = describe(settings[1], valid_rate(settings[2]), load_queue_throttle(base, settings[2], settings[3], now))
+local settings = or_raise(read_fields(meta_key, 'concurrency', 'rate', 'paused_until'))
+local queue_throttle = load_queue_throttle(base, settings.rate, settings.paused_until, now)
+local queue = describe(settings.concurrency, valid_rate(settings.rate), queue_throttle)
 local limits, defaults, lanes = load_lane_limits(base, now), { '', '', 0, '' }, {}
 if limits then
   local throttled_key = base .. 'throttled'

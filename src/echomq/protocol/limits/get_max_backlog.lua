@@ -10,13 +10,14 @@
 --
 -- A key of the wrong type has no limits, as for an enqueue.
 --@use try_read
+--@use read_fields
 
 if #ARGV > 1000 then
   return redis.error_reply('ERR get_max_backlog takes at most 1000 lanes')
 end
-local queue = try_read('HMGET', backlog_key, 'max', 'lane_max') or {}
+local queue = read_fields(backlog_key, 'max', 'lane_max')
 local own = #ARGV > 0 and try_read('HMGET', gbacklog_key, unpack(ARGV, more_args_at)) or {}
-local values = { queue[1] or '', queue[2] or '' }
+local values = { queue.max or '', queue.lane_max or '' }
 for i = 1, #ARGV do
   values[i + 2] = own[i] or ''
 end

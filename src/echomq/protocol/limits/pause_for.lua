@@ -24,6 +24,7 @@
 --@use mark_lane_limits
 --@use estimate_claimable
 --@use push_wakeups
+--@use read_fields
 
 local call, base, now = redis.call, base_key, now_ms()
 local duration = parse_int('duration_ms', duration_ms, 0, 31536000000)
@@ -33,9 +34,10 @@ local function extend_pause(stored)
 end
 
 if not group or group == '' then
-  local settings = call('HMGET', meta_key, 'paused_until', 'paused')
-  local until_ms = extend_pause(settings[1] and parse_counter(settings[1]))
-  local waiting = duration == 0 and settings[1] and not settings[2] and estimate_claimable(base) or 0
+  local settings = or_raise(read_fields(meta_key, 'paused_until', 'paused'))
+  local until_ms = extend_pause(settings.paused_until and parse_counter(settings.paused_until))
+  local resumes = duration == 0 and settings.paused_until and not settings.paused
+  local waiting = resumes and estimate_claimable(base) or 0
   store_limit(meta_key, 'paused_until', duration > 0 and format_int(until_ms) or '')
   push_wakeups(base, 0, waiting)
   return until_ms

@@ -20,6 +20,7 @@
 --@use mark_lane_limits
 --@use estimate_claimable
 --@use push_wakeups
+--@use read_fields
 
 local base, defaults_key = base_key, base_key .. 'gdefaults'
 parse_rate('rate', rate)
@@ -27,16 +28,17 @@ parse_rate('lane_rate', lane_rate)
 if lane_concurrency ~= 'keep' and lane_concurrency ~= '' then
   lane_concurrency = format_int(parse_int('lane_concurrency', lane_concurrency, 1, 999999999999999))
 end
-local settings = redis.call('HMGET', meta_key, 'rate', 'paused')
-local defaults = redis.call('HMGET', defaults_key, 'rate', 'concurrency', 'recheck')
+local settings = or_raise(read_fields(meta_key, 'rate', 'paused'))
+local defaults = or_raise(read_fields(defaults_key, 'rate', 'concurrency', 'recheck'))
 local has_throttled = redis.call('ZCARD', base .. 'throttled') > 0
 redis.call('HLEN', base .. 'glimit') -- type check
 
 local function differs(value, stored)
   return value ~= 'keep' and value ~= (stored or '')
 end
-local waiting = differs(rate, settings[1]) and not settings[2] and estimate_claimable(base) or 0
-local restarts = has_throttled and (differs(lane_rate, defaults[1]) or differs(lane_concurrency, defaults[2]))
+local waiting = differs(rate, settings.rate) and not settings.paused and estimate_claimable(base) or 0
+local restarts = has_throttled
+  and (differs(lane_rate, defaults.rate) or differs(lane_concurrency, defaults.concurrency))
 
 redis.call('HDEL', base .. 'glimit', '') -- A deletion first, so that this works at maxmemory.
 store_limit(meta_key, 'rate', rate)
@@ -47,4 +49,4 @@ if restarts then
 end
 mark_lane_limits(base)
 push_wakeups(base, 0, waiting)
-return (restarts or defaults[3]) and 1 or 0
+return (restarts or defaults.recheck) and 1 or 0

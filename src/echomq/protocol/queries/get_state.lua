@@ -13,9 +13,8 @@
 --   `WRONGTYPE`: the row is not a hash
 --
 -- Set membership takes precedence over the row's `state` field. A job waiting in a lane is pending.
---@use is_wrong_type
---@use corrupt_row_error
 --@use queue_base
+--@use read_row
 
 if redis.call('ZSCORE', pending_key, id) then
   return 'pending'
@@ -30,14 +29,14 @@ end
 if redis.call('ZSCORE', dead_key, id) then
   return 'dead'
 end
-local row = redis.pcall('HMGET', job_key, 'state', 'group')
-if row.err and is_wrong_type(row) then
-  return corrupt_row_error(id)
+local job, rejection = read_row(job_key, 'state', 'group')
+if not job then
+  return rejection
 end
-if not row[1] then
+if not job.state then
   return 'absent'
 end
-if row[2] and redis.call('ZSCORE', queue_base(job_key, id) .. 'g:' .. row[2] .. ':pending', id) then
+if job.group and redis.call('ZSCORE', queue_base(job_key, id) .. 'g:' .. job.group .. ':pending', id) then
   return 'pending'
 end
-return (row[1] == 'awaiting_children' or row[1] == 'moving') and row[1] or 'unknown'
+return (job.state == 'awaiting_children' or job.state == 'moving') and job.state or 'unknown'

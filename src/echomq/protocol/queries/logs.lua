@@ -19,7 +19,7 @@ local row, row_err = read_row(job_key, 'attempts')
 if row_err then
   return row_err
 end
-if not row[1] then
+if not row.attempts then
   return { 'gone' }
 end
 return { 'logs', redis.call('LLEN', logs_key), redis.call('LRANGE', logs_key, first, first + max_count - 1) }

@@ -18,6 +18,7 @@
 --@use load_queue_throttle
 --@use count_startable
 --@use count_moving
+--@use read_fields
 
 local now = now_ms()
 local since = ready_since(base_key, base_key .. 'pending', 100)
@@ -45,8 +46,8 @@ end
 
 local paused, concurrency = try_read('HGET', base_key .. 'meta', 'paused'), read_counter('meta', 'concurrency') or 0
 local blocked = try_read('ZCOUNT', base_key .. 'schedule', 'inf', 'inf') or 0
-local limits = try_read('HMGET', base_key .. 'meta', 'rate', 'paused_until') or {}
-local throttle = load_queue_throttle(base_key, limits[1], limits[2], now)
+local limits = read_fields(base_key .. 'meta', 'rate', 'paused_until')
+local throttle = load_queue_throttle(base_key, limits.rate, limits.paused_until, now)
 return { 'overview', now, paused and 1 or 0, concurrency > 0 and concurrency or '', since or '', {
   size('pending'),
   size('active'),

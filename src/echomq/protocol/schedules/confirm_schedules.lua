@@ -12,7 +12,7 @@
 --@use now_ms
 --@use format_int
 --@use parse_counter
---@use try_read
+--@use read_fields
 
 if #ARGV > 1000 * more_args_width then
   return redis.error_reply('ERR confirm_schedules takes at most 1000 schedules')
@@ -20,10 +20,10 @@ end
 local now, outdated = now_ms(), {}
 for i = more_args_at, #ARGV, more_args_width do
   local key = schedules_key .. ':' .. ARGV[i]
-  local row = redis.call('ZSCORE', schedules_key, ARGV[i]) and try_read('HMGET', key, 'version', 'declared_at')
-  if not row or row[1] ~= ARGV[i + 1] then
+  local row = redis.call('ZSCORE', schedules_key, ARGV[i]) and read_fields(key, 'version', 'declared_at')
+  if not row or row.version ~= ARGV[i + 1] then
     outdated[#outdated + 1] = ARGV[i]
-  elseif row[2] and math.abs(now - (parse_counter(row[2]) or 0)) >= 10000 then
+  elseif row.declared_at and math.abs(now - (parse_counter(row.declared_at) or 0)) >= 10000 then
     redis.pcall('HSET', key, 'declared_at', format_int(now))
   end
 end

@@ -15,11 +15,11 @@
 --@use now_ms
 --@use format_int
 --@use load_destination
---@use try_read
 --@use call_in_chunks
 --@use changes
 --@use create_job
 --@use flush_lanes
+--@use read_fields
 
 local call, count = redis.call, #ARGV
 if count < 1 or count > 1000 then
@@ -45,18 +45,18 @@ local examined = #found / 2
 local more = false
 for i = 1, examined do
   local name, score = found[2 * i - 1], tonumber(found[2 * i])
-  local row = try_read('HMGET', repeat_key .. ':' .. name, 'every_ms', 'template') or { 'none' }
-  local every = row[1] and parse_counter(row[1])
-  if not row[1] and not row[2] then
+  local row, corruption = read_fields(repeat_key .. ':' .. name, 'every_ms', 'template')
+  local every = row.every_ms and parse_counter(row.every_ms)
+  if not (corruption or row.every_ms or row.template) then
     gone[#gone + 1] = name
-  elseif not row[2] or not every or every < 1 or every > 1e12 or score == -math.huge then
+  elseif not row.template or not every or every < 1 or every > 1e12 or score == -math.huge then
     corrupt[#corrupt + 1] = name
   elseif #entries == #free then
     more = true
     break
   else
     local job = free[#entries + 1]
-    job.template = row[2]
+    job.template = row.template
     entries[#entries + 1], jobs[#jobs + 1] = { name, job.id }, job
     flat[#flat + 1], flat[#flat + 2] = 0, job.id
     moved[#moved + 1], moved[#moved + 2] = format_int(score + (math.floor((now - score) / every) + 1) * every), name

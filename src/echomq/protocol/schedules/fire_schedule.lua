@@ -24,7 +24,6 @@
 --@use parse_int
 --@use now_ms
 --@use format_int
---@use is_wrong_type
 --@use load_schedule
 --@use load_lane
 --@use load_destination
@@ -90,11 +89,8 @@ end
 
 -- Decide the outcome of each tick and validate the destination.
 local function is_unfinished(id)
-  local row = redis.pcall('HMGET', base_key .. 'job:' .. id, 'attempts', 'state')
-  if row.err then
-    return not is_wrong_type(row)
-  end
-  return row[1] and row[2] ~= 'dead'
+  local job = read_fields(base_key .. 'job:' .. id, 'attempts', 'state')
+  return job.attempts and job.state ~= 'dead'
 end
 
 local group = record.group

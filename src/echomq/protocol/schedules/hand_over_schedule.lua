@@ -17,22 +17,24 @@
 --@use parse_counter
 --@use format_int
 --@use handover_fields
+--@use or_raise
+--@use read_fields
 
 local call, own = redis.call, parse_int('epoch', epoch, 0)
 local last, state = string.match(call('GET', handover_key) or '', '^(%d+) (.*)$')
-local row = call('HMGET', record_key, 'source', 'epoch', unpack(handover_fields))
+local row = or_raise(read_fields(record_key, 'source', 'epoch', unpack(handover_fields)))
 local score = call('ZSCORE', schedules_key, name)
-if tonumber(last or 0) > own or (parse_counter(row[2] or '') or 0) >= own then
+if tonumber(last or 0) > own or (parse_counter(row.epoch or '') or 0) >= own then
   return ''
 end
 
 -- DEL first: it is allowed at maxmemory, and so is every write after the first.
 call('DEL', handover_key)
 state = tonumber(last or 0) == own and state or ''
-if row[1] then
+if row.source then
   state = (score or '') .. '|'
-  for i = 1, #handover_fields do
-    state = state .. (row[i + 2] or '') .. '|'
+  for _, field in ipairs(handover_fields) do
+    state = state .. (row[field] or '') .. '|'
   end
   call('ZREM', schedules_key, name)
   call('DEL', record_key)

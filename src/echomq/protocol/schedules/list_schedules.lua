@@ -14,18 +14,19 @@
 --@use parse_limit
 --@use now_ms
 --@use format_int
---@use try_read
 --@use schedule_fields
 --@use count_before
+--@use read_fields
 
 local call = redis.call
 local max_count = parse_limit('limit', limit, 100)
 
 -- Return the record's fields and the length of its template.
 local function read_record(schedule_name)
-  local row, fields, length = try_read('HMGET', schedules_key .. ':' .. schedule_name, unpack(schedule_fields)), {}, 0
-  for i = 1, #schedule_fields do
-    local field, text = schedule_fields[i], row and row[i]
+  local row = read_fields(schedules_key .. ':' .. schedule_name, unpack(schedule_fields))
+  local fields, length = {}, 0
+  for _, field in ipairs(schedule_fields) do
+    local text = row[field]
     if text then
       fields[#fields + 1], fields[#fields + 2] = field, text
       length = field == 'template' and #text or length

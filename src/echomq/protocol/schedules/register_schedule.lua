@@ -46,6 +46,8 @@
 --@use parse_unique
 --@use handover_fields
 --@use check_options
+--@use or_raise
+--@use read_fields
 
 local DECLARED = { 'every_ms', 'phase_ms', 'cron', 'zone', 'skipped', 'repeated', 'template', 'group', 'max_attempts',
   'priority', 'missed', 'grace_ms', 'most', 'overlap', 'source', 'unique', 'options' }
@@ -84,27 +86,28 @@ local own_epoch = version and parse_int('epoch', epoch or '', 0)
 local clock = now_ms()
 local now = schedule_time(record_key, clock)
 local tick = verify_next_tick(after_ms, next_ms, now)
-local row = redis.call('HMGET', record_key, 'paused', 'version', 'epoch', unpack(DECLARED))
+local row = or_raise(read_fields(record_key, 'paused', 'version', 'epoch', unpack(DECLARED)))
 local score = redis.call('ZSCORE', schedules_key, name)
 local wake_length = redis.call('LLEN', wake_key)
 if version and tonumber(string.match(redis.call('GET', handover_key) or '', '^%d+') or 0) > own_epoch then
   return { 'superseded', '' }
 end
 
-local is_paused, exists, is_updated = row[1], row[1] or false, source ~= '' and row[2] ~= (version or false)
+local is_paused, exists = row.paused, row.paused
+local is_updated = source ~= '' and row.version ~= (version or false)
 local stored = {}
-for i, field in ipairs(DECLARED) do
-  local text = row[i + 3]
+for _, field in ipairs(DECLARED) do
+  local text = row[field]
   stored[field] = text or ''
   exists = exists or text
   is_updated = is_updated or (field == 'template' and not text)
 end
-if version and version == row[2] and stored.source == '' and score then
+if version and version == row.version and stored.source == '' and score then
   return { 'kept', score ~= 'inf' and score or '' }
 end
 
 -- A schedule that was handed over continues as if its record had been here all along.
-local is_moved = version and (state or '') ~= '' and not row[3]
+local is_moved = version and (state or '') ~= '' and not row.epoch
 if is_moved then
   local next_value = string.gmatch(state, '([^|]*)|')
   score = next_value()

@@ -18,10 +18,10 @@
 --@use format_int
 
 local ttl, own_rank, now = parse_int('ttl_ms', ttl_ms, 0, 3600000), parse_int('rank', rank, 0), now_ms()
-local row = redis.call('HMGET', election_key, 'leader', 'rank', 'until')
-local is_leader, is_held = row[1] == candidate, (tonumber(row[3]) or 0) > now
-if not is_leader and (ttl == 0 or (is_held and own_rank <= (tonumber(row[2]) or 0))) then
-  return { 'follower', is_held and row[1] or '' }
+local leader, leader_rank, held_until = unpack(redis.call('HMGET', election_key, 'leader', 'rank', 'until'))
+local is_leader, is_held = leader == candidate, (tonumber(held_until) or 0) > now
+if not is_leader and (ttl == 0 or (is_held and own_rank <= (tonumber(leader_rank) or 0))) then
+  return { 'follower', is_held and leader or '' }
 end
 redis.call('HSET', election_key, 'leader', candidate, 'rank', format_int(own_rank), 'until', format_int(now + ttl))
 redis.call('PEXPIRE', election_key, '2592000000')

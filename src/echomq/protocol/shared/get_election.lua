@@ -6,5 +6,5 @@
 --   `[leader, state]`: `leader` is empty if the last term has ended
 --@use now_ms
 
-local row = redis.call('HMGET', election_key, 'leader', 'until', 'state')
-return { (tonumber(row[2]) or 0) > now_ms() and row[1] or '', row[3] or '' }
+local leader, held_until, state = unpack(redis.call('HMGET', election_key, 'leader', 'until', 'state'))
+return { (tonumber(held_until) or 0) > now_ms() and leader or '', state or '' }

@@ -48,8 +48,8 @@ local function plan_turn(base, walk, plan, share_of)
 end
 
 local function claim_turn(base, ring_key, active_key, lease, share_of)
-  local settings = try_read('HMGET', base .. 'meta', 'rate', 'paused_until') or {}
-  local throttle = load_queue_throttle(base, settings[1], settings[2])
+  local rate, paused_until = unpack(try_read('HMGET', base .. 'meta', 'rate', 'paused_until') or {})
+  local throttle = load_queue_throttle(base, rate, paused_until)
   local capacity = throttle and math.min(throttle.left, 1000) or 1000
   if capacity == 0 then
     return {}

@@ -5,10 +5,10 @@
 --@use parse_counter
 local function load_candidate(base, id, group, name, invalid)
   local row = redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'payload', 'group', 'unspent')
-  local attempts, row_group, uncounted = row[1], row[3], row[4]
+  local attempts, payload, row_group, uncounted = unpack(row)
   local attempt_count = attempts and row_group == group and parse_counter(attempts)
   if attempt_count then
-    return { id, row[2], attempt_count + 1, name }, attempt_count <= (uncounted and parse_counter(uncounted) or 0)
+    return { id, payload, attempt_count + 1, name }, attempt_count <= (uncounted and parse_counter(uncounted) or 0)
   elseif attempts then
     invalid[#invalid + 1] = { id = id, key = base .. 'job:' .. id, group = row_group,
       is_misplaced = row_group ~= group }

@@ -20,7 +20,7 @@
 local function plan_any_turns(base, ring_key, pending_key, capacity, reopened)
   local stored, fresh_next = {}, false
   if reopened then
-    stored = or_raise(try_read('HMGET', base .. 'rota', 'flat', 'turn', 'left'))
+    stored.flat, stored.turn, stored.left = unpack(or_raise(try_read('HMGET', base .. 'rota', 'flat', 'turn', 'left')))
     fresh_next = or_raise(try_read('SISMEMBER', base .. 'fresh_next', '')) == 1
   end
   reopened = reopened or {}
@@ -30,15 +30,15 @@ local function plan_any_turns(base, ring_key, pending_key, capacity, reopened)
     key = pending_key, group = false, name = '', weight = 1, depth = depth, size = depth, served = 0, oldest = 1,
     fresh_next = fresh_next, was_fresh_next = fresh_next, visited = false, ids = {}, width = 1,
   }
-  local flat_at, left_of_turn = stored[1] and parse_counter(stored[1]), stored[3] and parse_counter(stored[3])
-  local resumes_turn = stored[2] and left_of_turn and left_of_turn >= 1
+  local flat_at, left_of_turn = stored.flat and parse_counter(stored.flat), stored.left and parse_counter(stored.left)
+  local resumes_turn = stored.turn and left_of_turn and left_of_turn >= 1
   local rotation = {
     base = base,
     walk = walk_ring(base, ring_key, math.min(length, capacity + 100), math.min(capacity, 16), stored_length, reopened),
     length = length,
     flat = flat,
     flat_at = flat_at and flat_at >= 0 and math.min(flat_at, length) or length,
-    turn = resumes_turn and stored[2] or nil,
+    turn = resumes_turn and stored.turn or nil,
     left = resumes_turn and math.min(left_of_turn, 1000) or nil,
     capacity = capacity,
   }

@@ -16,18 +16,17 @@ local function save_rotation(base, rotation, stored)
   call_in_chunks('SADD', base .. 'fresh_next', to_add)
   call_in_chunks('SREM', base .. 'fresh_next', to_remove)
 
-  local has_position = rotation.flat.depth > 0 and (rotation.length > 0 or stored[1])
-  local fields = { 'flat', 'turn', 'left' }
+  local has_position = rotation.flat.depth > 0 and (rotation.length > 0 or stored.flat)
   local values = {
-    has_position and string.format('%.0f', rotation.ahead),
-    rotation.unfinished,
-    rotation.unfinished and string.format('%.0f', rotation.share),
+    flat = has_position and string.format('%.0f', rotation.ahead),
+    turn = rotation.unfinished,
+    left = rotation.unfinished and string.format('%.0f', rotation.share),
   }
-  for i = 1, 3 do
-    if values[i] and values[i] ~= stored[i] then
-      redis.call('HSET', base .. 'rota', fields[i], values[i])
-    elseif stored[i] and not values[i] then
-      redis.call('HDEL', base .. 'rota', fields[i])
+  for _, field in ipairs({ 'flat', 'turn', 'left' }) do
+    if values[field] and values[field] ~= stored[field] then
+      redis.call('HSET', base .. 'rota', field, values[field])
+    elseif stored[field] and not values[field] then
+      redis.call('HDEL', base .. 'rota', field)
     end
   end
 end

@@ -18,7 +18,8 @@ local function is_fresh_id(base, id)
   if row.err then
     return is_wrong_type(row)
   end
-  return (parse_counter(row[1] or '0') or 0) <= (parse_counter(row[2] or '0') or 0)
+  local attempts, unspent = unpack(row)
+  return (parse_counter(attempts or '0') or 0) <= (parse_counter(unspent or '0') or 0)
 end
 
 local function is_fresh_at(base, lane, i)

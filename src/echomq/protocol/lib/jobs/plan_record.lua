@@ -5,11 +5,11 @@
 --@use now_ms
 local function plan_record(job_key, family, name, kind, due, value)
   local field, totals_field = family .. ':' .. name, family .. 's'
-  local row = redis.call('HMGET', job_key, field, totals_field)
-  local count, bytes = string.match(row[2] or '', '^(%d+) (%d+)$')
-  local number, value_at = string.match(row[1] or '', '^(%d+) %l+ %d+ %d+ ()')
+  local previous, totals = unpack(redis.call('HMGET', job_key, field, totals_field))
+  local count, bytes = string.match(totals or '', '^(%d+) (%d+)$')
+  local number, value_at = string.match(previous or '', '^(%d+) %l+ %d+ %d+ ()')
   count = (tonumber(count) or 0) + (number and 0 or 1)
-  bytes = math.max((tonumber(bytes) or 0) - (number and #row[1] - value_at + 1 or 0), 0) + #value
+  bytes = math.max((tonumber(bytes) or 0) - (number and #previous - value_at + 1 or 0), 0) + #value
   if count > 2000 or (bytes > 1048576 and #value > 256) then
     return nil
   end

@@ -33,11 +33,11 @@ local function read_lane(base, group, key)
   if i then
     return preloaded.in_flights[i], preloaded.limits[i], preloaded.paused[i], call('ZCARD', key)
   end
-  local limits = call('HMGET', base .. 'glimit', group, '')
-  if not limits[2] then
+  local limit, has_lane_limits = unpack(call('HMGET', base .. 'glimit', group, ''))
+  if not has_lane_limits then
     lane_limits = false
   end
-  return call('HGET', base .. 'gactive', group), limits[1], call('SISMEMBER', base .. 'paused', group),
+  return call('HGET', base .. 'gactive', group), limit, call('SISMEMBER', base .. 'paused', group),
     call('ZCARD', key)
 end
 

@@ -1,4 +1,4 @@
--- Make a job wait that is in no set. `token`, `reason` and `detail` are those of set_wait; without them, the row's stay.
+-- Make a job wait that is in no set. `token`, `reason` and `detail` are optional, and go to set_wait.
 --
 -- `due` is its score in `schedule`, whose type the caller has checked. A blocked job has none. It gets an infinite
 -- score, so that no implementation promotes it and one ZCOUNT counts such jobs. Only its workflow releases a job that

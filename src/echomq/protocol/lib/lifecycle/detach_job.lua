@@ -9,7 +9,6 @@ local function detach_job(base, job, move_id, state)
   if wait_gate(job) then
     set_wait(job.key)
   end
-  redis.call('HDEL', job.key, 'gate')
   redis.call('HSET', job.key, 'state', 'moving', 'moving', move_id .. ' ' .. state .. ' ' .. job.due)
   redis.call('SET', job.key .. ':lock', move_id)
 end

@@ -25,11 +25,11 @@ local function load_lane_limits(base, now)
   --@use parse_counter
   --@use now_ms
   --@use load_throttle
-  local defaults = try_read('HMGET', base .. 'gdefaults', 'rate', 'concurrency') or {}
-  local concurrency = defaults[2] and parse_counter(defaults[2])
+  local default_rate, default_limit = unpack(try_read('HMGET', base .. 'gdefaults', 'rate', 'concurrency') or {})
+  local concurrency = default_limit and parse_counter(default_limit)
   local limits = {
     now = now or now_ms(),
-    rate = defaults[1],
+    rate = default_rate,
     concurrency = concurrency and concurrency >= 1 and concurrency or nil,
     reopened = {},
   }

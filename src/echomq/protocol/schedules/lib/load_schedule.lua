@@ -5,9 +5,9 @@
 -- It runs in loops, so it avoids creating closures.
 --@use parse_counter
 --@use bad_counter_message
---@use try_read
 --@use schedule_fields
 --@use parse_unique
+--@use read_fields
 local function parse_field(record, field, minimum, maximum, required)
   local text = record[field]
   if not text then
@@ -22,15 +22,15 @@ local function parse_field(record, field, minimum, maximum, required)
 end
 
 local function load_schedule(record_key)
-  local row, corruption = try_read('HMGET', record_key, unpack(schedule_fields))
-  if not row then
+  local row, corruption = read_fields(record_key, unpack(schedule_fields))
+  if corruption then
     return nil, corruption
   end
   local record, exists = { key = record_key }, false
-  for i = 1, #schedule_fields do
-    local text = row[i]
+  for _, field in ipairs(schedule_fields) do
+    local text = row[field]
     if text then
-      record[schedule_fields[i]], exists = text, true
+      record[field], exists = text, true
     end
   end
   if not exists then
