@@ -12,7 +12,7 @@ the data nodes; parameters that start with `sentinel_` configure the connections
 The query string accepts the parameters of redis-py and Celery.
 
 In a malformed URL, any component can be a piece of the password. Errors therefore never quote the URL, and a URL is
-rejected if a piece of the password could end up in the host or the socket path, which logs do show.
+rejected if a piece of the password could end up in the host, port, database or path, which logs do show.
 """
 
 import math
@@ -65,6 +65,8 @@ _DEFAULT_SENTINEL_PORT: Final = 26379
 _MAX_PORT: Final = 65_535
 _MAX_DATABASE: Final = 999_999_999
 _HOST: Final = re.compile(r"[\w.-]+|[\da-fA-F:.]+(%[\w.-]+)?")
+_MISPLACED_PARAMETER: Final = re.compile(r"[&;,]\s*\w+=")
+_FREE_TEXT_PARAMETER: Final = re.compile(r"\w*(name|password|file|certs|path|data|ciphers)")
 _ENCODING_HINT: Final = (
     "Percent-encode special characters in the username and password, such as %2F for / and %40 for @"
 )
@@ -237,7 +239,7 @@ class _Query:
 
     def __init__(self, text: str) -> None:
         self._pairs = parse_qsl(text, keep_blank_values=True)
-        self._unread = {name for name, value in self._pairs if value or "@" in name} - _IGNORED_PARAMETERS
+        self._unread = {name for name, value in self._pairs if value} - _IGNORED_PARAMETERS
         self._on_read: Callable[[Sequence[str]], None] = self._unread.difference_update
 
     def get(self, *names: str, unique: bool = False) -> str | None:
@@ -291,11 +293,14 @@ def _parse_url(url: str) -> tuple[Endpoint, dict[str, Any]]:
     path = "" if is_unix else unquote(parts.path).strip("/")
     service, path = _parse_service(path, query) if kind == "sentinel" else (None, path)
     username, password = query.get("username"), query.get("password")
+    database = _parse_int("the database", path or "0", _MAX_DATABASE)  # Also if a parameter overrides it.
+    if (override := query.get("db", "virtual_host")) is not None:
+        database = _parse_int("the database", override, _MAX_DATABASE)
     template = replace(
         _parse_unix(parts, query) if is_unix else _parse_tcp(parts, query),
         username=unquote(parts.username or "") or username,
         password=unquote(parts.password or "") or password,
-        database=_parse_int("the database", query.get("db", "virtual_host") or path or "0", _MAX_DATABASE),
+        database=database,
     )
     seed, default_port = template, _DEFAULT_PORT
     if service is not None:
@@ -331,6 +336,12 @@ def _check_url(url: str) -> SplitResult:
         )
     if "@" in parts.fragment or ("@" in parts.path and (parts.netloc or parts.scheme not in _UNIX_SCHEMES)):
         raise InvalidUrlError(f"it has an @ after the host. {_ENCODING_HINT}")
+    # This includes parameters that are ignored or overridden, which nothing else validates.
+    for parameter in parts.query.split("&"):
+        if "@" in parameter and not _FREE_TEXT_PARAMETER.fullmatch(parameter.partition("=")[0]):
+            raise InvalidUrlError(f"it has an @ after the host. {_ENCODING_HINT}")
+    if _MISPLACED_PARAMETER.search(parts.path):
+        raise InvalidUrlError("it has a parameter in its path. Start the parameters with ? and separate them with &")
     return parts
 
 

@@ -180,6 +180,12 @@ TEMPLATES = [
     "{}",
     "h:6380,password={},ssl=True",
     "redis://h/0&password={}",
+    "redis://h/0 password={}",
+    "cluster://a,b/0;password={}",
+    "sentinel://a/main&password={}",
+    "sentinel://:{}@a;sentinel://b/main",
+    "unix:///run/v.sock&password={}",
+    "redis://:{}@h",
     "redis://h?password={}",
     "rediss://h?ssl_password={}",
 ]
@@ -203,6 +209,8 @@ def exposed_text(url: str) -> str:
 @example(credential=f"a@{SECRET}/b")
 @example(credential=f"a@{SECRET}?b=")
 @example(credential=f"a@/{SECRET}")
+@example(credential="?db=79197")
+@example(credential="79197?timeout=")
 def test_no_part_of_a_credential_is_exposed(template: str, credential: str) -> None:
     text = exposed_text(template.format(credential))
     assert SECRET not in text
