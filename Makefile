@@ -12,7 +12,7 @@
 #   make test-celery   run Celery's own task and canvas tests on echomq and on stock Celery (ARGS=--deterministic)
 #   make test-old-celery run our Celery tests on an older Celery (CELERY=5.4)
 #   make test-django6  run the Django tests on Django 6 (needs PostgreSQL, and finds or installs Python 3.12+)
-#   make test-all      run every test, including extended ones, on every server version, then fuzz
+#   make test-all      run every test, including extended ones, with new seeds on every server version, then fuzz
 #   make chaos         kill, freeze, partition and reshard real deployments under load (ARGS=--help)
 #   make soak          long property runs and repeated worker kills
 #   make fuzz          fuzz the native module under sanitizers (SECONDS=120)
@@ -26,6 +26,7 @@
 PYTHON ?= $(shell for v in 3.11 3.12 3.13 3.14 3; do command -v python$$v && break; done)
 VENV ?= .venv
 SECONDS ?= 120
+FUZZ_SEED ?= $(shell date +%s)
 FLUSH_HZ ?= 10
 CELERY ?= 5.4
 TYPED ?= src tests tools
@@ -39,6 +40,8 @@ CREATED := $(VENV)/created-by-$(subst /,-,$(PYTHON))
 DEV := $(VENV)/installed $(VENV)/group-dev
 # Without cached bytecode, every test process compiles the test modules again.
 unexport PYTHONDONTWRITEBYTECODE
+# The order of a set can decide which example a test draws.
+export PYTHONHASHSEED ?= 1
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* `getconf _NPROCESSORS_ONLN`)
 
@@ -104,22 +107,23 @@ test-django6: django6-env
 	build/django6/bin/python $(PYTEST) --postgres tests/integration/django -k "not outages" $(ARGS)
 
 test-all:
-	$(MAKE) test types test-slow test-servers fuzz ARGS=--extended FLUSH_HZ=50
+	$(MAKE) test types test-slow test-servers fuzz ARGS="--extended --explore" FLUSH_HZ=50 PYTHONHASHSEED=random
 
 chaos: $(DEV)
 	$(BIN)/python -m tests.chaos $(ARGS)
 
+soak: PYTHONHASHSEED = random
 soak: $(DEV)
-	$(BIN)/pytest --extended tests/property --hypothesis-profile=soak -p no:randomly -o faulthandler_timeout=0
-	ECHOMQ_KILLS=20 $(BIN)/pytest --extended tests/faults/worker/test_task_kills.py tests/faults/worker/test_task_outages.py \
+	$(BIN)/pytest --extended --explore tests/property --hypothesis-profile=soak -p no:randomly -o faulthandler_timeout=0
+	ECHOMQ_KILLS=20 $(BIN)/pytest --extended --explore tests/faults/worker/test_task_kills.py tests/faults/worker/test_task_outages.py \
 		-p no:randomly
 	$(BIN)/python tools/soak_demo.py --times 20
 
 fuzz: $(DEV)
 	$(MAKE) -C module sanitize fail-alloc
-	PYTHONPATH=. $(BIN)/python -m tests.fuzz.differential --seconds $$(( $(SECONDS) * 5 / 8 ))
-	PYTHONPATH=. $(BIN)/python -m tests.fuzz.guided --seconds $$(( $(SECONDS) / 8 ))
-	PYTHONPATH=. $(BIN)/python -m tests.fuzz.differential --seconds $$(( $(SECONDS) / 4 )) --fail-alloc
+	PYTHONPATH=. $(BIN)/python -m tests.fuzz.differential --seed $(FUZZ_SEED) --seconds $$(( $(SECONDS) * 5 / 8 ))
+	PYTHONPATH=. $(BIN)/python -m tests.fuzz.guided -seed=$(FUZZ_SEED) --seconds $$(( $(SECONDS) / 8 ))
+	PYTHONPATH=. $(BIN)/python -m tests.fuzz.differential --seed $(FUZZ_SEED) --seconds $$(( $(SECONDS) / 4 )) --fail-alloc
 
 coverage: $(DEV)
 	$(BIN)/coverage erase

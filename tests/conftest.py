@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-import hypothesis
 import pytest
 
 # Make `tests.*` importable regardless of how pytest was started.
@@ -25,18 +24,9 @@ from tests.support.body import Body  # noqa: E402
 from tests.support.case import Case  # noqa: E402
 from tests.support.connection import RawConnection  # noqa: E402
 from tests.support.features import server_version, skip_reason  # noqa: E402
+from tests.support.randomness import configure_randomness  # noqa: E402
 from tests.support.servers import RealServer, built_module, valkey_server  # noqa: E402
 from tests.support.subprocesses import restore_default_signals  # noqa: E402
-
-hypothesis.settings.register_profile(
-    "extended",
-    deadline=None,
-    print_blob=True,
-    suppress_health_check=(hypothesis.HealthCheck.too_slow, hypothesis.HealthCheck.function_scoped_fixture),
-)
-_EXTENDED = hypothesis.settings.get_profile("extended")
-hypothesis.settings.register_profile("default", _EXTENDED, max_examples=40)
-hypothesis.settings.register_profile("soak", _EXTENDED, max_examples=500, stateful_step_count=100)
 
 # Markers for tests that need a program which `make test` does not install.
 _PROGRAMS = {"postgres": "PostgreSQL", "mariadb": "MariaDB", "browser": "Chromium", "prometheus": "Prometheus"}
@@ -47,6 +37,7 @@ _numbers = itertools.count()
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--extended", action="store_true", help="also run extended tests and all sampled parameter sets")
+    parser.addoption("--explore", action="store_true", help="draw new examples and a new test order")
     for marker, program in _PROGRAMS.items():
         parser.addoption(f"--{marker}", action="store_true", help=f"also run the tests that need {program}")
     parser.addoption(
@@ -57,6 +48,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+@pytest.hookimpl(tryfirst=True)  # Before the plugins read their seed and profile.
 def pytest_configure(config: pytest.Config) -> None:
     restore_default_signals()
     config.pluginmanager.import_plugin("tests.support.tiers")
@@ -67,8 +59,7 @@ def pytest_configure(config: pytest.Config) -> None:
         "sample(count): without --extended, run only this many parameter sets per implementation",
     ):
         config.addinivalue_line("markers", marker)
-    profile = "extended" if config.getoption("--extended") else "default"
-    hypothesis.settings.load_profile(config.getoption("--hypothesis-profile") or profile)
+    configure_randomness(config)
 
 
 def pytest_report_header() -> str:

@@ -1,6 +1,7 @@
 """A directory of a few hundred files, including unusual names, contents and file types."""
 
 import os
+import random
 from pathlib import Path
 
 import pytest
@@ -26,7 +27,7 @@ def tree(tmp_path: Path) -> SampleTree:
         b"-rf": b"dash\n",
         b"deep/er/and/deeper/still": b"deep\n",
         b"no {lane}: \xff/file": b"the folder name is not a valid lane name\n",
-        b"large": os.urandom(1 << 20) * 5,
+        b"large": random.Random(0).randbytes(1 << 20) * 5,
         b"nul": bytes(range(256)) * 5,
     }
     for name, text in content.items():

@@ -8,7 +8,7 @@ The local clock is only used for ids, backoff and client-side timeouts. Leases a
 
 import random
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Final, Protocol
@@ -91,14 +91,12 @@ class _SystemClock:
 
 
 class _SystemRandom:
-    __slots__ = ("source",)
+    __slots__ = ("fraction", "source")
 
     def __init__(self) -> None:
         # Identifiers must differ between processes, even after a fork or an application's `random.seed()`.
         self.source: random.Random = random.SystemRandom()
-
-    def fraction(self) -> float:
-        return self.source.random()
+        self.fraction: Callable[[], float] = random.random
 
     def below(self, limit: int) -> int:
         return self.source.randrange(limit)
@@ -115,11 +113,12 @@ SYSTEM_RANDOM: Final = _SystemRandom()
 @contextmanager
 def use_sources(time_source: TimeSource, random_source: random.Random) -> Iterator[None]:
     """Replace time and randomness in the whole process. Enter this before connecting or creating a worker."""
-    previous_time, previous_random = SYSTEM_CLOCK.source, SYSTEM_RANDOM.source
+    previous_time = SYSTEM_CLOCK.source
+    previous_random = SYSTEM_RANDOM.source, SYSTEM_RANDOM.fraction
     SYSTEM_CLOCK.use(time_source)
-    SYSTEM_RANDOM.source = random_source
+    SYSTEM_RANDOM.source, SYSTEM_RANDOM.fraction = random_source, random_source.random
     try:
         yield
     finally:
         SYSTEM_CLOCK.use(previous_time)
-        SYSTEM_RANDOM.source = previous_random
+        SYSTEM_RANDOM.source, SYSTEM_RANDOM.fraction = previous_random

@@ -166,10 +166,11 @@ def main(framework: str, url: str, count: str) -> None:
     relays: list[Callable[[], None]] = [functools.partial(run_relay, app, is_produced) for _ in range(RELAYS)]
     producer_points, relay_points = itertools.cycle(PRODUCER_POINTS.items()), itertools.cycle(RELAY_POINTS.items())
     running: dict[Any, tuple[Any, Callable[[], None]]] = {}
+    rng = random.Random(0)
 
     def start(work: Callable[[], None]) -> None:
         name, point = next(producer_points if work in producers else relay_points)
-        calls = random.randrange(2 * end // PRODUCERS // DEATHS_PER_PRODUCER if work in producers else 12)
+        calls = rng.randrange(2 * end // PRODUCERS // DEATHS_PER_PRODUCER if work in producers else 12)
         if not set(Path("kills").read_text().split()) >= set(PRODUCER_POINTS if work in producers else RELAY_POINTS):
             calls = 0  # No process gets any further until every point has been hit.
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import random
 import socket
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
@@ -259,7 +260,7 @@ def test_only_the_most_recent_failures_are_kept() -> None:
 
     @app.task(max_attempts=30, backoff=1)
     def fail(random_bytes: int) -> None:
-        raise ValueError(os.urandom(random_bytes).hex())
+        raise ValueError(random.randbytes(random_bytes).hex())
 
     with memory_app(app) as test:
         repetitive, varied = fail.enqueue(0), fail.enqueue(1000)
