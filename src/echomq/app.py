@@ -290,8 +290,8 @@ class EchoMQ:
         The worker checks the name and the arguments. Results are not converted to the task's return type. Of the
         `task_defaults`, those that the worker applies, such as `timeout` and `max_attempts`, are left to it.
 
-        A task with a `limit` that this application defines is returned itself. For one that it does not define,
-        enqueueing raises `InvalidTaskError` if the job would bypass that limit.
+        A task with `limit` or `unique` that this application defines is returned itself. For one that it does not
+        define, enqueueing raises `InvalidTaskError` if the job would bypass its limit.
 
         Example:
             ```py
@@ -307,7 +307,8 @@ class EchoMQ:
             ValidationError: The name, queue or version is invalid.
         """
         known = self._registry.find(name)
-        if known is not None and known.definition.limit is not None and known.definition.version == version:
+        is_restricted = known is not None and (known.definition.limit or known.definition.unique)
+        if known is not None and is_restricted and known.definition.version == version:
             return known if queue is None else known.options(queue=queue)
         queue = self._default_queue if queue is None else queue
         return Task(self._registry.reference(name, queue=queue, version=version), self._task_backend)

@@ -150,7 +150,7 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         delay_ms, key = options.delay_ms, None
         if options.unique is not None:
             delay_ms, key = options.effective_delay_ms, self.unique_key()
-            key = key and msgspec.structs.replace(key, expires_at_ms=expires_at)
+            key = key and msgspec.structs.replace(key, expires_at_ms=expires_at, spans_gates=self._spans_gates())
         job = NewJob(
             job_id,
             payload,
@@ -168,6 +168,14 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         gate = definition.gate(codec, codec.decode(self.arguments), options.lane)
         return msgspec.structs.replace(job, gate=gate, is_ordered=limit.ordered)
 
+    def _spans_gates(self) -> bool:
+        """Return whether a duplicate of the job can have another key of the task's limit."""
+        limit, unique = self.definition.limit, self.options.unique
+        if limit is None or unique is None:
+            return False
+        compared = unique.by if self.options.unique_key is None else ()
+        return compared is not None and any(path[0] not in compared for path in limit.paths)
+
     def ordered_gate(self) -> str | None:
         """Return the gate whose line the job joins, or None if its task is not ordered. Internal."""
         definition, limit = self.definition, self.definition.limit
@@ -177,7 +185,10 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         return definition.gate(codec, codec.decode_some(self.arguments, limit.parameters), self.options.lane)
 
     def check_placement(self, shards: int) -> None:
-        """Raise `InvalidOptionError` if a job that only its lane can place on a shard would escape its task's limit."""
+        """Raise `InvalidOptionError` if a job that only its lane can place on a shard would escape its limit or key."""
+        if shards > 1 and self.options.unique is not None and self.options.lane is None:
+            hint = "Give it a lane, or use `unique=False` and `overlaps=False`."
+            raise InvalidOptionError("lane", None, "set for a schedule of a unique task on a sharded queue", hint=hint)
         limit = self.definition.limit
         if shards > 1 and limit is not None and not (limit.per_lane and self.options.lane is not None):
             expected = "`per_lane`, and the job must have a lane, for a schedule or workflow on a sharded queue"
@@ -195,8 +206,7 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         writer = self.definition.writer
         max_attempts = None if options.max_attempts == self.definition.policy.max_attempts else options.max_attempts
         has_limits = expires_at is not None or options.timeout_ms is not None or max_attempts is not None
-        # The steps of a workflow are never unique, and so not debounced.
-        delay_ms = options.delay_ms if options.unique is None or workflow else options.effective_delay_ms
+        delay_ms = options.delay_ms if options.unique is None else options.effective_delay_ms
         tags = self._render_tags() if options.tag_templates else options.tags
         if not (has_limits or expires_in_ms or delay_ms or options.at_ms or options.headers or workflow or tags):
             return writer.write(self.arguments)

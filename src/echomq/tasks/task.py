@@ -217,9 +217,15 @@ class Task(Generic[P, R]):
         Raises:
             InvalidArgumentsError: The arguments do not match the function's signature or cannot be serialized.
             InvalidWorkflowError: The result of another step does not match the type of its parameter.
-            InvalidOptionError: An option that was set with `options()` does not apply to steps.
+            InvalidOptionError: The task is unique or expires, or an option from `options()` does not apply to steps.
         """
-        for name in self.overrides.keys() - _STEP_OPTIONS:
+        resolved = self.resolved_options
+        conditions = {"unique": resolved.unique, "expires_in": resolved.expires_in_ms and resolved.expires_in_ms / 1000}
+        for name, value in conditions.items():
+            if value is not None:
+                hint = f"A step always runs. Use `task.options({name}=None).step(...)`, or enqueue it from a step."
+                raise InvalidOptionError(name, value, "unset for a workflow step", hint=hint)
+        for name in self.overrides.keys() - _STEP_OPTIONS - conditions.keys():
             hint = f"Steps accept these options: {', '.join(sorted(_STEP_OPTIONS))}."
             raise InvalidOptionError(name, self.overrides[name], "unset for a workflow step", hint=hint)
         codec = self._codec or self._load_codec()

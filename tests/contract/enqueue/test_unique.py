@@ -9,6 +9,7 @@ from echomq.protocol import (
     Duplicate,
     Enqueued,
     OccurrenceOutcome,
+    Reprocessed,
     Scheduled,
     ScheduleFired,
     Token,
@@ -17,9 +18,10 @@ from echomq.protocol import (
 )
 from echomq.protocol.ack.calls import bury, complete, release
 from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import take
 from echomq.protocol.enqueue.calls import enqueue_unique, sweep_unique
 from echomq.protocol.ids import JobId
-from echomq.protocol.jobs.calls import cancel, remove
+from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import gdrain
 from echomq.protocol.maintenance.calls import promote, purge
@@ -207,6 +209,76 @@ def test_job_that_is_being_cancelled_is_followed_instead_of_absorbing_a_duplicat
     case.body.advance(1)
     run(promote(keys))
     assert [run(get_state(keys, job)) for job in (J1, J2)] == [JobState.DEAD, JobState.PENDING]
+
+
+ACTIONS_ON_FOLLOWER: dict[str, Callable[[QueueKeys], Call[object]]] = {
+    "cancel": lambda keys: cancel(keys, J2),
+    "remove": lambda keys: remove(keys, J2),
+    "drain": lambda keys: drain(keys, schedule=True),
+    "run now": lambda keys: promote_now(keys, J2),
+    "reschedule": lambda keys: reschedule(keys, J2, delay_ms=0),
+    "expire": lambda keys: sweep_unique(keys, recheck_ms=HOUR),
+}
+
+
+@pytest.mark.parametrize("rule", [UniqueRule.DEBOUNCE, UniqueRule.FINISHED])
+@pytest.mark.parametrize("action", ACTIONS_ON_FOLLOWER)
+def test_third_job_does_not_start_beside_the_first(case: Case, action: str, rule: UniqueRule) -> None:
+    run, keys = case.body.run, case.keys
+    case.given(with_key(case.seed().active(J1, 1, expires=9, unique=b"k"), J1))
+    if rule is UniqueRule.FINISHED:
+        run(cancel(keys, J1))
+    run(enqueue_unique(keys, J2, b"2", UniqueKey("k", rule, expires_at_ms=1 if action == "expire" else None)))
+    run(ACTIONS_ON_FOLLOWER[action](keys))
+    newest = run(enqueue_unique(keys, J3, b"3", UniqueKey("k", rule))).job_id
+    run(promote(keys))
+    assert run(get_state(keys, newest)) is JobState.SCHEDULED
+    run(release(keys, J1, Token(1)))
+    case.body.advance(1)
+    run(promote(keys))
+    assert [run(get_state(keys, job)) for job in (J1, newest)] == [JobState.ABSENT, JobState.PENDING]
+
+
+def test_running_a_debounced_job_by_hand_supersedes_the_retry_of_an_older_one(case: Case) -> None:
+    run, keys = case.body.run, case.keys
+    case.given(with_key(case.seed().scheduled(J1, 1, due=5, last_error=b"e", unique=b"k"), J1))
+    run(enqueue_unique(keys, J2, b"2", DEBOUNCED, delay_ms=HOUR))
+    run(cancel(keys, J2))
+    run(enqueue_unique(keys, J3, b"3", DEBOUNCED, delay_ms=HOUR))
+    run(promote_now(keys, J3))
+    assert [run(get_state(keys, job)) for job in (J1, J3)] == [JobState.ABSENT, JobState.PENDING]
+
+
+@pytest.mark.parametrize("fields", [{"cancel": b""}, {"wait": b"0 hooks"}], ids=["cancelled", "held tick"])
+def test_newest_payload_is_not_given_to_a_job_that_would_lose_it(case: Case, fields: dict[str, bytes]) -> None:
+    case.given(with_key(case.seed().scheduled(J1, due=5).fields(case.keys.job(J1), **fields), J1))
+    assert case.body.run(enqueue_unique(case.keys, J2, b"x", DEBOUNCED, delay_ms=HOUR)) == Scheduled(J2)
+
+
+@pytest.mark.parametrize("key", [FINISHED, STARTED, DEBOUNCED], ids=lambda key: key.rule)
+def test_dead_job_is_not_retried_beside_or_after_its_replacement(case: Case, key: UniqueKey) -> None:
+    run, keys = case.body.run, case.keys
+    case.given(with_key(case.seed().dead(J1, 1, unique=b"k", unique_rule=key.rule.encode()), J1))
+    run(enqueue_unique(keys, J2, b"x", key))
+    case.assert_no_change(reprocess(keys, J1), Duplicate(J1))
+    run(take(keys, lease_ms=HOUR, size=1))
+    run(complete(keys, J2, Token(1)))
+    run(sweep_unique(keys, recheck_ms=HOUR))
+    assert run(reprocess(keys, J1)) == (Duplicate(J1) if key is DEBOUNCED else Reprocessed(J1))
+
+
+@pytest.mark.parametrize("rule", [b"finished", b"debounce"])
+def test_retried_job_has_its_key_again(case: Case, rule: bytes) -> None:
+    run, keys = case.body.run, case.keys
+    case.given(with_key(case.seed().dead(J1, 1, unique=b"k", unique_rule=rule), J1))
+    run(sweep_unique(keys, recheck_ms=HOUR))
+    assert run(reprocess(keys, J1)) == Reprocessed(J1)
+    assert run(enqueue_unique(keys, J2, b"x", FINISHED)) == Duplicate(J1)
+
+
+def test_tick_does_not_start_beside_a_running_debounced_job(case: Case) -> None:
+    case.given(with_key(case.seed().schedule("s", due=0, unique=b"k debounce 0").active(J1, 1, expires=9), J1))
+    case.assert_no_change(run_schedule(case.keys, "s", J2), Duplicate(J1))
 
 
 def test_sweep_deletes_free_keys_and_postpones_held_ones(case: Case) -> None:

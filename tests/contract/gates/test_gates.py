@@ -4,21 +4,21 @@ from collections.abc import Callable
 
 import pytest
 
-from echomq.protocol import Claimed, Delayed, NewJob, Stale, Taken, Token
+from echomq.protocol import Claimed, Delayed, Duplicate, NewJob, Stale, StoredJob, Taken, Token, UniqueKey, UniqueRule
 from echomq.protocol.ack.calls import bury, complete, release, retry
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import take
-from echomq.protocol.enqueue.calls import enqueue_job
+from echomq.protocol.enqueue.calls import enqueue_job, enqueue_unique
 from echomq.protocol.gates.calls import admit, advance_gates, block, get_blocker, set_task_rule, sweep_gates
 from echomq.protocol.gates.records import Admitted, Blocker, GateMode, GateRule, Refused
 from echomq.protocol.ids import JobId
-from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess
+from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import gpause
 from echomq.protocol.limits.calls import set_limits
 from echomq.protocol.limits.records import RateLimit
 from echomq.protocol.maintenance.calls import reap, repair
-from echomq.protocol.queries.calls import get_state, overview
+from echomq.protocol.queries.calls import get_job, get_state, overview
 from echomq.protocol.queues.calls import obliterate, pause
 from echomq.protocol.states import JobState
 from tests.support.case import Case
@@ -350,3 +350,27 @@ def test_corrupt_gate_does_not_stop_the_sweep(case: Case) -> None:
     worker.run(complete(case.keys, J1, worker.tokens[J1]))
     case.body.load(case.seed().fields(case.keys.gate("line", "other:key"), x=b"1").state())
     assert worker.run(advance_gates(case.keys, [("other:key", None), (GATE, None)])).released == 1
+
+
+@pytest.mark.parametrize("rule", UniqueRule)
+def test_duplicate_leaves_a_job_blocked_and_raises_its_priority_at_the_gate(case: Case, rule: UniqueRule) -> None:
+    consumer, key = Consumer(case, GateRule(1)), UniqueKey("k", rule)
+    consumer.enqueue(J1, J2)
+    consumer.run(enqueue_unique(case.keys, J3, b"old", key))
+    assert consumer.start() == [J1]
+    assert consumer.run(enqueue_unique(case.keys, J4, b"new", key, delay_ms=HOUR, priority=1)) == Duplicate(J3)
+    row = consumer.run(get_job(case.keys, J3))
+    assert isinstance(row, StoredJob)
+    assert (row.state, row.payload) == (JobState.BLOCKED, b"new" if rule is UniqueRule.DEBOUNCE else b"old")
+    assert consumer.run(overview(case.keys)).blocked == 2
+    assert consumer.finish(J1) == [J3]
+
+
+def test_rescheduled_job_gives_up_the_start_that_was_reserved_for_it(case: Case) -> None:
+    consumer = Consumer(case, GateRule(rate=RateLimit(1, HOUR, 1)))
+    consumer.enqueue(J1, J2, J3)
+    assert consumer.start() == [J1]
+    assert [consumer.state(job) for job in (J2, J3)] == [JobState.SCHEDULED, JobState.BLOCKED]
+    consumer.run(reschedule(case.keys, J2, delay_ms=9 * HOUR))
+    consumer.sweep()
+    assert consumer.state(J3) is JobState.SCHEDULED

@@ -7,7 +7,7 @@ from typing import Any
 import pydantic
 import pytest
 
-from echomq import Context, DiscardedJob, EchoMQ, EnqueueRequest, Fail, Middleware, Unique
+from echomq import Context, DiscardedJob, EchoMQ, EnqueueRequest, Fail, Limit, Middleware, Unique
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Duplicate
 from echomq.testing import MemoryApp, memory_app
@@ -203,8 +203,9 @@ def test_debounced_job_does_not_replace_one_that_waits_between_steps(app: EchoMQ
 
     old = publish.enqueue("old")
     test.run_for(5)
-    publish.enqueue("new")
+    new = publish.enqueue("new")
     test.run_for(20)
+    assert new.status().follows == old.job_id
     assert effects == ["hide old"]
     if ending == "signal":
         old.signal("go")
@@ -333,3 +334,47 @@ def test_job_that_started_before_its_deadline_keeps_blocking(app: EchoMQ, test: 
     test.drain(raise_errors=False)
     test.clock.advance(61)
     assert refresh.enqueue() == first
+
+
+@pytest.mark.parametrize("option", [{"unique": True}, {"expires_in": 60}], ids=str)
+def test_step_is_refused_until_the_option_is_turned_off(app: EchoMQ, test: MemoryApp, option: dict[str, Any]) -> None:
+    def work() -> int:
+        return 7
+
+    task: Any = app.task(**option)(work)
+    with pytest.raises(InvalidOptionError) as raised:
+        task.step()
+    assert [raised.value.name] == [*option]
+    workflow = task.options(**dict.fromkeys(option)).step().enqueue()
+    test.drain()
+    assert workflow.result() == 7
+
+
+@pytest.mark.usefixtures("test")
+def test_task_by_name_applies_the_uniqueness_of_a_defined_task(app: EchoMQ) -> None:
+    @app.task(name="work", unique=True)
+    def work(number: int) -> None: ...
+
+    assert work.enqueue(1).job_id == app.task_by_name("work").enqueue(1).job_id
+
+
+def test_duplicates_that_could_be_on_different_shards_are_refused() -> None:
+    app = EchoMQ(queue="q", shards={"q": 3})
+
+    @app.task(unique=True, limit=Limit(concurrency=1, key="user"))
+    def work(user: int, doc: int) -> None: ...
+
+    @app.task(unique=True)
+    def tick() -> None: ...
+
+    with memory_app(app):
+        for task in (work, work.options(unique=Unique(by=["user"]))):
+            assert [task.enqueue(1, 2).is_new for _ in range(2)] == [True, False]
+        for task in (work.options(unique_key="k"), work.options(unique=Unique(by=["doc"]))):
+            with pytest.raises(InvalidOptionError) as raised:
+                task.enqueue(1, 2)
+            assert raised.value.name == "unique"
+        with pytest.raises(InvalidOptionError) as raised:
+            app.schedule("s", tick.message(), every=60)
+        assert raised.value.name == "lane"
+        app.schedule("s", tick.options(lane="a").message(), every=60)

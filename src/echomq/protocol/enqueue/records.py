@@ -41,6 +41,7 @@ class UniqueKey(Struct, frozen=True, gc=False):
         period_ms: The key is also held for this long after the enqueue, unless its job is dead or was deleted.
         max_delay_ms: How long debouncing may postpone the job in total.
         expires_at_ms: The Unix time at which the job stops blocking duplicates unless it has started.
+        spans_gates: Whether jobs with this key can have different gates. It is not sent to the server.
     """
 
     dedup_id: str
@@ -48,6 +49,7 @@ class UniqueKey(Struct, frozen=True, gc=False):
     period_ms: int = 0
     max_delay_ms: int | None = None
     expires_at_ms: int | None = None
+    spans_gates: bool = False
 
 
 class JobOptions(TypedDict, total=False):
