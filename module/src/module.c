@@ -16,6 +16,9 @@
 #include "core/text.h"
 #include "core/types.h"
 
+/* Clients only use a module of their own version. tools/module_version.py increments both. */
+#define MODULE_VERSION 2
+
 #define RO (REDISMODULE_CMD_KEY_RO | REDISMODULE_CMD_KEY_ACCESS)
 #define RW (REDISMODULE_CMD_KEY_RW | REDISMODULE_CMD_KEY_ACCESS | REDISMODULE_CMD_KEY_UPDATE)
 #define NOT_KEY (REDISMODULE_CMD_KEY_RO | REDISMODULE_CMD_KEY_NOT_KEY) /* only selects the cluster slot */
@@ -183,7 +186,7 @@ __attribute__((visibility("default"))) int RedisModule_OnLoad(RedisModuleCtx *ct
 int RedisModule_OnLoad(RedisModuleCtx *ctx, RedisModuleString **argv, int argc) {
     (void)argv;
     if (emq_api_load(ctx) != NULL || RedisModule_IsModuleNameBusy("echomq")) return REDISMODULE_ERR;
-    RedisModule_SetModuleAttribs(ctx, "echomq", 1, REDISMODULE_APIVER_1);
+    RedisModule_SetModuleAttribs(ctx, "echomq", MODULE_VERSION, REDISMODULE_APIVER_1);
     if (argc > 0) {
         RedisModule_Log(ctx, "warning", "the module takes no arguments");
         return REDISMODULE_ERR;

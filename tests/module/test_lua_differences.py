@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from echomq.connector.dispatch import NATIVE_COMMANDS
+from echomq.connector.dispatch import MODULE_VERSION, NATIVE_COMMANDS
 from echomq.protocol.call import Call, ErrorReply
 from echomq.protocol.claim.calls import claim, take
 from echomq.protocol.enqueue.calls import enqueue
@@ -120,4 +120,6 @@ def test_lua_claim_leaves_claimed_at_unchanged(body: ModuleBody, keys: QueueKeys
 def test_hello_lists_module(body: ModuleBody) -> None:
     modules = body.connection.execute("HELLO")
     assert isinstance(modules, list)
-    assert [b"name", b"echomq", b"ver", 1] in [entry[:4] for entry in modules[modules.index(b"modules") + 1]]
+    assert [b"name", b"echomq", b"ver", MODULE_VERSION] in [
+        entry[:4] for entry in modules[modules.index(b"modules") + 1]
+    ]

@@ -170,8 +170,8 @@ class LuaDispatcher:
         return load_script(transition, standalone=self._is_standalone)
 
 
-MODULE_VERSION: Final = 1
-"""The version of the native module whose commands match the scripts. Any other version is not used."""
+MODULE_VERSION: Final = 2
+"""The only version of the native module that matches these scripts. tools/module_version.py increments it."""
 
 NATIVE_COMMANDS: Final = frozenset({"claim", "complete_recorded", "enqueue", "enqueue_many", "genqueue", "take"})
 """Transitions that have a native command. A test compares this set with the table in module/src/module.c."""

@@ -15,17 +15,16 @@ from pathlib import Path
 
 import hiredis
 
+from echomq.connector.dispatch import MODULE_VERSION
 from echomq.protocol.enqueue.calls import ENQUEUE
 from echomq.protocol.scripts import load_script
 
 __all__ = ["HELLO", "SHA1", "VERSION", "Script", "ScriptedConnection", "ScriptedServer", "scripted_server"]
 
 HELLO = b"%1\r\n$5\r\nproto\r\n:3\r\n"
-# Reports the native module and a client id.
 HELLO_WITH_MODULE = (
-    b"%3\r\n$5\r\nproto\r\n:3\r\n$2\r\nid\r\n:7\r\n"
-    b"$7\r\nmodules\r\n*1\r\n%2\r\n$4\r\nname\r\n$6\r\nechomq\r\n$3\r\nver\r\n:1\r\n"
-)
+    b"%%2\r\n$5\r\nproto\r\n:3\r\n$7\r\nmodules\r\n*1\r\n%%2\r\n$4\r\nname\r\n$6\r\nechomq\r\n$3\r\nver\r\n:%d\r\n"
+) % MODULE_VERSION
 VERSION = b"$12\r\nechomq:2.4.2\r\n"
 SHA1 = load_script(ENQUEUE).sha1
 _TIMEOUT_S = 20.0

@@ -13,6 +13,7 @@ import pytest
 
 from echomq import Context, EchoMQ, Worker
 from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.connector.dispatch import MODULE_VERSION
 from echomq.protocol import StoredJob
 from echomq.worker import WorkerOptions
 from tests.support.connection import RawConnection
@@ -191,7 +192,7 @@ async def test_worker_adapts_when_module_is_unloaded_and_reloaded(queue: str, ca
                 assert "cmdstat_EMQ.TAKE" in repr(await probe.client.command("INFO", "commandstats"))
             await wait_for_counts(jobs, completed=6)
     modes = [message.partition(" using ")[2] for message in caplog.messages if message.startswith("Connected to")]
-    assert list(dict.fromkeys(modes)) == ["Lua scripts", "the native module (version 1)"]
+    assert list(dict.fromkeys(modes)) == ["Lua scripts", f"the native module (version {MODULE_VERSION})"]
 
 
 async def wait_until_blocked_in(probe: ServerProbe, command: str) -> None:

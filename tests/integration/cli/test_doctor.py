@@ -15,7 +15,7 @@ from echomq.app import EchoMQ
 from echomq.cli.doctor.collect import collect_snapshot, sample_keys
 from echomq.cli.doctor.snapshot import Finding, Level, LoadedModule, Permission, ServerLocation
 from echomq.connector.address import parse_endpoint
-from echomq.connector.dispatch import NATIVE_COMMANDS
+from echomq.connector.dispatch import MODULE_VERSION, NATIVE_COMMANDS
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.embedded.binaries import module_path
@@ -337,7 +337,7 @@ def test_snapshot_is_independent_of_resp_version(module_server: RealServer, resp
     with SyncConnector(ConnectionOptions(url=module_server.url, resp=resp)) as connector:
         snapshot = collect_snapshot(connector, location(module_server.url))
     assert snapshot.resp == resp
-    assert snapshot.loaded_module == LoadedModule(version=1, path=built_module())
+    assert snapshot.loaded_module == LoadedModule(version=MODULE_VERSION, path=built_module())
     assert snapshot.info["role"] == snapshot.hello["role"] == "master"
     assert snapshot.config["appendfsync"] == "everysec"
     assert set(snapshot.permissions.commands.values()) <= {Permission.GRANTED, Permission.ABSENT}

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from echomq.connector.dispatch import NATIVE_COMMANDS, ModuleDispatcher
+from echomq.connector.dispatch import MODULE_VERSION, NATIVE_COMMANDS, ModuleDispatcher
 from echomq.connector.handshake import ServerInfo
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.catalog import TRANSITIONS
@@ -22,7 +22,8 @@ JOB = JobId.parse("JOB0JZGkP8smrw")
 CALL = enqueue(KEYS, JOB, b"a\r\n\x00b")
 UNKNOWN = ErrorReply("ERR unknown command 'EMQ.ENQUEUE', with args beginning with: 'emq:{mail}:job:JOB0JZGkP8smrw' ")
 DECLINED = ErrorReply("EMQDECLINE enqueue takes the keys job pending [wake] and the arguments id")
-WITH_MODULE, WITHOUT_MODULE = ServerInfo(resp=3, version=None, module_version=1), ServerInfo(resp=3, version=None)
+WITH_MODULE = ServerInfo(resp=3, version=None, module_version=MODULE_VERSION)
+WITHOUT_MODULE = ServerInfo(resp=3, version=None)
 
 
 @pytest.fixture
@@ -54,7 +55,9 @@ def test_call_omitting_optional_keys_uses_lua(dispatcher: ModuleDispatcher) -> N
     assert parse_command(dispatcher.encode(replace(CALL, keys=CALL.keys[:2])))[0] == b"EVALSHA"
 
 
-@pytest.mark.parametrize("info", [WITHOUT_MODULE, ServerInfo(resp=3, version=None, module_version=2), None])
+@pytest.mark.parametrize(
+    "info", [WITHOUT_MODULE, ServerInfo(resp=3, version=None, module_version=MODULE_VERSION + 1), None]
+)
 def test_uses_lua_without_a_module_of_the_same_version(info: ServerInfo | None) -> None:
     dispatcher = ModuleDispatcher()
     if info is not None:

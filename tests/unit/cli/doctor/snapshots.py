@@ -16,7 +16,7 @@ from echomq.cli.doctor.snapshot import (
 )
 from echomq.cli.permissions import SAMPLE_INVOCATIONS
 from echomq.connector.address import parse_endpoint
-from echomq.connector.dispatch import NATIVE_COMMANDS
+from echomq.connector.dispatch import MODULE_VERSION, NATIVE_COMMANDS
 from echomq.protocol.keys import queue_patterns
 
 MODULE_PATH = Path("/usr/lib/echomq/emq.so")
@@ -36,7 +36,7 @@ HEALTHY = ServerSnapshot(
     round_trip_ms=0.1234,
     clock_ahead_ms=-3,
     hello={"server": "valkey", "version": "9.1.2", "proto": "3", "mode": "standalone", "role": "master"},
-    loaded_module=LoadedModule(version=1, path="/srv/emq.so"),
+    loaded_module=LoadedModule(version=MODULE_VERSION, path="/srv/emq.so"),
     bundled_module=BundledModule(path=MODULE_PATH, system="Linux x86_64"),
     info={
         "valkey_version": "9.1.2",

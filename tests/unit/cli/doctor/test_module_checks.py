@@ -7,7 +7,7 @@ import pytest
 
 from echomq.cli.doctor.module_checks import check_calls, check_dispatch, check_module
 from echomq.cli.doctor.snapshot import BundledModule, Level, LoadedModule, Permission
-from echomq.connector.dispatch import NATIVE_COMMANDS
+from echomq.connector.dispatch import MODULE_VERSION, NATIVE_COMMANDS
 from tests.unit.cli.doctor.snapshots import (
     HEALTHY,
     NO_MODULE,
@@ -28,10 +28,12 @@ STEPS_AFTER_COPY = (f"loadmodule {INSTALL_PATH}", "MODULE LOAD is disabled", "op
 
 
 def test_dispatch_with_module() -> None:
-    finding = assert_finding(check_dispatch(HEALTHY), Level.OK, f"(version 1): {TOTAL} of {TOTAL} commands")
+    finding = assert_finding(
+        check_dispatch(HEALTHY), Level.OK, f"(version {MODULE_VERSION}): {TOTAL} of {TOTAL} commands"
+    )
     assert finding.facts == {
         "dispatch": "module",
-        "module_version": 1,
+        "module_version": MODULE_VERSION,
         "module_path": "/srv/emq.so",
         "commands": TOTAL,
         "commands_missing": [],
@@ -40,9 +42,9 @@ def test_dispatch_with_module() -> None:
 
 
 def test_dispatch_with_another_version_of_the_module() -> None:
-    snapshot = replace(HEALTHY, loaded_module=LoadedModule(version=2, path="/srv/emq.so"))
-    facts = assert_finding(check_dispatch(snapshot), Level.NOTE, "version 2", "echomq module path").facts
-    assert (facts["dispatch"], facts["module_version"]) == ("scripts", 2)
+    snapshot = replace(HEALTHY, loaded_module=LoadedModule(version=1, path="/srv/emq.so"))
+    facts = assert_finding(check_dispatch(snapshot), Level.NOTE, "version 1,", "echomq module path").facts
+    assert (facts["dispatch"], facts["module_version"]) == ("scripts", 1)
 
 
 def test_dispatch_without_module() -> None:
@@ -114,7 +116,7 @@ def test_module_at_permanent_path_needs_no_action() -> None:
     ],
 )
 def test_warns_about_module_at_unstable_path(path: str, container: str) -> None:
-    snapshot = replace(HEALTHY, loaded_module=LoadedModule(version=1, path=path))
+    snapshot = replace(HEALTHY, loaded_module=LoadedModule(version=MODULE_VERSION, path=path))
     copy = f"on the server host:  sudo install -D -m 755 {shlex.quote(path)} {INSTALL_PATH}"
 
     assert_finding(check_module(snapshot), Level.NOTE, f"{path}, inside {container}", copy, "loadmodule")
