@@ -135,7 +135,7 @@ def read_count(client: RawConnection, directory: Path) -> int:
 
 def measure(jobs: int, module: str | None) -> dict[str, int]:
     """Return the instructions per job of each scenario."""
-    settings = ["--hz", "1", *(["--loadmodule", module] if module else [])]
+    settings = ["--hz", "1", "--slowlog-log-slower-than", "-1", *(["--loadmodule", module] if module else [])]
     counts = {}
     with (
         tempfile.TemporaryDirectory(prefix="emq-") as directory,
@@ -143,6 +143,7 @@ def measure(jobs: int, module: str | None) -> dict[str, int]:
         RawConnection(server.unix_path) as client,
         RawConnection(server.unix_path) as poller,
     ):
+        client.execute("DEBUG", "PAUSE-CRON", 1)  # its cost depends on how long the run takes
         for scenario in SCENARIOS:
             client.execute("FLUSHALL", "SYNC")
             workload = Workload(client, poller, scenario, is_native=module is not None)
