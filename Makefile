@@ -13,6 +13,7 @@
 #   make test-old-celery run our Celery tests on an older Celery (CELERY=5.4)
 #   make test-django6  run the Django tests on Django 6 (needs PostgreSQL, and finds or installs Python 3.12+)
 #   make test-all      run every test, including extended ones, with new seeds on every server version, then fuzz
+#   make simulate      check the guarantees on random deployments in virtual time (ARGS=--help)
 #   make chaos         kill, freeze, partition and reshard real deployments under load (ARGS=--help)
 #   make soak          long property runs and repeated worker kills
 #   make fuzz          fuzz the native module under sanitizers (SECONDS=120)
@@ -45,7 +46,7 @@ export PYTHONHASHSEED ?= 1
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* `getconf _NPROCESSORS_ONLN`)
 
-.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-all chaos soak fuzz coverage docs dist generate bench bench-page clean
+.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-all simulate chaos soak fuzz coverage docs dist generate bench bench-page clean
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
@@ -108,6 +109,10 @@ test-django6: django6-env
 
 test-all:
 	$(MAKE) test types test-slow test-servers fuzz ARGS="--extended --explore" FLUSH_HZ=50 PYTHONHASHSEED=random
+	$(MAKE) simulate ARGS="--seeds 2000"
+
+simulate: $(DEV)
+	@$(BIN)/python -m tests.simulator $(ARGS)
 
 chaos: $(DEV)
 	$(BIN)/python -m tests.chaos $(ARGS)
@@ -118,6 +123,7 @@ soak: $(DEV)
 	ECHOMQ_KILLS=20 $(BIN)/pytest --extended --explore tests/faults/worker/test_task_kills.py tests/faults/worker/test_task_outages.py \
 		-p no:randomly
 	$(BIN)/python tools/soak_demo.py --times 20
+	$(MAKE) simulate ARGS="--seeds 10000"
 
 fuzz: $(DEV)
 	$(MAKE) -C module sanitize fail-alloc

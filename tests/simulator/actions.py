@@ -1,0 +1,174 @@
+"""What an operator can do and see. Each action is named after the public method that it calls."""
+
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple
+
+from echomq import EchoMQ, JobFilter, JobState
+from echomq.client import AsyncJobs, AsyncLanes
+from tests.simulator.history import History, Listed, Run, Snapshot
+from tests.simulator.plan import MAIN, OTHER, SIGNAL, TAG, Event
+from tests.simulator.world.kernel import EPOCH
+
+_STATES = ("delayed", "retrying", "blocked", "pending", "active", "moving", "dead")
+
+
+class Request(NamedTuple):
+    """An action, and the id or name of the job, workflow or worker that its event selects."""
+
+    app: EchoMQ
+    event: Event
+    queue: str
+    target: str
+
+    @property
+    def jobs(self) -> AsyncJobs:
+        return self.app.ajobs(self.queue)
+
+    @property
+    def lanes(self) -> AsyncLanes:
+        return self.app.alanes(self.queue)
+
+    @property
+    def lane(self) -> str:
+        return self.event.lane or ""
+
+    @property
+    def task(self) -> str:
+        return self.event.task or ""
+
+    @property
+    def ms(self) -> int:
+        return round(self.event.seconds * 1000)
+
+    @property
+    def selection(self) -> JobFilter:
+        return JobFilter(queues=[self.queue], states=[self.event.state or "dead"], task=self.event.task)
+
+
+async def _purge(request: Request) -> None:
+    for shard in await request.jobs.shards():
+        await shard.purge(age_ms=request.ms)
+
+
+async def _signal(request: Request) -> object:
+    options = request.event.options
+    return await request.jobs.signal(request.target, options.get("name", SIGNAL), b"%d" % options.get("value", 1))
+
+
+Actions = dict[str, Callable[[Request], Awaitable[object]]]
+
+ON_ONE_JOB: Actions = {
+    "jobs.cancel": lambda r: r.jobs.cancel(r.target),
+    "jobs.remove": lambda r: r.jobs.remove(r.target),
+    "jobs.reprocess": lambda r: r.jobs.reprocess(r.target, **r.event.options),
+    "jobs.promote_now": lambda r: r.jobs.promote_now(r.target),
+    "jobs.reschedule": lambda r: r.jobs.reschedule(r.target, delay_ms=r.ms),
+    "jobs.signal": _signal,
+    "lanes.reassign": lambda r: r.lanes.reassign(r.target, r.lane),
+}
+ON_MANY_JOBS: Actions = {
+    "jobs.drain": lambda r: r.jobs.drain(**r.event.options),
+    "jobs.purge": _purge,
+    "jobs.repair": lambda r: r.jobs.repair(),
+    "lanes.drain": lambda r: r.lanes.drain(r.lane),
+    "bulk.cancel": lambda r: r.app.abulk().cancel(r.selection),
+    "bulk.remove": lambda r: r.app.abulk().remove(r.selection),
+    "bulk.retry": lambda r: r.app.abulk().retry(r.selection, **r.event.options),
+    "bulk.run_now": lambda r: r.app.abulk().run_now(r.selection),
+    "bulk.move": lambda r: r.app.abulk().move(r.selection, to=OTHER if r.queue == MAIN else MAIN),
+}
+ON_WORKFLOWS: Actions = {
+    "workflows.cancel": lambda r: r.app.workflow_handle(r.target).acancel(),
+    "workflows.retry": lambda r: r.app.workflow_handle(r.target).aretry(),
+    "workflows.delete": lambda r: r.app.aworkflows(r.queue).delete(r.target),
+}
+ON_SETTINGS: Actions = {
+    "jobs.pause": lambda r: r.jobs.pause(),
+    "jobs.pause_for": lambda r: r.jobs.pause_for(duration_ms=r.ms),
+    "jobs.resume": lambda r: r.jobs.resume(),
+    "jobs.set_limits": lambda r: r.jobs.set_limits(**r.event.options),
+    "jobs.pause_task": lambda r: r.jobs.pause_task(r.task),
+    "jobs.resume_task": lambda r: r.jobs.resume_task(r.task),
+    "jobs.set_task_limits": lambda r: r.jobs.set_task_limits(r.task, **r.event.options),
+    "lanes.pause": lambda r: r.lanes.pause(r.lane),
+    "lanes.pause_for": lambda r: r.lanes.pause_for(r.lane, duration_ms=r.ms),
+    "lanes.resume": lambda r: r.lanes.resume(r.lane),
+    "lanes.set_limits": lambda r: r.lanes.set_limits(r.lane, **r.event.options),
+    "lanes.set_weight": lambda r: r.lanes.set_weight(r.lane, r.event.options.get("weight")),
+}
+ON_SCHEDULES: Actions = {
+    "schedules.pause": lambda r: r.app.aschedules(r.queue).pause(r.target),
+    "schedules.resume": lambda r: r.app.aschedules(r.queue).resume(r.target),
+    "schedules.run_now": lambda r: r.app.aschedules(r.queue).run_now(r.target),
+    "schedules.remove": lambda r: r.app.aschedules(r.queue).remove(r.target),
+}
+ON_WORKERS: Actions = {
+    "workers.pause": lambda r: r.app.aworkers().pause(r.target, timeout=0),
+    "workers.resume": lambda r: r.app.aworkers().resume(r.target, timeout=0),
+    "workers.drain": lambda r: r.app.aworkers().drain(r.target, timeout=0),
+    "workers.stop": lambda r: r.app.aworkers().stop(r.target, timeout=0),
+    "workers.set_concurrency": lambda r: r.app.aworkers().set_concurrency(r.target, 8, timeout=0),
+}
+ON_JOBS = ON_ONE_JOB | ON_MANY_JOBS | ON_WORKFLOWS
+ACTIONS = ON_JOBS | ON_SETTINGS | ON_SCHEDULES | ON_WORKERS
+
+
+class Observer:
+    """Reads the queues through the inspector. Its process has no latency, so it sees a single instant."""
+
+    def __init__(self, app: EchoMQ, history: History) -> None:
+        self._app = app
+        self._history = history
+        self._queues = history.plan.queues
+        self._calls = history.plan.calls
+
+    async def list_jobs(self) -> dict[str, Listed]:
+        found = await self._app.ainspector().jobs(JobFilter(queues=self._queues, states=_STATES), limit=1000)
+        jobs = {str(job.record.job_id): _to_listed(job) for job in found.jobs}
+        for job_id, run in {run.job_id: run for run in self._history.all(Run)}.items():
+            call = self._calls[run.number]
+            if job_id not in jobs and "wait_for" in call.steps and run.outcome != "success":
+                state = await self._app.ajobs(run.queue).get_state(job_id)  # No listing has such a job.
+                if state is JobState.AWAITING_CHILDREN:
+                    jobs[job_id] = Listed(run.number, call.task, run.queue, run.lane, state.value, 0, None, [], "")
+        return jobs
+
+    async def take_snapshot(self, now: float) -> Snapshot:
+        counts = {queue: await self._count(queue) for queue in self._queues}
+        snapshot = Snapshot(start=now, jobs=await self.list_jobs(), counts=counts)
+        if any(TAG in job.tags for job in snapshot.jobs.values()):
+            tagged = JobFilter(queues=self._queues, states=_STATES, tags=[TAG])
+            found = await self._app.ainspector().jobs(tagged, limit=1000)
+            snapshot.tagged = [str(job.record.job_id) for job in found.jobs]
+        return self._history.add(snapshot)
+
+    async def _count(self, queue: str) -> dict[str, int]:
+        inspector = self._app.ainspector()
+        info = await inspector.queue_info(queue)
+        names = ("active", "scheduled", "blocked", "moving", "dead", "completed", "dead_lettered")
+        counts = {name: getattr(info, name) for name in names}
+        counts["pending"] = (await inspector.backlog(queue)).pending
+        counts["blocked_by_limits"] = sum(limit.blocked for limit in await self._app.ajobs(queue).get_task_limits())
+        lanes = (await inspector.lanes(queue)).lanes if info.lanes else ()
+        return counts | {"active_in_lanes": sum(lane.active for lane in lanes)}
+
+
+def _to_listed(job: Any) -> Listed:
+    record = job.record
+    arguments = record.arguments or {}
+    values = arguments.get("*") or list(arguments.values())
+    if record.task == "child" or not values:
+        number = None
+    else:
+        number = values[0]["number"] if isinstance(values[0], dict) else values[1]
+    return Listed(
+        number=number,
+        task=record.task,
+        queue=record.queue,
+        lane=record.lane,
+        state=job.state.value,
+        priority=record.priority or 0,
+        due=job.due_at and round(job.due_at.timestamp() - EPOCH, 3),
+        tags=list(record.tags),
+        error=(record.error or "").partition("\n")[0],
+    )

@@ -1,0 +1,244 @@
+"""The simulated application. Its tasks behave as the plan says, and record what they see."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from echomq import (
+    BatchItem,
+    ConnectionOptions,
+    Context,
+    DiscardedJob,
+    EchoMQ,
+    Fail,
+    Limit,
+    Middleware,
+    RateLimited,
+    Retry,
+    Snooze,
+    Task,
+    Unique,
+)
+from echomq.errors import ValidationError, WorkflowFailedError, WorkflowNotFoundError
+from tests.simulator.history import History, Hook, Run, Step
+from tests.simulator.plan import ITEMS, MAIN, PAUSE, SIGNAL, SIGNAL_TIMEOUT, Options
+from tests.simulator.world.kernel import Kernel, current_thread
+
+_CONNECTION = ConnectionOptions(spin_us=0)  # Virtual time does not pass during a busy wait.
+
+OUTCOMES: dict[str, Callable[[], BaseException]] = {
+    "error": ConnectionError,
+    "lookup_error": LookupError,
+    "retry": lambda: Retry(PAUSE),
+    "fail": lambda: Fail("planned"),
+    "snooze": lambda: Snooze(PAUSE),
+    "rate_limited": lambda: RateLimited(PAUSE),
+}
+STEPS = ("step", "sleep", "wait_for_signal", "wait_for", "iterate", "checkpoint", "progress", "log")
+"""The methods of `Context` that a call can use."""
+
+FINAL_LOOKUP_ERROR: Options = {
+    "retry_on": (ConnectionError, TimeoutError),
+    "never_retry": LookupError,
+    "retry_strategy": lambda error, _: Fail("strategy") if isinstance(error, LookupError) else None,
+}
+"""The values of the options that a plan can only switch on. Each one rules out a retry after a `LookupError`."""
+
+
+def to_arguments(options: Options, *, is_batch: bool) -> Options:
+    """Convert the options in a plan to those of the public API."""
+    arguments = {name: FINAL_LOOKUP_ERROR.get(name, value) for name, value in options.items()}
+    if (limit := options.get("limit")) is not None:
+        arguments["limit"] = Limit(**limit | ({"key": "value.key"} if is_batch and "key" in limit else {}))
+    if isinstance(unique := options.get("unique"), dict):
+        arguments["unique"] = Unique(**({"by": [] if is_batch else ["key"]} | unique))
+    return arguments
+
+
+class Release:
+    """One process's copy of the application. A task whose options are refused is missing from `tasks`."""
+
+    def __init__(self, behavior: "Behavior", declared: dict[str, Options]) -> None:
+        plan = behavior.history.plan
+        self.declared = declared
+        self.app = EchoMQ(
+            "unix:///simulated",
+            queue=MAIN,
+            shards={MAIN: plan.shards},
+            events=plan.hooks,
+            connection=_CONNECTION,
+            environ={},
+        )
+        self.tasks: dict[str, Task[..., Any]] = {}
+        if plan.limits and declared:
+            with suppress(ValidationError):
+                self.app.limits(MAIN, **plan.limits)
+        if plan.hooks:
+            self.app.add_middleware(_Hooks(behavior))
+        child = self.app.task(name="child")(_child)
+        for name, options in declared.items():
+            with suppress(ValidationError):
+                self.tasks[name] = self._define(behavior, name, options, child)
+
+    def _define(self, behavior: "Behavior", name: str, options: Options, child: Task[..., int]) -> Task[..., Any]:
+        async def single(ctx: Context, key: int, number: int, padding: str = "") -> int:
+            return await behavior.run(ctx, number, options, child)
+
+        async def batch(items: list[BatchItem[dict[str, Any], int]]) -> None:
+            await behavior.run_batch(items, options)
+
+        if "max_size" in options:
+            return self.app.batch_task(name=name, **to_arguments(options, is_batch=True))(batch)
+        return self.app.task(name=name, **to_arguments(options, is_batch=False))(single)
+
+
+async def _child(serial: int) -> int:
+    await asyncio.sleep(0.1)
+    return serial
+
+
+class Behavior:
+    """The code of the tasks, and the outside world that they share."""
+
+    def __init__(self, kernel: Kernel, history: History) -> None:
+        self.kernel = kernel
+        self.history = history
+        self.run_count = 0
+        self._calls = history.plan.calls
+        self._finished_runs = Counter[tuple[str, int]]()
+
+    async def run(self, ctx: Context, number: int, declared: Options, child: Task[..., int]) -> int:
+        run = self._start(ctx, number, declared)
+        with self._recording_end([run]):
+            for index, kind in enumerate(self._calls[number].steps):
+                step = self.history.add(
+                    Step(start=self.kernel.now, serial=run.serial, name=f"{kind}{index}", kind=kind)
+                )
+                await self._take_step(ctx, step, child)
+                step.end = self.kernel.now
+            await self._work([run])
+        if (error := self._choose_outcome(run)) is not None:
+            raise error
+        return run.serial
+
+    async def run_batch(self, items: list[BatchItem[dict[str, Any], int]], declared: Options) -> None:
+        runs = [self._start(item.context, item.value["number"], declared) for item in items]
+        for run in runs:
+            run.batch = [member.serial for member in runs]
+        with self._recording_end(runs):
+            await self._work(runs)
+        for item, run in zip(items, runs, strict=True):
+            if (error := self._choose_outcome(run)) is None:
+                item.complete(run.serial)
+            else:
+                item.set_exception(error)
+
+    def _start(self, ctx: Context, number: int, declared: Options) -> Run:
+        self.run_count += 1
+        run = Run(
+            start=self.kernel.now,
+            serial=self.run_count,
+            job_id=str(ctx.job_id),
+            number=number,
+            worker=current_thread().process.name,
+            queue=ctx.queue,
+            lane=ctx.lane,
+            token=ctx.token,
+            retries=ctx.retries,
+            headers=dict(ctx.headers),
+            declared=declared,
+        )
+        return self.history.add(run)
+
+    @contextmanager
+    def _recording_end(self, runs: list[Run]) -> Iterator[None]:
+        outcome = "success"
+        try:
+            yield
+        except BaseException as error:
+            outcome = _name_outcome(error)
+            raise
+        finally:
+            for run in runs if not self.kernel.is_closed else ():
+                run.end, run.outcome = self.kernel.now, outcome
+                if outcome == "interrupted":
+                    run.interrupted_at = min(run.interrupted_at, run.end)
+
+    async def _work(self, runs: list[Run]) -> None:
+        calls = [self._calls[run.number] for run in runs]
+        try:
+            await asyncio.sleep(max(0.001, *(call.work for call in calls)))
+        except asyncio.CancelledError:
+            for run in runs:
+                run.interrupted_at = self.kernel.now
+            await asyncio.sleep(max(call.cleanup for call in calls))
+            raise
+
+    def _choose_outcome(self, run: Run) -> BaseException | None:
+        remaining = self._calls[run.number].outcomes[self._finished_runs[run.job_id, run.number] :]
+        self._finished_runs[run.job_id, run.number] += 1
+        if not remaining:
+            return None
+        run.outcome = remaining[0]
+        return OUTCOMES[run.outcome]()
+
+    async def _take_step(self, ctx: Context, step: Step, child: Task[..., int]) -> None:
+        async def execute() -> int:
+            step.is_executed = True
+            await asyncio.sleep(0.1)
+            return step.serial
+
+        match step.kind:
+            case "step":
+                step.value = await ctx.astep(step.name, execute)
+            case "sleep":
+                await ctx.asleep(step.name, PAUSE)
+            case "wait_for_signal":
+                signal = await ctx.await_for_signal(step.name, [SIGNAL], timeout=SIGNAL_TIMEOUT, value_type=int)
+                step.value = signal and signal.value
+            case "wait_for":
+                step.value = await ctx.await_for(step.name, child.step(step.serial))
+            case "iterate":
+                step.value = []
+                async for item in ctx.aiterate(step.name, range(ITEMS)):
+                    step.value.append(item)
+                    await asyncio.sleep(0.1)
+            case "checkpoint":
+                step.value = ctx.checkpoint_value
+                await ctx.acheckpoint(step.serial)
+            case _:
+                await (ctx.aprogress(0.5) if step.kind == "progress" else ctx.alog("line"))
+
+
+def _name_outcome(error: BaseException) -> str:
+    if isinstance(error, asyncio.CancelledError):
+        return "interrupted"
+    if isinstance(error, Snooze):
+        return "suspended"
+    if isinstance(error, WorkflowFailedError | WorkflowNotFoundError):
+        return "child_failed"
+    return f"unplanned {error!r}"
+
+
+class _Hooks(Middleware):
+    def __init__(self, behavior: Behavior) -> None:
+        self._behavior = behavior
+
+    def on_enqueue(self, request: object) -> None:
+        """Overriding this is enough to make workers hold the jobs of schedules until they have called it."""
+
+    async def on_success(self, ctx: Context, result: object) -> None:
+        self._record("success", ctx.job_id, str(result))
+
+    async def on_failure(self, ctx: Context, error: BaseException) -> None:
+        self._record("failure", ctx.job_id, type(error).__name__)
+
+    def on_discard(self, job: DiscardedJob) -> None:
+        self._record("discard", job.job_id, job.reason.value)
+
+    def _record(self, name: str, job_id: object, reason: str) -> None:
+        if not self._behavior.kernel.is_closed:
+            hook = Hook(start=self._behavior.kernel.now, name=name, job_id=str(job_id), reason=reason)
+            self._behavior.history.add(hook)

@@ -1,0 +1,370 @@
+"""Arranges a history by job, and derives what the documentation says should follow from each observation."""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any, Literal, NamedTuple
+
+from tests.simulator.history import Action, Enqueue, Fault, History, Listed, Record, Run, Snapshot, Step
+from tests.simulator.plan import BACKOFF, LEASE, MAIN, MAX_ATTEMPTS, PAUSE, SIGNAL, SIGNAL_TIMEOUT, Event, Options
+
+TICK = 0.012
+"""The error of a time that has passed through the server's clock."""
+TRANSIT = 0.15
+"""How long a claim, a notification or a delayed acknowledgement can be under way."""
+RECONNECT = 2.0
+
+WORKFLOWS = ("chain", "group", "chord", "optional", "always", "on_error")
+CANCELS = ("jobs.cancel", "bulk.cancel", "workflows.cancel", "workflows.delete")
+REMOVALS = ("jobs.remove", "bulk.remove", "jobs.drain", "lanes.drain", "jobs.purge")
+DELETIONS = (*CANCELS, *REMOVALS)
+REVIVALS = ("jobs.reprocess", "bulk.retry", "workflows.retry")
+RESCHEDULES = ("jobs.promote_now", "jobs.reschedule", "bulk.run_now", *REVIVALS)
+MOVES = ("bulk.move", "lanes.reassign")
+
+_NO_EFFECT = ("refused", "NotDead", "NotScheduled", "AlreadyDead", "Locked", "Gone", "NotInLane")
+
+Verdict = Literal["completed", "dead", "retry", "wait"]
+
+
+def overlaps(record: Record, start: float, end: float) -> bool:
+    return record.start <= end and start <= record.end
+
+
+def option(enqueue: Enqueue, name: str, default: Any = None) -> Any:
+    """Return the value of an option that the producer applies."""
+    is_known = enqueue.route != "task_by_name" or name == "queue"
+    value = enqueue.call.options.get(name, enqueue.declared.get(name) if is_known else None)
+    return default if value is None else value
+
+
+def uniqueness(enqueue: Enqueue) -> Options | None:
+    unique = option(enqueue, "unique", {} if "unique_key" in enqueue.call.options else None)
+    return None if unique is False or enqueue.route in WORKFLOWS else unique
+
+
+def unique_key(enqueue: Enqueue) -> tuple[object, ...] | None:
+    """Return a value that equivalent calls share."""
+    if (unique := uniqueness(enqueue)) is None:
+        return None
+    call = enqueue.call
+    compared = None if "by" in unique or "max_size" in enqueue.declared else call.key
+    identity = ("chosen", call.options["unique_key"]) if "unique_key" in call.options else compared
+    return call.task, option(enqueue, "queue", MAIN), option(enqueue, "lane"), identity
+
+
+def is_debounced(enqueue: Enqueue) -> bool:
+    return "debounce" in (uniqueness(enqueue) or {})
+
+
+def delay(enqueue: Enqueue) -> float:
+    debounce = 0 if enqueue.route == "schedule" else (uniqueness(enqueue) or {}).get("debounce", 0)
+    return float(option(enqueue, "delay", option(enqueue, "at", debounce)))
+
+
+def batch_wait(declared: Options) -> float:
+    return float(declared.get("max_wait", 1) if "max_size" in declared else 0)
+
+
+def selects(action: Action, job_id: str, job: Listed) -> bool:
+    """Return whether an action on one job or on many applies to a listed one."""
+    event = action.event
+    if action.target:
+        return action.target == job_id
+    states = {
+        "jobs.drain": ["pending", "blocked", *(["delayed", "retrying"] if event.options else [])],
+        "lanes.drain": ["pending", "blocked"],
+        "jobs.repair": [],
+    }.get(event.do, [event.state or "dead"])
+    return (
+        job.queue == event.queue
+        and job.state in states
+        and event.task in (None, job.task)
+        and event.lane in (None, job.lane)
+    )
+
+
+class Setting(NamedTuple):
+    """A pause or a limit, and when it was in effect. A `lane` of "*" stands for each lane."""
+
+    name: str
+    queue: str
+    lane: str | None
+    task: str | None
+    value: Any
+    start: float
+    end: float
+
+    def covers(self, queue: str, lane: str | None, task: str | None) -> bool:
+        return self.queue == queue and self.lane in (None, lane, lane and "*") and self.task in (None, task)
+
+
+@dataclass(eq=False)
+class Job:
+    """Everything that was observed about one job. The first of its `enqueues` created it."""
+
+    id: str
+    enqueues: list[Enqueue] = field(default_factory=list)
+    runs: list[Run] = field(default_factory=list)
+    sightings: list[tuple[float, Listed]] = field(default_factory=list)
+    actions: list[Action] = field(default_factory=list)
+
+    @property
+    def origin(self) -> Enqueue:
+        return self.enqueues[0]
+
+    def underwent(self, names: Collection[str], start: float = 0, end: float = inf) -> list[Action]:
+        """Return the actions with these names that affected the job in a period, or may have."""
+        return [action for action in self.actions if action.event.do in names and overlaps(action, start, end)]
+
+    def last_run(self, before: float) -> Run | None:
+        return next((run for run in reversed(self.runs) if run.start <= before), None)
+
+    def __str__(self) -> str:
+        return f"job #{self.origin.call.number}"
+
+
+class Facts:
+    def __init__(self, history: History) -> None:
+        self.history = history
+        self.plan = history.plan
+        self.enqueues = {record.call.number: record for record in history.all(Enqueue)}
+        self.events = {call.number: event for event in self.plan.events for call in event.calls}
+        self.runs = history.all(Run)
+        self.actions = history.all(Action)
+        self.faults = history.all(Fault)
+        self.snapshots = history.all(Snapshot)
+        self.settings = list(self._find_settings())
+        self.steps = defaultdict[int, list[Step]](list)
+        for step in history.all(Step):
+            self.steps[step.serial].append(step)
+        self.jobs: dict[str, Job] = {}
+        self._collect_jobs()
+
+    def _collect_jobs(self) -> None:
+        for number, enqueue in self.enqueues.items():
+            if enqueue.job_id is not None:
+                self._link(enqueue.job_id, number)
+        for run in self.runs:
+            self._link(run.job_id, run.number).runs.append(run)
+        listings = [(action.start, action.before) for action in self.actions]
+        listings += [(snapshot.start, snapshot.jobs) for snapshot in self.snapshots]
+        for time, listing in sorted(listings, key=lambda pair: pair[0]):
+            for job_id, listed in listing.items():
+                if listed.number is not None:
+                    self._link(job_id, listed.number).sightings.append((time, listed))
+        for job in self.jobs.values():
+            job.enqueues.sort(key=lambda enqueue: (enqueue.outcome == "duplicate", enqueue.start))
+            job.actions = [action for action in self.actions if self._may_affect(action, job)]
+
+    def _link(self, job_id: str, number: int) -> Job:
+        job = self.jobs.setdefault(job_id, Job(job_id))
+        if self.enqueues[number] not in job.enqueues:
+            job.enqueues.append(self.enqueues[number])
+        return job
+
+    def _may_affect(self, action: Action, job: Job) -> bool:
+        event = action.event
+        if action.verdict in _NO_EFFECT and not (event.remote and self.is_disturbed(action.start, action.end)):
+            return False
+        if event.do.startswith("workflows."):
+            is_ignored = action.verdict == "False" and event.do != "workflows.delete" and not event.remote
+            return not is_ignored and self.events.get(event.job or 0) is self.events[job.origin.call.number]
+        if (
+            event.do in REVIVALS
+            and job.id in action.after
+            and action.after[job.id].state == "dead"
+            and not event.remote
+        ):
+            return False
+        if action.target:
+            return action.target == job.id
+        if event.remote:
+            return job.origin.start <= action.end
+        return job.id in action.before and selects(action, job.id, action.before[job.id])
+
+    def _find_settings(self) -> Iterator[Setting]:
+        declaration = Action(start=0, event=Event(0, "jobs.set_limits", options=self.plan.limits))
+        current: dict[tuple[object, ...], Setting] = {}
+        for action in (declaration, *self.actions):
+            event = action.event
+            for name, value in _changes(event).items() if action.verdict != "refused" else ():
+                subject = name.removeprefix("lane_"), event.queue, "*" if "lane_" in name else event.lane, event.task
+                end = action.start + event.seconds if event.do.endswith("pause_for") else inf
+                if previous := current.pop(subject, None):
+                    yield previous._replace(end=min(previous.end, action.start))
+                    end = max(end, previous.end)
+                if value:
+                    current[subject] = Setting(*subject, value, action.start, end)
+        yield from current.values()
+
+    # Faults
+
+    def is_disturbed(self, start: float, end: float, process: str | None = None) -> bool:
+        """Return whether a process, or else any, had a fault in a period or was still reconnecting."""
+        return any(
+            process in (None, fault.process) and overlaps(fault, start - RECONNECT, end) for fault in self.faults
+        )
+
+    def fault_kinds(self, run: Run) -> list[str]:
+        start, end = run.start - batch_wait(run.declared) - RECONNECT, run.end + TRANSIT
+        return [fault.kind for fault in self.faults if fault.process == run.worker and overlaps(fault, start, end)]
+
+    def kept_lease(self, run: Run) -> bool:
+        """Return whether the worker was healthy for as long as the code ran. One lost reply is no excuse."""
+        kinds = self.fault_kinds(run)
+        if "lost_reply" in kinds:
+            period = run.start - LEASE, run.end + LEASE
+            return sum(fault.process == run.worker and overlaps(fault, *period) for fault in self.faults) == 1
+        return not {"freeze", "partition", "outage"}.intersection(kinds)
+
+    def is_acknowledged(self, run: Run) -> bool:
+        return self.kept_lease(run) and run.outcome != "killed" and "kill" not in self.fault_kinds(run)
+
+    def is_certain(self, enqueue: Enqueue) -> bool:
+        """Return whether the call reached the server once, before it returned, and reported what happened there."""
+        if enqueue.route == "outbox":
+            is_bounded = any(setting.name == "max_backlog" for setting in self.settings)
+            return not is_bounded and not self.is_disturbed(0, enqueue.end, "producer")
+        is_direct = enqueue.route != "schedule" and enqueue.route not in WORKFLOWS
+        return is_direct and not self.is_disturbed(enqueue.start, enqueue.end, "producer")
+
+    def may_be_resent(self, job: Job) -> bool:
+        """Return whether a resend after a lost reply may have created the job again after its end."""
+        return any(
+            enqueue.route not in ("outbox", "schedule", *WORKFLOWS) and not self.is_certain(enqueue)
+            for enqueue in job.enqueues
+        )
+
+    # Runs
+
+    def timeout(self, run: Run) -> float:
+        for options in (self.enqueues[run.number].call.options, run.declared):
+            if seconds := options.get("timeout", options.get("hard_timeout")):
+                return float(seconds)
+        return inf
+
+    def has_timed_out(self, run: Run) -> bool:
+        return run.interrupted_at < inf and run.interrupted_at >= run.start + self.timeout(run) - TICK
+
+    def max_attempts(self, run: Run) -> int:
+        return int(option(self.enqueues[run.number], "max_attempts", run.declared.get("max_attempts", MAX_ATTEMPTS)))
+
+    def verdict(self, run: Run) -> Verdict | None:
+        """Return what must become of the job after a run, or None if a fault or an operator may have interfered."""
+        job = self.jobs[run.job_id]
+        period = run.start - batch_wait(run.declared) - TRANSIT, run.end + TRANSIT
+        if self.is_disturbed(0, run.end):  # A request to stop stays with a job whose worker was lost.
+            period = 0, run.end + RECONNECT
+        if not self.is_acknowledged(run) or job.underwent(DELETIONS, *period) or self.may_be_resent(job):
+            return None
+        if run.outcome == "success":
+            return "completed"
+        if run.outcome in ("snooze", "rate_limited", "suspended"):
+            return "wait"
+        is_shutdown = "shutdown" in self.fault_kinds(run)
+        if run.outcome == "interrupted" and (len(run.batch) > 1 or is_shutdown or not self.has_timed_out(run)):
+            return "wait" if is_shutdown and not self.has_timed_out(run) else None
+        is_final = run.outcome == "lookup_error" and {"retry_on", "never_retry", "retry_strategy"} & run.declared.keys()
+        if is_final or run.outcome in ("fail", "child_failed") or run.retries + 1 >= self.max_attempts(run):
+            return "dead"
+        return "retry"
+
+    def signals(self, job: Job) -> list[Action]:
+        return [
+            action for action in job.underwent(["jobs.signal"]) if action.event.options.get("name", SIGNAL) == SIGNAL
+        ]
+
+    def steps_of(self, job: Job, name: str) -> list[Step]:
+        return [step for run in job.runs for step in self.steps[run.serial] if step.name == name]
+
+    def due_after(self, run: Run) -> float | None:
+        """Return when the next run is due, if that is known."""
+        verdict = self.verdict(run)
+        if verdict == "retry":
+            return float(run.end + (PAUSE if run.outcome == "retry" else run.declared.get("backoff", BACKOFF)))
+        if verdict != "wait":
+            return None
+        if run.outcome != "suspended":
+            return run.end + (0 if run.outcome == "interrupted" else PAUSE)
+        job, step = self.jobs[run.job_id], self.steps[run.serial][-1]
+        if step.kind not in ("sleep", "wait_for_signal") or self.steps_of(job, step.name)[0] is not step:
+            return None
+        if step.kind == "sleep":
+            return step.start + PAUSE
+        signals = [action for action in self.signals(job) if action.end >= run.start - TRANSIT]
+        if any(action.event.remote or action.start <= run.end for action in signals):
+            return None
+        return min([step.start + SIGNAL_TIMEOUT, *(action.end for action in signals if action.verdict == "SignalSent")])
+
+    # Jobs
+
+    def gate(self, number: int, lane: str | None) -> tuple[object, ...] | None:
+        """Return a value that the calls under one `Limit` share."""
+        enqueue = self.enqueues[number]
+        if not (limit := enqueue.declared.get("limit")):
+            return None
+        key = enqueue.call.key if "key" in limit else None
+        return limit.get("name", enqueue.call.task), key, lane if "per_lane" in limit else None
+
+    def gate_of(self, job: Job) -> tuple[object, ...] | None:
+        return self.gate(job.origin.call.number, option(job.origin, "lane"))
+
+    def changed_at(self, task: str, name: str) -> float:
+        """Return when a deploy first changed an option of a task, or of one that shares its limit."""
+        is_shared = "name" in self.plan.tasks[task].get("limit", {})
+        for event in self.plan.events:
+            is_relevant = event.do == "deploy" and (event.task == task or is_shared)
+            if is_relevant and event.task and event.options.get(name) != self.plan.tasks[event.task].get(name):
+                return event.at
+        return inf
+
+    def was_refused(self, job: Job) -> bool:
+        """Return whether a worker refused a job that was sent by name, which the producer could not check."""
+        return job.origin.route == "task_by_name" and any(seen.error.startswith("refused") for _, seen in job.sightings)
+
+    def may_expire(self, job: Job, by: float) -> bool:
+        return any(
+            enqueue.start + option(enqueue, "expires_in", inf) <= by + TICK and enqueue.route not in WORKFLOWS
+            for enqueue in job.enqueues
+        )
+
+    def successors(self, job: Job) -> list[Enqueue]:
+        """Return the calls that may supersede a job, because it is debounced or being cancelled."""
+        key = unique_key(job.origin)
+        if key is None:
+            return []
+        return [
+            other
+            for other in self.enqueues.values()
+            if unique_key(other) == key
+            and other.job_id != job.id
+            and (other.end >= job.origin.start or not self.is_certain(other))
+            and (is_debounced(job.origin) or is_debounced(other) or job.underwent(CANCELS))
+        ]
+
+    def ended_by(self, job: Job, *, or_dead: bool) -> float:
+        """Return a time by which the job was gone for good, or else dead for good."""
+        last = job.runs[-1] if job.runs else None
+        verdict = last and self.verdict(last)
+        if last and (
+            verdict == "completed" or (verdict == "dead" and or_dead and not job.underwent(REVIVALS, last.end))
+        ):
+            return last.end
+        seen = [time for time, listed in job.sightings if not (or_dead and listed.state == "dead")]
+        since = max([last.end if last else job.origin.end, *seen, *(time for time, _ in job.sightings[:1])])
+        for snapshot in self.snapshots:
+            listed = snapshot.jobs.get(job.id)
+            if snapshot.start >= since and (listed is None or (or_dead and listed.state == "dead")):
+                return snapshot.start
+        return inf
+
+
+def _changes(event: Event) -> Options:
+    client, _, method = event.do.partition(".")
+    if client not in ("jobs", "lanes"):
+        return {}
+    if method.startswith(("pause", "resume")):
+        return {"paused": method.startswith("pause")}
+    return event.options if method.endswith("limits") else {}

@@ -1,0 +1,211 @@
+"""The promises about a single job."""
+
+from collections.abc import Iterator
+from itertools import pairwise
+from math import inf
+
+from tests.simulator.checks.facts import (
+    CANCELS,
+    DELETIONS,
+    MOVES,
+    REMOVALS,
+    RESCHEDULES,
+    REVIVALS,
+    TICK,
+    TRANSIT,
+    Facts,
+    Job,
+    delay,
+    is_debounced,
+    option,
+    overlaps,
+    unique_key,
+    uniqueness,
+)
+from tests.simulator.history import Problem, Run
+from tests.simulator.plan import LEASE, MAIN
+
+
+def nothing_crashes(facts: Facts) -> Iterator[str]:
+    """No worker, client call or script ends with an unexpected error."""
+    yield from (problem.text for problem in facts.history.all(Problem))
+    yield from (f"job #{run.number}: {run.outcome}" for run in facts.runs if run.outcome.startswith("unplanned"))
+
+
+def accepted_jobs_end(facts: Facts) -> Iterator[str]:
+    """Every accepted job completes, is dead, or was deleted by an operator or superseded."""
+    remaining = facts.snapshots[-1].jobs
+    yield from (f"job #{job.number} is still {job.state}" for job in remaining.values() if job.state != "dead")
+    for job in facts.jobs.values():
+        if job.id in remaining or any(run.outcome == "success" for run in job.runs):
+            continue
+        last_seen = max([0, *(time for time, _ in job.sightings)])
+        is_deleted = any(
+            action.end >= last_seen or action.event.do.startswith("workflows.") or action.event.do in REMOVALS
+            for action in job.underwent((*DELETIONS, "workflows.retry"))
+        )
+        may_be_duplicate = unique_key(job.origin) and not facts.is_certain(job.origin) and not last_seen
+        if not (is_deleted or may_be_duplicate or facts.successors(job)):
+            yield f"{job} has vanished"
+
+
+def refused_jobs_never_run(facts: Facts) -> Iterator[str]:
+    """A call that was refused, found the queue full, was not sent or was rolled back leaves no job."""
+    for job in facts.jobs.values():
+        for enqueue in job.enqueues:
+            if enqueue.outcome in ("refused", "full", "unsent"):
+                yield f"job #{enqueue.call.number} exists, although its call was {enqueue.outcome} {enqueue.error}"
+
+
+def dead_jobs_have_a_reason(facts: Facts) -> Iterator[str]:
+    """A job is only dead after a final failure, a crash, a cancellation, its expiry or a refusal."""
+    for job in facts.jobs.values():
+        for time, listed in job.sightings:
+            if listed.state != "dead":
+                continue
+            run = job.last_run(time)
+            is_explained = (
+                (run and facts.verdict(run) in ("dead", None))
+                or (listed.error.startswith("cancelled") and job.underwent(CANCELS, 0, time))
+                or (listed.error.startswith("expired") and facts.may_expire(job, time))
+                or ("lease" in listed.error and facts.is_disturbed(0, time))
+                or job.underwent(["workflows.delete"], 0, time)
+                or facts.was_refused(job)
+            )
+            if not is_explained or not listed.error:
+                yield f"{job} is dead at {time:.3f} with the error {listed.error!r}"
+
+
+def finished_jobs_do_not_repeat(facts: Facts) -> Iterator[str]:
+    """Without a crash, a completed job is gone, and a dead one stays dead until an operator retries it."""
+    for job in facts.jobs.values():
+        for run in job.runs:
+            verdict = facts.verdict(run)
+            if verdict not in ("completed", "dead"):
+                continue
+            revivals = job.underwent(REVIVALS, run.end) if verdict == "dead" else []
+            until = min((action.start for action in revivals), default=inf)
+            if any(run.start < later.start < until for later in job.runs):
+                yield f"{job} ran again after it was {verdict} at {run.end:.3f}"
+            for time, listed in job.sightings:
+                is_late = run.end + TRANSIT < time < until and not facts.is_disturbed(run.end, time, run.worker)
+                if is_late and listed.state not in (verdict, "moving"):
+                    yield f"{job} is {listed.state} at {time:.3f}, although it was {verdict} at {run.end:.3f}"
+
+
+def attempts_do_not_overlap(facts: Facts) -> Iterator[str]:
+    """On healthy workers, a job runs once at a time, with a growing token, and is active while it does."""
+    for job in facts.jobs.values():
+        runs = [] if facts.may_be_resent(job) else [run for run in job.runs if facts.kept_lease(run)]
+        for first, second in pairwise(runs):
+            if second.start < first.end:
+                yield f"{job} runs twice at {second.start:.3f}"
+            if second.token <= first.token and not job.underwent(["workflows.retry"]):
+                yield f"{job} has the token {second.token} after {first.token}"
+        for run in runs:
+            for time, listed in job.sightings:
+                if run.start < time < run.end and listed.state != "active":
+                    yield f"{job} is {listed.state} at {time:.3f}, while its code runs"
+
+
+def only_failures_use_attempts(facts: Facts) -> Iterator[str]:
+    """A failure uses one attempt. Waiting, a snooze, a limit and a graceful stop use none."""
+    for job in facts.jobs.values():
+        for previous, run in zip([None, *job.runs], job.runs, strict=False):
+            since = previous.start if previous else job.origin.start
+            expected = _expected_retries(facts, job, previous, run)
+            # A worker may have been lost between reporting a start and calling the task.
+            lost = sum(fault.kind != "shutdown" and overlaps(fault, since - LEASE, run.start) for fault in facts.faults)
+            if expected is not None and not expected <= run.retries <= expected + lost:
+                yield f"{job} has used {run.retries} attempts instead of {expected} at {run.start:.3f}"
+
+
+def _expected_retries(facts: Facts, job: Job, previous: Run | None, run: Run) -> int | None:
+    revivals = job.underwent(REVIVALS, previous.start if previous else 0, run.start)
+    if previous is None:
+        return None if revivals else 0
+    verdict = facts.verdict(previous)
+    if verdict is None or len(revivals) > 1 or (revivals and verdict != "dead"):
+        return None
+    if revivals and (revivals[0].event.do == "workflows.retry" or "reset_attempts" in revivals[0].event.options):
+        return 0
+    return previous.retries + (verdict != "wait")
+
+
+def jobs_do_not_start_early(facts: Facts) -> Iterator[str]:
+    """A job waits for its delay, backoff, snooze or sleep, unless an operator changes that."""
+    for job in facts.jobs.values():
+        for previous, run in zip([None, *job.runs], job.runs, strict=False):
+            due = _earliest_start(facts, job) if previous is None else facts.due_after(previous)
+            if previous and previous.outcome == "rate_limited":
+                resumes = [action for action in facts.actions if action.event.do in ("jobs.resume", "lanes.resume")]
+                due = None if resumes or job.underwent(MOVES) else due
+            if changes := job.underwent(RESCHEDULES, previous.start if previous else 0, run.start):
+                is_exact = not any(change.event.remote for change in changes) and not facts.signals(job)
+                due = changes[-1].start + changes[-1].event.seconds if is_exact and not unique_key(job.origin) else None
+            if due is not None and run.start < due - TICK and facts.kept_lease(run):
+                yield f"{job} started at {run.start:.3f}, but was due at {due:.3f}"
+
+
+def _earliest_start(facts: Facts, job: Job) -> float | None:
+    key = unique_key(job.origin)
+    if key and any(unique_key(other) == key and not facts.is_certain(other) for other in facts.enqueues.values()):
+        return None
+    limit = min(job.origin.start + (uniqueness(enqueue) or {}).get("max_delay", inf) for enqueue in job.enqueues)
+    due = job.origin.start + delay(job.origin)
+    for previous, duplicate in pairwise(job.enqueues):
+        is_reset = (
+            all(map(is_debounced, job.enqueues)) and previous.end < duplicate.start and duplicate.end < due - TICK
+        )
+        due = min(inf if is_reset else due, duplicate.start + delay(duplicate))
+    return float(min(due, limit))
+
+
+def expired_jobs_do_not_start(facts: Facts) -> Iterator[str]:
+    """A job does not start for the first time after its `expires_in`."""
+    for job in facts.jobs.values():
+        for run in job.runs[:1]:
+            enqueue = facts.enqueues[run.number]
+            expiry = enqueue.end + delay(enqueue) + option(enqueue, "expires_in", inf)
+            is_exempt = job.underwent(REVIVALS) or facts.is_disturbed(enqueue.start, run.start)
+            if run.start > expiry + TRANSIT and facts.is_certain(enqueue) and not is_exempt:
+                yield f"{job} started at {run.start:.3f}, but had expired at {expiry:.3f}"
+
+
+def only_timeouts_and_requests_interrupt(facts: Facts) -> Iterator[str]:
+    """A run is interrupted at its timeout or cancellation, and otherwise only by a shutdown or a fault."""
+    for job in facts.jobs.values():
+        for run in job.runs:
+            if facts.fault_kinds(run):
+                continue
+            cancels = [action for action in job.underwent(["jobs.cancel"], run.start) if len(run.batch) <= 1]
+            deadline = min(
+                [run.start + facts.timeout(run), *(a.end for a in cancels if a.verdict == "CancelRequested")]
+            )
+            if min(run.interrupted_at, run.end) > deadline + TRANSIT:
+                yield f"{job} was not interrupted at {deadline:.3f}"
+            if (
+                run.outcome == "interrupted"
+                and not facts.has_timed_out(run)
+                and not job.underwent(DELETIONS, 0, run.end)
+            ):
+                yield f"{job} was interrupted at {run.interrupted_at:.3f} for no reason"
+
+
+def jobs_keep_their_options(facts: Facts) -> Iterator[str]:
+    """A job keeps its queue, lane, priority, headers and tags."""
+    for job in facts.jobs.values():
+        place = option(job.origin, "queue", MAIN), option(job.origin, "lane")
+        places = {(run.queue, run.lane) for run in job.runs} | {(seen.queue, seen.lane) for _, seen in job.sightings}
+        if places - {place} and not job.underwent(MOVES):
+            yield f"{job} has left {place}"
+        for run in job.runs:
+            if run.headers != option(facts.enqueues[run.number], "headers", {}):
+                yield f"{job} has the headers {run.headers}"
+        for time, seen in job.sightings:
+            if seen.state == "awaiting_children":
+                continue
+            if not set(option(facts.enqueues[seen.number or 0], "tags", [])) <= set(seen.tags):
+                yield f"{job} has the tags {seen.tags}"
+            if not unique_key(job.origin) and seen.priority != option(job.origin, "priority", 0):
+                yield f"{job} has the priority {seen.priority} at {time:.3f}"

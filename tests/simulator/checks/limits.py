@@ -1,0 +1,197 @@
+"""The promises about limits, pauses, order and batches."""
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from itertools import combinations, permutations
+from typing import Any
+
+from tests.simulator.checks.facts import (
+    CANCELS,
+    REVIVALS,
+    TICK,
+    TRANSIT,
+    Facts,
+    Job,
+    Setting,
+    batch_wait,
+    delay,
+    option,
+    unique_key,
+)
+from tests.simulator.history import Enqueue, Run
+from tests.simulator.plan import MAIN
+
+
+def concurrency_limits_hold(facts: Facts) -> Iterator[str]:
+    """Healthy workers together run no more jobs than a key, task, lane or queue allows."""
+    for subject, limit, runs in _limited_runs(facts, "concurrency"):
+        for run in runs:
+            running = [other for other in runs if other.start <= run.start < other.end]
+            if len(running) > limit:
+                yield f"jobs {[other.number for other in running]} run at {run.start:.3f}, but {subject} allows {limit}"
+
+
+def rate_limits_hold(facts: Facts) -> Iterator[str]:
+    """Jobs start no more often than a key, task, lane or queue allows."""
+    for subject, rate, runs in _limited_runs(facts, "rate"):
+        per_second, burst, *_ = *map(int, re.findall(r"\d+", rate)), 1
+        burst += 0 if subject.startswith("the limit") else facts.plan.shards - 1  # Each shard has at least one token.
+        for (i, first), (j, last) in combinations(enumerate(run for run in runs if not run.batch), 2):
+            if j - i + 1 > burst + (last.start - first.start + 0.07) * per_second and not facts.fault_kinds(first):
+                yield f"{j - i + 1} starts from {first.start:.3f} to {last.start:.3f}, but {subject} allows {rate}"
+
+
+def _limited_runs(facts: Facts, name: str) -> Iterator[tuple[str, Any, list[Run]]]:
+    """Yield each limit of a kind, with its value and the runs that it covers."""
+    groups = defaultdict[tuple[str, Any], list[Run]](list)
+    for run in filter(facts.kept_lease, facts.runs):
+        enqueue, limit = facts.enqueues[run.number], run.declared.get("limit", {})
+        value = limit.get(name, name == "concurrency" and int("ordered" in limit))
+        if value and limit == enqueue.declared.get("limit") and not facts.was_refused(facts.jobs[run.job_id]):
+            groups[f"the limit {limit} of {facts.gate(run.number, run.lane)}", value].append(run)
+        for setting in _settings_during(facts, name, run):
+            groups[f"{setting._replace(lane=setting.lane and run.lane)}", setting.value].append(run)
+    return ((subject, value, runs) for (subject, value), runs in groups.items())
+
+
+def _settings_during(facts: Facts, name: str, run: Run) -> Iterator[Setting]:
+    """Yield the settings that were in effect from the claim of a job to its start."""
+    claimed_at = run.start - batch_wait(run.declared) - 0.5 - _longest_hold(facts, run)
+    settings = [setting for setting in facts.settings if setting.name == name]
+    for setting in settings:
+        is_replaced = setting.lane == "*" and any(other.lane == run.lane for other in settings)
+        is_current = setting.start <= max(claimed_at, 0) and run.start < setting.end
+        if is_current and not is_replaced and setting.covers(run.queue, run.lane, facts.enqueues[run.number].call.task):
+            yield setting
+
+
+def _longest_hold(facts: Facts, run: Run) -> float:
+    """A job that is suspected of a crash waits in its worker until it can run alone."""
+    return 10 if facts.is_disturbed(facts.enqueues[run.number].start, run.start) else 0
+
+
+def paused_jobs_do_not_start(facts: Facts) -> Iterator[str]:
+    """No job is claimed and started while its queue, lane or task is paused."""
+    for run in facts.runs:
+        for setting in _settings_during(facts, "paused", run):
+            if run.start < setting.end - TICK:
+                yield f"job #{run.number} started at {run.start:.3f}, during {setting}"
+
+
+def ordered_jobs_run_in_order(facts: Facts) -> Iterator[str]:
+    """A job of an ordered key starts only after the earlier ones have finished, or are dead and skipped."""
+    jobs = [job for job in facts.jobs.values() if _is_ordered(facts, job)]
+    for first, second in permutations(jobs, 2):
+        if facts.gate_of(first) != facts.gate_of(second) or not _arrived_before(facts, first, second):
+            continue
+        for run in second.runs:
+            is_declared = run.start < facts.changed_at(second.origin.call.task, "limit")
+            if is_declared and facts.kept_lease(run) and _should_precede(facts, first, second, run):
+                yield f"{second} started at {run.start:.3f}, before {first} had finished"
+
+
+def _is_ordered(facts: Facts, job: Job) -> bool:
+    limit = job.origin.declared.get("limit", {})
+    has_left = "per_lane" in limit and job.underwent(["lanes.reassign"])
+    return "ordered" in limit and not (has_left or facts.was_refused(job) or facts.may_be_resent(job))
+
+
+def _arrived_before(facts: Facts, first: Job, second: Job) -> bool:
+    a, b = first.origin, second.origin
+    if first.underwent(["workflows.retry"]):  # Its job may have been created again.
+        return False
+    if a is b:
+        return first.id < second.id and not facts.faults and not facts.plan.workers > 1
+    if facts.is_certain(a) or a.route == b.route == "outbox":
+        is_same_call = facts.events[a.call.number] is facts.events[b.call.number]
+        return a.call.number < b.call.number if is_same_call else a.end < b.start
+    return any(time < b.start for time, _ in first.sightings) or any(run.start < b.start for run in first.runs)
+
+
+def _should_precede(facts: Facts, first: Job, second: Job, run: Run) -> bool:
+    """Return whether an earlier job was unfinished, and had its place, when a run of a later one started."""
+    later_runs = [other for other in first.runs if other.start > run.start and facts.kept_lease(other)]
+    if run.declared["limit"].get("on_dead") != "skip":
+        is_listed = any(time > run.start for time, _ in first.sightings)
+        return bool(later_runs or is_listed) and not first.underwent(CANCELS, 0, run.start)
+    if not later_runs:
+        return False
+    if not (revivals := first.underwent(REVIVALS, 0, later_runs[0].start)):
+        return not second.underwent(REVIVALS, 0, run.start)
+    # A skipped job that is retried goes next, but not between the attempts of another one.
+    revival = revivals[-1]
+    if not revival.event.remote and second.underwent(REVIVALS, 0, run.start)[-1:] == [revival]:
+        return all(revival.before[job.id].state == "dead" for job in (first, second)) and first.id < second.id
+    return run is second.runs[0] and revival.end + TRANSIT < run.start and not facts.is_disturbed(0, run.start)
+
+
+def backlog_limits_hold(facts: Facts) -> Iterator[str]:
+    """A call is rejected if the jobs that are ready or blocked have reached `max_backlog`, and only then."""
+    for enqueue in filter(facts.is_certain, facts.enqueues.values()):
+        queue, lane = option(enqueue, "queue", MAIN), option(enqueue, "lane")
+        limits = [limit for limit in facts.settings if limit.name == "max_backlog" and limit.covers(queue, lane, None)]
+        for limit in limits:
+            waiting = [job for job in facts.jobs.values() if _waits_during(facts, job, enqueue, limit)]
+            is_current = limit.start < enqueue.start and enqueue.end < limit.end
+            if enqueue.outcome == "accepted" and is_current and len(waiting) >= limit.value:
+                yield f"job #{enqueue.call.number} was accepted while {len(waiting)} were waiting, despite {limit}"
+        if enqueue.outcome == "full" and not any("wait_for" in call.steps for call in facts.plan.calls.values()):
+            unfinished = sum(
+                job.origin.start <= enqueue.end and facts.ended_by(job, or_dead=True) >= enqueue.start
+                for job in facts.jobs.values()
+            )
+            if all(unfinished < limit.value // facts.plan.shards for limit in limits):
+                yield f"job #{enqueue.call.number} was rejected while only {unfinished} were unfinished"
+
+
+def _waits_during(facts: Facts, job: Job, enqueue: Enqueue, limit: Setting) -> bool:
+    """Return whether a job was ready or blocked, and not claimed, for the whole of a call."""
+    origin, margin = job.origin, 0.5 + batch_wait(job.origin.declared)
+    lane = option(origin, "lane")
+    if option(origin, "queue", MAIN) != limit.queue or (limit.lane and lane != option(enqueue, "lane")):
+        return False
+    is_rated = "rate" in origin.declared.get("limit", {}) or any(other.name == "rate" for other in facts.settings)
+    if is_rated or job.actions or delay(origin) or unique_key(origin) or not facts.is_certain(origin) or facts.faults:
+        return False
+    # When a slot becomes free or a pause ends, workers claim jobs that they then have to block.
+    changes = [run.end for run in facts.runs] + [setting.end for setting in facts.settings]
+    if any(enqueue.start - margin < time < enqueue.end for time in changes):
+        return False
+    return bool(job.runs) and origin.end + margin < enqueue.start and enqueue.end + margin < job.runs[0].start
+
+
+def higher_priorities_go_first(facts: Facts) -> Iterator[str]:
+    """Of two new jobs that wait in the same lane and under the same limit, the higher priority starts first."""
+    if facts.faults or facts.plan.shards > 1 or facts.settings:
+        return
+    jobs = [job for job in facts.jobs.values() if job.runs and not job.actions and facts.is_certain(job.origin)]
+    jobs = [job for job in jobs if not (_is_ordered(facts, job) or unique_key(job.origin) or job.runs[0].batch)]
+    for high, low in permutations(jobs, 2):
+        a, b = high.runs[0], low.runs[0]
+        if (a.queue, a.lane, facts.gate_of(high)) != (b.queue, b.lane, facts.gate_of(low)):
+            continue
+        is_waiting = high.origin.end + delay(high.origin) + 1 < b.start < a.start - 0.35
+        if facts.gate_of(high):  # A limit gives its slot away before a worker is free to run the job.
+            is_waiting &= facts.plan.concurrency > 2 and "key" not in a.declared["limit"] and len(facts.plan.tasks) == 1
+        if is_waiting and option(high.origin, "priority", 0) > option(low.origin, "priority", 0):
+            yield f"{low} started at {b.start:.3f}, before {high}"
+
+
+def batches_fill_within_their_bounds(facts: Facts) -> Iterator[str]:
+    """A batch respects `max_size` and `per_lane`, and the task's own limit does not reduce it to single jobs."""
+    batches = defaultdict[int, list[Run]](list)
+    for run in facts.runs:
+        if run.batch:
+            batches[run.batch[0]].append(run)
+    for first, *others in batches.values():
+        if len(others) >= first.declared["max_size"]:
+            yield f"a batch of {len(others) + 1} jobs started at {first.start:.3f}"
+        if "per_lane" in first.declared and any(other.lane != first.lane for other in others):
+            yield f"a batch with several lanes started at {first.start:.3f}"
+        if not others and "ordered" in first.declared.get("limit", {}):
+            gate = facts.gate(first.number, first.lane)
+            for job in facts.jobs.values():
+                is_ready = job.origin.end + delay(job.origin) + TRANSIT < first.start and facts.gate_of(job) == gate
+                if is_ready and job.runs and job.runs[0].start > first.end:
+                    yield f"job #{first.number} was alone in its batch at {first.start:.3f}, while {job} was waiting"

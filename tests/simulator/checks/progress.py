@@ -1,0 +1,154 @@
+"""The promise that a job does not wait without a reason. It finds lost wake-ups, which periodic checks would hide."""
+
+from collections.abc import Iterable, Iterator
+from math import inf
+
+from tests.simulator.checks.facts import (
+    DELETIONS,
+    MOVES,
+    RESCHEDULES,
+    WORKFLOWS,
+    Facts,
+    Job,
+    batch_wait,
+    delay,
+    is_debounced,
+    option,
+    unique_key,
+    uniqueness,
+)
+from tests.simulator.history import Run
+from tests.simulator.plan import LEASE, MAIN, PAUSE
+
+Period = tuple[float, float]
+
+_MAX_IDLE = 1.3
+"""A busy worker looks for due jobs and gates once per second, with jitter."""
+_RECOVERY = LEASE + 10
+"""After a fault, a lease has to expire and be reaped, and a gate has to be checked."""
+_SLOWEST_RATE = 0.5
+_RECHECK = 5
+"""How often a debounced job checks on a predecessor that is suspended."""
+
+
+def ready_jobs_start_promptly(facts: Facts) -> Iterator[str]:
+    """A job that is due starts within about a second, unless a pause, a limit, a fault or busy workers hold it up."""
+    general = list(_general_delays(facts))
+    for job in facts.jobs.values():
+        if job.underwent(MOVES) or facts.may_be_resent(job):
+            continue
+        longest = _MAX_IDLE + max(map(batch_wait, facts.plan.tasks.values()))
+        for due, until in _waits(facts, job):
+            if until - due > longest:
+                reasons = [*general, *_settings(facts, job), *_limit(facts, job, until), *_predecessors(facts, job)]
+                for start, end in _gaps(due, until, reasons):
+                    if end - start > longest:
+                        yield f"{job} waited from {start:.3f} to {end:.3f} for no reason"
+
+
+def _waits(facts: Facts, job: Job) -> Iterator[Period]:
+    """Yield the periods from when a job was due until it started, or was last seen waiting."""
+    for previous, run in zip([None, *job.runs], [*job.runs, None], strict=True):
+        since, until = previous.end if previous else 0, run.start if run else inf
+        seen = [(time, listed.state) for time, listed in job.sightings if since < time < until]
+        if run is None:
+            until = max((time for time, state in seen if state != "dead"), default=0)
+        due = (facts.due_after(previous) or inf) if previous else _first_due(facts, job)
+        if changes := job.underwent((*RESCHEDULES, *DELETIONS), since, until):
+            due, since = inf, max(change.end + change.event.seconds for change in changes)
+        if previous or not is_debounced(job.origin):
+            due = min([due, *(time for time, state in seen if state in ("pending", "blocked") and time >= since)])
+        yield due, until
+
+
+def _first_due(facts: Facts, job: Job) -> float:
+    origin = job.origin
+    event = facts.events[origin.call.number]
+    if origin.route in WORKFLOWS:
+        index = event.calls.index(origin.call)
+        if index == 0 or event.do == "group":
+            return origin.end + delay(origin)
+        earlier = {call.number for call in event.calls[:index]}
+        ends = [
+            facts.ended_by(other, or_dead=True) for other in facts.jobs.values() if other.origin.call.number in earlier
+        ]
+        return (
+            inf
+            if any(action.event.do in DELETIONS for action in facts.actions)
+            else max(ends, default=inf) + delay(origin)
+        )
+    if not all(map(facts.is_certain, job.enqueues)):
+        return inf
+    times = [enqueue.end + delay(enqueue) for enqueue in job.enqueues]
+    if not any(map(is_debounced, job.enqueues)):
+        return min(times)
+    longest = max((uniqueness(enqueue) or {}).get("max_delay", inf) for enqueue in job.enqueues)
+    return float(min(max(times), max(times[0], origin.end + longest)))
+
+
+def _general_delays(facts: Facts) -> Iterator[Period]:
+    for fault in facts.faults:
+        yield fault.start, fault.end + (1 if fault.kind == "shutdown" else _RECOVERY)
+        yield from ((run.start, run.end) for run in facts.runs if run.end > fault.start)  # A suspect runs alone.
+    for action in facts.actions:
+        if action.event.do == "workers.pause":
+            resumes = [other for other in facts.actions if other.event.do == "workers.resume"]
+            yield action.start, max((other.end for other in resumes), default=inf)
+    yield from ((run.end, run.end + PAUSE) for run in facts.runs if run.outcome == "rate_limited")
+    yield from _full_periods(facts.runs, facts.plan.workers * facts.plan.concurrency)
+
+
+def _settings(facts: Facts, job: Job) -> Iterator[Period]:
+    place = option(job.origin, "queue", MAIN), option(job.origin, "lane"), job.origin.call.task
+    # The job that has reserved a slot of this one's limit may be held up in another lane.
+    is_limited = facts.gate_of(job) or any(setting.task for setting in facts.settings)
+    for setting in facts.settings:
+        if not is_limited and not setting.covers(*place):
+            continue
+        periods: Iterable[Period] = ()
+        if setting.name == "paused" or (setting.name == "rate" and not setting.task):
+            periods = [(0, inf)]  # Claims that start no run, such as those of expired jobs, use tokens too.
+        elif setting.name == "rate":
+            periods = [(run.start, run.start + _SLOWEST_RATE * facts.plan.shards) for run in facts.runs]
+        elif setting.name == "concurrency":
+            periods = _full_periods(facts.runs, max(setting.value // facts.plan.shards, 1))
+        yield from ((max(start, setting.start), min(end, setting.end)) for start, end in periods)
+
+
+def _limit(facts: Facts, job: Job, until: float) -> Iterator[Period]:
+    yield facts.changed_at(job.origin.call.task, "limit"), inf  # The old rule lasts for another minute.
+    limit = job.origin.declared.get("limit", {})
+    gates = {facts.gate(enqueue.call.number, option(enqueue, "lane")) for enqueue in job.enqueues}
+    runs = [run for run in facts.runs if facts.gate(run.number, run.lane) in gates]
+    if "rate" in limit:
+        yield from ((run.start, run.start + _SLOWEST_RATE) for run in runs)
+    if "concurrency" in limit:
+        yield from _full_periods(runs, limit["concurrency"])
+    for other in facts.jobs.values() if "ordered" in limit else ():
+        is_behind = facts.is_certain(job.origin) and job.origin.end < other.origin.start and not other.last_run(until)
+        if other is not job and (other.underwent(MOVES) or facts.gate_of(other) in gates) and not is_behind:
+            yield 0, facts.ended_by(other, or_dead="on_dead" in limit)
+
+
+def _predecessors(facts: Facts, job: Job) -> Iterator[Period]:
+    key = unique_key(job.origin)
+    for other in facts.jobs.values() if key else ():
+        is_earlier = other.origin.start <= job.origin.end or not facts.is_certain(job.origin)
+        if other is not job and unique_key(other.origin) == key and is_earlier:
+            yield 0, facts.ended_by(other, or_dead=True)
+            yield from ((run.start, run.end + _RECHECK) for run in other.runs if facts.steps[run.serial])
+
+
+def _full_periods(runs: list[Run], capacity: int) -> Iterator[Period]:
+    for run in runs:
+        ends = sorted(other.end for other in runs if other.start - batch_wait(other.declared) <= run.start < other.end)
+        if len(ends) >= capacity:
+            yield run.start - batch_wait(run.declared), ends[-capacity]
+
+
+def _gaps(start: float, end: float, periods: list[Period]) -> Iterator[Period]:
+    for period_start, period_end in sorted(periods):
+        if period_start < min(period_end, end):
+            yield start, period_start
+            start = max(start, period_end)
+    yield start, end

@@ -1,0 +1,188 @@
+"""The promises about what callers, hooks and operators see, and what stays on the server."""
+
+import re
+from collections import Counter
+from collections.abc import Iterator
+from math import inf
+
+from tests.simulator.checks.facts import (
+    CANCELS,
+    DELETIONS,
+    MOVES,
+    REMOVALS,
+    RESCHEDULES,
+    REVIVALS,
+    TICK,
+    TRANSIT,
+    Facts,
+    Job,
+    option,
+    selects,
+    unique_key,
+)
+from tests.simulator.history import Action, Hook, Leftovers, Listed, Wait
+from tests.simulator.plan import TAG
+
+_SETTINGS = re.compile(
+    r"\{emq\}:(version|audit|queues|nodes|node_owners|workers|declarations|releases|declarers|markers:.*)"
+    r"|emq:\{.*\}:(meta|metrics:.*|gate_rules|lua_only|g?backlog|glimit|gweight|gdefaults|grate|rota|wake|moved_to"
+    r"|workflows:(sent|received))"
+)
+_SWEPT_LATER = re.compile(
+    r"emq:\{.*\}:(de:.*|job:.*:result|unique|tags.*|workflow.*|gates|gate:holders:.*|throttled|notices:.*)"
+)
+
+
+def waiters_get_an_answer(facts: Facts) -> Iterator[str]:
+    """A caller of `result()` learns how the job ended, and does so at once."""
+    for wait in facts.history.all(Wait):
+        if wait.job_id is None:
+            continue
+        job = facts.jobs[wait.job_id]
+        if wait.answer is None:
+            if job.id not in facts.snapshots[-1].jobs or facts.snapshots[-1].jobs[job.id].state == "dead":
+                yield f"the caller of {job} never got an answer"
+        elif not _is_true(facts, job, wait):
+            yield f"the caller of {job} got the answer {wait.answer} {wait.value} at {wait.end:.3f}"
+        elif facts.is_certain(job.origin) and not facts.is_disturbed(wait.start, wait.end):
+            ended = max(facts.ended_by(job, or_dead=True), wait.start)
+            if wait.end > ended + 2 * TRANSIT:
+                yield f"the caller of {job} learned at {wait.end:.3f} that it had ended by {ended:.3f}"
+
+
+def _is_true(facts: Facts, job: Job, wait: Wait) -> bool:
+    if facts.may_be_resent(job) or (unique_key(job.origin) and not facts.is_certain(job.origin)):
+        return wait.answer != "error"
+    run = job.last_run(wait.end)
+    if wait.answer == "result":  # The result of an attempt that has lost its lease is rejected.
+        last = max(job.runs, key=lambda run: run.token, default=None)
+        if last is None or last.outcome != "success" or last.end > wait.end:
+            return False
+        return bool(
+            wait.value == last.serial
+            or None in (last.declared.get("result_ttl", 1), option(facts.enqueues[wait.number], "result_ttl", 1))
+        )
+    if wait.answer == "failed":
+        is_listed = any(listed.state == "dead" for _, listed in job.sightings)
+        return bool(is_listed or any(action.event.remote for action in job.actions))
+    is_completed = run is not None and facts.verdict(run) == "completed" and not job.underwent(REMOVALS)
+    return (
+        wait.answer == "gone"
+        and not is_completed
+        and bool(job.underwent((*DELETIONS, "bulk.move")) or facts.successors(job))
+    )
+
+
+def hooks_report_each_end(facts: Facts) -> Iterator[str]:
+    """Without a fault, every job ends in `on_success`, `on_failure` or `on_discard`."""
+    if not facts.plan.hooks or facts.faults or not facts.history.all(Leftovers):
+        return
+    hooks = Counter((hook.job_id, hook.name) for hook in facts.history.all(Hook))
+    for job in facts.jobs.values():
+        verdicts = Counter(map(facts.verdict, job.runs))
+        for name, count in (("success", verdicts["completed"]), ("failure", verdicts["dead"])):
+            if not count <= hooks[job.id, name] <= count + verdicts[None] and not facts.was_refused(job):
+                yield f"on_{name} ran {hooks[job.id, name]} times for {job}"
+        if not any(hooks[job.id, name] for name in ("success", "failure", "discard")):
+            yield f"no hook reported the end of {job}"
+
+
+def counts_equal_listings(facts: Facts) -> Iterator[str]:
+    """At every instant, the counts of a queue, its limits and its lanes, and the tag index, agree with its listing."""
+    for snapshot in facts.snapshots:
+        for queue, counts in snapshot.counts.items():
+            jobs = [job for job in snapshot.jobs.values() if job.queue == queue]
+            listed = Counter(job.state for job in jobs)
+            listed["scheduled"] = listed["delayed"] + listed["retrying"]
+            listed["blocked_by_limits"] = listed["blocked"]
+            listed["active_in_lanes"] = sum(job.state == "active" and job.lane is not None for job in jobs)
+            is_moving = any(other["moving"] for other in snapshot.counts.values())  # Such a job can be in two queues.
+            for name, count in counts.items():
+                if name not in ("completed", "dead_lettered") and count != listed[name] and not is_moving:
+                    yield f"{queue} counts {count} {name} at {snapshot.start:.3f}, but lists {listed[name]}"
+        if set(snapshot.tagged or ()) != {job_id for job_id, job in snapshot.jobs.items() if TAG in job.tags}:
+            yield f"a search by tag differs from the listing at {snapshot.start:.3f}"
+
+
+def totals_match_the_outcomes(facts: Facts) -> Iterator[str]:
+    """The lifetime counters count each completion and each dead-lettering once."""
+    if any("wait_for" in call.steps for call in facts.plan.calls.values()) or not facts.history.all(Leftovers):
+        return
+    last, verdicts = facts.snapshots[-1], Counter(map(facts.verdict, facts.runs))
+    completed, dead = (sum(counts[name] for counts in last.counts.values()) for name in ("completed", "dead_lettered"))
+    if not verdicts["completed"] <= completed <= sum(run.outcome == "success" for run in facts.runs):
+        yield f"{completed} completions are counted, and {verdicts['completed']} were observed"
+    seen = sum(any(listed.state == "dead" for _, listed in job.sightings) for job in facts.jobs.values())
+    is_exact = not any(action.event.remote or action.event.do in REVIVALS for action in facts.actions)
+    if dead < max(seen, verdicts["dead"]) or (is_exact and dead > seen and not facts.faults):
+        yield f"{dead} dead jobs are counted, and {seen} were observed"
+
+
+def waiting_jobs_are_listed_truthfully(facts: Facts) -> Iterator[str]:
+    """A job that waits after a run is listed as retrying if that failed, or else as delayed, with its due time."""
+    for job in facts.jobs.values():
+        for time, listed in job.sightings:
+            run = job.last_run(time)
+            if run is None or run.outcome == "rate_limited" or job.underwent((*RESCHEDULES, *MOVES), run.start, time):
+                continue
+            due = facts.due_after(run)
+            if due is None or not run.end + TRANSIT < time < due - TICK or facts.is_disturbed(run.start, time):
+                continue
+            state = "retrying" if facts.verdict(run) == "retry" else "delayed"
+            if listed.state != state or (abs((listed.due or inf) - due) > TRANSIT and not facts.signals(job)):
+                yield f"{job} is {listed.state} until {listed.due} at {time:.3f}, instead of {state} until {due:.3f}"
+
+
+def operator_actions_take_effect(facts: Facts) -> Iterator[str]:
+    """An action changes the jobs that it selects, and a job that it has cancelled or deleted does not run again."""
+    for action in facts.actions:
+        if action.event.remote or action.verdict in ("refused", "Locked") or action.event.do.startswith("workflows."):
+            continue
+        for job_id, before in action.before.items():
+            if job_id not in facts.jobs or not selects(action, job_id, before) or before.state == "moving":
+                continue
+            job, after = facts.jobs[job_id], action.after.get(job_id)
+            if not _has_effect(facts, action, job, before, after):
+                yield f"{action.event.do} at {action.start:.3f} left the {before.state} {job} {after and after.state}"
+            if (
+                action.event.do in DELETIONS
+                and not job.underwent(REVIVALS, action.start)
+                and not facts.may_be_resent(job)
+            ):
+                for run in job.runs:
+                    if run.start > action.end + TRANSIT and not facts.fault_kinds(run):
+                        yield f"{job} started at {run.start:.3f}, after {action.event.do} at {action.end:.3f}"
+
+
+def _has_effect(facts: Facts, action: Action, job: Job, before: Listed, after: Listed | None) -> bool:
+    name = action.event.do
+    if name in DELETIONS:
+        return before.state == "active" or (after is not None) == (before.state == "dead" and name in CANCELS)
+    if after is None:
+        return unique_key(job.origin) is not None  # It may have been superseded.
+    if name in REVIVALS and before.state == "dead":
+        key = unique_key(job.origin)
+        has_rival = key and any(unique_key(call) == key and call.job_id != job.id for call in facts.enqueues.values())
+        return (
+            after.state != "dead"
+            or bool(has_rival)
+            or (name == "bulk.retry" and before.error.startswith(("cancelled", "expired")))
+        )
+    if name in ("jobs.promote_now", "bulk.run_now", "bulk.retry") and before.state in ("delayed", "retrying"):
+        return after.state in ("pending", "active") or unique_key(job.origin) is not None
+    return (after.state == "dead") == (before.state == "dead")
+
+
+def nothing_outlives_its_retention(facts: Facts) -> Iterator[str]:
+    """A job that is gone leaves only what expires or is swept, and after all retention periods only settings remain."""
+    remaining = facts.snapshots[-1].jobs
+    for leftovers in facts.history.all(Leftovers):
+        for key in leftovers.keys:
+            is_of_dead_job = any(job_id in key for job_id in remaining) or (
+                remaining and re.search(":(dead|gate:line)", key)
+            )
+            is_retained = not leftovers.is_after_retention and (
+                is_of_dead_job or _SWEPT_LATER.fullmatch(key) or (facts.faults and ":gate:line" in key)
+            )
+            if not is_retained and not _SETTINGS.fullmatch(key):
+                yield f"{key} is left at {leftovers.start:.0f}"

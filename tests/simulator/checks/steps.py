@@ -1,0 +1,168 @@
+"""The promises about durable steps, signals, workflows and schedules."""
+
+from collections.abc import Iterator
+from itertools import pairwise
+from math import inf
+
+from tests.simulator.checks.facts import (
+    DELETIONS,
+    RESCHEDULES,
+    REVIVALS,
+    TICK,
+    TRANSIT,
+    Facts,
+    Job,
+    overlaps,
+    unique_key,
+)
+from tests.simulator.history import Run, Step, Wait
+from tests.simulator.plan import ITEMS, PAUSE, SIGNAL_TIMEOUT, Event
+
+
+def _journals(facts: Facts) -> Iterator[tuple[Job, list[Step]]]:
+    """Yield each job's visits to each of its steps."""
+    for job in facts.jobs.values():
+        # A job that is created again, or gets other arguments, starts from the beginning.
+        if not facts.may_be_resent(job) and not job.underwent(["workflows.retry"]):
+            for name in sorted({step.name for run in job.runs for step in facts.steps[run.serial]}):
+                yield job, facts.steps_of(job, name)
+
+
+def finished_steps_do_not_repeat(facts: Facts) -> Iterator[str]:
+    """Once a durable step has returned, it is not executed again and always returns the same value."""
+    for job, visits in _journals(facts):
+        finished = [step for step in visits if step.end < inf]
+        kind, name = visits[0].kind, visits[0].name
+        if kind in ("step", "wait_for_signal", "wait_for") and len({step.value for step in finished}) > 1:
+            yield f"{name} of {job} returned {[step.value for step in finished]}"
+        healthy = [step for step in visits if facts.kept_lease(facts.runs[step.serial - 1])]
+        for first, second in pairwise(healthy):
+            if first.end < inf and (second.is_executed or (kind == "iterate" and second.value)):
+                yield f"{name} of {job} was executed again at {second.start:.3f}"
+            if first.end < inf and kind == "checkpoint" and healthy == visits and (second.value or 0) < first.serial:
+                yield f"{job} lost its checkpoint at {second.start:.3f}"
+        if kind == "iterate" and finished and len({item for step in visits for item in step.value}) < ITEMS:
+            yield f"{name} of {job} skipped an item"
+
+
+def durable_waits_end_on_time(facts: Facts) -> Iterator[str]:
+    """A sleep or a wait without a signal lasts its time, and suspends the job once."""
+    for job, visits in _journals(facts):
+        first = visits[0]
+        duration = {"sleep": PAUSE, "wait_for_signal": SIGNAL_TIMEOUT}.get(first.kind)
+        if duration is None or job.underwent(RESCHEDULES):
+            continue
+        if any(step.value is None and step.end < first.start + duration - TICK for step in visits):
+            yield f"{first.name} of {job} ended early"
+        runs = [facts.runs[step.serial - 1] for step in visits if step.end == inf]
+        suspensions = [run for run in runs if run.outcome == "suspended" and facts.verdict(run)]
+        if len(suspensions) > 1 and not any(
+            overlaps(signal, runs[0].start - TRANSIT, runs[0].end + TRANSIT) for signal in job.actions
+        ):
+            yield f"{first.name} suspended {job} {len(suspensions)} times"
+
+
+def signals_are_received_once(facts: Facts) -> Iterator[str]:
+    """Each signal is received by one wait, oldest first, and no wait times out while one is stored."""
+    received: dict[str, list[int]] = {}
+    for job, visits in _journals(facts):
+        step = next((step for step in visits if step.end < inf and step.kind == "wait_for_signal"), None)
+        if step is None:
+            continue
+        earlier = received.setdefault(job.id, [])
+        signals = [(action.event.options.get("value", 1), action) for action in facts.signals(job)]
+        stored = [(value, action) for value, action in signals if value not in earlier and action.start < step.end]
+        if step.value is None:
+            sent_at = min(visits[0].start + SIGNAL_TIMEOUT, step.start) - TRANSIT
+            sent_at = min([sent_at, *(action.start for action in job.underwent(RESCHEDULES))])
+        else:
+            earlier.append(step.value)
+            sent_at = min((action.start for value, action in stored if value == step.value), default=inf)
+        if sent_at == inf:
+            yield f"{step.name} of {job} received {step.value}, which was not sent or was already received"
+        elif missed := [value for value, action in stored if action.end < sent_at and action.verdict != "unknown"]:
+            yield f"{step.name} of {job} received {step.value} instead of {missed[0]}"
+
+
+def _workflows(facts: Facts) -> Iterator[tuple[Event, Wait, list[list[Run]]]]:
+    """Yield each accepted workflow with its caller's wait and the runs of each step."""
+    for wait in facts.history.all(Wait):
+        if wait.job_id is None:
+            event = facts.events[wait.number]
+            yield event, wait, [[run for run in facts.runs if run.number == call.number] for call in event.calls]
+
+
+def _has_succeeded(runs: list[Run], by: float = inf) -> bool:
+    return any(run.outcome == "success" and run.end <= by for run in runs)
+
+
+def workflows_end(facts: Facts) -> Iterator[str]:
+    """Every workflow ends with the outcome of its steps, and none waits for a dead job of its own."""
+    for event, wait, steps in _workflows(facts):
+        required = {"optional": steps[-1:], "on_error": steps[:-1] or steps}.get(event.do, steps)
+        is_touched = any(action.event.do in DELETIONS and action.start <= wait.end for action in facts.actions)
+        if wait.answer in (None, "error") or (wait.answer == "gone" and not is_touched):
+            yield f"the workflow of #{wait.number} gave its caller no answer: {wait.answer} {wait.value}"
+        elif wait.answer == "result" and not all(_has_succeeded(runs, wait.end) for runs in required):
+            yield f"the workflow of #{wait.number} completed without all of its steps"
+        elif wait.answer == "failed" and not is_touched and not facts.faults:
+            if all(
+                runs and {facts.verdict(run) for run in runs} <= {"completed", "wait", "retry"} for runs in required
+            ):
+                yield f"the workflow of #{wait.number} failed, although no step did"
+            if event.do in ("always", "on_error", "optional") and not steps[-1]:
+                yield f"the workflow of #{wait.number} failed without running its last step"
+        yield from _find_deadlocks(facts, event)
+
+
+def _find_deadlocks(facts: Facts, event: Event) -> Iterator[str]:
+    own = {call.number for call in event.calls}
+    for snapshot in facts.snapshots:
+        jobs = [(job, facts.gate(job.number, job.lane)) for job in snapshot.jobs.values() if job.number is not None]
+        for job, gate in jobs if snapshot.is_settled else ():
+            dead = {other.number for other, other_gate in jobs if other.state == "dead" and other_gate == gate}
+            if job.number in own and job.state == "blocked" and dead and dead <= own:
+                yield f"step #{job.number} is blocked by a dead step of its own workflow"
+
+
+def workflow_steps_follow_their_dependencies(facts: Facts) -> Iterator[str]:
+    """A step becomes one job, which starts after its dependencies have succeeded or, for a handler, ended."""
+    is_retried = any(action.event.do in REVIVALS for action in facts.actions)
+    for event, _, steps in _workflows(facts):
+        for index, runs in enumerate(steps):
+            is_last = index == len(steps) - 1
+            if len({run.job_id for run in runs}) > 1:
+                yield f"step #{runs[0].number} became several jobs"
+            if not runs or not index or event.do == "group" or (event.do == "chord" and not is_last):
+                continue
+            start, earlier = runs[0].start, [run for step in steps[:index] for run in step]
+            if not is_last or event.do in ("chain", "chord"):
+                if not all(_has_succeeded(step, start) for step in steps[:index]):
+                    yield f"step #{runs[0].number} started before its dependencies had succeeded"
+            elif not is_retried and any(run.end > start and facts.kept_lease(run) for run in earlier):
+                yield f"step #{runs[0].number} started before the earlier steps had ended"
+            elif not is_retried and event.do == "on_error" and "completed" in map(facts.verdict, steps[index - 1]):
+                yield f"the error callback #{runs[0].number} ran without an error"
+
+
+def schedules_fire_once_per_tick(facts: Facts) -> Iterator[str]:
+    """A schedule creates a job for each tick and no more, and with `overlaps=False` one at a time."""
+    for number, enqueue in facts.enqueues.items():
+        options = facts.events[number].options
+        if enqueue.route != "schedule" or enqueue.outcome != "accepted":
+            continue
+        actions = [action for action in facts.actions if action.target == f"s{number}"]
+        jobs = [job for job in facts.jobs.values() if job.origin is enqueue]
+        removed_at = min((action.end for action in actions if action.verdict == "ScheduleRemoved"), default=inf)
+        period, manual = options.get("every", 60), sum(action.event.do == "schedules.run_now" for action in actions)
+        if len(jobs) > (removed_at - enqueue.start) / period + 1 + manual:
+            yield f"schedule #{number} created {len(jobs)} jobs"
+        may_skip = facts.faults or "overlaps" in options or unique_key(enqueue) or len(actions) > 1
+        may_skip = may_skip or any(action.event.remote for action in facts.actions)
+        if not may_skip and len(jobs) < (removed_at - enqueue.end - 1) // period:
+            yield f"schedule #{number} created only {len(jobs)} jobs"
+        if "overlaps" in options and not manual:
+            runs = [[run for run in job.runs if facts.kept_lease(run)] for job in jobs if not job.underwent(REVIVALS)]
+            for first, second in pairwise(sorted(filter(None, runs), key=lambda runs: runs[0].start)):
+                if second[0].start < first[-1].end:
+                    yield f"two jobs of schedule #{number} overlap at {second[0].start:.3f}"

@@ -1,0 +1,319 @@
+"""Turns a seed into a plan. Each seed enables only a few features and uses them heavily, so that rare pairs meet."""
+
+from collections.abc import Callable
+from itertools import count
+from random import Random
+from typing import Any, TypeVar
+
+from tests.simulator import actions
+from tests.simulator.application import FINAL_LOOKUP_ERROR, OUTCOMES, STEPS
+from tests.simulator.plan import MAIN, OTHER, TAG, Call, Event, Options, Plan
+from tests.simulator.producer import SHAPES
+from tests.simulator.runner import FAULTS
+
+T = TypeVar("T")
+
+_LANES = ("red", "blue")
+_RATES = ("2/s", "5/s", "2/s burst 3")
+_WAITING = ("delayed", "retrying", "blocked", "pending")
+
+# A seed draws from each of these lists. A feature that is listed twice is twice as likely.
+_MECHANISMS = (
+    "ordered",
+    "ordered",
+    "concurrency",
+    "rate",
+    "unique",
+    "debounce",
+    "debounce",
+    "steps",
+    "signals",
+    "batch",
+)
+_SETTINGS = (
+    *("delays", "timeouts", "expiry", "priority", "lanes", "lanes", "tags", "payloads", "queue_limits"),
+    *("backlog", "backlog", "shards", "two_queues", "hooks", "hooks", "snoozes"),
+)
+_ROUTES = ("enqueue_many", "enqueue_many", "enqueue_sync", "task_by_name", "outbox", "schedule", "workflow", "workflow")
+_ACTION_GROUPS = (
+    ("jobs.cancel",),
+    ("jobs.cancel", "bulk.cancel"),
+    ("jobs.remove",),
+    ("jobs.remove", "bulk.remove", "jobs.purge"),
+    ("jobs.reprocess", "bulk.retry"),
+    ("bulk.retry",),
+    ("jobs.promote_now", "jobs.reschedule", "bulk.run_now"),
+    ("jobs.drain",),
+    ("bulk.move",),
+    ("jobs.pause", "jobs.pause_for", "jobs.resume", "jobs.set_limits", "jobs.repair"),
+    ("jobs.pause_task", "jobs.resume_task"),
+    ("jobs.pause_task", "jobs.resume_task", "jobs.set_task_limits"),
+    ("jobs.set_task_limits",),
+    tuple(actions.ON_WORKERS),
+)
+_RELATED_ACTIONS = {
+    "lanes": [name for name in actions.ACTIONS if name.startswith("lanes.")],
+    "workflow": list(actions.ON_WORKFLOWS),
+    "schedule": list(actions.ON_SCHEDULES),
+}
+_STATES = {
+    "cancel": (*_WAITING, "delayed", "active", "active"),
+    "remove": (*_WAITING, "active", "active", "dead"),
+    "reprocess": ("dead",),
+    "retry": ("dead", "dead", "dead", "retrying"),
+    "promote_now": _WAITING[:3],
+    "reschedule": _WAITING[:3],
+    "run_now": _WAITING[:2],
+    "move": (*_WAITING, "dead"),
+    "reassign": ("pending",),
+    "signal": ("delayed", "active"),
+}
+_ROUTE_OPTIONS = {
+    "workflow": {"queue", "lane", "priority", "max_attempts", "timeout", "headers", "delay"},
+    "schedule": {"queue", "lane", "priority", "max_attempts", "timeout", "headers", "tags", "expires_in", "unique_key"},
+}
+
+
+def generate(seed: int) -> Plan:
+    return _Generator(seed).plan()
+
+
+class _Generator:
+    def __init__(self, seed: int) -> None:
+        self._seed = seed
+        self._random = Random(seed)
+        self._routes = ["enqueue", *self._sample(_ROUTES, 0, 1, 2, 2)]
+        self._features = {*self._sample(_MECHANISMS, 1, 1, 2, 2, 3), *self._sample(_SETTINGS, 1, 2, 2, 3, 4)}
+        self._routes += ["enqueue_many"] if self._uses("backlog", 0.5) else []
+        self._features.update(self._routes, ["lanes"] if self._uses("queue_limits", 0.4) else [])
+        self._faults = self._sample(FAULTS, 0, 0, 0, 1, 1, 2)
+        self._actions = [list(names) for names in self._sample(_ACTION_GROUPS, 0, 1, 1, 2, 2, 3)]
+        self._actions += [names for feature, names in _RELATED_ACTIONS.items() if self._uses(feature, 0.5)]
+        self._actions += [["jobs.signal"]] * 2 if "signals" in self._features else []
+        retries_dead_jobs = any("bulk.retry" in names for names in self._actions)
+        self._failure_rate = 0.8 if retries_dead_jobs else self._pick(0, 0.2, 0.5)
+        self._failures = ["fail"] * 4 * retries_dead_jobs + ["error", "error", "lookup_error", "retry", "fail"]
+        self._keys = self._pick(1, 1, 2, 3)
+        self._durations = self._pick((0, 0.01), (0, 0.1, 0.4), (0.1, 0.4, 1.3), (0.4, 1.3), (0, 0.1, 0.1, 4.4))
+        self._shards = self._pick(2, 3) if "shards" in self._features else 1
+        self._numbers = count(1)
+        self._events: list[Event] = []
+        self._tasks = {name: self._task_options() for name in self._pick("a", "a", "ab")}
+
+    def plan(self) -> Plan:
+        if len(self._tasks) > 1 and "limit" in self._tasks["a"] and self._chance(0.4):
+            self._tasks["a"]["limit"]["name"] = "shared"
+            self._tasks["b"]["limit"] = self._tasks["a"]["limit"]
+        kinds: list[Callable[[float], Event]] = [self._enqueue] * 6 + [lambda at: Event(at, "inspect")]
+        kinds += [self._action] * 4 * bool(self._actions) + [self._fault] * 2 * bool(self._faults)
+        at = 0.5
+        for index in range(self._random.randint(8, 24)):
+            self._events.append((self._pick(*kinds) if index else self._enqueue)(at))
+            at = round(at + self._pick(0.002, 0.02, 0.2, 0.6, 1.0, 1.6) * self._random.random(), 4)
+        return Plan(
+            seed=self._seed,
+            tasks=self._tasks,
+            events=self._events,
+            workers=self._pick(1, 2, 2, 2, 3),
+            concurrency=self._pick(1, 2, 4, 4),
+            limits=self._declared_limits(),
+            shards=self._shards,
+            hooks="hooks" in self._features,
+            latency=self._pick(0.001, 0.001, 0.005),
+        )
+
+    # Options
+
+    def _task_options(self) -> Options:
+        options = self._job_options(0.4)
+        if limit := self._limit():
+            options["limit"] = limit
+        if (unique := self._unique()) is not None and not (limit.get("ordered") and self._chance(0.95)):
+            options["unique"] = unique
+        if self._uses("batch", 0.3 if limit.get("ordered") else 0.8):
+            options |= {"max_size": self._pick(2, 4)} | self._some(0.5, max_wait=[0.2], per_lane=[True])
+        if self._failure_rate:
+            options |= self._some(0.3, backoff=[0.1, 2], **{self._pick(*FINAL_LOOKUP_ERROR): [True]})
+        if self._uses("payloads"):
+            options |= self._some(0.4, encoding=["msgpack"], compression=["zlib"], history=[False, "metadata"])
+        if self._faults:
+            options |= self._some(0.15, record_start=[True], outlive_lease=[True])
+        return options | self._some(0.15, result_ttl=[None, 3600])
+
+    def _job_options(self, chance: float) -> Options:
+        """Return options that both a task and a call can have."""
+        by_feature: dict[str, dict[str, Any]] = {
+            "lanes": {"lane": _LANES},
+            "priority": {"priority": [-1, 1, 5]},
+            "timeouts": {self._pick("timeout", "timeout", "hard_timeout"): [0.25, 0.85]},
+            "expiry": {"expires_in": [0.3, 1.5]},
+            "tags": {"tags": [[TAG], [TAG, "second"]]},
+            "two_queues": {"queue": [MAIN, OTHER]},
+        }
+        options = self._some(chance / 2 if self._failure_rate or self._faults else 0, max_attempts=[1, 2, 3])
+        for feature, choices in by_feature.items():
+            options |= self._some(chance if feature in self._features else 0, **choices)
+        return options
+
+    def _limit(self) -> Options:
+        limit: Options = {}
+        if self._uses("ordered", 0.85):
+            limit = {"ordered": True} | self._some(0.5, on_dead=["skip"])
+        elif self._uses("concurrency", 0.85):
+            limit = {"concurrency": self._pick(1, 1, 2, 4)}
+        if self._uses("rate", 0.85):
+            limit["rate"] = self._pick(*_RATES)
+        if limit and self._uses("lanes", 0.9 if self._shards > 1 else 0.4):
+            limit["per_lane"] = True
+        return limit and limit | self._some(0.7, key=["key"])
+
+    def _unique(self) -> Options | None:
+        if self._uses("debounce", 0.85):
+            return {"debounce": self._pick(0.1, 0.3, 1)} | self._some(0.3, max_delay=[1.2])
+        if self._uses("unique", 0.85):
+            return self._some(0.35, until=["started", "started", "finished"], period=[2]) | self._some(0.1, by=[[]])
+        return None
+
+    def _declared_limits(self) -> Options:
+        limits = self._queue_limits() if "queue_limits" in self._features else {}
+        if "backlog" in self._features:
+            limits["lane_max_backlog" if self._uses("lanes", 0.5) else "max_backlog"] = self._pick(2, 4) * self._shards
+        return limits
+
+    def _queue_limits(self) -> Options:
+        prefix = "lane_" if self._uses("lanes", 0.6) else ""
+        return {prefix + name: value for name, value in self._capacity().items()}
+
+    def _capacity(self) -> Options:
+        if self._chance(0.6):
+            return {"concurrency": self._pick(1, 2) * self._shards}
+        return {"rate": self._pick(*_RATES)}
+
+    # Events
+
+    def _enqueue(self, at: float) -> Event:
+        route, task = self._pick(*self._routes), self._pick(*self._tasks)
+        if sum(len(event.calls) + 12 * (event.do == "schedule") for event in self._events) > 24:
+            route = "enqueue"
+        if route == "workflow":
+            calls = [self._call(self._pick(*self._tasks), route) for _ in range(self._pick(2, 2, 3))]
+            return Event(at, self._pick(*SHAPES), calls, options=self._some(0.2, retention=[3600]))
+        sizes = {"enqueue_many": (2, 4, 12), "task_by_name": (1, 1, 6), "outbox": (1, 3)}.get(route, (1,))
+        event = Event(at, route, [self._call(task, route) for _ in range(self._pick(*sizes))])
+        if self._chance(0.6):
+            for call in event.calls:
+                call.options = event.calls[0].options
+        if route == "schedule":
+            trigger: Options = self._pick({"every": 1}, {"every": 2, "offset": 0.5}, {"cron": "* * * * *"})
+            event.options = trigger | self._some(0.4, overlaps=[False], misfire=["skip", "all"])
+        elif route == "outbox":
+            event.options = self._some(0.15, rollback=[True])
+        return event
+
+    def _call(self, task: str, route: str) -> Call:
+        call = Call(next(self._numbers), task, self._random.randrange(self._keys), work=self._pick(*self._durations))
+        call.options = self._call_options(call, route)
+        call.cleanup = self._pick(0, 0.3) if call.work else 0
+        call.waits = route not in _ROUTE_OPTIONS and self._chance(0.5)
+        call.padding = self._pick(0, 2000, 20_000) if self._uses("payloads") or self._uses("backlog") else 0
+        if self._chance(self._failure_rate):
+            call.outcomes = self._random.choices(self._failures, k=self._pick(1, 1, 1, 2, 4))
+        if self._uses("snoozes", 0.4):
+            call.outcomes.insert(self._pick(0, 1), self._pick("snooze", "rate_limited", *OUTCOMES))
+        if "max_size" not in self._tasks[task]:
+            if self._uses("steps", 0.7):
+                call.steps = self._random.choices((*STEPS, "step", "step", "sleep"), k=self._pick(1, 2, 3))
+            if self._uses("signals", 0.5):
+                call.steps += [*self._sample(("step", "sleep", "wait_for_signal"), 0, 1, 1), "wait_for_signal"]
+        return call
+
+    def _call_options(self, call: Call, route: str) -> Options:
+        options = self._job_options(0.5)
+        if self._uses("delays", 0.5):
+            options[self._pick("delay", "at")] = self._pick(0.2, 1, 3)
+            options |= self._some(0.1, last_error=["earlier"])
+        if self._uses("backlog", 0.8 if route == "enqueue_many" else 0.2):
+            options["wait_for_capacity"] = self._pick(1, 10, 10)
+        if self._uses("payloads"):
+            options |= self._some(0.4, headers=[{"call": str(call.number)}])
+        if self._uses("payloads", 0.2):
+            options["job_id"] = True
+        if (unique := self._tasks[call.task].get("unique")) is not None:
+            if route == "task_by_name" or self._chance(0.1):
+                options |= {"unique": unique, "unique_key": call.key}
+            elif self._chance(0.05):
+                options["unique"] = False
+        if route == "workflow" and self._chance(0.9):  # A step has to turn these off.
+            options = {name: value for name, value in options.items() if name in _ROUTE_OPTIONS[route]}
+            declared = self._tasks[call.task]
+            return options | {name: off for name, off in (("unique", False), ("expires_in", None)) if name in declared}
+        if route == "outbox":
+            options |= self._some(0.2, on_commit=[True])
+        return {name: value for name, value in options.items() if name in _ROUTE_OPTIONS.get(route, options)}
+
+    def _action(self, at: float) -> Event:
+        event = Event(at, self._pick(*self._pick(*self._actions)))
+        client, method = event.do.split(".")
+        routes = {"workflows": list(SHAPES), "schedules": ["schedule"]}.get(client)
+        if routes or event.do in actions.ON_ONE_JOB:
+            calls = [call for past in self._events if not routes or past.do in routes for call in past.calls]
+            event.job = self._pick(*calls[-3:]).number if calls else None
+        elif self._uses("two_queues", 0.3) or (method == "move" and self._chance(0.2)):
+            event.queue = OTHER
+        if client == "bulk" or (event.do in actions.ON_ONE_JOB and self._chance(0.7)):
+            event.state = self._pick(*_STATES[method])
+        if "task" in method or (client == "bulk" and self._chance(0.2)):
+            event.task = self._pick(*self._tasks)
+        if method in ("pause_for", "reschedule"):
+            event.seconds = self._pick(0.3, 2)
+        event.lane = self._pick(*_LANES) if client == "lanes" else None
+        event.worker = self._random.randrange(3) if client == "workers" else None
+        event.remote = event.do in actions.ON_JOBS and self._chance(0.25)
+        event.options = self._action_options(event.do)
+        return event
+
+    def _action_options(self, name: str) -> Options:
+        capacity = self._capacity()
+        capacity = dict.fromkeys(capacity) if self._chance(0.25) else capacity
+        options: dict[str, Options] = {
+            "jobs.reprocess": self._some(0.5, reset_attempts=[True]),
+            "bulk.retry": self._some(0.5, reset_attempts=[True], cancelled=[True]),
+            "jobs.drain": self._some(0.5, schedule=[True]),
+            "jobs.signal": {"value": self._pick(1, 2, 3)} | self._some(0.15, name=["unawaited"]),
+            "jobs.set_limits": self._pick(capacity, self._queue_limits()),
+            "jobs.set_task_limits": capacity,
+            "lanes.set_limits": capacity | self._some(0.3, max_backlog=[2]),
+            "lanes.set_weight": {"weight": 3},
+        }
+        return options.get(name, {})
+
+    def _fault(self, at: float) -> Event:
+        event = Event(at, self._pick(*self._faults), seconds=self._pick(0.1, 1, 1, 5))
+        if event.do == "deploy" and self._chance(0.8):
+            event.task = self._pick(*self._tasks)
+            old, new = self._tasks[event.task], self._task_options()
+            # Stored jobs depend on the queue and the signature, and their callers on the result.
+            fixed = ("queue", "max_size", "max_wait", "per_lane", "result_ttl")
+            event.options = {name: value for name, value in new.items() if name not in fixed}
+            event.options |= {name: value for name, value in old.items() if name in fixed}
+        elif event.do not in ("deploy", "outage"):
+            event.worker = self._pick(None, 0, 1, 2)
+        return event
+
+    # Choices
+
+    def _chance(self, probability: float) -> bool:
+        return self._random.random() < probability
+
+    def _uses(self, feature: str, probability: float = 1) -> bool:
+        return feature in self._features and self._chance(probability)
+
+    def _pick(self, *choices: T) -> T:
+        return self._random.choice(choices)
+
+    def _sample(self, choices: tuple[T, ...], *sizes: int) -> list[T]:
+        return self._random.sample(choices, self._pick(*sizes))
+
+    def _some(self, probability: float, **choices: Any) -> Options:
+        """Give each option, with this probability, one of its values."""
+        return {name: self._pick(*values) for name, values in choices.items() if self._chance(probability)}

@@ -1,0 +1,174 @@
+"""What tasks, callers and operators observed in a simulation. Times are virtual seconds since its start."""
+
+from math import inf
+from typing import Any, Literal, TypeVar
+
+from msgspec import Struct
+
+from tests.simulator.plan import Call, Event, Options, Plan
+
+
+class Record(Struct, kw_only=True, eq=False, repr_omit_defaults=True):
+    start: float
+    end: float = inf
+
+
+R = TypeVar("R", bound=Record)
+
+
+class Enqueue(Record, kw_only=True):
+    """A call as its producer saw it. `declared` has the task's options in the release of that time."""
+
+    call: Call
+    route: str
+    declared: Options
+    outcome: Literal["accepted", "duplicate", "refused", "full", "unsent", "unknown"] = "unknown"
+    job_id: str | None = None
+    error: str = ""
+
+
+class Run(Record, kw_only=True):
+    """One execution of a task for one job.
+
+    Attributes:
+        serial: Identifies the run, and is the task's result.
+        outcome: "success", "suspended", "interrupted", "killed", or one of `application.OUTCOMES`.
+        batch: The serials of all runs in the same call of a batch task.
+        interrupted_at: When the task was cancelled.
+    """
+
+    serial: int
+    job_id: str
+    number: int
+    worker: str
+    queue: str
+    lane: str | None
+    token: int
+    retries: int
+    headers: dict[str, str]
+    declared: Options
+    outcome: str = "killed"
+    batch: list[int] = []
+    interrupted_at: float = inf
+
+
+class Step(Record, kw_only=True):
+    """A run has reached a durable step, which returned `value` at `end`, if at all."""
+
+    serial: int
+    name: str
+    kind: str
+    value: Any = None
+    is_executed: bool = False
+
+
+class Wait(Record, kw_only=True):
+    """A caller has waited for the result of a job, or of the workflow whose first call has this number."""
+
+    number: int
+    job_id: str | None
+    answer: Literal["result", "failed", "gone", "error"] | None = None
+    value: Any = None
+
+
+class Hook(Record, kw_only=True):
+    name: str
+    job_id: str
+    reason: str = ""
+
+
+class Listed(Struct):
+    """A job in a listing. The children of durable tasks have no number."""
+
+    number: int | None
+    task: str | None
+    queue: str
+    lane: str | None
+    state: str
+    priority: int
+    due: float | None
+    tags: list[str]
+    error: str
+
+
+class Snapshot(Record, kw_only=True):
+    """What the inspector showed at one instant.
+
+    Attributes:
+        counts: The totals by queue and name.
+        tagged: The ids that a search for `plan.TAG` has found.
+        is_settled: Whether nothing more will happen unless the dead jobs are removed.
+    """
+
+    jobs: dict[str, Listed]
+    counts: dict[str, dict[str, int]]
+    tagged: list[str] | None = None
+    is_settled: bool = False
+
+
+class Action(Record, kw_only=True):
+    """An operator's action. One that changes jobs has the listings from before and after it."""
+
+    event: Event
+    target: str = ""
+    verdict: str = "unknown"
+    before: dict[str, Listed] = {}
+    after: dict[str, Listed] = {}
+
+
+class Fault(Record, kw_only=True):
+    kind: str
+    process: str
+
+
+class Problem(Record, kw_only=True):
+    """An exception, log record or error reply that shows a defect, whatever the plan."""
+
+    text: str
+
+
+class Note(Record, kw_only=True):
+    """A line of a verbose trace. No check reads it."""
+
+    text: str
+
+
+class Leftovers(Record, kw_only=True):
+    """The keys without an expiry once all jobs are gone, before or after every retention period has passed."""
+
+    keys: list[str]
+    is_after_retention: bool
+
+
+class History:
+    def __init__(self, plan: Plan) -> None:
+        self.plan = plan
+        self.records: list[Record] = []
+
+    def add(self, record: R) -> R:
+        self.records.append(record)
+        return record
+
+    def all(self, kind: type[R]) -> list[R]:
+        return [record for record in self.records if isinstance(record, kind)]
+
+
+def describe(record: Record) -> str:
+    """Return a line of the trace."""
+    fields = {name: getattr(record, name) for name in record.__struct_fields__}
+    for name in ("start", "end", "declared", "before", "after"):
+        fields.pop(name, None)
+    if isinstance(record, Snapshot):
+        fields["jobs"] = " ".join(f"#{job.number}:{job.state}" for job in record.jobs.values())
+        fields["counts"] = {name: _present(counts) for name, counts in record.counts.items()}
+    elif isinstance(record, Enqueue):
+        fields["call"] = f"#{record.call.number}"
+    elif isinstance(record, Action):
+        fields["event"] = record.event.do
+    end = "" if record.end == inf else f"{record.end:.4f}"
+    details = " ".join(f"{name}={value}" for name, value in _present(fields).items())
+    return f"{record.start:8.4f} {end:>8} {type(record).__name__:8} {details}"
+
+
+def _present(fields: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if value and value != inf}

@@ -1,0 +1,124 @@
+"""What a simulation does, as plain data. Every field with a default can be left out, which is how plans shrink."""
+
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+Options = dict[str, Any]
+"""Keyword arguments of the public API. A `Limit` or a `Unique` is written as a dict of its own arguments."""
+
+MAIN, OTHER = "main", "other"
+"""The queues."""
+
+# The settings that all plans share, in seconds. They are short so that little virtual time has to pass.
+LEASE = 3.0
+BACKOFF = 0.5
+SHUTDOWN_TIMEOUT = 1.0
+MAX_ATTEMPTS = 4
+PAUSE = 1.0
+"""The length of a task's snooze, sleep, explicit retry delay or `RateLimited`."""
+SIGNAL_TIMEOUT = 4.0
+
+SIGNAL = "go"
+TAG = "label"
+ITEMS = 3
+"""The length of an iteration."""
+
+
+class Call(Struct, omit_defaults=True, repr_omit_defaults=True):
+    """One call of a task, and how the task behaves for it.
+
+    Attributes:
+        number: Identifies the call. It is passed as an argument.
+        key: The argument that limits, tags and uniqueness use.
+        options: Passed to `Task.options`. `at` is relative to the call, and a `job_id` is minted.
+        steps: The durable steps that the task starts with, from `application.STEPS`.
+        work: How long the task then runs.
+        outcomes: How its first runs end, from `application.OUTCOMES`. Later ones succeed.
+        cleanup: How long it takes to stop when it is interrupted.
+        padding: The size of an additional argument.
+        waits: Whether the caller waits for the result.
+    """
+
+    number: int
+    task: str
+    key: int = 0
+    options: Options = {}
+    steps: list[str] = []
+    work: float = 0
+    outcomes: list[str] = []
+    cleanup: float = 0
+    padding: int = 0
+    waits: bool = False
+
+
+class Event(Struct, omit_defaults=True, repr_omit_defaults=True):
+    """An enqueue, an operator's action or a fault.
+
+    Attributes:
+        at: When it starts. It does not wait for earlier events.
+        do: A name from `producer.ROUTES`, `actions.ACTIONS` or `runner.FAULTS`.
+        job: Selects the job, workflow or schedule of the call with this number.
+        state: Selects the newest job in this state, or all of them for a bulk action.
+        worker: Selects a worker. A fault without one affects the producer.
+        options: The remaining arguments.
+        remote: Whether an action is subject to latency and faults. Otherwise it takes no time.
+    """
+
+    at: float
+    do: str
+    calls: list[Call] = []
+    job: int | None = None
+    state: str | None = None
+    queue: str = MAIN
+    task: str | None = None
+    lane: str | None = None
+    worker: int | None = None
+    seconds: float = 0
+    options: Options = {}
+    remote: bool = False
+
+
+class Plan(Struct, omit_defaults=True):
+    """A deployment and what happens to it.
+
+    Attributes:
+        seed: Determines latencies, jitter and ids.
+        tasks: The options of each task. One with `max_size` is a batch task.
+        limits: The declared limits of the main queue.
+        shards: The shard count of the main queue.
+        hooks: Whether the application has middleware, which makes the server keep notices.
+        latency: The longest time that data takes to or from the server.
+    """
+
+    seed: int
+    tasks: dict[str, Options]
+    events: list[Event]
+    workers: int = 1
+    concurrency: int = 4
+    limits: Options = {}
+    shards: int = 1
+    hooks: bool = False
+    latency: float = 0.001
+
+    @property
+    def calls(self) -> dict[int, Call]:
+        return {call.number: call for event in self.events for call in event.calls}
+
+    @property
+    def queues(self) -> list[str]:
+        text = msgspec.json.encode(self).decode()
+        return [MAIN, OTHER] if OTHER in text or "bulk.move" in text else [MAIN]
+
+    def __str__(self) -> str:
+        """Return JSON with one line for each task, event and call, which `--plan` reads."""
+        fields = msgspec.to_builtins(self)
+        tasks = ",\n".join(f'  "{name}": {_line(options)}' for name, options in fields.pop("tasks").items())
+        events = ",\n".join(f"  {_line(event)}" for event in fields.pop("events"))
+        events = events.replace(', {"number"', ',\n      {"number"')
+        return f'{_line(fields)[:-1]},\n "tasks": {{\n{tasks}}},\n "events": [\n{events}]}}'
+
+
+def _line(value: object) -> str:
+    return msgspec.json.format(msgspec.json.encode(value), indent=0).decode()

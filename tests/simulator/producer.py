@@ -1,0 +1,176 @@
+"""Every way to enqueue a job, and the callers that wait for results."""
+
+import asyncio
+import sqlite3
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+from uuid import uuid4
+
+import sqlalchemy as sa
+from sqlalchemy.orm import Session
+
+from echomq import JobHandle, MisfirePolicy, Task, errors
+from echomq._utils.aio import run_in_thread
+from echomq.contrib.sqlalchemy import outbox_table
+from echomq.workflows import Workflow, chain, group
+from tests.simulator.application import Behavior, Release, to_arguments
+from tests.simulator.history import Enqueue, Wait
+from tests.simulator.plan import MAIN, Call, Event
+from tests.simulator.world.kernel import EPOCH
+
+SHAPES: dict[str, Callable[[list[Workflow[Any]], Workflow[Any]], Workflow[Any]]] = {
+    "chain": lambda first, last: chain(*first, last),
+    "group": lambda first, last: group(*first, last),
+    "chord": lambda first, last: chain(group(first), last),
+    "optional": lambda first, last: chain(chain(first).optional(), last),
+    "always": lambda first, last: chain(first).always(last),
+    "on_error": lambda first, last: chain(first).on_error(last),
+}
+ROUTES = ("enqueue", "enqueue_sync", "enqueue_many", "task_by_name", "outbox", "schedule", *SHAPES)
+
+
+class Database:
+    """An SQLite database in memory, with the outbox table."""
+
+    def __init__(self) -> None:
+        connect = partial(sqlite3.connect, f"file:{uuid4()}?mode=memory&cache=shared", uri=True)
+        self._connection = connect()  # The data lasts while a connection is open.
+        self.engine = sa.create_engine("sqlite://", creator=connect, poolclass=sa.QueuePool, max_overflow=-1)
+        self._table = outbox_table(sa.MetaData())
+        self._table.create(self.engine)
+
+    def has_rows(self) -> bool:
+        return self._connection.execute(f"SELECT 1 FROM {self._table.name}").fetchall() != []
+
+
+class Producer:
+    """Enqueues with the current `release`, or by name from an application that has no tasks."""
+
+    def __init__(self, behavior: Behavior, release: Release, database: Database | None) -> None:
+        self.release = release
+        self.workflow_ids: dict[int, str] = {}
+        self.waiters: list[asyncio.Task[None]] = []
+        self._kernel = behavior.kernel
+        self._history = behavior.history
+        self._stranger = Release(behavior, {}).app
+        self._database = database
+
+    async def enqueue(self, event: Event) -> None:
+        release = self.release
+        records = [
+            self._history.add(
+                Enqueue(start=self._kernel.now, call=call, route=event.do, declared=release.declared[call.task])
+            )
+            for call in event.calls
+        ]
+        try:
+            tasks = [await self._configure(release, call, event.do) for call in event.calls]
+            await self._send(event, tasks, records)
+        except errors.PartialEnqueueError as error:
+            for record, handle in zip(records, error.results, strict=True):
+                if handle is None:
+                    self._record_error(record, error.cause)
+                else:
+                    self._record_handle(record, handle)
+        except errors.EchoMQError as error:
+            for record in records:
+                self._record_error(record, error)
+        for record in records:
+            record.end = self._kernel.now
+
+    async def _configure(self, release: Release, call: Call, route: str) -> Task[..., Any]:
+        if call.task not in release.tasks:
+            raise errors.ValidationError("The definition of the task was refused")
+        declared, task = release.declared[call.task], release.tasks[call.task]
+        if route == "task_by_name":
+            task = self._stranger.task_by_name(call.task, queue=declared.get("queue", MAIN))
+        options = to_arguments(call.options, is_batch="max_size" in declared)
+        if "at" in options:
+            options["at"] = datetime.fromtimestamp(EPOCH + self._kernel.now + options["at"], UTC)
+        if "job_id" in options:
+            options["job_id"] = await release.app.ajobs(MAIN).mint()
+        return task.options(**options)
+
+    async def _send(self, event: Event, tasks: list[Task[..., Any]], records: list[Enqueue]) -> None:
+        calls = [(task, _arguments(record)) for task, record in zip(tasks, records, strict=True)]
+        task, arguments = calls[0]
+        if event.do in SHAPES:
+            await self._submit(event, [task.step(*arguments) for task, arguments in calls], records)
+            return
+        if event.do == "schedule":
+            options = event.options | {"misfire": getattr(MisfirePolicy, event.options.get("misfire", "once"))()}
+            await self.release.app.aschedule(f"s{records[0].call.number}", task.message(*arguments), **options)
+            records[0].outcome = "accepted"
+            return
+        if event.do == "outbox":
+            handles = await run_in_thread(partial(self._commit, calls, rolls_back="rollback" in event.options))
+        elif event.do == "enqueue_sync":
+            handles = [await run_in_thread(partial(task.enqueue, *arguments))]
+        elif event.do != "enqueue_many" and len(calls) == 1:
+            handles = [await task.aenqueue(*arguments)]
+        elif all(call.options == event.calls[0].options for call in event.calls):
+            handles = await task.aenqueue_many([arguments for _, arguments in calls])
+        else:
+            handles = await task.aenqueue_many([task.message(*arguments) for task, arguments in calls])
+        for record, handle in zip(records, handles, strict=True):
+            if "rollback" in event.options:
+                record.outcome = "unsent"
+            else:
+                self._record_handle(record, handle)
+
+    def _commit(self, calls: list[tuple[Task[..., Any], tuple[Any, ...]]], *, rolls_back: bool) -> list[JobHandle[Any]]:
+        assert self._database is not None
+        with Session(self._database.engine) as session, session.begin() as transaction:
+            handles = [task.enqueue(*arguments) for task, arguments in calls]
+            if rolls_back:
+                transaction.rollback()
+        return handles
+
+    async def _submit(self, event: Event, steps: list[Workflow[Any]], records: list[Enqueue]) -> None:
+        *first, last = steps
+        workflow = SHAPES[event.do](first, last) if first else last
+        handle = await workflow.aenqueue(**event.options)
+        for record in records:
+            record.outcome = "accepted"
+            self.workflow_ids[record.call.number] = str(handle.workflow_id)
+        self._start_waiting(records[0], handle.aresult())
+
+    def _record_handle(self, record: Enqueue, handle: JobHandle[Any]) -> None:
+        record.job_id = str(handle.job_id)
+        record.outcome = "accepted" if handle.is_new else "duplicate"
+        if record.call.waits:
+            self._start_waiting(record, handle.aresult())
+
+    def _record_error(self, record: Enqueue, error: errors.EchoMQError) -> None:
+        record.error = f"{type(error).__name__}: {error}"
+        if isinstance(error, errors.ValidationError):
+            record.outcome = "refused"
+        elif isinstance(error, errors.QueueFullError):
+            record.outcome = "full"
+        elif isinstance(error, errors.ConnectionFailedError):
+            record.outcome = "unsent"
+        elif not isinstance(error, errors.OutcomeUnknownError):
+            raise error
+
+    def _start_waiting(self, record: Enqueue, result: Awaitable[object]) -> None:
+        wait = self._history.add(Wait(start=self._kernel.now, number=record.call.number, job_id=record.job_id))
+        self.waiters.append(asyncio.create_task(self._wait(wait, result)))
+
+    async def _wait(self, wait: Wait, result: Awaitable[object]) -> None:
+        try:
+            wait.value, wait.answer = await result, "result"
+        except (errors.JobFailedError, errors.WorkflowFailedError):
+            wait.answer = "failed"
+        except (errors.ResultNotFoundError, errors.WorkflowNotFoundError):
+            wait.answer = "gone"
+        except errors.EchoMQError as error:
+            wait.value, wait.answer = repr(error), "error"
+        wait.end = self._kernel.now
+
+
+def _arguments(record: Enqueue) -> tuple[Any, ...]:
+    call = record.call
+    arguments = {"key": call.key, "number": call.number, "padding": "x" * call.padding}
+    return (arguments,) if "max_size" in record.declared else tuple(arguments.values())

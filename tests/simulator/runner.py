@@ -1,0 +1,342 @@
+"""Carries out a plan, lets the deployment finish its work, and returns the history."""
+
+import asyncio
+import logging
+import traceback
+from collections.abc import Coroutine
+from dataclasses import replace
+from itertools import count
+from math import inf
+from random import Random
+from typing import Any, TypeVar
+
+from echomq import Backoff, ConnectionFailedError, OutcomeUnknownError, Worker, WorkerOptions
+from echomq.contrib.sqlalchemy import install
+from echomq.errors import ValidationError, WorkflowNotFoundError
+from echomq.workflows import WorkflowState
+from tests.simulator import actions
+from tests.simulator.application import Behavior, Release
+from tests.simulator.history import Action, Enqueue, Fault, History, Leftovers, Listed, Note, Problem, Run
+from tests.simulator.plan import BACKOFF, LEASE, MAIN, MAX_ATTEMPTS, SHUTDOWN_TIMEOUT, Event, Plan
+from tests.simulator.producer import ROUTES, Database, Producer
+from tests.simulator.world.kernel import Kernel, Process, current_thread
+from tests.simulator.world.network import Network
+from tests.simulator.world.runtime import deferred_collection, virtual_runtime
+from tests.simulator.world.server import Server
+
+T = TypeVar("T")
+
+FAULTS = ("kill", "freeze", "partition", "lose_replies", "outage", "deploy")
+
+_DAY = 86_400
+_PATIENCE = 45
+"""For how long no job may start before the simulation gives up on the rest."""
+_MAX_DURATION = 400
+_WORKER_OPTIONS = WorkerOptions(
+    lease=LEASE,
+    backoff=Backoff.fixed(BACKOFF),
+    max_attempts=MAX_ATTEMPTS,
+    shutdown_timeout=SHUTDOWN_TIMEOUT,
+    purge_dead_after=_DAY,
+    purge_interval=5,
+    report_interval=10,
+    process_pool_size=1,
+)
+_UNDO = {
+    "jobs.pause": "jobs.resume",
+    "jobs.pause_task": "jobs.resume_task",
+    "lanes.pause": "lanes.resume",
+    "workers.pause": "workers.resume",
+    "schedule": "schedules.remove",
+}
+
+
+def simulate(plan: Plan, *, verbose: bool = False) -> History:
+    """Run a plan. With `verbose`, the history also has every script call and warning."""
+    history = History(plan)
+    with deferred_collection():
+        _Simulation(history, verbose=verbose).run()
+    return history
+
+
+class _Simulation:
+    """The methods run in the operator's process, which has no latency and suffers no faults, unless noted."""
+
+    def __init__(self, history: History, *, verbose: bool) -> None:
+        self._history = history
+        self._plan = plan = history.plan
+        self._verbose = verbose
+        self._kernel = Kernel()
+        self._random = Random(plan.seed)
+        self._server = Server(self._kernel, self._report, self._note if verbose else None)
+        self._network = Network(self._kernel, self._server, self._random, plan.latency)
+        self._behavior = Behavior(self._kernel, history)
+        self._database = Database() if any(event.do == "outbox" for event in plan.events) else None
+        self._declared = plan.tasks
+        self._worker_numbers = count()
+        self._slots: dict[int, Process] = {}
+        self._workers: dict[Process, Worker] = {}
+        self._producer_process = Process("producer")
+        self._operations: list[asyncio.Future[None]] = []
+        self._outage_ends = 0.0
+
+    def run(self) -> None:
+        operator = Process("operator")
+        self._network.routes[operator].is_instant = True
+        with virtual_runtime(self._network, self._random, self._log):
+            try:
+                self._kernel.run(self._spawn(operator, self._direct()))
+            except Exception:
+                self._report(traceback.format_exc())
+
+    async def _direct(self) -> None:
+        self._app = Release(self._behavior, self._declared).app
+        self._observer = actions.Observer(self._app, self._history)
+        self._producer = Producer(self._behavior, self._create_release(), self._database)
+        self._spawn(self._producer_process, self._serve_producer())
+        for slot in range(self._plan.workers):
+            self._start_worker(slot)
+        await self._app.aopen()
+        for event in self._plan.events:
+            await asyncio.sleep(max(event.at - self._kernel.now, 0.0001))
+            await self._dispatch(event)
+        await asyncio.sleep(0.5)
+        if await self._settle():
+            await self._outlast_retention()
+
+    async def _dispatch(self, event: Event) -> None:
+        if event.do in ROUTES:
+            self._operations.append(self._in_producer(self._producer.enqueue(event)))
+        elif event.do in FAULTS:
+            self._inject(event)
+        elif event.do == "inspect":
+            await self._observer.take_snapshot(self._kernel.now)
+        elif event.remote:
+            self._operations.append(asyncio.create_task(self._act(event)))
+        else:
+            await self._act(event)
+
+    # Processes
+
+    def _spawn(self, process: Process, main: Coroutine[Any, Any, None]) -> Any:
+        return self._kernel.spawn(process, lambda: asyncio.run(main))
+
+    def _create_release(self) -> Release:
+        release = Release(self._behavior, self._declared)
+        if self._database is not None:
+            install(release.app, self._database.engine, outbox=True)
+        return release
+
+    async def _serve_producer(self) -> None:
+        """Run in the producer's process."""
+        self._producer_loop = asyncio.get_running_loop()
+        await self._producer.release.app.aopen()
+        await asyncio.Event().wait()
+
+    def _in_producer(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
+        return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self._producer_loop))
+
+    def _start_worker(self, slot: int, delay: float = 0) -> None:
+        self._slots[slot] = process = Process(f"worker{next(self._worker_numbers)}")
+        process.frozen_until = self._kernel.now + delay
+        options = replace(_WORKER_OPTIONS, concurrency=self._plan.concurrency, name=process.name)
+        self._workers[process] = Worker(self._create_release().app, self._plan.queues, options=options)
+        if self._kernel.now < self._outage_ends:
+            self._cut_off(process)
+        self._spawn(process, self._serve_worker(slot, process))
+
+    async def _serve_worker(self, slot: int, process: Process) -> None:
+        """Run in a worker's process, and replace it if an operator has stopped it."""
+        await self._workers[process].arun(ctrl_c_raises=False)
+        self._end_process(process)
+        if self._slots.get(slot) is process:
+            self._start_worker(slot)
+
+    def _end_process(self, process: Process) -> None:
+        process.is_alive = False
+        self._workers.pop(process, None)
+        self._network.reset(process)
+        for run in self._history.all(Run):
+            if run.worker == process.name:
+                run.end = min(run.end, self._kernel.now)
+        for fault in self._history.all(Fault):
+            if fault.process == process.name and fault.end == inf:
+                fault.end = self._kernel.now
+
+    # Faults
+
+    def _inject(self, event: Event) -> None:
+        end = self._kernel.now + event.seconds
+        slot = (event.worker or 0) % self._plan.workers
+        process = self._producer_process if event.worker is None and event.do != "kill" else self._slots[slot]
+        route = self._network.routes[process]
+        match event.do:
+            case "kill":
+                self._record_fault("kill", process, end)
+                self._end_process(process)
+                self._start_worker(slot, event.seconds)
+            case "freeze":
+                self._record_fault("freeze", process, end)
+                process.frozen_until = max(process.frozen_until, end)
+            case "partition":
+                self._record_fault("partition", process, end)
+                route.silent_until = max(route.silent_until, end)
+            case "lose_replies":
+                route.lose_reply = lambda: self._kernel.now < end and self._loses_reply(process)
+            case "outage":
+                self._outage_ends = max(self._outage_ends, end)
+                self._server.flush_scripts()
+                for process in (self._producer_process, *self._workers):
+                    self._cut_off(process)
+            case "deploy":
+                self._deploy(event)
+
+    def _loses_reply(self, process: Process) -> bool:
+        if is_lost := self._random.random() < 0.15:
+            self._record_fault("lost_reply", process, self._kernel.now)
+        return is_lost
+
+    def _cut_off(self, process: Process) -> None:
+        self._record_fault("outage", process, self._outage_ends)
+        self._network.routes[process].refused_until = self._outage_ends
+        self._network.reset(process)
+
+    def _deploy(self, event: Event) -> None:
+        """Start a new release, in which a task may have other options, and stop the old one some seconds later."""
+        if event.task is not None:
+            declared = self._declared | {event.task: event.options}
+            if Release(self._behavior, declared).tasks.keys() != self._producer.release.tasks.keys():
+                return  # A release that cannot be imported is not deployed.
+            self._declared = declared
+        self._producer.release = self._create_release()
+        for slot, process in list(self._slots.items()):
+            self._record_fault("shutdown", process, inf)
+            asyncio.get_running_loop().call_later(event.seconds, self._workers[process].stop)
+            self._start_worker(slot)
+
+    def _record_fault(self, kind: str, process: Process, end: float) -> None:
+        self._history.add(Fault(start=self._kernel.now, end=end, kind=kind, process=process.name))
+
+    # Operator actions
+
+    async def _act(self, event: Event) -> None:
+        before = await self._observer.list_jobs() if event.do in actions.ON_JOBS else {}
+        queue, target = self._find_target(event, before)
+        if target is None:
+            return
+        action = self._history.add(Action(start=self._kernel.now, event=event, target=target, before=before))
+        if event.do in ("workers.stop", "workers.drain"):
+            self._record_fault("shutdown", Process(target), inf)
+        if event.remote:
+            request = actions.Request(self._producer.release.app, event, queue, target)
+            action.verdict = await self._in_producer(_perform(request))
+        else:
+            action.verdict = await _perform(actions.Request(self._app, event, queue, target))
+        action.end = self._kernel.now
+        if event.do in actions.ON_JOBS:
+            action.after = (await self._observer.take_snapshot(self._kernel.now)).jobs
+
+    def _find_target(self, event: Event, jobs: dict[str, Listed]) -> tuple[str, str | None]:
+        if event.do in actions.ON_WORKERS:
+            return event.queue, self._slots[(event.worker or 0) % self._plan.workers].name
+        if event.do in actions.ON_MANY_JOBS or event.do in actions.ON_SETTINGS:
+            return event.queue, ""
+        if event.do in actions.ON_ONE_JOB:
+            matches = [job_id for job_id, job in jobs.items() if job.state == event.state]
+            if matches := matches or [job_id for job_id, job in jobs.items() if job.number == event.job]:
+                return jobs[max(matches)].queue, max(matches)
+        for record in self._history.all(Enqueue):
+            if record.call.number == event.job:
+                queue = record.call.options.get("queue", record.declared.get("queue", MAIN))
+                if event.do in actions.ON_WORKFLOWS:
+                    return queue, self._producer.workflow_ids.get(event.job)
+                return queue, f"s{event.job}" if event.do in actions.ON_SCHEDULES else record.job_id
+        return event.queue, None
+
+    # The end
+
+    async def _undo(self, *names: str) -> None:
+        for event in self._plan.events:
+            if event.do in names:
+                undo = Event(0, _UNDO[event.do], queue=event.queue, task=event.task, lane=event.lane)
+                undo.job, undo.worker = event.calls[0].number if event.calls else None, event.worker
+                await self._act(undo)
+
+    async def _settle(self) -> bool:
+        """End all pauses and schedules, and return whether the remaining work then gets done."""
+        await self._undo("jobs.pause", "jobs.pause_task", "lanes.pause", "workers.pause")
+        await asyncio.wait_for(asyncio.gather(*self._operations), _MAX_DURATION)
+        await self._undo("schedule")
+        ends = [fault.end for fault in self._history.all(Fault) if fault.end < inf]
+        ends += [event.at + event.seconds for event in self._plan.events if event.do in FAULTS]
+        await asyncio.sleep(max(ends, default=0) - self._kernel.now)
+        progress_at, run_count, was_idle = self._kernel.now, self._behavior.run_count, False
+        while self._kernel.now < min(progress_at + _PATIENCE, _MAX_DURATION):
+            if run_count != self._behavior.run_count:
+                progress_at, run_count, was_idle = self._kernel.now, self._behavior.run_count, False
+            snapshot = await self._observer.take_snapshot(self._kernel.now)
+            states = {job.state for job in snapshot.jobs.values()}
+            if was_idle and states == {"dead", "blocked"}:
+                snapshot.is_settled = True
+                for queue in self._plan.queues:
+                    await self._act(Event(0, "bulk.remove", queue=queue))
+            elif was_idle and states <= {"dead"} and not await self._has_other_work():
+                return True
+            was_idle = states <= {"dead", "blocked"} and not snapshot.is_settled
+            await asyncio.sleep(2)
+        return False
+
+    async def _has_other_work(self) -> bool:
+        if not all(waiter.done() for waiter in self._producer.waiters) or (
+            self._database and self._database.has_rows()
+        ):
+            return True
+        for queue in self._plan.queues if self._producer.workflow_ids else ():
+            if (await self._app.aworkflows(queue).list(state=WorkflowState.RUNNING)).workflows:
+                return True
+        return any(run.end == inf for run in self._history.all(Run))
+
+    async def _outlast_retention(self) -> None:
+        """Stop everything for over a week, and then let one worker clean up."""
+        self._record_leftovers(is_after_retention=False)
+        for process in (self._producer_process, *self._workers):
+            self._end_process(process)
+        current_thread().block(8 * _DAY)
+        self._start_worker(0)
+        for _ in range(4):  # Each round of sweeps can leave work for the next, such as the tags of purged jobs.
+            current_thread().block(0.2)
+            self._slots[0].frozen_until = self._kernel.now + 8 * _DAY
+            current_thread().block(8 * _DAY)
+        self._record_leftovers(is_after_retention=True)
+
+    def _record_leftovers(self, *, is_after_retention: bool) -> None:
+        keys = self._server.permanent_keys()
+        self._history.add(Leftovers(start=self._kernel.now, keys=keys, is_after_retention=is_after_retention))
+
+    # These run in any process.
+
+    def _report(self, text: str) -> None:
+        self._history.add(Problem(start=self._kernel.now, text=text))
+
+    def _log(self, record: logging.LogRecord) -> None:
+        if self._kernel.is_closed:
+            return
+        error = record.exc_info[1] if record.exc_info else None
+        if record.name == "asyncio" or isinstance(error, AssertionError | AttributeError | KeyError | TypeError):
+            self._report(logging.Formatter().format(record))
+        elif self._verbose:
+            self._note(record.getMessage().partition("\n")[0])
+
+    def _note(self, text: str) -> None:
+        self._history.add(Note(start=self._kernel.now, text=text))
+
+
+async def _perform(request: actions.Request) -> str:
+    """Return the name of the verdict."""
+    try:
+        verdict = await actions.ACTIONS[request.event.do](request)
+    except (ValidationError, WorkflowNotFoundError):
+        return "refused"
+    except (ConnectionFailedError, OutcomeUnknownError):
+        return "unknown"
+    return str(verdict) if isinstance(verdict, int) else type(verdict).__name__

@@ -1,0 +1,131 @@
+"""Each check passes on a real history, and fails once that has been changed to break its promise."""
+
+import re
+from collections.abc import Callable
+from copy import deepcopy
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from tests.simulator.checker import CHECKS, check
+from tests.simulator.checks.facts import Facts
+from tests.simulator.history import History, Hook, Leftovers, Run, Step, Wait
+from tests.simulator.plan import MAIN, Call, Event, Plan
+from tests.simulator.runner import simulate
+
+PLAN = Plan(
+    seed=1,
+    concurrency=20,
+    hooks=True,
+    tasks={
+        "plain": {},
+        "ordered": {"limit": {"ordered": True}},
+        "rated": {"limit": {"rate": "2/s"}},
+        "unique": {"unique": {}},
+        "debounced": {"unique": {"debounce": 1}},
+        "batch": {"max_size": 2, "max_wait": 0.2},
+    },
+    events=[
+        Event(0.5, "enqueue", [Call(1, "plain", work=0.1, outcomes=["retry"], waits=True)]),
+        Event(0.5, "enqueue", [Call(2, "plain", outcomes=["fail"])]),
+        Event(0.5, "enqueue_many", [Call(3, "ordered", work=1), Call(4, "ordered", work=1)]),
+        Event(0.5, "enqueue_many", [Call(5, "rated"), Call(6, "rated")]),
+        Event(0.5, "enqueue_many", [Call(7, "unique", work=0.2), Call(8, "unique")]),
+        Event(0.5, "enqueue_many", [Call(9, "debounced"), Call(10, "debounced")]),
+        Event(0.5, "enqueue_many", [Call(11, "batch"), Call(12, "batch")]),
+        Event(0.5, "enqueue", [Call(13, "plain", steps=["step", "sleep", "wait_for_signal"])]),
+        Event(0.5, "chain", [Call(14, "plain", work=0.1), Call(15, "plain")]),
+        Event(0.5, "enqueue", [Call(16, "plain", options={"delay": 3})]),
+        Event(0.5, "schedule", [Call(17, "plain")], options={"every": 1}),
+        Event(1.2, "jobs.cancel", job=16),
+        Event(2.0, "enqueue", [Call(18, "unique")]),
+        Event(2.0, "enqueue", [Call(19, "plain", options={"priority": -1})]),
+        Event(2.5, "jobs.signal", job=13),
+    ],
+)
+
+
+@cache
+def real_history() -> History:
+    return simulate(PLAN)
+
+
+def run(facts: Facts, number: int, index: int = 0) -> Run:
+    return [run for run in facts.runs if run.number == number][index]
+
+
+def last_step(facts: Facts, kind: str) -> Step:
+    return [step for step in facts.history.all(Step) if step.kind == kind][-1]
+
+
+def wait(facts: Facts, number: int) -> Wait:
+    return next(wait for wait in facts.history.all(Wait) if wait.number == number)
+
+
+def change(record: object, **fields: object) -> object:
+    for name, value in fields.items():
+        setattr(record, name, value)
+    return record
+
+
+BREAKS: dict[str, Callable[[Facts], object]] = {
+    "nothing_crashes": lambda f: change(run(f, 1), outcome="unplanned KeyError()"),
+    "accepted_jobs_end": lambda f: change(run(f, 5), outcome="error"),
+    "refused_jobs_never_run": lambda f: change(f.enqueues[1], outcome="refused"),
+    "dead_jobs_have_a_reason": lambda f: change(run(f, 2), outcome="error"),
+    "finished_jobs_do_not_repeat": lambda f: change(run(f, 1), outcome="success"),
+    "attempts_do_not_overlap": lambda f: change(run(f, 1, 1), start=0.55, end=0.65),
+    "only_failures_use_attempts": lambda f: change(run(f, 13, 1), retries=1),
+    "jobs_do_not_start_early": lambda f: change(run(f, 1, 1), start=1.5),
+    "expired_jobs_do_not_start": lambda f: change(f.enqueues[4].call, options={"expires_in": 0.3}),
+    "only_timeouts_and_requests_interrupt": lambda f: change(f.enqueues[3].call, options={"timeout": 0.3}),
+    "jobs_keep_their_options": lambda f: change(run(f, 1, 1), lane="red"),
+    "concurrency_limits_hold": lambda f: change(run(f, 4), start=1.4),
+    "rate_limits_hold": lambda f: change(run(f, 6), start=0.8),
+    "paused_jobs_do_not_start": lambda f: change(f.actions[0], event=Event(1.2, "jobs.pause")),
+    "ordered_jobs_run_in_order": lambda f: change(run(f, 3), start=3, end=4),
+    "backlog_limits_hold": lambda f: (
+        change(f.plan, limits={"max_backlog": 1}),
+        change(f.enqueues[19], start=10, end=10),
+        change(run(f, 4), start=20, end=21),
+    ),
+    "higher_priorities_go_first": lambda f: change(run(f, 2), start=3, end=3),
+    "batches_fill_within_their_bounds": lambda f: change(run(f, 11), declared={"max_size": 1}),
+    "duplicates_are_dropped": lambda f: change(f.enqueues[18], start=0.6, end=0.6),
+    "only_duplicates_are_dropped": lambda f: change(f.enqueues[8], start=1, end=1),
+    "unique_jobs_run_alone": lambda f: change(run(f, 7), end=3),
+    "latest_debounced_call_runs_last": lambda f: change(run(f, 10), number=9),
+    "finished_steps_do_not_repeat": lambda f: change(last_step(f, "step"), is_executed=True),
+    "durable_waits_end_on_time": lambda f: change(last_step(f, "sleep"), end=1.5),
+    "signals_are_received_once": lambda f: change(last_step(f, "wait_for_signal"), value=2),
+    "workflows_end": lambda f: change(wait(f, 14), answer=None),
+    "workflow_steps_follow_their_dependencies": lambda f: change(run(f, 15), start=0.55),
+    "schedules_fire_once_per_tick": lambda f: change(f.events[17], options={"every": 10}),
+    "waiters_get_an_answer": lambda f: change(wait(f, 1), end=3),
+    "hooks_report_each_end": lambda f: f.history.records.remove(f.history.all(Hook)[-1]),
+    "counts_equal_listings": lambda f: f.snapshots[0].counts[MAIN].update(blocked=9),
+    "totals_match_the_outcomes": lambda f: f.snapshots[-1].counts[MAIN].update(dead_lettered=0),
+    "waiting_jobs_are_listed_truthfully": lambda f: change(f.snapshots[0].jobs[run(f, 1).job_id], state="delayed"),
+    "operator_actions_take_effect": lambda f: change(f.actions[0], after=f.actions[0].before),
+    "nothing_outlives_its_retention": lambda f: f.history.all(Leftovers)[-1].keys.append("emq:{main}:unique"),
+    "ready_jobs_start_promptly": lambda f: change(run(f, 4), start=4, end=5),
+}
+
+
+def test_the_real_history_passes() -> None:
+    assert check(real_history()) == {}
+
+
+@pytest.mark.parametrize("name", sorted({*CHECKS, *BREAKS}))
+def test_a_check_fails_when_its_promise_is_broken(name: str) -> None:
+    history = deepcopy(real_history())
+    BREAKS[name](Facts(history))
+    assert name in check(history)
+
+
+def test_the_checker_shares_no_code_with_the_product() -> None:
+    here = Path(__file__).parent
+    for path in (*here.glob("checks/*.py"), here / "checker.py", here / "history.py", here / "plan.py"):
+        imported = re.findall(r"^(?:from|import) (echomq|tests\.\w+\.\w+)", path.read_text(), re.MULTILINE)
+        assert set(imported) <= {f"tests.simulator.{name}" for name in ("checks", "history", "plan")}, path

@@ -1,0 +1,121 @@
+"""Every public option and action is generated, or is left out here for a reason."""
+
+import inspect
+from collections.abc import Callable, Iterable
+from functools import cache
+
+import msgspec
+import pytest
+
+from echomq import Context, Limit, Unique
+from echomq.client import AsyncBulk, AsyncJobs, AsyncLanes, AsyncSchedules, AsyncWorkers, AsyncWorkflows
+from echomq.tasks import LaneLimitOptions, LimitOptions, TaskLimitOptions, TriggerOptions
+from echomq.tasks.decorator import BatchTaskOptions
+from echomq.tasks.message import EnqueueOptions
+from echomq.workflows import Workflow
+from tests.simulator.actions import ACTIONS
+from tests.simulator.application import OUTCOMES
+from tests.simulator.generator import generate
+from tests.simulator.plan import Call, Event, Options, Plan
+from tests.simulator.producer import ROUTES, SHAPES
+from tests.simulator.runner import FAULTS
+
+Exclusions = dict[str, str]
+"""Names, separated by spaces, by the reason to leave them out."""
+
+READS = "Changes nothing"
+WORKERS = "Called by the simulated workers or producers"
+LOW_LEVEL = "For raw payloads, which no task runs"
+
+
+@cache
+def plans() -> list[Plan]:
+    return [generate(seed) for seed in range(600)]
+
+
+def events(name: str | None = None) -> list[Event]:
+    return [event for plan in plans() for event in plan.events if name in (None, event.do)]
+
+
+def calls() -> list[Call]:
+    return [call for event in events() for call in event.calls]
+
+
+def tasks() -> list[Options]:
+    return [options for plan in plans() for options in plan.tasks.values()]
+
+
+def assert_covered(public: Iterable[str], generated: Iterable[str], exclusions: Exclusions) -> None:
+    assert set(public) - set(generated) == set(" ".join(exclusions.values()).split())
+
+
+def methods(cls: type) -> list[str]:
+    return [name for name, value in vars(cls).items() if inspect.isfunction(value) and not name.startswith("_")]
+
+
+OPTIONS: dict[type, tuple[Callable[[], list[Options]], Exclusions]] = {
+    BatchTaskOptions: (
+        tasks,
+        {
+            "Only concerns calling the function": "name aliases version supplied on_type_mismatch",
+            "Threads and processes are left to the chaos suite": "executor",
+            "Generated for calls": "on_commit",
+        },
+    ),
+    EnqueueOptions: (lambda: [call.options for call in calls()], {}),
+    Limit: (lambda: [task.get("limit", {}) for task in tasks()], {}),
+    Unique: (lambda: [task.get("unique", {}) for task in tasks()], {}),
+    LimitOptions: (lambda: [plan.limits for plan in plans()], {}),
+    LaneLimitOptions: (lambda: [event.options for event in events("lanes.set_limits")], {}),
+    TaskLimitOptions: (lambda: [event.options for event in events("jobs.set_task_limits")], {}),
+    TriggerOptions: (
+        lambda: [event.options for event in events("schedule")],
+        {"Only concerns the calendar": "tz dst_gap dst_fold"},
+    ),
+}
+CLIENTS: dict[type, Exclusions] = {
+    AsyncJobs: {
+        READS: "browse counts is_paused locate logs metrics read_history",
+        WORKERS: "finish_move finish_moves promote reap register"
+        " subscribe_to_notices sweep_unique take_notices watch_job watch_many",
+        LOW_LEVEL: "update_data",
+        "Ends every promise about the queue": "obliterate",
+    },
+    AsyncLanes: {READS: "browse depth waiting", LOW_LEVEL: "claim claim_lane claim_weighted reap"},
+    AsyncBulk: {READS: "preview", "Called by the other methods": "apply"},
+    AsyncSchedules: {WORKERS: "due fire_due fire_repeats register_many", LOW_LEVEL: "register"},
+    AsyncWorkers: {READS: "find request_stacks"},
+    AsyncWorkflows: {READS: "steps", WORKERS: "draft pump submit sweep"},
+}
+
+
+@pytest.mark.parametrize("cls", OPTIONS)
+def test_every_option_is_generated(cls: type) -> None:
+    find_used, exclusions = OPTIONS[cls]
+    public = cls.__annotations__ if issubclass(cls, dict) else inspect.signature(cls).parameters
+    assert_covered(public, (name for options in find_used() for name in options), exclusions)
+
+
+@pytest.mark.parametrize("cls", CLIENTS)
+def test_every_action_is_generated(cls: type) -> None:
+    prefix = cls.__name__.removeprefix("Async").lower() + "."
+    public = [name for name in methods(cls) if not name.startswith(("get", "list", "with_layout"))]
+    generated = [event.do.removeprefix(prefix) for event in events() if event.do.startswith(prefix)]
+    assert_covered(public, generated, CLIENTS[cls])
+
+
+def test_every_method_of_the_context_is_generated() -> None:
+    public = [name for name in methods(Context) if name[1:] not in methods(Context)]
+    generated = [name for call in calls() for name in (*call.steps, *call.outcomes)]
+    assert_covered(public, generated, {READS: "get idempotency_key", "For the Celery integration": "record_retry"})
+
+
+def test_every_route_fault_and_outcome_is_generated() -> None:
+    assert_covered(methods(Workflow), SHAPES, {WORKERS: "enqueue aenqueue"})
+    assert_covered([*ROUTES, *ACTIONS, *FAULTS], (event.do for event in events()), {})
+    assert_covered(OUTCOMES, (outcome for call in calls() for outcome in call.outcomes), {})
+
+
+def test_a_printed_plan_can_be_read_back() -> None:
+    for plan in plans()[:50]:
+        assert msgspec.json.decode(str(plan), type=Plan) == plan

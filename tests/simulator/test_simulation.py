@@ -1,0 +1,66 @@
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from tests.simulator.checker import check
+from tests.simulator.generator import generate
+from tests.simulator.history import Enqueue, Run
+from tests.simulator.plan import Call, Event, Plan
+from tests.simulator.runner import simulate
+from tests.simulator.shrinker import shrink
+
+HERE = Path(__file__).parent
+
+
+def run_command(*arguments: str) -> str:
+    command = [sys.executable, "-m", "tests.simulator", *arguments]
+    environ = os.environ | {"PYTHONHASHSEED": "random"}
+    return subprocess.run(command, cwd=HERE.parents[1], env=environ, capture_output=True, text=True, check=True).stdout
+
+
+def test_fixed_seeds_keep_every_promise_and_are_mostly_accepted() -> None:
+    histories = [simulate(generate(seed)) for seed in range(2, 10)]
+    assert [check(history) for history in histories] == [{}] * len(histories)
+    outcomes = [enqueue.outcome for history in histories for enqueue in history.all(Enqueue)]
+    assert outcomes.count("refused") < len(outcomes) / 4
+
+
+@pytest.mark.parametrize("path", sorted(HERE.glob("plans/*.json")), ids=lambda path: path.stem)
+def test_a_plan_that_once_failed_keeps_every_promise(path: Path) -> None:
+    assert check(simulate(msgspec.json.decode(path.read_bytes(), type=Plan))) == {}
+
+
+@pytest.mark.parametrize("fault", ["kill", "freeze", "partition", "outage", "deploy"])
+def test_a_fault_makes_a_running_job_start_again(fault: str) -> None:
+    events = [
+        Event(0.5, "enqueue", [Call(1, "a", work=8)]),
+        Event(1, fault, worker=0, seconds=5),
+        Event(1.1, "deploy", seconds=30),
+    ]
+    history = simulate(Plan(1, {"a": {}}, events if fault == "freeze" else events[:2]))
+    assert [run.outcome == "success" for run in history.all(Run)] == [False, True]
+    assert check(history) == {}
+
+
+@pytest.mark.slow
+def test_seeds_replay_exactly_in_another_process_after_other_seeds() -> None:
+    longer = run_command("--start", "2", "--seeds", "12", "--trace", "--trace").splitlines()
+    shorter = run_command("--start", "4", "--seeds", "10", "--trace", "--trace").splitlines()
+    assert shorter[1:-1] == longer[-len(shorter) + 1 : -1]
+    assert json.loads(shorter[-1]) == {"seeds": 10, "failed": 0}
+
+
+def test_shrinking_keeps_only_what_the_failure_needs() -> None:
+    def fails(plan: Plan) -> bool:
+        is_ordered = "ordered" in plan.tasks.get("a", {}).get("limit", {})
+        return is_ordered and any(call.task == "a" and "fail" in call.outcomes for call in plan.calls.values())
+
+    plan = shrink(next(filter(fails, map(generate, range(1000)))), fails)
+    [event] = plan.events
+    assert event.calls == [Call(event.calls[0].number, "a", outcomes=["fail"])]
+    assert plan == Plan(plan.seed, {"a": {"limit": {"ordered": True}}}, [event])

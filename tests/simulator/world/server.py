@@ -1,0 +1,192 @@
+"""The in-memory store behind RESP3, with the commands that need a connection: scripts, BLPOP and pub/sub."""
+
+import hashlib
+import sys
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache
+
+import hiredis
+
+from echomq.protocol.call import ErrorReply, Reply, Transition
+from echomq.protocol.scripts import Script, load_script
+from echomq.testing.server.commands import execute
+from echomq.testing.server.lua import get_interpreter
+from echomq.testing.server.store import Store
+from tests.simulator.world.kernel import EPOCH, Kernel
+
+_HELLO = {b"server": b"valkey", b"version": b"8.1.0", b"proto": 3, b"mode": b"standalone", b"role": b"master"}
+
+
+@dataclass(eq=False)
+class Client:
+    """The server's side of a connection. `blocked_on` has the keys of its BLPOP."""
+
+    name: str
+    send: Callable[[bytes], None]
+    reader: hiredis.Reader = field(default_factory=hiredis.Reader)
+    commands: deque[list[bytes]] = field(default_factory=deque)
+    channels: set[bytes] = field(default_factory=set)
+    blocked_on: list[bytes] | None = None
+
+
+class Server:
+    """Executes each command in no time. `on_error` receives the errors that no correct client or script causes."""
+
+    def __init__(self, kernel: Kernel, on_error: Callable[[str], None], trace: Callable[[str], None] | None) -> None:
+        self._trace = trace
+        self._kernel = kernel
+        self._on_error = on_error
+        self._store = Store(0, self._publish)
+        self._scripts: dict[bytes, Script] = {}
+        self._clients: list[Client] = []
+        self._blocked: list[Client] = []
+        self._runnable = deque[Client]()
+
+    def connect(self, name: str, send: Callable[[bytes], None]) -> Client:
+        self._clients.append(client := Client(name, send))
+        return client
+
+    def disconnect(self, client: Client) -> None:
+        client.commands.clear()
+        client.blocked_on = None
+        for clients in (self._clients, self._blocked):
+            if client in clients:
+                clients.remove(client)
+
+    def receive(self, client: Client, data: bytes) -> None:
+        if client in self._clients:
+            client.reader.feed(data)
+            client.commands.extend(iter(client.reader.gets, False))
+            self._runnable.append(client)
+            self._run()
+
+    def flush_scripts(self) -> None:
+        self._scripts.clear()
+
+    def permanent_keys(self) -> list[str]:
+        return [key.decode() for key, entry in self._store.entries() if entry.expires_at_ms is None]
+
+    def _run(self) -> None:
+        self._store.now_ms = EPOCH * 1000 + int(self._kernel.now * 1000)
+        while self._runnable:
+            client = self._runnable.popleft()
+            replies = []
+            while client.commands and client.blocked_on is None:
+                replies.append(self._respond(client, client.commands.popleft()))
+                for blocked in list(self._blocked):
+                    if popped := self._pop(blocked.blocked_on or []):
+                        self._unblock(blocked, popped)
+            if data := b"".join(replies):
+                client.send(data)
+
+    def _respond(self, client: Client, command: list[bytes]) -> bytes:
+        match command:
+            case [b"BLPOP", *keys, timeout]:
+                if popped := self._pop(keys):
+                    return _encode(popped)
+                client.blocked_on = keys
+                self._blocked.append(client)
+                self._kernel.call_at(self._kernel.now + float(timeout), self._time_out, client, keys)
+                return b""
+            case [b"SUBSCRIBE" | b"UNSUBSCRIBE" as name, *channels]:
+                change = client.channels.update if name == b"SUBSCRIBE" else client.channels.difference_update
+                change(channels)
+                return b"".join(_push(name.lower(), channel, len(client.channels)) for channel in channels)
+            case [b"HELLO", *_]:
+                return _encode(_HELLO)
+        reply = self._execute(command)
+        if self._trace is not None and command[0] == b"EVALSHA":
+            words = b" ".join(word[:40] for word in command[3:4] + command[3 + int(command[2]) :])
+            self._trace(f"{client.name} {_script_names().get(command[1])} {words!r:.250} -> {reply!r:.250}")
+        if isinstance(reply, ErrorReply) and reply.code in ("ERR", "WRONGTYPE"):
+            self._on_error(f"the server replied {reply.text}")
+        return _encode(reply)
+
+    def _execute(self, command: list[bytes]) -> Reply:
+        reply: Reply
+        match command:
+            case [b"EVALSHA", digest, *words]:
+                script = self._scripts.get(digest)
+                reply = self._evaluate(script, words) if script else ErrorReply("NOSCRIPT No matching script.")
+            case [b"EVAL", text, *words]:
+                reply = self._evaluate(self._load(text), words)
+            case [b"SCRIPT", b"LOAD", text]:
+                reply = self._load(text).sha1
+            case [b"SET", key, value, b"NX"]:
+                reply = None if self._store.find(key) else execute(self._store, b"SET", key, value)
+            case [b"PUBSUB", b"NUMSUB", channel]:
+                reply = [channel, sum(channel in client.channels for client in self._clients)]
+            case [b"INFO", *_]:
+                reply = b"maxmemory_policy:noeviction\r\n"
+            case _:
+                reply = execute(self._store, *command)
+        return reply
+
+    def _load(self, text: bytes) -> Script:
+        script = _to_script(text)
+        return self._scripts.setdefault(script.sha1, script)
+
+    def _evaluate(self, script: Script, words: list[bytes]) -> Reply:
+        end = int(words[0]) + 1
+        return get_interpreter().run(self._store, script, words[1:end], words[end:])
+
+    def _pop(self, keys: list[bytes]) -> Reply:
+        for key in keys:
+            if self._store.find(key):
+                return [key, execute(self._store, b"LPOP", key)]
+        return None
+
+    def _unblock(self, client: Client, reply: Reply) -> None:
+        client.blocked_on = None
+        self._blocked.remove(client)
+        self._runnable.append(client)
+        client.send(_encode(reply))
+
+    def _time_out(self, client: Client, keys: list[bytes]) -> None:
+        if client.blocked_on is keys:
+            self._unblock(client, None)
+            self._run()
+
+    def _publish(self, channel: bytes, payload: bytes) -> int:
+        subscribers = [client for client in self._clients if channel in client.channels]
+        for client in subscribers:
+            client.send(_push(b"message", channel, payload))
+        return len(subscribers)
+
+
+@cache
+def _to_script(text: bytes) -> Script:
+    return Script(text, hashlib.sha1(text).hexdigest().encode(), ())
+
+
+@cache
+def _script_names() -> dict[bytes, str]:
+    modules = [module for name, module in sys.modules.items() if name.startswith("echomq.protocol.")]
+    transitions = [value for module in modules for value in vars(module).values() if isinstance(value, Transition)]
+    names = {}
+    for transition in transitions:
+        with suppress(OSError):  # A plain command has no script.
+            names[load_script(transition, standalone=True).sha1] = transition.name
+    return names
+
+
+def _push(*items: object) -> bytes:
+    return b">" + _encode(list(items))[1:]
+
+
+def _encode(reply: object) -> bytes:
+    if isinstance(reply, bytes):
+        return b"$%d\r\n%b\r\n" % (len(reply), reply)
+    if isinstance(reply, int):
+        return b":%d\r\n" % reply
+    if isinstance(reply, list):
+        return b"*%d\r\n%b" % (len(reply), b"".join(map(_encode, reply)))
+    if isinstance(reply, dict):
+        return b"%%%d\r\n%b" % (len(reply), b"".join(_encode(key) + _encode(value) for key, value in reply.items()))
+    if isinstance(reply, ErrorReply):
+        return b"-%b\r\n" % reply.text.encode()
+    assert reply is None, reply
+    return b"_\r\n"
