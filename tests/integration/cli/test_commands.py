@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from echomq.protocol.keys import QueueKeys
 from tests.support.cli import cli
 from tests.support.servers import RealServer
 
@@ -45,6 +46,16 @@ def test_environment_cannot_confirm_or_force_a_deletion() -> None:
     for command in ("queue drain mail", "queue obliterate mail"):
         cli(command, code=4, ECHOMQ_YES="1", ECHOMQ_FORCE="1")
     assert cli("queue counts mail --json").data["pending"] == 1
+
+
+def test_refusal_to_delete_a_running_unique_job_names_cancel(server: RealServer) -> None:
+    job_id, keys = cli("job add mail x --json").data["job_id"], QueueKeys("mail")
+    server.execute("ZREM", keys.pending.decode(), job_id)
+    server.execute("ZADD", keys.active.decode(), "4000000000000", job_id)
+    server.execute("HSET", f"{keys.base.decode()}job:{job_id}", "state", "active", "attempts", "1", "unique", "k")
+    for command in (f"job remove mail {job_id} --yes", "queue obliterate mail --force --yes"):
+        assert "echomq job cancel" in cli(command, code=3).stderr
+    assert cli("queue counts mail --json").data["active"] == 1
 
 
 def test_commands_see_only_their_namespace() -> None:
