@@ -55,11 +55,31 @@ ALLOWED_UNBOUNDED = {
     "repair": {"keyspace scan", "full range"},  # a manual operation that reads the ring once per batch
 }
 
+# Each needs a gain that bench/instructions.py has measured.
+LIFECYCLE_SHORTCUTS = {
+    "complete_jobs",  # With one `complete` per job, a job costs 14% more in the flat set and 19% more in a lane.
+}
+# These match `changes_life_cycle`, but the key is not a job's row.
+OTHER_WRITERS = {
+    "campaign",  # the state of an election
+    "draft_workflow",  # the state of a workflow
+    "obliterate",  # the keys that are left after erase_job
+    "trim_history",  # batches of the history
+}
+
 every_transition = pytest.mark.parametrize("transition", TRANSITIONS, ids=lambda transition: transition.name)
 
 
 def strip_comments(source: str) -> str:
     return re.sub(r"--.*", "", source)
+
+
+def changes_life_cycle(code: str) -> bool:
+    """Return whether the code writes a field `state`, or deletes a key that may be a row."""
+    writes_state = r"'H(?:SET|SETNX|MSET|DEL)',(?:[^\n]|(?<=,)\n)*'state'"
+    row = r"\b(?:job_key|row_key|(?:job|parent)\.key|(?<!\.)key)|(?:'job:'|row_prefix) \.\. [\w.\[\]]+"
+    deletes_row = rf"'(?:DEL|UNLINK)',.*(?:(?:{row})[,)]|unpack\()|\bdelete_job\("
+    return re.search(f"{writes_state}|{deletes_row}", code) is not None
 
 
 def included_fragments(source: str, use: re.Pattern[str] = USE) -> set[str]:
@@ -201,3 +221,19 @@ def test_reads_and_loops_are_bounded() -> None:
 def test_no_global_functions() -> None:
     for name, source in (BODIES | FRAGMENTS).items():
         assert not re.search(r"^function \w", source, re.MULTILINE), name
+
+
+def test_only_the_life_cycle_writes_a_state_or_deletes_a_row() -> None:
+    lifecycle = {path.stem for path in (LUA / "lib" / "lifecycle").glob("*.lua")}
+    writers = {name for name, source in (BODIES | FRAGMENTS).items() if changes_life_cycle(strip_comments(source))}
+    assert writers - lifecycle == LIFECYCLE_SHORTCUTS | OTHER_WRITERS
+
+
+def test_no_row_is_read_by_position() -> None:
+    found = {}
+    for name, source in (BODIES | FRAGMENTS).items():
+        code = strip_comments(source)
+        read = r"(?:'HMGET'|\b(?:read_row|read_fields|load_attempt)\()"
+        rows = {"row", "job", *re.findall(rf"(\w+)(?:, \w+)* =\s+[^=\n]*{read}", code)}
+        found[name] = re.findall(rf"\b(?:{'|'.join(rows)}|rows\[\w+\])\[\d|{read}[^()]*\)\[", code)
+    assert [name for name, reads in found.items() if reads] == []

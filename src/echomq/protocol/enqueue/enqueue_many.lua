@@ -83,7 +83,7 @@ for i = 1, count do
       priorities[id], custom_options[id] = priority, options
     end
     if fields > 0 then
-      partial_rows[#partial_rows + 1] = job_key
+      partial_rows[i] = fields
     end
     if group == '' then
       local used = #ready
@@ -110,13 +110,10 @@ for _, lane in ipairs(loaded_lanes) do
     add_many_to_lane(lane, lane.new_ids, priorities)
   end
 end
-for _, job_key in ipairs(partial_rows) do
-  call('DEL', job_key)
-end
 for _, i in ipairs(new_indexes) do
   local pos = more_args_at + (i - 1) * more_args_width
   local group, options = ARGV[pos + 3], custom_options[ARGV[pos]] or default_options
-  create_job(keys[i], 0, 'pending', ARGV[pos + 1], group ~= '' and group, options)
+  create_job(keys[i], partial_rows[i] or 0, 'pending', ARGV[pos + 1], group ~= '' and group, options)
 end
 flush_lanes(base_key)
 return replies

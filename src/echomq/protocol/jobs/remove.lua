@@ -15,7 +15,7 @@
 --   `1`: removed
 --   `-1`: there is no row and no stored result
 --   `["changed"]`: the job has completed, or its row has another state than `state`
---   `EMQLOCK`: another client has locked the job, or it is running and has a gate or a unique key
+--   `EMQLOCK`: another client has locked the job, or it is running and has a gate slot or a unique key
 --
 -- Also deletes corrupt and partial rows. The lane's bookkeeping is updated as far as its keys are valid. A flow
 -- parent treats the job as failed.

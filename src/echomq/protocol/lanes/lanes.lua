@@ -130,14 +130,14 @@ local function describe_lane(group, columns, index)
     parse_setting(columns.gweight[index]),
     columns.paused[index] or 0,
     oldest or '',
-  }
+  }, depth
 end
 
 if single_lane then
   local columns = read_columns({ group })
-  local row = describe_lane(group, columns, 1)
-  local is_known = row[2] > 0 or appears_in(2, #SOURCES - 1, columns, 1)
-  return { 'lanes', '', is_known and { row } or {} }
+  local entry, depth = describe_lane(group, columns, 1)
+  local is_known = depth > 0 or appears_in(2, #SOURCES - 1, columns, 1)
+  return { 'lanes', '', is_known and { entry } or {} }
 end
 
 local page, known = {}, {}
@@ -146,9 +146,9 @@ local function add_to_page(groups)
   for index, name in ipairs(groups) do
     if name ~= '' and not known[name] and not appears_in(1, source - 1, columns, index) then
       known[name] = true
-      local row = describe_lane(name, columns, index)
-      if source > 1 or row[2] > 0 or appears_in(2, #SOURCES - 1, columns, index) then
-        page[#page + 1] = row
+      local entry, depth = describe_lane(name, columns, index)
+      if source > 1 or depth > 0 or appears_in(2, #SOURCES - 1, columns, index) then
+        page[#page + 1] = entry
       end
     end
   end

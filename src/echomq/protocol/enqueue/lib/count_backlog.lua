@@ -6,6 +6,7 @@
 --
 -- Returns the backlog and a function that stores the count, given the number of jobs admitted. `wanted` is the number
 -- of jobs that the caller is trying to add.
+--@use read_fields
 --@use try_read
 --@use parse_counter
 --@use range_after
@@ -21,10 +22,9 @@ local function count_backlog(base, limit, wanted)
   local flat = size('pending')
   local left = size('active') + size('schedule') + number(try_read('HGET', base .. 'metrics:completed', 'count'))
     + number(try_read('HGET', base .. 'metrics:failed', 'count'))
-  local stored = redis.call('HMGET', base .. 'backlog', 'total', 'cursor', 'counted', 'pass_total', 'pass_left',
-    'search')
-  local total, cursor = number(stored[1]), stored[2] or ''
-  local counted, pass_total, pass_left = number(stored[3]), number(stored[4]), number(stored[5])
+  local stored = read_fields(base .. 'backlog', 'total', 'cursor', 'counted', 'pass_total', 'pass_left', 'search')
+  local total, cursor = number(stored.total), stored.cursor or ''
+  local counted, pass_total, pass_left = number(stored.counted), number(stored.pass_total), number(stored.pass_left)
   local backlog = total - left
 
   -- Read more lanes before a rejection, which drift must not cause for long.
@@ -38,7 +38,7 @@ local function count_backlog(base, limit, wanted)
   end
   cursor = #groups > budget and groups[budget] or ''
   -- Lanes that base clients have filled join the registry now. An unfinished pass may still reach them there.
-  local to_register, unindexed, search = find_unindexed_lanes(base, stored[6] or nil, budget)
+  local to_register, unindexed, search = find_unindexed_lanes(base, stored.search or nil, budget)
   counted = counted + (cursor == '' and unindexed or 0)
 
   -- Jobs have come and gone since the pass began, so it only gives bounds. They are equal if it took a single call.
@@ -53,7 +53,7 @@ local function count_backlog(base, limit, wanted)
       'pass_total', pass_total, 'pass_left', pass_left)
     if search then
       redis.call('HSET', base .. 'backlog', 'search', search)
-    elseif stored[6] then
+    elseif stored.search then
       redis.call('HDEL', base .. 'backlog', 'search')
     end
     call_in_chunks('ZADD', base .. 'lanes', to_register)

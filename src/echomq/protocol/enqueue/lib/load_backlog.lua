@@ -3,6 +3,7 @@
 -- load_backlog reads the limits for a script that wants to add up to `wanted` jobs. admit_job reserves room for one and
 -- returns nil, or returns the reply `["full", group, backlog, limit]`, where `group` is empty for the queue's limit.
 -- Neither writes. Call save_backlog after all validation, even if no job was admitted. Invalid limits are ignored.
+--@use read_fields
 --@use try_read
 --@use parse_counter
 --@use count_backlog
@@ -13,8 +14,10 @@ local function parse_max_backlog(text)
 end
 
 local function load_backlog(base, wanted)
-  local limits = try_read('HMGET', base .. 'backlog', 'max', 'lane_max') or {}
-  local backlog = { base = base, limit = parse_max_backlog(limits[1]), lane_max = limits[2], lanes = {}, admitted = 0 }
+  local limits = read_fields(base .. 'backlog', 'max', 'lane_max')
+  local backlog = {
+    base = base, limit = parse_max_backlog(limits.max), lane_max = limits.lane_max, lanes = {}, admitted = 0,
+  }
   if backlog.limit then
     backlog.size, backlog.save = count_backlog(base, backlog.limit, wanted)
     backlog.size = backlog.size + (try_read('ZCOUNT', base .. 'schedule', 'inf', 'inf') or 0)

@@ -19,8 +19,8 @@ end
 local function find_head(base, line_key, keeps_dead)
   local finished = {}
   for _, id in ipairs(redis.call('ZRANGE', line_key, 0, 99)) do
-    local row = redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'state')
-    if row[1] and (keeps_dead or row[2] ~= 'dead') then
+    local attempts, state = unpack(redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'state'))
+    if attempts and (keeps_dead or state ~= 'dead') then
       return id, finished
     end
     finished[#finished + 1] = id

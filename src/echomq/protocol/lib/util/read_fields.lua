@@ -9,7 +9,7 @@ local function read_fields(key, ...)
     end
     return {}, 'WRONGTYPE the key ' .. key .. ' holds a value of another type'
   end
-  local names, fields = { ... }, values
+  local names, fields = { ... }, {}
   for i = 1, #names do
     fields[names[i]] = values[i]
   end
