@@ -254,6 +254,16 @@ def test_batch_task_can_be_paused(test: MemoryApp) -> None:
     assert len(test.drain()) == 2
 
 
+@pytest.mark.parametrize("key", [7, "7", b"\xff", float("inf"), (1, None), {1: 2.5}])
+def test_key_does_not_depend_on_the_encoding(test: MemoryApp, key: object) -> None:
+    def ship(order: Any) -> None: ...
+
+    limit = Limit(rate="1/m", key="order", name="orders")
+    test.app.task(name="a", limit=limit)(ship).enqueue(key)
+    test.app.task(name="b", limit=limit, encoding="msgpack")(ship).enqueue(key)
+    assert len(test.drain()) == 1
+
+
 def test_key_is_not_stored_in_clear(test: MemoryApp) -> None:
     ship = define(test, Limit(concurrency=1, key="step"), [])
     assert "hunter2" not in str(ship.message(1, "hunter2").to_job(test.app.jobs("default").mint(), b"").gate)

@@ -73,6 +73,7 @@ class ArgumentCodec:
         "_has_optional",
         "_inspected",
         "_is_simple",
+        "_key_codec",
         "_keywords",
         "_may_have_slow_keys",
         "_names",
@@ -105,6 +106,8 @@ class ArgumentCodec:
             for param in parameters
         }
         self._untyped = ValueCodec(Any, encoding, types)
+        # Equal arguments need equal keys, even if a producer by name or another release uses the other encoding.
+        self._key_codec = self._untyped if encoding == "json" else ValueCodec(Any, "json", types)
         self._struct = _build_struct(task, parameters, self._codecs)
         self._binder = _build_binder(parameters)
         self._encode = get_encoder(encoding)
@@ -257,7 +260,7 @@ class ArgumentCodec:
             if value is UNSET or (names is not None and param.name not in names):
                 continue
             if not (param.has_default and self._is_default(param, value)):
-                parts[param.name] = self._untyped.canonicalize(value)
+                parts[param.name] = self._key_codec.canonicalize(value)
         return msgspec.msgpack.encode(sorted(parts.items()))
 
     def decode_some(self, encoded: bytes, names: Container[str]) -> Arguments:
@@ -281,7 +284,7 @@ class ArgumentCodec:
             if value is UNSET:
                 reason = f"`{name}` has no `{'.'.join(rest)}`, which is the key of the task's limit"
                 raise InvalidArgumentsError(self._task, reason, parameter=name)
-            parts.append(self._untyped.canonicalize(value))
+            parts.append(self._key_codec.canonicalize(value))
         return msgspec.msgpack.encode(parts)
 
     def _is_default(self, param: PayloadParameter, value: object) -> bool:
@@ -290,7 +293,7 @@ class ArgumentCodec:
             default = codec.decode(codec.encode(param.default))  # As a stored argument would be, such as 1.0 for 1.
         except InvalidValueError:
             return False
-        return self._untyped.canonicalize(default) == self._untyped.canonicalize(value)
+        return self._key_codec.canonicalize(default) == self._key_codec.canonicalize(value)
 
     def to_call_args(
         self, arguments: Arguments, injected: Mapping[str, object]
