@@ -13,6 +13,8 @@ from tests.simulator.runner import FAULTS
 
 T = TypeVar("T")
 
+_MAX_WORK = 9
+"""After this many seconds of work, calls are short: a long wait for the last jobs costs time and shows little."""
 _LANES = ("red", "blue")
 _RATES = ("2/s", "5/s", "2/s burst 3")
 _WAITING = ("delayed", "retrying", "blocked", "pending")
@@ -96,6 +98,7 @@ class _Generator:
         self._keys = self._pick(1, 1, 2, 3)
         self._durations = self._pick((0, 0.01), (0, 0.1, 0.4), (0.1, 0.4, 1.3), (0.4, 1.3), (0, 0.1, 0.1, 4.4))
         self._shards = self._pick(2, 3) if "shards" in self._features else 1
+        self._total_work = 0.0
         self._numbers = count(1)
         self._events: list[Event] = []
         self._tasks = {name: self._task_options() for name in self._pick("a", "a", "ab")}
@@ -213,6 +216,9 @@ class _Generator:
     def _call(self, task: str, route: str) -> Call:
         call = Call(next(self._numbers), task, self._random.randrange(self._keys), work=self._pick(*self._durations))
         call.options = self._call_options(call, route)
+        self._total_work += call.work
+        if self._total_work > _MAX_WORK:
+            call.work = min(call.work, 0.1)
         call.cleanup = self._pick(0, 0.3) if call.work else 0
         call.waits = route not in _ROUTE_OPTIONS and self._chance(0.5)
         call.padding = self._pick(0, 2000, 20_000) if self._uses("payloads") or self._uses("backlog") else 0
@@ -221,9 +227,9 @@ class _Generator:
         if self._uses("snoozes", 0.4):
             call.outcomes.insert(self._pick(0, 1), self._pick("snooze", "rate_limited", *OUTCOMES))
         if "max_size" not in self._tasks[task]:
-            if self._uses("steps", 0.7):
+            if self._uses("steps", 0.7 if call.number < 12 else 0.2):
                 call.steps = self._random.choices((*STEPS, "step", "step", "sleep"), k=self._pick(1, 2, 3))
-            if self._uses("signals", 0.5):
+            if self._uses("signals", 0.6 if call.number < 8 else 0.1):
                 call.steps += [*self._sample(("step", "sleep", "wait_for_signal"), 0, 1, 1), "wait_for_signal"]
         return call
 

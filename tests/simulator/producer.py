@@ -2,7 +2,8 @@
 
 import asyncio
 import sqlite3
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -14,11 +15,13 @@ from sqlalchemy.orm import Session
 from echomq import JobHandle, MisfirePolicy, Task, errors
 from echomq._utils.aio import run_in_thread
 from echomq.contrib.sqlalchemy import outbox_table
-from echomq.workflows import Workflow, chain, group
+from echomq.workflows import Workflow, WorkflowHandle, chain, group
 from tests.simulator.application import Behavior, Release, to_arguments
 from tests.simulator.history import Enqueue, Wait
 from tests.simulator.plan import MAIN, Call, Event
 from tests.simulator.world.kernel import EPOCH
+
+_Handle = JobHandle[Any] | WorkflowHandle[Any]
 
 SHAPES: dict[str, Callable[[list[Workflow[Any]], Workflow[Any]], Workflow[Any]]] = {
     "chain": lambda first, last: chain(*first, last),
@@ -135,13 +138,13 @@ class Producer:
         for record in records:
             record.outcome = "accepted"
             self.workflow_ids[record.call.number] = str(handle.workflow_id)
-        self._start_waiting(records[0], handle.aresult())
+        self._start_waiting(records[0], handle)
 
     def _record_handle(self, record: Enqueue, handle: JobHandle[Any]) -> None:
         record.job_id = str(handle.job_id)
         record.outcome = "accepted" if handle.is_new else "duplicate"
         if record.call.waits:
-            self._start_waiting(record, handle.aresult())
+            self._start_waiting(record, handle)
 
     def _record_error(self, record: Enqueue, error: errors.EchoMQError) -> None:
         record.error = f"{type(error).__name__}: {error}"
@@ -154,13 +157,13 @@ class Producer:
         elif not isinstance(error, errors.OutcomeUnknownError):
             raise error
 
-    def _start_waiting(self, record: Enqueue, result: Awaitable[object]) -> None:
+    def _start_waiting(self, record: Enqueue, handle: _Handle) -> None:
         wait = self._history.add(Wait(start=self._kernel.now, number=record.call.number, job_id=record.job_id))
-        self.waiters.append(asyncio.create_task(self._wait(wait, result)))
+        self.waiters.append(asyncio.create_task(self._wait(wait, handle)))
 
-    async def _wait(self, wait: Wait, result: Awaitable[object]) -> None:
+    async def _wait(self, wait: Wait, handle: _Handle) -> None:
         try:
-            wait.value, wait.answer = await result, "result"
+            wait.value, wait.answer = await _result(handle), "result"
         except (errors.JobFailedError, errors.WorkflowFailedError):
             wait.answer = "failed"
         except (errors.ResultNotFoundError, errors.WorkflowNotFoundError):
@@ -168,6 +171,14 @@ class Producer:
         except errors.EchoMQError as error:
             wait.value, wait.answer = repr(error), "error"
         wait.end = self._kernel.now
+
+
+async def _result(handle: _Handle) -> object:
+    """Every method of a handle is documented to raise connection errors, after which a caller tries again."""
+    while True:
+        with suppress(errors.ConnectionFailedError, errors.OutcomeUnknownError):
+            return await handle.aresult()
+        await asyncio.sleep(0.5)
 
 
 def _arguments(record: Enqueue) -> tuple[Any, ...]:

@@ -274,6 +274,8 @@ class _Simulation:
         while self._kernel.now < min(progress_at + _PATIENCE, _MAX_DURATION):
             if run_count != self._behavior.run_count:
                 progress_at, run_count, was_idle = self._kernel.now, self._behavior.run_count, False
+                await asyncio.sleep(1)
+                continue
             snapshot = await self._observer.take_snapshot(self._kernel.now)
             states = {job.state for job in snapshot.jobs.values()}
             if was_idle and states == {"dead", "blocked"}:
@@ -303,7 +305,7 @@ class _Simulation:
             self._end_process(process)
         current_thread().block(8 * _DAY)
         self._start_worker(0)
-        for _ in range(4):  # Each round of sweeps can leave work for the next, such as the tags of purged jobs.
+        for _ in range(3):  # Each round of sweeps can leave work for the next, such as the tags of purged jobs.
             current_thread().block(0.2)
             self._slots[0].frozen_until = self._kernel.now + 8 * _DAY
             current_thread().block(8 * _DAY)

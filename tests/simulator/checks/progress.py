@@ -37,7 +37,8 @@ def ready_jobs_start_promptly(facts: Facts) -> Iterator[str]:
     for job in facts.jobs.values():
         if job.underwent(MOVES) or facts.may_be_resent(job):
             continue
-        longest = _MAX_IDLE + max(map(batch_wait, facts.plan.tasks.values()))
+        # A batch that finds no free slot is released, and fills again in another worker.
+        longest = _MAX_IDLE + 2 * max(map(batch_wait, facts.plan.tasks.values()))
         for due, until in _waits(facts, job):
             if until - due > longest:
                 reasons = [*general, *_settings(facts, job), *_limit(facts, job, until), *_predecessors(facts, job)]

@@ -144,8 +144,9 @@ def operator_actions_take_effect(facts: Facts) -> Iterator[str]:
             job, after = facts.jobs[job_id], action.after.get(job_id)
             if not _has_effect(facts, action, job, before, after):
                 yield f"{action.event.do} at {action.start:.3f} left the {before.state} {job} {after and after.state}"
+            # Unlike a cancellation, a removal does not reach a worker that has already claimed the job.
             if (
-                action.event.do in DELETIONS
+                action.event.do in (CANCELS if before.state == "active" else DELETIONS)
                 and not job.underwent(REVIVALS, action.start)
                 and not facts.may_be_resent(job)
             ):

@@ -5,7 +5,6 @@ Each thread of a simulated process is a greenlet, which runs until it blocks. Ti
 
 import asyncio
 import heapq
-import sys
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -88,14 +87,12 @@ class Thread(greenlet):
             raise GreenletExit
         if timeout is not None:
             kernel.call_at(kernel.now + timeout + _TIMER_LATENESS, self._resume, self._turn)
-        # Python keeps these for each real thread.
-        loop, hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
+        loop = asyncio._get_running_loop()  # Python keeps this for each real thread.
         asyncio._set_running_loop(None)
         try:
             kernel.scheduler.switch()
         finally:
             asyncio._set_running_loop(loop)
-            sys.set_asyncgen_hooks(*hooks)
 
     def wake(self) -> None:
         self.kernel.call_at(self.kernel.now, self._resume, self._turn)

@@ -119,6 +119,17 @@ class EventLoop(asyncio.BaseEventLoop):
     def time(self) -> float:
         return self._kernel.now
 
+    def run_forever(self) -> None:
+        """Leave out the hooks for async generators, which all simulated threads would share."""
+        self._thread_id = id(self)
+        asyncio._set_running_loop(self)
+        self._stopping = False
+        try:
+            while not self._stopping:
+                self._run_once()  # type: ignore[attr-defined]
+        finally:
+            asyncio._set_running_loop(None)
+
     def select(self, timeout: float | None) -> None:
         self._iterations += 1
         if timeout != 0 or self._kernel.is_closed or self._iterations > _MAX_ITERATIONS_PER_INSTANT:

@@ -125,6 +125,7 @@ def virtual_runtime(network: Network, random: Random, on_log: Callable[[logging.
             stack.enter_context(patch.object(owner, name, _if_simulated(replacement, getattr(owner, name))))
         stack.enter_context(_ordered_hashes())
         stack.callback(sys.set_asyncgen_hooks, *sys.get_asyncgen_hooks())
+        sys.set_asyncgen_hooks(None, _close_generator)
         stack.callback(network.kernel.close)
         yield
 
@@ -146,6 +147,11 @@ def deferred_collection() -> Iterator[None]:
             gc.collect(0)  # Everything that was created meanwhile is still in the youngest generation.
             logging.disable(logging.NOTSET)
             gc.enable()
+
+
+def _close_generator(generator: Any) -> None:
+    if is_simulated() and (loop := asyncio._get_running_loop()):
+        loop.call_soon(loop.create_task, generator.aclose())
 
 
 def _replacements(network: Network) -> list[tuple[object, str, Callable[..., object]]]:
