@@ -1,7 +1,6 @@
 """Simulate deployments in virtual time, and check echomq's guarantees. See README.md in this directory."""
 
 import argparse
-import gc
 import json
 import multiprocessing
 import os
@@ -68,7 +67,6 @@ def main() -> int:
         plans = [generate(seed) for seed in seeds]
         _write(f"Simulating seeds {seeds[0]} to {seeds[-1]}")
     import_product()
-    gc.freeze()
     total = failed = 0
     for plan, violations in _judge_all(plans, jobs=arguments.jobs, trace=arguments.trace):
         total += 1

@@ -123,7 +123,9 @@ class Observer:
         self._calls = history.plan.calls
 
     async def list_jobs(self) -> dict[str, Listed]:
-        found = await self._app.ainspector().jobs(JobFilter(queues=self._queues, states=_STATES), limit=1000)
+        found = await self._app.ainspector().jobs(
+            JobFilter(queues=self._queues, states=_STATES), limit=1000, newest_first=False
+        )
         jobs = {str(job.record.job_id): _to_listed(job) for job in found.jobs}
         for job_id, run in {run.job_id: run for run in self._history.all(Run)}.items():
             call = self._calls[run.number]
@@ -136,6 +138,9 @@ class Observer:
     async def take_snapshot(self, now: float) -> Snapshot:
         counts = {queue: await self._count(queue) for queue in self._queues}
         snapshot = Snapshot(start=now, jobs=await self.list_jobs(), counts=counts)
+        for job_id in sorted(snapshot.jobs)[-4:]:
+            stored = await self._app.ajobs(snapshot.jobs[job_id].queue).get_job(job_id)
+            snapshot.stored_states[job_id] = str(getattr(stored, "state", "absent"))
         if any(TAG in job.tags for job in snapshot.jobs.values()):
             tagged = JobFilter(queues=self._queues, states=_STATES, tags=[TAG])
             found = await self._app.ainspector().jobs(tagged, limit=1000)

@@ -102,7 +102,8 @@ async def _child(serial: int) -> int:
 class Behavior:
     """The code of the tasks, and the outside world that they share."""
 
-    def __init__(self, kernel: Kernel, history: History) -> None:
+    def __init__(self, kernel: Kernel, history: History, on_run: Callable[[Run], None]) -> None:
+        self._on_run = on_run
         self.kernel = kernel
         self.history = history
         self.run_count = 0
@@ -146,10 +147,12 @@ class Behavior:
             queue=ctx.queue,
             lane=ctx.lane,
             token=ctx.token,
+            attempt=ctx.attempt,
             retries=ctx.retries,
             headers=dict(ctx.headers),
             declared=declared,
         )
+        self._on_run(run)
         return self.history.add(run)
 
     @contextmanager

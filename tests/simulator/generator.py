@@ -33,7 +33,7 @@ _MECHANISMS = (
     "batch",
 )
 _SETTINGS = (
-    *("delays", "timeouts", "expiry", "priority", "lanes", "lanes", "tags", "payloads", "queue_limits"),
+    *("delays", "timeouts", "expiry", "priority", "priority", "lanes", "lanes", "tags", "payloads", "queue_limits"),
     *("backlog", "backlog", "shards", "two_queues", "hooks", "hooks", "snoozes"),
 )
 _ROUTES = ("enqueue_many", "enqueue_many", "enqueue_sync", "task_by_name", "outbox", "schedule", "workflow", "workflow")
@@ -122,6 +122,8 @@ class _Generator:
             limits=self._declared_limits(),
             shards=self._shards,
             hooks="hooks" in self._features,
+            failover_grace=self._pick(0, 10) if self._faults else 0,
+            stale_writes=self._chance(0.25),
             latency=self._pick(0.001, 0.001, 0.005),
         )
 

@@ -44,6 +44,7 @@ class Run(Record, kw_only=True):
     queue: str
     lane: str | None
     token: int
+    attempt: int
     retries: int
     headers: dict[str, str]
     declared: Options
@@ -97,12 +98,14 @@ class Snapshot(Record, kw_only=True):
     Attributes:
         counts: The totals by queue and name.
         tagged: The ids that a search for `plan.TAG` has found.
+        stored_states: The states that `get_job` reports for some of the jobs.
         is_settled: Whether nothing more will happen unless the dead jobs are removed.
     """
 
     jobs: dict[str, Listed]
     counts: dict[str, dict[str, int]]
     tagged: list[str] | None = None
+    stored_states: dict[str, str] = {}
     is_settled: bool = False
 
 
@@ -156,7 +159,7 @@ class History:
 def describe(record: Record) -> str:
     """Return a line of the trace."""
     fields = {name: getattr(record, name) for name in record.__struct_fields__}
-    for name in ("start", "end", "declared", "before", "after"):
+    for name in ("start", "end", "declared", "before", "after", "stored_states"):
         fields.pop(name, None)
     if isinstance(record, Snapshot):
         fields["jobs"] = " ".join(f"#{job.number}:{job.state}" for job in record.jobs.values())

@@ -89,6 +89,8 @@ class Plan(Struct, omit_defaults=True):
         limits: The declared limits of the main queue.
         shards: The shard count of the main queue.
         hooks: Whether the application has middleware, which makes the server keep notices.
+        failover_grace: The worker option. With it, a worker that has lost a job goes on to acknowledge it.
+        stale_writes: Whether the writes of a job's earlier attempts arrive again at the start of each later one.
         latency: The longest time that data takes to or from the server.
     """
 
@@ -100,6 +102,8 @@ class Plan(Struct, omit_defaults=True):
     limits: Options = {}
     shards: int = 1
     hooks: bool = False
+    failover_grace: float = 0
+    stale_writes: bool = False
     latency: float = 0.001
 
     @property

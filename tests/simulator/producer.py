@@ -161,7 +161,7 @@ class Producer:
         wait = self._history.add(Wait(start=self._kernel.now, number=record.call.number, job_id=record.job_id))
         self.waiters.append(asyncio.create_task(self._wait(wait, handle)))
 
-    async def _wait(self, wait: Wait, handle: _Handle) -> None:
+    async def _wait(self, wait: Wait, handle: _Handle, *, is_late: bool = False) -> None:
         try:
             wait.value, wait.answer = await _result(handle), "result"
         except (errors.JobFailedError, errors.WorkflowFailedError):
@@ -171,6 +171,9 @@ class Producer:
         except errors.EchoMQError as error:
             wait.value, wait.answer = repr(error), "error"
         wait.end = self._kernel.now
+        if wait.answer == "result" and wait.job_id and not is_late:  # A later caller depends on the stored result.
+            late = self._history.add(Wait(start=wait.end, number=wait.number, job_id=wait.job_id))
+            await self._wait(late, handle, is_late=True)
 
 
 async def _result(handle: _Handle) -> object:

@@ -29,8 +29,8 @@ T = TypeVar("T")
 FAULTS = ("kill", "freeze", "partition", "lose_replies", "outage", "deploy")
 
 _DAY = 86_400
-_PATIENCE = 45
-"""For how long no job may start before the simulation gives up on the rest."""
+_PATIENCE = 70
+"""For how long no job may start before the simulation gives up. A limit lasts a minute after its removal."""
 _MAX_DURATION = 400
 _WORKER_OPTIONS = WorkerOptions(
     lease=LEASE,
@@ -70,7 +70,7 @@ class _Simulation:
         self._random = Random(plan.seed)
         self._server = Server(self._kernel, self._report, self._note if verbose else None)
         self._network = Network(self._kernel, self._server, self._random, plan.latency)
-        self._behavior = Behavior(self._kernel, history)
+        self._behavior = Behavior(self._kernel, history, self._on_run)
         self._database = Database() if any(event.do == "outbox" for event in plan.events) else None
         self._declared = plan.tasks
         self._worker_numbers = count()
@@ -139,7 +139,12 @@ class _Simulation:
     def _start_worker(self, slot: int, delay: float = 0) -> None:
         self._slots[slot] = process = Process(f"worker{next(self._worker_numbers)}")
         process.frozen_until = self._kernel.now + delay
-        options = replace(_WORKER_OPTIONS, concurrency=self._plan.concurrency, name=process.name)
+        options = replace(
+            _WORKER_OPTIONS,
+            concurrency=self._plan.concurrency,
+            failover_grace=self._plan.failover_grace,
+            name=process.name,
+        )
         self._workers[process] = Worker(self._create_release().app, self._plan.queues, options=options)
         if self._kernel.now < self._outage_ends:
             self._cut_off(process)
@@ -316,6 +321,10 @@ class _Simulation:
         self._history.add(Leftovers(start=self._kernel.now, keys=keys, is_after_retention=is_after_retention))
 
     # These run in any process.
+
+    def _on_run(self, run: Run) -> None:
+        if self._plan.stale_writes:
+            self._kernel.call_at(run.start, self._server.repeat_stale_writes, run.job_id, run.token)
 
     def _report(self, text: str) -> None:
         self._history.add(Problem(start=self._kernel.now, text=text))

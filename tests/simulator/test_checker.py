@@ -40,7 +40,7 @@ PLAN = Plan(
         Event(0.5, "schedule", [Call(17, "plain")], options={"every": 1}),
         Event(1.2, "jobs.cancel", job=16),
         Event(2.0, "enqueue", [Call(18, "unique")]),
-        Event(2.0, "enqueue", [Call(19, "plain", options={"priority": -1})]),
+        Event(2.0, "enqueue", [Call(19, "plain")]),
         Event(2.5, "jobs.signal", job=13),
     ],
 )
@@ -90,7 +90,9 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
         change(f.enqueues[19], start=10, end=10),
         change(run(f, 4), start=20, end=21),
     ),
-    "higher_priorities_go_first": lambda f: change(run(f, 2), start=3, end=3),
+    "higher_priorities_go_first": lambda f: [
+        change(job, state="pending", priority=index) for index, job in enumerate(f.snapshots[0].jobs.values())
+    ],
     "batches_fill_within_their_bounds": lambda f: change(run(f, 11), declared={"max_size": 1}),
     "duplicates_are_dropped": lambda f: change(f.enqueues[18], start=0.6, end=0.6),
     "only_duplicates_are_dropped": lambda f: change(f.enqueues[8], start=1, end=1),

@@ -118,6 +118,12 @@ class Job:
         """Return the actions with these names that affected the job in a period, or may have."""
         return [action for action in self.actions if action.event.do in names and overlaps(action, start, end)]
 
+    def revived_at(self, before: float) -> float:
+        """Return when an operator last retried the job while it was certainly dead, or 0."""
+        actions = [action for action in self.underwent(REVIVALS[:2], 0, before) if not action.event.remote]
+        dead = [action for action in actions if self.id in action.before and action.before[self.id].state == "dead"]
+        return max((action.end for action in dead if action.end < before), default=0)
+
     def last_run(self, before: float) -> Run | None:
         return next((run for run in reversed(self.runs) if run.start <= before), None)
 
@@ -141,6 +147,7 @@ class Facts:
             self.steps[step.serial].append(step)
         self.jobs: dict[str, Job] = {}
         self._collect_jobs()
+        self._verdicts = {run: self._find_verdict(run) for run in self.runs}
 
     def _collect_jobs(self) -> None:
         for number, enqueue in self.enqueues.items():
@@ -253,6 +260,9 @@ class Facts:
 
     def verdict(self, run: Run) -> Verdict | None:
         """Return what must become of the job after a run, or None if a fault or an operator may have interfered."""
+        return self._verdicts[run]
+
+    def _find_verdict(self, run: Run) -> Verdict | None:
         job = self.jobs[run.job_id]
         period = run.start - batch_wait(run.declared) - TRANSIT, run.end + TRANSIT
         if self.is_disturbed(0, run.end):  # A request to stop stays with a job whose worker was lost.
@@ -334,6 +344,14 @@ class Facts:
         """Return the calls that may supersede a job, because it is debounced or being cancelled."""
         key = unique_key(job.origin)
         if key is None:
+            return []
+        is_sleeping = job.runs and job.runs[-1].outcome == "suspended"
+        may_be_claimed = (
+            self.faults or self.settings or "limit" in job.origin.declared or job.origin.route == "schedule"
+        )
+        if (is_sleeping or not job.runs) and not (
+            job.actions or may_be_claimed or "max_size" in job.origin.declared or self.may_expire(job, inf)
+        ):
             return []
         return [
             other

@@ -63,11 +63,14 @@ def dead_jobs_have_a_reason(facts: Facts) -> Iterator[str]:
         for time, listed in job.sightings:
             if listed.state != "dead":
                 continue
-            run = job.last_run(time)
+            run, revived_at = job.last_run(time), job.revived_at(time)
+            has_started = run is not None or any(
+                seen.error.startswith("expired") for at, seen in job.sightings if at <= revived_at
+            )
             is_explained = (
-                (run and facts.verdict(run) in ("dead", None))
-                or (listed.error.startswith("cancelled") and job.underwent(CANCELS, 0, time))
-                or (listed.error.startswith("expired") and facts.may_expire(job, time))
+                (run and run.end >= revived_at and facts.verdict(run) in ("dead", None))
+                or (listed.error.startswith("cancelled") and job.underwent(CANCELS, revived_at, time))
+                or (listed.error.startswith("expired") and facts.may_expire(job, time) and not has_started)
                 or ("lease" in listed.error and facts.is_disturbed(0, time))
                 or job.underwent(["workflows.delete"], 0, time)
                 or facts.was_refused(job)
@@ -84,6 +87,10 @@ def finished_jobs_do_not_repeat(facts: Facts) -> Iterator[str]:
             if verdict not in ("completed", "dead"):
                 continue
             revivals = job.underwent(REVIVALS, run.end) if verdict == "dead" else []
+            if job.origin.route == "always":  # A clean-up step runs again with the work.
+                revivals += [
+                    action for action in facts.actions if action.event.do in REVIVALS and action.end > job.origin.start
+                ]
             until = min((action.start for action in revivals), default=inf)
             if any(run.start < later.start < until for later in job.runs):
                 yield f"{job} ran again after it was {verdict} at {run.end:.3f}"
@@ -118,6 +125,8 @@ def only_failures_use_attempts(facts: Facts) -> Iterator[str]:
             lost = sum(fault.kind != "shutdown" and overlaps(fault, since - LEASE, run.start) for fault in facts.faults)
             if expected is not None and not expected <= run.retries <= expected + lost:
                 yield f"{job} has used {run.retries} attempts instead of {expected} at {run.start:.3f}"
+            if not (facts.faults or job.actions) and run.attempt != (previous.attempt if previous else 0) + 1:
+                yield f"{job} is in attempt {run.attempt} at {run.start:.3f}"
 
 
 def _expected_retries(facts: Facts, job: Job, previous: Run | None, run: Run) -> int | None:
@@ -187,7 +196,7 @@ def only_timeouts_and_requests_interrupt(facts: Facts) -> Iterator[str]:
             if (
                 run.outcome == "interrupted"
                 and not facts.has_timed_out(run)
-                and not job.underwent(DELETIONS, 0, run.end)
+                and not job.underwent(DELETIONS, job.revived_at(run.start), run.end)
             ):
                 yield f"{job} was interrupted at {run.interrupted_at:.3f} for no reason"
 

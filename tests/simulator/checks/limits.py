@@ -4,6 +4,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import combinations, permutations
+from math import inf
 from typing import Any
 
 from tests.simulator.checks.facts import (
@@ -50,7 +51,11 @@ def _limited_runs(facts: Facts, name: str) -> Iterator[tuple[str, Any, list[Run]
         value = limit.get(name, name == "concurrency" and int("ordered" in limit))
         if value and limit == enqueue.declared.get("limit") and not facts.was_refused(facts.jobs[run.job_id]):
             groups[f"the limit {limit} of {facts.gate(run.number, run.lane)}", value].append(run)
+        # The limit of a queue or lane is on its active jobs, as in the base protocol, and a removed job is not one.
+        is_removed = facts.jobs[run.job_id].underwent(["jobs.remove", "bulk.remove"], 0, run.end)
         for setting in _settings_during(facts, name, run):
+            if is_removed and not setting.task:
+                continue
             groups[f"{setting._replace(lane=setting.lane and run.lane)}", setting.value].append(run)
     return ((subject, value, runs) for (subject, value), runs in groups.items())
 
@@ -162,20 +167,26 @@ def _waits_during(facts: Facts, job: Job, enqueue: Enqueue, limit: Setting) -> b
 
 
 def higher_priorities_go_first(facts: Facts) -> Iterator[str]:
-    """Of two new jobs that wait in the same lane and under the same limit, the higher priority starts first."""
-    if facts.faults or facts.plan.shards > 1 or facts.settings:
-        return
-    jobs = [job for job in facts.jobs.values() if job.runs and not job.actions and facts.is_certain(job.origin)]
-    jobs = [job for job in jobs if not (_is_ordered(facts, job) or unique_key(job.origin) or job.runs[0].batch)]
-    for high, low in permutations(jobs, 2):
-        a, b = high.runs[0], low.runs[0]
-        if (a.queue, a.lane, facts.gate_of(high)) != (b.queue, b.lane, facts.gate_of(low)):
-            continue
-        is_waiting = high.origin.end + delay(high.origin) + 1 < b.start < a.start - 0.35
-        if facts.gate_of(high):  # A limit gives its slot away before a worker is free to run the job.
-            is_waiting &= facts.plan.concurrency > 2 and "key" not in a.declared["limit"] and len(facts.plan.tasks) == 1
-        if is_waiting and option(high.origin, "priority", 0) > option(low.origin, "priority", 0):
-            yield f"{low} started at {b.start:.3f}, before {high}"
+    """Within a lane, and at a limit, the oldest job of the highest priority is next."""
+    for snapshot in facts.snapshots if facts.plan.shards == 1 else ():
+        for (first_id, first), (second_id, second) in combinations(snapshot.jobs.items(), 2):
+            if first.state != second.state or first.queue != second.queue:
+                continue
+            if first.state == "pending" and first.lane == second.lane and first.priority < second.priority:
+                yield f"job #{first.number} is ahead of #{second.number} at {snapshot.start:.3f}"
+            if first.state == "blocked":
+                ranked = sorted([(-first.priority, first_id), (-second.priority, second_id)])
+                yield from _check_unblocking(facts, snapshot.start, *(facts.jobs[job_id] for _, job_id in ranked))
+
+
+def _check_unblocking(facts: Facts, time: float, first: Job, second: Job) -> Iterator[str]:
+    limit = first.origin.declared.get("limit", {})
+    is_serial = limit.get("concurrency") == 1 and facts.gate_of(first) == facts.gate_of(second)
+    is_changed = first.actions or second.actions or len(first.enqueues) > 1 or len(second.enqueues) > 1
+    if is_serial and not (is_changed or facts.faults or facts.settings):
+        a, b = (min((run.start for run in job.runs if run.start > time), default=inf) for job in (first, second))
+        if b < a < inf and option(first.origin, "lane") == option(second.origin, "lane"):
+            yield f"{second} was unblocked at {b:.3f}, before {first}"
 
 
 def batches_fill_within_their_bounds(facts: Facts) -> Iterator[str]:

@@ -22,8 +22,10 @@ from tests.simulator.plan import LEASE, MAIN, PAUSE
 
 Period = tuple[float, float]
 
-_MAX_IDLE = 1.3
-"""A busy worker looks for due jobs and gates once per second, with jitter."""
+_MAX_IDLE = 0.7
+"""A busy worker looks for due jobs twice per second, with jitter."""
+_SWEEP = 1.0
+"""How often workers look for gates and workflows that an operator has changed."""
 _RECOVERY = LEASE + 10
 """After a fault, a lease has to expire and be reaped, and a gate has to be checked."""
 _SLOWEST_RATE = 0.5
@@ -32,7 +34,7 @@ _RECHECK = 5
 
 
 def ready_jobs_start_promptly(facts: Facts) -> Iterator[str]:
-    """A job that is due starts within about a second, unless a pause, a limit, a fault or busy workers hold it up."""
+    """A job that is due starts within a second, unless a pause, a limit, a fault or busy workers hold it up."""
     general = list(_general_delays(facts))
     for job in facts.jobs.values():
         if job.underwent(MOVES) or facts.may_be_resent(job):
@@ -54,12 +56,26 @@ def _waits(facts: Facts, job: Job) -> Iterator[Period]:
         seen = [(time, listed.state) for time, listed in job.sightings if since < time < until]
         if run is None:
             until = max((time for time, state in seen if state != "dead"), default=0)
-        due = (facts.due_after(previous) or inf) if previous else _first_due(facts, job)
+        due = _next_due(facts, job, previous) if previous else _first_due(facts, job)
         if changes := job.underwent((*RESCHEDULES, *DELETIONS), since, until):
             due, since = inf, max(change.end + change.event.seconds for change in changes)
         if previous or not is_debounced(job.origin):
             due = min([due, *(time for time, state in seen if state in ("pending", "blocked") and time >= since)])
         yield due, until
+
+
+def _next_due(facts: Facts, job: Job, run: Run) -> float:
+    due = facts.due_after(run) or inf
+    if (
+        run.outcome == "suspended"
+        and facts.verdict(run)
+        and (step := facts.steps[run.serial][-1]).kind == "wait_for_signal"
+    ):
+        received = {visit.value for visit in facts.steps_of(job, step.name)}
+        for signal in facts.signals(job):
+            if signal.verdict == "SignalSent" and signal.event.options.get("value", 1) in received:
+                due = min(due, max(run.end, signal.end))
+    return due
 
 
 def _first_due(facts: Facts, job: Job) -> float:
@@ -92,6 +108,8 @@ def _general_delays(facts: Facts) -> Iterator[Period]:
         yield fault.start, fault.end + (1 if fault.kind == "shutdown" else _RECOVERY)
         yield from ((run.start, run.end) for run in facts.runs if run.end > fault.start)  # A suspect runs alone.
     for action in facts.actions:
+        if action.event.do in (*DELETIONS, *MOVES, "jobs.reschedule") and action.before != action.after:
+            yield action.start, action.end + _SWEEP
         if action.event.do == "workers.pause":
             resumes = [other for other in facts.actions if other.event.do == "workers.resume"]
             yield action.start, max((other.end for other in resumes), default=inf)
@@ -136,8 +154,9 @@ def _predecessors(facts: Facts, job: Job) -> Iterator[Period]:
     for other in facts.jobs.values() if key else ():
         is_earlier = other.origin.start <= job.origin.end or not facts.is_certain(job.origin)
         if other is not job and unique_key(other.origin) == key and is_earlier:
-            yield 0, facts.ended_by(other, or_dead=True)
-            yield from ((run.start, run.end + _RECHECK) for run in other.runs if facts.steps[run.serial])
+            if any(facts.steps[run.serial] for run in other.runs):
+                yield 0, facts.ended_by(other, or_dead=True) + _RECHECK
+            yield from ((run.start - batch_wait(run.declared), run.end + 0.5) for run in other.runs)
 
 
 def _full_periods(runs: list[Run], capacity: int) -> Iterator[Period]:

@@ -14,6 +14,7 @@ from tests.simulator.checks.facts import (
     REVIVALS,
     TICK,
     TRANSIT,
+    WORKFLOWS,
     Facts,
     Job,
     option,
@@ -83,8 +84,9 @@ def hooks_report_each_end(facts: Facts) -> Iterator[str]:
         for name, count in (("success", verdicts["completed"]), ("failure", verdicts["dead"])):
             if not count <= hooks[job.id, name] <= count + verdicts[None] and not facts.was_refused(job):
                 yield f"on_{name} ran {hooks[job.id, name]} times for {job}"
-        if not any(hooks[job.id, name] for name in ("success", "failure", "discard")):
-            yield f"no hook reported the end of {job}"
+        ends = sum(hooks[job.id, name] for name in ("success", "failure", "discard"))
+        if not ends or (ends > 1 + len(job.underwent(REVIVALS)) and job.origin.route not in WORKFLOWS):
+            yield f"hooks reported {ends} ends of {job}"
 
 
 def counts_equal_listings(facts: Facts) -> Iterator[str]:
@@ -100,6 +102,10 @@ def counts_equal_listings(facts: Facts) -> Iterator[str]:
             for name, count in counts.items():
                 if name not in ("completed", "dead_lettered") and count != listed[name] and not is_moving:
                     yield f"{queue} counts {count} {name} at {snapshot.start:.3f}, but lists {listed[name]}"
+        for job_id, stored in snapshot.stored_states.items():
+            state = snapshot.jobs[job_id].state
+            if stored != state and not (stored == "scheduled" and state in ("delayed", "retrying", "blocked")):
+                yield f"job #{snapshot.jobs[job_id].number} is {stored} at {snapshot.start:.3f}, but listed as {state}"
         if set(snapshot.tagged or ()) != {job_id for job_id, job in snapshot.jobs.items() if TAG in job.tags}:
             yield f"a search by tag differs from the listing at {snapshot.start:.3f}"
 
@@ -165,7 +171,7 @@ def _has_effect(facts: Facts, action: Action, job: Job, before: Listed, after: L
         key = unique_key(job.origin)
         has_rival = key and any(unique_key(call) == key and call.job_id != job.id for call in facts.enqueues.values())
         return (
-            after.state != "dead"
+            (after.state != "dead" and not after.error)
             or bool(has_rival)
             or (name == "bulk.retry" and before.error.startswith(("cancelled", "expired")))
         )

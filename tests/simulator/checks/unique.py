@@ -27,12 +27,12 @@ def duplicates_are_dropped(facts: Facts) -> Iterator[str]:
     for first, second in _equivalent_pairs(facts):
         call = second.origin
         is_exempt = first.underwent((*DELETIONS, *REVIVALS), 0, call.end) or facts.may_expire(first, call.end)
-        if not is_exempt and facts.is_certain(call) and call.end < _blocks_until(facts, first):
+        if not is_exempt and facts.is_certain(call) and call.end < _blocks_until(facts, first, call):
             yield f"{second} was created at {call.end:.3f}, although {first} blocked it"
 
 
-def _blocks_until(facts: Facts, job: Job) -> float:
-    """Return a time until which a job certainly blocked its duplicates."""
+def _blocks_until(facts: Facts, job: Job, call: Enqueue) -> float:
+    """Return a time until which a job certainly blocked a duplicate."""
     unique = uniqueness(job.origin) or {}
     if not job.runs or job.underwent(REVIVALS) or not all(map(facts.kept_lease, job.runs)):
         return 0
@@ -43,13 +43,12 @@ def _blocks_until(facts: Facts, job: Job) -> float:
     if not _ends_at_start(job.origin):
         return float(max(last.end, period_end - TICK))
     # A claim counts as a start until the worker has blocked or released the job.
-    if first.token > 1:
-        listed = [time for time, seen in job.sightings if time < first.start and seen.state == "blocked"]
-        return (
-            min(job.origin.start + delay(job.origin), first.start, *listed) - TICK
-            if not job.actions and len(job.enqueues) == 1
-            else 0
-        )
+    changes = [run.end for run in facts.runs] + [enqueue.end + delay(enqueue) for enqueue in job.enqueues]
+    is_irregular = (
+        facts.faults or facts.settings or job.actions or first.batch or "rate" in first.declared.get("limit", {})
+    )
+    if first.token > 1 and (is_irregular or any(call.start - 0.7 < time < call.end + TRANSIT for time in changes)):
+        return 0
     return float(max(first.start - batch_wait(first.declared) - 0.5, period_end - TICK))
 
 
@@ -82,6 +81,8 @@ def _releases_by(facts: Facts, job: Job) -> float:
         return inf
     ended = facts.ended_by(job, or_dead=True)
     cancels = [action.end for action in job.underwent(["jobs.cancel"])]
+    if not job.runs and not is_debounced(job.origin):
+        ended = min(ended, job.origin.end + delay(job.origin) + option(job.origin, "expires_in", inf))
     period_end = job.origin.end + (uniqueness(job.origin) or {}).get("period", 0)
     if not any(run.outcome == "success" for run in job.runs):
         period_end = min([period_end, ended, *cancels])

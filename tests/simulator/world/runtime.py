@@ -126,6 +126,7 @@ def virtual_runtime(network: Network, random: Random, on_log: Callable[[logging.
         stack.enter_context(_ordered_hashes())
         stack.callback(sys.set_asyncgen_hooks, *sys.get_asyncgen_hooks())
         sys.set_asyncgen_hooks(None, _close_generator)
+        stack.callback(network.server.close)
         stack.callback(network.kernel.close)
         yield
 
@@ -140,11 +141,14 @@ def deferred_collection() -> Iterator[None]:
         warnings.simplefilter("ignore", ResourceWarning)
         warnings.filterwarnings("ignore", "coroutine .* was never awaited")
         gc.disable()
+        gc.freeze()  # Spares the collections below from scanning older objects.
         try:
             yield
         finally:
             logging.disable()
-            gc.collect(0)  # Everything that was created meanwhile is still in the youngest generation.
+            while gc.collect():  # Finalizers create more garbage.
+                pass
+            gc.unfreeze()
             logging.disable(logging.NOTSET)
             gc.enable()
 

@@ -2,7 +2,7 @@
 
 import hashlib
 import sys
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -42,6 +42,7 @@ class Server:
         self._store = Store(0, self._publish)
         self._scripts: dict[bytes, Script] = {}
         self._clients: list[Client] = []
+        self._fenced = defaultdict[bytes, list[tuple[int, list[bytes]]]](list)
         self._blocked: list[Client] = []
         self._runnable = deque[Client]()
 
@@ -62,6 +63,17 @@ class Server:
             client.commands.extend(iter(client.reader.gets, False))
             self._runnable.append(client)
             self._run()
+
+    def repeat_stale_writes(self, job_id: str, token: int) -> None:
+        """Execute once more what was sent for a job with older tokens, like late copies of calls that were retried."""
+        client = Client("stale", lambda _: None)
+        client.commands.extend(command for used, command in self._fenced[job_id.encode()] if used < token)
+        self._runnable.append(client)
+        self._run()
+
+    def close(self) -> None:
+        """Detach the store, which the Lua interpreter keeps alive until it collects its own garbage."""
+        del self._store.publish
 
     def flush_scripts(self) -> None:
         self._scripts.clear()
@@ -98,12 +110,22 @@ class Server:
             case [b"HELLO", *_]:
                 return _encode(_HELLO)
         reply = self._execute(command)
-        if self._trace is not None and command[0] == b"EVALSHA":
-            words = b" ".join(word[:40] for word in command[3:4] + command[3 + int(command[2]) :])
-            self._trace(f"{client.name} {_script_names().get(command[1])} {words!r:.250} -> {reply!r:.250}")
+        if command[0] == b"EVALSHA":
+            self._record(client, command, reply)
         if isinstance(reply, ErrorReply) and reply.code in ("ERR", "WRONGTYPE"):
             self._on_error(f"the server replied {reply.text}")
         return _encode(reply)
+
+    def _record(self, client: Client, command: list[bytes], reply: Reply) -> None:
+        end = 3 + int(command[2])
+        keys, arguments = command[3:end], command[end:]
+        match arguments:
+            case [job_id, token, *_] if client.name.startswith("worker") and token.isdigit():
+                if any(key.endswith(b":job:" + job_id) for key in keys):
+                    self._fenced[job_id].append((int(token), command))
+        if self._trace is not None:
+            words = b" ".join(word[:40] for word in keys[:1] + arguments)
+            self._trace(f"{client.name} {_script_names().get(command[1])} {words!r:.250} -> {reply!r:.250}")
 
     def _execute(self, command: list[bytes]) -> Reply:
         reply: Reply
