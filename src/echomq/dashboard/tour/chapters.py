@@ -172,7 +172,7 @@ async def _claim(queue: ScratchQueue, *, lease_ms: int) -> AsyncIterator[Step]:
         await queue.run(complete, job.job_id, job.token),
         [
             Mark("complete.lua", "if not end_lease(", "End the lease: remove the id from `active`."),
-            Mark("complete.lua", "'DEL', job_key", "Delete the row."),
+            Mark("lib/complete_job.lua", "'DEL', job_key", "Delete the row."),
         ],
         sets=_PENDING_AND_ACTIVE,
     )
@@ -351,9 +351,7 @@ async def _retries(queue: ScratchQueue, *, max_attempts: int) -> AsyncIterator[S
             exchange,
             [
                 marks.ATTEMPTS_LEFT,
-                Mark(
-                    "retry.lua", "'state', 'scheduled'", "Keep the error, and schedule the job.", "return 'scheduled'"
-                ),
+                Mark("retry.lua", "defer_job(", "Schedule the job for its next attempt."),
             ],
             sets=_ALL_SETS,
         )
@@ -365,7 +363,7 @@ async def _retries(queue: ScratchQueue, *, max_attempts: int) -> AsyncIterator[S
             await queue.run(promote),
             [
                 Mark("promote.lua", "'ZRANGE', schedule_key", "Every due time up to now."),
-                Mark("promote.lua", "'ZREM', schedule_key", "Move the ids.", last="'ZADD', pending_key"),
+                Mark("promote.lua", "'ZREM', schedule_key", "Move the ids.", last="make_many_ready("),
             ],
             sets=_ALL_SETS,
         )
@@ -379,7 +377,7 @@ async def _retries(queue: ScratchQueue, *, max_attempts: int) -> AsyncIterator[S
         exchange,
         [
             marks.ATTEMPTS_LEFT,
-            Mark("retry.lua", "'state', 'dead'", "Dead-letter the job and count it.", "return 'dead'"),
+            Mark("retry.lua", "dead_letter(", "Dead-letter the job and count it."),
         ],
         sets=_ALL_SETS,
     )

@@ -46,16 +46,18 @@ WRITE_LEASE: Final = Mark(
 LEAVE_PENDING: Final = Mark("claim.lua", "'ZREM', pending_key", "Remove the ids that were read from `pending`.")
 READ_ROW: Final = Mark("claim.lua", "'HMGET', job_key", "For a ghost, every field comes back empty.")
 CONSUME_ID: Final = Mark("claim.lua", "consumed[#consumed + 1]", "The id will be removed whether or not it has a row.")
-FENCE: Final = Mark("complete.lua", "attempts ~= token", "The fence: one comparison, before any write.", last="end")
+FENCE: Final = Mark(
+    "lib/check_token.lua", "attempts ~= token", "The fence: one comparison, before any write.", last="end"
+)
 ATTEMPTS_LEFT: Final = Mark("retry.lua", "= attempts_exhausted(", "Compare the attempts so far with the limit.")
 CLAIM: Final = (READ_OLDEST, NEXT_TOKEN, LEAVE_PENDING, DEADLINE, WRITE_LEASE)
 NOTHING_TO_CLAIM: Final = Mark(
     "claim.lua", "if not served then", "No job was found: reply with an empty array.", last="end"
 )
-NO_ROW: Final = Mark("complete.lua", "if not attempts then", "Without a row there is no job. Reply 0.", last="end")
-DELETE_JOB: Final = Mark("complete.lua", "if not end_lease(", "End the lease and delete the job.", last="'DEL'")
+NO_ROW: Final = Mark("complete.lua", "if not job then", "Without a row there is no job. Reply 0.", last="end")
+DELETE_JOB: Final = Mark("complete.lua", "if not end_lease(", "End the lease and delete the job.", last="complete_job(")
 REAP: Final = (
     Mark("lib/reap_expired.lua", "'ZRANGE', active_key", "Every deadline up to now."),
-    Mark("lib/reap_expired.lua", "'ZREM', active_key", "End those leases."),
+    Mark("lib/reap_expired.lua", "end_lease(", "End those leases."),
     Mark("lib/make_ready.lua", "add_to_ready(base", "Make the job ready again.", last="'HSET'"),
 )
