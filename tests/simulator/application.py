@@ -190,7 +190,7 @@ class Behavior:
     async def _take_step(self, ctx: Context, step: Step, child: Task[..., int]) -> None:
         async def execute() -> int:
             step.is_executed = True
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(0.4)
             return step.serial
 
         match step.kind:

@@ -53,11 +53,45 @@ _ACTION_GROUPS = (
     ("jobs.set_task_limits",),
     tuple(actions.ON_WORKERS),
 )
-_RELATED_ACTIONS = {
+_RELATED = {
+    "backlog": ["enqueue_many"],
+    "queue_limits": ["lanes"],
+    "signals": ["jobs.signal"] * 3,
     "lanes": [name for name in actions.ACTIONS if name.startswith("lanes.")],
     "workflow": list(actions.ON_WORKFLOWS),
     "schedule": list(actions.ON_SCHEDULES),
 }
+# Half of the seeds have one task with one key, one mechanism, and what that has rules for. They reach deeper states.
+_COMPANIONS = {
+    "ordered": (
+        *("bulk.retry", "bulk.retry enqueue_many", "failures jobs.reprocess", "failures workflow workflow"),
+        *("delays jobs.cancel", "jobs.remove jobs.drain", "backlog enqueue_many", "priority steps", "deploy"),
+    ),
+    "concurrency": (
+        *("priority", "priority enqueue_many", "jobs.cancel jobs.remove", "jobs.set_task_limits", "backlog lanes"),
+        *("jobs.pause_task jobs.resume_task", "jobs.promote_now jobs.reschedule", "kill freeze"),
+    ),
+    "rate": ("enqueue_many priority", "concurrency", "jobs.cancel", "jobs.set_task_limits", "queue_limits"),
+    "unique": (
+        *("delays priority", "delays expiry", "jobs.cancel", "jobs.remove", "failures jobs.reprocess", "schedule"),
+        *("concurrency priority", "steps"),
+    ),
+    "debounce": (
+        *("jobs.cancel", "jobs.cancel jobs.remove", "steps", "jobs.pause_task jobs.resume_task", "delays tags"),
+        *("failures jobs.reprocess", "jobs.promote_now", "hooks snoozes", "expiry"),
+    ),
+    "steps": ("jobs.cancel jobs.reprocess", "failures jobs.reprocess", "kill freeze deploy", "timeouts", "bulk.move"),
+    "signals": ("steps", "lanes priority", "jobs.cancel", "concurrency", "delays"),
+    "hooks": (
+        *("jobs.cancel jobs.cancel jobs.reprocess", "expiry queue_limits jobs.reprocess", "failures bulk.move"),
+        *(
+            "workflow jobs.cancel jobs.remove",
+            "failures workflow workflows.retry workflows.cancel",
+            "jobs.drain delays",
+        ),
+    ),
+}
+_DURATIONS = ((0, 0.1, 0.4), (0.1, 0.4, 1.3), (0.4, 1.3), (0, 0.01), (0, 0.1, 0.1, 4.4))
 _STATES = {
     "cancel": (*_WAITING, "delayed", "active", "active"),
     "remove": (*_WAITING, "active", "active", "dead"),
@@ -68,7 +102,7 @@ _STATES = {
     "run_now": _WAITING[:2],
     "move": (*_WAITING, "dead"),
     "reassign": ("pending",),
-    "signal": ("delayed", "active"),
+    "signal": ("delayed", "active", "active"),
 }
 _ROUTE_OPTIONS = {
     "workflow": {"queue", "lane", "priority", "max_attempts", "timeout", "headers", "delay"},
@@ -84,31 +118,50 @@ class _Generator:
     def __init__(self, seed: int) -> None:
         self._seed = seed
         self._random = Random(seed)
-        self._routes = ["enqueue", *self._sample(_ROUTES, 0, 1, 2, 2)]
-        self._features = {*self._sample(_MECHANISMS, 1, 1, 2, 2, 3), *self._sample(_SETTINGS, 1, 2, 2, 3, 4)}
-        self._routes += ["enqueue_many"] if self._uses("backlog", 0.5) else []
-        self._features.update(self._routes, ["lanes"] if self._uses("queue_limits", 0.4) else [])
-        self._faults = self._sample(FAULTS, 0, 0, 0, 1, 1, 2)
-        self._actions = [list(names) for names in self._sample(_ACTION_GROUPS, 0, 1, 1, 2, 2, 3)]
-        self._actions += [names for feature, names in _RELATED_ACTIONS.items() if self._uses(feature, 0.5)]
-        self._actions += [["jobs.signal"]] * 2 if "signals" in self._features else []
-        retries_dead_jobs = any("bulk.retry" in names for names in self._actions)
-        self._failure_rate = 0.8 if retries_dead_jobs else self._pick(0, 0.2, 0.5)
-        self._failures = ["fail"] * 4 * retries_dead_jobs + ["error", "error", "lookup_error", "retry", "fail"]
-        self._keys = self._pick(1, 1, 2, 3)
-        self._durations = self._pick((0, 0.01), (0, 0.1, 0.4), (0.1, 0.4, 1.3), (0.4, 1.3), (0, 0.1, 0.1, 4.4))
+        self._is_focused = self._chance(0.5)
+        names = self._focused_features() if self._is_focused else self._mixed_features()
+        self._features = set(names)
+        self._presence = 1 if self._is_focused else 0.85
+        self._routes = ["enqueue", *(name for name in names if name in _ROUTES)]
+        self._faults = [name for name in names if name in FAULTS]
+        self._actions = [name for name in names if name in actions.ACTIONS]
+        needs_dead_jobs = "failures" in names or "bulk.retry" in names
+        self._failure_rate = 0.7 if needs_dead_jobs else self._pick(0, 0.2, 0.5)
+        self._failures = ["fail"] * 6 * needs_dead_jobs + ["error", "error", "lookup_error", "retry", "fail"]
+        self._keys = 1 if self._is_focused else self._pick(1, 2, 3)
+        self._durations = self._pick(*_DURATIONS[: 3 if self._is_focused else None])
         self._shards = self._pick(2, 3) if "shards" in self._features else 1
         self._total_work = 0.0
         self._numbers = count(1)
         self._events: list[Event] = []
-        self._tasks = {name: self._task_options() for name in self._pick("a", "a", "ab")}
+        self._tasks = {name: self._task_options() for name in ("a" if self._is_focused else self._pick("a", "ab"))}
+
+    def _focused_features(self) -> list[str]:
+        mechanism = self._pick(*_COMPANIONS, "ordered", "debounce")
+        companions = " ".join(self._sample(_COMPANIONS[mechanism], 1, 1, 2)).split()
+        signals = ["jobs.signal"] * 3 if mechanism == "signals" else []
+        return [mechanism, *companions, *signals, *self._sample(_SETTINGS, 0, 0, 1)]
+
+    def _mixed_features(self) -> list[str]:
+        names = [
+            *self._sample(_MECHANISMS, 0, 1, 1, 2, 2, 3),
+            *self._sample(_SETTINGS, 1, 2, 2, 3, 4),
+            *self._sample(_ROUTES, 0, 1, 2, 2),
+            *self._sample(FAULTS, 0, 0, 1, 1, 2),
+            *(name for group in self._sample(_ACTION_GROUPS, 0, 1, 1, 2, 2, 3) for name in group),
+        ]
+        for feature, related in _RELATED.items():
+            names += related if feature in names and self._chance(0.6) else []
+        return names
 
     def plan(self) -> Plan:
         if len(self._tasks) > 1 and "limit" in self._tasks["a"] and self._chance(0.4):
             self._tasks["a"]["limit"]["name"] = "shared"
             self._tasks["b"]["limit"] = self._tasks["a"]["limit"]
-        kinds: list[Callable[[float], Event]] = [self._enqueue] * 6 + [lambda at: Event(at, "inspect")]
-        kinds += [self._action] * 4 * bool(self._actions) + [self._fault] * 2 * bool(self._faults)
+        kinds: list[Callable[[float], Event]] = [self._enqueue] * 6 + [lambda at: Event(at, "inspect")] * (
+            1 + 2 * self._is_focused
+        )
+        kinds += [self._action] * 5 * bool(self._actions) + [self._fault] * 2 * bool(self._faults)
         at = 0.5
         for index in range(self._random.randint(8, 24)):
             self._events.append((self._pick(*kinds) if index else self._enqueue)(at))
@@ -117,8 +170,8 @@ class _Generator:
             seed=self._seed,
             tasks=self._tasks,
             events=self._events,
-            workers=self._pick(1, 2, 2, 2, 3),
-            concurrency=self._pick(1, 2, 4, 4),
+            workers=self._pick(1, 1, 2) if self._is_focused else self._pick(1, 2, 2, 3),
+            concurrency=self._pick(1, 2, 4, 4, 4),
             limits=self._declared_limits(),
             shards=self._shards,
             hooks="hooks" in self._features,
@@ -162,20 +215,21 @@ class _Generator:
 
     def _limit(self) -> Options:
         limit: Options = {}
-        if self._uses("ordered", 0.85):
+        if self._uses("ordered", self._presence):
             limit = {"ordered": True} | self._some(0.5, on_dead=["skip"])
-        elif self._uses("concurrency", 0.85):
-            limit = {"concurrency": self._pick(1, 1, 2, 4)}
-        if self._uses("rate", 0.85):
+        elif self._uses("concurrency", self._presence):
+            limit = {"concurrency": self._pick(1, 1, 1, 2, 4)}
+        if self._uses("rate", self._presence):
             limit["rate"] = self._pick(*_RATES)
         if limit and self._uses("lanes", 0.9 if self._shards > 1 else 0.4):
             limit["per_lane"] = True
         return limit and limit | self._some(0.7, key=["key"])
 
     def _unique(self) -> Options | None:
-        if self._uses("debounce", 0.85):
-            return {"debounce": self._pick(0.1, 0.3, 1)} | self._some(0.3, max_delay=[1.2])
-        if self._uses("unique", 0.85):
+        if self._uses("debounce", self._presence):
+            debounce = self._pick(0.1, 0.3, 1)
+            return {"debounce": debounce} | self._some(0.4, max_delay=[debounce + 0.1])
+        if self._uses("unique", self._presence):
             return self._some(0.35, until=["started", "started", "finished"], period=[2]) | self._some(0.1, by=[[]])
         return None
 
@@ -202,7 +256,9 @@ class _Generator:
             route = "enqueue"
         if route == "workflow":
             calls = [self._call(self._pick(*self._tasks), route) for _ in range(self._pick(2, 2, 3))]
-            return Event(at, self._pick(*SHAPES), calls, options=self._some(0.2, retention=[3600]))
+            return Event(
+                at, self._pick(*SHAPES, "always", "on_error"), calls, options=self._some(0.2, retention=[3600])
+            )
         sizes = {"enqueue_many": (2, 4, 12), "task_by_name": (1, 1, 6), "outbox": (1, 3)}.get(route, (1,))
         event = Event(at, route, [self._call(task, route) for _ in range(self._pick(*sizes))])
         if self._chance(0.6):
@@ -230,9 +286,9 @@ class _Generator:
             call.outcomes.insert(self._pick(0, 1), self._pick("snooze", "rate_limited", *OUTCOMES))
         if "max_size" not in self._tasks[task]:
             if self._uses("steps", 0.7 if call.number < 12 else 0.2):
-                call.steps = self._random.choices((*STEPS, "step", "step", "sleep"), k=self._pick(1, 2, 3))
+                call.steps = self._random.choices((*STEPS, "step", "step", "sleep", "sleep"), k=self._pick(1, 2, 3))
             if self._uses("signals", 0.6 if call.number < 8 else 0.1):
-                call.steps += [*self._sample(("step", "sleep", "wait_for_signal"), 0, 1, 1), "wait_for_signal"]
+                call.steps += [*self._sample(("step", "step", "sleep", "wait_for_signal"), 0, 1, 1), "wait_for_signal"]
         return call
 
     def _call_options(self, call: Call, route: str) -> Options:
@@ -260,7 +316,7 @@ class _Generator:
         return {name: value for name, value in options.items() if name in _ROUTE_OPTIONS.get(route, options)}
 
     def _action(self, at: float) -> Event:
-        event = Event(at, self._pick(*self._pick(*self._actions)))
+        event = Event(at, self._pick(*self._actions))
         client, method = event.do.split(".")
         routes = {"workflows": list(SHAPES), "schedules": ["schedule"]}.get(client)
         if routes or event.do in actions.ON_ONE_JOB:

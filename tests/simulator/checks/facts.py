@@ -347,11 +347,10 @@ class Facts:
             return []
         is_sleeping = job.runs and job.runs[-1].outcome == "suspended"
         may_be_claimed = (
-            self.faults or self.settings or "limit" in job.origin.declared or job.origin.route == "schedule"
+            self.settings or {"limit", "max_size"} & job.origin.declared.keys() or self.plan.concurrency < 4
         )
-        if (is_sleeping or not job.runs) and not (
-            job.actions or may_be_claimed or "max_size" in job.origin.declared or self.may_expire(job, inf)
-        ):
+        is_new = not (job.runs or may_be_claimed or job.origin.route == "schedule" or self.may_expire(job, inf))
+        if (is_sleeping or is_new) and not (job.actions or self.faults):
             return []
         return [
             other

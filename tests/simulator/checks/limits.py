@@ -3,7 +3,7 @@
 import re
 from collections import defaultdict
 from collections.abc import Iterator
-from itertools import combinations, permutations
+from itertools import combinations, permutations, product
 from math import inf
 from typing import Any
 
@@ -169,23 +169,32 @@ def _waits_during(facts: Facts, job: Job, enqueue: Enqueue, limit: Setting) -> b
 def higher_priorities_go_first(facts: Facts) -> Iterator[str]:
     """Within a lane, and at a limit, the oldest job of the highest priority is next."""
     for snapshot in facts.snapshots if facts.plan.shards == 1 else ():
-        for (first_id, first), (second_id, second) in combinations(snapshot.jobs.items(), 2):
-            if first.state != second.state or first.queue != second.queue:
-                continue
-            if first.state == "pending" and first.lane == second.lane and first.priority < second.priority:
+        for first, second in combinations([job for job in snapshot.jobs.values() if job.state == "pending"], 2):
+            if (first.queue, first.lane) == (second.queue, second.lane) and first.priority < second.priority:
                 yield f"job #{first.number} is ahead of #{second.number} at {snapshot.start:.3f}"
-            if first.state == "blocked":
-                ranked = sorted([(-first.priority, first_id), (-second.priority, second_id)])
-                yield from _check_unblocking(facts, snapshot.start, *(facts.jobs[job_id] for _, job_id in ranked))
+        blocked = [facts.jobs[job_id] for job_id, job in snapshot.jobs.items() if job.state == "blocked"]
+        newcomers = [job for job in facts.jobs.values() if job.origin.start > snapshot.start]
+        for ahead, behind in product(blocked, blocked + newcomers):
+            if _rank(ahead) < _rank(behind):
+                yield from _check_unblocking(facts, snapshot.start, ahead, behind)
+
+
+def _rank(job: Job) -> tuple[int, str]:
+    return -option(job.origin, "priority", 0), job.id
 
 
 def _check_unblocking(facts: Facts, time: float, first: Job, second: Job) -> Iterator[str]:
     limit = first.origin.declared.get("limit", {})
-    is_serial = limit.get("concurrency") == 1 and facts.gate_of(first) == facts.gate_of(second)
+    is_shared = limit and "ordered" not in limit and facts.gate_of(first) == facts.gate_of(second)
     is_changed = first.actions or second.actions or len(first.enqueues) > 1 or len(second.enqueues) > 1
-    if is_serial and not (is_changed or facts.faults or facts.settings):
+    is_busy = (
+        facts.plan.concurrency < limit.get("concurrency", 4)
+        or len(facts.plan.tasks) > 1
+        or "max_size" in first.origin.declared
+    )
+    if is_shared and not (is_busy or is_changed or facts.faults or facts.settings):
         a, b = (min((run.start for run in job.runs if run.start > time), default=inf) for job in (first, second))
-        if b < a < inf and option(first.origin, "lane") == option(second.origin, "lane"):
+        if b + 0.05 < a < inf and option(first.origin, "lane") == option(second.origin, "lane"):
             yield f"{second} was unblocked at {b:.3f}, before {first}"
 
 

@@ -7,6 +7,7 @@ from tests.simulator.checks.facts import (
     DELETIONS,
     MOVES,
     RESCHEDULES,
+    TICK,
     WORKFLOWS,
     Facts,
     Job,
@@ -39,6 +40,7 @@ def ready_jobs_start_promptly(facts: Facts) -> Iterator[str]:
     for job in facts.jobs.values():
         if job.underwent(MOVES) or facts.may_be_resent(job):
             continue
+        yield from _check_due_time(facts, job)
         # A batch that finds no free slot is released, and fills again in another worker.
         longest = _MAX_IDLE + 2 * max(map(batch_wait, facts.plan.tasks.values()))
         for due, until in _waits(facts, job):
@@ -47,6 +49,17 @@ def ready_jobs_start_promptly(facts: Facts) -> Iterator[str]:
                 for start, end in _gaps(due, until, reasons):
                     if end - start > longest:
                         yield f"{job} waited from {start:.3f} to {end:.3f} for no reason"
+
+
+def _check_due_time(facts: Facts, job: Job) -> Iterator[str]:
+    """Check the time for which a new job is scheduled, unless a rate limit or a predecessor may have postponed it."""
+    if facts.settings or facts.faults or job.actions or "limit" in job.origin.declared or job.origin.route in WORKFLOWS:
+        return
+    for time, listed in job.sightings:
+        is_settled = not job.last_run(time) and all(enqueue.end < time for enqueue in job.enqueues)
+        is_first = all(end < job.origin.start for _, end in _predecessors(facts, job))
+        if is_settled and is_first and (listed.due or 0) > (due := _first_due(facts, job)) + TICK:
+            yield f"{job} is scheduled for {listed.due} instead of {due:.3f}"
 
 
 def _waits(facts: Facts, job: Job) -> Iterator[Period]:
@@ -140,7 +153,7 @@ def _limit(facts: Facts, job: Job, until: float) -> Iterator[Period]:
     gates = {facts.gate(enqueue.call.number, option(enqueue, "lane")) for enqueue in job.enqueues}
     runs = [run for run in facts.runs if facts.gate(run.number, run.lane) in gates]
     if "rate" in limit:
-        yield from ((run.start, run.start + _SLOWEST_RATE) for run in runs)
+        yield from ((run.start, run.start + 1 / int(limit["rate"].partition("/")[0])) for run in runs)
     if "concurrency" in limit:
         yield from _full_periods(runs, limit["concurrency"])
     for other in facts.jobs.values() if "ordered" in limit else ():

@@ -10,6 +10,7 @@ from tests.simulator.checks.facts import (
     REVIVALS,
     TICK,
     TRANSIT,
+    WORKFLOWS,
     Facts,
     Job,
     overlaps,
@@ -64,6 +65,10 @@ def durable_waits_end_on_time(facts: Facts) -> Iterator[str]:
 
 def signals_are_received_once(facts: Facts) -> Iterator[str]:
     """Each signal is received by one wait, oldest first, and no wait times out while one is stored."""
+    for job in facts.jobs.values():
+        sent = [action.event.options.get("value", 1) for action in facts.signals(job) if action.verdict == "SignalSent"]
+        if len(set(sent)) < len(sent) and not facts.may_be_resent(job) and job.origin.route not in WORKFLOWS:
+            yield f"{job} stored a signal twice"
     received: dict[str, list[int]] = {}
     for job, visits in _journals(facts):
         step = next((step for step in visits if step.end < inf and step.kind == "wait_for_signal"), None)

@@ -47,9 +47,25 @@ def _blocks_until(facts: Facts, job: Job, call: Enqueue) -> float:
     is_irregular = (
         facts.faults or facts.settings or job.actions or first.batch or "rate" in first.declared.get("limit", {})
     )
-    if first.token > 1 and (is_irregular or any(call.start - 0.7 < time < call.end + TRANSIT for time in changes)):
+    if (
+        first.token > 1
+        and not _stayed_blocked(facts, job, call)
+        and (is_irregular or any(call.start - 0.7 < time < call.end + TRANSIT for time in changes))
+    ):
         return 0
     return float(max(first.start - batch_wait(first.declared) - 0.5, period_end - TICK))
+
+
+def _stayed_blocked(facts: Facts, job: Job, call: Enqueue) -> bool:
+    """Return whether a job was seen blocked, and nothing that could unblock it happened until the end of a call."""
+    since = max((time for time, seen in job.sightings if time <= call.start and seen.state == "blocked"), default=None)
+    is_rated = "rate" in job.origin.declared.get("limit", {}) or any(
+        setting.name == "rate" for setting in facts.settings
+    )
+    if since is None or is_rated or facts.faults or job.actions:
+        return False
+    changes = [run.end for run in facts.runs] + [setting.end for setting in facts.settings]
+    return not any(since - TRANSIT < time < call.end for time in changes)
 
 
 def _ends_at_start(enqueue: Enqueue) -> bool:
