@@ -24,6 +24,7 @@ import echomq
 from echomq._utils.clock import use_sources
 from echomq.connector.aio.connection import AsyncConnection
 from echomq.connector.sync import connection as sync_connection
+from echomq.tasks.serialization.steps import codec_for
 from echomq.worker.ack.acker import PendingAck
 from echomq.worker.job import ActiveJob
 from tests.simulator.world.kernel import EPOCH, Kernel, Thread, WaitQueue, current_thread, is_simulated
@@ -145,12 +146,23 @@ def deferred_collection() -> Iterator[None]:
         try:
             yield
         finally:
-            logging.disable()
-            while gc.collect():  # Finalizers create more garbage.
-                pass
+            _collect()
             gc.unfreeze()
-            logging.disable(logging.NOTSET)
             gc.enable()
+
+
+def _collect() -> None:
+    codec_for.cache_clear()  # Its keys lead to the application.
+    closed_loop = asyncio.BaseEventLoop()
+    closed_loop.close()
+    asyncio._set_running_loop(closed_loop)  # Otherwise finalizers would leave tasks on the default loop.
+    logging.disable()
+    try:
+        while gc.collect():  # Finalizers create more garbage.
+            pass
+    finally:
+        logging.disable(logging.NOTSET)
+        asyncio._set_running_loop(None)
 
 
 def _close_generator(generator: Any) -> None:
