@@ -162,7 +162,10 @@ class AsyncResultWaiter:
                 self._unchecked.update(self._watched)
                 self._recheck_at = now + RECHECK_INTERVAL_S
             while self._unchecked:
-                await self._check_jobs()
+                if self._use_polling or all(base in self._queues for base, _ in self._unchecked):
+                    await self._check_jobs()
+                else:  # A caller has added a job of another queue or shard during the last request.
+                    await self._subscribe()
         except EchoMQError as error:
             if not error.is_transient:
                 raise
