@@ -102,8 +102,11 @@ async def _child(serial: int) -> int:
 class Behavior:
     """The code of the tasks, and the outside world that they share."""
 
-    def __init__(self, kernel: Kernel, history: History, on_run: Callable[[Run], None]) -> None:
+    def __init__(
+        self, kernel: Kernel, history: History, on_run: Callable[[Run], None], on_end: Callable[[], None]
+    ) -> None:
         self._on_run = on_run
+        self._on_end = on_end
         self.kernel = kernel
         self.history = history
         self.run_count = 0
@@ -164,6 +167,7 @@ class Behavior:
             outcome = _name_outcome(error)
             raise
         finally:
+            self._on_end()
             for run in runs if not self.kernel.is_closed else ():
                 run.end, run.outcome = self.kernel.now, outcome
                 if outcome == "interrupted":

@@ -74,11 +74,11 @@ _COMPANIONS = {
     "rate": ("enqueue_many priority", "concurrency", "jobs.cancel", "jobs.set_task_limits", "queue_limits"),
     "unique": (
         *("delays priority", "delays expiry", "jobs.cancel", "jobs.remove", "failures jobs.reprocess", "schedule"),
-        *("concurrency priority", "steps"),
+        *("concurrency priority", "steps", "jobs.cancel", "jobs.pause_task"),
     ),
     "debounce": (
         *("jobs.cancel", "jobs.cancel jobs.remove", "steps", "jobs.pause_task jobs.resume_task", "delays tags"),
-        *("failures jobs.reprocess", "jobs.promote_now", "hooks snoozes", "expiry"),
+        *("failures jobs.reprocess", "jobs.promote_now", "hooks snoozes", "expiry", "jobs.pause_task"),
     ),
     "steps": ("jobs.cancel jobs.reprocess", "failures jobs.reprocess", "kill freeze deploy", "timeouts", "bulk.move"),
     "signals": ("steps", "lanes priority", "jobs.cancel", "concurrency", "delays"),
@@ -162,9 +162,10 @@ class _Generator:
             1 + 2 * self._is_focused
         )
         kinds += [self._action] * 5 * bool(self._actions) + [self._fault] * 2 * bool(self._faults)
-        at = 0.5
+        at, race_rate = 0.5, self._pick(0, 0.1, 0.3)
         for index in range(self._random.randint(8, 24)):
             self._events.append((self._pick(*kinds) if index else self._enqueue)(at))
+            self._events[-1].races = index > 0 and self._chance(race_rate)
             at = round(at + self._pick(0.002, 0.02, 0.2, 0.6, 1.0, 1.6) * self._random.random(), 4)
         return Plan(
             seed=self._seed,
@@ -216,7 +217,7 @@ class _Generator:
     def _limit(self) -> Options:
         limit: Options = {}
         if self._uses("ordered", self._presence):
-            limit = {"ordered": True} | self._some(0.5, on_dead=["skip"])
+            limit = {"ordered": True} | self._some(0.8 if "bulk.retry" in self._actions else 0.4, on_dead=["skip"])
         elif self._uses("concurrency", self._presence):
             limit = {"concurrency": self._pick(1, 1, 1, 2, 4)}
         if self._uses("rate", self._presence):
@@ -277,7 +278,7 @@ class _Generator:
         self._total_work += call.work
         if self._total_work > _MAX_WORK:
             call.work = min(call.work, 0.1)
-        call.cleanup = self._pick(0, 0.3) if call.work else 0
+        call.cleanup = self._pick(0, 0.3, 0.8) if call.work else 0
         call.waits = route not in _ROUTE_OPTIONS and self._chance(0.5)
         call.padding = self._pick(0, 2000, 20_000) if self._uses("payloads") or self._uses("backlog") else 0
         if self._chance(self._failure_rate):

@@ -63,6 +63,8 @@ class Event(Struct, omit_defaults=True, repr_omit_defaults=True):
         state: Selects the newest job in this state, or all of them for a bulk action.
         worker: Selects a worker. A fault without one affects the producer.
         options: The remaining arguments.
+        races: Whether it waits up to a second for a run to end, and then comes before the acknowledgement. That
+            postpones the later events too.
         remote: Whether an action is subject to latency and faults. Otherwise it takes no time.
     """
 
@@ -77,6 +79,7 @@ class Event(Struct, omit_defaults=True, repr_omit_defaults=True):
     worker: int | None = None
     seconds: float = 0
     options: Options = {}
+    races: bool = False
     remote: bool = False
 
 

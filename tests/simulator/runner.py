@@ -11,6 +11,7 @@ from random import Random
 from typing import Any, TypeVar
 
 from echomq import Backoff, ConnectionFailedError, OutcomeUnknownError, Worker, WorkerOptions
+from echomq._utils.aio import wait_event
 from echomq.contrib.sqlalchemy import install
 from echomq.errors import ValidationError, WorkflowNotFoundError
 from echomq.workflows import WorkflowState
@@ -70,7 +71,7 @@ class _Simulation:
         self._random = Random(plan.seed)
         self._server = Server(self._kernel, self._report, self._note if verbose else None)
         self._network = Network(self._kernel, self._server, self._random, plan.latency)
-        self._behavior = Behavior(self._kernel, history, self._on_run)
+        self._behavior = Behavior(self._kernel, history, self._on_run, self._on_run_end)
         self._database = Database() if any(event.do == "outbox" for event in plan.events) else None
         self._declared = plan.tasks
         self._worker_numbers = count()
@@ -78,7 +79,8 @@ class _Simulation:
         self._workers: dict[Process, Worker] = {}
         self._producer_process = Process("producer")
         self._operations: list[asyncio.Future[None]] = []
-        self._outage_ends = 0.0
+        self._outage_ends = self._faults_end = 0.0
+        self._run_ended = asyncio.Event()
 
     def run(self) -> None:
         operator = Process("operator")
@@ -90,6 +92,7 @@ class _Simulation:
                 self._report(traceback.format_exc())
 
     async def _direct(self) -> None:
+        self._loop = asyncio.get_running_loop()
         self._app = Release(self._behavior, self._declared).app
         self._observer = actions.Observer(self._app, self._history)
         self._producer = Producer(self._behavior, self._create_release(), self._database)
@@ -97,8 +100,13 @@ class _Simulation:
         for slot in range(self._plan.workers):
             self._start_worker(slot)
         await self._app.aopen()
+        lag = 0.0
         for event in self._plan.events:
-            await asyncio.sleep(max(event.at - self._kernel.now, 0.0001))
+            await asyncio.sleep(max(event.at + lag - self._kernel.now, 0.0001))
+            if event.races:
+                self._run_ended.clear()
+                await wait_event(self._run_ended, 1)
+                lag = self._kernel.now - event.at
             await self._dispatch(event)
         await asyncio.sleep(0.5)
         if await self._settle():
@@ -172,6 +180,7 @@ class _Simulation:
 
     def _inject(self, event: Event) -> None:
         end = self._kernel.now + event.seconds
+        self._faults_end = max(self._faults_end, end)
         slot = (event.worker or 0) % self._plan.workers
         process = self._producer_process if event.worker is None and event.do != "kill" else self._slots[slot]
         route = self._network.routes[process]
@@ -216,7 +225,7 @@ class _Simulation:
         self._producer.release = self._create_release()
         for slot, process in list(self._slots.items()):
             self._record_fault("shutdown", process, inf)
-            asyncio.get_running_loop().call_later(event.seconds, self._workers[process].stop)
+            self._loop.call_later(event.seconds, self._workers[process].stop)
             self._start_worker(slot)
 
     def _record_fault(self, kind: str, process: Process, end: float) -> None:
@@ -272,9 +281,7 @@ class _Simulation:
         await self._undo("jobs.pause", "jobs.pause_task", "lanes.pause", "workers.pause")
         await asyncio.wait_for(asyncio.gather(*self._operations), _MAX_DURATION)
         await self._undo("schedule")
-        ends = [fault.end for fault in self._history.all(Fault) if fault.end < inf]
-        ends += [event.at + event.seconds for event in self._plan.events if event.do in FAULTS]
-        await asyncio.sleep(max(ends, default=0) - self._kernel.now)
+        await asyncio.sleep(self._faults_end - self._kernel.now)
         progress_at, run_count, was_idle = self._kernel.now, self._behavior.run_count, False
         while self._kernel.now < min(progress_at + _PATIENCE, _MAX_DURATION):
             if run_count != self._behavior.run_count:
@@ -325,6 +332,9 @@ class _Simulation:
     def _on_run(self, run: Run) -> None:
         if self._plan.stale_writes:
             self._kernel.call_at(run.start, self._server.repeat_stale_writes, run.job_id, run.token)
+
+    def _on_run_end(self) -> None:
+        self._loop.call_soon_threadsafe(self._run_ended.set)
 
     def _report(self, text: str) -> None:
         self._history.add(Problem(start=self._kernel.now, text=text))
