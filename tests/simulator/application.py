@@ -53,7 +53,8 @@ def to_arguments(options: Options, *, is_batch: bool) -> Options:
     if (limit := options.get("limit")) is not None:
         arguments["limit"] = Limit(**limit | ({"key": "value.key"} if is_batch and "key" in limit else {}))
     if isinstance(unique := options.get("unique"), dict):
-        arguments["unique"] = Unique(**({"by": [] if is_batch else ["key"]} | unique))
+        compared: Options = {"by": [] if is_batch else ["key"]}
+        arguments["unique"] = Unique(**compared | unique)
     return arguments
 
 

@@ -261,7 +261,7 @@ class _Simulation:
                 return jobs[max(matches)].queue, max(matches)
         for record in self._history.all(Enqueue):
             if record.call.number == event.job:
-                queue = record.call.options.get("queue", record.declared.get("queue", MAIN))
+                queue = (record.declared | record.call.options).get("queue", MAIN)
                 if event.do in actions.ON_WORKFLOWS:
                     return queue, self._producer.workflow_ids.get(event.job)
                 return queue, f"s{event.job}" if event.do in actions.ON_SCHEDULES else record.job_id

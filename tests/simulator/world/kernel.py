@@ -71,7 +71,7 @@ class Kernel:
         self._events.clear()
 
 
-class Thread(greenlet):
+class Thread(greenlet):  # type: ignore[misc]
     def __init__(self, kernel: Kernel, process: Process, function: Callable[[], object]) -> None:
         super().__init__(self._main, kernel.scheduler)
         self.kernel = kernel
