@@ -211,11 +211,11 @@ def measure(options: argparse.Namespace, *, lanes: int = 0, persistent: bool = F
 
 def show(title: str, costs: Costs) -> None:
     """Print the table of one server."""
-    print(f"{title:30} {'script':>9}{'module':>9}{'ratio':>8}      total{'script':>9}{'module':>9}")
+    print(f"{title:32} {'script':>9}{'module':>9}{'ratio':>8}      total{'script':>9}{'module':>9}")
     for (name, size), by_mode in costs.items():
         lua, module = (call_us(by_mode[mode]) for mode in MODES)
         summary = "".join(f"{total_us(by_mode[mode]):9.2f}" for mode in MODES)
-        print(f"{name:16}{f'{size} per call':14} {lua:9.2f}{module:9.2f}{module / lua:8.2f}           {summary}")
+        print(f"{name:18}{f'{size} per call':14} {lua:9.2f}{module:9.2f}{module / lua:8.2f}           {summary}")
     print()
 
 

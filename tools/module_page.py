@@ -5,7 +5,6 @@ module/src/module.c. The performance tables come from the benchmarks.
 """
 
 import argparse
-import json
 import os
 import platform
 import re
@@ -19,12 +18,11 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 REFERENCE: Final = ROOT / "docs" / "reference" / "module.md"
 
 TRANSITIONS: Final = (
-    *((name, 1) for name in ("enqueue", "claim", "take", "complete_recorded")),
-    *((name, 100) for name in ("enqueue_many", "take", "complete_recorded")),
+    *((name, 1) for name in ("enqueue", "claim", "take")),
+    *((name, 100) for name in ("enqueue_many", "take")),
 )
 """The rows of the per-transition table, as (name, jobs per call)."""
 
-_LIFECYCLE: Final = ("enqueue_many", "take", "complete_recorded")
 _COMMAND_ENTRY: Final = re.compile(r'X\("(EMQ\.\w+)",(.*?"\s*)\)(?=\s*(?:X\(|$))', re.DOTALL)
 _BENCH_TITLE: Final = re.compile(r"^µs per job: (.+?)  .*script +module", re.MULTILINE)
 _BENCH_ROW: Final = re.compile(r"^(\w+) +(\d+) per call +([\d.]+) +([\d.]+) +[\d.]+ +([\d.]+) +([\d.]+)$", re.MULTILINE)
@@ -65,8 +63,6 @@ def update_measurements(page: str) -> str:
     costs = parse_costs(_run("bench/transitions.py"))
     sections = {
         "transitions": _transitions_table(costs["flat"]),
-        "lifecycle": _lifecycle_table(costs),
-        "latency": _latency_table(_run("bench/waking.py", "--stream", "0", "--json")),
         "machine": f"Measured on {machine}.",
     }
     for name, text in sections.items():
@@ -89,24 +85,6 @@ def _transitions_table(costs: Costs) -> str:
         lua, module, *_ = costs[name, size]
         rows.append((name, str(size), f"{lua:.1f}", f"{module:.1f}", f"{lua / module:.1f}"))
     return _table(["Transition", "Jobs per call", "Lua", "Module", "Ratio"], rows)
-
-
-def _lifecycle_table(costs_by_setup: dict[str, Costs]) -> str:
-    rows = []
-    for setup, costs in costs_by_setup.items():
-        columns = zip(*(costs[name, 100] for name in _LIFECYCLE), strict=True)
-        rows.append((setup, *(f"{sum(column):.1f}" for column in columns)))
-    return _table(["Setup", "Lua", "Module", "Lua, total", "Module, total"], rows)
-
-
-def _latency_table(output: str) -> str:
-    results = json.loads(output.splitlines()[-1])
-    labels = {
-        "flat_p50_ms": "Median time from enqueue to start (ms)",
-        "idle_commands_per_poll": "Commands per poll interval",
-    }
-    rows = [(label, f"{results['lua'][key]:.2f}", f"{results['module'][key]:.2f}") for key, label in labels.items()]
-    return _table(["", "Lua", "Module"], rows)
 
 
 def _table(header: list[str], rows: Iterable[tuple[str, ...]], *, align: str = "--:") -> str:

@@ -145,10 +145,8 @@ def test_measurements_support_doctor_message() -> None:
     assert all(1.5 <= ratio < 7.5 for _, (_, _, _, ratio) in found)
 
 
-def test_measurements_name_their_setup_and_source() -> None:
-    assert [name for name, _ in table_rows("lifecycle")] == ["flat", "100 lanes", "append-only file", "one replica"]
-    assert len(table_rows("latency")) == 2
-    for command in ("bench/transitions.py", "bench/waking.py", "tools/module_page.py --measure"):
+def test_measurements_name_their_source() -> None:
+    for command in ("bench/transitions.py", "bench/instructions.py", "tools/module_page.py --measure"):
         assert f"python {command}" in REFERENCE
         assert (ROOT / command.split()[0]).is_file()
 

@@ -52,7 +52,7 @@ def symbol_graph(build_dir: Path) -> Graph:
 def dependencies(tmp_path_factory: pytest.TempPathFactory) -> Graph:
     includes, symbols = include_graph(), symbol_graph(tmp_path_factory.mktemp("objects"))
     # Guard against a parsing error that yields an empty graph.
-    assert Path("storage/write") in includes[Path("commands/retry")] & symbols[Path("commands/retry")]
+    assert Path("storage/write") in includes[Path("commands/enqueue")] & symbols[Path("commands/enqueue")]
     return {unit: (used | symbols.get(unit, set())) - {unit} for unit, used in includes.items()}
 
 

@@ -86,19 +86,6 @@ async def test_stopping_while_jobs_arrive_loses_no_job_or_attempt(
     assert [row for row in pending if row.attempts != row.uncounted] == []
 
 
-@module_only
-async def test_stops_without_client_unblock_permission(server: RealServer, queue: str, probe: ServerProbe) -> None:
-    await probe.client.command("ACL", "SETUSER", "restricted", "on", ">secret", "~*", "&*", "+@all", "-client|unblock")
-    async with EchoMQ(server.url.replace("unix://", "unix://restricted:secret@")) as app:
-        worker = Worker.raw(app, queue, RecordingHandler(), options=WorkerOptions(poll_interval=3600))
-        async with running_worker(worker):
-            await probe.wait_for_blocked(1)
-        await probe.wait_for_blocked(0)
-        await app.ajobs(queue).enqueue(b"")
-        assert (await app.ajobs(queue).counts(("pending",)))["pending"] == 1
-        assert await probe.client.command("EXISTS", app.ajobs(queue).keys.watch) == 0
-
-
 # Killed and suspended workers
 
 

@@ -8,7 +8,7 @@
 -- Reply:
 --   `count`: exact for up to 1000 jobs, and otherwise extrapolated from 100 evenly spaced runs of 10
 --
--- Nothing is stored for this count, so it includes the retries of native commands and of other implementations.
+-- Nothing is stored for this count, so it includes the retries of other implementations.
 --@use parse_int
 --@use try_read
 --@use is_retrying
