@@ -86,7 +86,7 @@ if declared then
       join_line(base, gate, id)
     end
     if not closed then -- It has started, so even an older job that joins late has to wait.
-      call('ZADD', declared.line, format_int(math.min(tonumber(place or 0), 0) - 1), id)
+      call('ZADD', declared.line, format_int(math.min(tonumber(place or 0), -1)), id)
     end
   end
 end
