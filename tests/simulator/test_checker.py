@@ -131,3 +131,10 @@ def test_the_checker_shares_no_code_with_the_product() -> None:
     for path in (*here.glob("checks/*.py"), here / "checker.py", here / "history.py", here / "plan.py"):
         imported = re.findall(r"^(?:from|import) (echomq|tests\.\w+\.\w+)", path.read_text(), re.MULTILINE)
         assert set(imported) <= {f"tests.simulator.{name}" for name in ("checks", "history", "plan")}, path
+
+
+def test_guarantees_page_names_every_check() -> None:
+    page = (Path(__file__).parents[2] / "docs/concepts/guarantees.md").read_text()
+    table = page.partition("| Promise | Check |")[2].partition("\n\n")[0]
+    named = {name for row in table.splitlines()[2:] for name in re.findall(r"`(\w+)`", row.split("|")[2])}
+    assert named == set(CHECKS)

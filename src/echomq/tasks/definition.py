@@ -509,7 +509,8 @@ def _check_limit(options: TaskOptions, batch: BatchPolicy | None) -> Limit | Non
     if not isinstance(limit, Limit | None):
         raise InvalidOptionError("limit", limit, 'a limit such as Limit(concurrency=1, key="order_id")')
     if limit is not None and limit.ordered and options.get("unique"):
-        raise InvalidOptionError("unique", options["unique"], "omitted when the limit is `ordered`")
+        hint = "Use `Limit(concurrency=1)` instead, or debounce the task so that its latest call runs last."
+        raise InvalidOptionError("unique", options["unique"], "omitted when the limit is `ordered`", hint=hint)
     if limit is not None and batch is not None:
         _check_batch_limit(limit, batch)
     return limit

@@ -159,7 +159,9 @@ def enqueue_job(keys: QueueKeys, job: NewJob) -> Call[Enqueued | Scheduled | Dup
     args: tuple[Arg, ...]
     if (key := job.unique) is not None:
         if job.is_ordered:
-            raise InvalidOptionError("unique", key, "unset for a job with an ordered limit")
+            raise InvalidOptionError(
+                "unique", key, "unset for a job with an ordered limit", hint="Use `Limit(concurrency=1)` instead."
+            )
         transition = ENQUEUE_UNIQUE
         call_keys = (row, keys.dedup(key.dedup_id), keys.unique, keys.schedule, keys.base)
         expiry = b"" if key.expires_at_ms is None else check_number("expires_at_ms", key.expires_at_ms)
