@@ -12,6 +12,7 @@
 #   make test-celery   run Celery's own task and canvas tests on echomq and on stock Celery (ARGS=--deterministic)
 #   make test-old-celery run our Celery tests on an older Celery (CELERY=5.4)
 #   make test-django6  run the Django tests on Django 6 (needs PostgreSQL, and finds or installs Python 3.12+)
+#   make test-lowest   run smoke tests on the lowest declared version of each dependency
 #   make test-all      run every test, including extended ones, with new seeds on every server version, then fuzz
 #   make simulate      check the guarantees on random deployments in virtual time (ARGS=--help)
 #   make chaos         kill, freeze, partition and reshard real deployments under load (ARGS=--help)
@@ -46,7 +47,7 @@ export PYTHONHASHSEED ?= 1
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* `getconf _NPROCESSORS_ONLN`)
 
-.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-all simulate chaos soak fuzz coverage docs dist generate bench bench-page clean
+.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-lowest test-all simulate chaos soak fuzz coverage docs dist generate bench bench-page clean
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
@@ -106,6 +107,16 @@ django6-env:
 
 test-django6: django6-env
 	build/django6/bin/python $(PYTEST) --postgres tests/integration/django -k "not outages" $(ARGS)
+
+# Only the package's own requirements are lowered. They use deprecated parts of their newer dependencies.
+test-lowest: $(VENV)/group-uv
+	$(BIN)/uv venv --quiet --clear --python $(BIN)/python build/lowest
+	$(BIN)/uv pip compile --quiet --python build/lowest --resolution lowest-direct --all-extras pyproject.toml \
+		--output-file build/lowest/requirements.txt
+	$(BIN)/uv pip install --quiet --python build/lowest --requirements build/lowest/requirements.txt --group lowest \
+		--reinstall-package echomq .
+	grep ^tests/ tests/lowest.txt > build/lowest/tests.txt
+	build/lowest/bin/python $(PYTEST) -W ignore::DeprecationWarning @build/lowest/tests.txt $(ARGS)
 
 test-all:
 	$(MAKE) test types test-slow test-servers fuzz ARGS="--extended --explore" FLUSH_HZ=50 PYTHONHASHSEED=random

@@ -311,7 +311,8 @@ def test_job_waits_for_a_change_to_an_object_from_another_context(shop: Shop, ch
     with shop.transaction() as session:
         session.add(Order(id=1))
     with Session(shop.engine) as session:
-        order = contextvars.copy_context().run(session.get_one, Order, 1)
+        order = contextvars.copy_context().run(session.get, Order, 1)
+        assert order is not None
         if change == "update":
             order.id = 2
         else:

@@ -101,6 +101,8 @@ def describe_codec_error(error: BaseException) -> str:
         return "the value is nested too deeply or contains itself"
     if isinstance(error, UnicodeEncodeError):
         return "a string contains a lone surrogate, which is not valid UTF-8"
+    if isinstance(error, UnicodeDecodeError):  # Raised by msgspec before 0.23.
+        return "a string is not valid UTF-8"
     try:
         text = " ".join(str(error).split()) or type(error).__name__
     except Exception:

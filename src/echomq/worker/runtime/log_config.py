@@ -3,7 +3,7 @@
 import logging
 import os
 from datetime import datetime
-from enum import Enum
+from enum import StrEnum
 from typing import Any, Final
 
 import msgspec
@@ -35,7 +35,7 @@ _MAX_EXTRA_DEPTH: Final = 5
 _UNTRUNCATED_FIELDS: Final = ("message", "exc_info", "stack_info")
 
 
-class LogFormat(Enum):
+class LogFormat(StrEnum):
     """The log format. `NONE` leaves the logging configuration to the application."""
 
     TEXT = "text"

@@ -1,0 +1,44 @@
+"""The suite repeats its random choices, and covers every extra on its lowest versions."""
+
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+DRAWING_TEST = """
+import random
+import pytest
+from hypothesis import given, strategies
+
+@given(strategies.integers())
+def test_example(number):
+    print(f"<example {number}>")
+
+@pytest.mark.parametrize("index", range(20))
+def test_seed(index):
+    print(f"<order {index}> <random {random.random()}>")
+"""
+
+
+def test_every_extra_is_tested_on_its_lowest_versions() -> None:
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    covered = re.findall(r"# (\w+)\ntests/", (ROOT / "tests/lowest.txt").read_text())
+    assert set(covered) == {"core", *extras} - {"all"}
+
+
+@pytest.mark.slow
+def test_only_an_exploring_run_draws_new_values(tmp_path: Path) -> None:
+    (tmp_path / "test_draws.py").write_text(DRAWING_TEST)
+
+    def run(*options: str) -> list[list[str]]:
+        command = [sys.executable, "-m", "pytest", "-s", "-o", f"pythonpath={ROOT}", "-p", "tests.conftest", *options]
+        output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120)
+        return [re.findall(rf"<{kind} (.*?)>", output) for kind in ("example", "order", "random")]
+
+    fixed = run()
+    assert run() == fixed
+    assert all(new != old for new, old in zip(run("--explore"), fixed, strict=True))
