@@ -1,6 +1,7 @@
 """The integration on SQLite: settings, checks, the management command, workers and test support."""
 
 import json
+import random
 import re
 from pathlib import Path
 
@@ -31,6 +32,7 @@ def connections_received(server: RealServer) -> int:
     ],
 )
 def test_project_tests_pass_without_contacting_the_server(project: Project, valkey: RealServer, command: str) -> None:
+    command = command.replace("--shuffle", f"--shuffle={random.getrandbits(32)}")
     before = connections_received(valkey)
     assert re.search(r"Ran [1-9]\d* tests|[1-9]\d* passed", project.python(*command.split()))
     assert connections_received(valkey) == before + 1  # Our own INFO.
