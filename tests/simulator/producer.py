@@ -2,7 +2,7 @@
 
 import asyncio
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -21,7 +21,7 @@ from tests.simulator.history import Enqueue, Wait
 from tests.simulator.plan import MAIN, Call, Event
 from tests.simulator.world.kernel import EPOCH
 
-_Handle = JobHandle[Any] | WorkflowHandle[Any]
+_Fetch = Callable[[], Awaitable[object]]
 
 SHAPES: dict[str, Callable[[list[Workflow[Any]], Workflow[Any]], Workflow[Any]]] = {
     "chain": lambda first, last: chain(*first, last),
@@ -157,13 +157,14 @@ class Producer:
         elif not isinstance(error, errors.OutcomeUnknownError):
             raise error
 
-    def _start_waiting(self, record: Enqueue, handle: _Handle) -> None:
+    def _start_waiting(self, record: Enqueue, handle: JobHandle[Any] | WorkflowHandle[Any]) -> None:
         wait = self._history.add(Wait(start=self._kernel.now, number=record.call.number, job_id=record.job_id))
-        self.waiters.append(asyncio.create_task(self._wait(wait, handle)))
+        fetch = partial(run_in_thread, handle.result) if record.route == "enqueue_sync" else handle.aresult
+        self.waiters.append(asyncio.create_task(self._wait(wait, fetch)))
 
-    async def _wait(self, wait: Wait, handle: _Handle, *, is_late: bool = False) -> None:
+    async def _wait(self, wait: Wait, fetch: _Fetch, *, is_late: bool = False) -> None:
         try:
-            wait.value, wait.answer = await _result(handle), "result"
+            wait.value, wait.answer = await _result(fetch), "result"
         except (errors.JobFailedError, errors.WorkflowFailedError):
             wait.answer = "failed"
         except (errors.ResultNotFoundError, errors.WorkflowNotFoundError):
@@ -173,14 +174,14 @@ class Producer:
         wait.end = self._kernel.now
         if wait.answer == "result" and wait.job_id and not is_late:  # A later caller depends on the stored result.
             late = self._history.add(Wait(start=wait.end, number=wait.number, job_id=wait.job_id))
-            await self._wait(late, handle, is_late=True)
+            await self._wait(late, fetch, is_late=True)
 
 
-async def _result(handle: _Handle) -> object:
+async def _result(fetch: _Fetch) -> object:
     """Every method of a handle is documented to raise connection errors, after which a caller tries again."""
     while True:
         with suppress(errors.ConnectionFailedError, errors.OutcomeUnknownError):
-            return await handle.aresult()
+            return await fetch()
         await asyncio.sleep(0.5)
 
 

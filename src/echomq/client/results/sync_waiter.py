@@ -214,7 +214,7 @@ class SyncResultWaiter:
             if now >= self._recheck_at:
                 self._recheck_at = now + RECHECK_INTERVAL_S
                 self._mark_all_unchecked()
-            unchecked = list(self._unchecked)
+            unchecked = [other for other in self._unchecked if other.keys.base in self._subscribed]
         self._check_jobs(unchecked)
         with self._lock:
             self._is_receiving = not self._to_subscribe and not waiter.is_done
