@@ -244,6 +244,13 @@ class Facts:
             for enqueue in job.enqueues
         )
 
+    def restarts(self, job: Job) -> list[Action]:
+        """Return the retries that may have created the job of a workflow's step again, such as that of a clean-up."""
+        call = job.origin.call
+        if job.origin.route == "always" and call is self.events[call.number].calls[-1]:
+            return [action for action in self.actions if action.event.do in REVIVALS and action.end > job.origin.start]
+        return job.underwent(["workflows.retry"])
+
     # Runs
 
     def timeout(self, run: Run) -> float:

@@ -87,10 +87,7 @@ def finished_jobs_do_not_repeat(facts: Facts) -> Iterator[str]:
             if verdict not in ("completed", "dead"):
                 continue
             revivals = job.underwent(REVIVALS, run.end) if verdict == "dead" else []
-            if job.origin.route == "always":  # A clean-up step runs again with the work.
-                revivals += [
-                    action for action in facts.actions if action.event.do in REVIVALS and action.end > job.origin.start
-                ]
+            revivals += facts.restarts(job) if job.origin.route == "always" else []
             until = min((action.start for action in revivals), default=inf)
             if any(run.start < later.start < until for later in job.runs):
                 yield f"{job} ran again after it was {verdict} at {run.end:.3f}"
@@ -107,7 +104,7 @@ def attempts_do_not_overlap(facts: Facts) -> Iterator[str]:
         for first, second in pairwise(runs):
             if second.start < first.end:
                 yield f"{job} runs twice at {second.start:.3f}"
-            if second.token <= first.token and not job.underwent(["workflows.retry"]):
+            if second.token <= first.token and not facts.restarts(job):
                 yield f"{job} has the token {second.token} after {first.token}"
         for run in runs:
             for time, listed in job.sightings:
@@ -125,7 +122,10 @@ def only_failures_use_attempts(facts: Facts) -> Iterator[str]:
             lost = sum(fault.kind != "shutdown" and overlaps(fault, since - LEASE, run.start) for fault in facts.faults)
             if expected is not None and not expected <= run.retries <= expected + lost:
                 yield f"{job} has used {run.retries} attempts instead of {expected} at {run.start:.3f}"
-            if not (facts.faults or job.actions) and run.attempt != (previous.attempt if previous else 0) + 1:
+            if (
+                not (facts.faults or job.actions or facts.restarts(job))
+                and run.attempt != (previous.attempt if previous else 0) + 1
+            ):
                 yield f"{job} is in attempt {run.attempt} at {run.start:.3f}"
 
 
@@ -134,7 +134,12 @@ def _expected_retries(facts: Facts, job: Job, previous: Run | None, run: Run) ->
     if previous is None:
         return None if revivals else 0
     verdict = facts.verdict(previous)
-    if verdict is None or len(revivals) > 1 or (revivals and verdict != "dead"):
+    if (
+        verdict is None
+        or len(revivals) > 1
+        or (job.origin.route == "always" and facts.restarts(job))
+        or (revivals and verdict != "dead")
+    ):
         return None
     if revivals and (revivals[0].event.do == "workflows.retry" or "reset_attempts" in revivals[0].event.options):
         return 0

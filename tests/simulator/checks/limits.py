@@ -104,7 +104,7 @@ def _is_ordered(facts: Facts, job: Job) -> bool:
 
 def _arrived_before(facts: Facts, first: Job, second: Job) -> bool:
     a, b = first.origin, second.origin
-    if first.underwent(["workflows.retry"]):  # Its job may have been created again.
+    if facts.restarts(first):
         return False
     if a is b:
         return first.id < second.id and not facts.faults and not facts.plan.workers > 1

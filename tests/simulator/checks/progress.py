@@ -117,8 +117,10 @@ def _first_due(facts: Facts, job: Job) -> float:
 
 
 def _general_delays(facts: Facts) -> Iterator[Period]:
+    # Idle workers learn of the last retries that a stopping worker has scheduled when they next poll.
+    poll_interval = 2 * len(facts.plan.queues) * facts.plan.shards
     for fault in facts.faults:
-        yield fault.start, fault.end + (1 if fault.kind == "shutdown" else _RECOVERY)
+        yield fault.start, fault.end + (poll_interval if fault.kind == "shutdown" else _RECOVERY)
         yield from ((run.start, run.end) for run in facts.runs if run.end > fault.start)  # A suspect runs alone.
     for action in facts.actions:
         if action.event.do in (*DELETIONS, *MOVES, "jobs.reschedule") and action.before != action.after:

@@ -23,8 +23,8 @@ from tests.simulator.plan import ITEMS, PAUSE, SIGNAL_TIMEOUT, Event
 def _journals(facts: Facts) -> Iterator[tuple[Job, list[Step]]]:
     """Yield each job's visits to each of its steps."""
     for job in facts.jobs.values():
-        # A job that is created again, or gets other arguments, starts from the beginning.
-        if not facts.may_be_resent(job) and not job.underwent(["workflows.retry"]):
+        # A job that is created again starts from the beginning.
+        if not facts.may_be_resent(job) and not facts.restarts(job):
             for name in sorted({step.name for run in job.runs for step in facts.steps[run.serial]}):
                 yield job, facts.steps_of(job, name)
 
