@@ -22,7 +22,8 @@ from echomq import (
     Unique,
 )
 from echomq.errors import ValidationError, WorkflowFailedError, WorkflowNotFoundError
-from tests.simulator.history import History, Hook, Run, Step
+from echomq.protocol import Claimed
+from tests.simulator.history import History, Hook, Listed, Run, Step
 from tests.simulator.plan import ITEMS, MAIN, PAUSE, SIGNAL, SIGNAL_TIMEOUT, Options
 from tests.simulator.world.kernel import Kernel, current_thread
 
@@ -68,6 +69,7 @@ class Release:
             "unix:///simulated",
             queue=MAIN,
             shards={MAIN: plan.shards},
+            history=plan.history,
             events=plan.hooks,
             connection=_CONNECTION,
             environ={},
@@ -139,6 +141,27 @@ class Behavior:
                 item.complete(run.serial)
             else:
                 item.set_exception(error)
+
+    async def consume(self, app: EchoMQ, jobs: dict[str, Listed]) -> None:
+        """Claim and complete a new job with the low-level client, whose transitions no worker uses."""
+        consumer = app.ajobs(MAIN).consumer
+        if not isinstance(claimed := await consumer.claim(lease_ms=1000), Claimed):
+            return
+        call = self._calls[jobs[str(claimed.job_id)].number or 0]
+        self.run_count += 1
+        run = Run(
+            start=self.kernel.now,
+            end=self.kernel.now,
+            serial=self.run_count,
+            job_id=str(claimed.job_id),
+            number=call.number,
+            worker="operator",
+            token=claimed.token,
+            declared=self.history.plan.tasks[call.task],
+            outcome="success",
+        )
+        self.history.add(run)
+        await consumer.complete(claimed.job_id, claimed.token, result=b"%d" % run.serial, result_ttl_ms=600_000)
 
     def _start(self, ctx: Context, number: int, declared: Options) -> Run:
         self.run_count += 1

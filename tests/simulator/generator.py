@@ -65,7 +65,15 @@ _RELATED = {
 _COMPANIONS = {
     "ordered": (
         *("bulk.retry", "bulk.retry enqueue_many", "failures jobs.reprocess", "failures workflow workflow"),
-        *("delays jobs.cancel", "jobs.remove jobs.drain", "backlog enqueue_many", "priority steps", "deploy"),
+        *(
+            "delays jobs.cancel",
+            "jobs.remove jobs.drain",
+            "backlog enqueue_many",
+            "priority steps",
+            "deploy",
+            "kill",
+            "expiry delays",
+        ),
     ),
     "concurrency": (
         *("priority", "priority enqueue_many", "jobs.cancel jobs.remove", "jobs.set_task_limits", "backlog lanes"),
@@ -73,7 +81,16 @@ _COMPANIONS = {
     ),
     "rate": ("enqueue_many priority", "concurrency", "jobs.cancel", "jobs.set_task_limits", "queue_limits"),
     "unique": (
-        *("delays priority", "delays expiry", "jobs.cancel", "jobs.remove", "failures jobs.reprocess", "schedule"),
+        *(
+            "delays priority",
+            "delays",
+            "priority jobs.pause",
+            "delays expiry",
+            "jobs.cancel",
+            "jobs.remove",
+            "failures jobs.reprocess",
+            "schedule",
+        ),
         *("concurrency priority", "steps", "jobs.cancel", "jobs.pause_task"),
     ),
     "debounce": (
@@ -127,6 +144,7 @@ class _Generator:
         self._actions = [name for name in names if name in actions.ACTIONS]
         needs_dead_jobs = "failures" in names or "bulk.retry" in names
         self._failure_rate = 0.7 if needs_dead_jobs else self._pick(0, 0.2, 0.5)
+        self._failure_rate *= "low_level" not in names
         self._failures = ["fail"] * 6 * needs_dead_jobs + ["error", "error", "lookup_error", "retry", "fail"]
         self._keys = 1 if self._is_focused else self._pick(1, 2, 3)
         self._durations = self._pick(*_DURATIONS[: 3 if self._is_focused else None])
@@ -137,7 +155,9 @@ class _Generator:
         self._tasks = {name: self._task_options() for name in ("a" if self._is_focused else self._pick("a", "ab"))}
 
     def _focused_features(self) -> list[str]:
-        mechanism = self._pick(*_COMPANIONS, "ordered", "debounce")
+        if self._chance(0.05):  # A low-level consumer knows nothing of a task's options, so it meets few features.
+            return ["low_level", "enqueue_many", *self._sample(("priority", "delays", "tags", "jobs.cancel"), 0, 1, 2)]
+        mechanism = self._pick(*_COMPANIONS, "ordered", "ordered", "unique", "debounce")
         companions = " ".join(self._sample(_COMPANIONS[mechanism], 1, 1, 2)).split()
         signals = ["jobs.signal"] * 3 if mechanism == "signals" else []
         return [mechanism, *companions, *signals, *self._sample(_SETTINGS, 0, 0, 1)]
@@ -162,6 +182,7 @@ class _Generator:
             1 + 2 * self._is_focused
         )
         kinds += [self._action] * 5 * bool(self._actions) + [self._fault] * 2 * bool(self._faults)
+        kinds += [lambda at: Event(at, "consume")] * 6 * ("low_level" in self._features)
         at, race_rate = 0.5, self._pick(0, 0.1, 0.3)
         for index in range(self._random.randint(8, 24)):
             self._events.append((self._pick(*kinds) if index else self._enqueue)(at))
@@ -172,10 +193,11 @@ class _Generator:
             tasks=self._tasks,
             events=self._events,
             workers=self._pick(1, 1, 2) if self._is_focused else self._pick(1, 2, 2, 3),
-            concurrency=self._pick(1, 2, 4, 4, 4),
+            concurrency=1 if "low_level" in self._features else self._pick(1, 2, 4, 4, 4),
             limits=self._declared_limits(),
             shards=self._shards,
             hooks="hooks" in self._features,
+            history=self._chance(0.8),
             failover_grace=self._pick(0, 10) if self._faults else 0,
             stale_writes=self._chance(0.25),
             latency=self._pick(0.001, 0.001, 0.005),

@@ -5,7 +5,7 @@ from typing import Any, Literal, TypeVar
 
 from msgspec import Struct
 
-from tests.simulator.plan import Call, Event, Options, Plan
+from tests.simulator.plan import MAIN, Call, Event, Options, Plan
 
 
 class Record(Struct, kw_only=True, eq=False, repr_omit_defaults=True):
@@ -41,12 +41,12 @@ class Run(Record, kw_only=True):
     job_id: str
     number: int
     worker: str
-    queue: str
-    lane: str | None
+    queue: str = MAIN
+    lane: str | None = None
     token: int
-    attempt: int
-    retries: int
-    headers: dict[str, str]
+    attempt: int = 1
+    retries: int = 0
+    headers: dict[str, str] = {}
     declared: Options
     outcome: str = "killed"
     batch: list[int] = []

@@ -58,7 +58,7 @@ class Event(Struct, omit_defaults=True, repr_omit_defaults=True):
 
     Attributes:
         at: When it starts. It does not wait for earlier events.
-        do: A name from `producer.ROUTES`, `actions.ACTIONS` or `runner.FAULTS`.
+        do: A name from `producer.ROUTES`, `actions.ACTIONS` or `runner.FAULTS`, or "inspect" or "consume".
         job: Selects the job, workflow or schedule of the call with this number.
         state: Selects the newest job in this state, or all of them for a bulk action.
         worker: Selects a worker. A fault without one affects the producer.
@@ -92,6 +92,7 @@ class Plan(Struct, omit_defaults=True):
         limits: The declared limits of the main queue.
         shards: The shard count of the main queue.
         hooks: Whether the application has middleware, which makes the server keep notices.
+        history: Whether the application keeps a history of completed jobs.
         failover_grace: The worker option. With it, a worker that has lost a job goes on to acknowledge it.
         stale_writes: Whether the writes of a job's earlier attempts arrive again at the start of each later one.
         latency: The longest time that data takes to or from the server.
@@ -105,6 +106,7 @@ class Plan(Struct, omit_defaults=True):
     limits: Options = {}
     shards: int = 1
     hooks: bool = False
+    history: bool = True
     failover_grace: float = 0
     stale_writes: bool = False
     latency: float = 0.001

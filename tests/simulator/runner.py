@@ -119,6 +119,8 @@ class _Simulation:
             self._inject(event)
         elif event.do == "inspect":
             await self._observer.take_snapshot(self._kernel.now)
+        elif event.do == "consume":
+            await self._behavior.consume(self._app, await self._observer.list_jobs())
         elif event.remote:
             self._operations.append(asyncio.create_task(self._act(event)))
         else:

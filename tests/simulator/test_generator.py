@@ -30,7 +30,7 @@ LOW_LEVEL = "For raw payloads, which no task runs"
 
 @cache
 def plans() -> list[Plan]:
-    return [generate(seed) for seed in range(600)]
+    return [generate(seed) for seed in range(1000)]
 
 
 def events(name: str | None = None) -> list[Event]:
@@ -112,7 +112,7 @@ def test_every_method_of_the_context_is_generated() -> None:
 
 def test_every_route_fault_and_outcome_is_generated() -> None:
     assert_covered(methods(Workflow), SHAPES, {WORKERS: "enqueue aenqueue"})
-    assert_covered([*ROUTES, *ACTIONS, *FAULTS], (event.do for event in events()), {})
+    assert_covered([*ROUTES, *ACTIONS, *FAULTS, "inspect", "consume"], (event.do for event in events()), {})
     assert_covered(OUTCOMES, (outcome for call in calls() for outcome in call.outcomes), {})
 
 

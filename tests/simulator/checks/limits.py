@@ -3,7 +3,7 @@
 import re
 from collections import defaultdict
 from collections.abc import Iterator
-from itertools import combinations, permutations, product
+from itertools import combinations, pairwise, permutations, product
 from math import inf
 from typing import Any
 
@@ -88,11 +88,15 @@ def ordered_jobs_run_in_order(facts: Facts) -> Iterator[str]:
     """A job of an ordered key starts only after the earlier ones have finished, or are dead and skipped."""
     jobs = [job for job in facts.jobs.values() if _is_ordered(facts, job)]
     for first, second in permutations(jobs, 2):
-        if facts.gate_of(first) != facts.gate_of(second) or not _arrived_before(facts, first, second):
+        if facts.gate_of(first) != facts.gate_of(second):
             continue
+        is_earlier = _arrived_before(facts, first, second)
         for run in second.runs:
             is_declared = run.start < facts.changed_at(second.origin.call.task, "limit")
-            if is_declared and facts.kept_lease(run) and _should_precede(facts, first, second, run):
+            is_ahead = _is_between_attempts(facts, first, run.start) or (
+                is_earlier and _should_precede(facts, first, second, run)
+            )
+            if is_declared and facts.kept_lease(run) and is_ahead:
                 yield f"{second} started at {run.start:.3f}, before {first} had finished"
 
 
@@ -100,6 +104,15 @@ def _is_ordered(facts: Facts, job: Job) -> bool:
     limit = job.origin.declared.get("limit", {})
     has_left = "per_lane" in limit and job.underwent(["lanes.reassign"])
     return "ordered" in limit and not (has_left or facts.was_refused(job) or facts.may_be_resent(job))
+
+
+def _is_between_attempts(facts: Facts, job: Job, time: float) -> bool:
+    return any(
+        run.end < time < later.start
+        and facts.verdict(run) in ("retry", "wait")
+        and not job.underwent(REVIVALS, run.end, later.start)
+        for run, later in pairwise(job.runs)
+    )
 
 
 def _arrived_before(facts: Facts, first: Job, second: Job) -> bool:
