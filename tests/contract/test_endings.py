@@ -30,13 +30,15 @@ from echomq.protocol.jobs.calls import cancel, remove
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import gdrain
 from echomq.protocol.maintenance.calls import promote, purge, reap
+from echomq.protocol.moves.calls import begin_move, finish_move
 from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import DiscardReason, Subscription
 from echomq.protocol.queries.calls import get_state, metrics
 from echomq.protocol.queues.calls import drain, obliterate
 from echomq.protocol.results.calls import decode_notification
 from echomq.protocol.states import CountName, JobState
-from echomq.protocol.workflows.calls import pump
+from echomq.protocol.workflows.calls import deliver, pump
+from echomq.protocol.workflows.records import InstructionBatch
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, PARENT, RED
 from tests.support.state import HOUR, Seed
@@ -53,6 +55,7 @@ PLACES: dict[str, Callable[[Seed], Seed]] = {
     "lane": lambda seed: seed.pending(J1, group=RED.encode()),
     "scheduled": lambda seed: seed.scheduled(J1, 1, due=1),
     "parent": lambda seed: seed.awaiting_children(J1, 1).active(J3, 1, expires=1, parent=J1),
+    "step": lambda seed: seed.pending(J1).row(J1, parent=PARENT, parent_queue=b"home", parent_policy=b"id"),
     "bad token": lambda seed: seed.pending(J1, b"x"),
     "bad counter": lambda seed: seed.active(J1, 1, expires=-1, unspent=b"x"),
     "bad lane": lambda seed: seed.scheduled(J1, due=-1, group=RED.encode()).string(seed.keys.lane(RED), b"x"),
@@ -76,7 +79,12 @@ class Ending(NamedTuple):
             case.body.run(call)
 
 
-ENDINGS = {
+def cancel_step(keys: QueueKeys) -> Call[int]:
+    instruction = f"cancel\0{PARENT}\0{J1}\0stop".encode()
+    return deliver(keys, QueueKeys("home"), InstructionBatch(keys.wire_name, 1, (instruction,)))
+
+
+REPORTED_ENDINGS = {
     "complete": Ending("active", lambda k: [complete(k, J1, ONE)], Finished),
     "complete in a batch": Ending("active", lambda k: [complete_many(k, [Completion(J1, ONE)])], Finished),
     "fail": Ending("active", lambda k: [retry(k, J1, ONE, delay_ms=0, max_attempts=1, error="e")], Failed, failures=1),
@@ -101,7 +109,11 @@ ENDINGS = {
         "scheduled", lambda k: [enqueue_unique(k, J3, b"p", DEBOUNCED), promote(k)], Gone, DiscardReason.SUPERSEDED
     ),
 }
+# The only ending that the job's parent has ordered, and that is therefore not reported to it.
+CANCEL_WORKFLOW = Ending("step", lambda k: [cancel_step(k)], Gone, DiscardReason.CANCELLED)
+ENDINGS = {**REPORTED_ENDINGS, "cancel its workflow": CANCEL_WORKFLOW}
 every_ending = pytest.mark.parametrize("ending", ENDINGS.values(), ids=list(ENDINGS))
+every_reported_ending = pytest.mark.parametrize("ending", REPORTED_ENDINGS.values(), ids=list(REPORTED_ENDINGS))
 
 
 def outcomes(case: Case) -> list[type]:
@@ -127,7 +139,23 @@ def test_obliterate_notifies_a_waiting_caller(case: Case, place: str) -> None:
     case.assert_state({})
 
 
-@every_ending
+def test_move_only_notifies_a_waiting_caller(case: Case) -> None:
+    """The job continues elsewhere. One with a parent, a unique key or a gate cannot be moved."""
+    keys, run = case.keys, case.body.run
+    case.given(case.seed().pending(J1).row(J1, watchers=b"me"))
+    notices = take_notices(keys, Subscription(discards=True), limit=10)
+    run(notices)
+    case.body.subscribe()
+    case.body.published()
+    run(begin_move(keys, "move", QueueKeys("target"), JobState.PENDING, [J1]))
+    assert outcomes(case) == []
+    run(finish_move(keys, "move", [J1]))
+    assert outcomes(case) == [Gone]
+    assert not run(notices).discards
+    assert run(metrics(keys, CountName.COMPLETED)).count == run(metrics(keys, CountName.FAILED)).count == 0
+
+
+@every_reported_ending
 def test_flow_parent_stops_waiting(case: Case, ending: Ending) -> None:
     case.given(ending.seed(case).row(J1, parent=PARENT).awaiting_children(PARENT, 1))
     ending.run(case)
@@ -136,7 +164,7 @@ def test_flow_parent_stops_waiting(case: Case, ending: Ending) -> None:
     assert case.body.run(get_state(case.keys, PARENT)) is expected
 
 
-@every_ending
+@every_reported_ending
 def test_workflow_gets_one_report(case: Case, ending: Ending) -> None:
     case.given(ending.seed(case).row(J1, parent=PARENT, parent_queue=b"home", parent_policy=b"id"))
     ending.run(case)
@@ -146,6 +174,13 @@ def test_workflow_gets_one_report(case: Case, ending: Ending) -> None:
     assert isinstance(report, bytes)
     prefix = "" if ending.outcome is Finished else "\0fail\0"
     assert report.startswith(f"{prefix}home\0{PARENT}\0{J1}\0".encode())
+
+
+def test_workflow_gets_no_report_of_a_step_that_it_cancels(case: Case) -> None:
+    case.given(CANCEL_WORKFLOW.seed(case))
+    CANCEL_WORKFLOW.run(case)
+    assert case.body.run(get_state(case.keys, J1)) is JobState.ABSENT
+    assert case.keys.flow_outbox not in case.body.dump()
 
 
 @every_ending

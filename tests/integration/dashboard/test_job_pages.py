@@ -15,7 +15,7 @@ from echomq import ConnectionOptions, EchoMQ, Every, JobId, JobState, Retry, Wor
 from echomq.client import AsyncBulk
 from echomq.dashboard import REDACTED, Dashboard
 from echomq.dashboard.bulk import BulkRun, BulkRuns
-from echomq.protocol import NewSchedule, StoredJob, Taken
+from echomq.protocol import NewSchedule, StoredJob, Taken, Token, UniqueKey
 from echomq.protocol.moves.calls import begin_move
 from tests.support.connection import execute
 from tests.support.servers import RealServer, free_port
@@ -401,6 +401,19 @@ async def test_delete_keeps_a_job_that_was_retried_meanwhile(app: EchoMQ, client
     await app.ajobs("mail").reprocess(job_id)
     assert not (await page.click("Delete")).had_effect
     assert await counts(app) == (1, 0)
+
+
+async def test_retry_refuses_a_unique_job_that_was_replaced(app: EchoMQ, client: httpx.AsyncClient) -> None:
+    jobs = app.ajobs("mail")
+    job_id = (await jobs.enqueue_unique(payload(), UniqueKey("k"))).job_id
+    await jobs.consumer.claim(lease_ms=60_000)
+    await jobs.consumer.retry(job_id, Token(1), delay_ms=0, max_attempts=1, error="ValueError")
+    await jobs.enqueue_unique(payload(), UniqueKey("k"))
+
+    page = await (await visit(client, f"/jobs/{job_id}")).click("Retry")
+    assert not page.had_effect
+    assert "was replaced" in page.text
+    assert await jobs.get_state(job_id) is JobState.DEAD
 
 
 # Bulk actions

@@ -198,6 +198,25 @@ def test_retry_by_id_accepts_only_dead_jobs(jobs: Jobs, error: str) -> None:
     assert "is pending" in cli(f"job retry mail {job_id}", code=ExitCode.PRECONDITION_FAILED).stderr
 
 
+def test_retry_refuses_a_unique_job_that_was_replaced(jobs: Jobs) -> None:
+    job_id = jobs.enqueue_unique(b"old", UniqueKey("k")).job_id
+    jobs.consumer.claim(lease_ms=60_000)
+    jobs.consumer.retry(job_id, Token(1), delay_ms=0, max_attempts=1, error="boom")
+    jobs.enqueue_unique(b"new", UniqueKey("k"))
+
+    assert "unique key" in cli(f"job retry mail {job_id}", code=ExitCode.PRECONDITION_FAILED).stderr
+    assert cli("job retry mail dead --yes --json").data["skipped"] == {"replaced": 1}
+    assert jobs.get_state(job_id) is JobState.DEAD
+
+
+def test_remove_refers_to_cancel_for_a_running_unique_job(jobs: Jobs) -> None:
+    job_id = jobs.enqueue_unique(b"x", UniqueKey("k")).job_id
+    jobs.consumer.claim(lease_ms=60_000)
+
+    assert "echomq job cancel" in cli(f"job remove mail {job_id} --yes", code=ExitCode.PRECONDITION_FAILED).stderr
+    assert jobs.get_state(job_id) is JobState.ACTIVE
+
+
 def test_retry_all_prompts_with_count(jobs: Jobs) -> None:
     dead_job(jobs)
     dead_job(jobs)

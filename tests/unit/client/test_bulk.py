@@ -126,6 +126,16 @@ def test_stopped_action_can_be_repeated(app: EchoMQ, send: Task[[int], int]) -> 
     assert app.bulk().cancel("task:send").changed == 50
 
 
+def test_retry_skips_a_unique_job_that_was_replaced(app: EchoMQ, send: Task[[int], int]) -> None:
+    unique = send.options(unique=True)
+    job_ids = [unique.enqueue(order).job_id for order in (1, 2)]
+    fail_pending(app)
+    unique.enqueue(1)
+    result = app.bulk().retry("state:dead")
+    assert (result.changed, result.skipped) == (1, {"replaced": 1})
+    assert states(app, job_ids) == ["dead", "pending"]
+
+
 def test_limit_counts_the_oldest_jobs_that_can_be_changed(app: EchoMQ, send: Task[[int], int]) -> None:
     job_ids = []
     for error in ("expired: too late", "cancelled: sold out", "ValueError", "ValueError"):
