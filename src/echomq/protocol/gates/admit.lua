@@ -45,7 +45,7 @@ local stored_rule = rule_name and call('HGET', gate_rules_key, rule_name)
 local declared, operator = rule_name and load_gate(base, gate, now, rule), task ~= '' and load_gate(base, task, now)
 call('ZCARD', gates_key) -- type check
 local leave_former_gate
--- Otherwise two jobs could each wait at the gate that the other holds.
+-- A job whose key has changed leaves its former gate, or two jobs could each wait at the gate that the other holds.
 if declared and job.gate and job.gate ~= gate then
   --@use open_gates
   --@use leave_gate
@@ -76,7 +76,8 @@ for _, each in ipairs({ declared or false, operator }) do
   closed = closed or (each and not has_room(each) and each)
 end
 
-set_wait(job_key) -- It is allowed at maxmemory, and so is every write after the first.
+-- Clear the wait first: that is allowed at maxmemory, and so is every write after the first.
+set_wait(job_key)
 if declared then
   declare_rule(gate_rules_key, rule_name, rule, stored_rule, now)
   call('HSET', job_key, 'gate', gate)

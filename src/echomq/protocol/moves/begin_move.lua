@@ -83,7 +83,7 @@ local function load_job(id)
   if job.gate then
     return nil, 'limited'
   end
-  -- A job that waits at a gate is due at once. It asks again wherever it ends up.
+  -- A job that an operator's rule has blocked is due at once, and needs `admit` again wherever it ends up.
   return { id = id, key = key, lane = lane, wait = job.wait, due = wait_gate(job) and '0' or due }
 end
 

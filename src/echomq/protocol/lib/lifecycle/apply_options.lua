@@ -1,4 +1,4 @@
--- Write what the options of a job (see parse_options) keep outside its row, which must exist. It cannot fail.
+-- Index a job's tags and attach it to its gate, given the table of parse_options. The row must exist. It cannot fail.
 --@use index_tags
 local function apply_options(job_key, options)
   local base, id = string.match(job_key, '^(.-}:)job:(.*)$')

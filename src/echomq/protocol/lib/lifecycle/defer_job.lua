@@ -1,8 +1,8 @@
--- Make a job wait that is in no set. `token`, `reason` and `detail` are optional, and go to set_wait.
+-- Make a job wait after it has left its set. `token`, `reason` and `detail` are optional, and go to set_wait.
 --
 -- `due` is its score in `schedule`, whose type the caller has checked. A blocked job has none. It gets an infinite
--- score, so that no implementation promotes it and one ZCOUNT counts such jobs. Only its workflow releases a job that
--- waits for one, as a flow parent.
+-- score, so that no implementation promotes it and one ZCOUNT counts such jobs. A job that waits for a workflow joins
+-- no set: it is the workflow's flow parent, and becomes ready when that ends.
 --@use set_wait
 local function defer_job(base, id, due, token, reason, detail)
   local job_key = base .. 'job:' .. id

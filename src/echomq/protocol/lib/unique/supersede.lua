@@ -1,6 +1,6 @@
 -- Delete the waiting job `id`, so that its older arguments cannot run after those of the debounced job `successor`.
 --
--- That job then follows no other. Requires flush_lanes.
+-- This ends the successor's `follow` wait. Requires flush_lanes.
 --@use read_fields
 --@use unlist_job
 --@use discard_job

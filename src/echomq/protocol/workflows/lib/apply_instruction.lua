@@ -103,6 +103,7 @@ local function cancel_job(base, workflow_id, id, reason)
     return
   end
   unlist_job(base, id, row.group)
+  -- The workflow has ordered this, so it needs no report.
   discard_job(base, id, { reason = 'cancelled', detail = reason, notify_parent = function() end })
 end
 
