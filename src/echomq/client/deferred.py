@@ -191,13 +191,10 @@ class DeferredSends(Generic[T]):
         while (entry := self.find(job_id)) and (entry.cancel_reason is None or entry.sender is not None):
             if entry.sender is None and entry.owner == threading.get_ident():
                 raise NotCommittedError(str(job_id), entry.name)
-            remaining_ms = None
-            if (
-                timeout_ms is not None
-                and (remaining_ms := timeout_ms - int((SYSTEM_CLOCK.monotonic() - start) * 1000)) <= 0
-            ):
+            elapsed_ms = int((SYSTEM_CLOCK.monotonic() - start) * 1000)
+            if timeout_ms is not None and elapsed_ms >= timeout_ms:
                 raise ResultTimeoutError(str(job_id), entry.name, timeout_ms, "its transaction has not committed")
-            yield remaining_ms
+            yield None if timeout_ms is None else timeout_ms - elapsed_ms
 
     def _forget(self, entries: Mapping[JobId, Unsent[T]]) -> None:
         """Takes no lock, because the garbage collector can call this at any point."""

@@ -153,7 +153,7 @@ class AsyncBulk:
             return progress
         async with self._audit_log.action(f"bulk_{request.action}", **request.audit_target) as action:
             for route, unique_ids in selected.items():
-                # Workers start a job at once, also because the one ahead of it was deleted.
+                # Workers run meanwhile. Release the oldest job first, and delete it last, as that unblocks the next.
                 job_ids = sorted(unique_ids, reverse=request.action in (BulkAction.CANCEL, BulkAction.REMOVE))
                 for start in range(0, len(job_ids), _BATCH_SIZE):
                     reasons = await self._change(request, route, job_ids[start : start + _BATCH_SIZE])

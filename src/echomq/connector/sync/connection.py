@@ -91,9 +91,8 @@ class SyncConnection:
         self._options = options
         self._dispatcher = dispatcher
         self._settings = handshake_settings(address, options).with_current_credentials()
-        self._reauth_at = (
-            SYSTEM_CLOCK.monotonic() + options.reauth_interval_s if self._settings.uses_callback else math.inf
-        )
+        reauth_interval_s = options.reauth_interval_s if self._settings.uses_callback else math.inf
+        self._reauth_at = SYSTEM_CLOCK.monotonic() + reauth_interval_s
         self._protocol: RespProtocol[_Entry] = RespProtocol(self._settings)
         self._is_subscribed = False
         self._pushes: list[Reply] = []

@@ -241,11 +241,8 @@ class SyncConnector:
                 return result
         delivery = Delivery(self._router, (call,), timeout_s=timeout_s, rng=self._rng, node=node)
         hop = Hop(address, (0,))
-        hops = (
-            [hop]
-            if address is None
-            else delivery.record(hop, (result,), remaining_s=deadline - SYSTEM_CLOCK.monotonic())
-        )
+        remaining_s = deadline - SYSTEM_CLOCK.monotonic()
+        hops = [hop] if address is None else delivery.record(hop, (result,), remaining_s=remaining_s)
         self._deliver(delivery, hops, deadline, is_raw=is_raw)
         return delivery.finish_one()
 

@@ -48,9 +48,8 @@ class SyncDiscovery:
             if not self._router.is_known:
                 self._refresh(deadline)
 
-        if not self._lock.call(
-            discover, timeout_s=min(max(deadline - SYSTEM_CLOCK.monotonic(), 0), threading.TIMEOUT_MAX)
-        ):
+        remaining_s = max(deadline - SYSTEM_CLOCK.monotonic(), 0)
+        if not self._lock.call(discover, timeout_s=min(remaining_s, threading.TIMEOUT_MAX)):
             raise DisconnectedError(f"Timed out connecting to {self._router.endpoint}")
 
     def refresh_if_due(self) -> None:

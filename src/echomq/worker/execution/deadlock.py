@@ -46,7 +46,7 @@ class DeadlockDetector:
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._check(job, queue, job_id), self._loop))
 
     def check(self, queue: str, job_id: JobId) -> None:
-        """Synchronous version of `check`, for a job's thread."""
+        """Synchronous version of `acheck`, for a job's thread."""
         if (job := CURRENT_JOB.get()) is not None and job.thread_id and job.has_started and queue in self._queues:
             asyncio.run_coroutine_threadsafe(self._check(job, queue, job_id), self._loop).result()
 

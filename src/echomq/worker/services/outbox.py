@@ -103,11 +103,8 @@ class _RelayThread(threading.Thread):
                 # The other services report an outage.
                 level = logging.DEBUG if error.is_transient else self._log_throttle.level(error.__class__.__name__)
                 LOG.log(level, "Failed to relay the outbox, retrying: %s", error)
-            if (
-                self._status is None
-                or self._status.error
-                or SYSTEM_CLOCK.monotonic() - self._read_at > _STATUS_INTERVAL_S
-            ):
+            is_outdated = SYSTEM_CLOCK.monotonic() - self._read_at > _STATUS_INTERVAL_S
+            if self._status is None or self._status.error or is_outdated:
                 self._status, self._read_at = self._relay.status(), SYSTEM_CLOCK.monotonic()
         except Exception as error:  # Each driver has its own exceptions.
             reason = ellipsize(redact(f"{type(error).__name__}: {error}").partition("\n")[0], _MAX_ERROR_LENGTH)
