@@ -130,7 +130,7 @@ def _arrived_before(facts: Facts, first: Job, second: Job) -> bool:
 def _should_precede(facts: Facts, first: Job, second: Job, run: Run) -> bool:
     """Return whether an earlier job was unfinished, and had its place, when a run of a later one started."""
     later_runs = [other for other in first.runs if other.start > run.start and facts.kept_lease(other)]
-    if run.declared["limit"].get("on_dead") != "skip":
+    if second.origin.declared["limit"].get("on_dead") != "skip":
         is_listed = any(time > run.start for time, _ in first.sightings)
         return bool(later_runs or is_listed) and not first.underwent(CANCELS, 0, run.start)
     if not later_runs:
