@@ -255,7 +255,7 @@ def obliterate(
             action.record_verdict(verdict)
     if isinstance(verdict, HasActiveJobs) and force:
         raise CommandError(
-            f"queue {queue} is now paused but is running jobs with a task limit or a unique key;"
+            f"queue {queue} is now paused but is running jobs that hold back others;"
             " wait for them or stop them with `echomq job cancel`"
         )
     if isinstance(verdict, HasActiveJobs):

@@ -106,7 +106,7 @@ REMOVE = Transition(
 def remove(keys: QueueKeys, job_id: JobId, *, dedup_id: str | None = None) -> Call[Removed | Gone | Locked]:
     """Delete a job in any state, even a corrupt one, along with its log and stored result.
 
-    A running job with a gate or a unique key is `Locked`; use `cancel`. The worker of any other job gets `Gone` when it
+    A running job that holds back others is `Locked`; use `cancel`. The worker of any other job gets `Gone` when it
     acknowledges. `dedup_id` is released if it refers to this job. Safe to retry: the second call returns `Gone`.
     """
     dedup_key = keys.base + b"de:" if dedup_id is None else keys.dedup(dedup_id)

@@ -65,7 +65,7 @@ class AlreadyDead(Struct, frozen=True):
 class Locked(Struct, frozen=True):
     """The job is being moved, or another client implementation has locked it. Try again later.
 
-    `remove` also returns this for a running job that has a task limit or a unique key. Use `cancel` instead.
+    `remove` also returns this for a running job that holds back others. Use `cancel` instead.
     """
 
     job_id: JobId

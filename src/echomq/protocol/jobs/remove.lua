@@ -15,7 +15,7 @@
 --   `1`: removed
 --   `-1`: there is no row and no stored result
 --   `["changed"]`: the job has completed, or its row has another state than `state`
---   `EMQLOCK`: another client has locked the job, or it is running and has a gate slot or a unique key
+--   `EMQLOCK`: another client has locked the job, or it is running and holds back other jobs
 --
 -- Also deletes corrupt and partial rows. The lane's bookkeeping is updated as far as its keys are valid. A flow
 -- parent treats the job as failed.
@@ -53,7 +53,7 @@ if call('EXISTS', job_key) == 1 and is_locked(job_key, job.lock, leased) then
 end
 local base = queue_base(job_key, id)
 if leased() and excludes_others(base, { id }) then
-  return redis.error_reply('EMQLOCK ' .. id .. ' is running under a task limit or a unique key; cancel it instead')
+  return redis.error_reply('EMQLOCK ' .. id .. ' is running and holds back other jobs; cancel it instead')
 end
 local lane = job.group and load_lane(base, job.group)
 load_concurrency(base, active_key)

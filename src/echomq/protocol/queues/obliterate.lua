@@ -11,7 +11,7 @@
 --   `0`: done (an integer)
 --   `cursor`: call again with this string, even if it is "0"
 --   `EMQSTATE not paused`: pause the queue first
---   `EMQSTATE active jobs present`: wait, or use force; a running job with a gate slot or a unique key must be cancelled
+--   `EMQSTATE active jobs present`: wait, or use force; a running job that holds back others must be cancelled
 --
 -- Each call empties the job sets first, so a job enqueued meanwhile is deleted entirely or not at all. SCAN then finds
 -- the other keys. `meta` is deleted last, which keeps the queue paused until the end.

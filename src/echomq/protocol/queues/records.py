@@ -34,7 +34,7 @@ class NotPaused(Struct, frozen=True):
 class HasActiveJobs(Struct, frozen=True):
     """Nothing was deleted, because jobs are active. Wait for them, or pass `force=True`.
 
-    Force does not delete a running job that has a task limit or a unique key. Cancel it first.
+    Force does not delete a running job that holds back others. Cancel it first.
     """
 
 

@@ -221,7 +221,8 @@ class Jobs(SyncFlowEnqueuer):
     def remove(self, job_id: JobId | str, *, dedup_id: str | None = None) -> Removed | Gone | Locked:
         """Delete a job in any state, with its logs, its result and the deduplication key `dedup_id`.
 
-        A running job with a task limit or a unique key is `Locked`, or the next would start beside it. Use `cancel`.
+        A running job is `Locked` if the next would start beside it: one with a task limit, a unique key or
+        `overlaps=False`, or a step of a workflow. Use `cancel`.
         """
         return self._run_for_job(remove, job_id, dedup_id=dedup_id)
 
