@@ -21,6 +21,7 @@ from echomq.protocol.validation import MAX_CONCURRENCY_LIMIT
 from echomq.tasks.naming import check_task_name
 
 __all__ = [
+    "BY_NAME_ERROR",
     "BY_NAME_HINT",
     "MAX_BURST",
     "MAX_RATE_COUNT",
@@ -44,6 +45,7 @@ _UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms
 _UNIT_NAMES: Final = {"sec": "s", "second": "s", "min": "m", "minute": "m", "hour": "h", "day": "d"}
 _RATE_PATTERN: Final = re.compile(r"(\d{1,15}) */ *(\d{1,15})? *([a-z]+)(?:,? +burst[ =](\d{1,15}))?", re.ASCII)
 
+BY_NAME_ERROR: Final = "refused: the job was enqueued by name, which bypasses the limit of its task."
 BY_NAME_HINT: Final = "Import the task, or define one with the same name, queue, parameters and `limit`."
 
 MAX_BURST: Final = 100_000

@@ -15,6 +15,7 @@ from echomq.errors import CANCELLED, InvalidOptionError, parse_dead_reason
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
 from echomq.tasks.filters import JobFilter, ListedState
+from echomq.tasks.limits import BY_NAME_ERROR
 
 __all__ = [
     "BulkAction",
@@ -68,6 +69,7 @@ _SKIP_REASONS: Final = {
     "gone": "no longer in the queue",
     "locked": "locked, being moved, or running and must be cancelled first",
     "replaced": "replaced by another job with the same unique key",
+    "by_name": "enqueued by name without the limit of its task; add error:refused to run regardless",
     "workflow": "part of a workflow",
     "unique": "bound to the queue by a unique key",
     "limited": "bound to the queue by the limit of its task",
@@ -211,6 +213,8 @@ class BulkRequest:
             reason = parse_dead_reason(job.record.error or "")
             if reason is not None and not (self.cancelled and reason.kind == CANCELLED):
                 return reason.kind
+            if (job.record.error or "").startswith(BY_NAME_ERROR) and not self.jobs.error:
+                return "by_name"
         return None
 
     def is_too_recent(self, job: ListedJob) -> bool:

@@ -22,7 +22,7 @@ from echomq.errors import EXPIRED, DecodeError, EchoMQError, SignatureMismatchEr
 from echomq.protocol import AttemptInfo, StoredJob
 from echomq.protocol.gates.records import Admitted, Refused
 from echomq.tasks.definition import TaskKind
-from echomq.tasks.limits import BY_NAME_HINT
+from echomq.tasks.limits import BY_NAME_ERROR, BY_NAME_HINT
 from echomq.tasks.retry import Backoff
 from echomq.tasks.serialization.envelope import StepLink, peek_step, peek_task_name
 from echomq.worker.attempt.outcome import (
@@ -137,8 +137,7 @@ class JobPreparer:
         if request is None or not request.envelope.by_name:
             return
         if not request.definition.accepts_by_name(job.queue, self._jobs.declared_shards or 1):
-            reason = "the job was enqueued by name, which bypasses the limit of its task"
-            raise EndAttempt(BuryAction(f"refused: {reason}. {BY_NAME_HINT} Retry this job to run it regardless."))
+            raise EndAttempt(BuryAction(f"{BY_NAME_ERROR} {BY_NAME_HINT} Retry this job to run it regardless."))
 
     async def _pass_gates(self, job: ActiveJob) -> None:
         if job.gates is not None and job.request is not None:
