@@ -529,7 +529,11 @@ SAMPLES: Final = (
     Sample("add_log", lambda c: (c.seed().active(J1, 1, expires=1), add_log(c.keys, J1, b"x", token=_ONE))),
     Sample("logs", lambda c: (_with_subkeys(c.seed().pending(J1)), logs(c.keys, J1))),
     Sample(
-        "remove", lambda c: (_with_subkeys(_child(c)).string(c.keys.dedup("d"), J1), remove(c.keys, J1, dedup_id="d"))
+        "remove",
+        lambda c: (
+            _with_subkeys(_child(c)).member(c.keys.active, J1, -1).string(c.keys.dedup("d"), J1),
+            remove(c.keys, J1, dedup_id="d"),
+        ),
     ),
     Sample("remove waiting", lambda c: (_family(c).pending(J1, **CHILD), remove(c.keys, J1))),
     Sample("reprocess", lambda c: (_dead_child(c), reprocess(c.keys, J1, reset_attempts=True))),

@@ -212,9 +212,14 @@ LEASE_ENDING_CALLS: dict[str, Callable[[Case], Call[object]]] = {
 }
 
 
+def before_ending(case: Case, name: str, **options: int) -> Seed:
+    """Under a limit, only a job whose lease has expired can be removed."""
+    return at_limit(case, expires=-1 if name == "remove" else 1, **options)
+
+
 @pytest.mark.parametrize("name", LEASE_ENDING_CALLS)
 def test_lease_ending_at_limit_wakes_one_worker(case: Case, name: str) -> None:
-    case.given(at_limit(case))
+    case.given(before_ending(case, name))
     case.body.run(LEASE_ENDING_CALLS[name](case))
     assert case.wake_tokens() == (1,)
 
@@ -222,7 +227,7 @@ def test_lease_ending_at_limit_wakes_one_worker(case: Case, name: str) -> None:
 @pytest.mark.parametrize("name", [name for name in LEASE_ENDING_CALLS if name != "release"])
 def test_lease_ending_below_limit_wakes_one_worker(case: Case, name: str) -> None:
     """Workers woken for earlier slots may not have the capacity to fill this one."""
-    case.given(at_limit(case, concurrency=40))
+    case.given(before_ending(case, name, concurrency=40))
     case.body.run(LEASE_ENDING_CALLS[name](case))
     assert case.wake_tokens() == (1,)
 
@@ -230,14 +235,14 @@ def test_lease_ending_below_limit_wakes_one_worker(case: Case, name: str) -> Non
 @pytest.mark.parametrize("name", [name for name in LEASE_ENDING_CALLS if name != "release"])
 def test_lease_ending_skips_unnecessary_wakeups(case: Case, name: str) -> None:
     for seed in (
-        at_limit(case, waiting=0),
-        at_limit(case, concurrency=1),
-        at_limit(case).delete_key(case.keys.meta),
+        before_ending(case, name, waiting=0),
+        before_ending(case, name, concurrency=1),
+        before_ending(case, name).delete_key(case.keys.meta),
     ):
         case.given(seed)
         case.body.run(LEASE_ENDING_CALLS[name](case))
         assert case.wake_tokens() == ()
-    case.given(at_limit(case).wake_tokens(2))
+    case.given(before_ending(case, name).wake_tokens(2))
     case.body.run(LEASE_ENDING_CALLS[name](case))
     assert case.wake_tokens() == (2,)
 

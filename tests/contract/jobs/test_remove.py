@@ -113,10 +113,12 @@ def test_removes_job_from_lane_and_empty_lane_from_ring(case: Case) -> None:
     case.assert_step(remove(case.keys, J2), Removed(J2), case.seed().pending(J3, group=BLUE.encode()))
 
 
-def test_active_job_frees_lane_slot(case: Case) -> None:
+def test_active_job_frees_lane_slot_once_its_lease_has_expired(case: Case) -> None:
     red = RED.encode()
     seed = case.seed().active(J1, 1, expires=1, group=red).pending(J2, group=red).in_flight(RED, 1).limit(RED, 1)
     case.given(seed)
+    case.assert_no_change(remove(case.keys, J1), Locked(J1))
+    case.given(seed.member(case.keys.active, J1, -1))
     after = seed.copy().delete_job(J1).in_flight(RED, None).wake_tokens(1)
     case.assert_step(remove(case.keys, J1), Removed(J1), after)
 

@@ -153,7 +153,7 @@ all_terminal_calls = pytest.mark.parametrize("name", [*TERMINAL_CALLS, *REAP_CAL
 def watched(case: Case, name: str, watchers: bytes = b"me you:2") -> tuple[Seed, Call[object], object]:
     build, outcome = {**TERMINAL_CALLS, **REAP_CALLS}[name]
     fields = {"group": red} if name == "greap_group" else {}
-    seed = case.seed().active(J1, 2, expires=-1 if name in REAP_CALLS else 1, watchers=watchers, **fields)
+    seed = case.seed().active(J1, 2, expires=-1 if name in (*REAP_CALLS, "remove") else 1, watchers=watchers, **fields)
     return seed, build(case), outcome
 
 

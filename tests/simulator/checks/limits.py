@@ -51,11 +51,7 @@ def _limited_runs(facts: Facts, name: str) -> Iterator[tuple[str, Any, list[Run]
         value = limit.get(name, name == "concurrency" and int("ordered" in limit))
         if value and limit == enqueue.declared.get("limit") and not facts.was_refused(facts.jobs[run.job_id]):
             groups[f"the limit {limit} of {facts.gate(run.number, run.lane)}", value].append(run)
-        # The limit of a queue or lane is on its active jobs, as in the base protocol, and a removed job is not one.
-        is_removed = facts.jobs[run.job_id].underwent(["jobs.remove", "bulk.remove"], 0, run.end)
         for setting in _settings_during(facts, name, run):
-            if is_removed and not setting.task:
-                continue
             groups[f"{setting._replace(lane=setting.lane and run.lane)}", setting.value].append(run)
     return ((subject, value, runs) for (subject, value), runs in groups.items())
 

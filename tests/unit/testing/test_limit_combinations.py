@@ -13,6 +13,7 @@ from echomq.errors import (
     PartialEnqueueError,
     QueueFullError,
 )
+from echomq.protocol import Locked
 from echomq.protocol.workflows.records import WorkflowState
 from echomq.testing import MemoryApp, memory_app
 from echomq.workflows import chain, group
@@ -178,7 +179,8 @@ def test_worker_refuses_a_job_whose_producer_did_not_know_its_limit(
     job = test.app.task_by_name("apply", queue=queue).enqueue("a")
     ledger.define(limit, queue=queue)
     assert (ledger.run(), job.status().state) == ([], JobState.DEAD)
-    test.app.bulk().retry([job.job_id], reset_attempts=reset_attempts)
+    assert test.app.bulk().retry("state:dead").skipped == {"by_name": 1}
+    test.app.bulk().retry("state:dead error:refused", reset_attempts=reset_attempts)
     assert ledger.run() == ["a"]
 
 
@@ -215,3 +217,16 @@ def test_limit_under_which_a_batch_cannot_fill_is_refused(test: MemoryApp, limit
     with pytest.raises(InvalidOptionError):
         test.app.batch_task(limit=limit, max_size=6)(index)
     test.app.batch_task(limit=Limit(concurrency=6), max_size=6)(index)
+
+
+@pytest.mark.parametrize("limits", [{"concurrency": 1}, {"lane_concurrency": 1}, {"lanes": {"x": {"concurrency": 1}}}])
+def test_running_job_is_not_removed_from_a_slot_of_its_queue_or_lane(test: MemoryApp, limits: dict[str, Any]) -> None:
+    test.app.limits("default", **limits)
+
+    @test.app.task(lane="x")
+    def remove_itself(ctx: Context) -> bool:
+        return isinstance(test.app.jobs("default").remove(ctx.job_id), Locked)
+
+    job = remove_itself.enqueue()
+    test.drain()
+    assert job.result()

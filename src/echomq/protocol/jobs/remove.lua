@@ -29,6 +29,7 @@
 --@use is_locked
 --@use now_ms
 --@use load_concurrency
+--@use changes
 --@use flush_lanes
 
 local call = redis.call
@@ -52,11 +53,12 @@ if call('EXISTS', job_key) == 1 and is_locked(job_key, job.lock, leased) then
   return redis.error_reply('EMQLOCK a worker holds ' .. id)
 end
 local base = queue_base(job_key, id)
-if leased() and excludes_others(base, { id }) then
-  return redis.error_reply('EMQLOCK ' .. id .. ' is running and holds back other jobs; cancel it instead')
-end
 local lane = job.group and load_lane(base, job.group)
 load_concurrency(base, active_key)
+local has_slot = job.state and (changes.capacity or (lane and (lane.limit or lane.default_limit)))
+if leased() and (has_slot or excludes_others(base, { id })) then
+  return redis.error_reply('EMQLOCK ' .. id .. ' is running and holds back other jobs; cancel it instead')
+end
 call('ZCARD', pending_key) -- type check
 call('ZCARD', schedule_key) -- type check
 call('ZCARD', dead_key) -- type check

@@ -221,7 +221,7 @@ class Jobs(SyncFlowEnqueuer):
     def remove(self, job_id: JobId | str, *, dedup_id: str | None = None) -> Removed | Gone | Locked:
         """Delete a job in any state, with its logs, its result and the deduplication key `dedup_id`.
 
-        A running job is `Locked` if the next would start beside it: one with a task limit, a unique key or
+        A running job is `Locked` if the next would start beside it: one with a concurrency limit, a unique key or
         `overlaps=False`, or a step of a workflow. Use `cancel`.
         """
         return self._run_for_job(remove, job_id, dedup_id=dedup_id)
