@@ -233,6 +233,7 @@ class ShardCountError(ValidationError):
         advice = (
             f"A queue's shard count is fixed. Pass shards={{{queue!r}: {stored}}} to EchoMQ(), or set SHARDS in"
             " Django's ECHOMQ setting. To use another count, enqueue to a new queue and let this one empty."
+            " If the queue has been deleted since, restart this process."
         )
         super().__init__(f"Queue {queue} {found} on the server, but this application expects {declared}. {advice}")
         self.queue = queue

@@ -125,6 +125,8 @@ class Session:
         self.retry_log = LogThrottle(initial=5, maximum=60)
         self.server_clock = ServerClock(self.aio, self.sync, clock=clock)
         self.shard_layouts: dict[str, ShardLayout] = {}
+        # By queue, the stored shard count that differed from the application's when it was last read.
+        self.conflicting_counts: dict[str, int] = {}
         # By queue, the monotonic time at which a producer next stores the declared limits. Infinite once it has.
         self.limits_due_at: dict[str, float] = {}
         # By queue, the monotonic time at which a producer next subscribes to notices of discarded jobs.
@@ -416,7 +418,9 @@ class SessionManager:
         with self._lock:
             if self.current.is_closed:
                 # The lease object remembers the last id it minted, which keeps ids unique with a fixed node id.
-                self.current = Session(self._address_factory(), self._options, self.current.node_lease, self._policy)
+                session = Session(self._address_factory(), self._options, self.current.node_lease, self._policy)
+                session.conflicting_counts = self.current.conflicting_counts
+                self.current = session
             return self.current
 
     def _add_scope(self) -> threading.Event | None:

@@ -1,6 +1,6 @@
 """A sharded queue behaves as one queue. Shards work on a standalone server, so these tests need no cluster."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack
 from itertools import count
 from typing import Any
@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, PartialEnqueueError
-from echomq.client import Jobs
+from echomq.client import Jobs, registrar
 from echomq.errors import InvalidOptionError, ShardCountError, WrongTypeError
 from echomq.protocol import (
     Absent,
@@ -27,6 +27,7 @@ from echomq.protocol import (
     Taken,
 )
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.shards import job_shard
 from echomq.protocol.states import JobState
 from echomq.protocol.timing import Every
@@ -38,6 +39,7 @@ from tests.support.servers import RealServer
 SHARDS = 6
 HOURLY = Every(3_600_000)
 OpenApp = Callable[[int], EchoMQ]
+Enqueue = Callable[[EchoMQ, int], Awaitable[None]]
 
 
 @pytest.fixture
@@ -134,6 +136,75 @@ def test_lost_count_is_restored(jobs: Jobs, open_app: OpenApp, app: EchoMQ, queu
     assert open_app(SHARDS).jobs(queue).counts()["pending"] == 100
     with pytest.raises(ShardCountError):
         open_app(1).jobs(queue).counts()
+
+
+@pytest.fixture(params=["sync", "async"])
+def enqueue(request: pytest.FixtureRequest, queue: str, monkeypatch: pytest.MonkeyPatch) -> Enqueue:
+    """Enqueues a job on a shard, with the periodic check of the count always due."""
+    monkeypatch.setattr(registrar, "_INTERVAL_S", 0)
+
+    async def enqueue_on(app: EchoMQ, shard: int) -> None:
+        if request.param == "sync":
+            verdict = app.jobs(queue).enqueue(b"x", lane=lane_on(shard))
+        else:
+            verdict = await app.ajobs(queue).enqueue(b"x", lane=lane_on(shard))
+        assert isinstance(verdict, Enqueued)
+
+    return enqueue_on
+
+
+def lose_data(server: RealServer, queue: str) -> None:
+    script = "for _, key in ipairs(redis.call('KEYS', ARGV[1])) do redis.call('DEL', key) end"
+    server.execute("EVAL", script, "0", f"emq:{{{queue}[.}}]*")
+
+
+@pytest.mark.parametrize("shard", [0, 4])
+async def test_producer_restores_a_lost_count(
+    open_app: OpenApp, server: RealServer, queue: str, enqueue: Enqueue, shard: int
+) -> None:
+    producer = open_app(SHARDS)
+    await enqueue(producer, shard)
+    lose_data(server, queue)
+    await enqueue(producer, shard)
+    with pytest.raises(ShardCountError):
+        open_app(1).jobs(queue).check_shards()
+    assert open_app(SHARDS).lanes(queue).waiting() == 1
+
+
+@pytest.mark.parametrize(("stored", "declared"), [(SHARDS, 3), (SHARDS, 1), (1, SHARDS)])
+async def test_rejected_client_does_not_replace_a_lost_count(
+    open_app: OpenApp, server: RealServer, queue: str, enqueue: Enqueue, *, stored: int, declared: int
+) -> None:
+    await enqueue(open_app(stored), 0)
+    rejected = open_app(declared)
+    with pytest.raises(ShardCountError):
+        await enqueue(rejected, 0)
+    lose_data(server, queue)
+    await rejected.aclose()
+    with rejected, pytest.raises(ShardCountError):
+        await enqueue(rejected, 0)
+    assert open_app(stored).lanes(queue).waiting() == 0
+
+
+async def test_producer_is_rejected_while_the_queue_has_another_count(
+    app: EchoMQ, open_app: OpenApp, server: RealServer, queue: str, enqueue: Enqueue
+) -> None:
+    await enqueue(app, 4)
+    lose_data(server, queue)
+    open_app(3).jobs(queue).check_shards()
+    await enqueue(app, 4)  # Pipelined with the check.
+    with pytest.raises(ShardCountError):
+        await enqueue(app, 4)
+    lose_data(server, queue)
+    open_app(SHARDS).jobs(queue).check_shards()
+    await enqueue(app, 4)
+
+
+async def test_unsharded_producer_stores_no_count(
+    open_app: OpenApp, server: RealServer, queue: str, enqueue: Enqueue
+) -> None:
+    await enqueue(open_app(1), 0)
+    assert server.execute("HEXISTS", QueueKeys(queue).meta.decode(), "shards") == b":0\r\n"
 
 
 @pytest.mark.parametrize("shards", [12, "auto", {"q": 0}, {"q": 193}, {"q": "2"}])

@@ -70,6 +70,22 @@ async def test_waiters_are_notified_by_every_shard(cluster: ClusterDeployment) -
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("shard", [0, 1])
+def test_producer_restores_the_count_on_the_shard_it_writes_to(cluster: ClusterDeployment, shard: int) -> None:
+    queue = f"lost{shard}"
+    with EchoMQ(cluster.url, shards={queue: SHARDS}) as app, EchoMQ(cluster.url, shards={queue: 3}) as other:
+        shards = app.jobs(queue).shards()
+        for client in shards:
+            app.session.sync.command("DEL", client.keys.meta, key=client.keys.meta)
+        shards[shard].enqueue(b"x")
+        found = [app.session.sync.command("EXISTS", client.keys.meta, key=client.keys.meta) for client in shards]
+        assert found == [int(index == shard) for index in range(SHARDS)]
+        with pytest.raises(ShardCountError) as raised:
+            other.jobs(queue).check_shards()
+    assert raised.value.stored == SHARDS
+
+
+@pytest.mark.slow
 def test_new_client_does_not_need_the_node_of_the_first_shard(cluster: ClusterDeployment) -> None:
     with EchoMQ(cluster.url, shards={"outage": SHARDS}) as first:
         first.jobs("outage").check_shards()

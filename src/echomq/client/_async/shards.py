@@ -87,13 +87,18 @@ class AsyncShardDirectory:
         self, queue: str, declared: int | None, select: Callable[[ShardLayout], QueueKeys] | None
     ) -> ShardLayout:
         expected = self.layout_of(queue, declared or _FALLBACK_SHARDS)
-        preferred = [select(expected)] if select is not None and declared is not None else []
+        conflicts = self._runner.conflicting_counts
+        # After a conflict, the caller's shard may hold a count that this process has restored, so shard 0 decides.
+        preferred = [select(expected)] if select is not None and declared is not None and queue not in conflicts else []
         try:
             stored = await self._read([*preferred, *expected.shards[:_FALLBACK_SHARDS]], expected, declared)
         except OutcomeUnknownError as error:  # The caller's own request was certainly not sent.
             raise DisconnectedError(f"Could not read the shard count of queue {queue}: {error.reason}") from error
-        if declared not in (None, stored):
-            raise ShardCountError(queue, declared or 1, stored)
+        if declared == stored:
+            conflicts.pop(queue, None)
+        elif declared is not None:
+            conflicts[queue] = stored
+            raise ShardCountError(queue, declared, stored)
         return self.layout_of(queue, stored)
 
     async def _read(self, candidates: list[QueueKeys], expected: ShardLayout, declared: int | None) -> int:
@@ -109,6 +114,8 @@ class AsyncShardDirectory:
                 return found.count
             if keys.shard != 0:
                 continue
+            if declared is not None and (conflicting := self._runner.conflicting_counts.get(keys.queue)):
+                return conflicting  # The server may have lost it while the clients that use it are still running.
             if (known := self.checked().get(keys.queue)) is not None and known.only is None:
                 stored = await self._store(keys.queue, len(known.shards))
                 _log.warning("Queue %s: the shard count was missing on the server and has been restored", keys.queue)
@@ -120,14 +127,12 @@ class AsyncShardDirectory:
     async def _create(self, layout: ShardLayout, *, is_in_use: bool) -> int:
         """Store the count of a queue that has none, unless it is in use as an unsharded queue."""
         first, *others = layout.shards
-        count = len(layout.shards)
-        if is_in_use:
-            # If other shards are in use too, the count was lost, for example to a restart while clients were running.
-            results = await self._runner.run_all([shard_count(keys) for keys in others])
-            used = [found for found in results if isinstance(found, ShardCount) and found.is_in_use]
-            if not used:
-                return 1
-            count = next((found.count for found in used if found.count), count)
+        # If other shards are in use, the count was lost, for example to a restart while clients were running.
+        results = await self._runner.run_all([shard_count(keys) for keys in others])
+        used = [found for found in results if isinstance(found, ShardCount) and found.is_in_use]
+        if is_in_use and not used:
+            return 1
+        count = next((found.count for found in used if found.count), len(layout.shards))
         return await self._store(first.queue, count)
 
     async def _store(self, queue: str, count: int) -> int:

@@ -31,6 +31,8 @@ from echomq.protocol.enqueue.calls import ENQUEUE_UNIQUE, jobs_in, select_jobs, 
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.queries.calls import get_job
+from echomq.protocol.queues.calls import shard_count
+from echomq.protocol.queues.records import ShardCount
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.sizes import MAX_BATCH_SIZE, select_batch_error
 
@@ -106,14 +108,36 @@ class SyncRetrier:
         if transition.registry != "adds" or not (queues := registrar.take_due(calls)):
             return _run_all(connections, calls)
         if not (registrar.is_single_node or self._connections.is_single_node):
-            results = _run_all(connections, calls)
+            results = self._send_with_counts(connections, calls, queues)
             registrar.register_in_background(queues)
             return results
         registrar.is_single_node = True  # Other event loops need not find that out again.
         pipeline: list[Call[Any]] = [*calls, register_queues(queues)]
-        results = _run_all(connections, pipeline)
+        results = self._send_with_counts(connections, pipeline, queues)
         registrar.record_result(queues, results.pop())
         return results
+
+    def _send_with_counts(
+        self, connections: SyncConnectionManager, calls: Sequence[Call[T]], queues: Sequence[QueueKeys]
+    ) -> list[T | EchoMQError]:
+        """Pipeline calls, and restore and compare the counts of those queues that are sharded."""
+        session = self._session
+        counts: dict[QueueKeys, int] = {}
+        for keys in queues:
+            layout = session.shard_layouts.get(keys.queue)
+            if layout is not None and layout.only is None:
+                # Shard 0 decides, but in a cluster a write must not depend on its node.
+                counts[layout.shards[0] if session.registrar.is_single_node else keys] = len(layout.shards)
+        if not counts:
+            return _run_all(connections, calls)
+        # The counts go first, because a queue with jobs on shard 0 and no count looks unsharded.
+        checks: list[Call[Any]] = [shard_count(keys, count=count) for keys, count in counts.items()]
+        results = _run_all(connections, [*checks, *calls])
+        for (keys, count), found in zip(counts.items(), results, strict=False):
+            if isinstance(found, ShardCount) and found.count is not None and found.count != count:
+                session.conflicting_counts[keys.queue] = found.count
+                session.shard_layouts.pop(keys.queue, None)  # The next operation reads the count again.
+        return results[len(checks) :]
 
     def resend_missing(self, calls: Sequence[Call[T]], results: Sequence[T | EchoMQError]) -> list[T | EchoMQError]:
         """Retry the enqueues that have failed. A job that an earlier try has created is reported as new."""

@@ -52,6 +52,11 @@ class SyncSessionRunner:
     def __init__(self, sessions: SessionManager) -> None:
         self._sessions = sessions
 
+    @property
+    def conflicting_counts(self) -> dict[str, int]:
+        """By queue, the shard count on the current server that differed from the application's."""
+        return self._sessions.current.conflicting_counts
+
     def run(self, call: Call[T]) -> T:
         """Run a call and return its verdict."""
         session, transition = self._sessions.current, call.transition
