@@ -16,6 +16,7 @@ from echomq.client._async.inspection.history import AsyncHistory
 from echomq.client._async.inspection.inspector import AsyncInspector
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.moves import finish_moves, move_jobs
+from echomq.client._async.queue.workflows import pump_change
 from echomq.client._async.runner import AsyncCallRunner
 from echomq.client.records.bulk import (
     BulkAction,
@@ -151,14 +152,17 @@ class AsyncBulk:
             report(progress)
         if dry_run or (progress.selected and confirm is not None and not confirm(progress)):
             return progress
+        deletes = request.action in (BulkAction.CANCEL, BulkAction.REMOVE)
         async with self._audit_log.action(f"bulk_{request.action}", **request.audit_target) as action:
             for route, unique_ids in selected.items():
                 # Workers run meanwhile. Release the oldest job first, and delete it last, as that unblocks the next.
-                job_ids = sorted(unique_ids, reverse=request.action in (BulkAction.CANCEL, BulkAction.REMOVE))
+                job_ids = sorted(unique_ids, reverse=deletes)
                 for start in range(0, len(job_ids), _BATCH_SIZE):
                     reasons = await self._change(request, route, job_ids[start : start + _BATCH_SIZE])
                     progress = progress.after_changes(reasons)
                     report(progress)
+                if deletes:  # Workflows may have lost steps.
+                    await pump_change(self._runner, route.source, len(job_ids))
             action.message, action.outcome = f"{progress.summary}.", "done" if progress.changed else "no effect"
         return replace(progress, phase=BulkPhase.DONE)
 

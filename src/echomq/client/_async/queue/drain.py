@@ -1,12 +1,14 @@
 """Delete the waiting jobs of a shard or a lane, in batches.
 
 Blocked jobs go first, because deleting the jobs ahead of them would let them start. Each loop ends after about as many
-jobs as were there when it began, because producers may enqueue faster than it deletes.
+jobs as were there when it began, because producers may enqueue faster than it deletes. A final pump fails the
+workflows that have lost a step, whose callers would otherwise wait for a worker to notice.
 """
 
 from collections.abc import Sequence
 
 from echomq.client._async.base import PIPELINE_SIZE
+from echomq.client._async.queue.workflows import pump_change
 from echomq.client._async.runner import AsyncCallRunner, run_or_raise
 from echomq.protocol import Drained, Removed
 from echomq.protocol.call import Call
@@ -33,13 +35,18 @@ async def drain_shard(runner: AsyncCallRunner, keys: QueueKeys, *, schedule: boo
         page = await runner.run(lanes(keys, cursor=cursor, limit=MAX_BATCH_SIZE))
         calls += [(gdrain(keys, info.lane), info.depth) for info in page.lanes if info.depth]
         if (cursor := page.cursor) is None:
-            return count + await _repeat(runner, calls)
+            break
+    count += await _repeat(runner, calls)
+    await pump_change(runner, keys, count)
+    return count
 
 
 async def drain_lane(runner: AsyncCallRunner, keys: QueueKeys, lane: str) -> int:
     """Delete the blocked and pending jobs that a lane has on a shard, and count them."""
     count = await _remove_blocked(runner, keys, lane)
-    return count + await _repeat(runner, [(gdrain(keys, lane), await runner.run(depth(keys, lane)))])
+    count += await _repeat(runner, [(gdrain(keys, lane), await runner.run(depth(keys, lane)))])
+    await pump_change(runner, keys, count)
+    return count
 
 
 async def _remove_blocked(runner: AsyncCallRunner, keys: QueueKeys, lane: str = "") -> int:

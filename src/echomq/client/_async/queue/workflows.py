@@ -11,6 +11,7 @@ from typing import Any, Final
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.client._async.audit import audited
 from echomq.client._async.base import AsyncQueueBase
+from echomq.client._async.runner import AsyncCallRunner
 from echomq.client.records.pump import PumpState
 from echomq.errors import EchoMQError, InvalidOptionError, ShardCountError
 from echomq.protocol.call import Call
@@ -40,7 +41,7 @@ from echomq.protocol.workflows.records import (
     WorkflowState,
 )
 
-__all__ = ["AsyncWorkflows", "find_workflow"]
+__all__ = ["AsyncWorkflows", "find_workflow", "pump_change"]
 
 _SWEEP_BATCH_SIZE: Final = 100
 _MAX_SUBMISSIONS: Final = 5
@@ -96,7 +97,7 @@ class AsyncWorkflows(AsyncQueueBase):
         ]
         verdict, pumped = await self._run_submission(keys, workflow_id, calls)
         if pumped is None or pumped.more or pumped.batches:
-            await self._pump_change(keys, len(steps), pumped)
+            await pump_change(self._runner, keys, len(steps), pumped)
         return verdict is Submission.ACCEPTED
 
     async def draft(
@@ -167,7 +168,7 @@ class AsyncWorkflows(AsyncQueueBase):
             if (last := Submission(verdicts[-1])) is not Submission.INTERRUPTED:
                 # A pump that did nothing has overtaken a call whose script had to be reloaded.
                 return last, pumped if isinstance(pumped, Pumped) and pumped.count else None
-            await self._pump([keys])  # An earlier workflow with this id may still have to be freed.
+            await _pump(self._runner, [keys])  # An earlier workflow with this id may still have to be freed.
         hint = "Other clients keep submitting a workflow with this id. Try again, or use another id."
         raise InvalidOptionError("workflow_id", workflow_id, "submitted by one client at a time", hint=hint)
 
@@ -259,7 +260,7 @@ class AsyncWorkflows(AsyncQueueBase):
         info = await self._runner.run(get_workflow(keys, workflow_id))
         if info is None or not await self._runner.run(call):
             return False
-        await self._pump_change(keys, info.size)
+        await pump_change(self._runner, keys, info.size)
         return True
 
     # Pumping
@@ -280,7 +281,7 @@ class AsyncWorkflows(AsyncQueueBase):
         Raises:
             EchoMQError: A queue is unavailable. Its instructions are kept, and those of the others have been delivered.
         """
-        return await self._pump(await self._select_shards(shard), max_rounds)
+        return await _pump(self._runner, await self._select_shards(shard), max_rounds)
 
     async def sweep(self, shard: int | None = None) -> int:
         """Free expired workflows, and fail the steps whose jobs have disappeared. Workers do this automatically.
@@ -299,7 +300,7 @@ class AsyncWorkflows(AsyncQueueBase):
             while due == _SWEEP_BATCH_SIZE:
                 due = await self._runner.run(sweep_workflows(keys, limit=_SWEEP_BATCH_SIZE))
                 if due:
-                    await self._pump([keys])
+                    await _pump(self._runner, [keys])
                 total += due
         return total
 
@@ -308,27 +309,29 @@ class AsyncWorkflows(AsyncQueueBase):
             return (await self._layout()).shards
         return [self._keys if shard == self._keys.shard else self.shard(shard).keys]
 
-    async def _pump_change(self, keys: QueueKeys, size: int, pumped: Pumped | None = None) -> None:
-        """Carry out a stored change to a workflow. Workers finish what is left, so the caller's wait is bounded."""
-        try:
-            await self._pump([keys], 5 + size // 50, pumped)
-        except EchoMQError as error:
-            _log.warning("Could not advance the workflows of queue %s; a worker will continue: %s", keys.queue, error)
 
-    async def _pump(
-        self, shards: Sequence[QueueKeys], max_rounds: int | None = None, first: Pumped | None = None
-    ) -> int:
-        """Pump shards in rounds of two pipelines. `first` is a verdict that the caller has for the only shard."""
-        state = PumpState(shards)
-        for number in count() if max_rounds is None else range(max_rounds):
-            if not (calls := state.pump_calls()):
-                break
-            results = [first] if first is not None and number == 0 else await self._runner.run_all(calls)
-            if deliveries := state.record_pumps(results):
-                state.record_deliveries(await self._runner.run_all(deliveries))
-        if state.errors:
-            raise next(iter(state.errors.values()))
-        return state.work
+async def pump_change(runner: AsyncCallRunner, keys: QueueKeys, size: int, pumped: Pumped | None = None) -> None:
+    """Carry out a stored change to `size` steps. Workers finish what is left, so the caller's wait is bounded."""
+    try:
+        await _pump(runner, [keys], 5 + size // 50, pumped)
+    except EchoMQError as error:
+        _log.warning("Could not advance the workflows of queue %s; a worker will continue: %s", keys.queue, error)
+
+
+async def _pump(
+    runner: AsyncCallRunner, shards: Sequence[QueueKeys], max_rounds: int | None = None, first: Pumped | None = None
+) -> int:
+    """Pump shards in rounds of two pipelines. `first` is a verdict that the caller has for the only shard."""
+    state = PumpState(shards)
+    for number in count() if max_rounds is None else range(max_rounds):
+        if not (calls := state.pump_calls()):
+            break
+        results = [first] if first is not None and number == 0 else await runner.run_all(calls)
+        if deliveries := state.record_pumps(results):
+            state.record_deliveries(await runner.run_all(deliveries))
+    if state.errors:
+        raise next(iter(state.errors.values()))
+    return state.work
 
 
 async def find_workflow(

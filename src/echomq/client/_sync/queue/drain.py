@@ -2,12 +2,14 @@
 """Delete the waiting jobs of a shard or a lane, in batches.
 
 Blocked jobs go first, because deleting the jobs ahead of them would let them start. Each loop ends after about as many
-jobs as were there when it began, because producers may enqueue faster than it deletes.
+jobs as were there when it began, because producers may enqueue faster than it deletes. A final pump fails the
+workflows that have lost a step, whose callers would otherwise wait for a worker to notice.
 """
 
 from collections.abc import Sequence
 
 from echomq.client._sync.base import PIPELINE_SIZE
+from echomq.client._sync.queue.workflows import pump_change
 from echomq.client._sync.runner import SyncCallRunner, run_or_raise
 from echomq.protocol import Drained, Removed
 from echomq.protocol.call import Call
@@ -34,13 +36,18 @@ def drain_shard(runner: SyncCallRunner, keys: QueueKeys, *, schedule: bool) -> i
         page = runner.run(lanes(keys, cursor=cursor, limit=MAX_BATCH_SIZE))
         calls += [(gdrain(keys, info.lane), info.depth) for info in page.lanes if info.depth]
         if (cursor := page.cursor) is None:
-            return count + _repeat(runner, calls)
+            break
+    count += _repeat(runner, calls)
+    pump_change(runner, keys, count)
+    return count
 
 
 def drain_lane(runner: SyncCallRunner, keys: QueueKeys, lane: str) -> int:
     """Delete the blocked and pending jobs that a lane has on a shard, and count them."""
     count = _remove_blocked(runner, keys, lane)
-    return count + _repeat(runner, [(gdrain(keys, lane), runner.run(depth(keys, lane)))])
+    count += _repeat(runner, [(gdrain(keys, lane), runner.run(depth(keys, lane)))])
+    pump_change(runner, keys, count)
+    return count
 
 
 def _remove_blocked(runner: SyncCallRunner, keys: QueueKeys, lane: str = "") -> int:

@@ -12,6 +12,7 @@ from typing import Any, Final
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.client._sync.audit import audited
 from echomq.client._sync.base import SyncQueueBase
+from echomq.client._sync.runner import SyncCallRunner
 from echomq.client.records.pump import PumpState
 from echomq.errors import EchoMQError, InvalidOptionError, ShardCountError
 from echomq.protocol.call import Call
@@ -41,7 +42,7 @@ from echomq.protocol.workflows.records import (
     WorkflowState,
 )
 
-__all__ = ["Workflows", "find_workflow"]
+__all__ = ["Workflows", "find_workflow", "pump_change"]
 
 _SWEEP_BATCH_SIZE: Final = 100
 _MAX_SUBMISSIONS: Final = 5
@@ -97,7 +98,7 @@ class Workflows(SyncQueueBase):
         ]
         verdict, pumped = self._run_submission(keys, workflow_id, calls)
         if pumped is None or pumped.more or pumped.batches:
-            self._pump_change(keys, len(steps), pumped)
+            pump_change(self._runner, keys, len(steps), pumped)
         return verdict is Submission.ACCEPTED
 
     def draft(
@@ -166,7 +167,7 @@ class Workflows(SyncQueueBase):
             if (last := Submission(verdicts[-1])) is not Submission.INTERRUPTED:
                 # A pump that did nothing has overtaken a call whose script had to be reloaded.
                 return last, pumped if isinstance(pumped, Pumped) and pumped.count else None
-            self._pump([keys])  # An earlier workflow with this id may still have to be freed.
+            _pump(self._runner, [keys])  # An earlier workflow with this id may still have to be freed.
         hint = "Other clients keep submitting a workflow with this id. Try again, or use another id."
         raise InvalidOptionError("workflow_id", workflow_id, "submitted by one client at a time", hint=hint)
 
@@ -258,7 +259,7 @@ class Workflows(SyncQueueBase):
         info = self._runner.run(get_workflow(keys, workflow_id))
         if info is None or not self._runner.run(call):
             return False
-        self._pump_change(keys, info.size)
+        pump_change(self._runner, keys, info.size)
         return True
 
     # Pumping
@@ -279,7 +280,7 @@ class Workflows(SyncQueueBase):
         Raises:
             EchoMQError: A queue is unavailable. Its instructions are kept, and those of the others have been delivered.
         """
-        return self._pump(self._select_shards(shard), max_rounds)
+        return _pump(self._runner, self._select_shards(shard), max_rounds)
 
     def sweep(self, shard: int | None = None) -> int:
         """Free expired workflows, and fail the steps whose jobs have disappeared. Workers do this automatically.
@@ -298,7 +299,7 @@ class Workflows(SyncQueueBase):
             while due == _SWEEP_BATCH_SIZE:
                 due = self._runner.run(sweep_workflows(keys, limit=_SWEEP_BATCH_SIZE))
                 if due:
-                    self._pump([keys])
+                    _pump(self._runner, [keys])
                 total += due
         return total
 
@@ -307,25 +308,29 @@ class Workflows(SyncQueueBase):
             return (self._layout()).shards
         return [self._keys if shard == self._keys.shard else self.shard(shard).keys]
 
-    def _pump_change(self, keys: QueueKeys, size: int, pumped: Pumped | None = None) -> None:
-        """Carry out a stored change to a workflow. Workers finish what is left, so the caller's wait is bounded."""
-        try:
-            self._pump([keys], 5 + size // 50, pumped)
-        except EchoMQError as error:
-            _log.warning("Could not advance the workflows of queue %s; a worker will continue: %s", keys.queue, error)
 
-    def _pump(self, shards: Sequence[QueueKeys], max_rounds: int | None = None, first: Pumped | None = None) -> int:
-        """Pump shards in rounds of two pipelines. `first` is a verdict that the caller has for the only shard."""
-        state = PumpState(shards)
-        for number in count() if max_rounds is None else range(max_rounds):
-            if not (calls := state.pump_calls()):
-                break
-            results = [first] if first is not None and number == 0 else self._runner.run_all(calls)
-            if deliveries := state.record_pumps(results):
-                state.record_deliveries(self._runner.run_all(deliveries))
-        if state.errors:
-            raise next(iter(state.errors.values()))
-        return state.work
+def pump_change(runner: SyncCallRunner, keys: QueueKeys, size: int, pumped: Pumped | None = None) -> None:
+    """Carry out a stored change to `size` steps. Workers finish what is left, so the caller's wait is bounded."""
+    try:
+        _pump(runner, [keys], 5 + size // 50, pumped)
+    except EchoMQError as error:
+        _log.warning("Could not advance the workflows of queue %s; a worker will continue: %s", keys.queue, error)
+
+
+def _pump(
+    runner: SyncCallRunner, shards: Sequence[QueueKeys], max_rounds: int | None = None, first: Pumped | None = None
+) -> int:
+    """Pump shards in rounds of two pipelines. `first` is a verdict that the caller has for the only shard."""
+    state = PumpState(shards)
+    for number in count() if max_rounds is None else range(max_rounds):
+        if not (calls := state.pump_calls()):
+            break
+        results = [first] if first is not None and number == 0 else runner.run_all(calls)
+        if deliveries := state.record_pumps(results):
+            state.record_deliveries(runner.run_all(deliveries))
+    if state.errors:
+        raise next(iter(state.errors.values()))
+    return state.work
 
 
 def find_workflow(
