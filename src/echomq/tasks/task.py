@@ -175,7 +175,7 @@ class Task(Generic[P, R]):
 
         Args:
             items: One item per job: a tuple of positional arguments, or the result of `message()`. Tuples use this
-                task's options; messages keep their own, including their queue.
+                task's options; messages keep their own, including their queue. `wait_for_capacity` applies to both.
 
         Returns:
             One handle per item, in order.
@@ -342,7 +342,8 @@ class Task(Generic[P, R]):
             if not item.definition.is_same_task(self.definition):
                 reason = f"the message belongs to task {item.definition.name}"
                 raise InvalidArgumentsError(self.name, reason, index=index)
-            return item
+            wait_ms = self.resolved_options.wait_for_capacity_ms
+            return item.with_options(wait_for_capacity_ms=wait_ms) if wait_ms else item
         if not isinstance(item, tuple):
             reason = f"expected a tuple of arguments or a message, got {type(item).__name__}"
             raise InvalidArgumentsError(self.name, reason, index=index)

@@ -128,7 +128,8 @@ async def test_order_holds_while_a_bulk_enqueue_waits_for_capacity(app: EchoMQ, 
 
     await app.ajobs(queue).set_limits(max_backlog=50)
     async with running_worker(Worker(app, queue)):
-        await apply.options(wait_for_capacity=120).aenqueue_many([(number, "x" * 500) for number in range(400)])
+        messages = [apply.message(number, "x" * 500) for number in range(400)]
+        await apply.options(wait_for_capacity=120).aenqueue_many(messages)
         await wait_for_counts(app.ajobs(queue), completed=400)
     assert applied == list(range(400))
 
