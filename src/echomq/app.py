@@ -78,6 +78,7 @@ if TYPE_CHECKING:
         Workflows,
     )
     from echomq.client._async.clients import AsyncClients
+    from echomq.client._sync.clients import SyncClients
     from echomq.client.backend import ClientBackend
     from echomq.client.deferred import DeferredSends
     from echomq.client.outbox.producer import OutboxProducer
@@ -472,7 +473,7 @@ class EchoMQ:
             InvalidOptionError: The trigger or an option is invalid.
         """
         schedule = self._build_schedule(name, message, trigger, misfire=misfire, overlaps=overlaps)
-        self._backend.sync.references.check([message.definition])
+        self.sync_clients.references.check([message.definition])
         return self.schedules(message.definition.queue).register_many([schedule])[0]
 
     async def aschedule(
@@ -536,6 +537,11 @@ class EchoMQ:
     def session_manager(self) -> SessionManager:
         """The owner of the current session. Internal: used by workers and `echomq.testing`."""
         return self._sessions
+
+    @property
+    def sync_clients(self) -> SyncClients:
+        """The synchronous counterpart of `async_clients`. Internal: for the command line."""
+        return self._backend.sync
 
     @property
     def async_clients(self) -> AsyncClients:

@@ -4,10 +4,13 @@ The server never depends on these calls to free a slot. If a worker dies before 
 another worker does so a few seconds later. See docs/protocol/gates.md.
 """
 
+import logging
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import islice
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.log_throttle import LogThrottle
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client.records.limits import rule_of
 from echomq.errors import InvalidArgumentsError
@@ -22,6 +25,8 @@ from echomq.worker.attempt.outcome import AckAction, BlockAction, BuryAction
 from echomq.worker.stats import FetchStatus
 
 __all__ = ["GateKeeper", "JobGates"]
+
+_log: Final = logging.getLogger("echomq.worker")
 
 
 class JobGates(NamedTuple):
@@ -51,6 +56,7 @@ class GateKeeper:
         self._limited_names = {name for task, limit in limited if limit is not None for name in task.names}
         self._due: dict[tuple[str | None, JobId | None], None] = {}
         self._requests = 0
+        self._late_log = LogThrottle(initial=60, maximum=3600)
         self._on_due: Callable[[], None] = lambda: None
         self._on_scheduled: Callable[[int], None] = lambda _: None
         self.has_gates = False
@@ -92,7 +98,19 @@ class GateKeeper:
         verdict = await self._jobs.admit(job_id, token, declared=declared, task=gates.operator)
         if isinstance(verdict, Admitted) and verdict.needs_advance:
             self._mark_due(filter(None, gates), None)
+        if isinstance(verdict, Admitted) and verdict.joined_late:
+            self._warn_of_late_job(job_id, definition)
         return verdict
+
+    def _warn_of_late_job(self, job_id: JobId, definition: TaskDefinition) -> None:
+        """Such a job is not refused, because it may be from the release before the one that added the limit."""
+        if self._late_log.should_log(now=int(SYSTEM_CLOCK.monotonic())):
+            _log.warning(
+                "Job %s was enqueued without the ordered limit of %s and may run out of order. Unless that limit is"
+                " being deployed, give the task the same `limit` in every application that enqueues it.",
+                job_id,
+                definition.name,
+            )
 
     def record_ack(self, job_id: JobId, gates: JobGates | None, action: AckAction) -> None:
         """Have `advance` visit the gates of a job that was acknowledged. A blocked job keeps its reservations."""

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
+from types import SimpleNamespace
 from typing import Any, Self, TypeVar
 
 from echomq.client import Bulk
@@ -12,6 +13,7 @@ from echomq.client._sync.inspection.status import SyncStatusReader
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.schedules import Schedules
+from echomq.client._sync.tasks.references import SyncReferenceChecker
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import EchoMQError, NoPermissionError, OutcomeUnknownError
 from echomq.protocol import Claimed, Taken, Token
@@ -39,6 +41,7 @@ class FakeApp:
         self.round_trips: list[str] = []  # The transition or command name of each request.
         self.lose_replies_to: set[str] = set()
         self.denied: set[str] = set()
+        self.sync_clients = SimpleNamespace(references=SyncReferenceChecker(self, None, dict))
 
     def open(self) -> Self:
         return self

@@ -10,7 +10,9 @@ from echomq.cli.timing import parse_timestamp_ms
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.errors import InvalidOptionError
 from echomq.protocol import NewSchedule, StoredSchedule
+from echomq.protocol.declarations.calls import declare
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every
+from echomq.tasks.limits import declare_limited_task
 from tests.support.cli import cli
 from tests.support.memory_body import START_MS
 from tests.unit.cli.helpers import SERVER_NAME, FakeApp, column
@@ -174,8 +176,8 @@ def test_add_passes_cron_options(schedules: Schedules) -> None:
 @pytest.mark.parametrize(
     ("flags", "payload"),
     [
-        ("""--task digest --args '{"user": 7}'""", '{"task":"digest","args":{"user":7}}'),
-        ("--task digest", '{"task":"digest","args":{}}'),
+        ("""--task digest --args '{"user": 7}'""", '{"task":"digest","by_name":true,"args":{"user":7}}'),
+        ("--task digest", '{"task":"digest","by_name":true,"args":{}}'),
         ("--payload raw", "raw"),
         ("", ""),
     ],
@@ -220,3 +222,11 @@ def test_rejects_invalid_duration(text: str) -> None:
 def test_rejects_invalid_timestamp(text: str) -> None:
     with pytest.raises(InvalidOptionError):
         parse_timestamp_ms("--after", text)
+
+
+@pytest.mark.parametrize(
+    "command", ["schedule add mail new --every 5m --task ship", """job add mail '{"task":"ship"}'"""]
+)
+def test_task_cannot_be_added_without_its_limit(app: FakeApp, command: str) -> None:
+    app.run(declare(None, [declare_limited_task("ship")], worker_id="w", ttl_ms=HOUR_MS))
+    assert "limit" in cli(command, code=ExitCode.USAGE).stderr

@@ -230,3 +230,25 @@ def test_running_job_is_not_removed_from_a_slot_of_its_queue_or_lane(test: Memor
     job = remove_itself.enqueue()
     test.drain()
     assert job.result()
+
+
+def test_worker_warns_of_a_producer_that_lacks_the_order(
+    test: MemoryApp, ledger: Ledger, caplog: pytest.LogCaptureFixture
+) -> None:
+    apply = ledger.define(ORDERED)
+    apply.enqueue("a")
+    unordered = test.app.jobs("default").enqueue(apply.message("b", "bolt").payload())
+    assert ledger.run() == ["a", "b"]
+    assert [record.args for record in caplog.records if record.levelname == "WARNING"] == [(unordered.job_id, "apply")]
+
+
+@pytest.mark.parametrize("action", ["queue", "lane", "bulk"])
+def test_workflow_fails_without_a_worker_when_its_step_is_deleted(test: MemoryApp, ledger: Ledger, action: str) -> None:
+    workflow = chain(ledger.define(ORDERED, lane="x").step("a")).enqueue()
+    if action == "queue":
+        test.app.jobs("default").drain()
+    elif action == "lane":
+        test.app.lanes("default").drain("x")
+    else:
+        test.app.bulk().cancel("state:pending")
+    assert workflow.status().state is WorkflowState.FAILED

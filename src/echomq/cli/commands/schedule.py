@@ -216,6 +216,7 @@ def add(
         overlaps=not no_overlap,
     )
     with open_app(url, namespace) as app, app.audit_log().action("add_schedule", queue=queue, name=name):
+        app.sync_clients.references.check_payload(schedule.payload, queue)
         (verdict,) = app.schedules(queue).register_many([schedule])
     next_at = format_timestamp(verdict.next_at_ms)
     print_record({"queue": queue, "schedule": name, "status": str(verdict.change), "next_at": next_at}, json=json)
@@ -232,7 +233,7 @@ def _build_payload(task: str | None, args: str | None, payload: str | None) -> b
         raise ValidationError("--payload cannot be combined with --task")
     try:
         arguments = msgspec.json.decode(args or "{}", type=dict[str, msgspec.Raw])
-        envelope = msgspec.json.encode({"task": task, "args": arguments})
+        envelope = msgspec.json.encode({"task": task, "by_name": True, "args": arguments})
     except (msgspec.DecodeError, UnicodeError):
         raise InvalidOptionError("--args", args, 'a JSON object such as {"user": 7}') from None
     try:

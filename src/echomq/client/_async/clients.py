@@ -100,7 +100,7 @@ class AsyncClients:
         self.limits = AsyncLimitDeclarer(
             runner, directory, settings.declared_limits, lambda: sessions.current.limits_due_at
         )
-        self.references = AsyncReferenceChecker(runner, sessions)
+        self.references = AsyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
         # Unlike the public client, its base class does not check on every call whether it is being awaited.
         enqueuers = cache(partial(AsyncEnqueuer, **self.jobs.keywords))
         self.producer = AsyncProducer(

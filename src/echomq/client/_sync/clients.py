@@ -101,7 +101,7 @@ class SyncClients:
         self.limits = SyncLimitDeclarer(
             runner, directory, settings.declared_limits, lambda: sessions.current.limits_due_at
         )
-        self.references = SyncReferenceChecker(runner, sessions)
+        self.references = SyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
         # Unlike the public client, its base class does not check on every call whether it is being awaited.
         enqueuers = cache(partial(SyncEnqueuer, **self.jobs.keywords))
         self.producer = SyncProducer(

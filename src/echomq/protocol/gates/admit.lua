@@ -13,10 +13,12 @@
 --   rule        the rule of that limit, which is stored
 --   task        the gate of an operator's rule, or empty
 -- Reply:
---   `["admitted", advance]`: the job may start; if `advance` is 1, call `advance_gates` now
+--   `["admitted", advance, late]`: the job may start; if `advance` is 1, call `advance_gates` now
 --   `["refused", gate]`: acknowledge the job with `block`
 --   `["stale"]`: the caller does not hold the job, or the job is being cancelled
 --   `WRONGTYPE`: a key has the wrong type
+--
+-- `late` is 1 if the job was enqueued without its ordered gate, and has only now joined the line.
 --
 -- A job that the operator's limit refuses keeps a reservation at its other gate, so that the two do not pass jobs back
 -- and forth. One that is refused for a pause keeps nothing. A job whose key has changed leaves its former gate.
@@ -30,7 +32,7 @@
 --@use load_attempt
 
 local call, base, now = redis.call, base_key, now_ms()
-local job, status, rejection = load_attempt(job_key, token, 'cancel', 'wait', 'gate')
+local job, status, rejection = load_attempt(job_key, token, 'cancel', 'wait', 'gate', 'ordered')
 if status == 'broken' then
   return rejection
 end
@@ -111,4 +113,5 @@ end
 if leave_former_gate then
   leave_former_gate()
 end
-return closed and { 'refused', closed.name } or { 'admitted', needs_advance and 1 or 0 }
+local is_late = declared and declared.is_ordered and not (job.ordered and job.gate == gate)
+return closed and { 'refused', closed.name } or { 'admitted', needs_advance and 1 or 0, is_late and 1 or 0 }

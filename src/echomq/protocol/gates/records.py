@@ -58,9 +58,15 @@ class StoredRule(Struct, frozen=True):
 
 
 class Admitted(Struct, frozen=True):
-    """The job may start. If `needs_advance` is set, other jobs wait for the next token: call `advance_gates`."""
+    """The job may start.
+
+    Attributes:
+        needs_advance: Other jobs wait for the next token: call `advance_gates`.
+        joined_late: The job was enqueued without its ordered gate, so it may be out of order.
+    """
 
     needs_advance: bool
+    joined_late: bool = False
 
 
 class Refused(Struct, frozen=True):

@@ -3,17 +3,17 @@
 This depends on what running workers declare. A job that gets through without them is dead-lettered by its worker.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._async.runner import AsyncCallRunner
-from echomq.client.session import SessionManager
 from echomq.errors import EchoMQError, InvalidTaskError
 from echomq.protocol.declarations.calls import declare
 from echomq.tasks import TaskDefinition
 from echomq.tasks.limits import BY_NAME_HINT, declare_limited_task
+from echomq.tasks.serialization.envelope import peek_task_name
 
 __all__ = ["AsyncReferenceChecker"]
 
@@ -21,22 +21,33 @@ _RECHECK_S: Final = 60.0
 
 
 class AsyncReferenceChecker:
-    """Looks up each referenced task once a minute."""
+    """Looks up each referenced task once a minute. `due_at` returns the session's record of the next lookups."""
 
-    def __init__(self, runner: AsyncCallRunner, sessions: SessionManager) -> None:
+    def __init__(
+        self, runner: AsyncCallRunner, namespace: str | None, due_at: Callable[[], dict[tuple[str, str], float]]
+    ) -> None:
         self._runner = runner
-        self._sessions = sessions
+        self._namespace = namespace
+        self._due_at = due_at
 
     async def check(self, definitions: Iterable[TaskDefinition]) -> None:
         """Raise `InvalidTaskError` for a reference that cannot be enqueued. A failed lookup rejects nothing."""
-        due_at = self._sessions.current.references_due_at
         for name, queue in sorted({(each.name, each.queue) for each in definitions if each.is_reference}):
-            if due_at.get((name, queue), 0) > SYSTEM_CLOCK.monotonic():
-                continue
-            limit = None
-            with suppress(EchoMQError):
-                (limit,) = await self._runner.run(declare(self._sessions.namespace, [declare_limited_task(name)]))
-            if limit is not None and limit.location != queue:
-                hint = f"Pass `queue={limit.location!r}`." if limit.location else BY_NAME_HINT
-                raise InvalidTaskError(name, f"this job would bypass its limit, which a reference lacks. {hint}")
-            due_at[name, queue] = SYSTEM_CLOCK.monotonic() + _RECHECK_S
+            await self._check(name, queue)
+
+    async def check_payload(self, payload: bytes, queue: str) -> None:
+        """Like `check`, for a payload that an operator has written and that may name a task."""
+        if (name := peek_task_name(payload)) is not None:
+            await self._check(name, queue)
+
+    async def _check(self, name: str, queue: str) -> None:
+        due_at = self._due_at()
+        if due_at.get((name, queue), 0) > SYSTEM_CLOCK.monotonic():
+            return
+        limit = None
+        with suppress(EchoMQError):
+            (limit,) = await self._runner.run(declare(self._namespace, [declare_limited_task(name)]))
+        if limit is not None and limit.location != queue:
+            hint = f"Use the queue {limit.location!r}." if limit.location else BY_NAME_HINT
+            raise InvalidTaskError(name, f"enqueueing it by name would bypass its limit. {hint}")
+        due_at[name, queue] = SYSTEM_CLOCK.monotonic() + _RECHECK_S
