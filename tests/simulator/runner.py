@@ -294,6 +294,7 @@ class _Simulation:
             states = {job.state for job in snapshot.jobs.values()}
             if was_idle and states == {"dead", "blocked"}:
                 snapshot.is_settled = True
+                progress_at = self._kernel.now  # The next job may expire without a run, and block the rest in turn.
                 for queue in self._plan.queues:
                     await self._act(Event(0, "bulk.remove", queue=queue))
             elif was_idle and states <= {"dead"} and not await self._has_other_work():
