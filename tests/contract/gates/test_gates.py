@@ -247,7 +247,7 @@ def test_releases_with_different_keys_do_not_block_each_other(case: Case) -> Non
     assert worker.ask(J1) == Refused(NEW_GATE)
     worker.run(block(case.keys, J1, worker.tokens[J1], NEW_GATE))
     worker.gate = GATE
-    assert worker.ask(J2) == Admitted(needs_advance=False)
+    assert worker.ask(J2) == Admitted(needs_advance=False, joined_late=True)
     worker.gate = NEW_GATE
     assert worker.start() == [J1]
 
