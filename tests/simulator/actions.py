@@ -1,15 +1,11 @@
-"""What an operator can do and see. Each action is named after the public method that it calls."""
+"""What an operator can do. Each action is named after the public method that it calls."""
 
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from echomq import EchoMQ, JobFilter, JobState
+from echomq import EchoMQ, JobFilter
 from echomq.client import AsyncJobs, AsyncLanes
-from tests.simulator.history import History, Listed, Run, Snapshot
-from tests.simulator.plan import MAIN, OTHER, SIGNAL, TAG, Event
-from tests.simulator.world.kernel import EPOCH
-
-_STATES = ("delayed", "retrying", "blocked", "pending", "active", "moving", "dead")
+from tests.simulator.plan import MAIN, OTHER, SIGNAL, Event
 
 
 class Request(NamedTuple):
@@ -111,69 +107,3 @@ ON_WORKERS: Actions = {
 }
 ON_JOBS = ON_ONE_JOB | ON_MANY_JOBS | ON_WORKFLOWS
 ACTIONS = ON_JOBS | ON_SETTINGS | ON_SCHEDULES | ON_WORKERS
-
-
-class Observer:
-    """Reads the queues through the inspector. Its process has no latency, so it sees a single instant."""
-
-    def __init__(self, app: EchoMQ, history: History) -> None:
-        self._app = app
-        self._history = history
-        self._queues = history.plan.queues
-        self._calls = history.plan.calls
-
-    async def list_jobs(self) -> dict[str, Listed]:
-        found = await self._app.ainspector().jobs(
-            JobFilter(queues=self._queues, states=_STATES), limit=1000, newest_first=False
-        )
-        jobs = {str(job.record.job_id): _to_listed(job) for job in found.jobs}
-        for job_id, run in {run.job_id: run for run in self._history.all(Run)}.items():
-            call = self._calls[run.number]
-            if job_id not in jobs and "wait_for" in call.steps and run.outcome != "success":
-                state = await self._app.ajobs(run.queue).get_state(job_id)  # No listing has such a job.
-                if state is JobState.AWAITING_CHILDREN:
-                    jobs[job_id] = Listed(run.number, call.task, run.queue, run.lane, state.value, 0, None, [], "")
-        return jobs
-
-    async def take_snapshot(self, now: float) -> Snapshot:
-        counts = {queue: await self._count(queue) for queue in self._queues}
-        snapshot = Snapshot(start=now, jobs=await self.list_jobs(), counts=counts)
-        for job_id in sorted(snapshot.jobs)[-4:]:
-            stored = await self._app.ajobs(snapshot.jobs[job_id].queue).get_job(job_id)
-            snapshot.stored_states[job_id] = str(getattr(stored, "state", "absent"))
-        if any(TAG in job.tags for job in snapshot.jobs.values()):
-            tagged = JobFilter(queues=self._queues, states=_STATES, tags=[TAG])
-            found = await self._app.ainspector().jobs(tagged, limit=1000)
-            snapshot.tagged = [str(job.record.job_id) for job in found.jobs]
-        return self._history.add(snapshot)
-
-    async def _count(self, queue: str) -> dict[str, int]:
-        inspector = self._app.ainspector()
-        info = await inspector.queue_info(queue)
-        names = ("active", "scheduled", "blocked", "moving", "dead", "completed", "dead_lettered")
-        counts = {name: getattr(info, name) for name in names}
-        counts["pending"] = (await inspector.backlog(queue)).pending
-        counts["blocked_by_limits"] = sum(limit.blocked for limit in await self._app.ajobs(queue).get_task_limits())
-        lanes = (await inspector.lanes(queue)).lanes if info.lanes else ()
-        return counts | {"active_in_lanes": sum(lane.active for lane in lanes)}
-
-
-def _to_listed(job: Any) -> Listed:
-    record = job.record
-    arguments = record.arguments or {}
-    values = arguments.get("*") or list(arguments.values())
-    if record.task == "child" or not values:
-        number = None
-    else:
-        number = values[0]["number"] if isinstance(values[0], dict) else values[1]
-    return Listed(
-        number=number,
-        task=record.task,
-        queue=record.queue,
-        lane=record.lane,
-        state=job.state.value,
-        priority=record.priority or 0,
-        due=job.due_at and round(job.due_at.timestamp() - EPOCH, 3),
-        tags=list(record.tags),
-        error=(record.error or "").partition("\n")[0],
-    )

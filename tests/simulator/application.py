@@ -15,6 +15,7 @@ from echomq import (
     Fail,
     Limit,
     Middleware,
+    MisfirePolicy,
     RateLimited,
     Retry,
     Snooze,
@@ -24,7 +25,7 @@ from echomq import (
 from echomq.errors import ValidationError, WorkflowFailedError, WorkflowNotFoundError
 from echomq.protocol import Claimed
 from tests.simulator.history import History, Hook, Listed, Run, Step
-from tests.simulator.plan import ITEMS, MAIN, PAUSE, SIGNAL, SIGNAL_TIMEOUT, Options
+from tests.simulator.plan import ITEMS, MAIN, PAUSE, SIGNAL, SIGNAL_TIMEOUT, Call, Event, Options
 from tests.simulator.world.kernel import Kernel, current_thread
 
 _CONNECTION = ConnectionOptions(spin_us=0)  # Virtual time does not pass during a busy wait.
@@ -59,10 +60,20 @@ def to_arguments(options: Options, *, is_batch: bool) -> Options:
     return arguments
 
 
+def task_arguments(call: Call, declared: Options) -> tuple[Any, ...]:
+    arguments = {"key": call.key, "number": call.number, "padding": "x" * call.padding}
+    return (arguments,) if "max_size" in declared else tuple(arguments.values())
+
+
+def schedule_options(event: Event) -> Options:
+    options = {name: value for name, value in event.options.items() if name != "declared"}
+    return options | {"misfire": getattr(MisfirePolicy, options.get("misfire", "once"))()}
+
+
 class Release:
     """One process's copy of the application. A task whose options are refused is missing from `tasks`."""
 
-    def __init__(self, behavior: "Behavior", declared: dict[str, Options]) -> None:
+    def __init__(self, behavior: "Behavior", declared: dict[str, Options], limits: Options | None = None) -> None:
         plan = behavior.history.plan
         self.declared = declared
         self.app = EchoMQ(
@@ -75,15 +86,27 @@ class Release:
             environ={},
         )
         self.tasks: dict[str, Task[..., Any]] = {}
-        if plan.limits and declared:
+        if limits:
             with suppress(ValidationError):
-                self.app.limits(MAIN, **plan.limits)
+                self.app.limits(MAIN, **limits)
         if plan.hooks:
             self.app.add_middleware(_Hooks(behavior))
         child = self.app.task(name="child")(_child)
         for name, options in declared.items():
             with suppress(ValidationError):
                 self.tasks[name] = self._define(behavior, name, options, child)
+
+    def declare_schedule(self, event: Event) -> None:
+        """Apply `app.every` or `app.cron` to the task of the event's call."""
+        [call] = event.calls
+        if call.task not in self.tasks:
+            raise ValidationError("The definition of the task was refused")
+        options = call.options | schedule_options(event)
+        options |= {"name": f"s{call.number}", "args": task_arguments(call, self.declared[call.task])}
+        if "cron" in options:
+            self.app.cron(options.pop("cron"), **options)(self.tasks[call.task])
+        else:
+            self.app.every(options.pop("every"), **options)(self.tasks[call.task])
 
     def _define(self, behavior: "Behavior", name: str, options: Options, child: Task[..., int]) -> Task[..., Any]:
         async def single(ctx: Context, key: int, number: int, padding: str = "") -> int:
@@ -227,7 +250,8 @@ class Behavior:
             case "sleep":
                 await ctx.asleep(step.name, PAUSE)
             case "wait_for_signal":
-                signal = await ctx.await_for_signal(step.name, [SIGNAL], timeout=SIGNAL_TIMEOUT, value_type=int)
+                names = [SIGNAL, "unsent"] if step.name.endswith("1") else [SIGNAL]
+                signal = await ctx.await_for_signal(step.name, names, timeout=SIGNAL_TIMEOUT, value_type=int)
                 step.value = signal and signal.value
             case "wait_for":
                 step.value = await ctx.await_for(step.name, child.step(step.serial))
@@ -235,7 +259,7 @@ class Behavior:
                 step.value = []
                 async for item in ctx.aiterate(step.name, range(ITEMS)):
                     step.value.append(item)
-                    await asyncio.sleep(0.1)
+                    await ctx.astep(f"{step.name}-{item}", _child, item)
             case "checkpoint":
                 step.value = ctx.checkpoint_value
                 await ctx.acheckpoint(step.serial)

@@ -3,13 +3,13 @@
 import inspect
 from collections.abc import Callable, Iterator
 
-from tests.simulator.checks import jobs, limits, progress, reports, steps, unique
+from tests.simulator.checks import details, jobs, limits, progress, reports, steps, unique
 from tests.simulator.checks.facts import Facts
 from tests.simulator.history import History
 
 CHECKS: dict[str, Callable[[Facts], Iterator[str]]] = {
     name: function
-    for module in (jobs, limits, unique, steps, reports, progress)
+    for module in (jobs, limits, unique, steps, reports, details, progress)
     for name, function in vars(module).items()
     if inspect.isfunction(function) and function.__module__ == module.__name__ and not name.startswith("_")
 }

@@ -1,13 +1,17 @@
 """Turns a seed into a plan. Each seed enables only a few features and uses them heavily, so that rare pairs meet."""
 
 from collections.abc import Callable
+from copy import deepcopy
 from itertools import count
 from random import Random
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from tests.simulator import actions
 from tests.simulator.application import FINAL_LOOKUP_ERROR, OUTCOMES, STEPS
-from tests.simulator.plan import MAIN, OTHER, TAG, Call, Event, Options, Plan
+from tests.simulator.openings import OPENINGS, Opening
+from tests.simulator.plan import MAIN, OTHER, TAG, UNAWAITED_SIGNALS, Call, Event, Options, Plan
 from tests.simulator.producer import SHAPES
 from tests.simulator.runner import FAULTS
 
@@ -61,7 +65,7 @@ _RELATED = {
     "workflow": list(actions.ON_WORKFLOWS),
     "schedule": list(actions.ON_SCHEDULES),
 }
-# Half of the seeds have one task with one key, one mechanism, and what that has rules for. They reach deeper states.
+# Most seeds have one task with one key, one mechanism, and what that has rules for. They reach deeper states.
 _COMPANIONS = {
     "ordered": (
         *("bulk.retry", "bulk.retry enqueue_many", "failures jobs.reprocess", "failures workflow workflow"),
@@ -98,7 +102,7 @@ _COMPANIONS = {
         *("failures jobs.reprocess", "jobs.promote_now", "hooks snoozes", "expiry", "jobs.pause_task"),
     ),
     "steps": ("jobs.cancel jobs.reprocess", "failures jobs.reprocess", "kill freeze deploy", "timeouts", "bulk.move"),
-    "signals": ("steps", "lanes priority", "jobs.cancel", "concurrency", "delays"),
+    "signals": ("steps", "lanes priority", "jobs.cancel", "concurrency", "delays", "steps lose_replies"),
     "hooks": (
         *("jobs.cancel jobs.cancel jobs.reprocess", "expiry queue_limits jobs.reprocess", "failures bulk.move"),
         *(
@@ -135,7 +139,8 @@ class _Generator:
     def __init__(self, seed: int) -> None:
         self._seed = seed
         self._random = Random(seed)
-        self._is_focused = self._chance(0.5)
+        self._is_focused = self._chance(0.65)
+        self._opening = self._pick(*OPENINGS.values()) if self._is_focused and self._chance(0.5) else None
         names = self._focused_features() if self._is_focused else self._mixed_features()
         self._features = set(names)
         self._presence = 1 if self._is_focused else 0.85
@@ -155,6 +160,11 @@ class _Generator:
         self._tasks = {name: self._task_options() for name in ("a" if self._is_focused else self._pick("a", "ab"))}
 
     def _focused_features(self) -> list[str]:
+        if self._opening:
+            return self._opening.features.split()
+        if self._chance(0.12):  # Other faults would hide when a declaration takes effect.
+            declaration = self._pick(["declared_schedule"], ["declared_limits", "queue_limits", "enqueue_many"])
+            return [*declaration, *self._sample(("lanes", "ordered", "concurrency", "unique", "hooks"), 0, 1, 2)]
         if self._chance(0.05):  # A low-level consumer knows nothing of a task's options, so it meets few features.
             return ["low_level", "enqueue_many", *self._sample(("priority", "delays", "tags", "jobs.cancel"), 0, 1, 2)]
         mechanism = self._pick(*_COMPANIONS, "ordered", "ordered", "unique", "debounce")
@@ -183,12 +193,16 @@ class _Generator:
         )
         kinds += [self._action] * 5 * bool(self._actions) + [self._fault] * 2 * bool(self._faults)
         kinds += [lambda at: Event(at, "consume")] * 6 * ("low_level" in self._features)
-        at, race_rate = 0.5, self._pick(0, 0.1, 0.3)
-        for index in range(self._random.randint(8, 24)):
-            self._events.append((self._pick(*kinds) if index else self._enqueue)(at))
+        at = self._open(self._opening) if self._opening else 0.5
+        race_rate = self._pick(0, 0.1, 0.3)
+        fixed: dict[int, Callable[[float], Event]] = {0: self._enqueue}
+        if self._features & {"declared_schedule", "declared_limits"}:
+            fixed[2] = self._declaration
+        for index in range(self._random.randint(0, 10) if self._opening else self._random.randint(8, 24)):
+            self._events.append(fixed.get(index, self._pick(*kinds))(at))
             self._events[-1].races = index > 0 and self._chance(race_rate)
             at = round(at + self._pick(0.002, 0.02, 0.2, 0.6, 1.0, 1.6) * self._random.random(), 4)
-        return Plan(
+        plan = Plan(
             seed=self._seed,
             tasks=self._tasks,
             events=self._events,
@@ -201,7 +215,20 @@ class _Generator:
             failover_grace=self._pick(0, 10) if self._faults else 0,
             stale_writes=self._chance(0.25),
             latency=self._pick(0.001, 0.001, 0.005),
+            obliterates=self._chance(0.15),
         )
+        return replace(plan, concurrency=4, **deepcopy(self._opening.fields or {})) if self._opening else plan
+
+    def _open(self, opening: Opening) -> float:
+        """Add the task and the events of an opening, and return the time of the next event."""
+        self._tasks = {"a": deepcopy(self._pick(*opening.tasks))}
+        at = 0.5
+        for event in map(deepcopy, opening.events):
+            event.at = at = round(at + event.at + 0.005 * self._random.random(), 4)
+            for call in event.calls:
+                call.number, call.waits = next(self._numbers), event.do == "enqueue" and self._chance(0.5)
+            self._events.append(event)
+        return round(at + self._pick(0.2, 1.5, 1.5), 4)
 
     # Options
 
@@ -288,11 +315,21 @@ class _Generator:
             for call in event.calls:
                 call.options = event.calls[0].options
         if route == "schedule":
-            trigger: Options = self._pick({"every": 1}, {"every": 2, "offset": 0.5}, {"cron": "* * * * *"})
-            event.options = trigger | self._some(0.4, overlaps=[False], misfire=["skip", "all"])
+            event.options = self._schedule_options()
         elif route == "outbox":
             event.options = self._some(0.15, rollback=[True])
         return event
+
+    def _declaration(self, at: float) -> Event:
+        if "declared_limits" in self._features:
+            return Event(at, "deploy", seconds=self._pick(0.1, 1), options=self._queue_limits())
+        call = self._call("a", "schedule")
+        call.options = {name: value for name, value in call.options.items() if name == "lane"}
+        return Event(at, "schedule", [call], options=self._schedule_options() | {"declared": True})
+
+    def _schedule_options(self) -> Options:
+        trigger: Options = self._pick({"every": 1}, {"every": 2, "offset": 0.5}, {"cron": "* * * * *"})
+        return trigger | self._some(0.4, overlaps=[False], misfire=["skip", "all"])
 
     def _call(self, task: str, route: str) -> Call:
         call = Call(next(self._numbers), task, self._random.randrange(self._keys), work=self._pick(*self._durations))
@@ -366,7 +403,7 @@ class _Generator:
             "jobs.reprocess": self._some(0.5, reset_attempts=[True]),
             "bulk.retry": self._some(0.5, reset_attempts=[True], cancelled=[True]),
             "jobs.drain": self._some(0.5, schedule=[True]),
-            "jobs.signal": {"value": self._pick(1, 2, 3)} | self._some(0.15, name=["unawaited"]),
+            "jobs.signal": {"value": self._pick(1, 2, 3)} | self._some(0.15, name=UNAWAITED_SIGNALS),
             "jobs.set_limits": self._pick(capacity, self._queue_limits()),
             "jobs.set_task_limits": capacity,
             "lanes.set_limits": capacity | self._some(0.3, max_backlog=[2]),

@@ -92,20 +92,65 @@ class Listed(Struct):
     error: str
 
 
+class Entry(Struct):
+    """A step or a signal in a journal."""
+
+    number: int
+    name: str
+    size: int
+    saved_at: float
+
+
+class Details(Struct, kw_only=True):
+    """What `get_job` shows. A usage is the number of entries and of bytes that count towards a journal's bounds."""
+
+    state: str
+    attempts: int
+    claims: int
+    max_attempts: int | None
+    priority: int
+    error: str | None
+    wait: str | None
+    ready_at: float | None
+    died_at: float | None
+    is_cancelled: bool
+    unique_rule: str | None
+    duplicates: int
+    key_expires: bool
+    steps: list[Entry]
+    signals: list[Entry]
+    step_usage: list[int]
+    signal_usage: list[int]
+
+
+class Blocker(Struct):
+    """The inspector's explanation of why a job is blocked."""
+
+    is_declared: bool
+    concurrency: int | None
+    opens_at: float | None
+    head: str | None
+    is_head_dead: bool
+
+
 class Snapshot(Record, kw_only=True):
     """What the inspector showed at one instant.
 
     Attributes:
         counts: The totals by queue and name.
         tagged: The ids that a search for `plan.TAG` has found.
-        stored_states: The states that `get_job` reports for some of the jobs.
+        details: More about some of the jobs.
+        blockers: What holds back some of the blocked jobs.
+        task_rules: What operators have set, by queue, task and name. A rate is in jobs per second.
         is_settled: Whether nothing more will happen unless the dead jobs are removed.
     """
 
     jobs: dict[str, Listed]
     counts: dict[str, dict[str, int]]
     tagged: list[str] | None = None
-    stored_states: dict[str, str] = {}
+    details: dict[str, Details] = {}
+    blockers: dict[str, Blocker | None] = {}
+    task_rules: dict[tuple[str, str | None, str], float] = {}
     is_settled: bool = False
 
 
@@ -115,6 +160,7 @@ class Action(Record, kw_only=True):
     event: Event
     target: str = ""
     verdict: str = "unknown"
+    awaited_instead: tuple[str, ...] = ()
     before: dict[str, Listed] = {}
     after: dict[str, Listed] = {}
 
@@ -159,7 +205,7 @@ class History:
 def describe(record: Record) -> str:
     """Return a line of the trace."""
     fields = {name: getattr(record, name) for name in record.__struct_fields__}
-    for name in ("start", "end", "declared", "before", "after", "stored_states"):
+    for name in ("start", "end", "declared", "before", "after", "details"):
         fields.pop(name, None)
     if isinstance(record, Snapshot):
         fields["jobs"] = " ".join(f"#{job.number}:{job.state}" for job in record.jobs.values())

@@ -21,6 +21,8 @@ PAUSE = 1.0
 SIGNAL_TIMEOUT = 4.0
 
 SIGNAL = "go"
+UNAWAITED_SIGNALS = ("g", "o")
+"""Each is part of the awaited name, which must not count as a match."""
 TAG = "label"
 ITEMS = 3
 """The length of an iteration."""
@@ -62,7 +64,8 @@ class Event(Struct, omit_defaults=True, repr_omit_defaults=True):
         job: Selects the job, workflow or schedule of the call with this number.
         state: Selects the newest job in this state, or all of them for a bulk action.
         worker: Selects a worker. A fault without one affects the producer.
-        options: The remaining arguments.
+        options: The remaining arguments. Those of a deploy are the options of `task`, or else the limits of the queue.
+            A schedule that is `declared` is deployed as a decorator.
         races: Whether it waits up to a second for a run to end, and then comes before the acknowledgement. That
             postpones the later events too.
         remote: Whether an action is subject to latency and faults. Otherwise it takes no time.
@@ -95,6 +98,7 @@ class Plan(Struct, omit_defaults=True):
         history: Whether the application keeps a history of completed jobs.
         failover_grace: The worker option. With it, a worker that has lost a job goes on to acknowledge it.
         stale_writes: Whether the writes of a job's earlier attempts arrive again at the start of each later one.
+        obliterates: Whether the queues are obliterated in the end, instead of outlasting their retention periods.
         latency: The longest time that data takes to or from the server.
     """
 
@@ -109,6 +113,7 @@ class Plan(Struct, omit_defaults=True):
     history: bool = True
     failover_grace: float = 0
     stale_writes: bool = False
+    obliterates: bool = False
     latency: float = 0.001
 
     @property

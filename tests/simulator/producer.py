@@ -12,11 +12,11 @@ from uuid import uuid4
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from echomq import JobHandle, MisfirePolicy, Task, errors
+from echomq import JobHandle, Task, errors
 from echomq._utils.aio import run_in_thread
 from echomq.contrib.sqlalchemy import outbox_table
 from echomq.workflows import Workflow, WorkflowHandle, chain, group
-from tests.simulator.application import Behavior, Release, to_arguments
+from tests.simulator.application import Behavior, Release, schedule_options, task_arguments, to_arguments
 from tests.simulator.history import Enqueue, Wait
 from tests.simulator.plan import MAIN, Call, Event
 from tests.simulator.world.kernel import EPOCH
@@ -97,13 +97,15 @@ class Producer:
         return task.options(**options)
 
     async def _send(self, event: Event, tasks: list[Task[..., Any]], records: list[Enqueue]) -> None:
-        calls = [(task, _arguments(record)) for task, record in zip(tasks, records, strict=True)]
+        calls = [
+            (task, task_arguments(record.call, record.declared)) for task, record in zip(tasks, records, strict=True)
+        ]
         task, arguments = calls[0]
         if event.do in SHAPES:
             await self._submit(event, [task.step(*arguments) for task, arguments in calls], records)
             return
         if event.do == "schedule":
-            options = event.options | {"misfire": getattr(MisfirePolicy, event.options.get("misfire", "once"))()}
+            options = schedule_options(event)
             await self.release.app.aschedule(f"s{records[0].call.number}", task.message(*arguments), **options)
             records[0].outcome = "accepted"
             return
@@ -183,9 +185,3 @@ async def _result(fetch: _Fetch) -> object:
         with suppress(errors.ConnectionFailedError, errors.OutcomeUnknownError):
             return await fetch()
         await asyncio.sleep(0.5)
-
-
-def _arguments(record: Enqueue) -> tuple[Any, ...]:
-    call = record.call
-    arguments = {"key": call.key, "number": call.number, "padding": "x" * call.padding}
-    return (arguments,) if "max_size" in record.declared else tuple(arguments.values())

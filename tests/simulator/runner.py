@@ -14,10 +14,12 @@ from echomq import Backoff, ConnectionFailedError, OutcomeUnknownError, Worker, 
 from echomq._utils.aio import wait_event
 from echomq.contrib.sqlalchemy import install
 from echomq.errors import ValidationError, WorkflowNotFoundError
+from echomq.protocol import MoreToObliterate
 from echomq.workflows import WorkflowState
 from tests.simulator import actions
 from tests.simulator.application import Behavior, Release
 from tests.simulator.history import Action, Enqueue, Fault, History, Leftovers, Listed, Note, Problem, Run
+from tests.simulator.observer import Observer
 from tests.simulator.plan import BACKOFF, LEASE, MAIN, MAX_ATTEMPTS, SHUTDOWN_TIMEOUT, Event, Plan
 from tests.simulator.producer import ROUTES, Database, Producer
 from tests.simulator.world.kernel import Kernel, Process, current_thread
@@ -27,7 +29,7 @@ from tests.simulator.world.server import Server
 
 T = TypeVar("T")
 
-FAULTS = ("kill", "freeze", "partition", "lose_replies", "outage", "deploy")
+FAULTS = ("kill", "freeze", "stall", "partition", "lose_replies", "outage", "deploy")
 
 _DAY = 86_400
 _PATIENCE = 70
@@ -74,6 +76,8 @@ class _Simulation:
         self._behavior = Behavior(self._kernel, history, self._on_run, self._on_run_end)
         self._database = Database() if any(event.do == "outbox" for event in plan.events) else None
         self._declared = plan.tasks
+        self._limits = plan.limits
+        self._schedules: list[Event] = []
         self._worker_numbers = count()
         self._slots: dict[int, Process] = {}
         self._workers: dict[Process, Worker] = {}
@@ -93,8 +97,8 @@ class _Simulation:
 
     async def _direct(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._app = Release(self._behavior, self._declared).app
-        self._observer = actions.Observer(self._app, self._history)
+        self._app = Release(self._behavior, self._declared, self._limits).app
+        self._observer = Observer(self._app, self._history)
         self._producer = Producer(self._behavior, self._create_release(), self._database)
         self._spawn(self._producer_process, self._serve_producer())
         for slot in range(self._plan.workers):
@@ -110,10 +114,16 @@ class _Simulation:
             await self._dispatch(event)
         await asyncio.sleep(0.5)
         if await self._settle():
-            await self._outlast_retention()
+            self._record_leftovers(is_after_retention=False)
+            for process in (self._producer_process, *self._workers):
+                self._end_process(process)
+            await (self._obliterate() if self._plan.obliterates else self._outlast_retention())
+            self._record_leftovers(is_after_retention=True)
 
     async def _dispatch(self, event: Event) -> None:
-        if event.do in ROUTES:
+        if "declared" in event.options:
+            self._deploy_schedule(event)
+        elif event.do in ROUTES:
             self._operations.append(self._in_producer(self._producer.enqueue(event)))
         elif event.do in FAULTS:
             self._inject(event)
@@ -132,7 +142,9 @@ class _Simulation:
         return self._kernel.spawn(process, lambda: asyncio.run(main))
 
     def _create_release(self) -> Release:
-        release = Release(self._behavior, self._declared)
+        release = Release(self._behavior, self._declared, self._limits)
+        for event in self._schedules:
+            release.declare_schedule(event)
         if self._database is not None:
             install(release.app, self._database.engine, outbox=True)
         return release
@@ -184,7 +196,9 @@ class _Simulation:
         end = self._kernel.now + event.seconds
         self._faults_end = max(self._faults_end, end)
         slot = (event.worker or 0) % self._plan.workers
-        process = self._producer_process if event.worker is None and event.do != "kill" else self._slots[slot]
+        process = (
+            self._producer_process if event.worker is None and event.do not in ("kill", "stall") else self._slots[slot]
+        )
         route = self._network.routes[process]
         match event.do:
             case "kill":
@@ -194,6 +208,9 @@ class _Simulation:
             case "freeze":
                 self._record_fault("freeze", process, end)
                 process.frozen_until = max(process.frozen_until, end)
+            case "stall":
+                self._inject(Event(0, "freeze", worker=slot, seconds=LEASE + 0.2))
+                self._operations.append(asyncio.create_task(self._reap_before_thaw()))
             case "partition":
                 self._record_fault("partition", process, end)
                 route.silent_until = max(route.silent_until, end)
@@ -207,6 +224,14 @@ class _Simulation:
             case "deploy":
                 self._deploy(event)
 
+    async def _reap_before_thaw(self) -> None:
+        """Make the jobs of a frozen worker ready again, just before it acknowledges them."""
+        await asyncio.sleep(LEASE + 0.1999)
+        for queue in self._plan.queues:
+            await self._app.ajobs(queue).reap()
+        await asyncio.sleep(0.05)
+        await self._observer.take_snapshot(self._kernel.now)
+
     def _loses_reply(self, process: Process) -> bool:
         if is_lost := self._random.random() < 0.15:
             self._record_fault("lost_reply", process, self._kernel.now)
@@ -218,17 +243,34 @@ class _Simulation:
         self._network.reset(process)
 
     def _deploy(self, event: Event) -> None:
-        """Start a new release, in which a task may have other options, and stop the old one some seconds later."""
+        """Start a new release, in which a task or the queue may have other options, and stop the old one later."""
         if event.task is not None:
             declared = self._declared | {event.task: event.options}
             if Release(self._behavior, declared).tasks.keys() != self._producer.release.tasks.keys():
                 return  # A release that cannot be imported is not deployed.
             self._declared = declared
+        elif event.options:
+            change = Event(0, "jobs.set_limits", options=dict.fromkeys(self._limits) | event.options)
+            self._history.add(Action(start=self._kernel.now, end=self._kernel.now, event=change, verdict="deployed"))
+            self._limits = event.options
         self._producer.release = self._create_release()
         for slot, process in list(self._slots.items()):
             self._record_fault("shutdown", process, inf)
             self._loop.call_later(event.seconds, self._workers[process].stop)
             self._start_worker(slot)
+
+    def _deploy_schedule(self, event: Event) -> None:
+        [call], now = event.calls, self._kernel.now
+        record = Enqueue(start=now, end=now, call=call, route=event.do, declared=self._declared[call.task])
+        self._history.add(record)
+        try:
+            self._create_release().declare_schedule(event)
+        except ValidationError:
+            record.outcome = "refused"
+        else:
+            record.outcome = "accepted"
+            self._schedules.append(event)
+            self._deploy(Event(0, "deploy", seconds=0.1))
 
     def _record_fault(self, kind: str, process: Process, end: float) -> None:
         self._history.add(Fault(start=self._kernel.now, end=end, kind=kind, process=process.name))
@@ -245,9 +287,9 @@ class _Simulation:
             self._record_fault("shutdown", Process(target), inf)
         if event.remote:
             request = actions.Request(self._producer.release.app, event, queue, target)
-            action.verdict = await self._in_producer(_perform(request))
+            action.verdict = await self._in_producer(_perform(request, action))
         else:
-            action.verdict = await _perform(actions.Request(self._app, event, queue, target))
+            action.verdict = await _perform(actions.Request(self._app, event, queue, target), action)
         action.end = self._kernel.now
         if event.do in actions.ON_JOBS:
             action.after = (await self._observer.take_snapshot(self._kernel.now)).jobs
@@ -282,6 +324,10 @@ class _Simulation:
         """End all pauses and schedules, and return whether the remaining work then gets done."""
         await self._undo("jobs.pause", "jobs.pause_task", "lanes.pause", "workers.pause")
         await asyncio.wait_for(asyncio.gather(*self._operations), _MAX_DURATION)
+        if self._schedules:
+            self._schedules.clear()
+            self._deploy(Event(0, "deploy", seconds=0.1))
+            await asyncio.sleep(2 * SHUTDOWN_TIMEOUT)
         await self._undo("schedule")
         await asyncio.sleep(self._faults_end - self._kernel.now)
         progress_at, run_count, was_idle = self._kernel.now, self._behavior.run_count, False
@@ -314,17 +360,22 @@ class _Simulation:
         return any(run.end == inf for run in self._history.all(Run))
 
     async def _outlast_retention(self) -> None:
-        """Stop everything for over a week, and then let one worker clean up."""
-        self._record_leftovers(is_after_retention=False)
-        for process in (self._producer_process, *self._workers):
-            self._end_process(process)
+        """Wait for over a week, and then let one worker clean up."""
         current_thread().block(8 * _DAY)
         self._start_worker(0)
         for _ in range(3):  # Each round of sweeps can leave work for the next, such as the tags of purged jobs.
             current_thread().block(0.2)
             self._slots[0].frozen_until = self._kernel.now + 8 * _DAY
             current_thread().block(8 * _DAY)
-        self._record_leftovers(is_after_retention=True)
+
+    async def _obliterate(self) -> None:
+        await asyncio.sleep(0.1)  # The last commands of the workers are still under way.
+        for queue in self._plan.queues:
+            jobs = self._app.ajobs(queue)
+            await jobs.pause()
+            verdict = await jobs.obliterate(budget=10)
+            while isinstance(verdict, MoreToObliterate):
+                verdict = await jobs.obliterate(budget=10, cursor=verdict.cursor)
 
     def _record_leftovers(self, *, is_after_retention: bool) -> None:
         keys = self._server.permanent_keys()
@@ -355,12 +406,13 @@ class _Simulation:
         self._history.add(Note(start=self._kernel.now, text=text))
 
 
-async def _perform(request: actions.Request) -> str:
-    """Return the name of the verdict."""
+async def _perform(request: actions.Request, action: Action) -> str:
+    """Return the name of the verdict, and record its details."""
     try:
         verdict = await actions.ACTIONS[request.event.do](request)
     except (ValidationError, WorkflowNotFoundError):
         return "refused"
     except (ConnectionFailedError, OutcomeUnknownError):
         return "unknown"
+    action.awaited_instead = getattr(verdict, "awaited_instead", ())
     return str(verdict) if isinstance(verdict, int) else type(verdict).__name__

@@ -10,7 +10,7 @@ import pytest
 
 from tests.simulator.checker import CHECKS, check
 from tests.simulator.checks.facts import Facts
-from tests.simulator.history import History, Hook, Leftovers, Run, Step, Wait
+from tests.simulator.history import Details, History, Hook, Leftovers, Run, Step, Wait
 from tests.simulator.plan import MAIN, Call, Event, Plan
 from tests.simulator.runner import simulate
 
@@ -63,6 +63,10 @@ def wait(facts: Facts, number: int) -> Wait:
     return next(wait for wait in facts.history.all(Wait) if wait.number == number)
 
 
+def details(facts: Facts, number: int) -> Details:
+    return next(details for _, _, listed, details in facts.inspections() if listed.number == number)
+
+
 def change(record: object, **fields: object) -> object:
     for name, value in fields.items():
         setattr(record, name, value)
@@ -111,6 +115,16 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
     "waiting_jobs_are_listed_truthfully": lambda f: change(f.snapshots[0].jobs[run(f, 1).job_id], state="delayed"),
     "operator_actions_take_effect": lambda f: change(f.actions[0], after=f.actions[0].before),
     "nothing_outlives_its_retention": lambda f: f.history.all(Leftovers)[-1].keys.append("emq:{main}:unique"),
+    "details_match_the_history": lambda f: change(details(f, 13), attempts=9),
+    "journals_list_what_happened": lambda f: details(f, 13).steps.reverse(),
+    "limits_are_reported_truthfully": lambda f: change(f.snapshots[0].blockers[run(f, 4).job_id], head=None),
+    "unblocked_jobs_keep_their_turn": lambda f: (
+        change(f.enqueues[13], declared={"limit": {"concurrency": 1}}),
+        change(f.enqueues[1], declared={"limit": {"concurrency": 1}}),
+        change(f.actions[1], verdict="refused"),
+        f.snapshots[0].details.update({run(f, 13).job_id: details(f, 13)}),
+        change(details(f, 13), wait="unblocked"),
+    ),
     "ready_jobs_start_promptly": lambda f: change(run(f, 4), start=4, end=5),
 }
 

@@ -79,7 +79,7 @@ CLIENTS: dict[type, Exclusions] = {
         WORKERS: "finish_move finish_moves promote reap register"
         " subscribe_to_notices sweep_unique take_notices watch_job watch_many",
         LOW_LEVEL: "update_data",
-        "Ends every promise about the queue": "obliterate",
+        "Ends every promise about the queue, so it can only end a plan": "obliterate",
     },
     AsyncLanes: {READS: "browse depth waiting", LOW_LEVEL: "claim claim_lane claim_weighted reap"},
     AsyncBulk: {READS: "preview", "Called by the other methods": "apply"},

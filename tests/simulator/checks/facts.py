@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any, Literal, NamedTuple
 
-from tests.simulator.history import Action, Enqueue, Fault, History, Listed, Record, Run, Snapshot, Step
+from tests.simulator.history import Action, Details, Enqueue, Fault, History, Listed, Record, Run, Snapshot, Step
 from tests.simulator.plan import BACKOFF, LEASE, MAIN, MAX_ATTEMPTS, PAUSE, SIGNAL, SIGNAL_TIMEOUT, Event, Options
 
 TICK = 0.012
@@ -316,6 +316,22 @@ class Facts:
         return min([step.start + SIGNAL_TIMEOUT, *(action.end for action in signals if action.verdict == "SignalSent")])
 
     # Jobs
+
+    def inspections(self) -> Iterator[tuple[float, Job, Listed, Details]]:
+        """Yield each time at which the details of a job were read, unless it was moving or may have existed twice."""
+        for snapshot in self.snapshots:
+            for job_id, details in snapshot.details.items():
+                job, listed = self.jobs.get(job_id), snapshot.jobs[job_id]
+                if job and listed.state != "moving" and not self.may_be_resent(job):
+                    yield snapshot.start, job, listed, details
+
+    def absorbed_calls(self, job: Job, time: float) -> list[Enqueue]:
+        """Return the calls that a job stood for at a time, or none if that is not known."""
+        key = unique_key(job.origin)
+        calls = [call for call in self.enqueues.values() if call.start <= time and unique_key(call) == key]
+        if key and not all(self.is_certain(call) and call.end < time and call.route != "outbox" for call in calls):
+            return []
+        return [call for call in job.enqueues if call.start <= time]
 
     def gate(self, number: int, lane: str | None) -> tuple[object, ...] | None:
         """Return a value that the calls under one `Limit` share."""

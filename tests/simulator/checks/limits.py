@@ -20,8 +20,10 @@ from tests.simulator.checks.facts import (
     option,
     unique_key,
 )
-from tests.simulator.history import Enqueue, Run
+from tests.simulator.history import Enqueue, Run, Snapshot
 from tests.simulator.plan import MAIN
+
+_RESERVATION = 5
 
 
 def concurrency_limits_hold(facts: Facts) -> Iterator[str]:
@@ -184,18 +186,37 @@ def higher_priorities_go_first(facts: Facts) -> Iterator[str]:
         blocked = [facts.jobs[job_id] for job_id, job in snapshot.jobs.items() if job.state == "blocked"]
         newcomers = [job for job in facts.jobs.values() if job.origin.start > snapshot.start]
         for ahead, behind in product(blocked, blocked + newcomers):
-            if _rank(ahead) < _rank(behind):
+            if _rank(ahead, snapshot) < _rank(behind, snapshot):
                 yield from _check_unblocking(facts, snapshot.start, ahead, behind)
 
 
-def _rank(job: Job) -> tuple[int, str]:
-    return -option(job.origin, "priority", 0), job.id
+def _rank(job: Job, snapshot: Snapshot) -> tuple[int, str]:
+    listed = snapshot.jobs.get(job.id)
+    return -(listed.priority if listed else option(job.origin, "priority", 0)), job.id
+
+
+def unblocked_jobs_keep_their_turn(facts: Facts) -> Iterator[str]:
+    """The only slot of a limit is reserved for the job that was unblocked for it, for five seconds."""
+    if facts.faults or any(setting.task or setting.lane for setting in facts.settings):
+        return
+    for time, job, listed, details in facts.inspections():
+        is_single = job.origin.declared.get("limit", {}).get("concurrency") == 1
+        if details.wait != "unblocked" or not is_single or job.actions or len(job.enqueues) > 1 or listed.lane:
+            continue
+        start = min((run.start for run in job.runs if run.start > time), default=0)
+        until = min(start, (details.ready_at or 0) + _RESERVATION - 1)
+        for run in facts.runs:
+            if time < run.start < until and facts.gate(run.number, run.lane) == facts.gate_of(job):
+                yield f"job #{run.number} took the slot of {job} at {run.start:.3f}"
 
 
 def _check_unblocking(facts: Facts, time: float, first: Job, second: Job) -> Iterator[str]:
     limit = first.origin.declared.get("limit", {})
     is_shared = limit and "ordered" not in limit and facts.gate_of(first) == facts.gate_of(second)
-    is_changed = first.actions or second.actions or len(first.enqueues) > 1 or len(second.enqueues) > 1
+    is_changed = any(
+        job.actions or any(call.end >= time or call.call.key != job.origin.call.key for call in job.enqueues[1:])
+        for job in (first, second)
+    )
     is_busy = (
         facts.plan.concurrency < limit.get("concurrency", 4)
         or len(facts.plan.tasks) > 1

@@ -49,6 +49,29 @@ def ready_jobs_start_promptly(facts: Facts) -> Iterator[str]:
                 for start, end in _gaps(due, until, reasons):
                     if end - start > longest:
                         yield f"{job} waited from {start:.3f} to {end:.3f} for no reason"
+    yield from _check_first_claims(facts, general)
+
+
+def _check_first_claims(facts: Facts, general: list[Period]) -> Iterator[str]:
+    """A task's own limit does not delay a claim, because the jobs that it blocks return their slots and tokens."""
+    if any(map(batch_wait, facts.plan.tasks.values())):
+        return
+    for time, job, listed, details in facts.inspections():
+        if listed.state == "pending" and not details.claims and not job.actions and not unique_key(job.origin):
+            for start, end in _gaps(_first_due(facts, job), time, [*general, *_settings(facts, job)]):
+                if end - start > _MAX_IDLE:
+                    yield f"{job} was not claimed from {start:.3f} to {end:.3f}"
+
+
+def _may_waste_tokens(facts: Facts) -> bool:
+    """Return whether a claim may use a token without starting a run at once, as that of an expired job does."""
+    return bool(facts.faults or facts.actions) or any(
+        option(call, "expires_in")
+        or batch_wait(call.declared)
+        or "wait_for" in call.call.steps
+        or call.route == "task_by_name"
+        for call in facts.enqueues.values()
+    )
 
 
 def _check_due_time(facts: Facts, job: Job) -> Iterator[str]:
@@ -140,8 +163,8 @@ def _settings(facts: Facts, job: Job) -> Iterator[Period]:
         if not is_limited and not setting.covers(*place):
             continue
         periods: Iterable[Period] = ()
-        if setting.name == "paused" or (setting.name == "rate" and not setting.task):
-            periods = [(0, inf)]  # Claims that start no run, such as those of expired jobs, use tokens too.
+        if setting.name == "paused" or (setting.name == "rate" and not setting.task and _may_waste_tokens(facts)):
+            periods = [(0, inf)]
         elif setting.name == "rate":
             periods = [(run.start, run.start + _SLOWEST_RATE * facts.plan.shards) for run in facts.runs]
         elif setting.name == "concurrency":

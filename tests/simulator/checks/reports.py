@@ -102,8 +102,8 @@ def counts_equal_listings(facts: Facts) -> Iterator[str]:
             for name, count in counts.items():
                 if name not in ("completed", "dead_lettered") and count != listed[name] and not is_moving:
                     yield f"{queue} counts {count} {name} at {snapshot.start:.3f}, but lists {listed[name]}"
-        for job_id, stored in snapshot.stored_states.items():
-            state = snapshot.jobs[job_id].state
+        for job_id, details in snapshot.details.items():
+            state, stored = snapshot.jobs[job_id].state, details.state
             if stored != state and not (stored == "scheduled" and state in ("delayed", "retrying", "blocked")):
                 yield f"job #{snapshot.jobs[job_id].number} is {stored} at {snapshot.start:.3f}, but listed as {state}"
         if set(snapshot.tagged or ()) != {job_id for job_id, job in snapshot.jobs.items() if TAG in job.tags}:
@@ -175,6 +175,9 @@ def _has_effect(facts: Facts, action: Action, job: Job, before: Listed, after: L
             or bool(has_rival)
             or (name == "bulk.retry" and before.error.startswith(("cancelled", "expired")))
         )
+    if name == "bulk.move" and before.state in ("delayed", "retrying", "dead") and "limit" not in job.origin.declared:
+        is_limited = any(setting.task for setting in facts.settings)
+        return is_limited or (after.state, after.due, after.error) == (before.state, before.due, before.error)
     if name in ("jobs.promote_now", "bulk.run_now", "bulk.retry") and before.state in ("delayed", "retrying"):
         return after.state in ("pending", "active") or unique_key(job.origin) is not None
     return (after.state == "dead") == (before.state == "dead")
@@ -191,5 +194,6 @@ def nothing_outlives_its_retention(facts: Facts) -> Iterator[str]:
             is_retained = not leftovers.is_after_retention and (
                 is_of_dead_job or _SWEPT_LATER.fullmatch(key) or (facts.faults and ":gate:line" in key)
             )
-            if not is_retained and not _SETTINGS.fullmatch(key):
+            is_obliterated = leftovers.is_after_retention and facts.plan.obliterates and key.startswith("emq:")
+            if is_obliterated or not (is_retained or _SETTINGS.fullmatch(key)):
                 yield f"{key} is left at {leftovers.start:.0f}"

@@ -162,9 +162,11 @@ def schedules_fire_once_per_tick(facts: Facts) -> Iterator[str]:
         period, manual = options.get("every", 60), sum(action.event.do == "schedules.run_now" for action in actions)
         if len(jobs) > (removed_at - enqueue.start) / period + 1 + manual:
             yield f"schedule #{number} created {len(jobs)} jobs"
-        may_skip = facts.faults or "overlaps" in options or unique_key(enqueue) or len(actions) > 1
+        is_disturbed = facts.faults and "declared" not in options  # The deploy of a declaration loses no tick.
+        may_skip = is_disturbed or "overlaps" in options or unique_key(enqueue) or len(actions) > 1
         may_skip = may_skip or any(action.event.remote for action in facts.actions)
-        if not may_skip and len(jobs) < (removed_at - enqueue.end - 1) // period:
+        last_tick = facts.faults[-1].start if "declared" in options else removed_at
+        if not may_skip and len(jobs) < (last_tick - enqueue.end - 1) // period:
             yield f"schedule #{number} created only {len(jobs)} jobs"
         if "overlaps" in options and not manual:
             runs = [[run for run in job.runs if facts.kept_lease(run)] for job in jobs if not job.underwent(REVIVALS)]

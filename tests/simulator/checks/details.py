@@ -1,0 +1,167 @@
+"""The promises about what an operator sees of one job, its journal and the limits that hold it back."""
+
+from collections.abc import Iterator
+from math import inf
+
+from tests.simulator.checks.facts import (
+    CANCELS,
+    DELETIONS,
+    MOVES,
+    RESCHEDULES,
+    TICK,
+    TRANSIT,
+    WORKFLOWS,
+    Facts,
+    Job,
+    is_debounced,
+    option,
+    unique_key,
+    uniqueness,
+)
+from tests.simulator.history import Blocker, Details, Listed, Snapshot
+from tests.simulator.plan import SIGNAL, Options
+
+_ERRORS = {"error": "ConnectionError", "fail": "planned"}
+_WAITS = {"sleep": "sleep", "wait_for_signal": "signal"}
+_UNRECORDED_STEPS = ("checkpoint", "progress", "log")
+
+
+def details_match_the_history(facts: Facts) -> Iterator[str]:
+    """A job shows the options of its calls, and the attempts, error, wait and times that follow from its runs."""
+    for time, job, listed, details in facts.inspections():
+        expected = _from_calls(facts, job, listed, time) | _from_last_run(facts, job, listed, time)
+        if not job.underwent(CANCELS, job.revived_at(time + TICK), time) and job.origin.route not in WORKFLOWS:
+            expected["is_cancelled"] = False
+        for name, value in expected.items():
+            if getattr(details, name) != value:
+                yield f"{job} shows {name}={getattr(details, name)} instead of {value} at {time:.3f}"
+        for problem in _check_last_change(facts, job, listed, details, time):
+            yield f"the {listed.state} {job} {problem} at {time:.3f}"
+
+
+def _from_calls(facts: Facts, job: Job, listed: Listed, time: float) -> Options:
+    current = facts.enqueues[listed.number or 0]
+    expected = {"max_attempts": option(current, "max_attempts")} if facts.is_certain(current) else {}
+    if unique_key(job.origin) and (calls := facts.absorbed_calls(job, time)):
+        until = (uniqueness(job.origin) or {}).get("until", "finished")
+        expected["unique_rule"] = "debounce" if is_debounced(job.origin) else until
+        expected["duplicates"] = len(calls) - 1
+        expected["priority"] = max(option(call, "priority", 0) for call in calls)
+        expected["key_expires"] = option(current, "expires_in") is not None
+    return expected
+
+
+def _from_last_run(facts: Facts, job: Job, listed: Listed, time: float) -> Options:
+    run = job.last_run(time)
+    if listed.state in ("active", "dead") or facts.is_disturbed(0, time) or facts.restarts(job):
+        return {}
+    if job.underwent((*DELETIONS, *RESCHEDULES), 0, time):
+        return {}
+    expected: Options = {"attempts": run.attempt if run else 0}
+    if run and run.outcome == "suspended" and listed.state == "delayed" and time < (facts.due_after(run) or 0) - TICK:
+        expected |= {"wait": _WAITS[facts.steps[run.serial][-1].kind], "error": None}
+    return expected
+
+
+def _check_last_change(facts: Facts, job: Job, listed: Listed, details: Details, time: float) -> Iterator[str]:
+    if (details.died_at is not None) != (listed.state == "dead"):
+        yield f"has the time of death {details.died_at}"
+    run = job.last_run(time)
+    if run is None or facts.is_disturbed(0, time) or job.underwent(DELETIONS, 0, time) or facts.restarts(job):
+        return
+    changed_at = max(run.end, job.revived_at(time))
+    if details.died_at is not None and not changed_at - TICK <= details.died_at <= time + TICK:
+        yield f"died at {details.died_at}"
+    if listed.state in ("dead", "retrying") and _ERRORS.get(run.outcome, "") not in (details.error or ""):
+        yield f"has the error {details.error!r}"
+    has_waited = (
+        run.outcome != "rate_limited"
+        and not job.underwent(MOVES)
+        and "wait_for" not in facts.enqueues[run.number].call.steps
+    )
+    if listed.state == "pending" and has_waited and (details.ready_at or 0) < changed_at - TICK:
+        yield f"has been ready since {details.ready_at}"
+
+
+def journals_list_what_happened(facts: Facts) -> Iterator[str]:
+    """A journal has each finished step and each signal once, in order, and only those count towards its bounds."""
+    for time, job, _, details in facts.inspections():
+        for entries, usage in ((details.steps, details.step_usage), (details.signals, details.signal_usage)):
+            if [entry.number for entry in entries] != list(range(1, len(entries) + 1)):
+                yield f"the journal of {job} is misnumbered at {time:.3f}: {entries}"
+            if usage != [len(entries), sum(entry.size for entry in entries)]:
+                yield f"the journal of {job} counts {usage} for {entries}"
+            if not all(job.origin.start - TICK <= entry.saved_at <= time + TICK for entry in entries):
+                yield f"the journal of {job} has impossible times at {time:.3f}: {entries}"
+        steps = [step for run in job.runs for step in facts.steps[run.serial] if step.kind not in _UNRECORDED_STEPS]
+        finished = list(dict.fromkeys(step.name for step in steps if step.end < time))
+        shown = [entry.name for entry in details.steps if entry.name in finished]
+        if shown != finished and not facts.restarts(job) and len(job.enqueues) == 1:
+            yield f"{job} lists the steps {shown} instead of {finished} at {time:.3f}"
+    for job in facts.jobs.values():
+        if not facts.may_be_resent(job) and not facts.restarts(job):
+            yield from _check_signal_verdicts(facts, job)
+
+
+def _check_signal_verdicts(facts: Facts, job: Job) -> Iterator[str]:
+    sent = set()
+    for action in facts.actions:
+        if action.event.do != "jobs.signal" or action.target != job.id:
+            continue
+        listed = action.before.get(job.id)
+        if action.event.remote or listed is None or job.underwent(MOVES):
+            return
+        name, value = action.event.options.get("name", SIGNAL), action.event.options.get("value", 1)
+        if action.verdict != ("Duplicate" if (name, value) in sent else "SignalSent"):
+            yield f"a signal for {job} at {action.start:.3f} was answered with {action.verdict}"
+        sent.add((name, value))
+        run = job.last_run(action.start)
+        if action.verdict == "SignalSent" and run and run.end + TRANSIT < action.start <= (facts.due_after(run) or 0):
+            is_waiting = run.outcome == "suspended" and facts.steps[run.serial][-1].kind == "wait_for_signal"
+            is_known = listed.state == "delayed" and not job.underwent(RESCHEDULES)
+            if is_known and (SIGNAL in action.awaited_instead) != (is_waiting and name != SIGNAL):
+                yield f"{job} is said to wait for {action.awaited_instead} instead of {name} at {action.start:.3f}"
+
+
+def limits_are_reported_truthfully(facts: Facts) -> Iterator[str]:
+    """The listed rules of tasks are those in effect, and a blocked job names what holds it back."""
+    for snapshot in facts.snapshots:
+        time = snapshot.start
+        settings = [setting for setting in facts.settings if setting.task]
+        expected = {
+            (each.queue, each.task, each.name): int(each.value.partition("/")[0]) if each.name == "rate" else each.value
+            for each in settings
+            if each.start <= time < each.end
+        }
+        is_changing = any(time in (setting.start, setting.end) for setting in settings)
+        if snapshot.task_rules != expected and not is_changing:
+            yield f"the rules at {time:.3f} are {snapshot.task_rules} instead of {expected}"
+        for job_id, blocker in snapshot.blockers.items():
+            job = facts.jobs.get(job_id)
+            if job and (blocker is None or not _is_true(facts, snapshot, job, blocker)):
+                yield f"{job} is said to be blocked by {blocker} at {time:.3f}"
+
+
+def _is_true(facts: Facts, snapshot: Snapshot, job: Job, blocker: Blocker) -> bool:
+    time, listed = snapshot.start, snapshot.jobs[job.id]
+    head = snapshot.jobs.get(blocker.head or "")
+    if head is listed or blocker.is_head_dead != (head is not None and head.state == "dead"):
+        return False
+    if not blocker.is_declared or facts.faults or any(action.event.do in MOVES for action in facts.actions):
+        return True
+    limit, gate = job.origin.declared.get("limit", {}), facts.gate(listed.number or 0, listed.lane)
+    if len({call.call.key for call in job.enqueues}) > 1:  # It is still at the gate of its former arguments.
+        return True
+    runs = [run for run in facts.runs if run.start < time and facts.gate(run.number, run.lane) == gate]
+    running = [run.job_id for run in runs if time < run.end]
+    if "rate" not in limit and blocker.opens_at is not None:
+        return False
+    is_spent = limit.get("rate") == "2/s" and any(time < run.start + 0.5 - TRANSIT and not run.batch for run in runs)
+    if is_spent and (blocker.opens_at or 0) < time:
+        return False
+    if "ordered" in limit:
+        return not running or ([blocker.head] == running and blocker.concurrency is None)
+    is_full = len(running) >= limit.get("concurrency", inf)
+    return blocker.head is None and (
+        blocker.concurrency == limit.get("concurrency") or not (is_full or blocker.concurrency)
+    )

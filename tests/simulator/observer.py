@@ -1,0 +1,129 @@
+"""What an operator can see."""
+
+from typing import Any
+
+from echomq import EchoMQ, JobFilter, JobState
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.steps.records import Record, parse_journal
+from tests.simulator.history import Blocker, Details, Entry, History, Listed, Run, Snapshot
+from tests.simulator.plan import TAG
+from tests.simulator.world.kernel import EPOCH
+
+_STATES = ("delayed", "retrying", "blocked", "pending", "active", "moving", "dead")
+
+
+class Observer:
+    """Reads the queues through the inspector. Its process has no latency, so it sees a single instant."""
+
+    def __init__(self, app: EchoMQ, history: History) -> None:
+        self._app = app
+        self._history = history
+        self._queues = history.plan.queues
+        self._calls = history.plan.calls
+
+    async def list_jobs(self) -> dict[str, Listed]:
+        found = await self._app.ainspector().jobs(
+            JobFilter(queues=self._queues, states=_STATES), limit=1000, newest_first=False
+        )
+        jobs = {str(job.record.job_id): _to_listed(job) for job in found.jobs}
+        for job_id, run in {run.job_id: run for run in self._history.all(Run)}.items():
+            call = self._calls[run.number]
+            if job_id not in jobs and "wait_for" in call.steps and run.outcome != "success":
+                state = await self._app.ajobs(run.queue).get_state(job_id)  # No listing has such a job.
+                if state is JobState.AWAITING_CHILDREN:
+                    jobs[job_id] = Listed(run.number, call.task, run.queue, run.lane, state.value, 0, None, [], "")
+        return jobs
+
+    async def take_snapshot(self, now: float) -> Snapshot:
+        counts = {queue: await self._count(queue) for queue in self._queues}
+        snapshot = Snapshot(start=now, jobs=await self.list_jobs(), counts=counts)
+        for job_id in sorted(snapshot.jobs)[-4:]:
+            stored = await self._app.ajobs(snapshot.jobs[job_id].queue).get_job(job_id)
+            assert isinstance(stored, StoredJob), f"{job_id} is listed, but absent"
+            snapshot.details[job_id] = _to_details(stored)
+        for job_id in [job_id for job_id, job in snapshot.jobs.items() if job.state == "blocked"][-1:]:
+            snapshot.blockers[job_id] = await self._find_blocker(job_id, snapshot.jobs[job_id].queue)
+        for queue in self._queues:
+            await self._add_task_rules(snapshot, queue)
+        if any(TAG in job.tags for job in snapshot.jobs.values()):
+            tagged = JobFilter(queues=self._queues, states=_STATES, tags=[TAG])
+            found = await self._app.ainspector().jobs(tagged, limit=1000)
+            snapshot.tagged = [str(job.record.job_id) for job in found.jobs]
+        return self._history.add(snapshot)
+
+    async def _find_blocker(self, job_id: str, queue: str) -> Blocker | None:
+        details = await self._app.ainspector().job(job_id, queue=queue)
+        if details is None or (found := details.status.blocker) is None:
+            return None
+        head = str(found.head) if found.head else None
+        return Blocker(":" in found.gate, found.concurrency, _to_time(found.opens_at_ms), head, found.is_head_dead)
+
+    async def _add_task_rules(self, snapshot: Snapshot, queue: str) -> None:
+        rules: list[Any] = await self._app.ajobs(queue).get_task_limits()
+        snapshot.counts[queue]["blocked_by_limits"] = sum(rule.blocked for rule in rules)
+        for rule in rules:
+            rate = rule.rate and round(rule.rate.count / rule.rate.per)
+            for name, value in (("paused", rule.paused), ("concurrency", rule.concurrency), ("rate", rate)):
+                if value and not rule.is_declared:
+                    snapshot.task_rules[queue, rule.task, name] = value
+
+    async def _count(self, queue: str) -> dict[str, int]:
+        inspector = self._app.ainspector()
+        info = await inspector.queue_info(queue)
+        names = ("active", "scheduled", "blocked", "moving", "dead", "completed", "dead_lettered")
+        counts = {name: getattr(info, name) for name in names}
+        counts["pending"] = (await inspector.backlog(queue)).pending
+        lanes = (await inspector.lanes(queue)).lanes if info.lanes else ()
+        return counts | {"active_in_lanes": sum(lane.active for lane in lanes)}
+
+
+def _to_listed(job: Any) -> Listed:
+    record = job.record
+    arguments = record.arguments or {}
+    values = arguments.get("*") or list(arguments.values())
+    if record.task == "child" or not values:
+        number = None
+    else:
+        number = values[0]["number"] if isinstance(values[0], dict) else values[1]
+    return Listed(
+        number=number,
+        task=record.task,
+        queue=record.queue,
+        lane=record.lane,
+        state=job.state.value,
+        priority=record.priority or 0,
+        due=job.due_at and round(job.due_at.timestamp() - EPOCH, 3),
+        tags=list(record.tags),
+        error=(record.error or "").partition("\n")[0],
+    )
+
+
+def _to_details(job: StoredJob) -> Details:
+    journal = parse_journal(job.extra)
+    return Details(
+        state=job.state.value,
+        attempts=job.started_attempts,
+        claims=job.attempts,
+        max_attempts=job.max_attempts,
+        priority=job.priority,
+        error=job.last_error,
+        wait=job.wait.kind.value if job.wait else None,
+        ready_at=_to_time(job.ready_at_ms),
+        died_at=_to_time(job.died_at_ms),
+        is_cancelled=job.cancel_reason is not None,
+        unique_rule=job.unique_rule,
+        duplicates=job.duplicates,
+        key_expires=b"expires_at" in job.extra,
+        steps=[*map(_to_entry, journal.steps)],
+        signals=[*map(_to_entry, journal.signals)],
+        step_usage=[*map(int, job.extra.get(b"steps", b"0 0").split())],
+        signal_usage=[*map(int, job.extra.get(b"signals", b"0 0").split())],
+    )
+
+
+def _to_entry(record: Record) -> Entry:
+    return Entry(record.number, record.name, len(record.value), record.saved_at_ms / 1000 - EPOCH)
+
+
+def _to_time(unix_ms: int | None) -> float | None:
+    return None if unix_ms is None else round(unix_ms / 1000 - EPOCH, 3)
