@@ -36,6 +36,7 @@
 --@use count_waiting
 --@use lane_score
 --@use defer_job
+--@use push_wakeups
 
 local call = redis.call
 local job, status, rejection =
@@ -80,4 +81,9 @@ else
 end
 call('ZADD', gates_key, 0, gate)
 flush_lanes(base_key)
+-- The watcher expects the next token later, so a worker has to plan again.
+if (throttle and throttle.rate) or (lane and lane.throttle and lane.throttle.rate) then
+  call('DEL', base_key .. 'watch')
+  push_wakeups(base_key, 0, 1)
+end
 return { 'blocked' }
