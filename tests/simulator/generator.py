@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from tests.simulator import actions
 from tests.simulator.application import FINAL_LOOKUP_ERROR, OUTCOMES, STEPS
 from tests.simulator.openings import OPENINGS, Opening
-from tests.simulator.plan import MAIN, OTHER, TAG, UNAWAITED_SIGNALS, Call, Event, Options, Plan
+from tests.simulator.plan import LEASE, MAIN, OTHER, TAG, UNAWAITED_SIGNALS, Call, Event, Options, Plan
 from tests.simulator.producer import SHAPES
 from tests.simulator.runner import FAULTS
 
@@ -420,6 +420,8 @@ class _Generator:
             fixed = ("queue", "max_size", "max_wait", "per_lane", "result_ttl")
             event.options = {name: value for name, value in new.items() if name not in fixed}
             event.options |= {name: value for name, value in old.items() if name in fixed}
+        elif event.do == "freeze" and self._chance(0.4):
+            event.worker, event.seconds, event.options = 0, LEASE + 0.2, {"reap": True}
         elif event.do not in ("deploy", "outage"):
             event.worker = self._pick(None, 0, 1, 2)
         return event

@@ -2,7 +2,7 @@
 
 from typing import Any, NamedTuple
 
-from tests.simulator.plan import OTHER, TAG, UNAWAITED_SIGNALS, Call, Event, Options
+from tests.simulator.plan import LEASE, OTHER, TAG, UNAWAITED_SIGNALS, Call, Event, Options
 
 
 class Opening(NamedTuple):
@@ -36,7 +36,7 @@ def _rule(name: str, **options: Any) -> Event:
 
 _INSPECT = Event(0.2, "inspect")
 _PAUSE = Event(0.05, "jobs.pause_for", seconds=1)
-_STALL = Event(0.05, "stall", worker=0, races=True)
+_STALL = Event(0.05, "freeze", worker=0, seconds=LEASE + 0.2, options={"reap": True}, races=True)
 _PRIORITIES = [_enqueue(priority=1), _enqueue(priority=5), _enqueue(priority=-1), _INSPECT]
 
 _SINGLE: Options = {"limit": {"concurrency": 1}}
@@ -60,6 +60,22 @@ OPENINGS = {
         "priority delays",
         [{}, {}, _LANE],
         [_PAUSE, *(_enqueue(delay=0.2, priority=priority) for priority in (1, 5, -1)), Event(0.8, "inspect")],
+    ),
+    "a signalled and a retried job join a backlog": Opening(
+        "priority failures jobs.reprocess",
+        [{}, _LANE],
+        [
+            *(_enqueue(steps="wait_for_signal", priority=2), _enqueue(outcomes="fail", priority=3), _PAUSE),
+            *(*_PRIORITIES, _signal(0.05), _act(0.05, "jobs.reprocess", "dead")),
+        ],
+    ),
+    "an operator changes blocked jobs": Opening(
+        "jobs.reschedule jobs.promote_now jobs.remove",
+        [_SINGLE, _SINGLE | _LANE, _ORDERED, _RATED],
+        [
+            *(_enqueue(work=0.8, outcomes="fail"), *[_enqueue(work=0.1)] * 4, _act(0.1, "jobs.remove", "blocked")),
+            *(Event(0.05, "jobs.reschedule", job=2, seconds=2), _act(0.05, "jobs.promote_now", "blocked"), _INSPECT),
+        ],
     ),
     "an expired job is retried": Opening(
         "expiry priority jobs.reprocess",
@@ -128,7 +144,14 @@ OPENINGS = {
     "duplicates raise the priority of a ready job": Opening(
         "priority delays",
         [_UNIQUE, _UNIQUE | _LANE, _UNTIL_STARTED],
-        [_PAUSE, _enqueue(unique=False, priority=1), _enqueue(), *_PRIORITIES],
+        [
+            _PAUSE,
+            _enqueue(unique=False, priority=2),
+            _enqueue(unique=False),
+            _enqueue(priority=1),
+            _INSPECT,
+            *_PRIORITIES,
+        ],
     ),
     "duplicates arrive for a blocked job": Opening(
         "priority",

@@ -65,7 +65,8 @@ class Event(Struct, omit_defaults=True, repr_omit_defaults=True):
         state: Selects the newest job in this state, or all of them for a bulk action.
         worker: Selects a worker. A fault without one affects the producer.
         options: The remaining arguments. Those of a deploy are the options of `task`, or else the limits of the queue.
-            A schedule that is `declared` is deployed as a decorator.
+            A schedule that is `declared` is deployed as a decorator. A freeze with `reap` ends just after the
+            expired leases were reaped.
         races: Whether it waits up to a second for a run to end, and then comes before the acknowledgement. That
             postpones the later events too.
         remote: Whether an action is subject to latency and faults. Otherwise it takes no time.

@@ -29,7 +29,7 @@ from tests.simulator.world.server import Server
 
 T = TypeVar("T")
 
-FAULTS = ("kill", "freeze", "stall", "partition", "lose_replies", "outage", "deploy")
+FAULTS = ("kill", "freeze", "partition", "lose_replies", "outage", "deploy")
 
 _DAY = 86_400
 _PATIENCE = 70
@@ -196,9 +196,7 @@ class _Simulation:
         end = self._kernel.now + event.seconds
         self._faults_end = max(self._faults_end, end)
         slot = (event.worker or 0) % self._plan.workers
-        process = (
-            self._producer_process if event.worker is None and event.do not in ("kill", "stall") else self._slots[slot]
-        )
+        process = self._producer_process if event.worker is None and event.do != "kill" else self._slots[slot]
         route = self._network.routes[process]
         match event.do:
             case "kill":
@@ -208,9 +206,8 @@ class _Simulation:
             case "freeze":
                 self._record_fault("freeze", process, end)
                 process.frozen_until = max(process.frozen_until, end)
-            case "stall":
-                self._inject(Event(0, "freeze", worker=slot, seconds=LEASE + 0.2))
-                self._operations.append(asyncio.create_task(self._reap_before_thaw()))
+                if "reap" in event.options:
+                    self._operations.append(asyncio.create_task(self._reap_before_thaw(event.seconds)))
             case "partition":
                 self._record_fault("partition", process, end)
                 route.silent_until = max(route.silent_until, end)
@@ -224,9 +221,9 @@ class _Simulation:
             case "deploy":
                 self._deploy(event)
 
-    async def _reap_before_thaw(self) -> None:
+    async def _reap_before_thaw(self, seconds: float) -> None:
         """Make the jobs of a frozen worker ready again, just before it acknowledges them."""
-        await asyncio.sleep(LEASE + 0.1999)
+        await asyncio.sleep(seconds - 0.0001)
         for queue in self._plan.queues:
             await self._app.ajobs(queue).reap()
         await asyncio.sleep(0.05)

@@ -14,6 +14,8 @@ TICK = 0.012
 TRANSIT = 0.15
 """How long a claim, a notification or a delayed acknowledgement can be under way."""
 RECONNECT = 2.0
+IDLE_PUMP = 17.0
+"""How long idle workers can take to notice that an operator has removed a step of a workflow."""
 
 WORKFLOWS = ("chain", "group", "chord", "optional", "always", "on_error")
 CANCELS = ("jobs.cancel", "bulk.cancel", "workflows.cancel", "workflows.delete")

@@ -5,8 +5,10 @@ from math import inf
 
 from tests.simulator.checks.facts import (
     DELETIONS,
+    IDLE_PUMP,
     MOVES,
     RESCHEDULES,
+    REVIVALS,
     TICK,
     WORKFLOWS,
     Facts,
@@ -125,11 +127,8 @@ def _first_due(facts: Facts, job: Job) -> float:
         ends = [
             facts.ended_by(other, or_dead=True) for other in facts.jobs.values() if other.origin.call.number in earlier
         ]
-        return (
-            inf
-            if any(action.event.do in DELETIONS for action in facts.actions)
-            else max(ends, default=inf) + delay(origin)
-        )
+        ends += [action.end + IDLE_PUMP for action in facts.actions if action.event.do in (*DELETIONS, *REVIVALS)]
+        return max(ends, default=inf) + delay(origin)
     if not all(map(facts.is_certain, job.enqueues)):
         return inf
     times = [enqueue.end + delay(enqueue) for enqueue in job.enqueues]

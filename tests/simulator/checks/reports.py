@@ -120,7 +120,9 @@ def totals_match_the_outcomes(facts: Facts) -> Iterator[str]:
         yield f"{completed} completions are counted, and {verdicts['completed']} were observed"
     seen = sum(any(listed.state == "dead" for _, listed in job.sightings) for job in facts.jobs.values())
     is_exact = not any(action.event.remote or action.event.do in REVIVALS for action in facts.actions)
-    if dead < max(seen, verdicts["dead"]) or (is_exact and dead > seen and not facts.faults):
+    if dead < max(seen, verdicts["dead"]) or (
+        is_exact and dead > seen and not any(map(facts.may_be_resent, facts.jobs.values()))
+    ):
         yield f"{dead} dead jobs are counted, and {seen} were observed"
 
 

@@ -6,6 +6,7 @@ from math import inf
 
 from tests.simulator.checks.facts import (
     DELETIONS,
+    IDLE_PUMP,
     RESCHEDULES,
     REVIVALS,
     TICK,
@@ -117,6 +118,11 @@ def workflows_end(facts: Facts) -> Iterator[str]:
                 yield f"the workflow of #{wait.number} failed, although no step did"
             if event.do in ("always", "on_error", "optional") and not steps[-1]:
                 yield f"the workflow of #{wait.number} failed without running its last step"
+        last_change = max(
+            [wait.start, *(run.end for runs in steps for run in runs), *(action.end for action in facts.actions)]
+        )
+        if last_change + IDLE_PUMP < wait.end < inf and not facts.faults:
+            yield f"the workflow of #{wait.number} ended at {wait.end:.3f}, long after its steps"
         yield from _find_deadlocks(facts, event)
 
 
