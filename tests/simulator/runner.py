@@ -225,7 +225,8 @@ class _Simulation:
         """Make the jobs of a frozen worker ready again, just before it acknowledges them."""
         await asyncio.sleep(seconds - 0.0001)
         for queue in self._plan.queues:
-            await self._app.ajobs(queue).reap()
+            for shard in await self._app.ajobs(queue).shards():
+                await shard.reap()
         await asyncio.sleep(0.05)
         await self._observer.take_snapshot(self._kernel.now)
 

@@ -313,7 +313,9 @@ class Facts:
         if step.kind == "sleep":
             return step.start + PAUSE
         signals = [action for action in self.signals(job) if action.end >= run.start - TRANSIT]
-        if any(action.event.remote or action.start <= run.end for action in signals):
+        # Any signal that arrives before the suspension makes the job look again, whatever its name.
+        is_racing = job.underwent(["jobs.signal"], run.start - TRANSIT, run.end + TRANSIT)
+        if is_racing or any(action.event.remote for action in signals):
             return None
         return min([step.start + SIGNAL_TIMEOUT, *(action.end for action in signals if action.verdict == "SignalSent")])
 

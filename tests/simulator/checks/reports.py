@@ -24,6 +24,8 @@ from tests.simulator.checks.facts import (
 from tests.simulator.history import Action, Hook, Leftovers, Listed, Wait
 from tests.simulator.plan import TAG
 
+_RULE_LIFETIME = 50
+"""How soon a rule that a deploy has removed can be deleted. Its jobs stay blocked until their gate is checked."""
 _SETTINGS = re.compile(
     r"\{emq\}:(version|audit|queues|nodes|node_owners|workers|declarations|releases|declarers|markers:.*)"
     r"|emq:\{.*\}:(meta|metrics:.*|gate_rules|lua_only|g?backlog|glimit|gweight|gdefaults|grate|rota|wake|moved_to"
@@ -97,6 +99,8 @@ def counts_equal_listings(facts: Facts) -> Iterator[str]:
             listed = Counter(job.state for job in jobs)
             listed["scheduled"] = listed["delayed"] + listed["retrying"]
             listed["blocked_by_limits"] = listed["blocked"]
+            if any(facts.changed_at(task, "limit") + _RULE_LIFETIME < snapshot.start for task in facts.plan.tasks):
+                listed["blocked_by_limits"] = min(listed["blocked"], counts["blocked_by_limits"])
             listed["active_in_lanes"] = sum(job.state == "active" and job.lane is not None for job in jobs)
             is_moving = any(other["moving"] for other in snapshot.counts.values())  # Such a job can be in two queues.
             for name, count in counts.items():
