@@ -163,9 +163,9 @@ class TestHandshake:
         (job_id,) = new_ids(1)
         async with open_connector(factory, url, resp=2) as client:
             assert await client.run(enqueue(KEYS, job_id, b"x")) == Enqueued(job_id)
-            assert await client.command("HGETALL", KEYS.job(job_id)) == [
-                b"state", b"pending", b"attempts", b"0", b"payload", b"x"
-            ]  # fmt: skip
+            row = await client.command("HGETALL", KEYS.job(job_id))
+        assert isinstance(row, list)
+        assert dict(zip(row[::2], row[1::2], strict=True)) == {b"state": b"pending", b"attempts": b"0", b"payload": b"x"}  # fmt: skip
 
     async def test_resp3_returns_maps(self, factory: ConnectorFactory, url: str) -> None:
         async with open_connector(factory, url) as client:
