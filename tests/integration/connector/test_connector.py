@@ -165,7 +165,11 @@ class TestHandshake:
             assert await client.run(enqueue(KEYS, job_id, b"x")) == Enqueued(job_id)
             row = await client.command("HGETALL", KEYS.job(job_id))
         assert isinstance(row, list)
-        assert dict(zip(row[::2], row[1::2], strict=True)) == {b"state": b"pending", b"attempts": b"0", b"payload": b"x"}  # fmt: skip
+        assert dict(zip(row[::2], row[1::2], strict=True)) == {
+            b"state": b"pending",
+            b"attempts": b"0",
+            b"payload": b"x",
+        }
 
     async def test_resp3_returns_maps(self, factory: ConnectorFactory, url: str) -> None:
         async with open_connector(factory, url) as client:
