@@ -30,7 +30,9 @@ def details_match_the_history(facts: Facts) -> Iterator[str]:
     """A job shows the options of its calls, and the attempts, error, wait and times that follow from its runs."""
     for time, job, listed, details in facts.inspections():
         expected = _from_calls(facts, job, listed, time) | _from_last_run(facts, job, listed, time)
-        if not job.underwent(CANCELS, job.revived_at(time + TICK), time) and job.origin.route not in WORKFLOWS:
+        # A retry at this instant has happened unless the job is still dead.
+        revived_at = job.revived_at(time if listed.state == "dead" else time + TICK)
+        if not job.underwent(CANCELS, revived_at, time) and job.origin.route not in WORKFLOWS:
             expected["is_cancelled"] = False
         for name, value in expected.items():
             if getattr(details, name) != value:

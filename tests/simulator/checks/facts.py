@@ -368,7 +368,7 @@ class Facts:
         )
 
     def successors(self, job: Job) -> list[Enqueue]:
-        """Return the calls that may supersede a job, because it is debounced or being cancelled."""
+        """Return the calls that may supersede a job, because it is debounced, is being cancelled or has expired."""
         key = unique_key(job.origin)
         if key is None:
             return []
@@ -385,7 +385,12 @@ class Facts:
             if unique_key(other) == key
             and other.job_id != job.id
             and (other.end >= job.origin.start or not self.is_certain(other))
-            and (is_debounced(job.origin) or is_debounced(other) or job.underwent(CANCELS))
+            and (
+                is_debounced(job.origin)
+                or is_debounced(other)
+                or job.underwent(CANCELS)
+                or (not job.runs and self.may_expire(job, other.end))
+            )
         ]
 
     def ended_by(self, job: Job, *, or_dead: bool) -> float:

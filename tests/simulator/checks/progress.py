@@ -193,6 +193,8 @@ def _predecessors(facts: Facts, job: Job) -> Iterator[Period]:
         if other is not job and unique_key(other.origin) == key and is_earlier:
             if any(facts.steps[run.serial] for run in other.runs):
                 yield 0, facts.ended_by(other, or_dead=True) + _RECHECK
+            if not other.runs and (wait := batch_wait(other.origin.declared)):  # It may be in a batch that is filling.
+                yield job.origin.start, job.origin.end + wait + 0.5
             yield from ((run.start - batch_wait(run.declared), run.end + 0.5) for run in other.runs)
 
 
