@@ -17,6 +17,7 @@ from echomq.protocol.tags import MAX_TAGS, check_tags
 from echomq.protocol.validation import check_max_attempts, check_priority
 from echomq.tasks.definition import TaskDefinition, TaskOptions, check_on_commit, timeouts_ms
 from echomq.tasks.job_tags import render_tags
+from echomq.tasks.limits import Limit
 from echomq.tasks.serialization.envelope import StepLink
 from echomq.tasks.serialization.values import decode_stored_arguments
 from echomq.tasks.unique import Unique, check_unique, check_unique_key
@@ -162,11 +163,9 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
             key,
             last_error=options.last_error,
         )
-        if (limit := (definition := self.definition).limit) is None:
+        if (limit := self.definition.limit) is None:
             return job
-        codec = definition.schema.arguments(definition.encoding)
-        gate = definition.gate(codec, codec.decode(self.arguments), options.lane)
-        return msgspec.structs.replace(job, gate=gate, is_ordered=limit.ordered)
+        return msgspec.structs.replace(job, gate=self._gate(limit), is_ordered=limit.ordered)
 
     def _spans_gates(self) -> bool:
         """Return whether a duplicate of the job can have another key of the task's limit."""
@@ -178,9 +177,11 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
 
     def ordered_gate(self) -> str | None:
         """Return the gate whose line the job joins, or None if its task is not ordered. Internal."""
-        definition, limit = self.definition, self.definition.limit
-        if limit is None or not limit.ordered:
-            return None
+        limit = self.definition.limit
+        return self._gate(limit) if limit is not None and limit.ordered else None
+
+    def _gate(self, limit: Limit) -> str | None:
+        definition = self.definition
         codec = definition.schema.arguments(definition.encoding)
         return definition.gate(codec, codec.decode_some(self.arguments, limit.parameters), self.options.lane)
 

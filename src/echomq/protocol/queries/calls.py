@@ -271,6 +271,7 @@ def decode_row(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
         dedup_id=_optional_str(fields.pop(b"unique", None)),
         unique_rule=_optional_str(fields.pop(b"unique_rule", None)),
         duplicates=_optional_int(fields.pop(b"duplicates", None)) or 0,
+        gate=_optional_str(fields.pop(b"gate", None)),
         wait=wait,
         extra=fields,
     )

@@ -72,6 +72,7 @@ class Graph:
                 f"it has {len(self._steps):,} steps and the limit is {MAX_STEPS:,}."
                 " Give each step more items, or split the work with `ctx.wait_for`."
             )
+        self._gates = {node: node.message.ordered_gate() for node, _ in self._steps if node.message is not None}
         self._check_ordered_steps()
         self.messages = [node.message for node, _ in self._steps if node.message is not None]
         self.output = msgspec.json.encode(self._describe(output))
@@ -80,6 +81,11 @@ class Graph:
     def default_name(self) -> str:
         """The name of the first task."""
         return self.messages[0].definition.name if self.messages else "empty"
+
+    @property
+    def ordered_tasks(self) -> dict[str, str]:
+        """Maps each gate whose line a step joins to the name of that step's task."""
+        return {gate: node.message.definition.name for node, gate in self._gates.items() if gate and node.message}
 
     def build_steps(
         self, messages: Sequence[Message[Any]], job_ids: Sequence[JobId], *, workflow_id: JobId, queue: str, shard: int
@@ -114,7 +120,7 @@ class Graph:
                 max_attempts=options.max_attempts,
                 priority=options.priority,
                 delay_ms=options.delay_ms or 0,
-                ordered_gate=message.ordered_gate(),
+                ordered_gate=self._gates[node],
             )
             trigger = Trigger.ALWAYS if node in self._cleanups else Trigger.SUCCESS
             steps.append(NewStep(definition.name, job, dependencies, trigger))
@@ -134,7 +140,7 @@ class Graph:
         for index, (node, _) in enumerate(self._steps):
             if (message := node.message) is None or (limit := message.definition.limit) is None:
                 continue
-            if limit.on_dead == "block" and (gate := message.ordered_gate()) is not None:
+            if limit.on_dead == "block" and (gate := self._gates[node]) is not None:
                 if gate in latest and not self._depends_on(index, latest[gate]):
                     raise InvalidWorkflowError(
                         f"{message.definition.name} shares its ordered key with a parallel step, which would block the"

@@ -83,7 +83,7 @@ class DeadlockDetector:
             awaited = await self._queues[queue][0].get_job(job_id)
         except diagnostics.LOOKUP_ERRORS:
             return False
-        return isinstance(awaited, StoredJob) and awaited.extra.get(b"gate", b"").decode() == job.gates.declared
+        return isinstance(awaited, StoredJob) and awaited.gate == job.gates.declared
 
     async def _is_unstarted(self, queue: str, job_id: JobId) -> bool:
         jobs, shards = self._queues[queue]

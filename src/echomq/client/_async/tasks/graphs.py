@@ -329,9 +329,9 @@ class AsyncGraphClient:
 
 async def _check_not_behind(jobs: AsyncJobs, job_id: JobId, graph: Graph) -> None:
     """Raise `InvalidWorkflowError` if a step would wait behind the job that is about to wait for it."""
-    tasks = {gate.encode(): message.definition.name for message in graph.messages if (gate := message.ordered_gate())}
+    tasks = graph.ordered_tasks
     job = await jobs.get_job(job_id) if tasks else None
-    if isinstance(job, StoredJob) and (task := tasks.get(job.extra.get(b"gate", b""))):
+    if isinstance(job, StoredJob) and (task := tasks.get(job.gate or "")):
         raise InvalidWorkflowError(
             f"{task} has the same ordered key as the job that waits for it, so it could never start."
             " Call its function with `ctx.step`, or enqueue it without waiting."

@@ -330,9 +330,9 @@ class SyncGraphClient:
 
 def _check_not_behind(jobs: Jobs, job_id: JobId, graph: Graph) -> None:
     """Raise `InvalidWorkflowError` if a step would wait behind the job that is about to wait for it."""
-    tasks = {gate.encode(): message.definition.name for message in graph.messages if (gate := message.ordered_gate())}
+    tasks = graph.ordered_tasks
     job = jobs.get_job(job_id) if tasks else None
-    if isinstance(job, StoredJob) and (task := tasks.get(job.extra.get(b"gate", b""))):
+    if isinstance(job, StoredJob) and (task := tasks.get(job.gate or "")):
         raise InvalidWorkflowError(
             f"{task} has the same ordered key as the job that waits for it, so it could never start."
             " Call its function with `ctx.step`, or enqueue it without waiting."
