@@ -292,7 +292,7 @@ class EchoMQ:
         `task_defaults`, those that the worker applies, such as `timeout` and `max_attempts`, are left to it.
 
         A task with `limit` or `unique` that this application defines is returned itself. For one that it does not
-        define, enqueueing raises `InvalidTaskError` if the job would bypass its limit.
+        define, enqueueing raises `InvalidTaskError` if the job would bypass either.
 
         Example:
             ```py

@@ -341,7 +341,9 @@ class TaskDefinition:
         return self.limit.gate(self.name, lane, codec.select(arguments, self.limit.paths))
 
     def accepts_by_name(self, queue: str, shards: int) -> bool:
-        """Return whether the task's limit holds for a job on this queue whose producer did not know the limit."""
+        """Return whether `limit` and `unique` hold for a job on this queue whose producer did not know them."""
+        if self.unique is not None:
+            return False
         return self.limit is None or (queue == self.queue and shards == 1 and not self.limit.ordered)
 
     def is_same_task(self, other: "TaskDefinition") -> bool:

@@ -45,8 +45,8 @@ _UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms
 _UNIT_NAMES: Final = {"sec": "s", "second": "s", "min": "m", "minute": "m", "hour": "h", "day": "d"}
 _RATE_PATTERN: Final = re.compile(r"(\d{1,15}) */ *(\d{1,15})? *([a-z]+)(?:,? +burst[ =](\d{1,15}))?", re.ASCII)
 
-BY_NAME_ERROR: Final = "refused: the job was enqueued by name, which bypasses the limit of its task."
-BY_NAME_HINT: Final = "Import the task, or define one with the same name, queue, parameters and `limit`."
+BY_NAME_ERROR: Final = "refused: the job was enqueued by name, which bypasses its task's `limit` or `unique`."
+BY_NAME_HINT: Final = "Import the task, or define one with the same name, parameters and options."
 
 MAX_BURST: Final = 100_000
 MAX_RATE_COUNT: Final = 1_000_000
@@ -189,7 +189,7 @@ class Limit:
 
 
 def declare_limited_task(name: str, by_name_queue: str = "") -> Declared:
-    """Return the declaration that a task has a limit, with the queue, if any, on which it can be enqueued by name."""
+    """Return the declaration of a limited or unique task, with the queue, if any, that accepts it by name."""
     return Declared(f"limited {name}", digest([by_name_queue]), by_name_queue)
 
 

@@ -157,13 +157,17 @@ async def test_enqueue_by_name_is_refused_if_it_would_bypass_a_declared_limit(ap
     async def work() -> None: ...
 
     # References that are created before their task know as little as those of another application.
-    ordered, exclusive = (app.task_by_name(f"{queue}.{name}", queue=queue) for name in ("ordered", "exclusive"))
+    names = ("ordered", "exclusive", "unique")
+    ordered, exclusive, unique = (app.task_by_name(f"{queue}.{name}", queue=queue) for name in names)
+    app.task(name=unique.name, queue=queue, unique=True)(work)
     known = app.task(name=ordered.name, queue=queue, limit=Limit(ordered=True))(work)
     app.task(name=exclusive.name, queue=queue, limit=Limit(concurrency=1))(work)
     async with running_worker(Worker(app, queue)):
         await known.aenqueue()
         await wait_for_counts(app.ajobs(queue), completed=1)
         for refused in (
+            unique.aenqueue(),
+            unique.options(unique=True).aenqueue(),  # Its key would differ from that of the task.
             ordered.aenqueue(),
             ordered.aenqueue_many([(), ()]),
             ordered.aenqueue_many([ordered.message()]),

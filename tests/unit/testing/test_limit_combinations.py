@@ -172,12 +172,12 @@ def test_enqueue_by_name_keeps_the_order_of_a_known_task(test: MemoryApp, ledger
 
 
 @pytest.mark.parametrize("reset_attempts", [False, True])
-@pytest.mark.parametrize(("limit", "queue"), [(ORDERED, "default"), (EXCLUSIVE, "sharded")])
-def test_worker_refuses_a_job_whose_producer_did_not_know_its_limit(
-    test: MemoryApp, ledger: Ledger, limit: Limit, queue: str, reset_attempts: bool
+@pytest.mark.parametrize(("limit", "queue"), [(ORDERED, "default"), (EXCLUSIVE, "sharded"), (None, "default")])
+def test_worker_refuses_a_job_whose_producer_did_not_know_its_limit_or_uniqueness(
+    test: MemoryApp, ledger: Ledger, limit: Limit | None, queue: str, reset_attempts: bool
 ) -> None:
     job = test.app.task_by_name("apply", queue=queue).enqueue("a")
-    ledger.define(limit, queue=queue)
+    ledger.define(limit, queue=queue, unique=limit is None)
     assert (ledger.run(), job.status().state) == ([], JobState.DEAD)
     assert test.app.bulk().retry("state:dead").skipped == {"by_name": 1}
     test.app.bulk().retry("state:dead error:refused", reset_attempts=reset_attempts)

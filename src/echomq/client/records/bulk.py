@@ -69,7 +69,7 @@ _SKIP_REASONS: Final = {
     "gone": "no longer in the queue",
     "locked": "locked, being moved, or running and must be cancelled first",
     "replaced": "replaced by another job with the same unique key",
-    "by_name": "enqueued by name without the limit of its task; add error:refused to run regardless",
+    "by_name": "enqueued by name without its task's limit or uniqueness; add error:refused to run regardless",
     "workflow": "part of a workflow",
     "unique": "bound to the queue by a unique key",
     "limited": "bound to the queue by the limit of its task",

@@ -93,7 +93,8 @@ class JobPreparer:
         if job.request is None:
             return invoker
         envelope = job.request.envelope
-        if envelope.expires_in_ms is not None or job.gates is not None:
+        is_refused = envelope.by_name and job.request.definition.unique is not None
+        if envelope.expires_in_ms is not None or job.gates is not None or is_refused:
             return None
         if envelope.expires_at is not None:
             if (now_ms := self._server_clock.cached_ms()) is None:

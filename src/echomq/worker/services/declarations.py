@@ -327,10 +327,10 @@ class Declarations:
 
 
 def _declare_limited_tasks(app: EchoMQ, queues: Collection[str]) -> Iterator[Declared]:
-    """Let producers that only know the name of a task find out that they would bypass its limit."""
+    """Let producers that only know the name of a task find out that they would bypass its `limit` or `unique`."""
     for task in app.registry:
         definition, queue = task.definition, task.definition.queue
-        if definition.limit is not None and queue in queues:
+        if (definition.limit or definition.unique) and queue in queues:
             by_name_queue = queue if definition.accepts_by_name(queue, app.shard_count(queue)) else ""
             yield from (declare_limited_task(name, by_name_queue) for name in definition.names)
 

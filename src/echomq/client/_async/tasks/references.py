@@ -1,4 +1,4 @@
-"""Reject the jobs of `EchoMQ.task_by_name` that would bypass a limit which only the workers know.
+"""Reject the jobs of `EchoMQ.task_by_name` that would bypass a `limit` or `unique` which only the workers know.
 
 This depends on what running workers declare. A job that gets through without them is dead-lettered by its worker.
 """
@@ -49,5 +49,5 @@ class AsyncReferenceChecker:
             (limit,) = await self._runner.run(declare(self._namespace, [declare_limited_task(name)]))
         if limit is not None and limit.location != queue:
             hint = f"Use the queue {limit.location!r}." if limit.location else BY_NAME_HINT
-            raise InvalidTaskError(name, f"enqueueing it by name would bypass its limit. {hint}")
+            raise InvalidTaskError(name, f"enqueueing it by name would bypass its `limit` or `unique`. {hint}")
         due_at[name, queue] = SYSTEM_CLOCK.monotonic() + _RECHECK_S
