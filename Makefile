@@ -33,6 +33,8 @@ FLUSH_HZ ?= 10
 CELERY ?= 5.4
 TYPED ?= src tests tools
 BIN := $(VENV)/bin
+UV_VERSION := 0.13.15
+INSTALL := $(BIN)/uv pip install --quiet --python $(BIN)/python
 SOURCES := $(shell find src module/src -not -path '*/__pycache__*' -not -path '*/static/vendor/*' -type f)
 CODE := src tests tools bench examples hatch_build.py
 GENERATORS := generate_sync tables module_version module_page acl_page cli_reference
@@ -96,7 +98,7 @@ test-celery: $(DEV) $(VENV)/group-celery-suite
 
 # The older packages shadow the installed ones, also in the workers that the tests start.
 test-old-celery: $(DEV)
-	$(BIN)/pip install --quiet --upgrade --no-deps --target build/celery-$(CELERY) \
+	$(INSTALL) --upgrade --no-deps --target build/celery-$(CELERY) \
 		'celery==$(CELERY).*' 'kombu==$(CELERY).*' 'billiard==4.2.*'
 	PYTHONPATH="$(abspath build/celery-$(CELERY))" $(BIN)/python $(PYTEST) tests/integration/celery $(ARGS)
 
@@ -109,7 +111,7 @@ test-django6: django6-env
 	build/django6/bin/python $(PYTEST) --postgres tests/integration/django -k "not outages" $(ARGS)
 
 # Only the package's own requirements are lowered. They use deprecated parts of their newer dependencies.
-test-lowest: $(VENV)/group-uv
+test-lowest: $(BIN)/uv
 	$(BIN)/uv venv --quiet --clear --python $(BIN)/python build/lowest
 	$(BIN)/uv pip compile --quiet --python build/lowest --resolution lowest-direct --all-extras pyproject.toml \
 		--output-file build/lowest/requirements.txt
@@ -180,15 +182,17 @@ $(CREATED):
 		{ echo "echomq needs Python 3.11 or later; set PYTHON=/path/to/python"; exit 1; }
 	rm -rf $(VENV)
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --upgrade 'pip>=25.1'
 	@touch $@
 
-# Most modules of these packages are never imported, so compiling them in advance would waste time.
-$(VENV)/group-%: $(CREATED) pyproject.toml
-	$(BIN)/pip install --quiet --no-compile --group $*
+$(BIN)/uv: $(CREATED)
+	$(BIN)/pip install --quiet uv==$(UV_VERSION)
+	@touch $@
+
+$(VENV)/group-%: $(BIN)/uv pyproject.toml
+	$(INSTALL) --group $*
 	@touch $@
 
 # Not an editable install: the tests should see exactly what the wheel contains.
-$(VENV)/installed: $(CREATED) $(SOURCES) pyproject.toml hatch_build.py package-lock.json
-	$(BIN)/pip install --quiet ".[all]"
+$(VENV)/installed: $(BIN)/uv $(SOURCES) pyproject.toml hatch_build.py package-lock.json
+	$(INSTALL) --reinstall-package echomq ".[all]"
 	@touch $@
