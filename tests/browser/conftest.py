@@ -8,7 +8,7 @@
 The tests are synchronous. Wait with `expect`: the dashboard's content security policy blocks `wait_for_function`.
 
 Environment variables:
-    ECHOMQ_TEST_BROWSER: The browser to run. Defaults to Chromium or Chrome on PATH.
+    ECHOMQ_TEST_BROWSER: The browser to run. Defaults to Chromium's headless shell, Chromium or Chrome on PATH.
     ECHOMQ_TEST_SCREENSHOTS: A directory in which `check_page` saves screenshots.
 """
 
@@ -28,7 +28,8 @@ from tests.browser.checks import DESKTOP, PageMonitor
 from tests.browser.deployment import Deployment, seeded_deployment, serving
 from tests.support.servers import RealServer, valkey_server
 
-_BROWSERS = ("chromium", "chromium-browser", "google-chrome")
+# The full browser loads its own user interface for every context, which takes more than a second.
+_BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
 _TIMEOUT_MS = 45_000  # Only reached when a test fails.
 
 
