@@ -31,7 +31,6 @@ from tests.support.subprocesses import restore_default_signals  # noqa: E402
 # Markers for tests that need a program which `make test` does not install.
 _PROGRAMS = {"postgres": "PostgreSQL", "mariadb": "MariaDB", "browser": "Chromium", "prometheus": "Prometheus"}
 _DATABASES = 16
-_GC_THRESHOLDS = gc.get_threshold()
 _numbers = itertools.count()
 
 
@@ -101,7 +100,7 @@ def pytest_sessionstart() -> None:
 
 def pytest_collection_finish() -> None:
     """Exclude collected tests from garbage collection: scanning them can pause a worker for a whole lease."""
-    gc.set_threshold(*_GC_THRESHOLDS)
+    gc.set_threshold(10_000)  # Most of a test's objects are then freed before a collection would scan them.
     gc.collect()
     gc.freeze()
 
