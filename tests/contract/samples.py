@@ -129,7 +129,7 @@ from echomq.protocol.schedules.calls import (
     resume_schedule,
     run_schedule,
 )
-from echomq.protocol.search.calls import count_retrying, estimate_jobs, scan_jobs, sweep_tags
+from echomq.protocol.search.calls import count_scheduled, estimate_jobs, scan_jobs, sweep_tags
 from echomq.protocol.search.records import ScanSource
 from echomq.protocol.shared.calls import add_markers, campaign, get_election, get_markers, reserve_token
 from echomq.protocol.states import CountName, JobState, SetName
@@ -142,7 +142,7 @@ from tests.support.body import Body
 from tests.support.case import Case
 from tests.support.jobs import BLUE, GRANDPARENT, J1, J2, J3, J4, J5, J6, PARENT, RED
 from tests.support.state import HOUR, NEVER, Seed
-from tests.support.workflows import WORKFLOW, draft, seed_of, step
+from tests.support.workflows import WORKFLOW, child_step, draft, seed_of, step
 
 __all__ = ["ISOLATES_FAILURES", "SAMPLES", "TOLERATES_CORRUPT_ROWS", "UNCHECKED_KEYS", "Sample"]
 
@@ -461,10 +461,14 @@ SAMPLES: Final = (
     Sample("save_step", lambda c: (_child(c, steps=b"1 5"), save_step(c.keys, J1, _ONE, _NAP))),
     Sample("load_journal", lambda c: (_child(c, signals=b"1 5"), load_journal(c.keys, J1))),
     Sample("suspend", lambda c: (_child(c), suspend(c.keys, J1, _ONE, Suspension("a", 10**14, ("go",))))),
+    Sample("cancel with steps", lambda c: (c.seed().scheduled(J1, 1, due=1, steps=b"1 0"), cancel(c.keys, J1))),
     Sample("suspend due", lambda c: (_child(c), suspend(c.keys, J1, _ONE, Suspension("a")))),
     Sample(
         "send_signal",
-        lambda c: (c.seed().scheduled(J1, 1, due=1, wait=b"1 signal a\ngo"), send_signal(c.keys, J1, "go", b"1")),
+        lambda c: (
+            c.seed().scheduled(J1, 1, due=1, wait=b"1 signal a\ngo"),
+            send_signal(c.keys, J1, "go", b"1", key="k"),
+        ),
     ),
     Sample(
         "get_attempt_info",
@@ -548,7 +552,7 @@ SAMPLES: Final = (
     Sample("get_position", lambda c: (c.seed().pending(J1), get_position(c.keys, SetName.PENDING, J1))),
     Sample("scan_jobs", lambda c: (_lanes(c), scan_jobs(c.keys, ScanSource.PENDING, contains=[(b"p", b"q")]))),
     Sample("estimate_jobs", lambda c: (_with_history(c, _lanes(c)), estimate_jobs(c.keys))),
-    Sample("count_retrying", lambda c: (c.seed().scheduled(J1, 1, due=1, last_error=b"e"), count_retrying(c.keys))),
+    Sample("count_scheduled", lambda c: (c.seed().scheduled(J1, 1, due=1, last_error=b"e"), count_scheduled(c.keys))),
     Sample("sweep_tags", lambda c: (_with_tags(c, c.seed().pending(J1)), sweep_tags(c.keys, recheck_ms=HOUR))),
     Sample("enqueue tagged", lambda c: (c.seed(), enqueue(c.keys, J1, b'{"$tags":"a b"}'))),
     Sample("get_job", lambda c: (c.seed().pending(J1), get_job(c.keys, J1))),
@@ -761,10 +765,10 @@ SAMPLES: Final = (
         lambda c: (seed_of(c.keys, draft(c.keys, _CHAIN)), workflows.commit_workflow(c.keys, WORKFLOW, b"t")),
     ),
     Sample(
-        "await_workflow",
+        "start_child",
         lambda c: (
             seed_of(c.keys, draft(c.keys, _CHAIN)).active(J6, 3, expires=1, unspent=1),
-            workflows.await_workflow(c.keys, J6, _THREE, "a", WORKFLOW, b"t"),
+            workflows.start_child(c.keys, J6, _THREE, child_step()),
         ),
     ),
     Sample("cancel_workflow", lambda c: (_workflow(c), workflows.cancel_workflow(c.keys, WORKFLOW, "why"))),

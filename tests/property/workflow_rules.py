@@ -14,13 +14,15 @@ from echomq.protocol.claim.calls import claim, take
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import remove
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.steps.calls import suspend
+from echomq.protocol.steps.records import Suspension
 from echomq.protocol.workflows import calls as workflows
 from echomq.protocol.workflows.records import NewStep, Pumped, Submission, Trigger, WorkflowState
 from tests.property.invariants import QueueView
 from tests.property.machine import GROUPS, Machine, Rejected, picks
 from tests.support.body import Body
 from tests.support.state import HOUR, make_job_id
-from tests.support.workflows import draft, join, step
+from tests.support.workflows import child_step, draft, join, step
 
 __all__ = ["WorkflowRules"]
 
@@ -73,7 +75,9 @@ class WorkflowRules(Machine):
             job = JobId(running[pick % len(running)])
             token = Token(max(int(jobs[job.encode()][b"attempts"]), 1) + offset)
             self.submit_workflow(pick, graph, b"t", commits=False)
-            self.step(workflows.await_workflow(self.keys, job, token, "a", WORKFLOWS[pick % len(WORKFLOWS)], b"t"))
+            child = WORKFLOWS[pick % len(WORKFLOWS)]
+            self.step(workflows.start_child(self.keys, job, token, child_step(child)))
+            self.step_at(24, lambda due_ms: suspend(self.keys, job, token, Suspension("a", due_ms, workflows=(child,))))
             self.step(get_attempt_info(self.keys, [job]))
             self.pump(limit)
 

@@ -61,6 +61,7 @@ from echomq.protocol.lanes.records import (
 )
 from echomq.protocol.maintenance.records import LanesIndexed, MiscountedLane, PromotedMany, Purged, Reaped, Repaired
 from echomq.protocol.nodes.records import NodeLeased, NodeNotHeld, NodeReturned, NoNodeAvailable
+from echomq.protocol.outbox.records import Deferred
 from echomq.protocol.queries.records import (
     BrowsedJob,
     Counts,
@@ -127,6 +128,7 @@ __all__ = [
     "Counts",
     "Cron",
     "Dead",
+    "Deferred",
     "Delayed",
     "Drained",
     "DstFoldPolicy",

@@ -20,6 +20,7 @@ class WaitKind(StrEnum):
     BLOCKED = "blocked"
     UNBLOCKED = "unblocked"
     SLEEP = "sleep"
+    BACKOFF = "backoff"
     SIGNAL = "signal"
     WORKFLOW = "workflow"
 
@@ -29,6 +30,11 @@ class Wait(Struct, frozen=True):
 
     kind: WaitKind
     detail: str = ""
+
+    @property
+    def is_retry(self) -> bool:
+        """Whether the job, or one of its steps, waits for its backoff."""
+        return self.kind in (WaitKind.RETRY, WaitKind.BACKOFF)
 
 
 def read_wait(row: Mapping[bytes, bytes]) -> Wait | None:

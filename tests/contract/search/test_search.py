@@ -8,8 +8,8 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import remove
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.moves.calls import begin_move
-from echomq.protocol.search.calls import count_retrying, estimate_jobs, scan_jobs, sweep_tags
-from echomq.protocol.search.records import JobEstimate, ScanSource
+from echomq.protocol.search.calls import count_scheduled, estimate_jobs, scan_jobs, sweep_tags
+from echomq.protocol.search.records import JobEstimate, ScanSource, ScheduledCounts
 from echomq.protocol.states import JobState
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, RED
@@ -48,7 +48,7 @@ def test_schedule_is_divided_into_retrying_delayed_and_blocked(case: Case, backw
     expected = {"schedule": [J1, J2, J3], "retrying": [J2], "delayed": [J1, J3], "blocked": [J4, J5]}
     for source, jobs in expected.items():
         assert walk(case, ScanSource(source), backwards=backwards) == (jobs[::-1] if backwards else jobs)
-    case.assert_no_change(count_retrying(case.keys), 1)
+    case.assert_no_change(count_scheduled(case.keys), ScheduledCounts(retrying=1))
     case.assert_no_change(estimate_jobs(case.keys), JobEstimate(3, 2, 0, 0, 0, 0, 0))
 
 

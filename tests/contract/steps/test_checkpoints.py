@@ -30,7 +30,7 @@ def test_keeps_latest_checkpoint(case: Case, value: bytes) -> None:
     seed.row(J1, checkpoint=value)
     case.assert_step(save_checkpoint(case.keys, J1, Token(1), value), Updated(J1), seed)
     case.assert_step(
-        save_checkpoint(case.keys, J2, Token(2), value), Updated(J2), seed.copy().row(J2, checkpoint=value)
+        save_checkpoint(case.keys, J2, Token(2), value), Updated(J2), seed.copy().row(J2, checkpoint=value, unspent=1)
     )
 
 
@@ -80,7 +80,9 @@ def test_token_zero_is_stale(case: Case) -> None:
 def test_server_enforces_size_limit(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1))
     call = save_checkpoint(case.keys, J1, Token(1), b"x")
-    case.assert_reply(replace(call, args=(*call.args[:-1], b"x" * (MAX_CHECKPOINT_BYTES + 1))), [b"full"])
+    case.assert_reply(
+        replace(call, args=(*call.args[:6], b"x" * (MAX_CHECKPOINT_BYTES + 1), *call.args[7:])), [b"full"]
+    )
 
 
 def test_corrupt_row_raises_with_job_id(case: Case) -> None:

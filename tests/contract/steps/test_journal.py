@@ -96,8 +96,8 @@ def test_only_an_awaited_signal_returns_the_job_to_its_lane(case: Case) -> None:
     for name in ("approve", "review"):
         assert case.body.run(send_signal(case.keys, J1, name, b"1")) == SignalSent(J1, ("approved", "rejected"))
     assert state(case) is JobState.SCHEDULED
-    assert case.body.run(send_signal(case.keys, J1, "rejected", b"1")) == SignalSent(J1)
-    case.assert_no_change(send_signal(case.keys, J1, "rejected", b"1"), Duplicate(J1))
+    assert case.body.run(send_signal(case.keys, J1, "rejected", b"1", key="k")) == SignalSent(J1)
+    case.assert_no_change(send_signal(case.keys, J1, "rejected", b"1", key="k"), Duplicate(J1))
     case.assert_no_change(wait(case, "approved"), Stale(J1))  # A repetition of the first call.
     assert case.body.run(gclaim(case.keys, lease_ms=HOUR)) == Claimed(J1, b"x", TWO, RED)
 

@@ -21,6 +21,7 @@
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- Repeating the final call returns EMQSTALE, so a failure is counted and reported to a flow parent only once.
+-- A cancelled job that has the field `resume`, because its workflow has been retried, is revived as it dies.
 --@use load_attempt
 --@use stale_error
 --@use parse_int
@@ -35,8 +36,8 @@
 --@use end_lease
 --@use flush_lanes
 
-local job, _, rejection =
-  load_attempt(job_key, token, 'group', 'parent', 'parent_queue', 'parent_policy', 'max_attempts', 'unspent', 'crashes')
+local job, _, rejection = load_attempt(job_key, token, 'group', 'parent', 'parent_queue', 'parent_policy',
+  'max_attempts', 'unspent', 'crashes', 'resume')
 if not job then
   return rejection
 end
@@ -57,6 +58,11 @@ end
 corruption = corruption or load_concurrency(base, active_key)
 
 local lane = job.group and or_raise(load_lane(base, job.group))
+local resumes = is_dead and job.resume and string.find(reason, '^cancelled')
+if resumes then
+  --@use load_destination
+  load_destination(base, job.group)
+end
 local notify_parent
 if is_dead and job.parent and not corruption then
   --@use plan_child_failure
@@ -70,7 +76,11 @@ end
 if not end_lease(active_key, base, id, job.group, lane) then
   return stale_error()
 end
-if is_dead then
+if resumes then
+  --@use revive
+  redis.call('HDEL', job_key, 'cancel')
+  revive(base, id, job_key, job.attempts, job.group, lane, '1')
+elseif is_dead then
   --@use dead_letter
   dead_letter(base, id, now, { last_error = reason, is_counted = true, notify_parent = notify_parent })
 else

@@ -140,7 +140,7 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
         case b"broken":
             return Corrupt(job_id)
         case [uncounted, checkpoint, cancel, unknown, started, unstarted_claims, crashes, failures, *optional]:
-            limit, unbatched, *_ = *optional, None, None
+            limit, unbatched, steps, *_ = *optional, None, None, None
             reason = None if cancel is None else decode_bytes(cancel).decode("utf-8", "replace")
             checkpoint_data = None if checkpoint is None else decode_bytes(checkpoint)
             return AttemptInfo(
@@ -155,6 +155,7 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
                 None if failures is None else decode_bytes(failures),
                 None if limit is None else decode_int(limit),
                 unbatched is not None,
+                steps is not None,
             )
         case _:
             raise MalformedReplyError

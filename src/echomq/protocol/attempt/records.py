@@ -33,6 +33,7 @@ class AttemptInfo(Struct, frozen=True):
         crashes: Attempts that were running when their lease expired or their process crashed.
         max_attempts: The job's own attempt limit, if it has one.
         is_unbatched: Whether the job must run in a batch of its own.
+        has_steps: Whether it has begun any durable step.
     """
 
     job_id: JobId
@@ -46,6 +47,7 @@ class AttemptInfo(Struct, frozen=True):
     failures: bytes | None = None
     max_attempts: int | None = None
     is_unbatched: bool = False
+    has_steps: bool = False
 
 
 class Logged(Struct, frozen=True):

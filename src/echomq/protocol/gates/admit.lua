@@ -15,7 +15,7 @@
 -- Reply:
 --   `["admitted", advance, late]`: the job may start; if `advance` is 1, call `advance_gates` now
 --   `["refused", gate]`: acknowledge the job with `block`
---   `["stale"]`: the caller does not hold the job, or the job is being cancelled
+--   `["stale"]`: the caller does not hold the job, or the job is cancelled and has no steps to clean up
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- `late` is 1 if the job was enqueued without its ordered gate, and has only now joined the line.
@@ -32,11 +32,11 @@
 --@use load_attempt
 
 local call, base, now = redis.call, base_key, now_ms()
-local job, status, rejection = load_attempt(job_key, token, 'cancel', 'wait', 'gate', 'ordered')
+local job, status, rejection = load_attempt(job_key, token, 'cancel', 'steps', 'wait', 'gate', 'ordered')
 if status == 'broken' then
   return rejection
 end
-if not job or job.cancel or not call('ZSCORE', active_key, id) then
+if not job or (job.cancel and not job.steps) or not call('ZSCORE', active_key, id) then
   return { 'stale' }
 end
 local rule_name = string.match(gate, '^[^:]+:')

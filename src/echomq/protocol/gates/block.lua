@@ -18,7 +18,7 @@
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
 --
--- A job that was cancelled after `admit` is due at once instead, so that the next claim ends it.
+-- A job without steps that was cancelled after `admit` is due at once instead, so that the next claim ends it.
 --@use load_attempt
 --@use end_lease
 --@use or_raise
@@ -40,7 +40,7 @@
 
 local call = redis.call
 local job, status, rejection =
-  load_attempt(job_key, token, 'group', 'unspent', 'unstarted_claims', 'priority', 'cancel')
+  load_attempt(job_key, token, 'group', 'unspent', 'unstarted_claims', 'priority', 'cancel', 'steps')
 if not job then
   return status == 'broken' and rejection or { status }
 end
@@ -70,7 +70,7 @@ if throttle then
 end
 call('HSET', job_key, 'unspent', format_int(uncounted + 1),
   'unstarted_claims', format_int((parse_counter(job.unstarted_claims or '0') or 0) + 1))
-if job.cancel then
+if job.cancel and not job.steps then
   defer_job(base_key, id, 0, token, 'delay')
 else
   defer_job(base_key, id, nil, token, 'blocked', gate)

@@ -1,4 +1,4 @@
--- cancel: Delete a waiting job, or ask the worker to stop an active one.
+-- cancel: Delete a waiting job, or ask a worker to stop one that is active or has steps.
 --
 -- Keys:
 --   job       job row (hash)
@@ -13,7 +13,7 @@
 --   [state]   the state that the job must be in, or empty for any
 -- Reply:
 --   `["cancelled"]`: the job was deleted
---   `["asked"]`: the job is active, and the request was stored and published
+--   `["asked"]`: the request was stored; it was published if the job is active, and otherwise the job was woken
 --   `["dead"]`: the job is already dead
 --   `["locked"]`: another client has locked the job
 --   `["changed"]`: the job is not in `state`
@@ -36,8 +36,8 @@ local call, base = redis.call, base_key
 if #reason > 4096 then
   return redis.error_reply('ERR the reason has ' .. #reason .. ' bytes and the limit is 4096')
 end
-local job, rejection =
-  read_row(job_key, 'attempts', 'state', 'group', 'lock', 'parent', 'parent_queue', 'parent_policy', 'payload')
+local job, rejection = read_row(job_key, 'attempts', 'state', 'group', 'lock', 'parent', 'parent_queue',
+  'parent_policy', 'payload', 'steps')
 if not job then
   return rejection
 end
@@ -64,6 +64,14 @@ local notify_parent = or_raise(plan_child_failure(base, id, job, now_ms()))
 call('ZCARD', pending_key) -- type check
 call('ZCARD', schedule_key) -- type check
 
+if job.steps then
+  --@use load_destination
+  --@use request_cleanup
+  load_destination(base, job.group) -- type check
+  request_cleanup(base, id, reason)
+  flush_lanes(base)
+  return { 'asked' }
+end
 unlist_job(base, id, job.group)
 discard_job(base, id, { reason = 'cancelled', detail = reason, payload = job.payload, notify_parent = notify_parent })
 flush_lanes(base)

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 
-__all__ = ["MarkRule", "NotRelayed", "Relayed", "StoredCall"]
+__all__ = ["Deferred", "MarkRule", "NotRelayed", "Relayed", "StoredCall"]
 
 
 class StoredCall(Struct, frozen=True, array_like=True):
@@ -51,3 +51,7 @@ class NotRelayed(StrEnum):
     """The row before it has not been sent."""
     ID_TAKEN = "id_taken"
     """Another job or workflow has its id."""
+
+
+class Deferred(Struct, frozen=True):
+    """The change will be made once its database transaction has committed, or when it leaves the outbox."""

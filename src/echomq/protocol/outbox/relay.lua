@@ -7,7 +7,7 @@
 -- Args:
 --   deadline    Unix time in ms after which the row must be read again
 --   mark        `created` if a reply of 0 is an id collision, `exists` if a success, `never` sets no marker, `cancel` only sets it
---   transition  `enqueue`, `genqueue`, `schedule`, `enqueue_unique`, `draft_workflow` or `commit_workflow`
+--   transition  `enqueue`, `genqueue`, `schedule`, `enqueue_unique`, `draft_workflow`, `commit_workflow` or `none`
 --   {argument}  the arguments of the transition
 -- Reply:
 --   `1`: created, or cancelled
@@ -35,7 +35,7 @@ elseif previous_key ~= marker_key and (redis.call('GET', previous_key) or 'cance
   return { 'blocked' }
 end
 
-local wrapped = {}
+local wrapped = { none = function() return 1 end }
 --@wrapped
 if not wrapped[transition] then
   return redis.error_reply('ERR this release of echomq cannot relay ' .. transition)

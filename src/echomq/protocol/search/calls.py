@@ -16,15 +16,22 @@ from echomq.protocol.decoding import (
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.search.records import JobEstimate, ScannedBatch, ScannedJob, ScanPosition, ScanSource
+from echomq.protocol.search.records import (
+    JobEstimate,
+    ScannedBatch,
+    ScannedJob,
+    ScanPosition,
+    ScanSource,
+    ScheduledCounts,
+)
 from echomq.protocol.validation import check_limit
 
 __all__ = [
-    "COUNT_RETRYING",
+    "COUNT_SCHEDULED",
     "ESTIMATE_JOBS",
     "SCAN_JOBS",
     "SWEEP_TAGS",
-    "count_retrying",
+    "count_scheduled",
     "estimate_jobs",
     "scan_jobs",
     "sweep_tags",
@@ -107,13 +114,21 @@ def _decode_estimate_jobs(reply: Reply) -> JobEstimate:
     return JobEstimate(*sizes)
 
 
-COUNT_RETRYING = Transition(name="count_retrying", keys=("base",), args=("start", "count"), idempotent=True)
+COUNT_SCHEDULED = Transition(name="count_scheduled", keys=("base",), args=("start", "count"), idempotent=True)
 
 
-def count_retrying(keys: QueueKeys, *, start: int = 0, count: int = 1000) -> Call[int]:
-    """Count the retries among `count` scheduled jobs from the rank `start` on. Exact for up to 1,000. Read-only."""
+def count_scheduled(keys: QueueKeys, *, start: int = 0, count: int = 1000) -> Call[ScheduledCounts]:
+    """Count `count` scheduled jobs from the rank `start` on by their wait. Exact for up to 1,000. Read-only."""
     args = (check_number("start", start), check_number("count", count, minimum=1))
-    return COUNT_RETRYING.for_queue(keys, args, decode_count_reply)
+    return COUNT_SCHEDULED.for_queue(keys, args, _decode_scheduled_counts)
+
+
+def _decode_scheduled_counts(reply: Reply) -> ScheduledCounts:
+    match reply:
+        case [int(retrying), int(sleeping), int(awaiting_signal), int(awaiting_children)]:
+            return ScheduledCounts(retrying, sleeping, awaiting_signal, awaiting_children)
+        case _:
+            raise MalformedReplyError
 
 
 SWEEP_TAGS = Transition(name="sweep_tags", keys=("base",), args=("recheck_ms", "limit"), idempotent=True)

@@ -7,14 +7,17 @@ from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 
-__all__ = ["JobEstimate", "ScanPosition", "ScanSource", "ScannedBatch", "ScannedJob"]
+__all__ = ["JobEstimate", "ScanPosition", "ScanSource", "ScannedBatch", "ScannedJob", "ScheduledCounts"]
 
 
 class ScanSource(StrEnum):
-    """What `scan_jobs` walks through. `RETRYING` and `DELAYED` are the two parts of `SCHEDULE`."""
+    """What `scan_jobs` walks through. Those from `RETRYING` to `DELAYED` are the parts of `SCHEDULE`."""
 
     SCHEDULE = "schedule"
     RETRYING = "retrying"
+    SLEEPING = "sleeping"
+    AWAITING_SIGNAL = "awaiting_signal"
+    AWAITING_CHILDREN = "awaiting_children"
     DELAYED = "delayed"
     BLOCKED = "blocked"
     PENDING = "pending"
@@ -67,3 +70,12 @@ class JobEstimate(NamedTuple):
     dead: int
     history: int
     moving: int
+
+
+class ScheduledCounts(NamedTuple):
+    """The numbers of scheduled jobs by `ListedState`. The others are delayed."""
+
+    retrying: int = 0
+    sleeping: int = 0
+    awaiting_signal: int = 0
+    awaiting_children: int = 0

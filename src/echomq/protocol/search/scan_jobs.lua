@@ -3,7 +3,7 @@
 -- Keys:
 --   base          the queue's key prefix
 -- Args:
---   source        `pending`, `active`, `dead`, `moving`, `tag`, `schedule`, or one of `retrying`, `delayed` and `blocked`
+--   source        `pending`, `active`, `dead`, `moving`, `tag`, `blocked`, `schedule` or a part of that
 --   tag           the tag to look up if that is the source, or empty
 --   group         only jobs of this lane, or empty; ignored for `tag`
 --   limit         maximum jobs and lanes to examine, 1 to 1000
@@ -17,8 +17,9 @@
 --   `[examined, position, [[position, examined, at, row], ...]]`: a position is `[group, score, id]`, or `[]` at the end
 --
 -- `pending` walks the flat set and then the lanes in byte order. `blocked` is the part of the `schedule` set with an
--- infinite score, and the source `schedule` is the rest, which `retrying` and `delayed` divide. `moving` walks the
--- unfinished moves, whose ids take the place of lanes, with a job's index as its score.
+-- infinite score, and the source `schedule` is the rest, which `retrying`, `sleeping`, `awaiting_signal`,
+-- `awaiting_children` and `delayed` divide. `moving` walks the unfinished moves, whose ids take the place of lanes,
+-- with a job's index as its score.
 --
 -- `row` is a list of fields and values, which is empty if the job is gone or corrupt. `at` is the job's score in
 -- `schedule` or `active`. A payload that mentions `zlib` may be compressed, and counts as containing everything. The batch
@@ -26,18 +27,21 @@
 --@use parse_limit
 --@use try_read
 --@use find_page
---@use is_retrying
+--@use scheduled_kind
 --@use load_move
 
 local pcall, find, row_prefix, is_backwards = redis.pcall, string.find, base_key .. 'job:', backwards == '1'
 local jobs_left, bytes_left = parse_limit('limit', limit, 1000), 4194304
 local examined, found = 0, {}
 local needles, first_needle, last_needle = ARGV, more_args_at, #ARGV
-local is_split, has_needles = source == 'retrying' or source == 'delayed', last_needle >= first_needle
+local is_split, has_needles = source == 'delayed', last_needle >= first_needle
+for _, kind in pairs(LISTED_WAITS) do
+  is_split = is_split or source == kind
+end
 
 -- This runs for every job, so it reads only what it needs.
 local function may_match(job_key)
-  if is_split and is_retrying(job_key) ~= (source == 'retrying') then
+  if is_split and scheduled_kind(job_key) ~= source then
     return false
   end
   if group ~= '' and source ~= 'tag' and pcall('HGET', job_key, 'group') ~= group then

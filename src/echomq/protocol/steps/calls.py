@@ -4,9 +4,10 @@ import hashlib
 from functools import partial
 from typing import Final
 
+from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.validation import check_number
-from echomq.errors import PayloadTooLargeError
-from echomq.protocol.ack.calls import decode_delay
+from echomq.errors import InvalidOptionError, PayloadTooLargeError
+from echomq.protocol.ack.calls import MAX_ERROR_BYTES, decode_delay
 from echomq.protocol.ack.records import Delayed
 from echomq.protocol.call import Call, MalformedReplyError, Reply, Transition
 from echomq.protocol.decoding import StatusTable, decode_fields, status_decoder
@@ -16,6 +17,7 @@ from echomq.protocol.jobs.records import Locked
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Gone, Stale, Token, Updated
 from echomq.protocol.steps.records import (
+    MIN_STEP_BYTES,
     Journal,
     JournalFull,
     NewRecord,
@@ -32,6 +34,7 @@ from echomq.protocol.validation import (
     check_signal_name,
     check_step_name,
     check_token,
+    truncate_utf8,
 )
 
 __all__ = [
@@ -41,6 +44,7 @@ __all__ = [
     "SEND_SIGNAL",
     "SUSPEND",
     "SignalResult",
+    "decode_save_step",
     "load_journal",
     "save_step",
     "send_signal",
@@ -50,34 +54,44 @@ __all__ = [
 MAX_SIGNAL_BYTES: Final = 64 * 1024
 """Keeps a single signal from using up the space of all."""
 
+_MAX_SENDER_LENGTH: Final = 150
+
 SignalResult = SignalSent | Duplicate | JournalFull | Locked | Gone
-"""The return type of `JobHandle.signal`."""
+"""The verdicts of `send_signal`."""
 
 
 SAVE_STEP = Transition(
     name="save_step",
     keys=("active", "job", "base"),
-    args=("id", "token", "name", "kind", "mode", "value", "data"),
+    args=("id", "token", "name", "kind", "mode", "value", "data", "duration", "progress", "max_bytes"),
     idempotent=True,
     confirm="always",
 )
 
 
 def save_step(
-    keys: QueueKeys, job_id: JobId, token: Token, record: NewRecord
+    keys: QueueKeys, job_id: JobId, token: Token, record: NewRecord, max_bytes: int = MIN_STEP_BYTES
 ) -> Call[Journal | Updated | JournalFull | Gone | Stale]:
     """Add a step to the job's journal or replace it, and return a journal with only that step.
 
     A checkpoint returns `Updated`. Safe to retry.
     """
     value = check_checkpoint(record.value) if record.kind is RecordKind.CHECKPOINT else record.value
-    due = check_due(delay_ms=record.delay_ms, at_ms=record.due_ms if record.delay_ms is None else None)
+    due = check_due(
+        delay_ms=record.delay_ms, at_ms=record.due_ms or record.revival if record.delay_ms is None else None
+    )
     check_step_name(record.subject)
     args = (job_id, check_token(token), record.name.encode(), record.kind.encode(), *due, check_bytes("value", value))
-    return SAVE_STEP.for_job(keys, job_id, args, partial(_decode_save_step, job_id, record))
+    options = (
+        check_number("duration_ms", record.duration_ms),
+        int(record.is_progress),
+        check_number("max_bytes", max_bytes),
+    )
+    return SAVE_STEP.for_job(keys, job_id, (*args, *options), partial(decode_save_step, job_id, record))
 
 
-def _decode_save_step(job_id: JobId, sent: NewRecord, reply: Reply) -> Journal | Updated | JournalFull | Gone | Stale:
+def decode_save_step(job_id: JobId, sent: NewRecord, reply: Reply) -> Journal | Updated | JournalFull | Gone | Stale:
+    """Decode the reply to the write of a step."""
     match reply:
         case [b"saved", bytes(header)] if record := parse_record(sent.name, header + sent.value):
             return Journal(record.saved_at_ms, (record,))
@@ -112,19 +126,35 @@ def _decode_load_journal(reply: Reply) -> Journal:
 SUSPEND = Transition(
     name="suspend",
     keys=("job", "active", "schedule", "base"),
-    args=("id", "token", "step", "due", "signals", "seen"),
+    args=("id", "token", "reason", "detail", "due", "seen", "failure", "cleanup"),
     idempotent=True,
 )
 
 
-def suspend(keys: QueueKeys, job_id: JobId, token: Token, wait: Suspension) -> Call[Delayed | Gone | Stale]:
-    """End an attempt without counting it, and run the job again at a time or when a signal arrives.
+def suspend(
+    keys: QueueKeys, job_id: JobId, token: Token, wait: Suspension, error: str = ""
+) -> Call[Delayed | Gone | Stale]:
+    """End an attempt without counting it, and run the job again once its wait is over.
+
+    `error` is that of a step which will be retried.
 
     Safe to retry: the second call returns `Stale`.
     """
-    signals = "".join([f"\n{check_signal_name(name)}" for name in wait.signals]).encode()
-    step, due = check_step_name(wait.step).encode(), check_number("due_ms", wait.due_ms)
-    args = (job_id, check_token(token), step, due, signals, check_number("seen_signals", wait.seen_signals))
+    check_step_name(wait.step)
+    for name in wait.signals:
+        check_signal_name(name)
+    stored, due, seen = wait.to_wait(), check_number("due_ms", wait.due_ms), check_number("seen", wait.seen_signals)
+    failure = truncate_utf8("error", error, MAX_ERROR_BYTES)
+    args = (
+        job_id,
+        check_token(token),
+        stored.kind.encode(),
+        stored.detail.encode(),
+        due,
+        seen,
+        failure,
+        int(wait.is_cleanup),
+    )
     return SUSPEND.for_job(keys, job_id, args, partial(decode_delay, job_id))
 
 
@@ -139,21 +169,29 @@ _SIGNAL_VERDICTS: Final[StatusTable[SignalResult]] = {
 SEND_SIGNAL = Transition(
     name="send_signal",
     keys=("job", "schedule", "base"),
-    args=("id", "name", "digest", "value"),
+    args=("id", "name", "identity", "value"),
     idempotent=True,
     retry="resend",
     confirm="always",
 )
 
 
-def send_signal(keys: QueueKeys, job_id: JobId, name: str, value: bytes) -> Call[SignalResult]:
+def send_signal(
+    keys: QueueKeys, job_id: JobId, name: str, value: bytes, *, key: str | None = None, sender: str = ""
+) -> Call[SignalResult]:
     """Store a signal of at most 64 KiB, and wake the job if it is waiting for it.
 
-    Safe to retry: the same name and value return `Duplicate`.
+    Safe to retry: the same name and key return `Duplicate`. Without a key, the call gets a random one.
     """
     if len(check_bytes("value", value)) > MAX_SIGNAL_BYTES:
         raise PayloadTooLargeError("signal", len(value), MAX_SIGNAL_BYTES)
-    args = (job_id, check_signal_name(name).encode(), hashlib.sha256(value).hexdigest()[:24].encode(), value)
+    if key is None:
+        key = SYSTEM_RANDOM.token_hex(16)
+    if not isinstance(key, str) or not key:
+        raise InvalidOptionError("key", key, "a string that is not empty")
+    identity = hashlib.sha256(key.encode(errors="replace")).hexdigest()[:24]
+    stored = b"%b\0%b" % (value, sender[:_MAX_SENDER_LENGTH].encode(errors="replace"))
+    args = (job_id, check_signal_name(name).encode(), identity.encode(), stored)
     return SEND_SIGNAL.for_job(keys, job_id, args, partial(_decode_send_signal, job_id))
 
 

@@ -3,7 +3,7 @@
 -- Keys:
 --   job  job row (hash)
 -- Reply:
---   `[now_ms, [field, value, ...]]`: the server's time, and the [journal's fields](steps.md#records) and `awaited`
+--   `[now_ms, [field, value, ...]]`: the server's time, and the [journal's fields](steps.md#records)
 --   `WRONGTYPE`: the row is not a hash
 --
 -- A job that does not exist has no fields.
@@ -16,7 +16,7 @@ if row_err then
 end
 local row, fields = redis.call('HGETALL', job_key), {}
 for i = 1, #row, 2 do
-  if string.find(row[i], '^step:') or string.find(row[i], '^signal[:s]') or row[i] == 'awaited' then
+  if string.find(row[i], '^step:') or string.find(row[i], '^signal[:s]') or row[i] == 'revivals' then
     fields[#fields + 1], fields[#fields + 2] = row[i], row[i + 1]
   end
 end

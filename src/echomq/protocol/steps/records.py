@@ -1,16 +1,19 @@
 """The records of a job's journal, and the verdicts of its transitions."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from enum import StrEnum
-from typing import Final
+from typing import Final, Self
 
 from msgspec import Struct
 
 from echomq.protocol.ids import JobId
+from echomq.protocol.waits import Wait, WaitKind
 
 __all__ = [
     "MAX_RECORDS",
+    "MIN_STEP_BYTES",
+    "SMALL_VALUE_BYTES",
     "Journal",
     "JournalFull",
     "NewRecord",
@@ -23,7 +26,13 @@ __all__ = [
 ]
 
 MAX_RECORDS: Final = 2000
-"""How many steps a job can have, and how many signals. The values of each can total 1 MiB."""
+"""How many steps a job can have, and how many signals."""
+
+MIN_STEP_BYTES: Final = 1024 * 1024
+"""The values of a job's steps can total this, or else the application's `max_payload_bytes`."""
+
+SMALL_VALUE_BYTES: Final = 256
+"""A value of this size is stored even beyond that limit."""
 
 
 class RecordKind(StrEnum):
@@ -31,42 +40,69 @@ class RecordKind(StrEnum):
 
     Attributes:
         RESULT: A function that has returned. The value is its result.
-        CAUGHT: A call whose exception the task has gone past. The value is the exception, which later attempts get.
-        FAILED: A call whose exception has ended an attempt, so it runs again. The value is the exception.
+        RETRYING: A function that has raised, and is called again at the due time. The value has its exception.
+        FAILED: A function that has no attempts left. The value has its exception, which later attempts get.
         SLEEP: A sleep, which ends at the due time.
-        WAIT: A wait for a signal, which times out at the due time.
+        SLEPT: A sleep that has ended.
+        WAIT: A wait for a signal, which times out at the due time. The value describes the expected type.
         RECEIVED: Such a wait that has ended. The value is the name of the signal's record, or empty after a timeout.
-        REJECTED: The last signal of a name that had the wrong type for a wait. The value is its digest and the reason.
+        REJECTED: The last signal of a name that had the wrong type for a wait. The value is its id and the reason.
         WORKFLOW: A wait for a workflow. The value is its id.
         CURSOR: An iteration. The value is its position, or empty once it has ended.
+        KEYS: The hashed keys of some finished items of an iteration.
         CHECKPOINT: The checkpoint. It has a row field of its own, which every attempt reads.
         SIGNAL: A signal that was sent to the job.
     """
 
     RESULT = "result"
-    CAUGHT = "caught"
+    RETRYING = "retrying"
     FAILED = "failed"
     SLEEP = "sleep"
+    SLEPT = "slept"
     WAIT = "wait"
     RECEIVED = "received"
     REJECTED = "rejected"
     WORKFLOW = "workflow"
     CURSOR = "cursor"
+    KEYS = "keys"
     CHECKPOINT = "checkpoint"
     SIGNAL = "signal"
 
+    @property
+    def call(self) -> "RecordKind":
+        """The kind that stands for every state of the same call, such as `SLEEP` for `SLEPT`."""
+        return _CALLS.get(self, self)
 
-_HEADER: Final = re.compile(rb"(\d{1,15}) (%b) (\d{1,16}) (\d{1,17}) " % "|".join(RecordKind).encode())
+
+_CALLS: Final = {
+    RecordKind.RETRYING: RecordKind.RESULT,
+    RecordKind.FAILED: RecordKind.RESULT,
+    RecordKind.SLEPT: RecordKind.SLEEP,
+    RecordKind.RECEIVED: RecordKind.WAIT,
+}
+_TIMED: Final = (RecordKind.RETRYING, RecordKind.SLEEP, RecordKind.WAIT)
+_HEADER: Final = re.compile(rb"(\d{1,15}) (%b) (\d{1,16}) (\d{1,17})(?:\+(\d{1,17}))? " % "|".join(RecordKind).encode())
 
 
 class NewRecord(Struct, frozen=True):
-    """A step to store. A sleep or a wait ends after `delay_ms` if that is set, and otherwise at `due_ms`."""
+    """A step to store. It is due after `delay_ms` if that is set, and otherwise at `due_ms`.
+
+    Attributes:
+        revival: See `Record`. A record with a due time has none.
+        duration_ms: How long a new step has taken.
+        is_progress: Whether the write restores the job's attempts.
+        submission: The token that starts the draft workflow whose id is the value.
+    """
 
     name: str
     kind: RecordKind
     value: bytes = b""
     delay_ms: int | None = None
     due_ms: int = 0
+    revival: int = 0
+    duration_ms: int = 0
+    is_progress: bool = True
+    submission: bytes | None = None
 
     @property
     def subject(self) -> str:
@@ -74,17 +110,20 @@ class NewRecord(Struct, frozen=True):
         return self.name.partition("\t")[0]
 
 
-class Record(Struct, frozen=True):
+class Record(Struct, frozen=True, array_like=True):
     """A stored step or signal.
 
     Attributes:
-        name: The step's name, or the signal's name and digest with a space between them. After a tab, a failed call
-            adds its number, and a rejection adds nothing.
+        name: The step's name, or the signal's name and id with a space between them. After a tab, the keys of an
+            iteration add their number, and a rejection adds nothing.
         number: Counts the job's steps, or its signals, from 1.
         kind: What the record stands for.
         saved_at_ms: When it was last written.
-        due_ms: When a sleep or a wait ends, or 0.
+        due_ms: When a sleep, a wait or a backoff ends, or 0.
         value: The undecoded value.
+        duration_ms: The time from the start of the step to its last write.
+        revival: If the step has ended the job, the number of the explicit retry at which it runs again. Otherwise 0.
+        sender: Who has sent a signal.
     """
 
     name: str
@@ -93,6 +132,9 @@ class Record(Struct, frozen=True):
     saved_at_ms: int
     due_ms: int
     value: bytes
+    duration_ms: int = 0
+    revival: int = 0
+    sender: str = ""
 
     @property
     def subject(self) -> str:
@@ -114,14 +156,14 @@ class Journal(Struct, frozen=True, tag=True):
         steps: The steps, in the order of their first write.
         signals: The signals, in the order of their arrival.
         signal_count: The number of signals, including any that are malformed.
-        revived_workflow: The last workflow that the job has waited for, if the job has since been dead and retried.
+        revivals: How often the job has been dead and retried since its first step.
     """
 
     now_ms: int = 0
     steps: tuple[Record, ...] = ()
     signals: tuple[Record, ...] = ()
     signal_count: int = 0
-    revived_workflow: bytes = b""
+    revivals: int = 0
 
     @property
     def undelivered_signals(self) -> dict[str, str | None]:
@@ -131,36 +173,66 @@ class Journal(Struct, frozen=True, tag=True):
             if step.kind is RecordKind.RECEIVED:
                 received.add(step.value.decode(errors="replace"))
             elif step.kind is RecordKind.REJECTED:
-                digest, _, reason = step.value.decode(errors="replace").partition(" ")
-                reasons[f"{step.subject} {digest}"] = reason
+                signal_id, _, reason = step.value.decode(errors="replace").partition(" ")
+                reasons[f"{step.subject} {signal_id}"] = reason
         return {signal.name: reasons.get(signal.name) for signal in self.signals if signal.name not in received}
 
 
 class Suspension(Struct, frozen=True):
-    """What a step waits for: a time, a signal before that time, or a workflow.
+    """What the steps of a job wait for: a time, or a signal or the end of a workflow before that time.
 
     Attributes:
-        step: The step's name.
+        step: The name of a step that waits.
         due_ms: When the wait ends.
         signals: The names of the signals that end it earlier.
         seen_signals: The `signal_count` of the journal in which the step has looked for them.
-        workflow_id: The workflow to wait for instead.
-        submission: The token that starts that workflow, if it is only a draft.
+        workflows: The ids of the workflows that end it earlier.
+        is_backoff: Whether the step has failed, and waits for its retry.
+        is_cleanup: Whether the attempt knows that the job is cancelled.
     """
 
     step: str
     due_ms: int = 0
     signals: tuple[str, ...] = ()
     seen_signals: int = 0
-    workflow_id: str | None = None
-    submission: bytes = b""
+    workflows: tuple[str, ...] = ()
+    is_backoff: bool = False
+    is_cleanup: bool = False
+
+    @classmethod
+    def merge(cls, waits: Sequence[Self], *, is_cleanup: bool) -> Self:
+        """Return the wait that ends with the first of several. It is named after a step of the kind that it has."""
+        shown = max(waits, key=lambda wait: (bool(wait.signals), bool(wait.workflows), wait.is_backoff, -wait.due_ms))
+        return cls(
+            shown.step,
+            min(wait.due_ms for wait in waits),
+            tuple(dict.fromkeys(name for wait in waits for name in wait.signals)),
+            min((wait.seen_signals for wait in waits if wait.signals), default=0),
+            tuple(workflow for wait in waits for workflow in wait.workflows),
+            shown.is_backoff,
+            is_cleanup,
+        )
+
+    @classmethod
+    def from_wait(cls, wait: Wait) -> Self:
+        """Return the parts that `to_wait` has stored."""
+        rest, *workflows = wait.detail.split("\n#")
+        step, *signals = rest.split("\n")
+        return cls(step, signals=tuple(signals), workflows=tuple(workflows), is_backoff=wait.is_retry)
+
+    def to_wait(self) -> Wait:
+        """Return what the job's row records."""
+        detail = "\n".join([self.step, *self.signals, *(f"#{workflow}" for workflow in self.workflows)])
+        if self.signals or self.workflows:
+            return Wait(WaitKind.SIGNAL if self.signals else WaitKind.WORKFLOW, detail)
+        return Wait(WaitKind.BACKOFF if self.is_backoff else WaitKind.SLEEP, detail)
 
     def __str__(self) -> str:
-        if self.workflow_id is not None:
-            return f"waiting for workflow {self.workflow_id}"
         if self.signals:
             return f"waiting for the signal {' or '.join(self.signals)} in step {self.step!r}"
-        return f"sleeping in step {self.step!r}"
+        if self.workflows:
+            return f"waiting for workflow {self.workflows[0]}"
+        return f"{'waiting to retry' if self.is_backoff else 'sleeping in'} step {self.step!r}"
 
 
 class SignalSent(Struct, frozen=True):
@@ -176,7 +248,7 @@ class SignalSent(Struct, frozen=True):
 
 
 class JournalFull(Struct, frozen=True):
-    """Nothing was stored, because the job has 2,000 steps or signals, or their values would exceed 1 MiB."""
+    """Nothing was stored, because the job has 2,000 steps or signals, or their values would be too large."""
 
     job_id: JobId
 
@@ -185,8 +257,14 @@ def parse_record(name: str, stored: bytes) -> Record | None:
     """Parse the value of a row field. Returns None if it is malformed, or of a kind that a later release has added."""
     if (header := _HEADER.match(stored)) is None:
         return None
-    number, kind, saved_at, due = header.groups()
-    return Record(name, int(number), RecordKind(kind.decode()), int(saved_at), int(due), stored[header.end() :])
+    number, kind_name, saved_at, due, duration = header.groups(b"0")
+    kind, value, sender = RecordKind(kind_name.decode()), stored[header.end() :], b""
+    if kind is RecordKind.SIGNAL:
+        value, _, sender = value.partition(b"\0")
+    due_ms, revival = (int(due), 0) if kind in _TIMED else (0, int(due))
+    return Record(
+        name, int(number), kind, int(saved_at), due_ms, value, int(duration), revival, sender.decode(errors="replace")
+    )
 
 
 def parse_journal(fields: Mapping[bytes, bytes], now_ms: int = 0) -> Journal:
@@ -200,7 +278,8 @@ def parse_journal(fields: Mapping[bytes, bytes], now_ms: int = 0) -> Journal:
         ]
         return tuple(sorted(filter(None, found), key=lambda record: record.number))
 
-    totals = re.fullmatch(rb"(\d{1,15}) \d+", fields.get(b"signals", b""))
-    attempt, _, workflow_id = fields.get(b"awaited", b"").partition(b" ")
-    revived = workflow_id if attempt == b"0" else b""
-    return Journal(now_ms, records(b"step:"), records(b"signal:"), int(totals[1]) if totals else 0, revived)
+    def count(field: bytes, pattern: bytes) -> int:
+        return int(found[1]) if (found := re.fullmatch(pattern, fields.get(field, b""))) else 0
+
+    counts = count(b"signals", rb"(\d{1,15}) \d+"), count(b"revivals", rb"(\d{1,15})")
+    return Journal(now_ms, records(b"step:"), records(b"signal:"), *counts)

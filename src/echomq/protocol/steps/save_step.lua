@@ -1,17 +1,20 @@
 -- save_step: Add a step to the job's journal, or replace it.
 --
 -- Keys:
---   active  active jobs by lease deadline (zset)
---   job     job row (hash)
---   base    the queue's key prefix
+--   active     active jobs by lease deadline (zset)
+--   job        job row (hash)
+--   base       the queue's key prefix
 -- Args:
---   id      job id
---   token   fencing token from the claim
---   name    step name
---   kind    the [kind of record](steps.md#records)
---   mode    `in` for a delay, `at` for a timestamp
---   value   when a sleep or a wait ends: a delay in ms, or Unix time in ms
---   data    the record's value, such as a result
+--   id         job id
+--   token      fencing token from the claim
+--   name       step name
+--   kind       the [kind of record](steps.md#records)
+--   mode       `in` for a delay, `at` for a timestamp
+--   value      the record's due time: a delay in ms, or Unix time in ms
+--   data       the record's value, such as a result
+--   duration   how long a new step has taken, in ms
+--   progress   1 to restore the job's attempts
+--   max_bytes  the limit for the values of all steps
 -- Reply:
 --   `["saved", record]`: the stored record, without its value
 --   `["saved"]`: a checkpoint was stored
@@ -20,25 +23,23 @@
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: the row is not a hash
 --
--- Fenced like `complete`, so a handler that outlives its attempt cannot write. Works at maxmemory, because the step's
--- side effect has already happened. A step is progress, so it clears `crashes`. A checkpoint does not.
---@use load_attempt
+-- Works at maxmemory, because the step's side effect has already happened.
+--@use load_step_writer
 --@use due_time
+--@use parse_int
 --@use plan_record
---@use set_wait
 
-local job, status, rejection = load_attempt(job_key, token, 'group')
-if not job then
-  return status == 'broken' and rejection or { status }
+local begin_write, rejection = load_step_writer(base_key, active_key, id, token)
+if not begin_write then
+  return rejection
 end
-local group = job.group
-if not redis.call('ZSCORE', active_key, id)
-  and not redis.call('ZSCORE', group and base_key .. 'g:' .. group .. ':pending' or base_key .. 'pending', id) then
-  return { 'stale' }
-end
-local due_ms, write, record = due_time(mode, value), nil, nil
+local step = {
+  kind = kind, value = data, due = due_time(mode, value), duration = parse_int('duration', duration, 0),
+  max_bytes = parse_int('max_bytes', max_bytes, 0),
+}
+local write, record
 if kind ~= 'checkpoint' then
-  write, record = plan_record(job_key, 'step', name, kind, due_ms, data)
+  write, record = plan_record(job_key, 'step', name, step)
 elseif #data <= 65536 then
   write = function()
     redis.call('HSET', job_key, 'checkpoint', data)
@@ -48,10 +49,6 @@ if not write then
   return { 'full' }
 end
 
--- Clear first: it is allowed at maxmemory, and so is every write after the first.
-set_wait(job_key)
-if record then
-  redis.call('HDEL', job_key, 'crashes')
-end
+begin_write(kind, progress == '1')
 write()
 return { 'saved', record }

@@ -1,4 +1,4 @@
--- suspend: End an attempt without counting it, and hold the job until a time or a signal.
+-- suspend: End an attempt without counting it, and hold the job until a time, a signal or the end of a workflow.
 --
 -- Keys:
 --   job       job row (hash)
@@ -8,18 +8,20 @@
 -- Args:
 --   id        job id
 --   token     fencing token from the claim
---   step      the name of the step that waits
+--   reason    `sleep`, `backoff`, `workflow` or `signal`
+--   detail    the [detail of that wait](jobs.md#waits), which lists the signals and workflows that end it early
 --   due       Unix time in ms at which the wait ends
---   signals   the names of the signals that end it earlier, each after a line feed
 --   seen      how many of the job's signals the caller has read
+--   failure   the error of a step that will be retried, or empty
+--   cleanup   1 if the caller knows that the job is cancelled
 -- Reply:
 --   `1`: the job is scheduled, or is ready because the wait may already be over
 --   `EMQSTALE job gone`: the job does not exist
 --   `EMQSTALE`: the caller does not hold the job
 --   `WRONGTYPE`: a key has the wrong type
 --
--- The job is ready at once if it is due, was asked to cancel, or waits for signals and has more than `seen`.
--- `last_error` is cleared, because the job is not waiting for a retry.
+-- The job is ready at once if it is due, or if the caller has missed a cancellation, a signal or the end of a workflow.
+-- `last_error` is cleared unless a step waits for its retry.
 --@use load_attempt
 --@use stale_error
 --@use or_raise
@@ -35,14 +37,19 @@
 --@use read_wait
 --@use set_wait
 --@use defer_job
+--@use try_read
+
+local REASONS = { sleep = true, backoff = true, workflow = true, signal = true }
 
 local call, base = redis.call, base_key
-local job, _, rejection = load_attempt(job_key, token, 'group', 'unspent', 'cancel', 'signals', 'wait')
+if not REASONS[reason] then
+  return redis.error_reply('ERR reason must be sleep, backoff, workflow or signal')
+end
+local job, _, rejection = load_attempt(job_key, token, 'group', 'unspent', 'cancel', 'steps', 'signals', 'wait')
 if not job then
   return rejection
 end
-local last_wait = read_wait(job)
-if last_wait == 'sleep' or last_wait == 'signal' then -- This attempt has already ended.
+if REASONS[read_wait(job)] then -- This attempt has already ended.
   return stale_error()
 end
 local group, uncounted = job.group or nil, parse_counter(job.unspent or '0')
@@ -50,7 +57,11 @@ if not uncounted then
   return redis.error_reply(bad_counter_message(job_key, 'unspent'))
 end
 local due_ms, seen_count, now = parse_int('due', due, 0), parse_int('seen', seen, 0), now_ms()
-local has_news = signals ~= '' and (tonumber(string.match(job.signals or '', '^(%d+) %d+$')) or 0) > seen_count
+local signal_count = tonumber(string.match(job.signals or '', '^(%d+) %d+$')) or 0
+local has_news = (job.cancel and cleanup ~= '1') or (reason == 'signal' and signal_count > seen_count)
+for workflow_id in string.gmatch(detail, '\n#([^\n]+)') do
+  has_news = has_news or not try_read('ZSCORE', base .. 'workflows', 'running:' .. workflow_id)
+end
 local lane = load_destination(base, group)
 or_raise(nil, load_concurrency(base, active_key))
 call('ZCARD', schedule_key) -- type check
@@ -59,14 +70,17 @@ call('ZCARD', schedule_key) -- type check
 if not end_lease(active_key, base, id, group, lane) then
   return stale_error()
 end
-call('HDEL', job_key, 'last_error')
-call('HSET', job_key, 'unspent', uncounted + 1)
-local reason = signals == '' and 'sleep' or 'signal'
-if job.cancel or has_news or due_ms <= now then
-  set_wait(job_key, token, reason, step .. signals)
+if failure ~= '' then
+  call('HSET', job_key, 'last_error', failure)
+elseif reason ~= 'backoff' then
+  call('HDEL', job_key, 'last_error')
+end
+call('HSET', job_key, 'unspent', uncounted + 1, 'steps', job.steps or '0 0')
+if has_news or due_ms <= now then
+  set_wait(job_key, token, reason, detail)
   make_ready(base, id, job_key, group, lane, now)
 else
-  defer_job(base, id, due_ms, token, reason, step .. signals)
+  defer_job(base, id, due_ms, token, reason, detail)
 end
 flush_lanes(base)
 return 1

@@ -7,8 +7,6 @@ from typing import Final
 
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidNameError, InvalidOptionError
-from echomq.protocol.ack.calls import decode_delay
-from echomq.protocol.ack.records import Delayed
 from echomq.protocol.call import Arg, Call, Reply, Transition
 from echomq.protocol.decoding import (
     MalformedReplyError,
@@ -21,9 +19,11 @@ from echomq.protocol.decoding import (
 from echomq.protocol.enqueue.options import encode_options
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_lane
-from echomq.protocol.records import Gone, Stale, Token
+from echomq.protocol.records import Gone, Stale, Token, Updated
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import split_batches
+from echomq.protocol.steps.calls import decode_save_step
+from echomq.protocol.steps.records import Journal, JournalFull, NewRecord
 from echomq.protocol.validation import (
     MAX_TIMESTAMP_MS,
     check_batch,
@@ -48,7 +48,6 @@ from echomq.protocol.workflows.records import (
 )
 
 __all__ = [
-    "AWAIT_WORKFLOW",
     "CANCEL_WORKFLOW",
     "COMMIT_WORKFLOW",
     "DELETE_WORKFLOW",
@@ -61,8 +60,8 @@ __all__ = [
     "PUMP",
     "PUMP_BATCH_SIZE",
     "RETRY_WORKFLOW",
+    "START_CHILD",
     "SWEEP_WORKFLOWS",
-    "await_workflow",
     "cancel_workflow",
     "commit_workflow",
     "delete_workflow",
@@ -73,6 +72,7 @@ __all__ = [
     "list_workflows",
     "pump",
     "retry_workflow",
+    "start_child",
     "sweep_workflows",
 ]
 
@@ -223,33 +223,22 @@ def commit_workflow(
     return COMMIT_WORKFLOW.for_queue(keys, (workflow_id, token, *reason), _decode_submission, workflow_id)
 
 
-AWAIT_WORKFLOW = Transition(
-    name="await_workflow",
+START_CHILD = Transition(
+    name="start_child",
     keys=("job", "active", "base"),
     args=("id", "token", "step", "workflow", "submission"),
     idempotent=True,
+    confirm="always",
 )
 
 
-def await_workflow(
-    keys: QueueKeys, job_id: JobId, token: Token, step: str, workflow_id: JobId, submission: bytes = b""
-) -> Call[Delayed | Gone | Stale]:
-    """End an attempt without counting it, and run the job again once a workflow on its shard has ended.
-
-    Safe to retry: the second call returns `Stale`.
-
-    Args:
-        keys: The queue's keys.
-        job_id: The job that waits.
-        token: The fencing token from the claim.
-        step: The name of the step that waits.
-        workflow_id: A draft workflow, or one that the job has started before.
-        submission: The token that commits a draft workflow.
-    """
-    name = check_step_name(step).encode()
-    args = (job_id, check_token(token), name, JobId.parse(workflow_id), check_bytes("submission", submission))
-    decode = partial(decode_delay, job_id)
-    return AWAIT_WORKFLOW.for_job(keys, job_id, args, decode)
+def start_child(
+    keys: QueueKeys, job_id: JobId, token: Token, record: NewRecord
+) -> Call[Journal | Updated | JournalFull | Gone | Stale]:
+    """Like `save_step`, and also start the draft workflow that the record names. Safe to retry."""
+    name, submission = check_step_name(record.name).encode(), check_bytes("submission", record.submission or b"")
+    args = (job_id, check_token(token), name, check_bytes("value", record.value), submission)
+    return START_CHILD.for_job(keys, job_id, args, partial(decode_save_step, job_id, record))
 
 
 CANCEL_WORKFLOW = Transition(name="cancel_workflow", keys=("base",), args=("id", "reason"), idempotent=True)

@@ -19,7 +19,6 @@ if #ids == 0 then
 end
 
 --@use try_read
---@use read_fields
 --@use load_workflow
 --@use check_workflow_keys
 --@use schedule_check
@@ -53,14 +52,14 @@ for _, id in ipairs(ids) do
       discard_workflow(workflow)
     end
   else
-    local row = read_fields(base_key .. 'job:' .. id, 'attempts', 'parent')
+    local parent, is_listed = get_field(workflow, 'parent'), has_row(id)
     schedule_check(workflow)
     if get_field(workflow, 'stale') then
       set_field(workflow, 'stale', '1')
     end
-    local is_abandoned = not row.attempts or (row.parent and not has_row(row.parent))
+    local is_abandoned = not is_listed or (parent and not has_row(parent))
     if is_abandoned and not get_field(workflow, 'reason') then
-      stop_workflow(workflow, row.attempts and 'the parent job was removed' or 'the workflow was removed')
+      stop_workflow(workflow, is_listed and 'the parent job was removed' or 'the workflow was removed')
     elseif not has_work(workflow) then
       start_pass(workflow, 'check')
     end

@@ -1,7 +1,14 @@
 """Cases for searching jobs."""
 
-from echomq.protocol.search.calls import count_retrying, estimate_jobs, scan_jobs, sweep_tags
-from echomq.protocol.search.records import JobEstimate, ScannedBatch, ScannedJob, ScanPosition, ScanSource
+from echomq.protocol.search.calls import count_scheduled, estimate_jobs, scan_jobs, sweep_tags
+from echomq.protocol.search.records import (
+    JobEstimate,
+    ScannedBatch,
+    ScannedJob,
+    ScanPosition,
+    ScanSource,
+    ScheduledCounts,
+)
 from tests.unit.protocol.cases.base import JOB, KEYS, CallCase, call_case
 
 _AFTER = ScanPosition(b"red", b"0", JOB.encode())
@@ -18,6 +25,6 @@ CASES: tuple[CallCase, ...] = (
         ),
     ),
     call_case(estimate_jobs(KEYS), ".", (b"",), ([1, 2, 3, 4, 5, 6, 7], JobEstimate(1, 2, 3, 4, 5, 6, 7))),
-    call_case(count_retrying(KEYS, start=2, count=9), ".", (2, 9), (4, 4)),
+    call_case(count_scheduled(KEYS, start=2, count=9), ".", (2, 9), ([4, 3, 2, 1], ScheduledCounts(4, 3, 2, 1))),
     call_case(sweep_tags(KEYS, recheck_ms=7), ".", (7, 100), (4, 4)),
 )

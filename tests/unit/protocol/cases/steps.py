@@ -8,23 +8,23 @@ from tests.unit.protocol.cases.base import JOB, JOB_GONE, KEYS, STALE, TOKEN, Ca
 __all__ = ["CASES"]
 
 _SLEEP = Record("nap", 2, RecordKind.SLEEP, 10, 15, b"\x00")
-_RESULT = Record("a b", 1, RecordKind.RESULT, 9, 0, b"1 2")
-_SIGNAL = Record("go 1f", 1, RecordKind.SIGNAL, 11, 0, b"null")
+_RESULT = Record("a b", 1, RecordKind.RESULT, 9, 0, b"1 2", duration_ms=7)
+_SIGNAL = Record("go 1f", 1, RecordKind.SIGNAL, 11, 0, b"null", sender="ada")
 _FIELDS = {
     b"step:nap": b"2 sleep 10 15 \x00",
-    b"step:a b": b"1 result 9 0 1 2",
+    b"step:a b": b"1 result 9 0+7 1 2",
     b"step:malformed": b"3 result",
     b"step:newer": b"4 unknown 9 0 ",
-    b"signal:go 1f": b"1 signal 11 0 null",
+    b"signal:go 1f": b"1 signal 11 0 null\0ada",
     b"signals": b"2 8",
-    b"awaited": b"0 JOB",
+    b"revivals": b"4",
 }
 
 CASES: tuple[CallCase, ...] = (
     call_case(
         save_step(KEYS, JOB, TOKEN, NewRecord("nap", RecordKind.SLEEP, b"\x00", delay_ms=5)),
         "active $ .",
-        (JOB, 3, b"nap", b"sleep", b"in", 5, b"\x00"),
+        (JOB, 3, b"nap", b"sleep", b"in", 5, b"\x00", 0, 1, 2**20),
         ([b"saved", b"2 sleep 10 15 "], Journal(10, (_SLEEP,))),
         ([b"saved"], Updated(JOB)),
         ([b"full"], JournalFull(JOB)),
@@ -38,21 +38,21 @@ CASES: tuple[CallCase, ...] = (
         ([12, []], Journal(12)),
         (
             [12, [part for pair in _FIELDS.items() for part in pair]],
-            Journal(12, (_RESULT, _SLEEP), (_SIGNAL,), 2, b"JOB"),
+            Journal(12, (_RESULT, _SLEEP), (_SIGNAL,), 2, 4),
         ),
     ),
     call_case(
         suspend(KEYS, JOB, TOKEN, Suspension("review", 15, ("yes", "no"), 2)),
         "$ active schedule .",
-        (JOB, 3, b"review", 15, b"\nyes\nno", 2),
+        (JOB, 3, b"signal", b"review\nyes\nno", 15, 2, b"", 0),
         (1, Delayed(JOB)),
         (STALE, Stale(JOB)),
         (JOB_GONE, Gone(JOB)),
     ),
     call_case(
-        send_signal(KEYS, JOB, "yes", b""),
+        send_signal(KEYS, JOB, "yes", b"1", key="a", sender="ada"),
         "$ schedule .",
-        (JOB, b"yes", b"e3b0c44298fc1c149afbf4c8", b""),
+        (JOB, b"yes", b"ca978112ca1bbdcafac231b3", b"1\0ada"),
         ([b"sent"], SignalSent(JOB)),
         ([b"sent", b"\nok\nno"], SignalSent(JOB, ("ok", "no"))),
         ([b"duplicate"], Duplicate(JOB)),

@@ -1,10 +1,11 @@
 """Cases for flows and workflows."""
 
-from echomq.protocol import Children, Delayed, Duplicate, Enqueued, Gone, Stale
+from echomq.protocol import Children, Duplicate, Enqueued, Gone, Stale
 from echomq.protocol.enqueue import calls as flows
 from echomq.protocol.enqueue.records import FlowNode
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.shards import ShardLayout
+from echomq.protocol.steps.records import Journal, Record, RecordKind
 from echomq.protocol.workflows import calls as workflows
 from echomq.protocol.workflows.records import (
     InstructionBatch,
@@ -18,7 +19,8 @@ from echomq.protocol.workflows.records import (
     WorkflowInfo,
     WorkflowState,
 )
-from tests.unit.protocol.cases.base import JOB, JOB_GONE, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case
+from tests.support.workflows import child_step
+from tests.unit.protocol.cases.base import JOB, KEYS, OTHER_JOB, TOKEN, CallCase, call_case
 
 __all__ = ["CASES"]
 
@@ -71,12 +73,12 @@ CASES: tuple[CallCase, ...] = (
     ),
     call_case(workflows.commit_workflow(KEYS, JOB, b"t"), ".", (JOB, b"t"), *_SUBMISSIONS),
     call_case(
-        workflows.await_workflow(KEYS, JOB, TOKEN, "a", OTHER_JOB, b"t"),
+        workflows.start_child(KEYS, JOB, TOKEN, child_step(OTHER_JOB)),
         "$ active .",
-        (JOB, TOKEN, b"a", OTHER_JOB, b"t"),
-        (1, Delayed(JOB)),
-        (STALE, Stale(JOB)),
-        (JOB_GONE, Gone(JOB)),
+        (JOB, TOKEN, b"a", OTHER_JOB.encode(), b"t"),
+        ([b"saved", b"1 workflow 9 0 "], Journal(9, (Record("a", 1, RecordKind.WORKFLOW, 9, 0, OTHER_JOB.encode()),))),
+        ([b"stale"], Stale(JOB)),
+        ([b"gone"], Gone(JOB)),
     ),
     call_case(workflows.cancel_workflow(KEYS, JOB, "why"), ".", (JOB, b"why"), (1, True), (0, False)),
     call_case(workflows.retry_workflow(KEYS, JOB), ".", (JOB,), (1, True), (0, False)),

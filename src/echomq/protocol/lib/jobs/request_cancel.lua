@@ -1,15 +1,16 @@
 -- Ask the worker of an active job to stop it. This is safe as a script's first write.
 --
 -- A job that its gate has not admitted will never start, so it leaves the gate like a waiting job that is cancelled.
+-- One that has steps keeps its place for its clean-up.
 --@use to_utf8
 local function request_cancel(base, id, reason)
   local job_key = base .. 'job:' .. id
   local event = cjson.encode({ event = 'cancel', job = to_utf8(id), reason = to_utf8(reason) })
-  redis.call('HDEL', job_key, 'cancel') -- It is allowed at maxmemory, and so is every write after the first.
+  redis.call('HDEL', job_key, 'resume') -- It is allowed at maxmemory, and so is every write after the first.
   redis.call('HSET', job_key, 'cancel', reason)
   redis.pcall('PUBLISH', base .. 'cancels', event)
-  local gate = redis.call('HGET', job_key, 'gate')
-  if gate and tonumber(redis.pcall('ZSCORE', base .. 'gate:holders:' .. gate, id)) ~= 0 then
+  local gate, has_steps = unpack(redis.call('HMGET', job_key, 'gate', 'steps'))
+  if gate and not has_steps and tonumber(redis.pcall('ZSCORE', base .. 'gate:holders:' .. gate, id)) ~= 0 then
     --@use leave_gate
     leave_gate(base, gate, id)
   end

@@ -15,7 +15,7 @@
 --@use add_discard
 local function discard_job(base, id, ending)
   local job_key = base .. 'job:' .. id
-  local job, corruption = read_fields(job_key, 'attempts', 'state', 'parent', 'awaited')
+  local job, corruption = read_fields(job_key, 'attempts', 'state', 'parent', 'wait', 'awaited')
   local cause = ending.detail and ending.reason .. ': ' .. ending.detail or ending.reason
   if ending.notify_parent then
     ending.notify_parent(cause)

@@ -2,28 +2,31 @@
 --
 -- With `fresh`, all earlier attempts become uncounted. `attempts` is the fencing token and must never decrease.
 -- Setting `started` keeps a job that expired or was refused from ending that way again.
--- Setting the attempt in `awaited` to 0 lets the next attempt continue a workflow that has failed.
+-- A job with steps counts its `revivals`, and stays cancelled until it has finished its clean-up.
 --@use make_ready
 --@use now_ms
+--@use read_fields
+--@use parse_counter
 local function revive(base, id, job_key, attempts, group, lane, fresh)
-  local cause = string.match(redis.call('HGET', job_key, 'last_error') or '', '^(%l+):')
+  local job = read_fields(job_key, 'last_error', 'steps', 'revivals', 'gate', 'ordered')
+  local cause = string.match((job.last_error or '') .. ':', '^(%l+):')
+  redis.call('HDEL', job_key, 'last_error', 'died_at', 'crashes', 'unbatched', 'resume')
+  if not job.steps or cause == 'cancelled' then
+    redis.call('HDEL', job_key, 'cancel')
+  end
   if fresh == '1' then
-    redis.call('HDEL', job_key, 'last_error', 'died_at', 'cancel', 'crashes', 'unbatched', 'stalled')
+    redis.call('HDEL', job_key, 'stalled')
     redis.call('HSET', job_key, 'unspent', attempts)
-  else
-    redis.call('HDEL', job_key, 'last_error', 'died_at', 'cancel', 'crashes', 'unbatched')
   end
   if cause == 'expired' or cause == 'refused' then
     redis.call('HSET', job_key, 'started', attempts)
   end
-  local workflows = string.match(redis.call('HGET', job_key, 'awaited') or '', ' .*$')
-  if workflows then
-    redis.call('HSET', job_key, 'awaited', '0' .. workflows)
+  if job.steps then
+    redis.call('HSET', job_key, 'revivals', (parse_counter(job.revivals or '0') or 0) + 1)
   end
   make_ready(base, id, job_key, group, lane, now_ms())
-  local gate, is_ordered = unpack(redis.call('HMGET', job_key, 'gate', 'ordered'))
-  if gate and is_ordered then
+  if job.gate and job.ordered then
     --@use join_line
-    join_line(base, gate, id)
+    join_line(base, job.gate, id)
   end
 end

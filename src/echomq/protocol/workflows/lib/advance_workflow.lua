@@ -3,6 +3,7 @@
 --@use set_workflow_state
 --@use open_workflow
 --@use close_workflow_row
+--@use read_fields
 --@use now_ms
 --@use queue_name
 --@use try_read
@@ -253,6 +254,15 @@ local function finish_workflow(workflow, now)
   local retention_ms = get_number(workflow, is_success and 'success_ms' or 'retention_ms')
   redis.call('ZADD', base .. 'workflows:due', now + retention_ms, id)
   close_workflow_row(base, id, state, now)
+  local parent = get_field(workflow, 'parent')
+  if parent then
+    --@use read_wait
+    --@use wake_job
+    local _, awaited = read_wait(read_fields(base .. 'job:' .. parent, 'attempts', 'wait'))
+    if string.find(awaited, '\n#' .. id, 1, true) then
+      wake_job(base, parent)
+    end
+  end
   local result_key = base .. 'job:' .. id .. ':result'
   redis.call('DEL', result_key)
   redis.call('HSET', result_key, 'result', state, 'attempts', '0', 'completed_at', now)

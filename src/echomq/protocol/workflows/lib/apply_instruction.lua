@@ -25,7 +25,8 @@ end
 
 -- Return the row of a step's job, or nil if there is none, and an error message if the id cannot be used.
 local function read_step_row(job_key, workflow_id)
-  local row, corruption = read_fields(job_key, 'attempts', 'state', 'group', 'parent', 'last_error')
+  local row, corruption =
+    read_fields(job_key, 'attempts', 'state', 'group', 'parent', 'last_error', 'cancel', 'steps')
   if corruption or not row.attempts then
     return nil, corruption
   end
@@ -67,6 +68,9 @@ local function enqueue_job(base, source, workflow_id, id, spec, now)
     row, problem = read_step_row(job_key, workflow_id)
   end
   if problem or (row and row.state ~= 'dead') then
+    if row and row.cancel then -- The workflow was retried before the job had stopped.
+      redis.call('HSET', job_key, 'resume', 1)
+    end
     return problem
   end
   if row then
@@ -91,6 +95,7 @@ end
 -- Like `cancel`, but without a report, which could arrive after a retry of the workflow.
 local function cancel_job(base, workflow_id, id, reason)
   --@use request_cancel
+  --@use request_cleanup
   --@use unlist_job
   --@use discard_job
   local job_key = base .. 'job:' .. id
@@ -100,6 +105,9 @@ local function cancel_job(base, workflow_id, id, reason)
   end
   if redis.call('ZSCORE', base .. 'active', id) then
     request_cancel(base, id, reason)
+    return
+  elseif row.steps then
+    request_cleanup(base, id, reason)
     return
   end
   unlist_job(base, id, row.group)

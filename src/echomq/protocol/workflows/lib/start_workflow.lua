@@ -1,12 +1,11 @@
--- Commit a complete draft. The next pump enqueues its roots. Returns the key of its row.
+-- Commit a complete draft. The next pump enqueues its roots.
 --@use load_workflow
 --@use now_ms
 --@use open_workflow
 local function start_workflow(workflow)
-  local row_key = open_workflow(workflow)
+  open_workflow(workflow)
   set_field(workflow, 'created_at', now_ms())
   push_work(workflow, 'notify', '-1')
-  return row_key
 end
 
 local function is_complete_draft(workflow, token)

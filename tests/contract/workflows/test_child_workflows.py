@@ -1,30 +1,26 @@
-"""`await_workflow`: a job starts a workflow and waits for it."""
-
-from collections.abc import Callable
+"""A job starts a workflow and waits for it."""
 
 import pytest
 
 from echomq.protocol import AttemptInfo, Claimed, Delayed, Gone, Stale, Token
 from echomq.protocol.ack.calls import bury, complete
 from echomq.protocol.attempt.calls import get_attempt_info
-from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, gclaim
 from echomq.protocol.enqueue.calls import genqueue
-from echomq.protocol.ids import JobId
-from echomq.protocol.jobs.calls import cancel, remove, reprocess
-from echomq.protocol.keys import QueueKeys
+from echomq.protocol.jobs.calls import cancel, remove
 from echomq.protocol.queries.calls import get_state
 from echomq.protocol.states import JobState
-from echomq.protocol.steps.calls import load_journal
-from echomq.protocol.steps.records import RecordKind
-from echomq.protocol.workflows.calls import await_workflow, get_workflow, pump, retry_workflow, sweep_workflows
+from echomq.protocol.steps.calls import load_journal, suspend
+from echomq.protocol.steps.records import RecordKind, Suspension
+from echomq.protocol.workflows.calls import get_workflow, pump, retry_workflow, start_child, sweep_workflows
 from echomq.protocol.workflows.records import WorkflowState
 from tests.support.case import Case
 from tests.support.jobs import J1, PARENT, RED
 from tests.support.state import HOUR
-from tests.support.workflows import WORKFLOW, draft, step
+from tests.support.workflows import WORKFLOW, child_step, draft, step
 
 ONE, TWO = Token(1), Token(2)
+WAIT = Suspension("a", 10**14, workflows=(WORKFLOW,))
 
 
 @pytest.fixture(autouse=True)
@@ -46,8 +42,9 @@ def settle(case: Case) -> tuple[JobState, WorkflowState | None]:
 
 
 def start(case: Case) -> None:
-    assert case.body.run(await_workflow(case.keys, PARENT, ONE, "a", WORKFLOW, b"t")) == Delayed(PARENT)
-    assert settle(case) == (JobState.AWAITING_CHILDREN, WorkflowState.RUNNING)
+    case.body.run(start_child(case.keys, PARENT, ONE, child_step()))
+    assert case.body.run(suspend(case.keys, PARENT, ONE, WAIT)) == Delayed(PARENT)
+    assert settle(case) == (JobState.SCHEDULED, WorkflowState.RUNNING)
 
 
 def run_step(case: Case, *, fails: bool = False) -> None:
@@ -62,45 +59,27 @@ def test_job_returns_to_its_lane_when_the_workflow_ends(case: Case, state: Workf
     assert case.keys.group_active not in case.body.dump()
     run_step(case, fails=state is WorkflowState.FAILED)
     assert settle(case) == (JobState.PENDING, state)
-    case.assert_no_change(await_workflow(case.keys, PARENT, ONE, "a", WORKFLOW, b"t"), Stale(PARENT))
+    case.assert_no_change(suspend(case.keys, PARENT, ONE, WAIT), Stale(PARENT))
     assert case.body.run(gclaim(case.keys, lease_ms=HOUR)) == Claimed(PARENT, b"x", TWO, RED)
-    info = AttemptInfo(PARENT, uncounted=1)
+    info = AttemptInfo(PARENT, uncounted=1, has_steps=True)
     assert case.body.run(get_attempt_info(case.keys, [PARENT])) == (info,)
     (recorded,) = case.body.run(load_journal(case.keys, PARENT)).steps
     assert (recorded.name, recorded.kind, recorded.value) == ("a", RecordKind.WORKFLOW, WORKFLOW.encode())
 
 
-def test_job_counts_as_revived_from_a_reprocess_until_it_waits_again(case: Case) -> None:
-    def is_revived() -> bool:
-        return case.body.run(load_journal(case.keys, PARENT)).revived_workflow == WORKFLOW.encode()
-
-    start(case)
-    run_step(case, fails=True)
-    settle(case)
-    case.body.run(gclaim(case.keys, lease_ms=HOUR))
-    case.body.run(bury(case.keys, PARENT, TWO, error="e"))
-    assert not is_revived()
-    case.body.run(reprocess(case.keys, PARENT))
-    case.body.run(gclaim(case.keys, lease_ms=HOUR))
-    assert is_revived()
-    case.body.run(await_workflow(case.keys, PARENT, Token(3), "a", WORKFLOW))
-    assert not is_revived()
-
-
 def test_stale_worker_starts_nothing(case: Case) -> None:
-    case.assert_no_change(await_workflow(case.keys, PARENT, TWO, "a", WORKFLOW, b"t"), Stale(PARENT))
-    case.assert_no_change(await_workflow(case.keys, J1, ONE, "a", WORKFLOW, b"t"), Gone(J1))
+    case.assert_no_change(start_child(case.keys, PARENT, TWO, child_step()), Stale(PARENT))
+    case.assert_no_change(start_child(case.keys, J1, ONE, child_step()), Gone(J1))
 
 
-def test_job_runs_again_if_the_draft_workflow_is_not_its_own(case: Case) -> None:
-    case.body.run(await_workflow(case.keys, PARENT, ONE, "a", WORKFLOW, b"other"))
-    assert settle(case) == (JobState.PENDING, None)
+def test_job_does_not_start_a_draft_that_is_not_its_own(case: Case) -> None:
+    case.assert_no_change(start_child(case.keys, PARENT, ONE, child_step(submission=b"other")), Stale(PARENT))
 
 
-def test_job_that_was_asked_to_cancel_starts_nothing(case: Case) -> None:
+def test_cancelled_job_is_woken_and_kept(case: Case) -> None:
+    start(case)
     case.body.run(cancel(case.keys, PARENT))
-    case.body.run(await_workflow(case.keys, PARENT, ONE, "a", WORKFLOW, b"t"))
-    assert settle(case) == (JobState.PENDING, None)
+    assert settle(case) == (JobState.PENDING, WorkflowState.RUNNING)
 
 
 @pytest.mark.parametrize("ends_first", [False, True])
@@ -112,19 +91,18 @@ def test_job_can_wait_again_for_a_retried_workflow(case: Case, ends_first: bool)
     case.body.run(retry_workflow(case.keys, WORKFLOW))
     settle(case)
     if not ends_first:
-        case.body.run(await_workflow(case.keys, PARENT, TWO, "a", WORKFLOW))
-        assert settle(case) == (JobState.AWAITING_CHILDREN, WorkflowState.RUNNING)
+        case.body.run(suspend(case.keys, PARENT, TWO, WAIT))
+        assert settle(case) == (JobState.SCHEDULED, WorkflowState.RUNNING)
     run_step(case)
     settle(case)
     if ends_first:
-        case.body.run(await_workflow(case.keys, PARENT, TWO, "a", WORKFLOW))
+        case.body.run(suspend(case.keys, PARENT, TWO, WAIT))
     assert settle(case) == (JobState.PENDING, WorkflowState.COMPLETED)
 
 
-@pytest.mark.parametrize("delete", [cancel, remove])
-def test_deleting_the_job_cancels_the_workflow(case: Case, delete: Callable[[QueueKeys, JobId], Call[object]]) -> None:
+def test_deleting_the_job_cancels_the_workflow(case: Case) -> None:
     start(case)
-    case.body.run(delete(case.keys, PARENT))
+    case.body.run(remove(case.keys, PARENT))
     assert settle(case) == (JobState.ABSENT, WorkflowState.CANCELLED)
     assert case.body.run(get_state(case.keys, J1)) is JobState.ABSENT
 

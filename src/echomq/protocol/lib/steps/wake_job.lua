@@ -1,0 +1,18 @@
+-- Make a job ready ahead of its due time, unless it is blocked or a key is corrupt. Requires flush_lanes.
+--@use try_read
+--@use read_fields
+--@use load_destination
+--@use make_ready
+--@use now_ms
+local function wake_job(base, id)
+  local job_key, due = base .. 'job:' .. id, tonumber(try_read('ZSCORE', base .. 'schedule', id) or '')
+  local job = read_fields(job_key, 'attempts', 'group')
+  if not job.attempts or not due or due == math.huge then
+    return
+  end
+  local is_valid, lane = pcall(function() return load_destination(base, job.group) end)
+  if is_valid then
+    redis.call('ZREM', base .. 'schedule', id)
+    make_ready(base, id, job_key, job.group, lane, now_ms())
+  end
+end

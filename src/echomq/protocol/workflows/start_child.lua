@@ -1,0 +1,50 @@
+-- start_child: Commit a draft workflow on this shard, and record it as a step of the job that will wait for it.
+--
+-- Keys:
+--   job         job row (hash)
+--   active      active jobs by lease deadline (zset)
+--   base        the queue's key prefix
+-- Args:
+--   id          job id
+--   token       fencing token from the claim
+--   step        step name
+--   workflow    workflow id
+--   submission  the token that the workflow was drafted with
+-- Reply:
+--   `["saved", record]`: the workflow was started, by this call or an earlier one; the record lacks its value
+--   `["full"]`: the journal would exceed its limit
+--   `["stale"]`: the caller does not hold the job, or the draft is not its own
+--   `["gone"]`: the job does not exist
+--   `WRONGTYPE`: a key has the wrong type
+--@use load_step_writer
+--@use or_raise
+--@use load_workflow
+--@use check_workflow_keys
+--@use is_row_taken
+--@use start_workflow
+--@use plan_record
+
+local begin_write, rejection = load_step_writer(base_key, active_key, id, token)
+if not begin_write then
+  return rejection
+end
+check_workflow_keys(base_key)
+local child = or_raise(load_workflow(base_key, workflow))
+local is_new = child and is_complete_draft(child, submission) and not is_row_taken(child)
+if not (is_new or (child and get_field(child, 'parent') == id)) then
+  return { 'stale' }
+end
+local write, record = plan_record(job_key, 'step', step, { kind = 'workflow', value = workflow })
+if not write then
+  return { 'full' }
+end
+
+begin_write('workflow', is_new)
+if is_new then
+  start_workflow(child)
+  set_field(child, 'parent', id)
+  save_workflows()
+  redis.call('HSET', job_key, 'awaited', workflow)
+end
+write()
+return { 'saved', record }
