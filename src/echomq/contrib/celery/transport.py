@@ -52,7 +52,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         message["parameters"] = _parameter_names(message["headers"]["task"])
         for queue in self._route(exchange, routing_key) if exchange else [routing_key]:
             task, arguments = prepare_job(self.connection.app, queue, message, self.connection.options)
-            (task.options(on_commit=True) if _IS_DEFERRING.get() else task).enqueue(**arguments)
+            (task.options(on_commit="default") if _IS_DEFERRING.get() else task).enqueue(**arguments)
 
     def _choose_lane(self, message: RawMessage) -> None:
         """Set the header that names the lane, if the caller has not. Celery copies it to retries."""

@@ -4,25 +4,27 @@ import logging
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from asgiref.sync import AsyncToSync, ThreadSensitiveContext, sync_to_async
-from django.db import Error, connections, reset_queries, transaction
+from django.db import DEFAULT_DB_ALIAS, Error, connections, reset_queries, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.app import EchoMQ
 from echomq.contrib.django.isolation import is_under_test
-from echomq.errors import PartialEnqueueError, QueueFullError
+from echomq.errors import InvalidOptionError, PartialEnqueueError, QueueFullError
 from echomq.tasks.context import Context
-from echomq.tasks.middleware import EnqueueRequest, Middleware
+from echomq.tasks.middleware import Middleware
+from echomq.tasks.transactions import Deferral, Transaction, TransactionSource, ambiguity_error, is_write
 
 if TYPE_CHECKING:
     from echomq.client.deferred import DeferredSend
-    from echomq.client.outbox.table import Execute
+    from echomq.client.outbox.database import Execute
 
 __all__ = ["DatabaseMiddleware"]
 
@@ -33,11 +35,13 @@ _log: Final = logging.getLogger("echomq.django")
 # `django.db.connections` only shows the current thread's connections.
 _BY_THREAD: Final[WeakKeyDictionary[threading.Thread, WeakSet[BaseDatabaseWrapper]]] = WeakKeyDictionary()
 
+_IS_IN_JOB: Final = ContextVar("echomq_is_in_job", default=False)
+
 _POOL_CHECK_INTERVAL_S: Final = 1.0
 _pool_checked_at: Final[dict[str, float]] = {}
 
 
-class DatabaseMiddleware(Middleware):
+class DatabaseMiddleware(Middleware, TransactionSource):
     """Gives each job the connection handling that Django gives a request, and defers enqueues until commit.
 
     Args:
@@ -46,39 +50,48 @@ class DatabaseMiddleware(Middleware):
         outbox: The aliases of the databases that have an outbox table.
     """
 
-    skips_schedules = True
-    is_async_safe = True
-
     def __init__(self, app: EchoMQ, *, on_commit: bool, outbox: Sequence[str] = ()) -> None:
-        self._on_commit = on_commit
+        self.joins_by_default = on_commit
         self._outbox = _Outbox(app, outbox)
         connection_created.connect(_record_connection)
+        for connection in connections.all(initialized_only=True):
+            _record_connection(connection)
 
-    def _outbox_databases(self) -> Sequence[Callable[[], Any]]:
+    def outbox_databases(self) -> Sequence[Callable[[], Any]]:
+        """See `TransactionSource`."""
         return [partial(_RelayDatabase, alias) for alias in self._outbox.aliases]
 
-    def on_enqueue(self, request: EnqueueRequest) -> None:
-        """Defer the job if the caller is in a transaction."""
-        should_wait = self._on_commit if request.on_commit is None else request.on_commit
-        if not should_wait:
-            return
-        schedule = partial(_call_on_commit, self._outbox)
-        if any(map(_will_commit, connections.all(initialized_only=True))):
-            request.defer(schedule)
-        elif any(map(_will_commit, _parent_connections())):
-            # That thread also runs the ORM calls of concurrent coroutines, whose rollbacks must not discard this job.
-            # Between those calls, only transactions that enclose the caller are open.
-            request.defer(schedule, schedule_async=sync_to_async(schedule))
+    def open_transactions(self) -> Sequence[Transaction]:
+        """See `TransactionSource`."""
+        return _open_transactions(self._outbox)
+
+    def accepts(self, name: object) -> bool:
+        """See `TransactionSource`."""
+        return isinstance(name, str)
+
+    def find_named(self, name: str) -> Transaction | None:
+        """See `TransactionSource`."""
+        if name not in connections:
+            raise InvalidOptionError("on_commit", name, f"one of the aliases in DATABASES: {', '.join(connections)}")
+        return next((each for each in _open_transactions(self._outbox) if each.connection.alias == name), None)
+
+    def find_fallback(self, unintended: Sequence[Transaction], *, is_required: bool) -> Transaction | None:
+        """See `TransactionSource`. A request commits its transactions even if it has only read."""
+        if len(unintended) > 1:
+            raise ambiguity_error("several transactions are open")
+        return unintended[0] if unintended else None
 
     @contextmanager
     def around(self, ctx: Context) -> Iterator[None]:
         """Discard broken and expired connections before and after a sync task."""
+        _IS_IN_JOB.set(True)
         with _manage_connections(keep_open=True):
             yield
 
     @asynccontextmanager
     async def around_async(self, ctx: Context) -> AsyncIterator[None]:
         """Give an async task its own thread for the ORM, which all jobs would otherwise share, as under ASGI."""
+        _IS_IN_JOB.set(True)
         async with ThreadSensitiveContext():
             stack = ExitStack()
             try:
@@ -106,6 +119,12 @@ class DatabaseMiddleware(Middleware):
 
 def _record_connection(connection: BaseDatabaseWrapper, **_: object) -> None:
     _BY_THREAD.setdefault(threading.current_thread(), WeakSet()).add(connection)
+    _add_wrapper(connection, _record_write)
+
+
+def _add_wrapper(connection: BaseDatabaseWrapper, wrapper: Callable[..., Any]) -> None:
+    if wrapper not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, wrapper)  # `execute_wrapper` blocks pop the last item.
 
 
 # Enqueue on commit
@@ -136,24 +155,84 @@ def _will_commit(connection: BaseDatabaseWrapper) -> bool:
     return connection.in_atomic_block and connection.commit_on_exit
 
 
-def _call_on_commit(outbox: "_Outbox", function: Callable[[], object]) -> None:
-    """Call a function once all of the caller's transactions have committed, or now if there are none."""
-    pending = list(filter(_will_commit, [*connections.all(initialized_only=True), *_parent_connections()]))
-    if not pending:
-        function()
-    remaining = {connection.alias for connection in pending}
-    for connection in pending:
-        if _test_depth(connection) and _commit_in_test not in connection.execute_wrappers:
-            connection.execute_wrappers.insert(0, _commit_in_test)  # `execute_wrapper` blocks pop the last item.
-        outbox.watch(connection)
-        connection.on_commit(_CommitCallback(connection.alias, remaining, function))
-        if not isinstance(connection.run_on_commit, _Hooks):  # Rolling back to a savepoint replaces the list.
-            connection.run_on_commit = _Hooks(connection.run_on_commit)
-        for _, callback, *_ in reversed(connection.run_on_commit):
-            if isinstance(callback, _CommitCallback):
-                if callback.hooks() is connection.run_on_commit:
-                    break
-                callback.hooks = ref(connection.run_on_commit)
+def _is_manual(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether autocommit has been turned off outside an atomic block. Django then reports no commits."""
+    if connection.in_atomic_block:
+        return not connection.commit_on_exit
+    return connection.connection is not None and not connection.autocommit
+
+
+def _is_secondary_request(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether every request opens a transaction on a database other than the default, such as a replica."""
+    return connection.alias != DEFAULT_DB_ALIAS and bool(connection.settings_dict["ATOMIC_REQUESTS"])
+
+
+def _has_changes(connection: BaseDatabaseWrapper) -> bool:
+    return any(isinstance(hook, _CommitCallback) and hook.is_due for _, hook, *_ in connection.run_on_commit)
+
+
+def _record_write(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:  # noqa: FBT001
+    """Mark the first write of a transaction with a callback, which Django drops again if that is rolled back."""
+    connection = context["connection"]
+    is_relevant = (_IS_IN_JOB.get() or _is_secondary_request(connection)) and _will_commit(connection)
+    if is_relevant and not _has_changes(connection) and is_write(str(sql)):
+        _add_callback(connection, None)
+    return execute(sql, params, many, context)
+
+
+class _Transaction(NamedTuple):
+    """Implements `Transaction`. `depth` counts its atomic blocks."""
+
+    connection: BaseDatabaseWrapper
+    depth: int
+    outbox: "_Outbox"
+
+    @property
+    def has_changes(self) -> bool:
+        return _has_changes(self.connection)
+
+    @property
+    def is_intended(self) -> bool:
+        return self.depth != 1 or not _is_secondary_request(self.connection) or self.has_changes
+
+    def join(self) -> Deferral:
+        connection = self.connection
+        if _is_manual(connection):
+            hint = "Use `transaction.atomic()` instead, or pass `on_commit=False` after you have committed."
+            raise InvalidOptionError("on_commit", None, "False while autocommit is off", hint=hint)
+        self.outbox.watch(connection)
+        if connection in connections.all(initialized_only=True):
+            return Deferral(self._call_on_commit)
+        # That thread also runs the ORM calls of concurrent coroutines, whose rollbacks must not discard this job.
+        # Between those calls, only transactions that enclose the caller are open.
+        return Deferral(self._call_on_commit, sync_to_async(self._call_on_commit))
+
+    def _call_on_commit(self, function: Callable[[], object]) -> None:
+        if _will_commit(self.connection):
+            _add_callback(self.connection, function)
+        else:
+            function()
+
+
+def _open_transactions(outbox: "_Outbox") -> list[_Transaction]:
+    return [
+        _Transaction(connection, len(connection.atomic_blocks) - _test_depth(connection), outbox)
+        for connection in dict.fromkeys([*connections.all(initialized_only=True), *_parent_connections()])
+        if _will_commit(connection) or _is_manual(connection)
+    ]
+
+
+def _add_callback(connection: BaseDatabaseWrapper, function: Callable[[], object] | None) -> None:
+    if _test_depth(connection):
+        _add_wrapper(connection, _commit_in_test)
+    connection.on_commit(_CommitCallback(function))
+    if not isinstance(connection.run_on_commit, _Hooks):  # Rolling back to a savepoint replaces the list.
+        connection.run_on_commit = _Hooks(connection.run_on_commit)
+    for _, callback, *_ in reversed(connection.run_on_commit):
+        if isinstance(callback, _CommitCallback):
+            if callback.hooks() is connection.run_on_commit:
+                break
+            callback.hooks = ref(connection.run_on_commit)
 
 
 class _Hooks(list[Any]):
@@ -161,31 +240,23 @@ class _Hooks(list[Any]):
 
 
 class _CommitCallback:
-    """Records one database's commit. Idempotent, because `captureOnCommitCallbacks` can call it again.
+    """Runs at the commit. Idempotent, because `captureOnCommitCallbacks` can call it again.
 
     Attributes:
         hooks: Returns the connection's list of callbacks, which Django detaches and consumes at the commit.
-        function: Sends the jobs.
+        function: Sends the jobs. None only marks a write.
+        is_due: Whether it has yet to run.
     """
 
-    def __init__(self, alias: str, remaining: set[str], function: Callable[[], object]) -> None:
+    def __init__(self, function: Callable[[], object] | None) -> None:
         self.hooks: Callable[[], list[Any] | None] = lambda: None
-        self._alias = alias
-        self._remaining = remaining
         self.function = function
+        self.is_due = True
 
     def __call__(self) -> None:
-        if self._alias in self._remaining:
-            self._remaining.remove(self._alias)
-            if not self._remaining:
-                self._run()
-
-    @property
-    def is_last(self) -> bool:
-        """Whether the other databases have committed."""
-        return self._remaining == {self._alias}
-
-    def _run(self) -> None:
+        was_due, self.is_due = self.is_due, False
+        if not was_due or self.function is None:
+            return
         try:
             self.function()
         except (QueueFullError, PartialEnqueueError) as error:
@@ -228,7 +299,13 @@ class _Outbox:
         self._app = app
 
     def watch(self, connection: BaseDatabaseWrapper) -> None:
-        """Wrap the connection's `commit`, because Django has no hook that runs before it."""
+        """Wrap the connection's `commit`, because Django has no hook that runs before it.
+
+        Inserting each row at its call would need none, but rows would then not be in the order of their commits.
+        """
+        if self.aliases and connection.alias not in self.aliases:
+            hint = 'Add it to ECHOMQ["OUTBOX_DATABASES"] and migrate it, or name another transaction.'
+            raise InvalidOptionError("on_commit", connection.alias, "a database that has the outbox", hint=hint)
         if self.aliases and "commit" not in vars(connection):
             vars(connection)["commit"] = partial(self._commit, ref(connection))
 
@@ -238,21 +315,15 @@ class _Outbox:
         if connection.in_atomic_block:  # Django rejects this call.
             commit()
         hooks = [hook for _, hook, *_ in connection.run_on_commit if isinstance(hook, _CommitCallback)]
-        sends = [cast("DeferredSend", hook.function) for hook in hooks if hook.is_last]
-        if not sends or (producer := self._app.outbox_producer) is None:
-            commit()
-        elif connection.alias in self.aliases:
+        sends = [cast("DeferredSend", hook.function) for hook in hooks if hook.function is not None]
+        if sends and (producer := self._app.outbox_producer) is not None:
             try:
                 producer.store(sends, partial(_execute, connection))
             except BaseException:
                 with suppress(Error):
                     connection.rollback()  # `atomic` only does this after a `DatabaseError`.
                 raise
-            commit()
-        else:  # Not atomic, but the jobs still survive an outage of the server.
-            commit()
-            with transaction.atomic(self.aliases[0]):
-                producer.store(sends, partial(_execute, connections[self.aliases[0]]))
+        commit()
 
 
 class _RelayDatabase:
@@ -262,11 +333,14 @@ class _RelayDatabase:
         self._alias = alias
 
     def run(self, work: "Callable[[Execute, str], T]") -> T:
+        from echomq.client.outbox.database import limit_idle_time  # noqa: PLC0415 - `django.setup` must stay fast
+
         connection = connections[self._alias]
         reset_queries()  # With DEBUG, Django records every query.
         if not connection.features.has_select_for_update_skip_locked:
             return work(partial(_execute, connection), "")  # On SQLite, a transaction that has read may fail to write.
         with transaction.atomic(self._alias):
+            limit_idle_time(partial(_execute, connection), connection.vendor)
             return work(partial(_execute, connection), "FOR UPDATE SKIP LOCKED")
 
     def close(self) -> None:

@@ -9,7 +9,8 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 from sqlalchemy.util import greenlet_spawn
 
-from echomq.client.outbox.table import TABLE_NAME, Execute
+from echomq.client.outbox.database import Execute, limit_idle_time
+from echomq.client.outbox.table import TABLE_NAME
 
 __all__ = ["RelayDatabase", "execute", "outbox_table"]
 
@@ -102,6 +103,7 @@ class RelayDatabase:
             if connection.dialect.name != "sqlite":  # Stricter levels would lock or abort the application's inserts.
                 connection.execution_options(isolation_level="READ COMMITTED")
             with connection.begin():
+                limit_idle_time(partial(execute, connection), connection.dialect.name)
                 return work(partial(execute, connection), lock_clause)
 
     def _call(self, function: Callable[[], T]) -> T:

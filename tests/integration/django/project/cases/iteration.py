@@ -16,7 +16,7 @@ seen = []
 
 
 def visit(ctx, note):
-    if note.text == "d" and ctx.retries == 0:
+    if note.text == "d" and ctx.attempt == 1:
         raise OSError
     seen.append(note.text)
 
@@ -56,6 +56,22 @@ def read_values(ctx: Context) -> None:
         seen.clear()
 
 
+@app.task(backoff=0)
+def read_in_order(ctx: Context, *, as_list: bool) -> None:
+    notes = Note.objects.order_by("-text")
+    for note in ctx.iterate("notes", list(notes) if as_list else notes):
+        visit(ctx, note)
+        Note.objects.filter(pk=note.pk).update(text="0")  # It moves to the end.
+        if note.text == "f":
+            note.delete()
+
+
+@app.task(backoff=0)
+async def aread_in_order(ctx: Context) -> None:
+    async for note in ctx.aiterate("notes", Note.objects.order_by("-text")):
+        visit(ctx, note)
+
+
 class IterationTests(TransactionTestCase):
     def test_continues_after_the_last_finished_row(self):
         self.enterContext(mock.patch("echomq.client.records.iteration._PAGE_SIZE", 2))
@@ -66,6 +82,17 @@ class IterationTests(TransactionTestCase):
             task.enqueue()
             assert len(jobs.drain(raise_errors=False)) == 2
             assert "".join(seen) == "acdefg"
+
+    def test_continues_in_the_order_of_the_query(self):
+        self.enterContext(mock.patch("echomq.client.records.iteration._PAGE_SIZE", 2))
+        jobs = self.enterContext(memory_app(app))
+        for task, kwargs in ((aread_in_order, {}), *((read_in_order, {"as_list": each}) for each in (True, False))):
+            Note.objects.all().delete()
+            Note.objects.bulk_create(Note(text=text) for text in "acegbdf")
+            seen.clear()
+            task.enqueue(**kwargs)
+            assert len(jobs.drain(raise_errors=False)) == 2
+            assert "".join(seen) == "gfedcba"
 
     def test_continues_with_values(self):
         self.enterContext(mock.patch("echomq.client.records.iteration._PAGE_SIZE", 2))
@@ -85,6 +112,6 @@ class IterationTests(TransactionTestCase):
 
         notes = Note.objects.all()
         values = notes.values_list("text", flat=True), Node.objects.values("pk", "parent__children__id")
-        for rejected in (notes.order_by("text"), notes.reverse(), notes[:5], notes.union(notes), *values):
+        for rejected in (notes[:5], notes.union(notes), *values):
             with self.subTest(str(rejected.query)), self.assertRaises(InvalidOptionError):
                 list(FakeJob().context.iterate("notes", rejected))

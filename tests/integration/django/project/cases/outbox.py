@@ -15,6 +15,7 @@ from demo.models import Note
 from echomq.client.outbox import producer
 from echomq.contrib.django import app
 from echomq.contrib.django.outbox.models import Row
+from echomq.errors import InvalidOptionError
 from echomq.protocol import Cancelled
 from echomq.workflows import chain
 
@@ -70,21 +71,35 @@ class OutboxTest(unittest.TestCase):
         result.refresh()
         assert (result.status, job.cancel()) == ("READY", Cancelled(job.job_id))
 
-    def test_row_goes_into_the_database_that_commits_last(self):
-        with transaction.atomic("other"), transaction.atomic():
-            job = tasks.write.enqueue("a")
-        with contextlib.suppress(KeyError), transaction.atomic("other"):
-            with transaction.atomic():
-                tasks.write.enqueue("b")
+    def test_row_goes_into_the_named_database(self):
+        with contextlib.suppress(KeyError), transaction.atomic():
+            with transaction.atomic("other"):
+                job = tasks.write.options(on_commit="other").enqueue("a")
+                tasks.write.options(on_commit="default").enqueue("b")
             raise KeyError
 
         assert stored() == {"default": [], "other": [job.job_id]}
 
-    def test_database_without_a_table_stores_its_jobs_after_the_commit(self):
-        with transaction.atomic("legacy"):
-            job = tasks.write.enqueue("a")
+    def test_database_without_a_table_is_refused(self):
+        with transaction.atomic("legacy"), self.assertRaises(InvalidOptionError):
+            tasks.write.enqueue("a")
 
-        assert stored() == {"default": [job.job_id], "other": []}
+    def test_manual_transaction_is_refused(self):
+        transaction.set_autocommit(False)
+        self.addCleanup(transaction.set_autocommit, True)
+        with self.assertRaises(InvalidOptionError):
+            tasks.write.enqueue("a")
+
+    def test_signal_is_part_of_the_transaction(self):
+        job = tasks.write.enqueue("a")
+        with transaction.atomic():
+            job.signal("rejected")
+            transaction.set_rollback(True)
+        with mock.patch.object(producer.OutboxProducer, "_send"), transaction.atomic():
+            async_to_sync(job.asignal)("approved")
+
+        relay()
+        assert [signal.subject for signal in job.status().journal.signals] == ["approved"]
 
     def test_job_outside_a_transaction_is_stored_during_an_outage(self):
         tasks.write.enqueue("direct")

@@ -14,10 +14,11 @@ from django.utils import timezone, translation
 
 from demo.models import Note
 from demo.tasks import FRESH_CONTEXT, audit, chain, enqueue_swaps, write, write_async, write_in_process
-from echomq import EchoMQ
+from echomq import Context, EchoMQ
 from echomq.contrib.django import app
 from echomq.errors import (
     InvalidArgumentsError,
+    InvalidOptionError,
     NotCommittedError,
     NotUnderTestError,
     PartialEnqueueError,
@@ -25,6 +26,19 @@ from echomq.errors import (
 )
 from echomq.protocol import Cancelled, Gone
 from echomq.testing import memory_app
+
+
+@app.task
+def in_one_transaction(ctx: Context):
+    def create(text):
+        Note.objects.create(text=text)
+
+    ctx.step("committed", transaction.atomic(create), "committed")
+    with transaction.atomic():
+        Note.objects.count()
+        ctx.step("job", write.enqueue, "job")
+        ctx.sleep("nap", 60)
+        ctx.step("uncommitted", create, "uncommitted")
 
 
 class OnCommitCases:
@@ -57,7 +71,8 @@ class OnCommitCases:
                 assert workflow.status().awaits_commit
                 dropped.result()
             assert kept.status().awaits_commit
-            assert (dropped.status().state, from_async.status().state, workflow.cancel()) == ("absent", "absent", False)
+            assert (dropped.status().state, from_async.status().state) == ("absent", "absent")
+            assert not workflow.cancel(on_commit=False)
             transaction.set_rollback(True)
         assert kept.cancel() == Gone(kept.job_id)
 
@@ -108,20 +123,22 @@ class OnCommitCases:
         self.jobs.assert_enqueued_once(write)
         self.jobs.assert_enqueued(write, "kept")
 
-    def test_job_waits_for_every_open_database(self):
-        for outer, inner in (("default", "other"), ("other", "default")):
-            with transaction.atomic(outer):
-                with transaction.atomic(inner):
-                    write.enqueue(outer)
-                self.jobs.assert_not_enqueued(write, outer)
-            self.jobs.assert_enqueued_once(write, outer)
+    def test_one_of_several_open_databases_has_to_be_named(self):
+        with transaction.atomic("default"), transaction.atomic("other"):
+            for name in (None, True, "unknown"):
+                with self.assertRaises(InvalidOptionError):
+                    write.options(on_commit=name).enqueue("a")
+            for alias in self.databases:
+                write.options(on_commit=alias).enqueue(alias)
+            transaction.set_rollback(True, "default")
+        self.jobs.assert_enqueued_once(write)
+        self.jobs.assert_enqueued(write, "other")
 
-    def test_rollback_of_any_database_discards_the_job(self):
-        for alias in self.databases:
-            with transaction.atomic("default"), transaction.atomic("other"):
-                write.enqueue("a")
-                transaction.set_rollback(True, alias)
-        self.jobs.assert_not_enqueued(write)
+    def test_step_is_only_recorded_with_its_effects(self):
+        job = in_one_transaction.enqueue()
+        self.jobs.run_for(60)
+        assert [step.name for step in job.status().journal.steps] == ["committed", "job", "nap"]
+        assert (job.status().state, sorted(note.text for note in Note.objects.all())) == ("dead", ["committed", "job"])
 
     def test_task_or_call_can_opt_out(self):
         with transaction.atomic():
@@ -225,12 +242,13 @@ class RealCommitTests(OnCommitCases, TransactionTestCase):
             with transaction.atomic():
                 transaction.set_rollback(True)
 
-    def test_manual_transaction_management_sends_immediately(self):
+    def test_manual_transaction_management_has_to_opt_out(self):
         transaction.set_autocommit(False)
         self.addCleanup(transaction.set_autocommit, True)
         self.addCleanup(transaction.rollback)
         with transaction.atomic():
-            write.enqueue("a")
+            self.assertRaises(InvalidOptionError, write.enqueue, "a")
+            write.options(on_commit=False).enqueue("a")
         self.jobs.assert_enqueued_once(write)
 
 

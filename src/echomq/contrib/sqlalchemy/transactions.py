@@ -1,0 +1,403 @@
+"""Follow the transactions of sessions and connections, and make the calls that wait for one when it commits.
+
+SQLAlchemy has no current session, so a context variable lists the transactions that this thread or task has used.
+"""
+
+import logging
+import re
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from weakref import WeakKeyDictionary, ref
+
+from sqlalchemy import Connection, Engine, event
+from sqlalchemy.exc import DBAPIError, UnboundExecutionError
+from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction, SessionTransactionOrigin
+from sqlalchemy.util import await_only
+
+from echomq._utils.aio import run_in_thread
+from echomq.app import EchoMQ
+from echomq.contrib.sqlalchemy.outbox import execute
+from echomq.tasks.transactions import is_write
+
+if TYPE_CHECKING:
+    from echomq.client.deferred import DeferredSend
+
+__all__ = ["Binding", "Tracked", "default_binds", "find_tracked", "follow", "is_unused", "used_transactions"]
+
+_KEY: Final = "echomq.transaction"
+"""In `Session.info`. Its value is None between transactions."""
+
+_JUST_COMMITTED: Final = "echomq.just_committed"
+"""In `Session.info` from a commit until the next query."""
+
+_LOCK: Final = re.compile(r"\bfor\s+(?:no\s+)?(?:key\s+)?(?:update|share)\b|\bshare\s+mode\b|_xact_lock", re.IGNORECASE)
+
+_log: Final = logging.getLogger("echomq.sqlalchemy")
+
+
+class Binding(NamedTuple):
+    """The arguments of `install`."""
+
+    app: EchoMQ
+    engine: Engine
+    has_outbox: bool
+
+    def owns(self, bind: Engine | Connection) -> bool:
+        """Return whether an engine or a connection is that of this binding."""
+        return bind.engine.pool is self.engine.pool  # `execution_options` returns another engine with the same pool.
+
+
+class _Send(NamedTuple):
+    function: "DeferredSend"
+    binding: Binding
+
+
+class Tracked(ABC):
+    """A transaction, and the calls that wait for its commit.
+
+    Attributes:
+        is_open: Whether it has yet to end.
+        has_written: Whether it has run a statement that may have changed data.
+        has_locked: Whether it has run one that takes locks.
+        sends: The calls that wait.
+    """
+
+    def __init__(self) -> None:
+        self.is_open = True
+        self.has_written = False
+        self.has_locked = False
+        self.sends: list[_Send] = []
+        self._savepoints: list[int] = []
+        self._stored = 0
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether a rollback would lose anything."""
+        return self.has_written or bool(self.sends)
+
+    @property
+    def is_intended(self) -> bool:
+        """Whether a commit can be expected. SQLAlchemy also begins a transaction for a mere read."""
+        return self._is_explicit() or self.has_locked or bool(self._savepoints) or self.has_changes
+
+    @property
+    def is_fixture(self) -> bool:
+        """Whether it looks like that of a test, which binds sessions to a connection in order to roll them back."""
+        return False
+
+    @property
+    def is_reload(self) -> bool:
+        """Whether it has only loaded attributes since a commit, which has expired them."""
+        return False
+
+    @abstractmethod
+    def binds(self) -> Sequence[Engine | Connection]:
+        """Return the databases that it is about."""
+
+    @abstractmethod
+    def _is_explicit(self) -> bool: ...
+
+    @abstractmethod
+    def _connect(self, binding: Binding) -> Connection: ...
+
+    def record_use(self) -> None:
+        """Make it one of the caller's transactions."""
+        if ref(self) not in _used.get():
+            _used.set((*map(ref, used_transactions()), ref(self)))
+
+    def add(self, binding: Binding, send: Callable[[], None]) -> None:
+        """Make a call wait for the commit."""
+        self.sends.append(_Send(cast("DeferredSend", send), binding))
+        self.record_use()
+
+    def begin_savepoint(self) -> None:
+        """Remember which calls precede a savepoint."""
+        self._savepoints.append(len(self.sends))
+
+    def end_savepoint(self, *, is_released: bool) -> None:
+        """Keep or drop the calls of the innermost savepoint."""
+        start = self._savepoints.pop()
+        if not is_released:
+            del self.sends[start:]
+
+    def store(self) -> None:
+        """Insert the rows of the outbox. The transaction is about to commit."""
+        sends, self._stored = self.sends[self._stored :], len(self.sends)
+        for binding in dict.fromkeys(send.binding for send in sends):
+            if binding.has_outbox and (producer := binding.app.outbox_producer) is not None:
+                functions = [send.function for send in sends if send.binding == binding]
+                producer.store(functions, partial(execute, self._connect(binding)))
+
+    def end(self, *, is_committed: bool) -> None:
+        """Make the calls, or drop them."""
+        sends, self.sends, self.is_open = self.sends, [], False
+        if sends and is_committed:
+            send_all = partial(_send_all, [send.function for send in sends])
+            if sends[0].binding.engine.dialect.is_async:
+                await_only(run_in_thread(send_all, defer_cancel=True))
+            else:
+                send_all()
+
+
+def _send_all(sends: Sequence[Callable[[], None]]) -> None:
+    """Raise the first error at the end, so that one full queue does not cost the others their jobs."""
+    errors: list[Exception] = []
+    for send in sends:
+        try:
+            send()
+        except Exception as error:
+            if getattr(error, "is_transient", False):  # Each send would wait for the server again.
+                raise
+            errors.append(error)
+    if errors:
+        raise errors[0]
+
+
+class _OfConnection(Tracked):
+    """The transaction of a connection.
+
+    Attributes:
+        session: Returns the transaction of the last session that has used it.
+    """
+
+    def __init__(self, connection: Connection) -> None:
+        super().__init__()
+        self.session: Callable[[], _OfSession | None] | None = None
+        self._connection = ref(connection)
+
+    @property
+    def owner(self) -> Tracked:
+        """The transaction of the session that is using it, or else itself."""
+        session = None if self.session is None else self.session()
+        return session if session is not None and session.is_open else self
+
+    @property
+    def is_fixture(self) -> bool:
+        return self.session is not None or not self.is_intended
+
+    def binds(self) -> Sequence[Connection]:
+        return [connection] if (connection := self._connection()) is not None and self.owner is self else []
+
+    def _is_explicit(self) -> bool:
+        # Nothing public shows a `with` block. Without this attribute, a call before the first write raises.
+        return getattr(self._connection(), "_trans_context_manager", None) is not None
+
+    def _connect(self, _binding: Binding) -> Connection:
+        return cast("Connection", self._connection())
+
+    def commit(self, connection: Connection) -> None:
+        """Commit now, because no event follows the commit of a connection. SQLAlchemy's own then has no effect."""
+        if self.sends:
+            driver_error = connection.dialect.loaded_dbapi.Error
+            try:
+                self.store()
+                connection.connection.commit()
+            except BaseException as error:
+                self.end(is_committed=False)
+                connection.invalidate(error)  # SQLAlchemy assumes that a commit which raises has rolled back.
+                if isinstance(error, driver_error):
+                    raise DBAPIError.instance(None, None, error, driver_error, dialect=connection.dialect) from error
+                raise
+        self.end(is_committed=True)
+
+
+class _OfSession(Tracked):
+    """The outermost transaction of a session.
+
+    Attributes:
+        connections: The connections that it has begun, with their own transactions.
+    """
+
+    def __init__(self, root: SessionTransaction) -> None:
+        super().__init__()
+        self.connections: dict[Connection, _OfConnection | None] = {}
+        self._root = root
+        self._session = root.session
+        self._commits_begun = 0  # Of savepoints or of the transaction, which have not finished.
+        self._committed: SessionTransaction | None = None
+        self._was_rolled_back = False
+
+    @property
+    def has_changes(self) -> bool:
+        return super().has_changes or bool(self._session.new or self._session.deleted or self._session.dirty)
+
+    @property
+    def is_reload(self) -> bool:
+        return bool(self._session.info.get(_JUST_COMMITTED)) and not self.is_intended
+
+    def binds(self) -> Sequence[Engine | Connection]:
+        session, binds = self._session, list[Engine | Connection]()
+        binds += [connection for connection, own in self.connections.items() if own and own.has_written]
+        with suppress(UnboundExecutionError):
+            binds += map(session.get_bind, {type(each) for each in (*session.new, *session.deleted, *session.dirty)})
+        return binds or default_binds(session) or list(self.connections)
+
+    def _is_explicit(self) -> bool:
+        return self._root.origin is not SessionTransactionOrigin.AUTOBEGIN
+
+    def _connect(self, binding: Binding) -> Connection:
+        binds = [*self.connections, *self.binds(), binding.engine]
+        return self._session.connection(bind_arguments={"bind": next(filter(binding.owns, binds))})
+
+    def before_commit(self) -> None:
+        self.record_use()
+        self._commits_begun += 1
+        self._store_if_committing()
+
+    def _store_if_committing(self) -> None:
+        if self._commits_begun and not self._session.in_nested_transaction():
+            self._session.flush()  # Its listeners can enqueue jobs.
+            self.store()
+
+    def after_commit(self) -> None:
+        self._commits_begun -= 1
+        self._committed = self._session.get_nested_transaction() or self._root
+
+    def after_rollback(self) -> None:
+        self._commits_begun = 0
+        self._was_rolled_back = not self._session.in_nested_transaction()
+
+    def after_transaction_end(self, ended: SessionTransaction) -> None:
+        """The connection has been released by now, so a slow send does not hold it."""
+        is_committed = self._committed is ended
+        if ended.nested:
+            self.end_savepoint(is_released=is_committed)
+            self._store_if_committing()  # The commit of the transaction itself may have released the savepoint.
+        elif ended is self._root:
+            self._session.info.update({_KEY: None, _JUST_COMMITTED: is_committed})
+            if is_committed:
+                self._hand_over()
+            elif self.sends and not self._was_rolled_back and sys.exception() is None:
+                _log.warning("A session was closed without a commit, so the jobs that waited for one were discarded")
+            self.end(is_committed=is_committed)
+
+    def _hand_over(self) -> None:
+        """Leave the calls, whose rows are stored, to the connection's own transaction. That of a test never commits."""
+        bind = self._session.bind
+        outer = _by_connection.get(bind) if isinstance(bind, Connection) else None
+        if outer is not None and self.sends and not self.sends[0].binding.app.session_manager.is_overridden:
+            outer.sends += [send._replace(binding=send.binding._replace(has_outbox=False)) for send in self.sends]
+            self.sends = []
+
+
+# The references are weak, because they must not keep an abandoned session from returning its connection.
+_used: Final = ContextVar[tuple[ref[Tracked], ...]]("echomq_transactions", default=())
+_by_connection: Final = WeakKeyDictionary[Connection, _OfConnection | None]()
+
+
+def used_transactions() -> list[Tracked]:
+    """Return the open transactions that this thread or task has used."""
+    return [tracked for get in _used.get() if (tracked := get()) is not None and tracked.is_open]
+
+
+def find_tracked(holder: Session | Connection) -> Tracked | None:
+    """Return the open transaction of a session or a connection."""
+    if isinstance(holder, Session):
+        return holder.info.get(_KEY)
+    return None if (own := _by_connection.get(holder)) is None else own.owner
+
+
+def is_unused(holder: Session | Connection) -> bool:
+    """Return whether a session or a connection has never had a transaction."""
+    return _KEY not in holder.info if isinstance(holder, Session) else holder not in _by_connection
+
+
+def default_binds(session: Session) -> list[Engine | Connection]:
+    """Return the database that a session uses by default, or else all that it is bound to."""
+    with suppress(UnboundExecutionError):
+        return [session.get_bind()]
+    return list(getattr(session, "binds", {}).values())
+
+
+def follow(engine: Engine) -> None:
+    """Listen to all sessions, and to the connections of an engine. Idempotent."""
+    for target, listeners in ((Session, _SESSION_LISTENERS), (engine, _CONNECTION_LISTENERS)):
+        for name, listener in listeners.items():
+            if not event.contains(target, name, listener):
+                event.listen(target, name, listener)
+
+
+def _on_session_transaction(session: Session, created: SessionTransaction) -> None:
+    if created.parent is None:
+        session.info[_KEY] = _OfSession(created)
+        if isinstance(session.bind, Connection):
+            _on_session_connect(session, created, session.bind)
+    if tracked := session.info.get(_KEY):
+        tracked.record_use()
+        if created.nested:
+            tracked.begin_savepoint()
+
+
+def _on_session_connect(session: Session, _: SessionTransaction, connection: Connection) -> None:
+    if tracked := session.info.get(_KEY):
+        tracked.connections[connection] = own = _by_connection.get(connection)
+        if own is not None:
+            own.session = ref(tracked)
+
+
+def _on_session_execute(state: ORMExecuteState) -> None:
+    if not (state.is_select and (state.is_column_load or state.is_relationship_load)):
+        state.session.info.pop(_JUST_COMMITTED, None)
+
+
+def _on_session_event(method: Callable[..., None], session: Session, *arguments: object) -> None:
+    if tracked := session.info.get(_KEY):
+        method(tracked, *arguments)
+
+
+def _on_begin(connection: Connection) -> None:
+    _by_connection[connection] = None
+    if not getattr(connection, "_is_autocommit_isolation", bool)():
+        _by_connection[connection] = own = _OfConnection(connection)
+        own.record_use()
+
+
+def _on_execute(connection: Connection, _cursor: object, statement: str, *_: object) -> None:
+    if own := _by_connection.get(connection):
+        own.owner.record_use()
+        for tracked in {own, own.owner}:
+            tracked.has_written = tracked.has_written or is_write(statement)
+            tracked.has_locked = tracked.has_locked or (not tracked.has_written and bool(_LOCK.search(statement)))
+
+
+def _on_savepoint_event(method: Callable[[Tracked], None], connection: Connection, *_: object) -> None:
+    if own := _by_connection.get(connection):
+        method(own)
+
+
+def _on_commit(connection: Connection) -> None:
+    if own := _by_connection.get(connection):
+        _by_connection[connection] = None
+        own.commit(connection)
+
+
+def _on_rollback(connection: Connection) -> None:
+    if own := _by_connection.get(connection):
+        _by_connection[connection] = None
+        own.end(is_committed=False)
+
+
+_SESSION_LISTENERS: Final[dict[str, Callable[..., None]]] = {
+    "after_transaction_create": _on_session_transaction,
+    "after_begin": _on_session_connect,
+    "after_attach": lambda session, _: _on_session_event(Tracked.record_use, session),
+    "do_orm_execute": _on_session_execute,
+    "before_commit": partial(_on_session_event, _OfSession.before_commit),
+    "after_commit": partial(_on_session_event, _OfSession.after_commit),
+    "after_rollback": partial(_on_session_event, _OfSession.after_rollback),
+    "after_transaction_end": partial(_on_session_event, _OfSession.after_transaction_end),
+}
+_CONNECTION_LISTENERS: Final[dict[str, Callable[..., None]]] = {
+    "begin": _on_begin,
+    "before_cursor_execute": _on_execute,
+    "savepoint": partial(_on_savepoint_event, Tracked.begin_savepoint),
+    "release_savepoint": partial(_on_savepoint_event, partial(Tracked.end_savepoint, is_released=True)),
+    "rollback_savepoint": partial(_on_savepoint_event, partial(Tracked.end_savepoint, is_released=False)),
+    "commit": _on_commit,
+    "rollback": _on_rollback,
+}
