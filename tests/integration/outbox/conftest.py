@@ -1,14 +1,16 @@
 """Each database that the outbox supports. `make test` only uses SQLite, and `make test-databases` the others."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from echomq.client.outbox import producer
+from echomq.contrib.sqlalchemy import install
 from tests.integration.outbox.shop import OpenShop, Shop, create_engine
 from tests.support.mariadb import mariadb_server
 from tests.support.postgres import postgres_cluster
@@ -75,3 +77,14 @@ def shop(open_shop: OpenShop) -> Shop:
 def _wait_for_slow_server(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine, a commit would otherwise leave its jobs to the relays."""
     monkeypatch.setattr(producer, "MAX_WAIT_S", 60)
+
+
+@pytest.fixture
+async def async_engine(shop: Shop, database: sa.URL) -> AsyncIterator[AsyncEngine]:
+    engine = create_async_engine(
+        database.set(drivername="sqlite+aiosqlite") if shop.engine.name == "sqlite" else database
+    )
+    install(shop.app, engine, outbox=shop.app.outbox_producer is not None)
+    yield engine
+    await engine.dispose()
+    await shop.app.aclose()

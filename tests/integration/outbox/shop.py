@@ -105,3 +105,6 @@ class Shop:
 
 OpenShop = Callable[..., Shop]
 sqlite_only = pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+with_async_driver = pytest.mark.parametrize(
+    "database", ["sqlite", pytest.param("postgresql", marks=pytest.mark.postgres)], indirect=True
+)

@@ -27,7 +27,7 @@ def test_cancelled_job_is_never_sent(shop: Shop, open_shop: OpenShop) -> None:
     with other.transaction() as session:  # On SQLite, this keeps other connections from writing.
         session.add(Order(id=1))
         session.flush()
-        verdicts = [other.ship.handle(job.job_id).cancel("refunded") for _ in range(2)]
+        verdicts = [other.ship.handle(job.job_id).cancel("refunded", on_commit=False) for _ in range(2)]
 
     assert verdicts == [Cancelled(job.job_id), Gone(job.job_id)]
     assert [(each.job_id, each.detail) for each in recorder.discarded] == [(job.job_id, "refunded")]

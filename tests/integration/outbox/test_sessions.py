@@ -5,13 +5,14 @@ import contextlib
 import contextvars
 import gc
 import logging
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from echomq import EchoMQ, EnqueueRequest, Middleware
@@ -20,10 +21,8 @@ from echomq.errors import InvalidOptionError, NotCommittedError, QueueFullError
 from echomq.protocol import Cancelled
 from echomq.testing import memory_app
 from echomq.workflows import chain
-from tests.integration.outbox.shop import Order, Shop, create_engine
+from tests.integration.outbox.shop import Order, Shop, create_engine, sqlite_only, with_async_driver
 from tests.support.servers import RealServer
-
-sqlite_only = pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 
 
 @pytest.fixture(params=[False, True], ids=["on-commit", "outbox"])
@@ -38,17 +37,6 @@ def shop(server: RealServer, database: sa.URL, has_outbox: bool) -> Iterator[Sho
     with contextlib.closing(shop.app):
         yield shop
     shop.engine.dispose()
-
-
-@pytest.fixture
-async def async_engine(shop: Shop, database: sa.URL, has_outbox: bool) -> AsyncIterator[AsyncEngine]:
-    engine = create_async_engine(
-        database.set(drivername="sqlite+aiosqlite") if shop.engine.name == "sqlite" else database
-    )
-    install(shop.app, engine, outbox=has_outbox)
-    yield engine
-    await engine.dispose()
-    await shop.app.aclose()
 
 
 def test_job_is_sent_at_the_commit(shop: Shop, has_outbox: bool) -> None:
@@ -113,7 +101,7 @@ def test_savepoints_keep_or_discard_their_jobs(shop: Shop, has_outbox: bool) -> 
     assert len(shop.rows()) == 3 * has_outbox
 
 
-@pytest.mark.parametrize("database", ["sqlite", pytest.param("postgresql", marks=pytest.mark.postgres)], indirect=True)
+@with_async_driver
 async def test_concurrent_async_sessions_keep_their_jobs_apart(
     shop: Shop, async_engine: AsyncEngine, has_outbox: bool
 ) -> None:
@@ -139,13 +127,15 @@ async def test_concurrent_async_sessions_keep_their_jobs_apart(
 
 
 @sqlite_only
-def test_transaction_that_has_only_read_does_not_hold_jobs(shop: Shop) -> None:
+def test_transaction_that_has_only_read_has_to_be_named(shop: Shop) -> None:
     with Session(shop.engine) as session:
         session.add(order := Order(id=1))
         session.commit()
-        shop.ship.enqueue(order.id)  # Reloading the attribute begins a transaction, which nobody commits.
+        shop.ship.enqueue(order.id)  # The transaction that reloads the attribute does not count.
         session.execute(sa.text("SELECT 1"))
-        shop.ship.enqueue(2)
+        with pytest.raises(InvalidOptionError):
+            shop.ship.enqueue(2)
+        shop.ship.options(on_commit=False).enqueue(2)
         assert shop.complete_jobs() == [1, 2]
 
         shop.ship.options(on_commit=True).enqueue(3)
@@ -170,15 +160,18 @@ def test_closing_a_session_that_has_written_logs_its_discarded_jobs(
 
 
 @sqlite_only
-def test_job_joins_the_most_recently_used_transaction_of_the_engine(shop: Shop, tmp_path: Path) -> None:
+def test_one_of_several_transactions_has_to_be_named(shop: Shop, tmp_path: Path) -> None:
     other_engine = sa.create_engine(f"sqlite:///{tmp_path}/other")
     with Session(shop.engine) as first, Session(shop.engine) as second, Session(other_engine) as unrelated:
         first.add(Order(id=1))
         second.add(Order(id=2))
-        shop.ship.enqueue(2)
-        first.add(Order(id=3))
         unrelated.begin()
-        shop.ship.enqueue(3)
+        named = [shop.ship.options(on_commit=each).message(9) for each in (first, second, unrelated, None, "default")]
+        for messages in (named[:2], *([message] for message in named[2:])):
+            with pytest.raises(InvalidOptionError):
+                shop.ship.enqueue_many(messages)
+        shop.ship.options(on_commit=second).enqueue(2)
+        shop.ship.options(on_commit=first).enqueue(3)
         first.rollback()
         shop.ship.enqueue(4)
         second.commit()
@@ -306,7 +299,7 @@ def test_install_rejects_invalid_arguments(name: str, value: object) -> None:
 
 @sqlite_only
 @pytest.mark.parametrize("change", ["update", "delete"])
-def test_job_waits_for_a_change_to_an_object_from_another_context(shop: Shop, change: str) -> None:
+def test_job_is_not_sent_ahead_of_a_change_to_an_object_from_another_context(shop: Shop, change: str) -> None:
     """FastAPI runs each dependency and the endpoint in a copy of the request's context."""
     with shop.transaction() as session:
         session.add(Order(id=1))
@@ -318,7 +311,9 @@ def test_job_waits_for_a_change_to_an_object_from_another_context(shop: Shop, ch
         else:
             session.delete(order)
 
-        assert shop.ship.enqueue(1).status().awaits_commit
+        with pytest.raises(InvalidOptionError), ThreadPoolExecutor() as pool:
+            pool.submit(lambda loaded: shop.ship.enqueue(loaded.id), order).result()
+        assert shop.ship.options(on_commit=session).enqueue(1).status().awaits_commit
         session.commit()
 
     assert shop.complete_jobs() == [1]
@@ -328,3 +323,49 @@ def test_job_waits_for_a_change_to_an_object_from_another_context(shop: Shop, ch
 def test_error_points_out_an_engine_that_is_not_installed(shop: Shop) -> None:
     with Session(sa.create_engine("sqlite://")).begin(), pytest.raises(InvalidOptionError, match="another engine"):
         shop.ship.options(on_commit=True).enqueue(1)
+
+
+def test_connection_keeps_or_discards_the_jobs_of_its_savepoints(shop: Shop) -> None:
+    with shop.engine.connect() as connection:
+        connection.execute(sa.insert(Order).values(id=1))
+        with connection.begin_nested():
+            shop.ship.enqueue(1)
+        with connection.begin_nested() as savepoint:
+            shop.ship.enqueue(2)
+            savepoint.rollback()
+        assert shop.complete_jobs() == []
+        connection.commit()
+        assert shop.complete_jobs() == [1]
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_failed_commit_of_a_connection_discards_the_job(shop: Shop) -> None:
+    with pytest.raises(sa.exc.IntegrityError), shop.engine.begin() as connection:  # noqa: PT012 - raised by the exit
+        connection.exec_driver_sql("CREATE TABLE pairs (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
+        connection.exec_driver_sql("INSERT INTO pairs VALUES (1), (1)")
+        shop.ship.enqueue(1)
+
+    assert (shop.complete_jobs(), shop.rows()) == ([], [])
+
+
+@sqlite_only
+def test_connection_in_autocommit_holds_no_jobs(shop: Shop) -> None:
+    with shop.engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        connection.execute(sa.insert(Order).values(id=1))
+        shop.ship.enqueue(1)
+        shop.ship.options(on_commit=connection).enqueue(2)
+        assert shop.complete_jobs() == [1, 2]
+
+
+@sqlite_only
+def test_transaction_that_a_test_rolls_back_holds_no_jobs(shop: Shop) -> None:
+    with memory_app(shop.app) as test, shop.engine.connect() as connection:
+        connection.begin()
+        with Session(connection) as session:
+            shop.ship.enqueue(1)
+            session.add(Order(id=2))
+            shop.ship.enqueue(2)
+            session.commit()
+            shop.ship.enqueue(3)
+        assert len(test.drain()) == 3

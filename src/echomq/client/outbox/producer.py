@@ -17,14 +17,17 @@ from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client._sync.clients import SyncClients
 from echomq.client.deferred import DeferredSend, OutboxEntry, RowOutcome
+from echomq.client.outbox.database import Database, Execute, GuardedDatabase
 from echomq.client.outbox.sender import LOG, RowSender
-from echomq.client.outbox.table import Database, Execute, OutboxTable
+from echomq.client.outbox.table import OutboxTable
 from echomq.client.session import Session, SessionManager
 from echomq.errors import EchoMQError, NodeLeaseExpiredError, ShardCountError
 from echomq.protocol.ids import JobId
 from echomq.protocol.outbox.records import Relayed
 from echomq.protocol.shards import ShardLayout
-from echomq.tasks.middleware import Deferral, MiddlewareStack
+from echomq.protocol.sizes import split_batches
+from echomq.tasks.middleware import MiddlewareStack
+from echomq.tasks.transactions import Deferral
 
 __all__ = ["USE_MARKER", "OutboxProducer"]
 
@@ -115,17 +118,32 @@ class OutboxProducer:
         for send in sends:
             send.replace(send_once)
 
-    def divert(self) -> Deferral | None:
-        """Return a deferral that stores jobs in a transaction of their own, or None if the server responds.
+    def divert(self, order_keys: Collection[str], *, in_outage: bool = True) -> Deferral | None:
+        """Return a deferral that stores rows in a transaction of their own, or None if they can be sent directly.
 
         This has to be asked first. After a direct send has failed, its job cannot be stored: it may have arrived.
-        """
-        if self._try(lambda: self._sessions.current.sync.command("TIME")) is not None:
-            return None
-        return Deferral(self._store_alone, lambda send: run_in_thread(partial(self._store_alone, send)))
 
-    def _store_alone(self, send: Callable[[], None]) -> None:
-        _run_alone(self._middleware.outbox_databases[0], partial(self.store, [cast("DeferredSend", send)]))
+        Args:
+            order_keys: The rows join any table that has pending rows with one of these keys.
+            in_outage: Whether to also store them if the server does not respond.
+        """
+        databases = self._middleware.outbox_databases
+
+        def has_pending(execute: Execute) -> bool:
+            table = OutboxTable(execute, self._sessions.namespace)
+            return any(map(table.last_pending, split_batches([*order_keys], len)))
+
+        behind = [create for create in databases if _run_alone(create, has_pending)] if order_keys else []
+        if not behind and (not in_outage or self._responds()):
+            return None
+        store = partial(self._store_alone, (behind or databases)[0])
+        return Deferral(store, lambda send: run_in_thread(partial(store, send)))
+
+    def _responds(self) -> bool:
+        return self._try(lambda: self._sessions.current.sync.command("TIME")) is not None
+
+    def _store_alone(self, create: Callable[[], Database], send: Callable[[], None]) -> None:
+        _run_alone(create, partial(self.store, [cast("DeferredSend", send)]))
         send()
 
     def send_stored(self, job_id: JobId, *, cancel: Collection[str] = ()) -> JobId | RowOutcome:
@@ -251,12 +269,5 @@ class _RequestThread:
 
 
 def _run_alone(create: Callable[[], Database], work: Callable[[Execute], T]) -> T:
-    """Use a new connection and thread, because the caller's connection or event loop may be in use."""
-
-    def run() -> T:
-        with closing(create()) as database:
-            return database.run(lambda execute, _: work(execute))
-
-    future = Future[T]()
-    threading.Thread(target=run_into_future, args=(future, run), name="echomq-outbox-table", daemon=True).start()
-    return future.result()
+    with closing(GuardedDatabase(create)) as database:
+        return database.run(lambda execute, _: work(execute))

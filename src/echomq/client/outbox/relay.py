@@ -10,10 +10,12 @@ from typing import Final, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.redaction import redact
+from echomq.client.outbox.database import Database
 from echomq.client.outbox.sender import LOG, Outcome, RowSender
-from echomq.client.outbox.table import ClaimedRow, Database, ListedRow, OutboxTable, RowState
+from echomq.client.outbox.table import ClaimedRow, ListedRow, OutboxTable, RowState
 from echomq.client.records.activity import OutboxStatus
-from echomq.errors import DecodeError, ServerError, ShardCountError
+from echomq.client.records.outbox import OutboxRow
+from echomq.errors import DecodeError, EchoMQError, ServerError, ShardCountError
 from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.outbox.records import NotRelayed, Relayed
 from echomq.tasks.middleware import DiscardedJob, MiddlewareStack
@@ -23,7 +25,7 @@ __all__ = ["Relay"]
 T = TypeVar("T")
 
 LEASE_MS = 5_000
-"""How long other relays leave claimed rows alone. It only saves work: sending a row twice is harmless."""
+"""How long other relays leave claimed rows alone. It only saves work: enqueueing a row twice is harmless."""
 
 _BATCH_SIZE: Final = 200
 _MIN_RETRY_DELAY_MS: Final = 1_000
@@ -75,7 +77,7 @@ class Relay:
         count = 0
         for rows, _ in self._failed(job_ids):
             self._mark_done(rows)
-            for claimed in rows:
+            for claimed in (each for each in rows if not each.row.is_change):
                 discarded = DiscardedJob(claimed.row.job_id, DiscardReason.NOT_SENT, "dropped from the outbox")
                 self._middleware.run_discard_hooks(discarded)
             self._delete(rows)
@@ -107,7 +109,7 @@ class Relay:
                     self._middleware.run_discard_hooks(discarded)
             elif outcome is NotRelayed.BLOCKED:
                 blocked.append(claimed)
-            elif (reason := _describe_rejection(outcome)) is not None:
+            elif (reason := _describe_rejection(outcome, claimed.row)) is not None:
                 delay_ms = min(_MIN_RETRY_DELAY_MS << min(claimed.failures, 16), _MAX_RETRY_DELAY_MS)
                 rejected[reason, delay_ms].append(claimed)
         self._mark_done(sent)
@@ -137,11 +139,11 @@ class Relay:
         return self._database.run(lambda execute, lock: work(OutboxTable(execute, self._namespace, lock)))
 
 
-def _describe_rejection(outcome: Outcome) -> str | None:
+def _describe_rejection(outcome: Outcome, row: OutboxRow) -> str | None:
     """Return why a row was rejected, or None if the reason has nothing to do with that row."""
     if outcome is NotRelayed.ID_TAKEN:
         return "Another job has the same id. This one is sent when that has completed or been removed."
     is_rejection = isinstance(outcome, ServerError) and not outcome.is_server_wide and not outcome.is_transient
-    if is_rejection or isinstance(outcome, DecodeError | ShardCountError):
+    if is_rejection or isinstance(outcome, EchoMQError if row.is_change else DecodeError | ShardCountError):
         return redact(str(outcome)).replace("\0", " ")[:_MAX_ERROR_LENGTH]
     return None

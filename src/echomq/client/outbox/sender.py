@@ -3,6 +3,9 @@
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
+from itertools import groupby
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -17,7 +20,7 @@ from echomq.protocol import Enqueued, Scheduled
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.outbox.calls import SEND_WINDOW_MS, finish_relay, relay
-from echomq.protocol.outbox.records import MarkRule, NotRelayed, Relayed
+from echomq.protocol.outbox.records import MarkRule, NotRelayed, Relayed, StoredCall
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import split_batches
 
@@ -28,6 +31,7 @@ LOG: Final = logging.getLogger("echomq.outbox")
 Outcome = Relayed | NotRelayed | EchoMQError
 
 _DECODER: Final = msgspec.msgpack.Decoder(RowData)
+_NO_CALL: Final = StoredCall("none", [], [])
 _MAX_PUMP_ROUNDS: Final = 5
 
 
@@ -55,6 +59,40 @@ class RowSender:
             EchoMQError: The server is unavailable.
         """
         deadline_ms = max(self._sessions.now_ms() - (SYSTEM_CLOCK.unix_ms() - read_at_ms) + SEND_WINDOW_MS, 0)
+        outcomes: list[Outcome] = []
+        for is_change, group in groupby(rows, attrgetter("is_change")):
+            if is_change:
+                outcomes += [self._send_change(row, deadline_ms) for row in group]
+            else:
+                outcomes += self._send_calls([*group], deadline_ms, is_durable=is_durable, cancels=cancels)
+        return outcomes
+
+    def _send_change(self, row: OutboxRow, deadline_ms: int) -> Outcome:
+        """Check the marker, make the change and set the marker. A crash or a race in between repeats the change."""
+        try:
+            keys, data = self._decode(row)
+            assert data.change is not None
+            use_marker = partial(
+                relay,
+                keys,
+                row.job_id,
+                _NO_CALL,
+                marker_id=row.marker_id,
+                previous=row.previous,
+                deadline_ms=deadline_ms,
+            )
+            if (outcome := self._clients.runner.run(use_marker(mark=MarkRule.NEVER))) != Relayed(is_first=True):
+                return outcome
+            self._clients.apply_change(data.change)
+            return self._clients.runner.run(use_marker(mark=MarkRule.CREATED))
+        except EchoMQError as error:
+            if error.is_transient:  # Each further row would wait for the server again.
+                raise
+            return error
+
+    def _send_calls(
+        self, rows: Sequence[OutboxRow], deadline_ms: int, *, is_durable: bool, cancels: bool
+    ) -> list[Outcome]:
         self._clients.limits.before_enqueue(row.queue for row in rows)
         outcomes: dict[OutboxRow, Outcome] = {}
         decoded: dict[OutboxRow, tuple[QueueKeys, RowData]] = {}
@@ -99,6 +137,8 @@ class RowSender:
     def _decode(self, row: OutboxRow) -> tuple[QueueKeys, RowData]:
         try:
             data = _DECODER.decode(row.data)
+            if data.change is not None:
+                return QueueKeys(data.change.home, self._sessions.namespace), data
             base = data.calls[-1].keys[0].partition(b"}:")[0] + b"}:"
             return self._shards.get(base) or self._shards.setdefault(base, QueueKeys.from_key(base)), data
         except (msgspec.DecodeError, UnicodeError, IndexError, InvalidNameError) as error:

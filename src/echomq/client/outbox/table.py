@@ -3,40 +3,24 @@
 Times are local. They only schedule work and measure the lag, so clock skew cannot lose a job.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from enum import StrEnum
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.client.outbox.database import Execute
 from echomq.client.records.activity import OutboxStatus
 from echomq.client.records.outbox import OutboxRow
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import split_batches
 
-__all__ = ["TABLE_NAME", "ClaimedRow", "Database", "Execute", "ListedRow", "OutboxTable", "RowState"]
-
-T = TypeVar("T")
+__all__ = ["TABLE_NAME", "ClaimedRow", "ListedRow", "OutboxTable", "RowState"]
 
 TABLE_NAME: Final = "echomq_outbox"
-
-Execute = Callable[[str, Sequence[Any]], Sequence[Sequence[Any]]]
-"""Runs a statement that has `%s` placeholders, and returns its rows, if any."""
 
 _COLUMNS: Final = "marker_id, job_id, queue, name, order_key, data"
 _MAX_COUNTED_ROWS: Final = 100_000
 _MAX_ROWS_PER_JOB: Final = 200
-
-
-class Database(Protocol):
-    """A database with an outbox table, as an integration presents it to relays. One thread uses it at a time."""
-
-    def run(self, work: Callable[[Execute, str], T]) -> T:
-        """Call `work` in a transaction, and pass it the clause that locks rows without waiting, or an empty string."""
-        ...
-
-    def close(self) -> None:
-        """Close the connection that `run` may have left open."""
-        ...
 
 
 class RowState(StrEnum):
@@ -78,7 +62,7 @@ class OutboxTable:
         """Store rows, and set their `previous`."""
         last: dict[str, str] = {}
         for batch in split_batches(rows, lambda row: len(row.data)):
-            last |= self._last_pending({row.order_key for row in batch if row.order_key}.difference(last))
+            last |= self.last_pending({row.order_key for row in batch if row.order_key}.difference(last))
             values: list[Any] = []
             for row in batch:
                 if row.order_key:
@@ -89,7 +73,8 @@ class OutboxTable:
             columns = f"{_COLUMNS}, namespace, created_at_ms, state, due_at_ms, failures"
             self._execute(f"INSERT INTO {TABLE_NAME} ({columns}) VALUES {tuples}", values)
 
-    def _last_pending(self, order_keys: Collection[str]) -> dict[str, str]:
+    def last_pending(self, order_keys: Collection[str]) -> dict[str, str]:
+        """Return the marker id of the last pending row of each key that has one."""
         if not order_keys:
             return {}
         found = self._execute(
@@ -114,7 +99,7 @@ class OutboxTable:
     def find(self, job_id: JobId) -> list[OutboxRow]:
         """Return the pending rows of a job or workflow. There can be several if the caller chose its id."""
         condition = f"job_id = %s AND state = '{RowState.PENDING}' ORDER BY id LIMIT {_MAX_ROWS_PER_JOB}"
-        return [claimed.row for claimed in self._read(condition, [str(job_id)])]
+        return [claimed.row for claimed in self._read(condition, [str(job_id)]) if not claimed.row.is_change]
 
     def failed(self, job_ids: Collection[str], *, after: int, limit: int) -> list[ClaimedRow]:
         """Return a page of the pending rows that have failed, of these jobs or else of all."""

@@ -6,12 +6,16 @@ the jobs of tasks and options that it does not know.
 
 import hashlib
 from collections.abc import Sequence
-from typing import Any, Final
+from contextlib import suppress
+from enum import StrEnum
+from typing import Any, Final, cast
 
 import msgspec
 
-from echomq._utils.clock import SYSTEM_RANDOM
-from echomq.protocol import NewJob
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq.client.records.audit import Actor
+from echomq.errors import DecodeError
+from echomq.protocol import NewJob, NewSchedule
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import enqueue_job
 from echomq.protocol.ids import JobId
@@ -19,12 +23,98 @@ from echomq.protocol.keys import QueueKeys, lane_name
 from echomq.protocol.outbox.calls import store_call
 from echomq.protocol.outbox.records import StoredCall
 from echomq.protocol.shards import ShardLayout
+from echomq.protocol.timing import Cron, Every
 from echomq.tasks import Message
 from echomq.tasks.middleware import id_of
 
-__all__ = ["OutboxRow", "RowData", "message_row", "workflow_row"]
+__all__ = [
+    "Action",
+    "Change",
+    "OutboxRow",
+    "RowData",
+    "change_row",
+    "decode_schedule",
+    "encode_schedule",
+    "message_row",
+    "order_key_of",
+    "workflow_row",
+]
 
 _MAX_NAME_LENGTH: Final = 128
+
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=str.__str__).encode  # The hook accepts subclasses, such as JobId.
+
+
+class Action(StrEnum):
+    """What an application can change, apart from enqueueing."""
+
+    SIGNAL = "signal job"
+    CANCEL = "cancel job"
+    CANCEL_WORKFLOW = "cancel workflow"
+    RETRY_WORKFLOW = "retry workflow"
+    REGISTER_SCHEDULE = "register schedule"
+    PAUSE_SCHEDULE = "pause schedule"
+    RESUME_SCHEDULE = "resume schedule"
+    REMOVE_SCHEDULE = "remove schedule"
+
+    @property
+    def subject(self) -> str:
+        """`job`, `workflow` or `schedule`."""
+        return self.split()[1]
+
+
+class Change(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A change that can wait for a commit. It is not a finished call, because its target has to be found first.
+
+    Attributes:
+        queue: The queue of the target. That of a workflow may be unknown.
+        target: The id of the job or workflow, or the name of the schedule.
+        task: The name of the job's task.
+        text: The name of the signal, or the reason of the cancellation.
+        value: The encoded value of the signal, or the encoded schedule.
+        key: Identifies the signal.
+        sender: Who has sent it.
+    """
+
+    action: Action
+    queue: str | None
+    target: str
+    task: str = ""
+    text: str = ""
+    value: bytes = b""
+    key: str | None = None
+    sender: Actor | None = None
+
+    @property
+    def home(self) -> str:
+        """The queue on whose first shard the marker of its row is kept."""
+        return self.queue or "default"
+
+    def order_key(self, namespace: str | None) -> str:
+        """Return the key that keeps the changes of one target in order."""
+        return _hash_key(QueueKeys(self.home, namespace), f"change {self.target}")
+
+
+class _CronSchedule(NewSchedule, frozen=True, kw_only=True, tag="cron"):
+    trigger: Cron
+
+
+class _IntervalSchedule(NewSchedule, frozen=True, kw_only=True, tag="every"):
+    trigger: Every
+
+
+def encode_schedule(schedule: NewSchedule) -> bytes:
+    """Return the `value` of the change that registers a schedule."""
+    tagged = _CronSchedule if isinstance(schedule.trigger, Cron) else _IntervalSchedule
+    return _encode(tagged(**msgspec.structs.asdict(schedule)))
+
+
+def decode_schedule(value: bytes) -> NewSchedule:
+    """Reverse `encode_schedule`, or raise `DecodeError`."""
+    try:
+        return cast("NewSchedule", msgspec.msgpack.decode(value, type=_CronSchedule | _IntervalSchedule))
+    except msgspec.DecodeError as error:
+        raise DecodeError(None, f"its schedule is malformed: {error}") from error
 
 
 class RowData(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -36,6 +126,7 @@ class RowData(msgspec.Struct, frozen=True, omit_defaults=True):
         is_workflow: Whether the calls submit a workflow.
         lane: The job's lane, for its `enqueued` event.
         is_scheduled: Whether the job has a due time, likewise.
+        change: What to do instead of any calls.
     """
 
     calls: list[StoredCall]
@@ -43,14 +134,15 @@ class RowData(msgspec.Struct, frozen=True, omit_defaults=True):
     is_workflow: bool = False
     lane: str | None = None
     is_scheduled: bool = False
+    change: Change | None = None
 
 
 class OutboxRow(msgspec.Struct, eq=False):
-    """A job or workflow in the outbox.
+    """A job, workflow or change in the outbox.
 
     Attributes:
         marker_id: Identifies the row on the server. Unlike the job id, it is never used twice.
-        name: The name of the task or workflow.
+        name: The name of the task or workflow, or the `Action` of a change.
         order_key: Rows that share one are sent in the order in which they were stored.
         data: An encoded `RowData`.
         previous: The marker id of the last earlier row with this order key that was pending when this one was read.
@@ -63,6 +155,13 @@ class OutboxRow(msgspec.Struct, eq=False):
     order_key: str | None
     data: bytes
     previous: str | None = None
+
+    @property
+    def is_change(self) -> bool:
+        """Whether the row changes something that exists."""
+        with suppress(msgspec.DecodeError):
+            return msgspec.msgpack.decode(self.data, type=RowData).change is not None
+        return False
 
 
 def message_row(message: Message[Any], layout: ShardLayout, now_ms: int, *, has_chosen_id: bool) -> OutboxRow:
@@ -88,10 +187,30 @@ def workflow_row(
     return _new_row(keys, workflow_id, name, None, RowData([*map(store_call, calls)], has_chosen_id, is_workflow=True))
 
 
+def change_row(change: Change, namespace: str | None) -> OutboxRow:
+    """Return the row that makes a change. That of a schedule gets a job id of its own, by which operators name it."""
+    is_schedule = change.action.subject == "schedule"
+    job_id = JobId.smallest_at(SYSTEM_CLOCK.unix_ms()) if is_schedule else JobId.parse(change.target)
+    keys, data = QueueKeys(change.home, namespace), RowData([], change=change)
+    return _new_row(keys, job_id, change.action.value, change.order_key(namespace), data)
+
+
+def order_key_of(message: Message[Any], layout: ShardLayout) -> str | None:
+    """Return the order key that the row of a message would have."""
+    if message.definition.limit is None and message.options.unique is None:
+        return None
+    job = message.to_job(id_of(message), b"")
+    return _order_key(layout.route(job), job)
+
+
 def _new_row(keys: QueueKeys, job_id: JobId, name: str, order_key: str | None, data: RowData) -> OutboxRow:
-    encoded = msgspec.msgpack.encode(data)
+    encoded = _encode(data)
     return OutboxRow(SYSTEM_RANDOM.token_hex(16), job_id, keys.queue, name[:_MAX_NAME_LENGTH], order_key, encoded)
 
 
 def _order_key(keys: QueueKeys, job: NewJob) -> str | None:
-    return job.order_key and hashlib.sha256(keys.base + job.order_key.encode()).hexdigest()[:32]
+    return job.order_key and _hash_key(keys, job.order_key)
+
+
+def _hash_key(keys: QueueKeys, name: str) -> str:
+    return hashlib.sha256(keys.base + name.encode()).hexdigest()[:32]
