@@ -27,7 +27,7 @@ from echomq.connector.address import select_url
 from echomq.connector.credentials import CredentialsCallback, select_callback
 from echomq.connector.options import ConnectionOptions, Durability, DurabilityLevel, select_version
 from echomq.errors import InvalidOptionError
-from echomq.protocol import NewSchedule, ScheduleRegistered
+from echomq.protocol import Deferred, NewSchedule, ScheduleRegistered
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys, check_namespace, check_queue
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
@@ -156,7 +156,8 @@ class EchoMQ:
             timedelta. 0 disables retries. Nothing is retried until the application has reached its server once.
         node_id: A fixed node id (0 to 1023) for minting job ids. By default one is leased from the server. Processes
             that share a node id can mint duplicate job ids.
-        max_payload_bytes: The maximum size of a payload or result.
+        max_payload_bytes: The maximum size of a payload or result. Raising it also raises the limit for all results
+            of the durable steps of a job.
         embedded: Whether to use the embedded server if there is no URL. False makes a missing URL an error. Defaults to
             `ECHOMQ_EMBEDDED` (1 or 0). If neither is set, the embedded server is used and a warning is logged.
         home: The state directory of the embedded server. Defaults to `ECHOMQ_HOME`.
@@ -449,7 +450,7 @@ class EchoMQ:
         misfire: MisfirePolicy = DEFAULT_MISFIRE_POLICY,
         overlaps: bool = True,
         **trigger: Unpack[TriggerOptions],
-    ) -> ScheduleRegistered:
+    ) -> ScheduleRegistered | Deferred:
         """Create or update a schedule at run time. Manage it later with `app.schedules(queue)`.
 
         Example:
@@ -466,15 +467,15 @@ class EchoMQ:
             **trigger: Either `every` or `cron`. See `echomq.tasks.TriggerOptions`.
 
         Returns:
-            The registration, including the time of the next run.
+            The registration, including the time of the next run, or `Deferred` if it waits for a database transaction
+            or in the outbox, as an enqueue of the message would.
 
         Raises:
             InvalidNameError: The name is invalid.
             InvalidOptionError: The trigger or an option is invalid.
         """
         schedule = self._build_schedule(name, message, trigger, misfire=misfire, overlaps=overlaps)
-        self.sync_clients.references.check([message.definition])
-        return self.schedules(message.definition.queue).register_many([schedule])[0]
+        return self.sync_clients.register_schedule(message, schedule)
 
     async def aschedule(
         self,
@@ -484,12 +485,10 @@ class EchoMQ:
         misfire: MisfirePolicy = DEFAULT_MISFIRE_POLICY,
         overlaps: bool = True,
         **trigger: Unpack[TriggerOptions],
-    ) -> ScheduleRegistered:
+    ) -> ScheduleRegistered | Deferred:
         """Asynchronous version of `schedule`."""
         schedule = self._build_schedule(name, message, trigger, misfire=misfire, overlaps=overlaps)
-        await self.async_clients.references.check([message.definition])
-        verdicts = await self.aschedules(message.definition.queue).register_many([schedule])
-        return verdicts[0]
+        return await self.async_clients.register_schedule(message, schedule)
 
     def _build_schedule(self, name: str, message: Message[Any], trigger: TriggerOptions, **options: Any) -> NewSchedule:
         shards = self._declared_shards(message.definition.queue) if isinstance(message, Message) else 1

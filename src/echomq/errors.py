@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 __all__ = [
     "CANCELLED",
+    "COMPENSATED",
     "EXPIRED",
     "TIMED_OUT",
     "AlreadyRunningError",
@@ -79,6 +80,7 @@ __all__ = [
     "ShardCountError",
     "SignatureMismatchError",
     "SlotMigratingError",
+    "StepFailedError",
     "TaskMismatchError",
     "TaskProcessExitedError",
     "UnexpectedHelloError",
@@ -703,6 +705,8 @@ class UnknownTaskError(EchoMQError):
 # Part of the wire format: workers store "cancelled: ..." or "expired: ..." as the error of a dead job.
 CANCELLED: Final = "cancelled"
 EXPIRED: Final = "expired"
+COMPENSATED: Final = "compensated"
+"""Precedes the error of a job that has failed and then run clean-up steps."""
 
 _DEAD_SUMMARIES: Final = {CANCELLED: "was cancelled", EXPIRED: "expired before it started"}
 
@@ -747,6 +751,18 @@ class JobFailedError(EchoMQError):
         self.attempts = attempts
 
 
+class StepFailedError(EchoMQError):
+    """The function of a durable step has raised `Fail`, or `Retry` on its last attempt.
+
+    Unlike those, this is an `Exception`, so that the task's clean-up handles it like any other failure of the step.
+    """
+
+    def __init__(self, step: str, reason: str) -> None:
+        super().__init__(f"Step {step!r} failed: {reason}")
+        self.step = step
+        self.reason = reason
+
+
 class WorkflowFailedError(EchoMQError):
     """A step of the workflow failed, or the workflow was cancelled.
 
@@ -754,10 +770,7 @@ class WorkflowFailedError(EchoMQError):
         job_id: The job of a step that failed, or None if the workflow was cancelled.
         task: The task of that step, or None.
         error: The last error of that step, including the traceback, or None.
-        is_awaited: Whether `Context.wait_for` raised it. Another attempt of the job would get the same error.
     """
-
-    is_awaited = False
 
     def __init__(
         self, workflow_id: str, job_id: str | None = None, task: str | None = None, error: str | None = None

@@ -24,9 +24,9 @@ def waiting_order(app: EchoMQ, note: str = "fragile") -> JobHandle[str]:
     @app.task(name="shop.fulfil", queue="orders", backoff=0)
     def fulfil(ctx: Context) -> str:
         ctx.step(f"reserve {note}", lambda: {"note": note, "api_key": SECRET})
-        ctx.step("token", connect, ctx.retries)
+        ctx.step("token", lambda: connect(ctx.retries))
         with suppress(ConnectionError):
-            ctx.step("notify", connect, 0)
+            ctx.options(max_attempts=1).step("notify", connect, 0)
         ctx.sleep("settle", 0)
         step = f"review https://ada:{SECRET}@example.com"
         review = ctx.wait_for_signal(step, ["approved", "rejected"], timeout=timedelta(days=2), value_type=str | dict)

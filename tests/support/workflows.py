@@ -7,6 +7,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.shards import ShardLayout
+from echomq.protocol.steps.records import NewRecord, RecordKind
 from echomq.protocol.workflows.calls import draft_workflow
 from echomq.protocol.workflows.records import NewStep, StepJob, Submission, Trigger
 from tests.support.memory_body import MemoryBody
@@ -57,3 +58,8 @@ def seed_of(keys: QueueKeys, calls: Sequence[Call[object]]) -> Seed:
             case _:
                 seed.strings[key] = value
     return seed
+
+
+def child_step(workflow_id: JobId = WORKFLOW, submission: bytes = b"t") -> NewRecord:
+    """Return the step with which a job starts a draft workflow."""
+    return NewRecord("a", RecordKind.WORKFLOW, workflow_id.encode(), submission=submission)

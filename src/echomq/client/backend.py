@@ -16,9 +16,11 @@ from echomq.client._sync.clients import SyncClients
 from echomq.client.deferred import DeferredSends
 from echomq.client.events import AsyncSubscription, Subscription
 from echomq.client.job_stream import astream_events, stream_events
+from echomq.client.outbox.database import GuardedDatabase
 from echomq.client.outbox.producer import OutboxProducer
 from echomq.client.outbox.relay import Relay
 from echomq.client.outbox.sender import RowSender
+from echomq.client.records.outbox import Change
 from echomq.client.results import diagnostics
 from echomq.client.results.common import MAX_POLL_INTERVAL_S, TerminalState
 from echomq.client.results.diagnostics import DEADLOCK_CHECK, LOOKUP_ERRORS, WaitDiagnostics, describe_lookup_error
@@ -80,7 +82,10 @@ class ClientBackend:
     def create_relays(self) -> list[Relay]:
         """Return a relay for each database with an outbox table."""
         databases = self.middleware.outbox_databases if self.get_outbox() else ()
-        return [Relay(create(), self._row_sender, self.middleware, self.sessions.namespace) for create in databases]
+        return [
+            Relay(GuardedDatabase(create), self._row_sender, self.middleware, self.sessions.namespace)
+            for create in databases
+        ]
 
     def send_deferred(
         self, messages: Sequence[Message[Any]], originals: Sequence[Message[Any] | None]
@@ -91,6 +96,10 @@ class ClientBackend:
     def send_deferred_workflow(self, *arguments: Any) -> None:
         """Like `send_deferred`, with the arguments of the graph client's `send`."""
         self.sync.graphs.send(*arguments)
+
+    def send_deferred_change(self, change: Change) -> None:
+        """Like `send_deferred`, for a signal, a cancellation or the like."""
+        self.sync.apply_change(change)
 
     # TaskBackend. The async methods return the producer's coroutine to avoid wrapping it for every job.
 

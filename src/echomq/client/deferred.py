@@ -19,7 +19,7 @@ from echomq.client.records.outbox import OutboxRow
 from echomq.errors import NotCommittedError, ResultTimeoutError
 from echomq.protocol.ids import JobId
 from echomq.protocol.shards import ShardLayout
-from echomq.tasks.middleware import Deferral
+from echomq.tasks.transactions import Deferral
 
 __all__ = ["DeferredSend", "DeferredSends", "Outbox", "OutboxEntry", "RowOutcome", "Unsent"]
 
@@ -81,8 +81,8 @@ class Outbox(Protocol):
         """Return the shards that the application declares."""
         ...
 
-    def divert(self) -> Deferral | None:
-        """Return a deferral that stores jobs at once, or None if the server responds. Blocks for a moment at most."""
+    def divert(self, order_keys: Collection[str], *, in_outage: bool = True) -> Deferral | None:
+        """Return a deferral that stores rows at once, or None if they can be sent directly. Blocks."""
         ...
 
     def send_stored(self, job_id: JobId, *, cancel: Collection[str] = ()) -> JobId | RowOutcome:
@@ -105,8 +105,8 @@ class DeferredSend:
         send: Callable[[], None],
         to_outbox: Callable[[], Sequence[OutboxEntry]],
         *,
-        on_begin: Callable[[], None],
-        forget: Callable[[], None],
+        on_begin: Callable[[], None] = lambda: None,
+        forget: Callable[[], None] = lambda: None,
     ) -> None:
         self._context = copy_context()  # By the time of the send, the caller may have left its span or request.
         self._send = send

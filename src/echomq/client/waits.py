@@ -12,7 +12,6 @@ from echomq._utils.aio import run_in_thread
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client.node_lease import LEASE_WAIT_MS, LeaseFuture
 from echomq.client.registrar import QueueRegistrar
-from echomq.tasks.retry import Fail
 
 __all__ = ["AsyncWaits", "SyncWaits"]
 
@@ -30,11 +29,7 @@ class SyncWaits:
     @staticmethod
     def call_step(function: Callable[[], Any]) -> Any:
         """Return the result of the function of a step."""
-        result = function()
-        if inspect.iscoroutine(result):
-            result.close()
-            raise Fail("`ctx.step` cannot run an async function. Use `await ctx.astep(...)` in an async task.")
-        return result
+        return function()
 
     @staticmethod
     def timeout(_seconds: float) -> AbstractContextManager[None]:

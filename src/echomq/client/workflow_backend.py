@@ -1,18 +1,19 @@
 """Connect workflows and their handles, which do no I/O themselves, to the current session."""
 
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from msgspec.structs import replace
 
 from echomq._utils.aio import BlockingCallGuard
-from echomq.client._async.tasks.graphs import AsyncGraphClient
-from echomq.client._sync.tasks.graphs import SyncGraphClient
+from echomq.client._async.tasks.graphs import AsyncChildWorkflows, AsyncGraphClient
+from echomq.client._sync.tasks.graphs import SyncChildWorkflows, SyncGraphClient
 from echomq.protocol.ids import JobId
 from echomq.tasks import JobHandle, TaskRegistry
 from echomq.tasks.handle import DeferredHandle
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.serialization.tags import TypeRegistry
+from echomq.tasks.transactions import Transactions
 from echomq.tasks.workflows.empty import EMPTY_WORKFLOW_ID, empty_handle
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest
 
@@ -31,6 +32,11 @@ class ClientWorkflowBackend:
         self._guard = BlockingCallGuard()
         self.sync = sync
         self.aio = aio
+
+    @property
+    def transactions(self) -> Transactions:
+        """The application's database transactions."""
+        return self._middleware.transactions
 
     def submit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
         """Submit a workflow."""
@@ -71,13 +77,13 @@ class ClientWorkflowBackend:
         )
         return extended
 
-    def wait_for(self, *arguments: Any, continues: bool) -> Any:
-        """Return the result of a job's child workflow, or raise `Suspend`. Takes the graph client's arguments."""
+    def children(self, queue: str, shard: int, job_id: JobId) -> SyncChildWorkflows:
+        """Return the client for the workflows that a job waits for."""
         self._guard.check("wait_for", "await_for")
-        return self.sync.wait_for(*arguments, continues=continues)
+        return self.sync.children(queue, shard, partial(self.sync.draft_child, queue, shard, job_id))
 
-    async def await_for(self, *arguments: Any, continues: bool) -> Any:
-        """Asynchronous version of `wait_for`."""
+    def achildren(self, queue: str, shard: int, job_id: JobId) -> AsyncChildWorkflows:
+        """Asynchronous version of `children`."""
         in_thread = self._middleware.in_thread
-        wait_for = in_thread(self.sync.wait_for) if in_thread else self.aio.wait_for
-        return await wait_for(*arguments, continues=continues)
+        draft = in_thread(self.sync.draft_child) if in_thread else self.aio.draft_child
+        return self.aio.children(queue, shard, partial(draft, queue, shard, job_id))

@@ -1,7 +1,8 @@
 """The `Context` passed to a running task, and the `Depends` marker for dependency injection."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from contextvars import ContextVar
+from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from types import UnionType
@@ -16,15 +17,17 @@ from echomq._utils.validation import Duration, to_ms, to_unix_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.validation import MAX_TIMESTAMP_MS, check_signal_name, check_step_name
-from echomq.tasks.retry import Fail, Retry, Snooze
+from echomq.tasks.retry import Backoff, Fail, Retry, RetryPolicy, Snooze
 
 __all__ = [
+    "CURRENT_STEP",
     "Context",
     "ContextBackend",
     "ContextJob",
     "Dependency",
     "DependencyOverrides",
     "Depends",
+    "RunningStep",
     "Signal",
     "StepRunner",
     "UpdateKind",
@@ -46,6 +49,7 @@ else:
 UpdateKind = Literal["progress", "log"]
 
 _KEY_NAMESPACE: Final = UUID("6f1c3a52-0d7e-4b8a-9c35-e2a4b7d91f60")
+_NO_OPTIONS: Final[Mapping[str, Any]] = {}
 _MAX_AWAITED_SIGNALS: Final = 100
 
 DependencyOverrides = dict[Callable[..., object], Callable[..., object]]
@@ -65,13 +69,42 @@ class Signal(Generic[T_co]):
     value: T_co
 
 
+@dataclass(slots=True, eq=False)
+class RunningStep:
+    """A call of the function of a durable step.
+
+    Attributes:
+        retries: How many earlier calls have failed.
+        has_seen_stop: Whether the function has read a reason from `Context.cancelled`.
+        nested: The names of the steps that it has called, which are retried with it.
+        outer_transactions: The database transactions that were open when it began.
+    """
+
+    job: object
+    name: str
+    retries: int
+    is_last_attempt: bool
+    outer_transactions: Sequence[object] = ()
+    has_seen_stop: bool = False
+    nested: list[str] = field(default_factory=list)
+
+    @staticmethod
+    def of(job: object) -> "RunningStep | None":
+        """Return the step of a job that the caller is in, if any."""
+        step = CURRENT_STEP.get()
+        return step if step is not None and step.job is job else None
+
+
+CURRENT_STEP: Final[ContextVar[RunningStep | None]] = ContextVar("echomq_step", default=None)
+
+
 class StepRunner(Protocol):
     """Runs the durable steps of one attempt. `Context` documents them. The asyncio runner returns awaitables.
 
     A wait ends after `delay_ms` if that is set, and otherwise at `due_ms`.
     """
 
-    def step(self, name: str, function: Callable[[], Any], /) -> Any:
+    def step(self, name: str, function: Callable[[], Any], options: Mapping[str, Any], /) -> Any:
         """Return the step's result."""
 
     def sleep(self, name: str, delay_ms: int | None, due_ms: int, /) -> Any:
@@ -85,7 +118,7 @@ class StepRunner(Protocol):
     def wait_for(self, name: str, workflow: Any, /) -> Any:
         """Return the workflow's result."""
 
-    def iterate(self, name: str, items: Any, /) -> Any:
+    def iterate(self, name: str, items: Any, key: Callable[[Any], object] | None, /) -> Any:
         """Return an iterator over the remaining items."""
 
     def checkpoint(self, data: bytes, /) -> Any:
@@ -221,9 +254,10 @@ class Context:
         ```
     """
 
-    __slots__ = ("_backend", "_job")
+    __slots__ = ("_backend", "_job", "_step_options")
 
-    def __init__(self, job: ContextJob, backend: ContextBackend) -> None:
+    def __init__(self, job: ContextJob, backend: ContextBackend, step_options: Mapping[str, Any] = _NO_OPTIONS) -> None:
+        self._step_options = step_options
         self._job = job
         self._backend = backend
 
@@ -270,8 +304,11 @@ class Context:
 
     @property
     def retries(self) -> int:
-        """The number of earlier attempts that count toward `max_attempts`: 0 until the job has failed or crashed."""
-        return self._job.retries
+        """The number of earlier attempts that count toward `max_attempts`: 0 until the job has failed or crashed.
+
+        A finished step or item, or a new checkpoint, resets it. Inside a step, it counts the failures of that step.
+        """
+        return (RunningStep.of(self._job) or self._job).retries
 
     @property
     def last_started_token(self) -> int:
@@ -283,8 +320,8 @@ class Context:
 
     @property
     def is_last_attempt(self) -> bool:
-        """Whether the job is dead-lettered if this attempt fails. `Fail` and `never_retry` can end it earlier."""
-        return self._job.is_last_attempt
+        """Whether the job, or the step that the caller is in, has no attempts left if this one fails."""
+        return (RunningStep.of(self._job) or self._job).is_last_attempt
 
     @property
     def enqueued_at(self) -> datetime:
@@ -327,7 +364,9 @@ class Context:
         Async tasks also receive `asyncio.CancelledError`. Sync tasks cannot be interrupted and should check this
         regularly. A task that sees a reason here and then returns None is treated as interrupted, not completed.
         """
-        return self._job.observe_abort()
+        if (reason := self._job.observe_abort()) is not None and (step := RunningStep.of(self._job)) is not None:
+            step.has_seen_stop = True
+        return reason
 
     @property
     def stopping(self) -> bool:
@@ -410,13 +449,42 @@ class Context:
         """Asynchronous version of `checkpoint`."""
         await self._backend.asteps(self._job).checkpoint(_encode_checkpoint(value))
 
+    def options(
+        self,
+        *,
+        max_attempts: int | None = None,
+        backoff: Backoff | Duration | None = None,
+        retry_on: type[BaseException] | tuple[type[BaseException], ...] | None = None,
+        never_retry: type[BaseException] | tuple[type[BaseException], ...] | None = None,
+    ) -> "Context":
+        """Return a context whose steps have these retry options. The task's own are the defaults.
+
+        Example:
+            ```py
+            ctx.options(never_retry=CardDeclined).step("charge", charge, order_id)
+            ```
+
+        Args:
+            max_attempts: How often the function of each step may be called, not counting crashes.
+            backoff: The delay between those calls: a `Backoff`, or seconds or a timedelta for a fixed one.
+            retry_on: Only these exceptions are retried.
+            never_retry: These exceptions are final at once.
+
+        Raises:
+            InvalidOptionError: A value is invalid.
+        """
+        options = {"max_attempts": max_attempts, "backoff": backoff, "retry_on": retry_on, "never_retry": never_retry}
+        RetryPolicy().with_options(options)
+        given = {name: value for name, value in options.items() if value is not None}
+        return Context(self._job, self._backend, {**self._step_options, **given})
+
     @blocking_wait
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function and store its result with the job. Later attempts get that result without calling it.
 
         The step that is in progress when a worker crashes runs again, so pass `idempotency_key(name)` to external
-        APIs. If the function's exception ends the attempt, the retry calls it again. If the task catches the exception
-        and goes on to another step, later attempts get a copy of the exception instead.
+        APIs. A function that raises is retried, with attempts of its own; see `options`. The task only gets the last
+        exception, and later attempts get a copy of it. If the task lets it out, the job is dead.
 
         Args:
             name: Identifies the step within the job, in up to 200 characters. Sleeps, waits and iterations are steps
@@ -427,10 +495,12 @@ class Context:
 
         Raises:
             Fail: The name is used twice, the result cannot be serialized or no longer matches its annotation, or the
-                job would exceed 2,000 steps or 1 MiB of results. The job is dead even if the task catches this.
+                job would exceed 2,000 steps or `max_payload_bytes` of results, or a database transaction has
+                uncommitted changes. The job is dead even if the task catches this.
+            StepFailedError: The function has raised `Fail`.
             asyncio.CancelledError: The job was cancelled, timed out or lost its lease, or the worker has stopped.
         """
-        return cast("T", self._backend.steps(self._job).step(name, _bind(function, args, kwargs)))
+        return cast("T", self._backend.steps(self._job).step(name, _bind(function, args, kwargs), self._step_options))
 
     @overload
     async def astep(
@@ -440,7 +510,8 @@ class Context:
     async def astep(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     async def astep(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Asynchronous version of `step`. A function that is not async is called on the event loop."""
-        return cast("T", await self._backend.asteps(self._job).step(name, _bind(function, args, kwargs)))
+        call = _bind(function, args, kwargs)
+        return cast("T", await self._backend.asteps(self._job).step(name, call, self._step_options))
 
     def idempotency_key(self, name: str) -> str:
         """Return a UUID for the step of this name. It is the same in every attempt, and differs between jobs."""
@@ -512,7 +583,7 @@ class Context:
         """Run a workflow and return its result. The task is suspended as in `sleep`.
 
         Cancelling the job cancels the workflow. Unless the task catches `WorkflowFailedError`, the job is dead at once.
-        If this was its last step, retrying the dead job continues the workflow. Automatic retries never do.
+        Unless a step has cleaned up after that, retrying the dead job continues the workflow.
 
         Args:
             name: The name of this step. See `step`.
@@ -529,25 +600,27 @@ class Context:
         """Asynchronous version of `wait_for`."""
         return cast("T", await self._backend.asteps(self._job).wait_for(name, workflow))
 
-    def iterate(self, name: str, items: Iterable[T]) -> Iterator[T]:
+    def iterate(self, name: str, items: Iterable[T], *, key: Callable[[T], object] | None = None) -> Iterator[T]:
         """Yield the items that no attempt has finished yet. An item is finished when the loop asks for the next one.
 
         If the worker is shutting down, the attempt ends between two items, and another worker continues.
+        A later attempt skips the finished items, so collect results with a plain `for` loop over steps instead.
 
         Args:
-            name: The name of this step. See `step`. An iteration is one step, however many items it has.
-            items: A sequence, or a Django QuerySet, which is read in pages in the order of its primary key. If the
-                finished part of a sequence differs in a later attempt, the iteration starts again.
+            name: The name of this step. See `step`.
+            items: A sequence, or a Django QuerySet, which is read in pages. It may differ between attempts.
+            key: Returns what identifies an item of a sequence. Defaults to its `pk` or `id`, or to the item itself if
+                it is a string, a number, a UUID or a date.
 
         Raises:
-            InvalidOptionError: `items` is something else, or a QuerySet that is ordered, is sliced or yields values
-                without the primary key.
+            InvalidOptionError: `items` is something else, is a sliced QuerySet or has an item without a key. Or it has
+                over 100,000 items, and is neither a range nor a QuerySet in the order of its primary key.
         """
-        return cast("Iterator[T]", self._backend.steps(self._job).iterate(name, items))
+        return cast("Iterator[T]", self._backend.steps(self._job).iterate(name, items, key))
 
-    def aiterate(self, name: str, items: Iterable[T]) -> AsyncIterator[T]:
+    def aiterate(self, name: str, items: Iterable[T], *, key: Callable[[T], object] | None = None) -> AsyncIterator[T]:
         """Asynchronous version of `iterate`, for `async for`."""
-        return cast("AsyncIterator[T]", self._backend.asteps(self._job).iterate(name, items))
+        return cast("AsyncIterator[T]", self._backend.asteps(self._job).iterate(name, items, key))
 
     def snooze(self, delay: Duration) -> NoReturn:
         """Raise `Snooze` to run the job again later, without counting this attempt.

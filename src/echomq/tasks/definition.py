@@ -32,6 +32,7 @@ from echomq.tasks.serialization.hints import (
 from echomq.tasks.serialization.results import ResultCodec
 from echomq.tasks.serialization.signature import TaskSignature, batch_returns_none, inspect_signature
 from echomq.tasks.serialization.tags import TypeRegistry
+from echomq.tasks.transactions import OnCommit, check_on_commit
 from echomq.tasks.unique import Unique, check_unique
 
 __all__ = [
@@ -46,7 +47,6 @@ __all__ = [
     "Upgrade",
     "Upgrades",
     "check_defaults",
-    "check_on_commit",
     "check_options",
     "define_reference",
     "define_task",
@@ -109,7 +109,7 @@ class TaskDefaults(TypedDict, total=False):
     expires_in: Duration | None
     history: HistoryMode
     executor: ExecutorName
-    on_commit: bool | None
+    on_commit: OnCommit
     on_type_mismatch: Literal["error", "warn"]
 
 
@@ -320,7 +320,7 @@ class TaskDefinition:
     schema: TaskSchema
     writer: EnvelopeWriter
     upgrades: Upgrades
-    on_commit: bool | None = None
+    on_commit: Any = None  # An `OnCommit`, which msgspec cannot describe.
     batch: BatchPolicy | None = None
     unique: Unique | None = None
     tags: tuple[str, ...] = ()
@@ -411,7 +411,7 @@ def define_task(
         priority=check_priority(options.get("priority", 0)),
         function=function,
         kind=kind,
-        policy=_retry_policy(options),
+        policy=RetryPolicy().with_options(options),
         timeout_ms=timeout_ms,
         grace_ms=grace_ms,
         result_ttl_ms=result_ttl_ms if has_result or "result_ttl" in own else None,
@@ -499,13 +499,6 @@ def check_options(options: Mapping[str, object], *, extra_names: Sequence[str] =
         raise UnknownOptionError("task", name, value, valid_names, hint=hint)
 
 
-def check_on_commit(value: object) -> bool | None:
-    """Validate the `on_commit` option."""
-    if value is not None and not isinstance(value, bool):
-        raise InvalidOptionError("on_commit", value, "True, False or None")
-    return value
-
-
 def _check_limit(options: TaskOptions, batch: BatchPolicy | None) -> Limit | None:
     limit = options.get("limit")
     if not isinstance(limit, Limit | None):
@@ -590,25 +583,6 @@ def _check_batch_kind(name: str, kind: TaskKind) -> None:
         raise InvalidTaskError(name, 'a batch task cannot use the process executor. Set `executor="thread"`.')
     if kind is TaskKind.GENERATOR:
         raise InvalidTaskError(name, "a batch task cannot be a generator. Use `item.context.progress(...)` instead.")
-
-
-def _retry_policy(options: TaskOptions) -> RetryPolicy:
-    backoff = options.get("backoff")
-    if not isinstance(backoff, Backoff | None):
-        to_ms("backoff", backoff)  # Report an invalid delay under the name that the user wrote.
-        backoff = Backoff.fixed(backoff)
-    retry_on = options.get("retry_on")
-    return RetryPolicy(
-        max_attempts=options.get("max_attempts"),
-        backoff=backoff,
-        retry_on=None if retry_on is None else _as_tuple(retry_on),
-        never_retry=_as_tuple(options.get("never_retry", ())),
-        retry_strategy=options.get("retry_strategy"),
-    )
-
-
-def _as_tuple(types: type[BaseException] | tuple[type[BaseException], ...]) -> tuple[type[BaseException], ...]:
-    return (types,) if isinstance(types, type) else types
 
 
 def _writer_class(compression: object) -> type[EnvelopeWriter]:

@@ -20,10 +20,11 @@ from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import LaneName, check_queue, lane_name
 from echomq.protocol.states import JobState
 from echomq.protocol.tags import check_tags
+from echomq.protocol.waits import WaitKind
 from echomq.tasks.history import JobRecord, error_group, last_error, summarize_error
 from echomq.tasks.job_tags import to_text
 
-__all__ = ["FilterMatcher", "JobFilter", "ListedState"]
+__all__ = ["SCHEDULED_STATES", "FilterMatcher", "JobFilter", "ListedState"]
 
 T = TypeVar("T")
 
@@ -45,15 +46,17 @@ _SCALARS: Final = (*_TEXTS, *_AGES, *_COUNTS)
 
 
 class ListedState(StrEnum):
-    """The state of a job as operators see it, which tells the two kinds of scheduled job apart.
+    """The state of a job as operators see it, which tells the kinds of scheduled job apart.
 
     Attributes:
-        DELAYED: Waiting for a delay to elapse, snoozed or sleeping.
+        DELAYED: Waiting for a delay to elapse, or snoozed.
         RETRYING: Its last attempt failed, and it is waiting for the next one.
+        SLEEPING: Suspended in `Context.sleep`.
+        AWAITING_SIGNAL: Suspended in `Context.wait_for_signal`.
         BLOCKED: Held back by a limit or a pause of its task or key.
         PENDING: Ready and waiting for a worker.
         ACTIVE: Leased to a worker.
-        AWAITING_CHILDREN: Waiting for other jobs. Such a job is only found by its tags.
+        AWAITING_CHILDREN: Suspended in `Context.wait_for`. Also the parent of a flow, which is only found by its tags.
         MOVING: On its way to another queue.
         DEAD: Dead-lettered.
         COMPLETED: It succeeded, and is still in the history.
@@ -61,6 +64,8 @@ class ListedState(StrEnum):
 
     DELAYED = "delayed"
     RETRYING = "retrying"
+    SLEEPING = "sleeping"
+    AWAITING_SIGNAL = "awaiting_signal"
     BLOCKED = "blocked"
     PENDING = "pending"
     ACTIVE = "active"
@@ -73,13 +78,21 @@ class ListedState(StrEnum):
     def of(cls, job: JobRecord) -> "ListedState | None":
         """Return the state of a job, or None if it is in none of these."""
         if job.state is JobState.SCHEDULED:
-            return cls.RETRYING if job.is_retrying else cls.DELAYED
+            return cls.RETRYING if job.is_retrying else _SUSPENDED.get(job.wait, cls.DELAYED)
         return cls.__members__.get(job.state.name)
 
 
+_SUSPENDED: Final[Mapping[WaitKind | None, ListedState]] = {
+    WaitKind.SLEEP: ListedState.SLEEPING,
+    WaitKind.SIGNAL: ListedState.AWAITING_SIGNAL,
+    WaitKind.WORKFLOW: ListedState.AWAITING_CHILDREN,
+}
+SCHEDULED_STATES: Final = (ListedState.DELAYED, ListedState.RETRYING, *_SUSPENDED.values())
+"""The states into which `JobState.SCHEDULED` is divided."""
+
 _STATES: Final[Mapping[str, tuple[ListedState, ...]]] = {
     **{state.value: (state,) for state in ListedState},
-    "scheduled": (ListedState.DELAYED, ListedState.RETRYING),
+    "scheduled": SCHEDULED_STATES,
     "failed": (ListedState.RETRYING, ListedState.DEAD),
     "waiting": (ListedState.PENDING,),
     "running": (ListedState.ACTIVE,),
@@ -94,8 +107,8 @@ class JobFilter:
 
     Attributes:
         queues: Any of these queues. By default, all registered ones.
-        states: Any of these `ListedState` values. `scheduled` stands for delayed and retrying, and `failed` for
-            retrying and dead.
+        states: Any of these `ListedState` values. `scheduled` stands for delayed, retrying, sleeping and awaiting,
+            and `failed` for retrying and dead.
         task: The task name.
         lane: The lane name.
         tags: All of these tags. They are indexed, whereas the other conditions need a scan.

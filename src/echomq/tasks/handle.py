@@ -9,9 +9,10 @@ from echomq._utils.blocking import blocking, blocking_wait
 from echomq._utils.text import AttributeHint
 from echomq._utils.validation import Duration, to_timeout_ms
 from echomq.errors import JobFailedError, ResultNotFoundError
-from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Failed, Finished, Gone, Locked, Removed
+from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Deferred, Failed, Finished, Gone, Locked, Removed
 from echomq.protocol.ids import JobId
 from echomq.tasks.definition import TaskDefinition
+from echomq.tasks.transactions import OnCommit
 
 if TYPE_CHECKING:
     from echomq.protocol.steps.calls import SignalResult
@@ -23,7 +24,7 @@ R = TypeVar("R")
 _Status_co = TypeVar("_Status_co", covariant=True)
 _Cancel_co = TypeVar("_Cancel_co", covariant=True)
 
-CancelResult = Cancelled | CancelRequested | AlreadyDead | Gone | Locked
+CancelResult = Cancelled | CancelRequested | AlreadyDead | Gone | Locked | Deferred
 """The return type of `JobHandle.cancel`."""
 
 
@@ -97,48 +98,54 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         return await self._require_backend().aio.status(self)
 
     @blocking
-    def cancel(self, reason: str = "") -> CancelResult:
+    def cancel(self, reason: str = "", *, on_commit: OnCommit = None) -> CancelResult:
         """Cancel the job. Idempotent.
 
         Args:
-            reason: If the job is running, it is dead-lettered with the error `cancelled: <reason>`.
+            reason: If the job is running or has steps, it is dead-lettered with the error `cancelled: <reason>`.
+            on_commit: The database transaction to wait for, as in `Task.options`.
 
         Returns:
-            `Cancelled` if a waiting job was removed or will not be sent at the commit, `CancelRequested` if its worker
-            was asked to stop it, `AlreadyDead`, `Gone` if the job does not exist, or `Locked` if another client
-            implementation has locked it.
+            `Cancelled` if a waiting job was removed or will not be sent at the commit, `CancelRequested` if a worker
+            will stop it or run its clean-up steps, `AlreadyDead`, `Gone` if the job does not exist, `Locked` if another
+            client implementation has locked it, or `Deferred` if the call waits for a commit or in the outbox.
         """
-        return self._require_backend().sync.cancel(self, reason)
+        return self._require_backend().sync.cancel(self, reason, on_commit)
 
-    async def acancel(self, reason: str = "") -> CancelResult:
+    async def acancel(self, reason: str = "", *, on_commit: OnCommit = None) -> CancelResult:
         """Asynchronous version of `cancel`."""
-        return await self._require_backend().aio.cancel(self, reason)
+        return await self._require_backend().aio.cancel(self, reason, on_commit)
 
     @blocking
-    def signal(self, name: str, value: object = None) -> "SignalResult":
+    def signal(
+        self, name: str, value: object = None, *, key: str | None = None, on_commit: OnCommit = None
+    ) -> "SignalResult | Deferred":
         """Send a signal to `Context.wait_for_signal`. It is stored with the job until the task waits for it.
-
-        Idempotent: the same name and value count once. To send equal values repeatedly, include an id in them.
 
         Args:
             name: 1 to 128 letters, digits and `. _ @ + - : / =`.
             value: Anything that a task can take as an argument, up to 64 KiB. The task validates it.
+            key: Signals with the same name and key count once. Use a webhook's event id, for example.
+            on_commit: The database transaction to wait for, as in `Task.options`.
 
         Returns:
-            `SignalSent`, or `Duplicate` if the job already has this signal. The signal was not stored if the verdict
+            `SignalSent`, `Deferred` if it waits for a commit or in the outbox, or `Duplicate` if the job already has
+            a signal with this name and key. The signal was not stored if the verdict
             is `Gone` (the job has completed or does not exist), `JournalFull` (it has 2,000 signals or 1 MiB of them)
             or `Locked` (it cannot leave the outbox yet). If the job is waiting for signals of other names,
             `SignalSent.awaited_instead` lists them.
 
         Raises:
             ValidationError: The name is invalid, or the value cannot be serialized or is too large.
-            NotCommittedError: The job is waiting for the caller's own transaction.
+            NotCommittedError: The job is waiting for the caller's own transaction, and the signal is not.
         """
-        return cast("SignalResult", self._require_backend().sync.signal(self, name, value))
+        return cast("SignalResult", self._require_backend().sync.signal(self, name, value, key, on_commit))
 
-    async def asignal(self, name: str, value: object = None) -> "SignalResult":
+    async def asignal(
+        self, name: str, value: object = None, *, key: str | None = None, on_commit: OnCommit = None
+    ) -> "SignalResult | Deferred":
         """Asynchronous version of `signal`."""
-        return cast("SignalResult", await self._require_backend().aio.signal(self, name, value))
+        return cast("SignalResult", await self._require_backend().aio.signal(self, name, value, key, on_commit))
 
     def events(self) -> Generator["JobEvent", None, None]:
         """Stream the job's state changes, progress and log lines until it finishes.
@@ -207,8 +214,10 @@ class _HandleClient(Protocol[_Status_co, _Cancel_co]):
 
     def result(self, handle: JobHandle[Any], timeout_ms: int | None, /) -> Any: ...
     def status(self, handle: JobHandle[Any], /) -> _Status_co: ...
-    def cancel(self, handle: JobHandle[Any], reason: str, /) -> _Cancel_co: ...
-    def signal(self, handle: JobHandle[Any], name: str, value: object, /) -> Any: ...
+    def cancel(self, handle: JobHandle[Any], reason: str, on_commit: OnCommit, /) -> _Cancel_co: ...
+    def signal(
+        self, handle: JobHandle[Any], name: str, value: object, key: str | None, on_commit: OnCommit, /
+    ) -> Any: ...
 
 
 class HandleBackend(Protocol):

@@ -2,7 +2,7 @@
 
 import re
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -20,13 +20,15 @@ from echomq.protocol import Finished, HistoryBatch, StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.results.calls import MAX_FAILURES_BYTES
 from echomq.protocol.states import JobState
-from echomq.protocol.waits import Wait, WaitKind
+from echomq.protocol.steps.records import Journal, Record, RecordKind
+from echomq.protocol.waits import WaitKind
 from echomq.tasks.serialization.celery_calls import is_celery_call, read_celery_arguments, read_celery_id
 from echomq.tasks.serialization.codecs import Encoding
 from echomq.tasks.serialization.envelope import MAX_DISPLAYED_BYTES, decode_envelope, peek_task_name
 from echomq.tasks.serialization.values import decode_stored_arguments
 
 __all__ = [
+    "MAX_SHOWN_STEPS",
     "Attempt",
     "CompletedJob",
     "HistoryOptions",
@@ -35,7 +37,9 @@ __all__ = [
     "StoredCompletion",
     "add_failure",
     "decode_completions",
+    "decode_journal",
     "encode_batch",
+    "encode_journal",
     "error_group",
     "error_pattern",
     "error_type",
@@ -48,6 +52,10 @@ __all__ = [
 
 T = TypeVar("T")
 
+MAX_SHOWN_STEPS: Final = 100
+"""How many of a job's latest steps and signals are listed, and kept in the history."""
+
+_MAX_STEP_VALUE_BYTES: Final = 1024
 _EARLIER_ATTEMPTS_HEADER: Final = "earlier-attempts"  # Set on a job that retries other jobs.
 _MAX_FAILURES: Final = 25
 _MAX_ERROR_BYTES: Final = 12 * 1024  # One error always fits the limit, even if it does not compress.
@@ -140,6 +148,8 @@ class JobRecord:
         attempts: The most recent attempts that completed or failed, oldest first. The numbers skip attempts that are
             still running, were snoozed or released, or lost their worker.
         is_retrying: Whether the job is scheduled because its last attempt failed.
+        wait: What else a scheduled job waits for. Internal.
+        stored_steps: The encoded steps of a completed job. Internal; `Inspector.job` decodes them.
     """
 
     job_id: JobId
@@ -156,6 +166,8 @@ class JobRecord:
     attempt_count: int = 0
     attempts: tuple[Attempt, ...] = ()
     is_retrying: bool = False
+    wait: WaitKind | None = None
+    stored_steps: bytes | None = None
 
     @property
     def started_at(self) -> datetime | None:
@@ -240,15 +252,17 @@ class CompletedJob(NamedTuple):
     result: bytes | None
     failures: bytes | None
     last: StoredAttempt
+    steps: bytes | None
 
 
 StoredCompletion = tuple[
-    bytes, int, str, str | None, bytes | None, bytes | None, float | None, float, bytes | None, int
+    bytes, int, str, str | None, bytes | None, bytes | None, float | None, float, bytes | None, int, bytes | None
 ]
-"""Id, token, task, lane, payload, result, start, end, failures and attempt. Workers build one for every job."""
+"""Id, token, task, lane, payload, result, start, end, failures, attempt and steps. Workers build one for every job."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_batch: Final = msgspec.msgpack.Decoder(tuple[str, float, list[StoredCompletion]]).decode
+_decode_records: Final = msgspec.msgpack.Decoder(list[Record]).decode
 _decode_attempts: Final = msgspec.msgpack.Decoder(list[StoredAttempt]).decode
 
 
@@ -267,9 +281,9 @@ def decode_completions(batch: HistoryBatch) -> Iterator[tuple[JobId, CompletedJo
     by_id = {job[0]: job for job in sorted(jobs, key=lambda job: job[1])}
     for job_id in reversed(batch.job_ids):
         if (job := by_id.get(job_id.encode())) is not None:
-            _, _, task, lane, payload, result, started_s, finished_s, failures, attempt = job
+            _, _, task, lane, payload, result, started_s, finished_s, failures, attempt, steps = job
             last = StoredAttempt(attempt, worker, origin_s + (started_s or finished_s), origin_s + finished_s, None)
-            yield job_id, CompletedJob(task, lane, payload, result, failures, last)
+            yield job_id, CompletedJob(task, lane, payload, result, failures, last, steps)
 
 
 def record_from_completion(queue: str, job_id: JobId, job: CompletedJob) -> JobRecord:
@@ -288,7 +302,29 @@ def record_from_completion(queue: str, job_id: JobId, job: CompletedJob) -> JobR
         finished_at=attempts[-1].finished_at,
         attempt_count=earlier + job.last.number,
         attempts=attempts,
+        stored_steps=job.steps,
     )
+
+
+def encode_journal(records: Iterable[Record], *, max_bytes: int, has_values: bool) -> bytes:
+    """Encode as many of a job's latest steps and signals as fit, without their large values."""
+
+    def shorten(record: Record) -> Record:
+        is_kept = len(record.value) <= _MAX_STEP_VALUE_BYTES and (has_values or record.kind is RecordKind.RECEIVED)
+        return record if is_kept else msgspec.structs.replace(record, value=b"")
+
+    listed = [record for record in records if record.kind is not RecordKind.KEYS]
+    kept = [*map(shorten, sorted(listed, key=lambda record: record.saved_at_ms)[-MAX_SHOWN_STEPS:])]
+    while len(encoded := zlib.compress(_encode(kept), 1)) > max_bytes:
+        del kept[: 1 + len(kept) // 4]
+    return encoded
+
+
+def decode_journal(encoded: bytes | None) -> Journal:
+    """Decode the result of `encode_journal`. Anything else is empty."""
+    records = _decode_compressed(encoded, _decode_records)
+    signals = tuple(record for record in records if record.kind is RecordKind.SIGNAL)
+    return Journal(steps=tuple(record for record in records if record.kind is not RecordKind.SIGNAL), signals=signals)
 
 
 def add_failure(failures: bytes | None, attempt: StoredAttempt) -> bytes:
@@ -319,7 +355,8 @@ def record_from_row(queue: str, row: StoredJob) -> JobRecord:
         finished_at=from_unix_ms(row.died_at_ms or None),
         attempt_count=earlier + row.started_attempts,
         attempts=_to_attempts(_decode_failures(row.extra.get(b"failures")), enqueued_at, earlier),
-        is_retrying=row.wait == Wait(WaitKind.RETRY),
+        is_retrying=row.state is JobState.SCHEDULED and row.wait is not None and row.wait.is_retry,
+        wait=None if row.wait is None else row.wait.kind,
     )
 
 
@@ -378,9 +415,13 @@ def _read_arguments(
 
 
 def _decode_failures(failures: bytes | None) -> list[StoredAttempt]:
-    if failures:
+    return _decode_compressed(failures, _decode_attempts)
+
+
+def _decode_compressed(encoded: bytes | None, decode: Callable[[bytes], list[T]]) -> list[T]:
+    if encoded:
         with suppress(zlib.error, msgspec.DecodeError, ValueError):
-            return _decode_attempts(zlib.decompressobj().decompress(failures, _MAX_UNCOMPRESSED_BYTES))
+            return decode(zlib.decompressobj().decompress(encoded, _MAX_UNCOMPRESSED_BYTES))
     return []
 
 

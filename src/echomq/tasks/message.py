@@ -15,11 +15,12 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.tags import MAX_TAGS, check_tags
 from echomq.protocol.validation import check_max_attempts, check_priority
-from echomq.tasks.definition import TaskDefinition, TaskOptions, check_on_commit, timeouts_ms
+from echomq.tasks.definition import TaskDefinition, TaskOptions, timeouts_ms
 from echomq.tasks.job_tags import render_tags
 from echomq.tasks.limits import Limit
 from echomq.tasks.serialization.envelope import StepLink
 from echomq.tasks.serialization.values import decode_stored_arguments
+from echomq.tasks.transactions import OnCommit, check_on_commit
 from echomq.tasks.unique import Unique, check_unique, check_unique_key
 
 __all__ = [
@@ -50,7 +51,7 @@ class EnqueueOptions(TypedDict, total=False):
     headers: Mapping[str, str]
     tags: Sequence[str]
     last_error: str | None
-    on_commit: bool | None
+    on_commit: OnCommit
     wait_for_capacity: Duration | None
     unique: Unique | bool | None
     unique_key: str | int | UUID | None
@@ -86,7 +87,7 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     tags: tuple[str, ...] = ()
     tag_templates: tuple[str, ...] = ()
     last_error: str | None = None
-    on_commit: bool | None = None
+    on_commit: OnCommit = None
     wait_for_capacity_ms: int = 0
     unique: Unique | None = None
     unique_key: str | None = None

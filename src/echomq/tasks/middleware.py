@@ -4,7 +4,7 @@ import inspect
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager, nullcontext
-from typing import Any, ClassVar, Final, NamedTuple, TypeVar
+from typing import Any, ClassVar, Final, TypeVar
 
 import msgspec
 
@@ -17,12 +17,12 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.notices.records import DiscardReason, Subscription
 from echomq.tasks.context import Context
 from echomq.tasks.message import Message, resolve_options
+from echomq.tasks.transactions import Deferral, OnCommit, Transactions, TransactionSource, missing_integration_error
 
-__all__ = ["Deferral", "DiscardedJob", "EnqueueRequest", "Middleware", "MiddlewareStack", "id_of"]
+__all__ = ["DiscardedJob", "EnqueueRequest", "Middleware", "MiddlewareStack", "id_of"]
 
 R = TypeVar("R")
 
-_Send = Callable[[], None]
 _ThreadAdapter = Callable[[Callable[..., Any]], Callable[..., Coroutine[Any, Any, Any]]]
 
 _HOOK_PARAMETERS: Final = {
@@ -43,24 +43,6 @@ _MAY_BE_ASYNC: Final = frozenset({"on_success", "on_retry", "on_failure"})
 
 _log: Final = logging.getLogger("echomq.middleware")
 _log.addFilter(RedactLogFilter())
-
-
-class Deferral(NamedTuple):
-    """The arguments of `EnqueueRequest.defer`."""
-
-    schedule: Callable[[_Send], object]
-    schedule_async: Callable[[_Send], Awaitable[object]] | None
-
-    def apply(self, send: _Send) -> None:
-        """Hand over the function that sends the jobs."""
-        self.schedule(send)
-
-    async def aapply(self, send: _Send) -> None:
-        """Asynchronous version of `apply`."""
-        if self.schedule_async is None:
-            self.schedule(send)
-        else:
-            await self.schedule_async(send)
 
 
 class DiscardedJob(msgspec.Struct, frozen=True):
@@ -115,7 +97,7 @@ class EnqueueRequest:
         *,
         lane: str | None,
         headers: Mapping[str, str] | None,
-        on_commit: bool | None,
+        on_commit: OnCommit,
         decode_arguments: Callable[[], dict[str, Any]],
         schedule: str | None = None,
     ) -> None:
@@ -131,10 +113,11 @@ class EnqueueRequest:
         self._deferral: Deferral | None = None
 
     @property
-    def on_commit(self) -> bool | None:
+    def on_commit(self) -> OnCommit:
         """The `on_commit` option of the call or the task, or None if neither sets it.
 
-        True is an error unless an `on_enqueue` hook reads this or defers the job.
+        Without a database integration, a true value is an error unless an `on_enqueue` hook reads this or defers
+        the job.
         """
         self._ignores_on_commit = False
         return self._on_commit
@@ -167,11 +150,10 @@ class EnqueueRequest:
         """
         self._deferral = self._deferral or Deferral(schedule, schedule_async)
 
-    def _finish(self) -> Deferral | None:
-        """Return the deferral that the hooks have asked for, and check that they have not ignored `on_commit`."""
-        if self._on_commit and self._ignores_on_commit and self._deferral is None:
-            hint = "Use `echomq.contrib.django`, or call `echomq.contrib.sqlalchemy.install(app, engine)`."
-            raise InvalidOptionError("on_commit", True, "unset without a database integration", hint=hint)  # noqa: FBT003
+    def _finish(self, *, has_integration: bool) -> Deferral | None:
+        """Return the deferral that the hooks have asked for, and check that `on_commit` is not ignored."""
+        if self._on_commit and self._ignores_on_commit and self._deferral is None and not has_integration:
+            raise missing_integration_error(self._on_commit)
         return self._deferral
 
 
@@ -201,10 +183,6 @@ class Middleware:
 
     skips_schedules: ClassVar[bool] = False
     is_async_safe: ClassVar[bool] = False
-
-    def _outbox_databases(self) -> Sequence[Callable[[], Any]]:
-        """Return a factory of a `Database` for each table in which this middleware stores jobs. For integrations."""
-        return ()
 
     def _before_enqueue(self) -> None:
         """Run before an enqueue call first contacts the server. For the test isolation of integrations."""
@@ -292,6 +270,7 @@ class MiddlewareStack:
         "has_producer_hooks",
         "outbox_databases",
         "subscription",
+        "transactions",
     )
 
     def __init__(self) -> None:
@@ -303,6 +282,7 @@ class MiddlewareStack:
         self._thread_adapter: _ThreadAdapter | None = None
         self.has_producer_hooks = False
         self.outbox_databases: list[Callable[[], Any]] = []
+        self.transactions = Transactions()
         self.subscription = Subscription()
         """The notices that the server has to keep for the hooks."""
 
@@ -319,10 +299,15 @@ class MiddlewareStack:
         self._items = Declaration.of(type(middleware)).add_to(self._items, middleware)
         self._enqueue_hooks, self._send_hooks = self.hooks("on_enqueue"), self.hooks("around_send")
         self._prepare_hooks = self.hooks("_before_enqueue")
+        self.transactions = Transactions([item for item in self if isinstance(item, TransactionSource)])
         self.find_outbox_databases()
         self.subscription = Subscription(ticks=bool(self._for_ticks()), discards=bool(self.hooks("on_discard")))
         self.has_producer_hooks = bool(
-            self._prepare_hooks or self._enqueue_hooks or self._send_hooks or self.subscription.discards
+            self._prepare_hooks
+            or self._enqueue_hooks
+            or self._send_hooks
+            or self.subscription.discards
+            or self.transactions.sources
         )
         self._may_block = any(
             _overrides(item, name) for item in self if not item.is_async_safe for name in _CALLER_HOOKS
@@ -330,7 +315,7 @@ class MiddlewareStack:
 
     def find_outbox_databases(self) -> None:
         """Update `outbox_databases`, the factories of the databases in which the middleware stores jobs."""
-        self.outbox_databases = [create for hook in self.hooks("_outbox_databases") for create in hook()]
+        self.outbox_databases = [create for source in self.transactions.sources for create in source.outbox_databases()]
 
     def set_thread_adapter(self, adapter: _ThreadAdapter) -> None:
         """Set a function like `sync_to_async`, for a framework that forbids blocking calls on the event loop."""
@@ -355,6 +340,7 @@ class MiddlewareStack:
             type(middleware).__qualname__: module
             for middleware, (_, module, _) in self._items
             if any(_overrides(middleware, name) for name in hooks)
+            or ("on_enqueue" in hooks and isinstance(middleware, TransactionSource))
         }
 
     @contextmanager
@@ -377,11 +363,12 @@ class MiddlewareStack:
                 raise
 
     def run_enqueue_hooks(self, messages: Sequence[Message[R]]) -> tuple[list[Message[R]], Deferral | None]:
-        """Return messages that have ids with their final headers, and the deferral if a hook requested one."""
+        """Return messages that have ids with their final headers, and the deferral if they have to wait."""
+        has_integration = bool(self.transactions.sources)
+        deferral = self._find_transaction(messages) if has_integration else None
         if not self._enqueue_hooks and not any(message.options.on_commit for message in messages):
-            return list(messages), None
+            return list(messages), deferral
         results: list[Message[R]] = []
-        deferral = None
         seen: list[Message[R]] = []
         with self.reporting_unsent(seen):
             for message in messages:
@@ -389,9 +376,16 @@ class MiddlewareStack:
                 request = _request_for(message)
                 for hook in self._enqueue_hooks:
                     hook(request)
-                deferral = request._finish() if deferral is None else deferral  # noqa: SLF001 - hidden from hooks only
+                deferral = deferral or request._finish(has_integration=has_integration)  # noqa: SLF001 - hidden from hooks only
                 results.append(_with_headers(message, request.headers))
         return results, deferral
+
+    def _find_transaction(self, messages: Sequence[Message[Any]]) -> Deferral | None:
+        """The jobs of one call stay together, so the most specific `on_commit` applies to all."""
+        values = {message.options.on_commit for message in messages}
+        if len(named := values - {True, None, False}) > 1:
+            raise InvalidOptionError("on_commit", named, "the same transaction for all jobs of a call")
+        return self.transactions.find(next((each for each in (*named, True, None) if each in values), False))
 
     @contextmanager
     def run_send_hooks(self, messages: Sequence[Message[R]]) -> Iterator[tuple[Sequence[Message[R]], list[JobId]]]:

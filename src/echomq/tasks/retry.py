@@ -1,18 +1,19 @@
 """Retry backoff, and the rules that decide whether a failed job runs again."""
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from msgspec import Struct
+from msgspec.structs import asdict
 
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq._utils.lazy import LazyModule
 from echomq._utils.validation import Duration, to_ms
-from echomq.errors import DecodeError, InvalidOptionError, InvalidResultError, WorkflowFailedError
+from echomq.errors import DecodeError, InvalidOptionError, InvalidResultError
 from echomq.protocol.limits.calls import MAX_PAUSE_MS
 from echomq.protocol.validation import check_max_attempts
 
@@ -26,6 +27,7 @@ else:
 __all__ = [
     "Backoff",
     "ControlFlow",
+    "DeadLetter",
     "Fail",
     "RateLimited",
     "Retry",
@@ -36,6 +38,7 @@ __all__ = [
     "Suspend",
     "decide_retry",
     "find_control_flow",
+    "unwrap_step_error",
 ]
 
 # The attempt is not counted, so a `Retry-After` of 0 would be a busy loop. After the maximum, the job just asks again.
@@ -146,11 +149,15 @@ class Snooze(ControlFlow):
 
 
 class Suspend(Snooze):
-    """Ends an attempt until the wait of a durable step is over. To middleware, it is a snooze."""
+    """Ends an attempt until the wait of a durable step is over. To middleware, it is a snooze.
 
-    def __init__(self, wait: "Suspension", now_ms: int = 0) -> None:
+    If a step has failed and will be retried, `error` is its exception.
+    """
+
+    def __init__(self, wait: "Suspension", now_ms: int = 0, error: BaseException | None = None) -> None:
         super().__init__(max(wait.due_ms - now_ms, 0) / 1000)
         self.wait = wait
+        self.error = error
 
     def __str__(self) -> str:
         return str(self.wait)
@@ -203,6 +210,20 @@ class Fail(ControlFlow):
         self.reason = _check_reason(reason)
 
 
+class DeadLetter(Fail):
+    """Ends a job whose steps have made `error` final. Without an error, `reason` is the job's cancellation."""
+
+    def __init__(self, reason: str, error: BaseException | None = None, *, is_compensated: bool = False) -> None:
+        super().__init__(reason)
+        self.error = error
+        self.is_compensated = is_compensated
+
+
+def unwrap_step_error(error: BaseException) -> BaseException | None:
+    """Return the exception that logs and hooks report for one that has ended an attempt."""
+    return error.error if type(error) is Suspend or type(error) is DeadLetter else error
+
+
 RetryDecision = Retry | Snooze | Fail
 """What to do after a failed attempt."""
 
@@ -230,6 +251,17 @@ class RetryPolicy(Struct, frozen=True, kw_only=True):
         if self.retry_strategy is not None and not callable(self.retry_strategy):
             raise InvalidOptionError("retry_strategy", self.retry_strategy, "a function that takes (error, attempt)")
 
+    def with_options(self, options: Mapping[str, Any]) -> Self:
+        """Return a copy with those of the options that concern retries. Raises `InvalidOptionError`."""
+        changes = {name: options[name] for name in self.__struct_fields__ if options.get(name) is not None}
+        if not isinstance(backoff := changes.get("backoff"), Backoff | None):
+            to_ms("backoff", backoff)  # Report an invalid delay under the name that the user wrote.
+            changes["backoff"] = Backoff.fixed(backoff)
+        for name in ("retry_on", "never_retry"):
+            if isinstance(changes.get(name), type):
+                changes[name] = (changes[name],)
+        return type(self)(**asdict(self) | changes) if changes else self
+
 
 def decide_retry(policy: RetryPolicy, error: BaseException, attempt: int) -> RetryDecision:
     """Decide what happens after an attempt raised `error`. Never raises.
@@ -241,8 +273,7 @@ def decide_retry(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
     3. `never_retry` matches the error, or any member of an exception group: fail.
     4. `retry_strategy` returns or raises a decision.
     5. `retry_on` matches neither the error nor all members of an exception group: fail.
-    6. The error is the failure of a workflow that the job has waited for: fail.
-    7. Retry.
+    6. Retry.
 
     `max_attempts` is not checked here; the server enforces it.
 
@@ -285,8 +316,6 @@ def _apply_rules(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
         return decision
     if policy.retry_on is not None and not _all_match(error, policy.retry_on):
         return Fail(f"not retried: retry_on {_describe_types(policy.retry_on)}")
-    if isinstance(error, WorkflowFailedError) and error.is_awaited:
-        return Fail("retry this job to continue the workflow")
     return Retry(reason=warning)
 
 

@@ -287,8 +287,7 @@ def _describe_state(status: JobStatus) -> WaitReason:
         case JobState.SCHEDULED | JobState.BLOCKED | JobState.PENDING | JobState.ACTIVE:
             return _describe_unfinished(status)
         case JobState.AWAITING_CHILDREN:
-            awaited = f"workflow {status.awaited_workflow}" if status.awaited_workflow else "its child jobs"
-            return WaitReason("awaiting_children", f"waiting for {awaited}")
+            return WaitReason("awaiting_children", "waiting for its child jobs")
         case JobState.MOVING:
             hint = "if the move was interrupted, repeat it, or start a worker on this queue"
             return WaitReason("moving", "being moved to another queue", hint)
@@ -340,10 +339,12 @@ def _describe_unfinished(status: JobStatus) -> WaitReason:
 
 
 def _describe_suspension(status: JobStatus, step: str) -> WaitReason:
-    wait = Suspension(step, signals=status.awaited_signals)
+    if status.awaited_workflow and not status.awaited_signals:
+        return WaitReason("awaiting_children", f"waiting for workflow {status.awaited_workflow}")
+    wait = Suspension(step, signals=status.awaited_signals, is_backoff=status.is_retrying)
     message = f"{wait} until {_format_time(status.due_at_ms)}"
     if not wait.signals:
-        return WaitReason("sleeping", message)
+        return WaitReason("retry_backoff" if wait.is_backoff else "sleeping", message)
     return WaitReason("awaiting_signal", message, f"send it with `echomq job signal {status.job_id} {wait.signals[0]}`")
 
 

@@ -255,7 +255,8 @@ class Task(Generic[P, R]):
             headers: String metadata, available to the task and to middleware as `ctx.headers`.
             tags: Labels to find the job by, such as `["order:12345"]`, in addition to the task's. At most 8 in total.
             last_error: For a delayed job that repeats a failed one, that job's error. It is then listed as retrying.
-            on_commit: Whether middleware, such as the Django integration, waits for the current database transaction.
+            on_commit: The SQLAlchemy session or connection, or the Django alias, whose commit the job waits for.
+                False sends it at once. By default, it waits for the transaction that the caller has open.
             wait_for_capacity: How long to wait while the queue or lane is at its `max_backlog`. By default, enqueueing
                 raises `QueueFullError` immediately.
             unique: True or a `Unique` to drop the job if an equivalent one exists, or False to enqueue it regardless.

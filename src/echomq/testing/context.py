@@ -11,11 +11,11 @@ import msgspec
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client.records.iteration import check_iterable
 from echomq.client.waits import AsyncWaits
-from echomq.errors import InvalidOptionError
+from echomq.errors import InvalidOptionError, StepFailedError
 from echomq.protocol.ids import JobId
 from echomq.protocol.validation import check_step_name
 from echomq.tasks.context import Context, Signal, StepRunner, UpdateKind
-from echomq.tasks.retry import Fail
+from echomq.tasks.retry import Fail, Retry
 from echomq.tasks.workflows.builder import Workflow, build_graph
 
 __all__ = ["FakeJob"]
@@ -149,23 +149,24 @@ class _RecordingBackend:
 
 
 class _FakeSteps:
-    """A `StepRunner` that never suspends the task, and keeps results without serializing them."""
+    """A `StepRunner` that never suspends or retries, and keeps results without serializing them."""
 
     def __init__(self, job: FakeJob) -> None:
         self.job = job
         self._used: set[str] = set()
 
-    def step(self, name: str, function: Callable[[], object]) -> object:
-        with self._claim(name):
-            if name not in self.job.steps:
+    def step(self, name: str, function: Callable[[], object], _options: object = None) -> object:
+        self.claim(name)
+        if name not in self.job.steps:
+            with _converting_failure(name):
                 self.job.steps[name] = function()
-            if isinstance(result := self.job.steps[name], BaseException):
-                raise result
-            return result
+        if isinstance(result := self.job.steps[name], BaseException):
+            raise result
+        return result
 
     def sleep(self, name: str, *_due: object) -> None:
-        with self._claim(name):
-            self.job.sleeps.append(name)
+        self.claim(name)
+        self.job.sleeps.append(name)
 
     def wait_for_signal(self, name: str, signals: tuple[str, ...], *_options: object) -> object:
         def receive() -> Signal[object] | None:
@@ -183,24 +184,26 @@ class _FakeSteps:
         self.job.workflows.append(workflow)
         return self.step(name, reject)
 
-    def iterate(self, name: str, items: Any) -> Iterator[object]:
-        check_iterable(items)
-        with self._claim(name):
-            yield from items
+    def iterate(self, name: str, items: Any, key: Callable[[Any], object] | None) -> Iterator[object]:
+        check_iterable(items, key)
+        self.claim(name)
+        yield from items
 
     def checkpoint(self, data: bytes) -> None:
         self.job.checkpoint = msgspec.json.decode(data)
 
-    @contextmanager
-    def _claim(self, name: str) -> Iterator[None]:
+    def claim(self, name: str) -> None:
         if check_step_name(name) in self._used:
             raise Fail(f"Step {name!r} is used twice. Give each call its own name.")
         self._used.add(name)
-        try:
-            yield
-        except Exception:
-            self._used.remove(name)
-            raise
+
+
+@contextmanager
+def _converting_failure(name: str) -> Iterator[None]:
+    try:
+        yield
+    except (Fail, Retry) as error:
+        raise StepFailedError(name, str(error)) from error
 
 
 class _AsyncSteps:
@@ -215,11 +218,13 @@ class _AsyncSteps:
 
         return call
 
-    async def step(self, name: str, function: Callable[[], object]) -> object:
-        result = None if name in self._steps.job.steps else await AsyncWaits.call_step(function)
+    async def step(self, name: str, function: Callable[[], object], _options: object) -> object:
+        with _converting_failure(name):
+            result = None if name in self._steps.job.steps else await AsyncWaits.call_step(function)
         return self._steps.step(name, lambda: result)
 
-    async def iterate(self, name: str, items: Any) -> AsyncIterator[object]:
-        check_iterable(items)
-        for item in self._steps.iterate(name, items if isinstance(items, Sequence) else [row async for row in items]):
+    async def iterate(self, name: str, items: Any, key: Callable[[Any], object] | None) -> AsyncIterator[object]:
+        check_iterable(items, key)
+        self._steps.claim(name)
+        for item in items if isinstance(items, Sequence) else [row async for row in items]:
             yield item

@@ -340,8 +340,7 @@ class Drain:
             elif isinstance(verdict, Scheduled | Dead):
                 queue.executor.hooks.dispatch_failure(job, action, is_dead=isinstance(verdict, Dead))
             await queue.executor.hooks.wait_idle()
-        is_suspended = type(action) is DeferAction and action.wait is not None  # A task group may have wrapped it.
-        error = None if is_suspended or issubclass(type(job.error), ControlFlow) else job.error
+        error = None if issubclass(type(job.error), ControlFlow) else job.error
         attempt = _describe_attempt(job, action, verdict, error)
         is_batched = job.request is not None and job.request.definition.batch is not None
         is_repeated = is_batched and id(error) in self._error_ids  # One exception can fail a whole batch.

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, assert_never, assert_type
 
 from echomq import EchoMQ, MisfirePolicy
-from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Gone, Locked, ScheduleRegistered
+from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Deferred, Gone, Locked, ScheduleRegistered
 from echomq.protocol.states import JobState
 from echomq.tasks import (
     Backoff,
@@ -112,6 +112,8 @@ async def use_handles(text: JobHandle[str], number: JobHandle[int]) -> None:
     match number.cancel():
         case Cancelled() | CancelRequested() | AlreadyDead() | Gone() | Locked() as verdict:
             print(verdict.job_id)
+        case Deferred():
+            pass
         case other:
             assert_never(other)
     print(sorted({text: 1}, key=str))
@@ -233,8 +235,10 @@ async def schedule(app: EchoMQ) -> None:
         return region
 
     assert_type(await often("us"), str)
-    assert_type(await app.aschedule("n", nightly.message("eu"), every=60, overlaps=False), ScheduleRegistered)
-    assert_type(app.schedule("n", nightly.message("eu"), cron="@daily", tz="UTC"), ScheduleRegistered)
+    assert_type(
+        await app.aschedule("n", nightly.message("eu"), every=60, overlaps=False), ScheduleRegistered | Deferred
+    )
+    assert_type(app.schedule("n", nightly.message("eu"), cron="@daily", tz="UTC"), ScheduleRegistered | Deferred)
 
 
 async def declare_batches(app: EchoMQ) -> None:

@@ -244,8 +244,8 @@ def test_moving_jobs_are_listed_and_counted(app: EchoMQ, send: Task[[int], int])
 def test_signal_and_cancellation_complete_an_interrupted_move(app: EchoMQ, send: Task[[int], int]) -> None:
     signalled, cancelled = send.enqueue(1), send.enqueue(2)
     interrupt_move(app, [signalled])
-    assert signalled.signal("go") == SignalSent(signalled.job_id)
-    assert app.jobs("slow").signal(signalled.job_id, "go") == Duplicate(signalled.job_id)
+    assert signalled.signal("go", key="k") == SignalSent(signalled.job_id)
+    assert app.jobs("slow").signal(signalled.job_id, "go", key="k") == Duplicate(signalled.job_id)
     interrupt_move(app, [cancelled], "other")
     assert cancelled.cancel() == Cancelled(cancelled.job_id)
     assert [job.record.job_id for job in app.inspector().jobs("task:send").jobs] == [signalled.job_id]

@@ -10,7 +10,7 @@ import pytest
 from echomq import Context, EchoMQ, JobFilter, Retry
 from echomq._utils.redaction import REDACTED, Redactor
 from echomq.protocol import Taken
-from echomq.protocol.search.calls import count_retrying
+from echomq.protocol.search.calls import count_scheduled
 from echomq.testing import MemoryApp, memory_app
 from echomq.workflows import chain
 from tests.support.search import find_jobs
@@ -93,8 +93,8 @@ def test_job_is_retrying_only_while_it_waits_because_of_a_failure(memory: Memory
     for _ in range(4):
         (listed,) = inspector.jobs("state:scheduled").jobs
         assert inspector.jobs(f"state:{listed.state}").jobs == (listed,)
-        assert inspector.count("state:retrying") == inspector.count_retrying("mail")
-        seen.append((listed.state, inspector.count_retrying("mail")))
+        assert inspector.count("state:retrying") == inspector.count_scheduled("mail").retrying
+        seen.append((listed.state, inspector.count_scheduled("mail").retrying))
         app.jobs("mail").promote_now(job.job_id)
         memory.drain(raise_errors=False)
     assert seen == [("delayed", 0), ("retrying", 1), ("delayed", 0), ("retrying", 1)]
@@ -106,9 +106,9 @@ def test_retrying_jobs_are_counted_exactly_and_then_sampled(app: EchoMQ) -> None
     task.enqueue_many([()] * 1003)
     fail_pending(app, "boom")
     task.options(delay=3600).enqueue_many([()] * 1100)
-    assert inspector.count_retrying("mail") == 1003
-    assert inspector.count_retrying("mail", max_exact=0) == pytest.approx(1003, abs=25)
-    assert app.session_manager.current.sync.run(count_retrying(app.jobs("mail").keys, start=3000)) == 0
+    assert inspector.count_scheduled("mail").retrying == 1003
+    assert inspector.count_scheduled("mail", max_exact=0).retrying == pytest.approx(1003, abs=25)
+    assert app.session_manager.current.sync.run(count_scheduled(app.jobs("mail").keys, start=3000)).retrying == 0
 
 
 def test_retrying_and_dead_jobs_are_grouped_apart_and_filtered_by_attempts(app: EchoMQ) -> None:
@@ -186,7 +186,7 @@ def test_blocked_job_is_neither_delayed_nor_retrying(memory: MemoryApp, app: Ech
 
     for text in ("", "tag:t", "state:blocked", "tag:t state:blocked"):
         assert [(found.state, found.due_at) for found in app.inspector().jobs(text).jobs] == [("blocked", None)]
-    assert app.inspector().count("state:scheduled") == app.inspector().count_retrying("mail") == 0
+    assert app.inspector().count("state:scheduled") == app.inspector().count_scheduled("mail").retrying == 0
 
 
 def test_moved_job_is_found_by_its_tag_in_the_new_queue(app: EchoMQ) -> None:

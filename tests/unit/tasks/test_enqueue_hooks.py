@@ -144,7 +144,7 @@ def test_deferred_job_survives_an_id_collision(
 
 
 def test_on_commit_option_reaches_the_hook(test: MemoryApp) -> None:
-    seen: list[bool | None] = []
+    seen: list[object] = []
     test.app.add_middleware(Hook(lambda request: seen.append(request.on_commit)))
 
     @test.app.task

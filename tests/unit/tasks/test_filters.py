@@ -14,7 +14,7 @@ from echomq.tasks.serialization.envelope import decode_envelope
 def test_text_round_trips() -> None:
     wanted = JobFilter(
         queues=["mail", "billing"],
-        states=["scheduled", "dead"],
+        states=["delayed", "failed"],
         task="shop.charge",
         lane=7,
         tags=["order:1", "a=b,c"],

@@ -125,7 +125,7 @@ def test_only_an_explicit_retry_revives_an_awaited_step(child_error: BaseExcepti
         job = order.enqueue()
         attempts = jobs.run_for(60, raise_errors=False).for_task(order)
         assert (len(charges), job.status().state) == (1, JobState.DEAD)
-        assert len(attempts) == {"propagate": 2, "snooze": 3, "wrap": 4}[reaction]
+        assert len(attempts) == {"propagate": 2, "snooze": 3, "wrap": 2}[reaction]
         shop.jobs("default").reprocess(job.job_id, reset_attempts=True)
         jobs.run_for(60, raise_errors=False)
         assert (len(charges), job.status().state) == (2, JobState.DEAD)

@@ -1,16 +1,18 @@
 # Generated from client/_async/clients.py by tools/generate_sync.py. Do not edit.
 """Create the clients of an application, and run the requests of job handles."""
 
+import logging
 from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import Any, Final, Protocol, TypeVar
 
-from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq.client._sync.audit import AuditLog
 from echomq.client._sync.bulk import Bulk
 from echomq.client._sync.inspection.history import History, find_completed
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.inspection.status import SyncStatusReader
+from echomq.client._sync.outbox import SyncChangeDeferrer
 from echomq.client._sync.queue.enqueue import SyncEnqueuer
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
@@ -27,21 +29,28 @@ from echomq.client._sync.tasks.producer import SyncProducer
 from echomq.client._sync.tasks.references import SyncReferenceChecker
 from echomq.client._sync.workers import Workers
 from echomq.client.deferred import DeferredSends, Outbox, RowOutcome
+from echomq.client.records.audit import Actor, acting_as, within_action
+from echomq.client.records.outbox import Action, Change, decode_schedule, encode_schedule
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.client.waits import SyncWaits
-from echomq.errors import ResultTimeoutError, TaskMismatchError
-from echomq.protocol import Cancelled, Finished, Gone, Locked, Removed, StoredJob
+from echomq.errors import EchoMQError, ResultTimeoutError, TaskMismatchError, WorkflowNotFoundError
+from echomq.protocol import Cancelled, Deferred, Finished, Gone, JournalFull, Locked, Removed, StoredJob
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import cancel
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.notices.records import DiscardReason
+from echomq.protocol.schedules.records import NewSchedule, ScheduleGone, ScheduleRegistered
+from echomq.protocol.sizes import check_size
 from echomq.protocol.states import JobState
-from echomq.protocol.steps.calls import SignalResult
+from echomq.protocol.steps.calls import SignalResult, send_signal
 from echomq.tasks import CancelResult, HandleBackend, JobHandle, JobStatus, Message
 from echomq.tasks.definition import define_reference
 from echomq.tasks.handle import unwrap_result
 from echomq.tasks.middleware import DiscardedJob
 from echomq.tasks.serialization.envelope import check_task
 from echomq.tasks.serialization.steps import encode_signal
+from echomq.tasks.transactions import OnCommit
 from echomq.tasks.workflows.handle import WorkflowStatus
 
 __all__ = ["SyncClients"]
@@ -50,6 +59,8 @@ T = TypeVar("T")
 
 _MAX_HOPS: Final = 4  # Enough to follow two moves and to complete both.
 _OUTBOX_POLL_INTERVAL_MS = 1_000
+
+_log: Final = logging.getLogger("echomq.outbox")
 
 
 class _Backend(HandleBackend, Protocol):
@@ -64,6 +75,7 @@ class _Backend(HandleBackend, Protocol):
         self, messages: Sequence[Message[Any]], originals: Sequence[Message[Any] | None]
     ) -> list[JobHandle[Any]]: ...
     def send_deferred_workflow(self, *arguments: Any) -> None: ...
+    def send_deferred_change(self, change: Change) -> None: ...
 
 
 class SyncClients:
@@ -123,6 +135,9 @@ class SyncClients:
             subscribed_until=lambda: sessions.current.subscribed_until,
             max_payload_bytes=max_payload_bytes,
         )
+        self._changes = SyncChangeDeferrer(
+            settings.middleware, backend.get_outbox, backend.send_deferred_change, namespace
+        )
         self.graphs = SyncGraphClient(
             jobs,
             self.workflows,
@@ -133,11 +148,12 @@ class SyncClients:
             wait=self._wait_for_workflow,
             send_deferred=backend.send_deferred_workflow,
             deferred=backend.deferred_workflows,
+            changes=self._changes,
             get_outbox=backend.get_outbox,
             max_payload_bytes=max_payload_bytes,
         )
 
-    def select_producer(self, *, on_commit: bool | None) -> SyncProducer | SyncHookedProducer:
+    def select_producer(self, *, on_commit: OnCommit) -> SyncProducer | SyncHookedProducer:
         """Return the producer for the next enqueue. The one with hooks rejects `on_commit` if none of them reads it."""
         return self.hooked_producer if on_commit or self._settings.middleware.has_producer_hooks else self.producer
 
@@ -150,6 +166,7 @@ class SyncClients:
             max_payload_bytes=self._settings.max_payload_bytes,
             directory=self.directory,
             subscription=self._settings.middleware.subscription,
+            defer=self._changes.defer,
         )
 
     def inspector(self) -> Inspector:
@@ -242,13 +259,20 @@ class SyncClients:
         task = handle.definition.name
         return JobStatus(job_id=handle.job_id, state=JobState.PENDING, queue=handle.queue, task=task, awaits_relay=True)
 
-    def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
+    def cancel(self, handle: JobHandle[Any], reason: str, on_commit: OnCommit) -> CancelResult:
         """Cancel the job, or keep it from being sent if it is deferred or in the outbox."""
         if self.unsent_status(handle):
             is_unsent, previous = self._backend.deferred_jobs.swap_cancel_reason(handle.job_id, reason)
             if is_unsent and previous is None:
                 return self._report_cancelled(handle.job_id, reason)
+        cancel(QueueKeys(handle.queue), handle.job_id, reason=reason)  # Validates the reason.
+        change = Change(Action.CANCEL, handle.queue, str(handle.job_id), handle.definition.name, reason)
+        if self._backend.deferred_jobs.find(handle.job_id) is None and self._changes.defer(change, on_commit):
+            return Deferred()
         self._backend.deferred_jobs.wait(handle.job_id)  # Another thread may be sending it.
+        return self._cancel_now(handle, reason)
+
+    def _cancel_now(self, handle: JobHandle[Any], reason: str) -> CancelResult:
         self.check_task(handle)
         verdict = self._change_job(handle, lambda jobs, id_: jobs.cancel(id_, reason=reason), cancels=True)
         if verdict is RowOutcome.CANCELLED:
@@ -260,13 +284,78 @@ class SyncClients:
         self._settings.middleware.run_discard_hooks(DiscardedJob(job_id, DiscardReason.CANCELLED, reason))
         return Cancelled(job_id)
 
-    def signal(self, handle: JobHandle[Any], name: str, value: object) -> SignalResult:
+    def signal(
+        self, handle: JobHandle[Any], name: str, value: object, key: str | None, on_commit: OnCommit
+    ) -> SignalResult | Deferred:
         """Send a signal to the job."""
         encoded = encode_signal(value, handle.definition.schema.types)
+        send_signal(QueueKeys(handle.queue), handle.job_id, name, encoded, key=key)  # Validates the arguments.
+        target = handle.queue, str(handle.job_id), handle.definition.name
+        change = Change(Action.SIGNAL, *target, name, encoded, key or SYSTEM_RANDOM.token_hex(16), Actor.current())
+        if self._changes.defer(change, on_commit):
+            return Deferred()
         self._backend.deferred_jobs.wait(handle.job_id)
+        return self._signal_now(handle, name, encoded, key)
+
+    def _signal_now(self, handle: JobHandle[Any], name: str, value: bytes, key: str | None) -> SignalResult:
         self.check_task(handle)
-        verdict = self._change_job(handle, lambda jobs, id_: jobs.signal(id_, name, encoded))
+        verdict = self._change_job(handle, lambda jobs, id_: jobs.signal(id_, name, value, key=key))
         return Locked(handle.job_id) if isinstance(verdict, RowOutcome) else verdict
+
+    def register_schedule(self, message: Message[Any], schedule: NewSchedule) -> ScheduleRegistered | Deferred:
+        """Implement `EchoMQ.schedule`."""
+        queue = message.definition.queue
+        self.references.check([message.definition])
+        check_size("payload", schedule.payload, self._settings.max_payload_bytes)
+        change = Change(Action.REGISTER_SCHEDULE, queue, schedule.name, value=encode_schedule(schedule))
+        if self._changes.defer(change, message.options.on_commit):
+            return Deferred()
+        return (self.schedules(queue).register_many([schedule]))[0]
+
+    def apply_change(self, change: Change) -> None:
+        """Make a deferred change. Its caller has moved on, so a missing target is only logged.
+
+        Raises:
+            EchoMQError: The change cannot be made now.
+        """
+        verdict: object
+        try:
+            if change.action.subject == "workflow":
+                verdict = self.graphs.apply_change(change)
+            elif change.action.subject == "schedule":
+                verdict = self._apply_to_schedule(change)
+            else:
+                verdict = self._apply_to_job(change)
+        except WorkflowNotFoundError as error:
+            verdict = error
+        if isinstance(verdict, Locked | JournalFull):
+            problem = "is locked or still in the outbox" if isinstance(verdict, Locked) else "has too many signals"
+            raise EchoMQError(f"Cannot {change.action} {change.target}, which {problem}.")
+        if isinstance(verdict, Gone | ScheduleGone | WorkflowNotFoundError):
+            _log.warning("Did not %s %s, which has ended or does not exist", change.action, change.target)
+
+    def _apply_to_schedule(self, change: Change) -> object:
+        schedules = self.schedules(change.home)
+        match change.action:
+            case Action.PAUSE_SCHEDULE:
+                return schedules.pause(change.target, on_commit=False)
+            case Action.RESUME_SCHEDULE:
+                return schedules.resume(change.target, on_commit=False)
+            case Action.REMOVE_SCHEDULE:
+                return schedules.remove(change.target, on_commit=False)
+            case _:
+                return schedules.register_many([decode_schedule(change.value)])
+
+    def _apply_to_job(self, change: Change) -> object:
+        registry = self._settings.registry
+        task = registry.find(change.task)
+        definition = task.definition if task else registry.reference(change.task, queue=change.home, version=1)
+        job_id = JobId.parse(change.target)
+        handle = JobHandle[Any](job_id, definition.on_queue(change.home), is_new=False, backend=self._backend)
+        if change.action is Action.CANCEL:
+            return self._cancel_now(handle, change.text)
+        with acting_as(change.sender or Actor.current()), within_action():
+            return self._signal_now(handle, change.text, change.value, change.key)
 
     def _change_job(
         self, handle: JobHandle[Any], change: Callable[[Jobs, JobId], T], *, cancels: bool = False

@@ -6,13 +6,16 @@ from functools import partial
 from typing import Any, TypeVar
 
 from echomq.client._sync.queue.jobs import Jobs
-from echomq.client.deferred import Outbox
+from echomq.client.deferred import DeferredSend, Outbox, OutboxEntry
+from echomq.client.records.audit import ACTOR
+from echomq.client.records.outbox import Change, change_row, order_key_of
 from echomq.client.waits import SyncWaits
 from echomq.protocol.ids import JobId
 from echomq.tasks import Message
-from echomq.tasks.middleware import Deferral
+from echomq.tasks.middleware import MiddlewareStack
+from echomq.tasks.transactions import Deferral, OnCommit, check_on_commit, missing_integration_error
 
-__all__ = ["check_shard_counts", "defer_in_outage", "find_or_send", "mint_ids"]
+__all__ = ["SyncChangeDeferrer", "check_shard_counts", "divert", "find_or_send", "mint_ids"]
 
 T = TypeVar("T")
 
@@ -26,11 +29,52 @@ def mint_ids(jobs: Jobs, count: int, outbox: Outbox | None) -> list[JobId]:
     return SyncWaits.for_call(partial(outbox.mint_many, jobs.queue, count))
 
 
-def defer_in_outage(messages: Sequence[Message[Any]], outbox: Outbox | None) -> Deferral | None:
-    """Divert jobs that no transaction holds to the outbox, if there is one and the server is unavailable."""
-    if outbox is None or any(message.options.on_commit is False for message in messages):
+def divert(messages: Sequence[Message[Any]], outbox: Outbox | None, *, keeps_order: bool) -> Deferral | None:
+    """Divert jobs that no transaction holds to the outbox, in an outage or if they would overtake its rows."""
+    if outbox is None:
         return None
-    return SyncWaits.for_call(outbox.divert)
+    ordered = messages if keeps_order else ()
+    keys = {key for message in ordered if (key := order_key_of(message, outbox.layout(message.definition.queue)))}
+    in_outage = all(message.options.on_commit is not False for message in messages)
+    return SyncWaits.for_call(partial(outbox.divert, keys, in_outage=in_outage)) if keys or in_outage else None
+
+
+class SyncChangeDeferrer:
+    """Makes signals, cancellations and the like wait for their transaction, or in the outbox, as enqueues do.
+
+    Args:
+        middleware: The application's middleware.
+        get_outbox: Returns the transactional outbox, if one is in use.
+        apply: The synchronous clients' `apply_change`.
+        namespace: The application's namespace.
+    """
+
+    def __init__(
+        self,
+        middleware: MiddlewareStack,
+        get_outbox: Callable[[], Outbox | None],
+        apply: Callable[[Change], None],
+        namespace: str | None,
+    ) -> None:
+        self._middleware = middleware
+        self._get_outbox = get_outbox
+        self._apply = apply
+        self._namespace = namespace
+
+    def defer(self, change: Change, on_commit: OnCommit) -> bool:
+        """Return whether a valid change will be made later. If not, the caller makes it now, as operators always do."""
+        if check_on_commit(on_commit) is False or ACTOR.get() is not None:
+            return False
+        transactions = self._middleware.transactions
+        if on_commit and not transactions.sources:
+            raise missing_integration_error(on_commit)
+        if (deferral := transactions.find(on_commit)) is None and (outbox := self._get_outbox()) is not None:
+            deferral = SyncWaits.for_call(partial(outbox.divert, [change.order_key(self._namespace)]))
+        if deferral is None:
+            return False
+        send = DeferredSend(partial(self._apply, change), lambda: [OutboxEntry(change_row(change, self._namespace))])
+        deferral.apply(send)
+        return True
 
 
 def find_or_send(job_id: JobId, find: Callable[[], T | None], outbox: Outbox | None) -> T | None:

@@ -137,6 +137,14 @@ class Actor(Struct, frozen=True):
             user = None
         return cls(source, user, socket.gethostname())
 
+    @classmethod
+    def current(cls) -> "Actor":
+        """Return the operator on whose behalf the caller acts, or else the user who runs this process."""
+        return ACTOR.get() or cls.local("python")
+
+    def __str__(self) -> str:
+        return f"{' at '.join(filter(None, (self.user, self.address))) or 'unknown'} ({self.source})"
+
 
 ACTOR: Final[ContextVar[Actor | None]] = ContextVar("echomq_actor", default=None)
 """The operator behind the CLI command or dashboard request. None in the application's own code."""
@@ -166,7 +174,7 @@ def _set_variable(variable: ContextVar[T], value: T) -> Iterator[None]:
 
 def create_entry(action: str, target: Mapping[str, object], outcome: Outcome, message: str) -> AuditEntry:
     """Return an entry of bounded size for the current actor."""
-    actor = ACTOR.get() or Actor.local("python")
+    actor = Actor.current()
     fields = {name: str(value) for name, value in list(target.items())[:MAX_TARGET_FIELDS]}
     return AuditEntry(
         time=SYSTEM_CLOCK.now(),

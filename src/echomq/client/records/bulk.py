@@ -11,10 +11,10 @@ from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
 from echomq._utils.validation import check_number
 from echomq.client.records.search import JobScan, ListedJob
-from echomq.errors import CANCELLED, InvalidOptionError, parse_dead_reason
+from echomq.errors import CANCELLED, COMPENSATED, InvalidOptionError, parse_dead_reason
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
-from echomq.tasks.filters import JobFilter, ListedState
+from echomq.tasks.filters import SCHEDULED_STATES, JobFilter, ListedState
 from echomq.tasks.limits import BY_NAME_ERROR
 
 __all__ = [
@@ -48,14 +48,13 @@ class BulkAction(StrEnum):
 
 
 _MAX_SAMPLES: Final = 5
-_SCHEDULED: Final = (ListedState.DELAYED, ListedState.RETRYING)
-_UNFINISHED: Final = (*_SCHEDULED, ListedState.BLOCKED, ListedState.PENDING, ListedState.ACTIVE)
+_UNFINISHED: Final = (*SCHEDULED_STATES, ListedState.BLOCKED, ListedState.PENDING, ListedState.ACTIVE)
 _STATES: Final = {
-    BulkAction.RUN: _SCHEDULED,
+    BulkAction.RUN: SCHEDULED_STATES,
     BulkAction.RETRY: (ListedState.RETRYING, ListedState.DEAD),
-    BulkAction.CANCEL: (*_UNFINISHED, ListedState.AWAITING_CHILDREN),
-    BulkAction.REMOVE: (*_UNFINISHED, ListedState.AWAITING_CHILDREN, ListedState.DEAD),
-    BulkAction.MOVE: (*_SCHEDULED, ListedState.BLOCKED, ListedState.PENDING, ListedState.DEAD),
+    BulkAction.CANCEL: _UNFINISHED,
+    BulkAction.REMOVE: (*_UNFINISHED, ListedState.DEAD),
+    BulkAction.MOVE: (*SCHEDULED_STATES, ListedState.BLOCKED, ListedState.PENDING, ListedState.DEAD),
 }
 # Deleting unfinished jobs has to be asked for. A move reports the jobs that it leaves behind.
 _DEFAULT_STATES: Final = {
@@ -69,6 +68,7 @@ _SKIP_REASONS: Final = {
     "gone": "no longer in the queue",
     "locked": "locked, being moved, or running and must be cancelled first",
     "replaced": "replaced by another job with the same unique key",
+    COMPENSATED: "cleaned up after its failure; add error:compensated to continue regardless",
     "by_name": "enqueued by name without its task's limit or uniqueness; add error:refused to run regardless",
     "workflow": "part of a workflow",
     "unique": "bound to the queue by a unique key",
@@ -213,8 +213,11 @@ class BulkRequest:
             reason = parse_dead_reason(job.record.error or "")
             if reason is not None and not (self.cancelled and reason.kind == CANCELLED):
                 return reason.kind
-            if (job.record.error or "").startswith(BY_NAME_ERROR) and not self.jobs.error:
+            error = job.record.error or ""
+            if error.startswith(BY_NAME_ERROR) and not self.jobs.error:
                 return "by_name"
+            if error.startswith(f"{COMPENSATED}:") and COMPENSATED not in (self.jobs.error or ""):
+                return COMPENSATED
         return None
 
     def is_too_recent(self, job: ListedJob) -> bool:

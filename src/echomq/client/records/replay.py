@@ -5,49 +5,75 @@ attempt, and later runs again from the top while the journal answers the calls t
 """
 
 import asyncio
-import sys
-import traceback
-from collections import Counter
-from collections.abc import Iterator, Sequence
+import inspect
+import logging
+import math
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from contextvars import ContextVar
-from dataclasses import dataclass
 from typing import Any, Final, Literal, Protocol
 
-from echomq.errors import InvalidTaskError
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.text import pluralize
+from echomq.client.records.branches import Branches, Handler
+from echomq.errors import CANCELLED, TIMED_OUT, InvalidTaskError, JobTimeoutError, StepFailedError
 from echomq.protocol import Token
 from echomq.protocol.ids import JobId
-from echomq.protocol.steps.records import MAX_RECORDS, Journal, NewRecord, Record, RecordKind
+from echomq.protocol.steps.records import (
+    MAX_RECORDS,
+    SMALL_VALUE_BYTES,
+    Journal,
+    NewRecord,
+    Record,
+    RecordKind,
+    Suspension,
+)
 from echomq.protocol.validation import check_step_name
-from echomq.tasks.retry import ControlFlow, Fail, Suspend
+from echomq.tasks.context import RunningStep
+from echomq.tasks.retry import (
+    ControlFlow,
+    DeadLetter,
+    Fail,
+    Retry,
+    RetryPolicy,
+    Snooze,
+    Suspend,
+    decide_retry,
+    find_control_flow,
+)
 from echomq.tasks.serialization.codecs import InvalidValueError
-from echomq.tasks.serialization.exceptions import decode_exception, encode_exception
+from echomq.tasks.serialization.exceptions import FailedCalls
 from echomq.tasks.serialization.hints import UnregisteredTypeError
 from echomq.tasks.serialization.steps import codec_for
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.serialization.values import ValueCodec
+from echomq.tasks.transactions import Transaction, Transactions
 
 __all__ = ["JournalReply", "Replay", "RunningAttempt"]
 
 JournalReply = Journal | Literal["full", "lost"]
 """The result of reading or writing the journal, in a form that can be sent to a task process."""
 
-_LIMITS: Final = f"a job can store {MAX_RECORDS:,} steps with 1 MiB of results. Use `ctx.iterate` or store references"
-_MAX_REJECTION_BYTES: Final = 256  # A value of this size fits into a full journal.
-_NOT_FAILURES: Final = (Suspend, asyncio.CancelledError, GeneratorExit)
+_TOO_MANY: Final = f"cannot be stored: a job can have {MAX_RECORDS:,} steps. Use `ctx.iterate`, or several jobs"
+_TOO_LARGE: Final = (
+    "cannot be stored: the job's results are too large. Return references, or raise `EchoMQ(max_payload_bytes=...)`"
+)
+_UNCOMMITTED: Final = (
+    "cannot be recorded while a database transaction has uncommitted changes, which a rollback would undo."
+    " Begin and commit the transaction inside the step"
+)
 _WAITS: Final = (RecordKind.SLEEP, RecordKind.WAIT, RecordKind.WORKFLOW)
 
-_enclosing: Final[ContextVar["Replay | None"]] = ContextVar("echomq_step", default=None)
+_log: Final = logging.getLogger("echomq.worker")
 
 
-class RunningAttempt(Protocol):
-    """The parts of the worker's `ActiveJob` that steps use."""
+class RunningAttempt(Handler, Protocol):
+    """The parts of the worker's `ActiveJob` that steps use. That class documents them."""
 
     job_id: JobId
     token: Token
     task_name: str
     checkpoint_data: bytes | None
-    has_seen_stop: bool
+    cancellation: str | None
 
     @property
     def is_leased(self) -> bool:
@@ -59,63 +85,92 @@ class RunningAttempt(Protocol):
         """Whether the code that is running may use steps."""
         ...
 
-    def observe_abort(self) -> str | None:
-        """Return why the task should stop, if it should, and record that the task has seen it."""
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether the job has no attempts left after this one."""
         ...
 
-
-@dataclass(slots=True, eq=False)
-class _Failure:
-    """A call of a step that has raised in this attempt, or whose stored exception has been raised again."""
-
-    record: NewRecord
-    error: Exception
-    earlier: int
-    """The number of failures that the attempt had when the call began."""
-    is_handled: bool = False
-    """Whether the task has started a step while it was handling the exception."""
+    @property
+    def stop_message(self) -> str | None:
+        """Why the task should stop, if it should."""
+        ...
 
 
 class Replay:
     """The state of an attempt's steps, which its threads and asyncio tasks share.
 
     Attributes:
+        policy: The retry policy of steps that have no options, with `max_attempts` and `backoff` set.
         steps: The stored steps by name.
         signals: The stored signals by the names of their records, oldest first.
         journal: The journal as it was last loaded, or None if it has yet to be.
-        now_ms: The latest time that the server has reported.
-        running: The names of the steps that are in progress.
-        unsaved: The failed calls that have yet to be stored, by the names of their records.
+        loader: The step that is loading it for the first time.
+        replayed_at: When a stored step was last reached, on the monotonic clock.
         interruption: The exception that has ended the attempt. It stands even if the task catches it.
     """
 
-    def __init__(self, attempt: RunningAttempt, types: TypeRegistry) -> None:
+    def __init__(
+        self,
+        attempt: RunningAttempt,
+        types: TypeRegistry,
+        policy: RetryPolicy,
+        transactions: Transactions,
+        *,
+        is_new: bool,
+    ) -> None:
         self.attempt = attempt
         self.types = types
+        self.policy = policy
+        self.branches = Branches(attempt)
         self.steps: dict[str, Record] = {}
         self.signals: dict[str, Record] = {}
-        self.journal = Journal() if attempt.token == 1 else None  # A first attempt has no steps to load.
-        self.now_ms = 0
-        self.running: set[str] = set()
-        self.unsaved: dict[str, NewRecord] = {}
+        self.journal = Journal() if is_new else None
+        self.loader: str | None = None
+        self._replied_at_ms = self._clock_offset_ms = 0
+        self.replayed_at = -math.inf
         self.interruption: BaseException | None = None
-        self._failures: list[_Failure] = []
-        self._failed_calls = Counter[str]()
+        self._transactions = transactions
         self._claims: dict[str, object] = {}
         self._consumers: dict[str, str] = {}
+        # By the name of the step: its error that is being retried, its final error, and the error that it handles.
+        self._retried: dict[str, BaseException] = {}
+        self._failures: dict[str, BaseException] = {}
+        self._cleanups: dict[str, BaseException] = {}
+        # By the name of a failed step: the next step of the task's own function.
+        self._sequels: dict[str, str] = {}
 
     @property
-    def is_in_step(self) -> bool:
-        """Whether the caller is inside a step."""
-        return _enclosing.get() is self
+    def now_ms(self) -> int:
+        """The server's time as of its last reply, plus the time since."""
+        return SYSTEM_CLOCK.monotonic_ms() + self._clock_offset_ms
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether no further step can start."""
+        return self.interruption is not None or self.attempt.stop_message is not None
+
+    @property
+    def enclosing_step(self) -> RunningStep | None:
+        """The step whose function the caller is in, if any."""
+        return RunningStep.of(self.attempt)
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the attempt has reached any step."""
+        return bool(self._claims)
+
+    @property
+    def has_unreached_steps(self) -> bool:
+        """Whether the journal has steps that this attempt has not called."""
+        return any(record.subject not in self._claims for record in list(self.steps.values()))
 
     def apply(self, name: str, reply: JournalReply) -> Journal:
         """Take in a reply to a request of this step, or raise if the attempt cannot continue."""
         if reply == "lost":
             raise self.interrupt(asyncio.CancelledError("the job was removed or claimed again"))
         if reply == "full":
-            raise self.fail(name, f"cannot be stored: {_LIMITS}")
-        self.now_ms = max(self.now_ms, reply.now_ms)
+            raise self.fail(name, _TOO_MANY if len(self.steps) >= MAX_RECORDS else _TOO_LARGE)
+        self._replied_at_ms, self._clock_offset_ms = reply.now_ms, reply.now_ms - SYSTEM_CLOCK.monotonic_ms()
         for record in reply.steps:
             self.steps[record.name] = record
             if record.kind is RecordKind.RECEIVED:
@@ -123,9 +178,118 @@ class Replay:
         self.signals.update({record.name: record for record in reply.signals})
         return reply
 
+    # Starting a step
+
+    @contextmanager
+    def track(self, name: str, kind: RecordKind) -> Iterator[None]:
+        """Reserve a name, and count its step as running."""
+        check_step_name(name)
+        handled = self.branches.handled_error()
+        # The job is about to run again, so it is too early for the steps of a `finally` block.
+        if isinstance(handled, Snooze) or (isinstance(handled, Retry) and not self.attempt.is_last_attempt):
+            self.interrupt(handled)
+        self.check_stop()
+        if not self.attempt.has_journal:
+            raise InvalidTaskError(self.attempt.task_name, "steps and waits cannot be used in a batch task or a hook")
+        if self.enclosing_step and kind in _WAITS:
+            raise self.fail(name, "waits inside another step. Call it from the task's own function")
+        if self._claims.setdefault(name, claim := object()) is not claim:
+            raise self.fail(name, "is used twice. Give each call its own name, such as f'charge-{item_id}'")
+        if (enclosing := self.enclosing_step) is not None:
+            enclosing.nested.append(name)
+        elif handled is not None:
+            self._cleanups[name] = handled
+        elif len(self._failures) > len(self._sequels) and self.branches.is_main:
+            self._sequels = dict.fromkeys(list(self._failures), name) | self._sequels
+        with self.branches.run(name):
+            yield
+
+    def find(self, name: str, kind: RecordKind) -> Record | None:
+        """Return the stored step, or None if it is new."""
+        if (record := self.steps.get(name)) is None:
+            if len(self.steps) >= MAX_RECORDS:
+                raise self.fail(name, _TOO_MANY)
+            return None
+        if kind is not record.kind.call:
+            raise self.fail(name, f"was stored as a {record.kind.call} before. Give the new step another name")
+        self.replayed_at = SYSTEM_CLOCK.monotonic()
+        return record
+
+    def check_committed(self, name: str) -> list[Transaction]:
+        """Return the caller's open transactions, or fail if a rollback could undo what is about to be recorded."""
+        transactions = self._transactions.list_open()
+        if any(transaction.has_changes for transaction in transactions):
+            raise self.fail(name, _UNCOMMITTED)
+        return transactions
+
+    def must_cancel(self, *, is_pause: bool = False) -> bool:
+        """Return whether the job is cancelled, and the caller's unfinished step is no part of a clean-up.
+
+        An `except` block that recovers from an ordinary error may wait for days, so such a pause is cancelled too.
+        """
+        if self.attempt.cancellation is None or self.enclosing_step:
+            return False
+        blocks = self.branches.cleanup_blocks()
+        return "unwinding" not in blocks if is_pause and not self.branches.are_cancelled else not blocks
+
+    # Failures
+
+    def classify_failure(
+        self, step: RunningStep, error: BaseException, policy: RetryPolicy, *, earlier_steps: int
+    ) -> NewRecord:
+        """Return the record for a call that has raised, or raise if the exception is not the step's failure."""
+        message = self.attempt.stop_message
+        if error is self.interruption:
+            raise error
+        if message is not None and message.startswith(TIMED_OUT):
+            error = JobTimeoutError(message).with_traceback(error.__traceback__)
+        elif message is not None and (step.has_seen_stop or not message.startswith(CANCELLED)):
+            raise self.interrupt(asyncio.CancelledError(message))  # The stop is the likely cause.
+        if not isinstance(error, Exception) and find_control_flow(error) is None:
+            raise error
+        calls = step.retries + 1
+        decision = decide_retry(policy, error, calls)
+        if isinstance(decision, Snooze):
+            raise self.interrupt(decision)
+        visible = error if isinstance(error, Exception) else StepFailedError(step.name, str(find_control_flow(error)))
+        value = FailedCalls.of(visible, self.codec(step.name, Any), calls, earlier_steps).encode()
+        if isinstance(decision, Fail) or step.is_last_attempt:
+            self._failures[step.name] = visible.with_traceback(error.__traceback__)
+            return NewRecord(step.name, RecordKind.FAILED, value)
+        self._retried[step.name] = error
+        for name in step.nested:
+            del self._claims[name]
+        assert policy.backoff is not None
+        delay_ms = policy.backoff.delay_ms(calls, SYSTEM_RANDOM) if decision.delay_ms is None else decision.delay_ms
+        return NewRecord(step.name, RecordKind.RETRYING, value, delay_ms)
+
+    def log_retry(self, name: str) -> None:
+        """Report a failure that is retried within the attempt, because other branches have kept that running."""
+        if (error := self._retried.pop(name, None)) is not None:
+            _log.warning("Job %s: retrying a step after %s", self.attempt.job_id, type(error).__name__)
+
+    def final_error(self, record: Record, error: BaseException | None = None) -> BaseException:
+        """Return the exception that a failed step raises in the task. Later attempts get a copy."""
+        name = record.name
+        if name not in self._failures:
+            self._failures[name] = error or FailedCalls.parse(record.value).rebuild(self.codec(name, Any), step=name)
+        return self._failures[name]
+
+    def is_reopened(self, record: Record) -> bool:
+        """Return whether a step has ended the job, which someone has since retried."""
+        return self.journal is not None and 0 < record.revival <= self.journal.revivals
+
+    def mark(self, record: Record, *, ends_job: bool) -> NewRecord:
+        """Return the write that decides whether the next explicit retry reopens a step."""
+        assert self.journal is not None
+        revival = self.journal.revivals + 1 if ends_job else 0
+        return NewRecord(record.name, record.kind, record.value, revival=revival, is_progress=False)
+
+    # Ending the attempt
+
     def interrupt(self, error: BaseException) -> BaseException:
-        """End the attempt, and return the exception to raise. Of several suspensions, the first one applies."""
-        if self.interruption is None or not isinstance(error, Suspend):
+        """End the attempt, and return the exception to raise. The first reason applies, unless a mistake follows."""
+        if self.interruption is None or isinstance(error, Fail):
             self.interruption = error
         return self.interruption
 
@@ -133,97 +297,95 @@ class Replay:
         """Dead-letter the job because of a mistake in its code, which a retry would repeat."""
         return self.interrupt(Fail(f"Step {name!r} {problem}."))
 
-    @contextmanager
-    def track(self, name: str, kind: RecordKind) -> Iterator[None]:
-        """Reserve a name, and count its step as running. After an ordinary error, the task may repeat the call."""
-        check_step_name(name)
-        if not self.attempt.has_journal:
-            if (message := self.attempt.observe_abort()) is not None:
-                raise asyncio.CancelledError(message)
-            raise InvalidTaskError(self.attempt.task_name, "steps and waits cannot be used in a batch task or a hook")
-        is_nested = self.is_in_step
-        if self.interruption is not None and not (is_nested and isinstance(self.interruption, Suspend)):
-            raise self.interruption
-        if is_nested and kind in _WAITS:
-            raise self.fail(name, "waits inside another step. Call it from the task's own function")
-        if self._claims.setdefault(name, claim := object()) is not claim:
-            raise self.fail(name, "is used twice. Give each call its own name, such as f'charge-{item_id}'")
-        if (handled := sys.exception()) is not None:
-            for failure in self._failures:
-                failure.is_handled |= failure.error is handled
-        self.running.add(name)
-        reset_token = _enclosing.set(self)
-        try:
-            yield
-        except Suspend as suspension:
-            raise self.interrupt(suspension) from None
-        except BaseException:
-            del self._claims[name]
-            raise
-        finally:
-            _enclosing.reset(reset_token)
-            self.running.discard(name)
-
-    @contextmanager
-    def track_call(self, name: str) -> Iterator[Exception | None]:
-        """Yield the exception that this call of a step has stored, if any, and note the one that the block raises."""
-        key, earlier, codec = f"{name}\t{self._failed_calls[name] + 1}", len(self._failures), self.codec(name, Any)
-        stored = self.steps.get(key)
-        caught = stored.value if stored is not None and stored.kind is RecordKind.CAUGHT else None
-        try:
-            yield None if caught is None else decode_exception(caught, codec, step=name)
-        except Exception as error:
-            if not self.attempt.has_seen_stop:  # Otherwise the stop is the likely cause.
-                record = NewRecord(key, RecordKind.CAUGHT, caught or encode_exception(error, codec))
-                self._failures.append(_Failure(record, error, earlier))
-                self._failed_calls[name] += 1
-                if caught is None:
-                    self.unsaved[key] = record
-            raise
-
-    def calls_to_repeat(self, error: BaseException) -> list[NewRecord]:
-        """Return the records that make the retry run the failed calls which have ended the attempt with `error`.
-
-        They include the calls that failed alongside, whose exceptions `asyncio.gather` and thread pools discard.
-        """
-        by_error = {id(failure.error): failure for failure in self._failures}
-        causes: set[_Failure] = set()
-        stack, seen = [error], {id(self.interruption)}
-        while stack:
-            if id(each := stack.pop()) not in seen and not isinstance(each, _NOT_FAILURES):
-                seen.add(id(each))
-                if id(each) in by_error:
-                    causes.add(by_error[id(each)])
-                else:
-                    stack.extend(_sources(each))
-        if not causes:
-            return []
-        self.unsaved.clear()
-        since = self._failures[min(failure.earlier for failure in causes) :]
-        repeated = [failure.record for failure in since if failure in causes or not failure.is_handled]
-        return [NewRecord(record.name, RecordKind.FAILED, record.value) for record in repeated]
-
-    def find(self, name: str, kind: RecordKind) -> Record | None:
-        """Return the stored step, or None if it is new and may start."""
-        if (record := self.steps.get(name)) is None:
-            if len(self.steps) >= MAX_RECORDS:
-                raise self.fail(name, f"cannot be stored: {_LIMITS}")
-            self.check_stop()
-        elif kind is not (RecordKind.WAIT if record.kind is RecordKind.RECEIVED else record.kind):
-            raise self.fail(
-                name, f"was stored as a {record.kind} by an earlier attempt. Give the new step another name"
-            )
-        return record
-
     def check_stop(self) -> None:
-        """Interrupt a task that should stop. That happens once, so that it can still clean up in further steps."""
-        if not self.attempt.has_seen_stop and (message := self.attempt.observe_abort()) is not None:
-            raise asyncio.CancelledError(message)
-
-    def check_finished(self) -> None:
-        """Raise the interruption again if the task has caught it and returned, because its result would be wrong."""
+        """Raise if the attempt is ending. Even a clean-up must not start then, because the job will continue."""
+        if (message := self.attempt.stop_message) is not None:
+            self.interrupt(asyncio.CancelledError(message))
         if self.interruption is not None:
             raise self.interruption
+
+    def check_parked(self) -> None:
+        """Raise if a parked branch has to give up. One of them checks whether all are idle, on behalf of the others."""
+        branches = self.branches
+        if not self.attempt.is_leased:  # The task has ended without waiting for this branch.
+            self.interrupt(asyncio.CancelledError(self.attempt.stop_message))
+        elif self.attempt.stop_message is not None or (branches.is_first_parked() and branches.are_idle()):
+            self.resolve_waits()
+        self.check_stop()
+
+    def resolve_waits(self) -> None:
+        """Suspend the job, or else deliver its cancellation. No branch can continue by itself."""
+        cancellation = self.attempt.cancellation
+        if waits := [wait for wait in list(self.branches.parked.values()) if wait is not None]:
+            error = next((self._retried[wait.step] for wait in waits if wait.step in self._retried), None)
+            merged = Suspension.merge(waits, is_cleanup=cancellation is not None)
+            self.interrupt(Suspend(merged, self._replied_at_ms, error))
+        elif cancellation is not None and not (self.branches.are_cancelled or self.is_ending):
+            self.branches.cancel(cancellation)
+
+    def check_finished(self) -> None:
+        """Raise if the task has returned after catching an interruption or its cancellation."""
+        if self.interruption is not None and self.attempt.is_leased:
+            raise self.interruption
+        if self.branches.are_cancelled:
+            raise asyncio.CancelledError(self.attempt.cancellation)
+
+    def conclude(self, error: BaseException) -> tuple[BaseException, list[NewRecord]]:
+        """Return the exception that decides the outcome of an attempt that has raised, and the writes to make."""
+        if self.interruption is not None or isinstance(find_control_flow(error), Snooze):
+            return self.interruption if isinstance(self.interruption, ControlFlow) else error, []
+        if (
+            self.branches.are_cancelled
+            and isinstance(error, asyncio.CancelledError)
+            and self.attempt.stop_message is None
+        ):
+            return DeadLetter(self.attempt.cancellation or ""), []
+        failed = self._find_steps(self._failures, error, follows_context=True)
+        # Without a failed step, nothing would lead a retry into the same `except` block.
+        follows_context = (
+            not (failed or self.branches.are_cancelled) or isinstance(error, Fail) or self.attempt.is_last_attempt
+        )
+        cleanups = self._find_steps(self._cleanups, error, follows_context=follows_context)
+        cleanups += [sequel for step in failed if (sequel := self.steps.get(self._sequels.get(step.name, "")))]
+        reopened = self._to_reopen(failed, has_cleaned_up=bool(cleanups))
+        marks = [self.mark(record, ends_job=True) for record in reopened]
+        if cleanups:
+            reason = f"step {cleanups[0].name!r} has cleaned up after it, which a retry would not undo"
+            if not (failed or self.branches.are_cancelled or isinstance(error, Fail)):
+                reason += "; put the call that failed into a step to retry it first"
+            return DeadLetter(reason, error, is_compensated=True), marks
+        if causes := self._find_steps(self._failures, error, follows_context=False):
+            return DeadLetter(_describe_failure(causes[0]), error), marks
+        return error, marks
+
+    def _find_steps(
+        self, errors: Mapping[str, BaseException], error: BaseException, *, follows_context: bool
+    ) -> list[Record]:
+        """Return the stored steps whose exception in `errors` has led to `error`."""
+        final, seen, unvisited = {*map(id, list(self._failures.values()))}, set(), [error]
+        while unvisited:
+            if id(each := unvisited.pop()) in seen:
+                continue
+            seen.add(id(each))
+            if id(each) not in final:  # If a clean-up step has failed, the failure before it stands.
+                sources = each.__cause__, each.__context__ if follows_context else None
+                unvisited += [source for source in sources if source is not None]
+                unvisited += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+        return [self.steps[name] for name, each in list(errors.items()) if id(each) in seen and name in self.steps]
+
+    def _to_reopen(self, failed: Sequence[Record], *, has_cleaned_up: bool) -> list[Record]:
+        """Add the steps that have failed alongside, whose exceptions `asyncio.gather` and thread pools discard."""
+        starts = [FailedCalls.parse(step.value).earlier_steps for step in failed if step.kind is RecordKind.FAILED]
+        handled = {*map(id, self._cleanups.values())}
+        alongside = [
+            step
+            for step in self.steps.values()
+            if step.kind is RecordKind.FAILED and step not in failed and step.number > min(starts, default=MAX_RECORDS)
+            if id(self._failures.get(step.name)) not in handled
+        ]
+        return [step for step in failed if step.kind is RecordKind.FAILED or not has_cleaned_up] + alongside
+
+    # Values
 
     def codec(self, name: str, hint: object) -> ValueCodec:
         """Return the codec for the value of a step."""
@@ -234,6 +396,9 @@ class Replay:
 
     def encode(self, name: str, codec: ValueCodec, value: object) -> bytes:
         """Serialize the value of a step."""
+        if inspect.iscoroutine(value):
+            value.close()
+            raise self.fail(name, "has an async function. Use `await ctx.astep(...)` in an async task")
         try:
             return codec.encode(value, with_tags=True)
         except InvalidValueError as error:
@@ -260,37 +425,16 @@ class Replay:
             try:
                 codec.decode(signal.value)
             except InvalidValueError as error:  # A typing error in the sender must not dead-letter the job.
-                name, _, digest = signal.name.partition(" ")
-                value = f"{digest} {error.describe()}".encode(errors="replace")[:_MAX_REJECTION_BYTES]
-                rejections[name] = NewRecord(f"{name}\t", RecordKind.REJECTED, value)
+                name, _, signal_id = signal.name.partition(" ")
+                value = f"{signal_id} {error.describe()}".encode(errors="replace")[:SMALL_VALUE_BYTES]
+                rejections[name] = NewRecord(f"{name}\t", RecordKind.REJECTED, value, is_progress=False)
                 continue
             if self._consumers.setdefault(signal.name, wait.name) == wait.name:
                 return signal
         return None
 
-    def continues_workflow(self, step: Record) -> bool:
-        """Return whether a step continues its workflow if that has failed.
 
-        Only an explicit retry does, because the `max_attempts` and `Fail` of the workflow's jobs are final otherwise.
-        If later steps exist, the task has handled the failure, and they may depend on that.
-        """
-        journal = self.journal or Journal()
-        later = [each for each in journal.steps if each.number > step.number and each.kind is not RecordKind.FAILED]
-        return journal.revived_workflow == step.value and not later
-
-
-def _sources(error: BaseException) -> Iterator[BaseException]:
-    """Yield the exceptions that `error` stands for: its members, its cause, and the one that it was raised for.
-
-    An unrelated error in a function that an `except` block calls does not stand for the exception of that block. An
-    `AttributeError` does, because a rebuilt exception can lack attributes.
-    """
-    if isinstance(error, BaseExceptionGroup):
-        yield from error.exceptions
-    if error.__cause__ is not None:
-        yield error.__cause__
-    if (context := error.__context__) is not None and context.__traceback__ is not None:
-        frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-        is_from_handler = frames[-1:] == [context.__traceback__.tb_frame]
-        if is_from_handler or error.__suppress_context__ or isinstance(error, ControlFlow | AttributeError):
-            yield context
+def _describe_failure(step: Record) -> str:
+    if step.kind is RecordKind.WORKFLOW:
+        return "retry this job to continue the workflow"
+    return f"step {step.name!r} failed after {pluralize(FailedCalls.parse(step.value).calls, 'attempt')}"

@@ -6,7 +6,7 @@ from typing import Final
 from echomq.protocol import Position, StoredJob
 from echomq.protocol.limits.records import QueueLimits
 from echomq.protocol.states import JobState
-from echomq.protocol.steps.records import parse_journal
+from echomq.protocol.steps.records import Suspension, parse_journal
 from echomq.protocol.waits import Wait, WaitKind
 from echomq.tasks import JobStatus
 from echomq.tasks.serialization.envelope import peek_task_name
@@ -73,11 +73,15 @@ def _add_wait(status: JobStatus, wait: Wait) -> JobStatus:
             return replace(status, is_retrying=True)
         case WaitKind.FOLLOW, JobState.SCHEDULED:
             return replace(status, follows=wait.detail)
-        case WaitKind.SLEEP | WaitKind.SIGNAL, JobState.SCHEDULED:
-            step, *signals = wait.detail.split("\n")
-            return replace(status, waiting_step=step, awaited_signals=tuple(signals))
-        case WaitKind.WORKFLOW, JobState.AWAITING_CHILDREN:
-            return replace(status, awaited_workflow=wait.detail)
+        case WaitKind.SLEEP | WaitKind.BACKOFF | WaitKind.SIGNAL | WaitKind.WORKFLOW, JobState.SCHEDULED:
+            suspension = Suspension.from_wait(wait)
+            return replace(
+                status,
+                waiting_step=suspension.step,
+                awaited_signals=suspension.signals,
+                awaited_workflow=next(iter(suspension.workflows), None),
+                is_retrying=suspension.is_backoff,
+            )
         case WaitKind.UNKNOWN_TASK, _ if wait.detail.isdecimal():
             return replace(status, unknown_task_count=int(wait.detail))
         case _:

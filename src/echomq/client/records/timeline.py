@@ -11,14 +11,16 @@ from echomq._utils.redaction import Redactor
 from echomq.errors import DecodeError
 from echomq.protocol.steps.records import Record, RecordKind
 from echomq.tasks import JobStatus
-from echomq.tasks.serialization.exceptions import describe_exception
+from echomq.tasks.history import MAX_SHOWN_STEPS
+from echomq.tasks.serialization.exceptions import FailedCalls
 from echomq.tasks.serialization.results import decode_stored_result
 
 __all__ = ["TimelineEntry", "describe_journal"]
 
 _LATEST: Final = datetime.max.replace(tzinfo=UTC)
-_FAILURES: Final = {RecordKind.FAILED: "failed", RecordKind.CAUGHT: "failed, and the task went on"}
-_MAX_ENTRIES: Final = 100
+_FAILURES: Final = {RecordKind.FAILED: "failed", RecordKind.RETRYING: "failed, and has attempts left"}
+_HIDDEN: Final = (RecordKind.REJECTED, RecordKind.KEYS)
+_ENDED: Final = (RecordKind.RESULT, RecordKind.FAILED, RecordKind.SLEPT, RecordKind.RECEIVED)
 _MAX_DECODED_BYTES: Final = 8 * 1024  # Redacting takes time, and a job can have many steps.
 
 
@@ -34,6 +36,9 @@ class TimelineEntry(Struct, frozen=True):
         value: Its result or value, if it has one.
         error: The exception of a failed step, or why a signal was rejected.
         is_waiting: Whether the job is waiting for this step.
+        duration: The seconds that a finished step has taken, including its retries.
+        sender: Who has sent a signal.
+        expects: The shape of the value that a wait accepts.
     """
 
     kind: Literal["step", "signal"]
@@ -44,6 +49,9 @@ class TimelineEntry(Struct, frozen=True):
     value: object = None
     error: str | None = None
     is_waiting: bool = False
+    duration: float | None = None
+    sender: str | None = None
+    expects: str | None = None
 
 
 def describe_journal(status: JobStatus, redactor: Redactor | None) -> tuple[list[TimelineEntry], int]:
@@ -62,12 +70,13 @@ def describe_journal(status: JobStatus, redactor: Redactor | None) -> tuple[list
         name, error = record.subject, None
         if not is_signal:
             summary = _summarize(record, status)
-            error = describe_exception(record.value) if record.kind in _FAILURES else None
+            error = FailedCalls.parse(record.value).describe() if record.kind in _FAILURES and record.value else None
         elif error := undelivered.get(record.name):
             summary = "was rejected"
         else:
             summary = "arrived, and no wait has received it" if record.name in undelivered else "arrived"
-        has_value = is_signal or record.kind is RecordKind.RESULT
+        has_value = record.value and (is_signal or record.kind is RecordKind.RESULT)
+        has_ended = record.kind in _ENDED or (record.kind is RecordKind.CURSOR and not record.value)
         return TimelineEntry(
             "signal" if is_signal else "step",
             hide(name),
@@ -76,20 +85,32 @@ def describe_journal(status: JobStatus, redactor: Redactor | None) -> tuple[list
             from_unix_ms(record.due_ms) if record.due_ms else None,
             _show_value(name, record.value, status.task, redactor) if has_value else None,
             error and hide(error, "error"),
-            is_waiting=not is_signal and record.name == status.waiting_step,
+            is_waiting=_is_waiting(record, status),
+            duration=record.duration_ms / 1000 if has_ended else None,
+            sender=record.sender or None,
+            expects=record.value.decode(errors="replace") if record.kind is RecordKind.WAIT and record.value else None,
         )
 
     # Within a millisecond, a signal precedes the wait that has received it.
-    steps = [step for step in journal.steps if step.kind is not RecordKind.REJECTED]
+    steps = [step for step in journal.steps if step.kind not in _HIDDEN]
     records = sorted([*journal.signals, *steps], key=lambda record: record.saved_at_ms)
-    return [describe(record) for record in records[-_MAX_ENTRIES:]], max(len(records) - _MAX_ENTRIES, 0)
+    return [describe(record) for record in records[-MAX_SHOWN_STEPS:]], max(len(records) - MAX_SHOWN_STEPS, 0)
+
+
+def _is_waiting(record: Record, status: JobStatus) -> bool:
+    """The status names only one of several concurrent waits."""
+    if status.waiting_step is None or record.kind is RecordKind.SIGNAL:
+        return False
+    return record.name == status.waiting_step or (record.due_ms > 0 and status.cancel_reason is None)
 
 
 def _summarize(step: Record, status: JobStatus) -> str:
-    is_waiting = step.name == status.waiting_step
+    is_waiting = _is_waiting(step, status)
     match step.kind:
         case RecordKind.SLEEP:
-            return "is sleeping" if is_waiting else "slept"
+            return "is sleeping" if is_waiting else "began to sleep"
+        case RecordKind.SLEPT:
+            return "slept"
         case RecordKind.WAIT:
             return f"is waiting for {' or '.join(status.awaited_signals)}" if is_waiting else "began to wait"
         case RecordKind.RECEIVED:
@@ -97,7 +118,7 @@ def _summarize(step: Record, status: JobStatus) -> str:
         case RecordKind.WORKFLOW:
             return f"started workflow {step.value.decode(errors='replace'):.40}"
         case RecordKind.CURSOR:
-            return "finished an item" if step.value else "finished all items"
+            return "began to iterate" if step.value else "finished all items"
         case _:
             return _FAILURES.get(step.kind, "completed")
 

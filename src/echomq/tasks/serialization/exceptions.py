@@ -4,7 +4,7 @@ Stored names only select among the exception classes that the process has loaded
 """
 
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import msgspec
 from msgspec import Raw, Struct
@@ -13,7 +13,7 @@ from echomq._utils.text import ellipsize
 from echomq.tasks.serialization.codecs import InvalidValueError
 from echomq.tasks.serialization.values import ValueCodec
 
-__all__ = ["decode_exception", "describe_exception", "encode_exception"]
+__all__ = ["FailedCalls"]
 
 _MAX_MESSAGE_LENGTH: Final = 500
 _MAX_VALUE_BYTES: Final = 4096
@@ -28,29 +28,46 @@ class _StoredException(Struct, omit_defaults=True):
     members: list["_StoredException"] = []
 
 
-def encode_exception(error: Exception, codec: ValueCodec) -> bytes:
-    """Serialize an exception. Arguments and attributes are left out if they are too large or `codec` rejects them."""
-    return msgspec.json.encode(_to_stored(error, codec))
+class FailedCalls(Struct):
+    """The value of a step whose function has raised.
 
+    Attributes:
+        calls: How many calls have failed.
+        earlier_steps: The number of steps that the job had before the first of them.
+        error: The exception of the last one.
+    """
 
-def decode_exception(encoded: bytes, codec: ValueCodec, *, step: str) -> Exception:
-    """Return an instance of the stored class, or else of its nearest base that can be rebuilt."""
-    error = _from_stored(_parse(encoded), codec)
-    vars(error)["__notes__"] = [f"Step {step!r} raised this in an earlier attempt."]
-    return error
+    calls: int = 0
+    earlier_steps: int = 0
+    error: _StoredException = msgspec.field(default_factory=_StoredException)
 
+    @classmethod
+    def of(cls, error: Exception, codec: ValueCodec, calls: int = 1, earlier_steps: int = 0) -> Self:
+        """Copy an exception. Arguments and attributes are left out if they are too large or `codec` rejects them."""
+        return cls(calls, earlier_steps, _to_stored(error, codec))
 
-def describe_exception(encoded: bytes) -> str:
-    """Return the class name and message of a stored exception."""
-    stored = _parse(encoded)
-    return ": ".join(filter(None, [*(name.rpartition(".")[2] for name in stored.classes[:1]), stored.message]))
+    @classmethod
+    def parse(cls, encoded: bytes) -> Self:
+        """Decode the result of `encode`. Never raises."""
+        try:
+            return msgspec.json.decode(encoded, type=cls)
+        except (ValueError, msgspec.MsgspecError, RecursionError):
+            return cls(error=_StoredException(message="the stored exception is corrupt"))
 
+    def encode(self) -> bytes:
+        """Return the value to store."""
+        return msgspec.json.encode(self)
 
-def _parse(encoded: bytes) -> _StoredException:
-    try:
-        return msgspec.json.decode(encoded, type=_StoredException)
-    except (ValueError, msgspec.MsgspecError, RecursionError):
-        return _StoredException(message="the stored exception is corrupt")
+    def rebuild(self, codec: ValueCodec, *, step: str) -> Exception:
+        """Return an instance of the exception's class, or else of its nearest base that can be rebuilt."""
+        error = _from_stored(self.error, codec)
+        vars(error)["__notes__"] = [f"Step {step!r} raised this in an earlier attempt."]
+        return error
+
+    def describe(self) -> str:
+        """Return the class name and message of the exception."""
+        names = [name.rpartition(".")[2] for name in self.error.classes[:1]]
+        return ": ".join(filter(None, [*names, self.error.message]))
 
 
 def _to_stored(error: Exception, codec: ValueCodec) -> _StoredException:

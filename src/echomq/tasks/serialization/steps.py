@@ -3,10 +3,13 @@
 Both are JSON with type tags, because the code that reads them can be days younger than the code that wrote them.
 """
 
-from collections.abc import Callable
+import json
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from enum import EnumType
 from functools import lru_cache, partial
-from typing import Any
+from types import NoneType, UnionType
+from typing import Annotated, Any, ClassVar, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -22,7 +25,7 @@ from echomq.tasks.serialization.hints import (
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.serialization.values import ValueCodec
 
-__all__ = ["codec_for", "encode_signal", "fingerprint", "return_hint", "signal_from_json"]
+__all__ = ["codec_for", "describe_shape", "encode_signal", "return_hint", "signal_from_json"]
 
 
 def return_hint(function: Callable[..., object]) -> Any:
@@ -71,8 +74,32 @@ def signal_from_json(text: str) -> bytes:
         raise InvalidOptionError("the signal's value", "…", """JSON, such as {"by": "ada"}, "text" or 5""") from None
 
 
-def fingerprint(item: object, types: TypeRegistry) -> bytes:
-    """Return bytes that identify an item of an iteration in any process, as far as that is possible."""
-    with suppress(InvalidValueError):
-        return codec_for(Any, types).canonicalize(getattr(item, "pk", item))
-    return ascii(item).encode()
+def describe_shape(hint: Any, depth: int = 3) -> str:
+    """Describe the JSON that an annotation expects, such as `{"by": str, "tags": [str]}`. Empty for `Any`."""
+
+    def describe(inner: Any) -> str:
+        return describe_shape(inner, depth - 1) or "any"
+
+    origin, members = get_origin(hint), get_args(hint)
+    if hint is Any:
+        return ""
+    if origin is Annotated:
+        return describe_shape(members[0], depth)
+    if origin is Literal or isinstance(hint, EnumType):
+        values = members or [member.value for member in hint]
+        return " | ".join(json.dumps(value, default=str) for value in values)
+    if origin in (Union, UnionType):
+        return " | ".join(map(describe, members))
+    if origin in (list, set, frozenset, Sequence) and members:
+        return f"[{describe(members[0])}]"
+    if depth > 0 and (fields := _fields_of(hint)):
+        return "{" + ", ".join(f'"{name}": {describe(each)}' for name, each in fields.items()) + "}"
+    return "null" if hint is NoneType else getattr(hint, "__name__", str(hint))
+
+
+def _fields_of(hint: Any) -> dict[str, Any]:
+    if hasattr(hint, "model_fields"):
+        return {name: field.annotation for name, field in hint.model_fields.items()}
+    with suppress(NameError, TypeError):
+        return {name: each for name, each in get_type_hints(hint).items() if get_origin(each) is not ClassVar}
+    return {}

@@ -13,6 +13,7 @@ from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.workflows.records import StepState, WorkflowInfo, WorkflowState
 from echomq.tasks.serialization.tags import TypeRegistry
+from echomq.tasks.transactions import OnCommit, Transactions
 from echomq.tasks.workflows.graph import Graph
 
 __all__ = ["WorkflowBackend", "WorkflowHandle", "WorkflowHandleBackend", "WorkflowRequest", "WorkflowStatus"]
@@ -191,30 +192,37 @@ class WorkflowHandle(Generic[R_co]):
         return await self.backend.aio.status(self)
 
     @blocking
-    def cancel(self, reason: str = "") -> bool:
+    def cancel(self, reason: str = "", *, on_commit: OnCommit = None) -> bool:
         """Cancel every unfinished step, like `JobHandle.cancel`, except for those added with `Workflow.always`.
 
-        Returns:
-            False if the workflow was not running.
-        """
-        return self.backend.sync.cancel(self, reason)
+        Args:
+            reason: Stored with the workflow.
+            on_commit: The database transaction to wait for, as in `Task.options`.
 
-    async def acancel(self, reason: str = "") -> bool:
+        Returns:
+            False if the workflow was not running. A call that waits for a commit or in the outbox returns True.
+        """
+        return self.backend.sync.cancel(self, reason, on_commit)
+
+    async def acancel(self, reason: str = "", *, on_commit: OnCommit = None) -> bool:
         """Asynchronous version of `cancel`."""
-        return await self.backend.aio.cancel(self, reason)
+        return await self.backend.aio.cancel(self, reason, on_commit)
 
     @blocking
-    def retry(self) -> bool:
+    def retry(self, *, on_commit: OnCommit = None) -> bool:
         """Continue a failed or cancelled workflow. Completed steps keep their results and do not run again.
 
-        Returns:
-            False if the workflow is running or has completed.
-        """
-        return self.backend.sync.retry(self)
+        Args:
+            on_commit: The database transaction to wait for, as in `Task.options`.
 
-    async def aretry(self) -> bool:
+        Returns:
+            False if the workflow is running or has completed. A call that has to wait returns True, as in `cancel`.
+        """
+        return self.backend.sync.retry(self, on_commit)
+
+    async def aretry(self, *, on_commit: OnCommit = None) -> bool:
         """Asynchronous version of `retry`."""
-        return await self.backend.aio.retry(self)
+        return await self.backend.aio.retry(self, on_commit)
 
 
 class _HandleClient(Protocol[_Status_co, _Bool_co]):
@@ -222,8 +230,8 @@ class _HandleClient(Protocol[_Status_co, _Bool_co]):
 
     def result(self, handle: WorkflowHandle[Any], timeout_ms: int | None, /) -> Any: ...
     def status(self, handle: WorkflowHandle[Any], /) -> _Status_co: ...
-    def cancel(self, handle: WorkflowHandle[Any], reason: str, /) -> _Bool_co: ...
-    def retry(self, handle: WorkflowHandle[Any], /) -> _Bool_co: ...
+    def cancel(self, handle: WorkflowHandle[Any], reason: str, on_commit: OnCommit, /) -> _Bool_co: ...
+    def retry(self, handle: WorkflowHandle[Any], on_commit: OnCommit, /) -> _Bool_co: ...
 
 
 class WorkflowHandleBackend(Protocol):
@@ -241,7 +249,12 @@ class WorkflowHandleBackend(Protocol):
 
 
 class WorkflowBackend(Protocol):
-    """Performs the I/O for a `Workflow` and for `Context.wait_for`."""
+    """Performs the I/O for a `Workflow` and for durable steps."""
+
+    @property
+    def transactions(self) -> Transactions:
+        """The application's database transactions."""
+        ...
 
     def submit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
         """Submit a workflow."""
@@ -255,10 +268,10 @@ class WorkflowBackend(Protocol):
         """Return the types that a durable step can store: these, and the handles of jobs and workflows."""
         ...
 
-    def wait_for(self, *arguments: Any, continues: bool) -> Any:
-        """Return the result of a job's child workflow, or raise `Suspend`."""
+    def children(self, queue: str, shard: int, job_id: JobId) -> Any:
+        """Return the client for the workflows that a job waits for."""
         ...
 
-    async def await_for(self, *arguments: Any, continues: bool) -> Any:
-        """Asynchronous version of `wait_for`."""
+    def achildren(self, queue: str, shard: int, job_id: JobId) -> Any:
+        """Asynchronous version of `children`."""
         ...

@@ -36,7 +36,7 @@ from echomq.protocol.search.calls import estimate_jobs, scan_jobs
 from echomq.protocol.search.records import ScannedBatch, ScannedJob, ScanPosition, ScanSource
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
-from echomq.tasks.filters import FilterMatcher, JobFilter, ListedState
+from echomq.tasks.filters import SCHEDULED_STATES, FilterMatcher, JobFilter, ListedState
 from echomq.tasks.history import CompletedJob, JobRecord, decode_completions, record_from_completion, record_from_row
 
 __all__ = ["AsyncJobScanner"]
@@ -54,9 +54,7 @@ class _Source(NamedTuple):
 # In the order of the life cycle, so that a job that moves on during a scan is still found.
 _SOURCES: Final[Mapping[tuple[ListedState, ...], _Source]] = {
     (ListedState.MOVING,): _Source(ScanSource.MOVING, JobState.MOVING, "moving"),
-    (ListedState.DELAYED, ListedState.RETRYING): _Source(
-        ScanSource.SCHEDULE, JobState.SCHEDULED, "scheduled", is_newest_first=False
-    ),
+    SCHEDULED_STATES: _Source(ScanSource.SCHEDULE, JobState.SCHEDULED, "scheduled", is_newest_first=False),
     (ListedState.BLOCKED,): _Source(ScanSource.BLOCKED, JobState.BLOCKED, "blocked"),
     (ListedState.PENDING,): _Source(ScanSource.PENDING, JobState.PENDING, "pending"),
     (ListedState.ACTIVE,): _Source(ScanSource.ACTIVE, JobState.ACTIVE, "active", is_newest_first=False),
@@ -71,7 +69,7 @@ def _select_sources(job_filter: JobFilter) -> Iterator[_Source]:
         return
     for states, source in _SOURCES.items():
         if wanted := [state for state in states if state in (job_filter.states or states)]:
-            yield source if len(wanted) == len(states) else source._replace(name=ScanSource(wanted[0]))
+            yield source._replace(name=ScanSource(wanted[0])) if len(wanted) == 1 < len(states) else source
 
 
 class AsyncJobScanner:

@@ -53,8 +53,8 @@ from echomq.protocol.queues.calls import is_paused
 from echomq.protocol.results.calls import save_failures
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, split_batches
 from echomq.protocol.steps.calls import load_journal, save_step, suspend
-from echomq.protocol.steps.records import Journal, JournalFull, NewRecord, Suspension
-from echomq.protocol.workflows.calls import await_workflow
+from echomq.protocol.steps.records import MIN_STEP_BYTES, Journal, JournalFull, NewRecord, Suspension
+from echomq.protocol.workflows.calls import start_child
 
 __all__ = ["AsyncConsumerClient"]
 
@@ -257,12 +257,11 @@ class AsyncConsumerClient(AsyncQueueBase):
         """Advance a batch of the gates that are due for a check, and renew the declared limits, given by name."""
         return await self._run_on_only_shard(sweep_gates, declared)
 
-    async def suspend(self, job_id: JobId | str, token: Token, wait: Suspension) -> Delayed | Gone | Stale:
+    async def suspend(
+        self, job_id: JobId | str, token: Token, wait: Suspension, error: str = ""
+    ) -> Delayed | Gone | Stale:
         """End an attempt without counting it, and run the job again once the wait of one of its steps is over."""
-        if wait.workflow_id is None:
-            return await self._run_for_job(suspend, job_id, token, wait)
-        workflow_id = JobId.parse(wait.workflow_id)
-        return await self._run_for_job(await_workflow, job_id, token, wait.step, workflow_id, wait.submission)
+        return await self._run_for_job(suspend, job_id, token, wait, error)
 
     async def pause_and_release(
         self, job_id: JobId | str, token: Token, *, lane: str | None, duration_ms: int
@@ -348,7 +347,9 @@ class AsyncConsumerClient(AsyncQueueBase):
         self, job_id: JobId | str, token: Token, record: NewRecord
     ) -> Journal | Updated | JournalFull | Gone | Stale:
         """Store a step for later attempts, and return a journal with only that step, or `Updated` for a checkpoint."""
-        return await self._run_for_job(save_step, job_id, token, record)
+        if record.submission is not None:
+            return await self._run_for_job(start_child, job_id, token, record)
+        return await self._run_for_job(save_step, job_id, token, record, max(self._max_payload_bytes, MIN_STEP_BYTES))
 
     async def load_journal(self, job_id: JobId | str) -> Journal:
         """Return the steps and signals of a job."""

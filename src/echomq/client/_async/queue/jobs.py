@@ -12,6 +12,7 @@ from echomq.client._async.queue.flows import AsyncFlowEnqueuer
 from echomq.client._async.queue.limits import AsyncLimitStore
 from echomq.client._async.queue.moves import find_moved, finish_moves
 from echomq.client._async.queue.reconcile import AsyncLaneIndexer, correct_counts
+from echomq.client.records.audit import Actor
 from echomq.client.records.limits import QueueLimitInfo, TaskLimitInfo
 from echomq.errors import EchoMQError, UnexpectedReplyError, WrongTypeError
 from echomq.protocol import (
@@ -48,6 +49,7 @@ from echomq.protocol import (
     Reprocessed,
     Rescheduled,
     Resumed,
+    SignalSent,
     Stale,
     StoredJob,
     Token,
@@ -139,9 +141,13 @@ class AsyncJobs(AsyncFlowEnqueuer):
         return await self._run_for_job(update_data, job_id, payload, token=token)
 
     @audited("signal_job", routine=True)
-    async def signal(self, job_id: JobId | str, name: str, value: bytes = b"null") -> SignalResult:
+    async def signal(
+        self, job_id: JobId | str, name: str, value: bytes = b"null", *, key: str | None = None
+    ) -> SignalResult:
         """Send a signal whose value is encoded as JSON, like `JobHandle.signal`. A job that is moving is `Locked`."""
-        return await self._run_for_job(send_signal, job_id, name, value)
+        verdict = await self._run_for_job(send_signal, job_id, name, value, key=key, sender=str(Actor.current()))
+        # Without a key, only this call can have sent it before, and lost the reply.
+        return SignalSent(verdict.job_id) if key is None and isinstance(verdict, Duplicate) else verdict
 
     async def logs(self, job_id: JobId | str, *, start: int = 0, count: int = MAX_BATCH_SIZE) -> Logs | Gone:
         """Return up to `count` log lines from index `start`, where 0 is the oldest line."""
@@ -236,7 +242,8 @@ class AsyncJobs(AsyncFlowEnqueuer):
         A parent job treats a cancelled child like a dead one.
 
         Returns:
-            `Cancelled` if the job was deleted, `CancelRequested` if it is active, or the reason why nothing was done.
+            `Cancelled` if the job was deleted, `CancelRequested` if it is active or has steps to clean up, or the
+            reason why nothing was done.
         """
         self._validate(lambda keys: cancel(keys, JobId.parse(job_id), reason=reason))
         keys = await self._locate_job(job_id)

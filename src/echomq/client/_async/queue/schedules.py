@@ -5,7 +5,7 @@ clock would, the server returns `StaleReferenceTime` with its time, and the call
 """
 
 import builtins
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -18,9 +18,11 @@ from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.runner import AsyncCallRunner
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.client.node_lease import NodeIdLease
+from echomq.client.records.outbox import Action, Change
 from echomq.client.records.schedules import first_batch, skip_cursor
 from echomq.errors import EchoMQError, ServerError, UnexpectedReplyError
 from echomq.protocol import (
+    Deferred,
     DueSchedule,
     DueSchedules,
     Duplicate,
@@ -62,6 +64,7 @@ from echomq.protocol.schedules.calls import (
 from echomq.protocol.shards import merge_schedule_pages
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, Cron, FiringPlan, MisfirePolicy, Trigger, plan_firing
+from echomq.tasks.transactions import OnCommit
 
 __all__ = ["AsyncSchedules"]
 
@@ -75,6 +78,8 @@ class AsyncSchedules(AsyncQueueBase):
     Schedule names are 1 to 128 characters from `A-Z a-z 0-9 . _ @ + - :`. Other names raise `InvalidNameError`. Every
     method can also raise `ConnectionFailedError`, `OutcomeUnknownError` or `ServerError`. All are safe to retry, except
     `run_now` without a job id.
+
+    `remove`, `pause` and `resume` take `on_commit` and wait for a database transaction, like `JobHandle.cancel`.
 
     In a sharded queue, a schedule is stored on the shard of its lane. `due`, `fire_due` and `fire_repeats` need the
     client of one shard; see `shard`.
@@ -90,6 +95,7 @@ class AsyncSchedules(AsyncQueueBase):
         clock: Clock = SYSTEM_CLOCK,
         directory: AsyncShardDirectory | None = None,
         subscription: Subscription | None = None,
+        defer: Callable[[Change, OnCommit], Awaitable[bool]] | None = None,
     ) -> None:
         super().__init__(jobs.queue, runner, namespace=jobs.keys.namespace, directory=directory)
         self._jobs = jobs
@@ -97,6 +103,7 @@ class AsyncSchedules(AsyncQueueBase):
         self._max_payload_bytes = max_payload_bytes
         self._clock = clock
         self._subscription = subscription
+        self._defer = defer
 
     # Managing schedules
 
@@ -164,22 +171,36 @@ class AsyncSchedules(AsyncQueueBase):
         moved = await self._remove_other_copies(new)
         return [replace(verdict, next_at_ms=None) if moved.get(verdict.name) else verdict for verdict in registered]
 
-    @audited("delete_schedule", routine=True)
-    async def remove(self, name: str) -> ScheduleRemoved | ScheduleGone:
+    async def remove(self, name: str, *, on_commit: OnCommit = None) -> ScheduleRemoved | ScheduleGone | Deferred:
         """Delete a schedule, but not the jobs it has enqueued.
 
         Workers restore the schedules that they declare within seconds. Use `pause` for those.
         """
+        return await self._try_defer(Action.REMOVE_SCHEDULE, name, on_commit) or await self._remove(name)
+
+    async def pause(self, name: str, *, on_commit: OnCommit = None) -> SchedulePaused | ScheduleGone | Deferred:
+        """Pause a schedule until `resume`, even if it is registered again. Ticks during the pause are skipped."""
+        return await self._try_defer(Action.PAUSE_SCHEDULE, name, on_commit) or await self._pause(name)
+
+    async def resume(self, name: str, *, on_commit: OnCommit = None) -> ScheduleResumed | ScheduleGone | Deferred:
+        """Resume a schedule at its next tick. An interval keeps its original phase."""
+        return await self._try_defer(Action.RESUME_SCHEDULE, name, on_commit) or await self._resume(name)
+
+    async def _try_defer(self, action: Action, name: str, on_commit: OnCommit) -> Deferred | None:
+        self._validate(lambda keys: get_schedule(keys, name))
+        is_deferred = self._defer is not None and await self._defer(Change(action, self.queue, name), on_commit)
+        return Deferred() if is_deferred else None
+
+    @audited("delete_schedule", routine=True)
+    async def _remove(self, name: str) -> ScheduleRemoved | ScheduleGone:
         return await self._runner.run(remove_schedule(await self._locate_schedule(name), name))
 
     @audited("pause_schedule")
-    async def pause(self, name: str) -> SchedulePaused | ScheduleGone:
-        """Pause a schedule until `resume`, even if it is registered again. Ticks during the pause are skipped."""
+    async def _pause(self, name: str) -> SchedulePaused | ScheduleGone:
         return await self._runner.run(pause_schedule(await self._locate_schedule(name), name))
 
     @audited("resume_schedule")
-    async def resume(self, name: str) -> ScheduleResumed | ScheduleGone:
-        """Resume a schedule at its next tick. An interval keeps its original phase."""
+    async def _resume(self, name: str) -> ScheduleResumed | ScheduleGone:
         keys = await self._locate_schedule(name)
         stored = await self._runner.run(get_schedule(keys, name))
         if isinstance(stored, ScheduleGone):

@@ -5,13 +5,13 @@ from dataclasses import replace
 from typing import Any, Final
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
-from echomq.client._async.outbox import check_shard_counts, defer_in_outage, find_or_send, mint_ids
+from echomq.client._async.outbox import AsyncChangeDeferrer, check_shard_counts, divert, find_or_send, mint_ids
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.workflows import AsyncWorkflows, find_workflow
 from echomq.client._async.tasks.hooks import subscribe_to_discards
 from echomq.client._async.tasks.references import AsyncReferenceChecker
 from echomq.client.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
-from echomq.client.records.outbox import workflow_row
+from echomq.client.records.outbox import Action, Change, workflow_row
 from echomq.client.waits import AsyncWaits
 from echomq.errors import (
     DecodeError,
@@ -28,14 +28,13 @@ from echomq.protocol import StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import check_sizes
-from echomq.protocol.steps.records import Suspension
-from echomq.protocol.workflows.calls import commit_workflow, draft_workflow
+from echomq.protocol.workflows.calls import cancel_workflow, commit_workflow, draft_workflow
 from echomq.protocol.workflows.records import NewStep, StepInfo, StepState, Trigger, WorkflowInfo, WorkflowState
 from echomq.tasks import Message, TaskRegistry
-from echomq.tasks.middleware import Deferral, MiddlewareStack, id_of
-from echomq.tasks.retry import Suspend
+from echomq.tasks.middleware import MiddlewareStack, id_of
 from echomq.tasks.serialization.envelope import StepLink
 from echomq.tasks.serialization.results import decode_stored_result
+from echomq.tasks.transactions import Deferral, OnCommit
 from echomq.tasks.workflows.builder import Workflow, build_graph
 from echomq.tasks.workflows.graph import Graph
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest, WorkflowStatus
@@ -48,7 +47,10 @@ from echomq.tasks.workflows.inputs import (
     result_steps,
 )
 
-__all__ = ["AsyncGraphClient", "load_inputs", "load_result"]
+__all__ = ["AsyncChildWorkflows", "AsyncGraphClient", "load_inputs", "load_result"]
+
+Draft = tuple[JobId, bytes]
+"""The id of a draft workflow, and the token that commits it."""
 
 _MIN_WAIT_INTERVAL_S: Final = 0.1
 
@@ -66,6 +68,7 @@ class AsyncGraphClient:
         wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
         send_deferred: The synchronous client's `send`.
         deferred: Tracks the deferred workflows.
+        changes: Defers cancellations and retries.
         get_outbox: Returns the transactional outbox, if one is in use.
         max_payload_bytes: The size limit of each step's payload.
     """
@@ -82,6 +85,7 @@ class AsyncGraphClient:
         wait: Callable[[str, JobId, int | None], Awaitable[object]],
         send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]], str | None], None],
         deferred: DeferredSends[WorkflowStatus],
+        changes: AsyncChangeDeferrer,
         get_outbox: Callable[[], Outbox | None],
         max_payload_bytes: int,
     ) -> None:
@@ -94,6 +98,7 @@ class AsyncGraphClient:
         self._wait = wait
         self._send_deferred = send_deferred
         self._deferred = deferred
+        self._changes = changes
         self._get_outbox = get_outbox
         self._max_payload_bytes = max_payload_bytes
 
@@ -101,7 +106,7 @@ class AsyncGraphClient:
         """Submit a workflow, or defer that if a hook asks for it, and return its id."""
         minted_id, messages, deferral = await self._run_enqueue_hooks(request.graph, request.queue)
         workflow_id = request.workflow_id or minted_id
-        deferral = deferral or await defer_in_outage(messages, self._get_outbox())
+        deferral = deferral or await divert(messages, self._get_outbox(), keeps_order=False)
         if deferral is None:
             await self.send(request, workflow_id, messages)
         else:
@@ -226,70 +231,50 @@ class AsyncGraphClient:
                     raise ResultTimeoutError(str(workflow_id), info.name, timeout_ms, reason)
             await AsyncWaits.sleep(_MIN_WAIT_INTERVAL_S)  # It was retried, or its row is missing until the next sweep.
 
-    async def cancel(self, handle: WorkflowHandle[Any], reason: str) -> bool:
+    async def cancel(self, handle: WorkflowHandle[Any], reason: str, on_commit: OnCommit) -> bool:
         """Implement `WorkflowHandle.cancel`."""
         is_unsent, previous = self._deferred.swap_cancel_reason(handle.workflow_id, reason)
         if is_unsent:
             return previous is None
-        await self._deferred.await_(handle.workflow_id)
+        change = Change(Action.CANCEL_WORKFLOW, handle.queue, str(handle.workflow_id), text=reason)
+        cancel_workflow(QueueKeys(change.home), handle.workflow_id, reason)  # Validates the reason.
         try:
-            queue = (await self.get(handle.queue, handle.workflow_id)).queue
+            return await self._request(change, on_commit)
         except WorkflowNotFoundError:
             return False
-        return await self._get_workflows(queue).cancel(handle.workflow_id, reason)
 
-    async def retry(self, handle: WorkflowHandle[Any]) -> bool:
+    async def retry(self, handle: WorkflowHandle[Any], on_commit: OnCommit) -> bool:
         """Implement `WorkflowHandle.retry`."""
         is_unsent, previous = self._deferred.swap_cancel_reason(handle.workflow_id, None)
         if is_unsent:
             return previous is not None
-        await self._deferred.await_(handle.workflow_id)
-        info = await self.get(handle.queue, handle.workflow_id)
-        return await self._get_workflows(info.queue).retry(handle.workflow_id)
+        return await self._request(Change(Action.RETRY_WORKFLOW, handle.queue, str(handle.workflow_id)), on_commit)
 
-    async def wait_for(
-        self,
-        queue: str,
-        shard: int,
-        job_id: JobId,
-        step: str,
-        workflow: Workflow[Any],
-        started: JobId | None,
-        *,
-        continues: bool,
-    ) -> Any:
-        """Return the result of a job's child workflow, or raise `Suspend`.
+    async def _request(self, change: Change, on_commit: OnCommit) -> bool:
+        if await self._changes.defer(change, on_commit):
+            return True
+        await self._deferred.await_(JobId.parse(change.target))
+        return await self.apply_change(change)
 
-        A new workflow is only drafted. The acknowledgement commits it and ends the attempt in one fenced transition,
-        so a worker that has lost the job starts nothing.
+    async def apply_change(self, change: Change) -> bool:
+        """Cancel or retry a workflow now, and return whether that had an effect. Raises `WorkflowNotFoundError`."""
+        workflow_id = JobId.parse(change.target)
+        workflows = self._get_workflows((await self.get(change.queue, workflow_id)).queue)
+        if change.action is Action.RETRY_WORKFLOW:
+            return await workflows.retry(workflow_id)
+        return await workflows.cancel(workflow_id, change.text)
 
-        Args:
-            queue: The job's queue, which also stores the workflow.
-            shard: The job's shard.
-            job_id: The job that waits.
-            step: The name of the step that waits.
-            workflow: What to start, unless an earlier attempt has.
-            started: The workflow that an earlier attempt has started.
-            continues: Whether to retry that workflow if it has failed.
-        """
-        workflows = self._get_workflows(queue).shard(shard)
-        if started is None:
-            graph = build_graph(workflow)
-            await _check_not_behind(self._get_jobs(queue).shard(shard), job_id, graph)
-            raise Suspend(await self._draft(workflows, step, graph))
-        if (info := await workflows.get(started)) is None:
-            raise WorkflowNotFoundError(str(started), queue)
-        is_retried = info.state is WorkflowState.FAILED and continues
-        if is_retried:
-            await workflows.retry(started)
-        if is_retried or info.state is WorkflowState.RUNNING:
-            raise Suspend(Suspension(step, workflow_id=str(started)))
-        return await load_result(workflows, info, self._registry)
+    def children(
+        self, queue: str, shard: int, draft: Callable[[Workflow[Any]], Awaitable[Draft]]
+    ) -> "AsyncChildWorkflows":
+        """Return the client for the workflows that a job on this shard waits for."""
+        return AsyncChildWorkflows(self._get_workflows(queue).shard(shard), self._registry, draft)
 
-    async def _draft(self, workflows: AsyncWorkflows, step: str, graph: Graph) -> Suspension:
-        """Store a workflow for the job's acknowledgement to start."""
+    async def draft_child(self, queue: str, shard: int, job_id: JobId, workflow: Workflow[Any]) -> Draft:
+        """Store a workflow for a job's step to start. That write is fenced, so a stale worker starts nothing."""
+        workflows, graph = self._get_workflows(queue).shard(shard), build_graph(workflow)
+        await _check_not_behind(self._get_jobs(queue).shard(shard), job_id, graph)
         request = WorkflowRequest.create(graph, None, None, None)
-        # Nothing starts before the task has exited, so there is no need to defer.
         workflow_id, messages, _ = await self._run_enqueue_hooks(request.graph, workflows.queue, on_commit=False)
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
             steps = self._build_steps(request.graph, workflow_id, workflows.keys, final)
@@ -302,7 +287,7 @@ class AsyncGraphClient:
                 output=request.graph.output,
             )
             sent_ids.extend(map(id_of, messages))
-        return Suspension(step, workflow_id=str(workflow_id), submission=submission or b"")
+        return workflow_id, submission or b""
 
     async def _run_enqueue_hooks(
         self, graph: Graph, queue: str, **options: object
@@ -325,6 +310,29 @@ class AsyncGraphClient:
         steps = graph.build_steps(messages, job_ids, workflow_id=workflow_id, queue=home.queue, shard=home.shard)
         check_sizes("payload", [step.job.payload for step in steps if step.job], self._max_payload_bytes)
         return steps
+
+
+class AsyncChildWorkflows:
+    """The workflows of `Context.wait_for`, which are on the shard of their job. `draft` stores a new one."""
+
+    def __init__(
+        self, workflows: AsyncWorkflows, registry: TaskRegistry, draft: Callable[[Workflow[Any]], Awaitable[Draft]]
+    ) -> None:
+        self.draft = draft
+        self.cancel = workflows.cancel
+        self.retry = workflows.retry
+        self._workflows = workflows
+        self._registry = registry
+
+    async def get(self, workflow_id: JobId) -> WorkflowInfo:
+        """Return the summary of a workflow, or raise `WorkflowNotFoundError`."""
+        if (info := await self._workflows.get(workflow_id)) is None:
+            raise WorkflowNotFoundError(str(workflow_id), self._workflows.queue)
+        return info
+
+    async def result(self, info: WorkflowInfo) -> Any:
+        """Return the result of a workflow that has ended, or raise `WorkflowFailedError`."""
+        return await load_result(self._workflows, info, self._registry)
 
 
 async def _check_not_behind(jobs: AsyncJobs, job_id: JobId, graph: Graph) -> None:

@@ -42,13 +42,14 @@ from echomq.errors import EchoMQError, InvalidIdError
 from echomq.protocol import MiscountedLane
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
-from echomq.protocol.search.calls import count_retrying, estimate_jobs
+from echomq.protocol.search.calls import count_scheduled, estimate_jobs
+from echomq.protocol.search.records import ScheduledCounts
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
 from echomq.protocol.workflows.records import WorkflowInfo
 from echomq.tasks.filters import FilterMatcher, JobFilter
-from echomq.tasks.history import summarize_error
+from echomq.tasks.history import decode_journal, summarize_error
 from echomq.tasks.status import JobStatus, WaitReason
 
 __all__ = ["Inspector"]
@@ -267,8 +268,8 @@ class Inspector(SyncActivityReader):
                 is_complete=batch.is_complete,
             )
 
-    def count_retrying(self, queue: str, *, max_exact: int = 10_000) -> int:
-        """Return how many of a queue's scheduled jobs wait because their last attempt failed, at a bounded cost.
+    def count_scheduled(self, queue: str, *, max_exact: int = 10_000) -> ScheduledCounts:
+        """Return how many of a queue's scheduled jobs are retrying, sleeping or awaiting, at a bounded cost.
 
         Args:
             queue: The queue name.
@@ -281,8 +282,9 @@ class Inspector(SyncActivityReader):
         calls = []
         for keys, size in zip(shards, sizes, strict=True):
             bounds = sorted({*range(0, min(size.scheduled, max_exact + 1), MAX_BATCH_SIZE), size.scheduled})
-            calls += [count_retrying(keys, start=start, count=stop - start) for start, stop in pairwise(bounds)]
-        return sum(run_or_raise(self._runner, calls, pipeline_size=len(shards)))
+            calls += [count_scheduled(keys, start=start, count=stop - start) for start, stop in pairwise(bounds)]
+        counts = run_or_raise(self._runner, calls, pipeline_size=len(shards))
+        return ScheduledCounts(*map(sum, zip(*counts, strict=True)))
 
     def job(self, job_id: JobId | str, *, queue: str | None = None) -> JobDetails | None:
         """Return a job in any state, with its status.
@@ -310,6 +312,8 @@ class Inspector(SyncActivityReader):
             record = find_job(job_id, [jobs])
         if record is None or status.state is JobState.ABSENT:
             return None
+        if record.state is JobState.COMPLETED:
+            status = dataclasses.replace(status, task=record.task, journal=decode_journal(record.stored_steps))
         workers: list[WorkerInfo] = []
         if not status.state.is_terminal:
             with suppress(EchoMQError):  # The registry may be on a failed node, or closed to this user.

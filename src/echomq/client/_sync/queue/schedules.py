@@ -19,9 +19,11 @@ from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.client.node_lease import NodeIdLease
+from echomq.client.records.outbox import Action, Change
 from echomq.client.records.schedules import first_batch, skip_cursor
 from echomq.errors import EchoMQError, ServerError, UnexpectedReplyError
 from echomq.protocol import (
+    Deferred,
     DueSchedule,
     DueSchedules,
     Duplicate,
@@ -63,6 +65,7 @@ from echomq.protocol.schedules.calls import (
 from echomq.protocol.shards import merge_schedule_pages
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, Cron, FiringPlan, MisfirePolicy, Trigger, plan_firing
+from echomq.tasks.transactions import OnCommit
 
 __all__ = ["Schedules"]
 
@@ -76,6 +79,8 @@ class Schedules(SyncQueueBase):
     Schedule names are 1 to 128 characters from `A-Z a-z 0-9 . _ @ + - :`. Other names raise `InvalidNameError`. Every
     method can also raise `ConnectionFailedError`, `OutcomeUnknownError` or `ServerError`. All are safe to retry, except
     `run_now` without a job id.
+
+    `remove`, `pause` and `resume` take `on_commit` and wait for a database transaction, like `JobHandle.cancel`.
 
     In a sharded queue, a schedule is stored on the shard of its lane. `due`, `fire_due` and `fire_repeats` need the
     client of one shard; see `shard`.
@@ -91,6 +96,7 @@ class Schedules(SyncQueueBase):
         clock: Clock = SYSTEM_CLOCK,
         directory: SyncShardDirectory | None = None,
         subscription: Subscription | None = None,
+        defer: Callable[[Change, OnCommit], bool] | None = None,
     ) -> None:
         super().__init__(jobs.queue, runner, namespace=jobs.keys.namespace, directory=directory)
         self._jobs = jobs
@@ -98,6 +104,7 @@ class Schedules(SyncQueueBase):
         self._max_payload_bytes = max_payload_bytes
         self._clock = clock
         self._subscription = subscription
+        self._defer = defer
 
     # Managing schedules
 
@@ -165,22 +172,36 @@ class Schedules(SyncQueueBase):
         moved = self._remove_other_copies(new)
         return [replace(verdict, next_at_ms=None) if moved.get(verdict.name) else verdict for verdict in registered]
 
-    @audited("delete_schedule", routine=True)
-    def remove(self, name: str) -> ScheduleRemoved | ScheduleGone:
+    def remove(self, name: str, *, on_commit: OnCommit = None) -> ScheduleRemoved | ScheduleGone | Deferred:
         """Delete a schedule, but not the jobs it has enqueued.
 
         Workers restore the schedules that they declare within seconds. Use `pause` for those.
         """
+        return self._try_defer(Action.REMOVE_SCHEDULE, name, on_commit) or self._remove(name)
+
+    def pause(self, name: str, *, on_commit: OnCommit = None) -> SchedulePaused | ScheduleGone | Deferred:
+        """Pause a schedule until `resume`, even if it is registered again. Ticks during the pause are skipped."""
+        return self._try_defer(Action.PAUSE_SCHEDULE, name, on_commit) or self._pause(name)
+
+    def resume(self, name: str, *, on_commit: OnCommit = None) -> ScheduleResumed | ScheduleGone | Deferred:
+        """Resume a schedule at its next tick. An interval keeps its original phase."""
+        return self._try_defer(Action.RESUME_SCHEDULE, name, on_commit) or self._resume(name)
+
+    def _try_defer(self, action: Action, name: str, on_commit: OnCommit) -> Deferred | None:
+        self._validate(lambda keys: get_schedule(keys, name))
+        is_deferred = self._defer is not None and self._defer(Change(action, self.queue, name), on_commit)
+        return Deferred() if is_deferred else None
+
+    @audited("delete_schedule", routine=True)
+    def _remove(self, name: str) -> ScheduleRemoved | ScheduleGone:
         return self._runner.run(remove_schedule(self._locate_schedule(name), name))
 
     @audited("pause_schedule")
-    def pause(self, name: str) -> SchedulePaused | ScheduleGone:
-        """Pause a schedule until `resume`, even if it is registered again. Ticks during the pause are skipped."""
+    def _pause(self, name: str) -> SchedulePaused | ScheduleGone:
         return self._runner.run(pause_schedule(self._locate_schedule(name), name))
 
     @audited("resume_schedule")
-    def resume(self, name: str) -> ScheduleResumed | ScheduleGone:
-        """Resume a schedule at its next tick. An interval keeps its original phase."""
+    def _resume(self, name: str) -> ScheduleResumed | ScheduleGone:
         keys = self._locate_schedule(name)
         stored = self._runner.run(get_schedule(keys, name))
         if isinstance(stored, ScheduleGone):

@@ -6,13 +6,13 @@ from dataclasses import replace
 from typing import Any, Final
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
-from echomq.client._sync.outbox import check_shard_counts, defer_in_outage, find_or_send, mint_ids
+from echomq.client._sync.outbox import SyncChangeDeferrer, check_shard_counts, divert, find_or_send, mint_ids
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.workflows import Workflows, find_workflow
 from echomq.client._sync.tasks.hooks import subscribe_to_discards
 from echomq.client._sync.tasks.references import SyncReferenceChecker
 from echomq.client.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
-from echomq.client.records.outbox import workflow_row
+from echomq.client.records.outbox import Action, Change, workflow_row
 from echomq.client.waits import SyncWaits
 from echomq.errors import (
     DecodeError,
@@ -29,14 +29,13 @@ from echomq.protocol import StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import check_sizes
-from echomq.protocol.steps.records import Suspension
-from echomq.protocol.workflows.calls import commit_workflow, draft_workflow
+from echomq.protocol.workflows.calls import cancel_workflow, commit_workflow, draft_workflow
 from echomq.protocol.workflows.records import NewStep, StepInfo, StepState, Trigger, WorkflowInfo, WorkflowState
 from echomq.tasks import Message, TaskRegistry
-from echomq.tasks.middleware import Deferral, MiddlewareStack, id_of
-from echomq.tasks.retry import Suspend
+from echomq.tasks.middleware import MiddlewareStack, id_of
 from echomq.tasks.serialization.envelope import StepLink
 from echomq.tasks.serialization.results import decode_stored_result
+from echomq.tasks.transactions import Deferral, OnCommit
 from echomq.tasks.workflows.builder import Workflow, build_graph
 from echomq.tasks.workflows.graph import Graph
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest, WorkflowStatus
@@ -49,7 +48,10 @@ from echomq.tasks.workflows.inputs import (
     result_steps,
 )
 
-__all__ = ["SyncGraphClient", "load_inputs", "load_result"]
+__all__ = ["SyncChildWorkflows", "SyncGraphClient", "load_inputs", "load_result"]
+
+Draft = tuple[JobId, bytes]
+"""The id of a draft workflow, and the token that commits it."""
 
 _MIN_WAIT_INTERVAL_S: Final = 0.1
 
@@ -67,6 +69,7 @@ class SyncGraphClient:
         wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
         send_deferred: The synchronous client's `send`.
         deferred: Tracks the deferred workflows.
+        changes: Defers cancellations and retries.
         get_outbox: Returns the transactional outbox, if one is in use.
         max_payload_bytes: The size limit of each step's payload.
     """
@@ -83,6 +86,7 @@ class SyncGraphClient:
         wait: Callable[[str, JobId, int | None], object],
         send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]], str | None], None],
         deferred: DeferredSends[WorkflowStatus],
+        changes: SyncChangeDeferrer,
         get_outbox: Callable[[], Outbox | None],
         max_payload_bytes: int,
     ) -> None:
@@ -95,6 +99,7 @@ class SyncGraphClient:
         self._wait = wait
         self._send_deferred = send_deferred
         self._deferred = deferred
+        self._changes = changes
         self._get_outbox = get_outbox
         self._max_payload_bytes = max_payload_bytes
 
@@ -102,7 +107,7 @@ class SyncGraphClient:
         """Submit a workflow, or defer that if a hook asks for it, and return its id."""
         minted_id, messages, deferral = self._run_enqueue_hooks(request.graph, request.queue)
         workflow_id = request.workflow_id or minted_id
-        deferral = deferral or defer_in_outage(messages, self._get_outbox())
+        deferral = deferral or divert(messages, self._get_outbox(), keeps_order=False)
         if deferral is None:
             self.send(request, workflow_id, messages)
         else:
@@ -227,70 +232,48 @@ class SyncGraphClient:
                     raise ResultTimeoutError(str(workflow_id), info.name, timeout_ms, reason)
             SyncWaits.sleep(_MIN_WAIT_INTERVAL_S)  # It was retried, or its row is missing until the next sweep.
 
-    def cancel(self, handle: WorkflowHandle[Any], reason: str) -> bool:
+    def cancel(self, handle: WorkflowHandle[Any], reason: str, on_commit: OnCommit) -> bool:
         """Implement `WorkflowHandle.cancel`."""
         is_unsent, previous = self._deferred.swap_cancel_reason(handle.workflow_id, reason)
         if is_unsent:
             return previous is None
-        self._deferred.wait(handle.workflow_id)
+        change = Change(Action.CANCEL_WORKFLOW, handle.queue, str(handle.workflow_id), text=reason)
+        cancel_workflow(QueueKeys(change.home), handle.workflow_id, reason)  # Validates the reason.
         try:
-            queue = (self.get(handle.queue, handle.workflow_id)).queue
+            return self._request(change, on_commit)
         except WorkflowNotFoundError:
             return False
-        return self._get_workflows(queue).cancel(handle.workflow_id, reason)
 
-    def retry(self, handle: WorkflowHandle[Any]) -> bool:
+    def retry(self, handle: WorkflowHandle[Any], on_commit: OnCommit) -> bool:
         """Implement `WorkflowHandle.retry`."""
         is_unsent, previous = self._deferred.swap_cancel_reason(handle.workflow_id, None)
         if is_unsent:
             return previous is not None
-        self._deferred.wait(handle.workflow_id)
-        info = self.get(handle.queue, handle.workflow_id)
-        return self._get_workflows(info.queue).retry(handle.workflow_id)
+        return self._request(Change(Action.RETRY_WORKFLOW, handle.queue, str(handle.workflow_id)), on_commit)
 
-    def wait_for(
-        self,
-        queue: str,
-        shard: int,
-        job_id: JobId,
-        step: str,
-        workflow: Workflow[Any],
-        started: JobId | None,
-        *,
-        continues: bool,
-    ) -> Any:
-        """Return the result of a job's child workflow, or raise `Suspend`.
+    def _request(self, change: Change, on_commit: OnCommit) -> bool:
+        if self._changes.defer(change, on_commit):
+            return True
+        self._deferred.wait(JobId.parse(change.target))
+        return self.apply_change(change)
 
-        A new workflow is only drafted. The acknowledgement commits it and ends the attempt in one fenced transition,
-        so a worker that has lost the job starts nothing.
+    def apply_change(self, change: Change) -> bool:
+        """Cancel or retry a workflow now, and return whether that had an effect. Raises `WorkflowNotFoundError`."""
+        workflow_id = JobId.parse(change.target)
+        workflows = self._get_workflows((self.get(change.queue, workflow_id)).queue)
+        if change.action is Action.RETRY_WORKFLOW:
+            return workflows.retry(workflow_id)
+        return workflows.cancel(workflow_id, change.text)
 
-        Args:
-            queue: The job's queue, which also stores the workflow.
-            shard: The job's shard.
-            job_id: The job that waits.
-            step: The name of the step that waits.
-            workflow: What to start, unless an earlier attempt has.
-            started: The workflow that an earlier attempt has started.
-            continues: Whether to retry that workflow if it has failed.
-        """
-        workflows = self._get_workflows(queue).shard(shard)
-        if started is None:
-            graph = build_graph(workflow)
-            _check_not_behind(self._get_jobs(queue).shard(shard), job_id, graph)
-            raise Suspend(self._draft(workflows, step, graph))
-        if (info := workflows.get(started)) is None:
-            raise WorkflowNotFoundError(str(started), queue)
-        is_retried = info.state is WorkflowState.FAILED and continues
-        if is_retried:
-            workflows.retry(started)
-        if is_retried or info.state is WorkflowState.RUNNING:
-            raise Suspend(Suspension(step, workflow_id=str(started)))
-        return load_result(workflows, info, self._registry)
+    def children(self, queue: str, shard: int, draft: Callable[[Workflow[Any]], Draft]) -> "SyncChildWorkflows":
+        """Return the client for the workflows that a job on this shard waits for."""
+        return SyncChildWorkflows(self._get_workflows(queue).shard(shard), self._registry, draft)
 
-    def _draft(self, workflows: Workflows, step: str, graph: Graph) -> Suspension:
-        """Store a workflow for the job's acknowledgement to start."""
+    def draft_child(self, queue: str, shard: int, job_id: JobId, workflow: Workflow[Any]) -> Draft:
+        """Store a workflow for a job's step to start. That write is fenced, so a stale worker starts nothing."""
+        workflows, graph = self._get_workflows(queue).shard(shard), build_graph(workflow)
+        _check_not_behind(self._get_jobs(queue).shard(shard), job_id, graph)
         request = WorkflowRequest.create(graph, None, None, None)
-        # Nothing starts before the task has exited, so there is no need to defer.
         workflow_id, messages, _ = self._run_enqueue_hooks(request.graph, workflows.queue, on_commit=False)
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
             steps = self._build_steps(request.graph, workflow_id, workflows.keys, final)
@@ -303,7 +286,7 @@ class SyncGraphClient:
                 output=request.graph.output,
             )
             sent_ids.extend(map(id_of, messages))
-        return Suspension(step, workflow_id=str(workflow_id), submission=submission or b"")
+        return workflow_id, submission or b""
 
     def _run_enqueue_hooks(
         self, graph: Graph, queue: str, **options: object
@@ -326,6 +309,27 @@ class SyncGraphClient:
         steps = graph.build_steps(messages, job_ids, workflow_id=workflow_id, queue=home.queue, shard=home.shard)
         check_sizes("payload", [step.job.payload for step in steps if step.job], self._max_payload_bytes)
         return steps
+
+
+class SyncChildWorkflows:
+    """The workflows of `Context.wait_for`, which are on the shard of their job. `draft` stores a new one."""
+
+    def __init__(self, workflows: Workflows, registry: TaskRegistry, draft: Callable[[Workflow[Any]], Draft]) -> None:
+        self.draft = draft
+        self.cancel = workflows.cancel
+        self.retry = workflows.retry
+        self._workflows = workflows
+        self._registry = registry
+
+    def get(self, workflow_id: JobId) -> WorkflowInfo:
+        """Return the summary of a workflow, or raise `WorkflowNotFoundError`."""
+        if (info := self._workflows.get(workflow_id)) is None:
+            raise WorkflowNotFoundError(str(workflow_id), self._workflows.queue)
+        return info
+
+    def result(self, info: WorkflowInfo) -> Any:
+        """Return the result of a workflow that has ended, or raise `WorkflowFailedError`."""
+        return load_result(self._workflows, info, self._registry)
 
 
 def _check_not_behind(jobs: Jobs, job_id: JobId, graph: Graph) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq.client._sync.outbox import check_shard_counts, defer_in_outage, mint_ids
+from echomq.client._sync.outbox import check_shard_counts, divert, mint_ids
 from echomq.client._sync.queue.enqueue import MAX_COLLISION_RETRIES
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.tasks.producer import SyncProducer, shard_of
@@ -19,7 +19,8 @@ from echomq.protocol.sizes import check_sizes
 from echomq.protocol.states import JobState
 from echomq.tasks import HandleBackend, JobHandle, JobStatus, Message, ResolvedOptions, TaskDefinition
 from echomq.tasks.handle import DeferredHandle
-from echomq.tasks.middleware import Deferral, MiddlewareStack, id_of
+from echomq.tasks.middleware import MiddlewareStack, id_of
+from echomq.tasks.transactions import Deferral
 
 __all__ = ["SyncHookedProducer", "subscribe_to_discards"]
 
@@ -134,7 +135,7 @@ class SyncHookedProducer:
         messages, deferral = self._middleware.run_enqueue_hooks(
             [message if message.options.job_id else message.with_options(job_id=next(ids)) for message in originals]
         )
-        deferral = deferral or defer_in_outage(messages, self._get_outbox())
+        deferral = deferral or divert(messages, self._get_outbox(), keeps_order=True)
         if deferral is None:
             return self.send(messages, unnamed, send_all)
         return self._defer(messages, unnamed, deferral)

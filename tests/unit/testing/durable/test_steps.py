@@ -2,33 +2,27 @@
 
 import asyncio
 import contextlib
-import inspect
-import json
-from collections.abc import Callable, Iterator
+import secrets
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from operator import itemgetter
 from typing import Any
-from urllib.error import HTTPError
 
 import pytest
 
-from echomq import BatchItem, Context, EchoMQ, Fail, JobHandle, Signal
-from echomq._utils.redaction import Redactor
+from echomq import BatchItem, Context, EchoMQ, Fail, HistoryOptions, JobHandle, Limit, Signal
 from echomq.client._sync.queue.workflows import Workflows
+from echomq.client.records.audit import Actor, acting_as
 from echomq.client.records.timeline import describe_journal
 from echomq.errors import DisconnectedError, InvalidNameError, InvalidOptionError, InvalidTaskError, WorkflowFailedError
 from echomq.protocol import Duplicate, Gone, SignalSent
 from echomq.protocol.states import JobState
 from echomq.tasks.handle import DeferredHandle
-from echomq.tasks.serialization.exceptions import decode_exception, encode_exception
-from echomq.tasks.serialization.steps import codec_for
-from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.testing import FakeJob, MemoryApp, memory_app
-from tests.unit.worker.execution.hostile_tasks import NamelessError
-
-DAY = 86_400
+from tests.support.durable import DAY, enqueue
 
 
 @dataclass
@@ -42,23 +36,6 @@ PAYMENT = Payment(Decimal("1.50"), datetime(2030, 1, 1, tzinfo=UTC))
 
 def pay() -> Payment:
     return PAYMENT
-
-
-@pytest.fixture
-def jobs() -> Iterator[MemoryApp]:
-    with memory_app(EchoMQ()) as started:
-        yield started
-
-
-def enqueue(jobs: MemoryApp, body: Callable[[Context], Any], **options: Any) -> JobHandle[Any]:
-    async def coroutine(ctx: Context) -> Any:
-        return await body(ctx)
-
-    def function(ctx: Context) -> Any:
-        return body(ctx)
-
-    decorator = jobs.app.task(name="task", **{"max_attempts": 1, "backoff": 0, **options})
-    return (decorator(coroutine) if inspect.iscoroutinefunction(body) else decorator(function)).enqueue()
 
 
 def fail_once(ctx: Context) -> None:
@@ -99,196 +76,6 @@ def test_steps_are_matched_by_name_after_a_deploy(jobs: MemoryApp) -> None:
     names = ["new", "b", "a"]
     jobs.run_for(1)
     assert (job.result(0), sorted(calls)) == (names, ["a", "b", "new", "removed"])
-
-
-def test_step_that_raised_can_be_repeated(jobs: MemoryApp) -> None:
-    def body(ctx: Context) -> int:
-        with contextlib.suppress(OSError):
-            ctx.step("a", fail_once, ctx)
-        return ctx.step("a", lambda: 1)
-
-    job = enqueue(jobs, body)
-    jobs.drain()
-    assert job.result(0) == 1
-
-
-class DeclinedError(ValueError):
-    def __init__(self, *, amount: Decimal) -> None:
-        super().__init__(f"declined {amount}")
-        self.amount, self.response = amount, object()
-
-    def read_status(self) -> None:
-        """Fails on a copy, which has no response. The original raises its own exception."""
-        raise OSError(self.response) from self
-
-
-class Card:
-    """Declines the first charges."""
-
-    def __init__(self, declines: int = 1) -> None:
-        self.declines, self.calls = declines, 0
-
-    def charge(self) -> str:
-        self.calls += 1
-        if self.calls <= self.declines:
-            raise DeclinedError(amount=PAYMENT.amount)
-        return "paid"
-
-
-@pytest.mark.parametrize(
-    "go_on",
-    [
-        lambda ctx: ctx.sleep("nap", 1),
-        lambda ctx: [ctx.step("notify", int), fail_once(ctx)],  # type: ignore[func-returns-value]
-        lambda ctx: ctx.step("notify", fail_once, ctx),
-        lambda ctx: [ctx.checkpoint(1), fail_once(ctx)],  # type: ignore[func-returns-value]
-    ],
-    ids=["sleep", "unrelated error", "failed step", "checkpoint"],
-)
-def test_caught_exception_is_raised_again_without_running_the_step(
-    jobs: MemoryApp, go_on: Callable[[Context], object]
-) -> None:
-    card = Card()
-
-    def body(ctx: Context) -> object:
-        try:
-            return ctx.step("charge", card.charge)
-        except DeclinedError as error:
-            go_on(ctx)
-            return [str(error), error.amount, ctx.attempt]
-
-    job = enqueue(jobs, body, max_attempts=2)
-    jobs.run_for(1, raise_errors=False)
-    assert (job.result(0), card.calls) == (["declined 1.50", PAYMENT.amount, 2], 1)
-
-
-@pytest.mark.parametrize("ending", ["raise", "raise another", "fail", "snooze", "missing attribute"])
-@pytest.mark.parametrize("sleep_s", [0, 1])
-def test_step_whose_exception_ends_the_attempt_runs_again(jobs: MemoryApp, ending: str, sleep_s: int) -> None:
-    card = Card()
-
-    def body(ctx: Context) -> str:
-        try:
-            return ctx.step("charge", card.charge)
-        except DeclinedError as error:
-            ctx.step("clean up", int)
-            ctx.sleep("nap", sleep_s)
-            if ending == "raise another":
-                raise OSError  # noqa: B904 - without a cause
-            if ending == "missing attribute":
-                error.read_status()
-            if ending != "raise":
-                ctx.fail("declined") if ending == "fail" else ctx.snooze(0)
-            raise
-
-    job = enqueue(jobs, body)
-    jobs.run_for(1, raise_errors=False)
-    jobs.app.jobs("default").reprocess(job.job_id)
-    jobs.drain()
-    assert (job.result(0), card.calls) == ("paid", 2)
-
-
-def test_each_call_of_a_repeated_step_keeps_its_outcome(jobs: MemoryApp) -> None:
-    card = Card(declines=2)
-
-    async def body(ctx: Context) -> int:
-        for tries in range(1, 5):
-            with contextlib.suppress(DeclinedError):
-                await ctx.astep("order", ctx.astep, "charge", card.charge)
-                break
-            await ctx.asleep(f"pause {tries}", 1)
-        await ctx.asleep("last", DAY)
-        return tries
-
-    job = enqueue(jobs, body)
-    jobs.run_for(2)
-    entries, _ = describe_journal(job.status(), Redactor())
-    failures = [(entry.name, entry.error) for entry in entries if entry.error]
-    assert failures == [("order", "DeclinedError: declined 1.50")] * 2
-    jobs.run_for(DAY)
-    assert (job.result(0), card.calls) == (3, 3)
-
-
-def test_concurrent_failures_run_again_together_unless_they_were_handled(jobs: MemoryApp) -> None:
-    cards = {name: Card() for name in ("first", "second", "handled")}
-
-    async def body(ctx: Context) -> list[str]:
-        others_done = asyncio.Event()
-
-        async def first() -> str:
-            await others_done.wait()
-            return cards["first"].charge()
-
-        async def others() -> str:
-            await asyncio.gather(ctx.astep("second", cards["second"].charge), return_exceptions=True)
-            try:
-                return await ctx.astep("handled", cards["handled"].charge)
-            except DeclinedError:
-                return await ctx.astep("notify", lambda: "notified")
-            finally:
-                others_done.set()
-
-        return list(await asyncio.gather(ctx.astep("first", first), others()))
-
-    job = enqueue(jobs, body, max_attempts=2)
-    jobs.drain(raise_errors=False)
-    assert (job.result(0), [card.calls for card in cards.values()]) == (["paid", "notified"], [2, 2, 1])
-
-
-def test_failure_of_a_step_that_outlasts_a_suspension_is_kept(jobs: MemoryApp) -> None:
-    card = Card()
-
-    async def body(ctx: Context) -> str:
-        async def slow() -> str:
-            while (await jobs.app.ajobs("default").consumer.load_journal(ctx.job_id)).steps == ():  # noqa: ASYNC110
-                await asyncio.sleep(0)
-            return card.charge()
-
-        outcomes = await asyncio.gather(ctx.astep("charge", slow), ctx.asleep("nap", 1), return_exceptions=True)
-        return str(outcomes[0])
-
-    job = enqueue(jobs, body)
-    jobs.run_for(1)
-    assert (job.result(0), card.calls) == ("declined 1.50", 1)
-
-
-@pytest.mark.parametrize(
-    "error",
-    [
-        FileNotFoundError(2, "missing", "a.txt"),
-        KeyError((1, PAYMENT.at)),
-        ValueError(object()),
-        json.JSONDecodeError("bad", "{", 1),
-        HTTPError("https://example.com", 402, "Payment Required", None, None),  # type: ignore[arg-type]
-        UnicodeDecodeError("utf-8", b"\xff", 0, 1, "invalid"),
-        ExceptionGroup("both (a)", [KeyError("a"), DeclinedError(amount=Decimal(1))]),
-    ],
-    ids=lambda error: type(error).__name__,
-)
-def test_exception_keeps_its_class_and_message(error: Exception) -> None:
-    codec = codec_for(Any, TypeRegistry())
-    copy = decode_exception(encode_exception(error, codec), codec, step="a")
-    assert (type(copy), str(copy)) == (type(error), str(error))
-    if isinstance(copy, ExceptionGroup):
-        assert [type(member) for member in copy.exceptions] == [KeyError, DeclinedError]
-
-
-@pytest.mark.parametrize(
-    ("stored", "expected"),
-    [
-        (b'{"classes":["this.Gone","builtins.KeyError","builtins.LookupError"],"args":["a"]}', KeyError),
-        (b'{"classes":["builtins.SystemExit","builtins.dict"],"args":5}', Exception),
-        (b"corrupt", Exception),
-    ],
-)
-def test_stored_exception_falls_back_to_a_loaded_base_class(stored: bytes, expected: type) -> None:
-    assert type(decode_exception(stored, codec_for(Any, TypeRegistry()), step="a")) is expected
-
-
-def test_class_whose_name_cannot_be_read_is_stored_as_its_base() -> None:
-    codec = codec_for(Any, TypeRegistry())
-    copy = decode_exception(encode_exception(NamelessError("why"), codec), codec, step="a")
-    assert (type(copy), str(copy)) == (Exception, "why")
 
 
 def test_step_can_enqueue_jobs_and_workflows(jobs: MemoryApp) -> None:
@@ -332,6 +119,8 @@ MISTAKES: dict[str, Callable[[Context], object]] = {
     "unserializable result": lambda ctx: ctx.step("a", lambda: object()),  # noqa: PLW0108 - a class is an annotation
     "unserializable annotation": lambda ctx: ctx.step("a", unserializable),
     "too large": lambda ctx: ctx.step("a", lambda: "x" * 2**20),
+    "nested options": lambda ctx: ctx.step("outer", ctx.options(max_attempts=2).step, "a", int),
+    "async function": lambda ctx: ctx.step("a", asyncio.sleep, 0),
     "nested wait": lambda ctx: ctx.step("outer", ctx.sleep, "a", 1),
 }
 
@@ -394,7 +183,7 @@ def test_job_that_sleeps_after_a_failure_is_not_retrying(jobs: MemoryApp) -> Non
     jobs.drain(raise_errors=False)
     assert inspector.count("state:retrying") == 1
     jobs.run_for(1)
-    assert (inspector.count("state:retrying"), inspector.count("state:delayed")) == (0, 1)
+    assert (inspector.count("state:retrying"), inspector.count("state:sleeping")) == (0, 1)
 
 
 def test_sleep_whose_time_has_passed_does_not_suspend(jobs: MemoryApp) -> None:
@@ -464,12 +253,12 @@ def test_signal_is_received_once(jobs: MemoryApp, moment: str) -> None:
 
     def send(now: str) -> None:
         if now == moment:
-            verdicts.extend(type(job.signal("rejected", PAYMENT)) for _ in range(2))
+            verdicts.extend(type(job.signal("rejected", PAYMENT, key="event 1")) for _ in range(2))
 
     def body(ctx: Context) -> None:
         ctx.step("work", send, "during the attempt")
         first = ctx.wait_for_signal("first", ["approved", "rejected"], timeout=DAY, value_type=Payment)
-        verdicts.append(type(job.signal("rejected", PAYMENT)))
+        verdicts.append(type(job.signal("rejected", PAYMENT, key="event 1")))
         received.append((first, ctx.wait_for_signal("second", ["rejected"], timeout=DAY)))
 
     job = enqueue(jobs, body)
@@ -528,21 +317,146 @@ def test_signal_after_the_timeout_is_kept_for_a_later_wait(jobs: MemoryApp) -> N
 
 @pytest.mark.parametrize(
     ("second", "expected"),
-    [("abcd", "abcd"), ("abxcd", "abxcd"), ("cd", "abcd"), ("xabcd", "abxabcd"), ("", "ab")],
-    ids=["same", "insertion ahead", "finished items removed", "insertion behind", "empty"],
+    [
+        ("abcd", "abcd"),
+        ("abxcd", "abxcd"),
+        ("cd", "abcd"),
+        ("xabcd", "abxcd"),
+        ("", "ab"),
+        ("dba", "abd"),
+        ("aab", "aba"),
+    ],
+    ids=["same", "insertion ahead", "finished items removed", "insertion behind", "empty", "reordered", "equal keys"],
 )
-def test_iteration_skips_no_item_of_a_changed_sequence(jobs: MemoryApp, second: str, expected: str) -> None:
+def test_iteration_neither_skips_nor_repeats_items_of_a_changed_sequence(
+    jobs: MemoryApp, second: str, expected: str
+) -> None:
     seen = []
 
     def body(ctx: Context) -> None:
         for item in ctx.iterate("letters", list(second if ctx.retries else "abcd")):
-            if item == "c":
-                fail_once(ctx)
+            if item == "c" and ctx.attempt == 1:
+                raise OSError
             seen.append(item)
 
     enqueue(jobs, body, max_attempts=2)
     jobs.drain(raise_errors=False)
     assert "".join(seen) == expected
+
+
+@pytest.mark.parametrize("key", [None, itemgetter("id", "shop")], ids=["id", "function"])
+def test_iteration_continues_after_finished_rows_have_changed_or_left(jobs: MemoryApp, key: Any) -> None:
+    rows = [{"id": number, "shop": 1, "mails": 0} for number in range(900)]
+    seen: list[int] = []
+
+    async def body(ctx: Context) -> None:
+        async for row in ctx.aiterate("rows", rows, key=key):
+            if len(seen) == 256 * ctx.attempt + ctx.attempt // 2:
+                del rows[5]
+                raise OSError
+            row["mails"] += 1
+            seen.append(row["id"])
+
+    enqueue(jobs, body, max_attempts=2)
+    assert len(jobs.drain(raise_errors=False)) == 4
+    assert seen == [*range(900)]
+
+
+@pytest.mark.parametrize("items", [range(1, 9, 2), range(9, 1, -2)], ids=str)
+def test_range_continues_after_its_last_finished_number(jobs: MemoryApp, items: range) -> None:
+    seen: list[int] = []
+
+    def body(ctx: Context) -> None:
+        for number in ctx.iterate("numbers", items):
+            if len(seen) == ctx.attempt:
+                ctx.snooze(0)
+            seen.append(number)
+
+    enqueue(jobs, body)
+    jobs.drain()
+    assert seen == [*items]
+
+
+async def test_equal_signals_are_each_delivered(jobs: MemoryApp) -> None:
+    def body(ctx: Context) -> list[bool]:
+        return [bool(ctx.wait_for_signal(f"round {n}", ["approved"], timeout=DAY)) for n in range(2)]
+
+    job = await asyncio.to_thread(enqueue, jobs, body)
+    for send in (job.asignal("approved", "yes"), asyncio.to_thread(job.signal, "approved", "yes")):
+        await jobs.adrain()
+        assert await send == SignalSent(job.job_id)
+    await jobs.adrain()
+    assert await job.aresult(0) == [True, True]
+
+
+@pytest.mark.parametrize(("max_bytes", "state"), [(2**20, JobState.DEAD), (2**21, JobState.COMPLETED)])
+def test_size_of_the_results_is_configurable(max_bytes: int, state: JobState) -> None:
+    with memory_app(EchoMQ(max_payload_bytes=max_bytes)) as jobs:
+        job = enqueue(jobs, lambda ctx: len([ctx.step(f"page {n}", lambda: "x" * 60_000) for n in range(20)]))
+        jobs.drain()
+        assert job.status().state is state
+
+
+def test_ordered_limit_keeps_its_key_across_waits(jobs: MemoryApp) -> None:
+    calls: list[str] = []
+
+    @jobs.app.task(limit=Limit(ordered=True, key="account"))
+    def adjust(ctx: Context, account: int) -> None:
+        ctx.step("read", calls.append, "read")
+        ctx.sleep("nap", 60)
+        ctx.step("write", calls.append, "write")
+
+    adjust.enqueue_many([(1,), (1,)])
+    jobs.run_for(120)
+    assert calls == ["read", "write"] * 2
+
+
+def test_suspended_jobs_are_listed_and_counted_by_what_they_wait_for(jobs: MemoryApp) -> None:
+    child = jobs.app.task(pay).options(delay=DAY)
+    bodies: dict[str, Callable[[Context], object]] = {
+        "retrying": lambda ctx: ctx.options(max_attempts=2, backoff=DAY).step("a", fail_once, ctx),
+        "sleeping": lambda ctx: ctx.sleep("a", DAY),
+        "awaiting_signal": lambda ctx: ctx.wait_for_signal("a", timeout=DAY),
+        "awaiting_children": lambda ctx: ctx.wait_for("a", child.step()),
+    }
+    ids = {state: enqueue(jobs, body, name=state).job_id for state, body in bodies.items()}
+    jobs.drain(raise_errors=False)
+    inspector = jobs.app.inspector()
+    for state, job_id in ids.items():
+        listed = [(job.record.job_id, job.state) for scan in inspector.scan(f"state:{state}") for job in scan.jobs]
+        assert listed == [(job_id, state)]
+    assert inspector.count_scheduled("default") == (1, 1, 1, 1)
+    assert [inspector.count(f"state:{states}") for states in ("delayed", "sleeping,delayed", "scheduled")] == [1, 2, 5]
+
+
+@pytest.mark.parametrize("options", [{}, {"history": "metadata"}, {"result_ttl": None}], ids=str)
+def test_history_keeps_steps_durations_and_signals(jobs: MemoryApp, options: dict[str, object]) -> None:
+    def body(ctx: Context) -> None:
+        ctx.step("small", lambda: 7)
+        ctx.step("large", lambda: "x" * 5000)
+        ctx.wait_for_signal("approved", timeout=DAY, value_type=Payment | None)
+
+    job = enqueue(jobs, body, **options)
+    jobs.run_for(60)
+    assert describe_journal(job.status(), None)[0][-1].expects == '{"amount": Decimal, "at": datetime} | null'
+    with acting_as(Actor("dashboard", "ada", None)):
+        job.signal("approved")
+    jobs.drain()
+    details = jobs.app.inspector().job(job.job_id)
+    assert details is not None
+    small, large, signal, wait = describe_journal(details.status, None)[0]
+    assert (small.value, large.value) == (None if options else 7, None)
+    assert (signal.sender, wait.summary, wait.duration) == ("ada (dashboard)", "received approved", 60)
+
+
+def test_history_keeps_the_latest_steps_that_fit() -> None:
+    with memory_app(EchoMQ(history=HistoryOptions(max_bytes=64 * 1024))) as jobs:
+        job = enqueue(jobs, lambda ctx: len([ctx.step(str(n), secrets.token_hex, 400) for n in range(50)]))
+        jobs.drain()
+        details = jobs.app.inspector().job(job.job_id)
+    assert details is not None
+    assert len(details.record.stored_steps or b"") <= 8 * 1024
+    assert details.status.journal.steps[-1].name == "49"
 
 
 def test_finished_iteration_is_not_repeated(jobs: MemoryApp) -> None:
@@ -564,6 +478,9 @@ def test_finished_iteration_is_not_repeated(jobs: MemoryApp) -> None:
         (lambda ctx: ctx.wait_for_signal("two words", timeout=1), InvalidNameError),
         (lambda ctx: ctx.sleep("a", datetime(2030, 1, 1)), InvalidOptionError),  # noqa: DTZ001 - the mistake
         (lambda ctx: list(ctx.iterate("a", {1, 2})), InvalidOptionError),
+        (lambda ctx: list(ctx.iterate("a", [{"name": "no key"}])), InvalidOptionError),
+        (lambda ctx: list(ctx.iterate("a", [1] * 100_001)), InvalidOptionError),
+        (lambda ctx: ctx.options(max_attempts=0), InvalidOptionError),
     ],
 )
 def test_invalid_call_stores_nothing(
