@@ -18,12 +18,13 @@ from echomq.app import EchoMQ
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.client._sync.queue.jobs import Jobs
-from echomq.client.records.replay import Replay
+from echomq.client.records.replay import JournalReply, Replay
 from echomq.errors import DecodeError
 from echomq.protocol import Claimed, Token
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.shards import ShardLayout
+from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind
 from echomq.tasks.batch import BatchItem
 from echomq.tasks.registry import TaskRequest
 from echomq.tasks.serialization.envelope import StepLink, decode_envelope
@@ -59,6 +60,7 @@ class EarlierAttempts(NamedTuple):
         failures: The encoded failures, for the history. None on the first attempt and until they have been loaded.
         is_unbatched: Whether the job must run in a batch of its own, because one that it shared has failed.
         started_token: The token of the last claim whose start was reported, or 0.
+        has_steps: Whether the job has begun any durable step.
     """
 
     unstarted_claims: int = 0
@@ -67,6 +69,7 @@ class EarlierAttempts(NamedTuple):
     failures: bytes | None = None
     is_unbatched: bool = False
     started_token: int = 0
+    has_steps: bool = False
 
 
 _FIRST_ATTEMPT: Final = EarlierAttempts()
@@ -103,6 +106,10 @@ class ActiveJob(AttemptState):
     """Set if the job is a step of a workflow."""
     replay: Replay | None = None
     """Set once the handler has used a durable step or a checkpoint."""
+    records: dict[tuple[bool, str], Record] | None = None
+    """The steps and signals that the handler has read or written, even in a task process. None without steps."""
+    cancellation: str | None = None
+    """Set if the job was cancelled before this attempt, which only cleans up. It is the error to end with."""
     is_suspect: bool = False
     """Whether the job runs alone, because it may have crashed a worker."""
     gates: JobGates | None = None
@@ -228,6 +235,33 @@ class ActiveJob(AttemptState):
         return self.is_leased and self.batch is None and type(self) is ActiveJob
 
     @property
+    def may_have_earlier_steps(self) -> bool:
+        """Whether earlier attempts have begun durable steps, or have not been loaded."""
+        return self.earlier.has_steps or (self.token > 1 and self.earlier is _FIRST_ATTEMPT)
+
+    @property
+    def has_begun_steps(self) -> bool:
+        """Whether this attempt has reached a durable step."""
+        return self.records is not None or (self.replay is not None and self.replay.has_begun)
+
+    @property
+    def may_be_in_step(self) -> bool:
+        """Whether a durable step is in progress. Of a task process, the worker only knows that it uses steps."""
+        return self.records is not None if self.replay is None else bool(self.replay.branches.running)
+
+    def record_journal(self, written: NewRecord | None, reply: JournalReply) -> None:
+        """Take in the reply to a read or write of the journal."""
+        if not isinstance(reply, Journal):
+            return
+        if written is not None and written.is_progress and self.retries:
+            self.earlier = self.earlier._replace(uncounted=self.token - 1)
+        if written is None or reply.steps:
+            if self.records is None:
+                self.records = {}
+            for record in (*reply.steps, *reply.signals):
+                self.records[record.kind is RecordKind.SIGNAL, record.name] = record
+
+    @property
     def members(self) -> "Collection[ActiveJob]":
         """The claimed jobs that this object stands for: itself, unless it is a batch."""
         return (self,)
@@ -250,7 +284,7 @@ class ActiveJob(AttemptState):
         """
         if type(action) is BuryAction and self.stopped_by is not Event.CANCEL:
             self.lease.record_state(RecordState.DEAD)
-        elif type(action) is RetryAction and self.stopped_by not in (Event.RELEASE, Event.CANCEL):
+        elif type(action) is RetryAction and not action.wait and self.stopped_by not in (Event.RELEASE, Event.CANCEL):
             self.lease.record_state(RecordState.FAILED)
         else:
             self.lease.record_state(_INACTIVE)

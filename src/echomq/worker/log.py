@@ -25,6 +25,7 @@ from echomq.protocol import Completed, Dead, Delayed, Released, Scheduled
 from echomq.protocol.keys import QueueKeys
 from echomq.tasks.retry import Retry
 from echomq.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction
+from echomq.worker.attempt.state import Event
 from echomq.worker.job import CURRENT_JOB, ActiveJob
 from echomq.worker.tracebacks import truncate, user_traceback
 
@@ -310,7 +311,8 @@ def log_ack(job: ActiveJob, action: AckAction, verdict: Completed | Scheduled | 
         else:
             log_job_event(logging.WARNING, "retrying", job, message, delay, summary, error=job.error, details=details)
     elif isinstance(action, DeferAction) and action.wait is not None:
-        log_job_event(logging.INFO, "deferred", job, "Job is %s", action.wait)
+        state = "cancelled, and runs again to clean up" if job.stopped_by is Event.CANCEL else action.wait
+        log_job_event(logging.INFO, "deferred", job, "Job is %s", state)
     elif isinstance(action, BlockAction):
         log_job_event(logging.DEBUG, "blocked", job, "Job is blocked because its task is paused or at a limit")
     elif isinstance(action, DeferAction) and action.pauses_lane:

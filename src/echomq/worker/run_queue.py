@@ -120,6 +120,8 @@ class RunQueue:
                 job.lease.deadline_ms = now_ms + self._options.lease_ms
         self._queue.active.add(jobs)
         allowed = () if is_expired or self._is_paused or self._queue.is_stopping else jobs
+        if self._acker.is_pausing:  # The fetch was under way when a job raised `RateLimited`.
+            allowed = [job for job in allowed if not self._acker.pauses(job.lane)]
         if self._job_limit is not None:
             allowed = [job for job in allowed if self._count(job, self._job_limit)]
         if len(allowed) < len(jobs):

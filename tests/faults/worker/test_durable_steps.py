@@ -3,8 +3,10 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -13,6 +15,7 @@ from echomq.errors import NotEnoughReplicasError
 from echomq.protocol import Claimed, Finished
 from echomq.protocol.steps.records import NewRecord, RecordKind
 from tests.integration.worker.helpers import enqueue, poll_until, wait_for_result
+from tests.support.durable import as_sync
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import fast_options, running_worker, wait_for_counts
 
@@ -64,11 +67,34 @@ def charge(directory: str, name: str) -> None:
 @tasks.task(name="failures", max_attempts=2, backoff=0, executor="process")
 def failures(ctx: Context, directory: str) -> None:
     with contextlib.suppress(FileNotFoundError):
-        ctx.step("caught", charge, directory, "c")
+        ctx.options(max_attempts=1).step("caught", charge, directory, "c")
     try:
         ctx.step("uncaught", charge, directory, "u")
     finally:
         ctx.step("clean up", lambda: [act(directory, "f"), process.handle(ctx.job_id)])
+
+
+async def rent(ctx: Context, directory: str, call: Callable[..., Any] = act) -> None:
+    try:
+        await ctx.astep("first", call, directory, "a")
+        await ctx.astep("second", call, directory, "b")
+    finally:
+        await ctx.astep("clean up", call, directory, "c")
+
+
+@tasks.task(name="rent-coroutine", max_attempts=1)
+async def rent_in_coroutine(ctx: Context, directory: str) -> None:
+    await rent(ctx, directory, lambda *args: asyncio.to_thread(act, *args))
+
+
+@tasks.task(name="rent-thread", max_attempts=1)
+def rent_in_thread(ctx: Context, directory: str) -> None:
+    as_sync(partial(rent, directory=directory))(ctx)
+
+
+@tasks.task(name="rent-process", max_attempts=1, executor="process")
+def rent_in_process(ctx: Context, directory: str) -> None:
+    as_sync(partial(rent, directory=directory))(ctx)
 
 
 def is_retrying(caplog: pytest.LogCaptureFixture) -> bool:
@@ -80,8 +106,8 @@ class Scenario:
         self.server, self.app, self.directory = server, app, directory
         self.jobs = app.ajobs("q")
 
-    def worker(self) -> Worker:
-        return Worker(self.app, "q", options=fast_options(lease=600, shutdown_timeout=600))
+    def worker(self, **options: float) -> Worker:
+        return Worker(self.app, "q", options=fast_options(**{"lease": 600, "shutdown_timeout": 600, **options}))
 
     def effects(self) -> str:
         return (self.directory / "effects").read_text()
@@ -166,11 +192,11 @@ async def test_wait_for_waits_out_an_outage(scenario: Scenario, caplog: pytest.L
 
 
 @pytest.mark.slow
-async def test_task_process_repeats_only_the_step_that_ended_the_attempt(scenario: Scenario) -> None:
+async def test_task_process_retries_a_step_before_it_cleans_up(scenario: Scenario) -> None:
     await scenario.start("failures", held_at="nothing")
     async with running_worker(scenario.worker()):
         assert isinstance(await wait_for_result(scenario.app, "q", scenario.job_id), Finished)
-    assert scenario.effects() == "cufu"
+    assert scenario.effects() == "cuuf"
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -188,28 +214,45 @@ async def test_iteration_moves_to_another_worker_at_a_shutdown(scenario: Scenari
         await scenario.finish()
 
 
-async def test_cancelled_sync_task_stops_before_its_next_step_and_can_clean_up(scenario: Scenario) -> None:
-    directory, stopping = str(scenario.directory), []
-
-    @scenario.app.task(name="cancelled", queue="q")
-    def cancelled(ctx: Context) -> None:
-        stopping.append(ctx._job)
-        try:
-            ctx.step("first", act, directory, "a")
-            ctx.step("second", act, directory, "b")
-        finally:
-            ctx.step("clean up", act, directory, "c")
-
-    for name in ("effects", "a"):
-        (scenario.directory / name).touch()
-    job = await cancelled.aenqueue()
-    async with running_worker(scenario.worker()):
+@pytest.mark.parametrize("kind", KINDS)
+async def test_cancelled_task_finishes_its_step_and_cleans_up(
+    scenario: Scenario, kind: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("DEBUG", "echomq.worker")
+    await scenario.start(f"rent-{kind}", held_at="a")
+    async with running_worker(scenario.worker(cancel_timeout=600)):
         await scenario.reach("a")
-        await job.acancel()
-        await poll_until(lambda: getattr(stopping[0], "stop_message", None) is not None)
+        await scenario.jobs.cancel(scenario.job_id)
+        await poll_until(lambda: any(record.funcName == "_cancel" for record in caplog.records))
         scenario.release("a")
         await wait_for_counts(scenario.jobs, dead=1)
-    assert (scenario.effects(), (await job.astatus()).reasons[0].code) == ("ac", "cancelled")
+    details = await scenario.app.ainspector().job(scenario.job_id)
+    assert details is not None
+    assert [step.name for step in details.status.journal.steps] == ["first", "clean up"]
+    assert (scenario.effects(), details.reasons[0].code) == ("ac", "cancelled")
+
+
+@pytest.mark.parametrize("kind", [KINDS[0], KINDS[2]])
+async def test_cancelled_task_cleans_up_after_a_step_that_does_not_end(scenario: Scenario, kind: str) -> None:
+    await scenario.start(f"rent-{kind}", held_at="a")
+    try:
+        async with running_worker(scenario.worker(cancel_timeout=0.05)):
+            await scenario.reach("a")
+            await scenario.jobs.cancel(scenario.job_id)
+            await wait_for_counts(scenario.jobs, dead=1)
+    finally:
+        scenario.release("a")
+    assert scenario.effects() == "ac"
+
+
+async def test_shutdown_does_not_run_the_clean_up(scenario: Scenario) -> None:
+    await scenario.start("rent-coroutine", held_at="a")
+    async with running_worker(scenario.worker(shutdown_timeout=0.01)):
+        await scenario.reach("a")
+    scenario.release("a")
+    async with running_worker(scenario.worker()):
+        await wait_for_counts(scenario.jobs, completed=1)
+    assert scenario.effects() == "aabc"
 
 
 async def test_steps_and_signals_need_the_durability_level(scenario: Scenario) -> None:

@@ -193,7 +193,7 @@ async def test_release_of_a_resumed_job_does_not_retry_its_failed_workflow(app: 
         return await jobs.get_state(job.job_id) is JobState.PENDING
 
     async def is_waiting() -> bool:
-        return await jobs.get_state(job.job_id) is JobState.AWAITING_CHILDREN
+        return await jobs.get_state(job.job_id) is JobState.SCHEDULED
 
     job = await parent.aenqueue()
     await release_unstarted()
@@ -223,20 +223,20 @@ async def test_cancelling_a_waiting_job_interrupts_its_children(app: EchoMQ, que
     async with running_worker(Worker(app, queue, options=fast_options())):
         await asyncio.wait_for(started.wait(), WAIT_TIMEOUT_S)
         status = await job.astatus()
-        assert status.state is JobState.AWAITING_CHILDREN
+        assert status.state is JobState.SCHEDULED
         assert status.awaited_workflow is not None
         workflow = app.workflow_handle(status.awaited_workflow, queue=queue)
         assert str(workflow.workflow_id) in str(status)
         await job.acancel()
 
-        async def is_child_dead() -> bool:
-            return (await app.ajobs(queue).counts())["dead"] == 1
+        async def are_both_dead() -> bool:
+            return (await app.ajobs(queue).counts())["dead"] == 2
 
-        await eventually(is_child_dead)
+        await eventually(are_both_dead)
         assert (await workflow.astatus()).state is WorkflowState.CANCELLED
 
 
-async def test_overlapping_calls_run_one_after_another(app: EchoMQ, queue: str) -> None:
+async def test_job_waits_for_several_workflows(app: EchoMQ, queue: str) -> None:
     add = define_add(app, queue)
 
     @app.task(name="parent", queue=queue, max_attempts=1)

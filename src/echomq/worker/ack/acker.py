@@ -65,6 +65,7 @@ __all__ = [
 MAX_ACK_BATCH_BYTES: Final = 4 * 1024 * 1024
 """The maximum total size of the results in a batch. A larger result is sent on its own."""
 
+_MAY_WAIT: Final = (DeferAction, RetryAction)
 _INITIAL_BACKOFF_MS: Final = 50
 _MAX_BACKOFF_MS: Final = 5_000
 
@@ -114,7 +115,7 @@ def involves_workflow(acks: Sequence[PendingAck]) -> bool:
     """Return whether any of the acks reports to a workflow or starts one."""
     for ack in acks:
         action = ack.action
-        if ack.job.step is not None or (type(action) is DeferAction and action.wait and action.wait.workflow_id):
+        if ack.job.step is not None or (isinstance(action, _MAY_WAIT) and action.wait and action.wait.workflows):
             return True
     return False
 
@@ -174,6 +175,10 @@ class Acker(Service):
     def is_pausing(self) -> bool:
         """Whether a job has raised `RateLimited` and the first try to pause its lane has not finished."""
         return bool(self._unsent_pauses)
+
+    def pauses(self, lane: str | None) -> bool:
+        """Return whether such a pause applies to a lane."""
+        return any(ack.job.lane in (None, lane) for ack in self._unsent_pauses)
 
     @property
     def unacknowledged(self) -> list[ActiveJob]:
@@ -394,13 +399,8 @@ async def _send_action(jobs: AsyncConsumerClient, ack: PendingAck, history: Hist
             [(_, records)] = history.pack([ack])
             (verdict,) = await jobs.complete_recorded([action], records, history.retention)
             return verdict
-        case RetryAction(superseded=True):
-            verdict = await jobs.supersede(job_id, token)
-            return Scheduled(job_id) if isinstance(verdict, Completed) else verdict
-        case RetryAction(delay_ms, max_attempts, error, crashed):
-            return await jobs.retry(
-                job_id, token, delay_ms=delay_ms, max_attempts=max_attempts, error=error, crashed=crashed
-            )
+        case RetryAction():
+            return await _send_retry(jobs, ack.job, action)
         case ReleaseAction():
             return await jobs.release(job_id, token, unstarted=not ack.job.has_started, held_ms=ack.job.lease.held_ms())
         case DeferAction(wait=Suspension() as wait):
@@ -423,6 +423,24 @@ async def _send_action(jobs: AsyncConsumerClient, ack: PendingAck, history: Hist
             return await jobs.bury(job_id, token, error=error)
         case _:
             assert_never(action)
+
+
+async def _send_retry(jobs: AsyncConsumerClient, job: ActiveJob, action: RetryAction) -> AckVerdict:
+    verdict: AckVerdict
+    if action.superseded:
+        verdict = await jobs.supersede(job.job_id, job.token)
+    elif action.wait is not None:
+        verdict = await jobs.suspend(job.job_id, job.token, action.wait, action.error)
+    else:
+        verdict = await jobs.retry(
+            job.job_id,
+            job.token,
+            delay_ms=action.delay_ms,
+            max_attempts=action.max_attempts,
+            error=action.error,
+            crashed=action.crashed,
+        )
+    return Scheduled(job.job_id) if isinstance(verdict, Completed | Delayed) else verdict
 
 
 def _may_be_caused_by_job(error: EchoMQError) -> bool:
@@ -575,7 +593,7 @@ class AckRecorder:
             message = "Acknowledgement unconfirmed: its reply was lost, but it was probably applied"
             log_job_event(logging.WARNING, "unconfirmed", job, message)
             if isinstance(ack.action, RetryAction | BuryAction):  # Nothing else would report this failure.
-                is_dead = isinstance(ack.action, BuryAction) or job.is_last_attempt
+                is_dead = isinstance(ack.action, BuryAction) or (job.is_last_attempt and ack.action.wait is None)
                 self._report(ack, Dead(job.job_id) if is_dead else Scheduled(job.job_id))
             elif isinstance(ack.action, Completion) and isinstance(verdict, Gone):
                 self._listener.jobs_completed([job])

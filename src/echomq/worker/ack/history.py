@@ -15,6 +15,7 @@ from echomq.tasks.history import (
     StoredCompletion,
     add_failure,
     encode_batch,
+    encode_journal,
 )
 from echomq.worker.job import ActiveJob
 
@@ -81,6 +82,10 @@ class HistoryWriter:
                 payload = None
             if result is not None and (mode is not True or len(result) > max_bytes or not _stores_result(job)):
                 result = None
+            steps = None
+            if job.records:
+                has_values = mode is True and _stores_result(job)  # The result is often that of a step.
+                steps = encode_journal(list(job.records.values()), max_bytes=max_bytes, has_values=has_values)
             recorded.append(ack)
             rows.append(
                 (
@@ -94,6 +99,7 @@ class HistoryWriter:
                     job.finished_at or now,
                     job.earlier.failures,
                     job.attempt,
+                    steps,
                 )
             )
         calls = self._encode(recorded, rows, self._origin_s()) if recorded else []

@@ -7,6 +7,7 @@ from msgspec import Struct
 from echomq._utils.clock import RandomSource
 from echomq.errors import (
     CANCELLED,
+    COMPENSATED,
     TIMED_OUT,
     DecodeError,
     InvalidResultError,
@@ -18,6 +19,7 @@ from echomq.protocol.steps.records import Suspension
 from echomq.tasks.retry import (
     Backoff,
     ControlFlow,
+    DeadLetter,
     Fail,
     RateLimited,
     RetryPolicy,
@@ -66,6 +68,8 @@ class RetryAction(Struct, frozen=True, tag=True):
     """Whether the attempt killed its task process, which counts toward `max_crashes`."""
     superseded: bool = False
     """Whether the task has enqueued another job as its retry, so that this one ends instead."""
+    wait: Suspension | None = None
+    """Set if a durable step has failed. That has attempts of its own, so the job is only suspended."""
 
 
 class DeferAction(Struct, frozen=True, tag=True):
@@ -131,7 +135,11 @@ def action_for_error(
     max_attempts = policy.max_attempts or defaults.max_attempts
     try:
         decision = decide_retry(policy, error, attempt)
+        if isinstance(decision, DeadLetter):
+            return BuryAction(_describe_dead_letter(decision))
         if isinstance(decision, Suspend):
+            if decision.error is not None:
+                return RetryAction(decision.delay_ms, max_attempts, format_error(decision.error), wait=decision.wait)
             return DeferAction(decision.delay_ms, wait=decision.wait)
         if isinstance(decision, Snooze):
             return DeferAction(decision.delay_ms, pauses_lane=isinstance(decision, RateLimited))
@@ -188,6 +196,13 @@ def action_for_unknown_task(
     if count >= MAX_UNKNOWN_TASK_ATTEMPTS:
         return BuryAction(f"{error} (deferred {count - 1} times without reaching a worker that can run it)")
     return DeferAction(_UNKNOWN_TASK_BACKOFF.delay_ms(count, rng), unknown_task_count=count)
+
+
+def _describe_dead_letter(ending: DeadLetter) -> str:
+    if ending.error is None:
+        return ending.reason
+    text = _add_reason(format_error(ending.error), ending.reason)
+    return f"{COMPENSATED}: {text}" if ending.is_compensated else text
 
 
 def _add_reason(text: str, reason: str) -> str:

@@ -6,8 +6,9 @@ from typing import Any, Final
 from echomq._utils.clock import RandomSource
 from echomq.errors import JobTimeoutError, TaskProcessExitedError
 from echomq.protocol import Completion
+from echomq.protocol.steps.records import Suspension
 from echomq.tasks.batch import BatchItem
-from echomq.tasks.retry import Retry, RetryPolicy
+from echomq.tasks.retry import Retry, RetryPolicy, unwrap_step_error
 from echomq.worker.attempt.outcome import (
     AckAction,
     BuryAction,
@@ -57,7 +58,7 @@ class ActionChooser:
         return Completion(job.job_id, job.token, invoker.encode_result(job, value), invoker.result_ttl_ms)
 
     def for_stop(self, job: ActiveJob) -> AckAction:
-        """Dead-letter a cancelled job, fail one that timed out, and release any other."""
+        """Dead-letter a cancelled job without steps, fail one that timed out, and release any other."""
         if (reason := job.stop_reason) is None or reason.event not in (Event.CANCEL, Event.TIME_OUT):
             return ReleaseAction()
         return self.for_error(job, JobTimeoutError(reason.message))  # The error is ignored for a cancelled job.
@@ -67,7 +68,7 @@ class ActionChooser:
         if job.stopped_by is Event.CANCEL and type(action) is not Completion and type(job) is not ActiveBatch:
             job.error = None
             return self.for_stop(job)
-        if job.stopped_by is Event.RELEASE and type(action) is RetryAction:
+        if job.stopped_by is Event.RELEASE and type(action) is RetryAction and action.wait is None:
             return ReleaseAction()  # The shutdown is the likely cause of the failure.
         return action
 
@@ -97,11 +98,11 @@ class ActionChooser:
             return ReleaseAction()
         if (reason := job.stop_reason) is not None:
             if reason.event is Event.CANCEL:
-                return BuryAction(reason.message)
+                return _for_cancellation(job, reason.message)
             if reason.event is not Event.TIME_OUT and job.has_seen_stop and not dictates_action(error):
                 return ReleaseAction()
         if job.phase is not Phase.ABANDONED:
-            job.error = error
+            job.error = unwrap_step_error(error)
         # An error during preparation did not come from the task, so the task's rules do not apply.
         request = None if job.phase in (Phase.WAITING, Phase.STARTING) else job.request
         policy = _DEFAULT_POLICY if request is None else request.definition.policy
@@ -142,3 +143,10 @@ class ActionChooser:
             return self.for_result(job, invoker, item.result)
         except BaseException as error:
             return self.for_error(job, error)
+
+
+def _for_cancellation(job: ActiveJob, message: str) -> AckAction:
+    """A job that has steps runs again, finds the cancellation and cleans up."""
+    if job.has_begun_steps:  # Unlike a release, this records that even if no step has been stored.
+        return DeferAction(0, wait=Suspension("cancellation"))
+    return ReleaseAction() if job.may_have_earlier_steps else BuryAction(message)

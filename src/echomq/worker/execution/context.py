@@ -9,6 +9,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client._async.tasks import steps as async_steps
@@ -18,6 +20,7 @@ from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownErro
 from echomq.protocol import Gone, Stale
 from echomq.protocol.steps.records import NewRecord
 from echomq.tasks.context import UpdateKind
+from echomq.tasks.retry import Backoff, RetryPolicy
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.attempt.state import Event
@@ -35,7 +38,10 @@ _NO_TYPES: Final = TypeRegistry()
 class _StepBackend(ABC):
     """Creates the step runners. Subclasses decide how their requests reach the server."""
 
-    def __init__(self, workflow_backend: WorkflowBackend, shard: int) -> None:
+    _always_loads = False
+
+    def __init__(self, workflow_backend: WorkflowBackend, shard: int, backoff: Backoff) -> None:
+        self._backoff = backoff
         self._workflow_backend = workflow_backend
         self._shard = shard
         self._lock = threading.Lock()
@@ -47,31 +53,34 @@ class _StepBackend(ABC):
 
     def steps(self, job: ActiveJob) -> sync_steps.SyncStepRunner:
         """Return the synchronous runner of a job's steps."""
-        wait_for = partial(self._workflow_backend.wait_for, job.queue, self._shard, job.job_id)
+        children = partial(self._workflow_backend.children, job.queue, self._shard, job.job_id)
         request = partial(self._request_journal, job)
-        return sync_steps.SyncStepRunner(self._replay(job), request, wait_for, lambda: self.stopping)
+        return sync_steps.SyncStepRunner(self._replay(job), request, children, lambda: self.stopping)
 
     def asteps(self, job: ActiveJob) -> async_steps.AsyncStepRunner:
         """Return the asynchronous runner of a job's steps."""
-        wait_for = partial(self._workflow_backend.await_for, job.queue, self._shard, job.job_id)
+        children = partial(self._workflow_backend.achildren, job.queue, self._shard, job.job_id)
         request = partial(self._arequest_journal, job)
-        return async_steps.AsyncStepRunner(self._replay(job), request, wait_for, lambda: self.stopping)
+        return async_steps.AsyncStepRunner(self._replay(job), request, children, lambda: self.stopping)
 
-    def fail_attempt(self, job: ActiveJob, error: BaseException) -> None:
-        """Tell the job's steps, if it has any, which exception has ended the attempt."""
-        if job.replay is not None:
-            self.steps(job).fail_attempt(error)
+    def conclude(self, job: ActiveJob, error: BaseException) -> BaseException:
+        """Return the exception that decides the outcome of an attempt whose handler has raised `error`."""
+        return error if job.replay is None else self.steps(job).conclude(error)
 
-    async def afail_attempt(self, job: ActiveJob, error: BaseException) -> None:
-        """Asynchronous version of `fail_attempt`."""
-        if job.replay is not None:
-            await self.asteps(job).fail_attempt(error)
+    async def aconclude(self, job: ActiveJob, error: BaseException) -> BaseException:
+        """Asynchronous version of `conclude`."""
+        return error if job.replay is None else await self.asteps(job).conclude(error)
 
     def _replay(self, job: ActiveJob) -> Replay:
         with self._lock:
             if job.replay is None:
-                types = _NO_TYPES if job.request is None else job.request.definition.schema.types
-                job.replay = Replay(job, self._workflow_backend.with_handles(types))
+                types, policy = _NO_TYPES, RetryPolicy()
+                if job.request is not None:
+                    types, policy = job.request.definition.schema.types, job.request.definition.policy
+                policy = replace(policy, max_attempts=job.max_attempts, backoff=policy.backoff or self._backoff)
+                is_new = job.token == 1 and not self._always_loads
+                backend = self._workflow_backend
+                job.replay = Replay(job, backend.with_handles(types), policy, backend.transactions, is_new=is_new)
             return job.replay
 
     @abstractmethod
@@ -84,8 +93,10 @@ class _StepBackend(ABC):
 class LocalContextBackend(_StepBackend):
     """The backend for jobs in the worker process. It sends updates directly to the server."""
 
-    def __init__(self, queue: QueueResources, lifespan_resources: Mapping[type, object], stats: WorkerStats) -> None:
-        super().__init__(queue.workflow_backend, queue.jobs.keys.shard)
+    def __init__(
+        self, queue: QueueResources, lifespan_resources: Mapping[type, object], stats: WorkerStats, backoff: Backoff
+    ) -> None:
+        super().__init__(queue.workflow_backend, queue.jobs.keys.shard, backoff)
         self.lifespan_resources = lifespan_resources
         self._queue = queue
         self._stats = stats
@@ -135,6 +146,7 @@ class LocalContextBackend(_StepBackend):
         reply: JournalReply = "lost"
         for member in job.members:  # The checkpoint of a batch is that of each of its jobs.
             _check_lease(member, reply := sync_steps.request_journal(jobs, member, record))
+            member.record_journal(record, reply)
         return reply
 
     async def _arequest_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
@@ -142,6 +154,7 @@ class LocalContextBackend(_StepBackend):
         reply: JournalReply = "lost"
         for member in job.members:
             _check_lease(member, reply := await async_steps.request_journal(jobs, member, record))
+            member.record_journal(record, reply)
         return reply
 
     def _is_backing_off(self) -> bool:
@@ -178,10 +191,17 @@ class IpcContextBackend(_StepBackend):
     Only child workflows use this process's own connection.
     """
 
+    _always_loads = True  # That request shows the worker that a first step is in progress.
+
     def __init__(
-        self, run_id: int, send: Callable[[UpdateRequest], UpdateReply], workflow_backend: WorkflowBackend, shard: int
+        self,
+        run_id: int,
+        send: Callable[[UpdateRequest], UpdateReply],
+        workflow_backend: WorkflowBackend,
+        shard: int,
+        backoff: Backoff,
     ) -> None:
-        super().__init__(workflow_backend, shard)
+        super().__init__(workflow_backend, shard, backoff)
         self.lifespan_resources: Mapping[type, object] = {}  # They exist only in the worker process.
         self._run_id = run_id
         self._send = send
@@ -201,7 +221,9 @@ class IpcContextBackend(_StepBackend):
         self.update(job, kind, data)
 
     def _request_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
-        return self._exchange(job, UpdateRequest(self._run_id, "journal", record=record)).journal
+        reply = self._exchange(job, UpdateRequest(self._run_id, "journal", record=record)).journal
+        job.record_journal(record, reply)
+        return reply
 
     async def _arequest_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
         return self._request_journal(job, record)

@@ -17,7 +17,8 @@ ended and from the stop reason with the highest precedence:
     obeyed the stop, was stuck or never ran               fail       release   dead-letter
 
 To fail is to apply the retry policy. To release is to requeue the job without using an attempt. A handler obeys a stop
-by raising `CancelledError`, or by returning None after it has seen the stop.
+by raising `CancelledError`, or by returning None after it has seen the stop. A cancelled job that has durable steps is
+requeued instead of dead-lettered, and cleans up in its next attempt.
 
 An `ActiveBatch` is started and timed like a job. Its jobs are stopped individually, and the batch is interrupted once
 all of them have been.
@@ -136,7 +137,9 @@ class Executor:
             resources.resolver, queue, resources.server_clock, resources.options, resources.isolation, resources.rng
         )
         self.actions = ActionChooser(resources.options, resources.rng)
-        self._backend = LocalContextBackend(queue, resources.lifespan_resources, resources.stats)
+        self._backend = LocalContextBackend(
+            queue, resources.lifespan_resources, resources.stats, resources.options.backoff
+        )
         self.hooks = OutcomeHooks(resources.middleware, self._backend, resources.hook_threads or resources.threads)
         self._resources = resources
         self._queue = queue
@@ -290,8 +293,8 @@ class Executor:
                         value = await invoker.call_async(job, context, self._backend)
                         action = self.actions.for_result(job, invoker, value)
                 except BaseException as error:
-                    await self._backend.afail_attempt(job, error)
-                    raise
+                    self._fail_on_loop(job, await self._backend.aconclude(job, error))
+                    return
             elif invoker.kind in self._thread_kinds:
                 job.asyncio_task = None
                 self._submit_to_thread(job, invoker)
@@ -391,8 +394,7 @@ class Executor:
         except BaseException as error:
             if not job.has_started:
                 raise
-            self._backend.fail_attempt(job, error)
-            action = self.actions.for_exception(job, error)
+            action = self.actions.for_exception(job, self._backend.conclude(job, error))
         finally:
             job.thread_id = 0
             if job.timeout_ms is not None and job not in self.stuck:
@@ -519,6 +521,8 @@ class Executor:
                 job.interrupt_process()
         elif event is Event.LOSE_LEASE and job.has_started and job.request and job.request.definition.outlives_lease:
             return
+        elif event is Event.CANCEL and job.may_be_in_step:
+            return  # Its clean-up has to know the outcome of the step, which gets `cancel_timeout` to finish.
         elif job.asyncio_task is not None:  # A thread has no task, and cannot be interrupted.
             job.has_seen_stop = True
             job.asyncio_task.cancel(message)  # This also kills a task process.
@@ -531,6 +535,9 @@ class Executor:
         """Deal with a handler that has not stopped in time. Only a task process can really be forced to."""
         if job.interrupt_process is not None and job.asyncio_task is not None:
             job.asyncio_task.cancel()  # This kills the task process, so the job is about to exit.
+            return
+        if job.asyncio_task is not None and job.replay is not None and not job.asyncio_task.cancelling():
+            job.asyncio_task.cancel(job.stop_message)  # `_interrupt` has spared its step so far.
             return
         is_thread = job.asyncio_task is None
         is_counted = job in self.stuck and not is_thread

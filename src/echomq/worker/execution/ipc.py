@@ -76,6 +76,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     unstarted_claims: int = 0
     started_token: int = 0
     max_attempts: int | None = None
+    cancellation: str | None = None
     shard: int = 0
     needs_result: bool = False
     """Whether a hook receives the return value, even if it is not stored."""
@@ -108,6 +109,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
             unstarted_claims=job.earlier.unstarted_claims,
             started_token=job.last_started_token,
             max_attempts=job.max_attempts,
+            cancellation=job.cancellation,
             shard=shard,
             needs_result=needs_result,
         )

@@ -254,7 +254,10 @@ class JobPreparer:
         info = await _retry(job, "load earlier attempts", lambda: self._info_loader.add(job))
         if info is not None:
             if info.cancel_reason is not None:
-                raise EndAttempt(action_for_cancellation(info.cancel_reason))
+                ending = action_for_cancellation(info.cancel_reason)
+                if not info.has_steps:
+                    raise EndAttempt(ending)
+                job.cancellation = ending.error
             job.earlier = EarlierAttempts(
                 info.unstarted_claims,
                 info.uncounted,
@@ -262,6 +265,7 @@ class JobPreparer:
                 info.failures or b"",
                 info.is_unbatched,
                 info.started_token,
+                info.has_steps,
             )
             job.max_attempts = info.max_attempts
             job.checkpoint_data = info.checkpoint
@@ -399,4 +403,4 @@ def _check_expiry(job: ActiveJob, remaining_ms: int) -> None:
 
 def _may_have_run(job: ActiveJob, info: AttemptInfo | None) -> bool:
     """Return whether an earlier attempt may have called the handler. Such a job no longer expires."""
-    return info is not None and (info.started_token > 0 or job.retries > 0)
+    return info is not None and (info.started_token > 0 or info.has_steps or job.retries > 0)

@@ -33,7 +33,7 @@ from echomq.protocol.ids import JobId
 from echomq.tasks.context import Context
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.registry import TaskRegistry
-from echomq.tasks.retry import RetryPolicy
+from echomq.tasks.retry import Backoff, RetryPolicy, unwrap_step_error
 from echomq.tasks.task import Task
 from echomq.worker.adapters import find_adapter
 from echomq.worker.attempt.outcome import BuryAction, RetryDefaults, action_for_error, describe_timeout
@@ -218,16 +218,15 @@ def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> R
             return RunResult(request.run_id)
         loaded = tasks.loaded[request.task_name]
         policy = loaded.task.definition.policy
-        return variables.run(_call_task, loaded, request, channel)
+        return variables.run(_call_task, loaded, request, channel, tasks.retry_defaults.backoff)
     except BaseException as error:
-        attempt = request.counted_attempts
+        attempt = (variables.get(CURRENT_JOB) or request).counted_attempts  # Its steps may have made progress.
         action = variables.run(
             action_for_error, error, policy, tasks.retry_defaults, attempt=attempt, rng=SYSTEM_RANDOM
         )
         has_ended_program = reaped_usage() != usage or has_zombie()
-        return RunResult(
-            request.run_id, failure=action, error=capture_exception(error), has_ended_program=has_ended_program
-        )
+        info = None if (cause := unwrap_step_error(error)) is None else capture_exception(cause)
+        return RunResult(request.run_id, failure=action, error=info, has_ended_program=has_ended_program)
 
 
 def _load_middleware(task: Task[..., object], expected: dict[str, str], loader: "ModuleLoader") -> None:
@@ -243,7 +242,7 @@ def _load_middleware(task: Task[..., object], expected: dict[str, str], loader: 
             )
 
 
-def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChannel") -> RunResult:
+def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChannel", backoff: Backoff) -> RunResult:
     task, resolver, middleware = loaded
     job = ActiveJob(
         JobId.from_server(request.job_id.encode()),
@@ -256,11 +255,13 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
         ),
         max_attempts=request.max_attempts,
         checkpoint_data=request.checkpoint,
+        cancellation=request.cancellation,
+        thread_id=threading.get_ident(),
         started_at=SYSTEM_CLOCK.monotonic(),
     )
     CURRENT_JOB.set(job)
     invoker = resolver.resolve(job)
-    backend = IpcContextBackend(request.run_id, channel.send_update, task.workflow_backend, request.shard)
+    backend = IpcContextBackend(request.run_id, channel.send_update, task.workflow_backend, request.shard, backoff)
 
     def on_timeout(*_args: object) -> None:
         job.record_stop(Event.TIME_OUT, describe_timeout(job.timeout_ms))
@@ -285,8 +286,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
         try:
             value = middleware.call_sync(invoker, job, Context(job, backend), encode_result)
         except BaseException as error:
-            backend.fail_attempt(job, error)
-            raise
+            raise backend.conclude(job, error)  # noqa: B904 - it is usually `error` itself, whose cause must stay
     if job.recorded_retry is None:
         return RunResult(request.run_id, value)
     cause, delay_ms = job.recorded_retry

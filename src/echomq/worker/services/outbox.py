@@ -22,7 +22,6 @@ __all__ = ["OutboxRelays"]
 POLL_INTERVAL_S = 1.0
 
 _STATUS_INTERVAL_S: Final = 5.0
-_STALE_STATUS_S: Final = 60.0
 _START_TIMEOUT_S: Final = 2.0
 _STOP_TIMEOUT_S: Final = 1.0
 _MAX_ERROR_LENGTH: Final = 300
@@ -73,8 +72,6 @@ class _RelayThread(threading.Thread):
         self._log_throttle = LogThrottle()
 
     def status(self) -> OutboxStatus | None:
-        if SYSTEM_CLOCK.monotonic() - self._read_at > _STALE_STATUS_S:
-            return OutboxStatus(error="The database does not respond.")
         return self._status
 
     def wait_until_caught_up(self) -> None:
