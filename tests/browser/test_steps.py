@@ -23,14 +23,15 @@ def test_operator_sees_the_steps_and_sends_a_signal(page: Page, app: EchoMQ, das
         "Signal comment",
         "Signal approved was rejected",
         "Step reserve",
-        "Step token failed",
+        "Attempt 1 failed",
         "Step token completed",
-        "Step notify failed, and the task went on",
+        "Step notify failed",
         "settle",
         "waiting",
         "Times out",
     ]
     expect(page.locator("#timeline li")).to_contain_text(events)
+    expect(page.locator("#signal")).to_contain_text("str | ")
     expect(page.get_by_role("button", name="Run now")).to_have_count(0)
     assert SECRET not in page.content()
     check_page(page)
@@ -43,6 +44,10 @@ def test_operator_sees_the_steps_and_sends_a_signal(page: Page, app: EchoMQ, das
     expect(page.locator("#timeline")).to_contain_text("Signal rejected")
     with running(Worker(app, "orders", options=fast_options())):
         assert job.result(WAIT_TIMEOUT_S) == f"rejected {SECRET}"
+    page.reload()
+    expect(page.locator("#timeline li")).to_contain_text(["Step reserve", "Signal rejected", "received rejected"])
+    expect(page.locator("#timeline li")).to_contain_text(['"api_key": "[redacted]"', "(dashboard)"])
+    check_page(page, "completed")
     page.get_by_role("link", name="Audit").click()
     expect(page.get_by_role("main")).to_contain_text("Sent the signal rejected")
     assert SECRET not in page.content()

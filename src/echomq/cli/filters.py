@@ -15,7 +15,8 @@ FilterArgument = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="[QUEUE] [STATE] [CONDITION]...",
-        help="The jobs to select. STATE is delayed, retrying, blocked, pending, active, moving, dead or completed. A"
+        help="The jobs to select. STATE is delayed, retrying, sleeping, awaiting_signal, awaiting_children, blocked,"
+        " pending, active, moving, dead or completed. A"
         " condition is ARGUMENT=VALUE, or NAME:VALUE with one of the names queue, state, task, lane, tag, error, group,"
         " external_id, min_age, max_age, min_attempts and max_attempts.",
         show_default=False,

@@ -14,11 +14,12 @@ from echomq.dashboard.job_data import summarize_arguments
 from echomq.dashboard.scans import Scans
 from echomq.dashboard.web import get_app, text_param
 from echomq.protocol.ids import JobId
+from echomq.protocol.search.records import ScheduledCounts
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.tags import MAX_TAG_LENGTH, MAX_TAGS
 from echomq.tasks.filters import JobFilter, ListedState
 
-__all__ = ["Listing", "read_errors", "read_jobs", "read_retrying"]
+__all__ = ["Listing", "read_errors", "read_jobs", "read_scheduled"]
 
 _PAGE_SIZE: Final = 50
 _MAX_CURSOR_LENGTH: Final = 20_000  # It has a position for each shard.
@@ -54,7 +55,7 @@ class Listing(NamedTuple):
 
 
 class _Count(NamedTuple):
-    value: int
+    value: ScheduledCounts
     is_complete: bool
 
 
@@ -79,18 +80,20 @@ async def read_errors(request: Request, job_filter: JobFilter) -> ErrorSummary:
     return await _latest(request, ("jobs", "errors", str(job_filter)), scan)
 
 
-async def read_retrying(request: Request, info: QueueInfo) -> int:
-    """Return a queue's number of retrying jobs. With many scheduled jobs, it may be old or at first an estimate."""
+async def read_scheduled(request: Request, info: QueueInfo) -> dict[str, int]:
+    """Count a queue's scheduled jobs by state. With many of them, that may be old or at first an estimate."""
     inspector, scans = get_app(request).ainspector(), request.state.scans
 
     async def count() -> AsyncIterator[_Count]:
         is_exact = info.scheduled <= MAX_BATCH_SIZE
-        yield _Count(await inspector.count_retrying(info.name, max_exact=0), is_exact)
+        yield _Count(await inspector.count_scheduled(info.name, max_exact=0), is_exact)
         if not is_exact:
-            yield _Count(await inspector.count_retrying(info.name), is_complete=True)
+            yield _Count(await inspector.count_scheduled(info.name), is_complete=True)
 
-    found: _Count | None = await scans.latest(("jobs", "retrying", info.name), count) if info.scheduled else None
-    return 0 if found is None else min(found.value, info.scheduled)
+    found: _Count | None = await scans.latest(("jobs", "scheduled", info.name), count) if info.scheduled else None
+    latest = ScheduledCounts() if found is None else found.value
+    counts = {state: min(count, info.scheduled) for state, count in latest._asdict().items()}
+    return counts | {"delayed": max(info.scheduled - sum(latest), 0)}
 
 
 async def _latest(request: Request, key: tuple[object, ...], start: Callable[[], AsyncIterator[T]]) -> T:

@@ -231,7 +231,7 @@ async def _run_action(request: Request, form: FormData, name: str, handler: Acti
         await record("denied", "Read-only access.")
         raise HTTPException(HTTPStatus.FORBIDDEN, "You have read-only access to this dashboard.")
     try:
-        with within_action():
+        with audit.as_user(request), within_action():
             result = await handler(request, form)
     except (HTTPException, EchoMQError) as error:
         message = error.detail if isinstance(error, HTTPException) else str(error)

@@ -12,9 +12,9 @@ from opentelemetry import context, propagate, trace
 from opentelemetry.propagators.textmap import TextMapPropagator
 from opentelemetry.trace import Link, Span, SpanKind, StatusCode, TracerProvider
 
-from echomq.errors import TIMED_OUT, InvalidOptionError, JobTimeoutError
+from echomq.errors import CANCELLED, TIMED_OUT, InvalidOptionError, JobTimeoutError
 from echomq.tasks import Context, EnqueueRequest, Fail, Middleware, Retry, Snooze
-from echomq.tasks.retry import find_control_flow
+from echomq.tasks.retry import Suspend, find_control_flow
 
 __all__ = ["OpenTelemetryMiddleware"]
 
@@ -195,7 +195,9 @@ def _merge_headers(headers: dict[str, str], added: Mapping[str, str]) -> None:
 def _record_outcome(span: Span, ctx: Context, error: BaseException) -> None:
     """Describe how an attempt that raised an exception ended. Only failures are errors."""
     decision = find_control_flow(error)
-    if isinstance(decision, Snooze):
+    if isinstance(decision, Suspend) and decision.error is not None:
+        _record_error(span, decision.error)
+    elif isinstance(decision, Snooze):
         span.set_attribute("echomq.outcome", "snoozed")
     elif isinstance(decision, Retry) and not ctx.is_last_attempt:
         span.set_attribute("echomq.outcome", "retried")
@@ -206,6 +208,8 @@ def _record_outcome(span: Span, ctx: Context, error: BaseException) -> None:
             _record_error(span, JobTimeoutError(reason).with_traceback(error.__traceback__))
         else:  # The job was cancelled, or its worker is stopping or has lost the lease.
             span.set_attribute("echomq.outcome", "interrupted")
+    elif isinstance(error, asyncio.CancelledError) and str(error).startswith(CANCELLED):  # It has cleaned up.
+        span.set_attribute("echomq.outcome", "interrupted")
     else:
         _record_error(span, error)
 

@@ -148,7 +148,7 @@ class _Poller:
         except TimeoutError as error:
             raise DisconnectedError(str(error) or f"no reply within {_RESPONSE_TIMEOUT_S:g}s") from error
         async with self._scans if info.lanes or info.scheduled else self._reads:
-            retrying = min(await inspector.count_retrying(name), info.scheduled) if info.scheduled else 0
+            retrying = min((await inspector.count_scheduled(name)).retrying, info.scheduled) if info.scheduled else 0
             return QueueReading(info, await inspector.backlog(name), retrying)
 
 

@@ -29,8 +29,8 @@ def test_operator_explains_and_ends_a_wait(app: EchoMQ) -> None:
     ]
     assert f"echomq job signal {job.job_id} approved" in reason["hint"]
     steps = cli(f"job show {job.job_id} --json").data["steps"]
-    assert [step["is_waiting"] for step in steps] == [False] * 7 + [True]
-    assert [step["name"] for step in steps if step["error"]] == ["approved", "token", "notify"]
+    assert [step["is_waiting"] for step in steps] == [False] * 6 + [True]
+    assert [step["name"] for step in steps if step["error"]] == ["approved", "notify"]
     assert (steps[0]["name"], steps[2]["value"]["note"]) == ("comment", "fragile")
     for command in ("why", "why --json", "show", "show --json"):
         assert SECRET not in cli(f"job {command} {job.job_id}").stdout
@@ -39,7 +39,7 @@ def test_operator_explains_and_ends_a_wait(app: EchoMQ) -> None:
         cli(f"job signal {job.job_id} {mistake}", code=ExitCode.USAGE)
     assert cli(f"job signal {job.job_id} reject --json").data["awaited_instead"] == ["approved", "rejected"]
     assert "approved or rejected" in cli(f"job signal {job.job_id} approve").stderr
-    send = f"""job signal {job.job_id} rejected --value '{{"by": "ada"}}' --json"""
+    send = f"""job signal {job.job_id} rejected --value '{{"by": "ada"}}' --key review-1 --json"""
     assert [cli(send).data["status"] for _ in range(2)] == ["sent", "duplicate"]
     entries = [(entry.action, entry.source, entry.outcome) for entry in app.audit_log().read().entries]
     assert entries == [

@@ -17,6 +17,7 @@ from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
 from echomq.protocol.timing import Every
 from echomq.protocol.workflows.records import NewStep, StepJob
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
+from tests.support.workflows import child_step
 
 Outcome = tuple[type, str, object]
 
@@ -182,7 +183,7 @@ class Tour:
         await inspector.jobs(f"queue:{queue} state:pending")
         await inspector.scan("external_id:order-7")
         await inspector.count("tag:order:7")
-        await inspector.count_retrying(queue)
+        await inspector.count_scheduled(queue)
         revivals: tuple[Callable[[], Any], ...] = (
             lambda: jobs.reprocess(soon),
             lambda: self.bulk.retry(f"queue:{queue} state:dead"),
@@ -322,8 +323,7 @@ class Tour:
         parent = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
         await self.jobs.consumer.suspend(parent.job_id, parent.token, Suspension("nap"))
         parent = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
-        wait = Suspension("children", workflow_id=str(draft_id), submission=b"another submission")
-        await self.jobs.consumer.suspend(parent.job_id, parent.token, wait)
+        await self.jobs.consumer.save_step(parent.job_id, parent.token, child_step(draft_id))
         await self.jobs.remove(parent.job_id)
         await workflows.submit(workflow_id, steps, name="chain", retention_ms=HOUR_MS)
         claimed = await self.jobs.consumer.claim(lease_ms=LEASE_MS)

@@ -155,7 +155,7 @@ def _read_queue(app: EchoMQ, queue: str, found: Sequence[WorkerInfo]) -> Record:
         "scheduled": info.scheduled,
         "blocked": info.blocked,
         "moving": info.moving,
-        "retrying": inspector.count_retrying(queue),
+        "retrying": inspector.count_scheduled(queue).retrying,
         "dead": info.dead,
         "completed_per_minute": current.completed + round(previous.completed * share),
         "failed_per_minute": current.failed + round(previous.failed * share),

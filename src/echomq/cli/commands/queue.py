@@ -276,7 +276,7 @@ def _queue_row(app: EchoMQ, info: QueueInfo, backlog: Backlog) -> Record:
         "pending": backlog.pending,
         "active": info.active,
         "scheduled": info.scheduled,
-        "retrying": app.inspector().count_retrying(info.name),
+        "retrying": app.inspector().count_scheduled(info.name).retrying,
         "blocked": info.blocked,
         "moving": info.moving,
         "dead": info.dead,

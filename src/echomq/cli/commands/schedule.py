@@ -39,7 +39,7 @@ from echomq.cli.output import (
 from echomq.cli.timing import describe_policies, describe_runs, parse_timestamp_ms
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.errors import DecodeError, InvalidOptionError, ValidationError
-from echomq.protocol import Duplicate, NewSchedule, ScheduleGone, StoredSchedule
+from echomq.protocol import Deferred, Duplicate, NewSchedule, ScheduleGone, StoredSchedule
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.timing.misfire import MisfireMode, MisfirePolicy
@@ -276,6 +276,7 @@ def resume(
         verdict = app.schedules(queue).resume(name)
         if isinstance(verdict, ScheduleGone):
             _raise_not_found(app, queue, name)
+    assert not isinstance(verdict, Deferred)
     next_at = format_timestamp(verdict.next_at_ms)
     print_record({"queue": queue, "schedule": name, "paused": False, "next_at": next_at}, json=json)
 

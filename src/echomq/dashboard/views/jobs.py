@@ -17,7 +17,7 @@ from echomq.client.records.timeline import describe_journal
 from echomq.dashboard.formatting import split_error
 from echomq.dashboard.job_data import format_value, job_data
 from echomq.dashboard.web import ActionResult, action, get_app, int_param, render, text_param, url
-from echomq.errors import EXPIRED, parse_dead_reason
+from echomq.errors import CANCELLED, COMPENSATED, EXPIRED, parse_dead_reason
 from echomq.protocol import (
     AlreadyDead,
     Cancelled,
@@ -38,6 +38,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import remove_in_state
 from echomq.protocol.jobs.records import StateChanged
 from echomq.protocol.states import JobState
+from echomq.tasks.filters import ListedState
 from echomq.tasks.history import error_group, summarize_error
 from echomq.tasks.serialization.steps import signal_from_json
 from echomq.tasks.status import parse_progress
@@ -53,7 +54,6 @@ _NO_EFFECT: Final[dict[type, str]] = {
     NotDead: "is not dead; it may have been retried already",
     StateChanged: "is not dead; it may have been retried already",
     NotScheduled: "is not scheduled; it may have started already",
-    Duplicate: "already has this signal with the same value",
     JournalFull: "cannot store more signals",
     AlreadyDead: "is already dead",
     Locked: "is being moved or is locked; cancel it if it is running, or else try again later",
@@ -91,6 +91,8 @@ def _render_job(request: Request, details: JobDetails, log: _LogPage, **context:
         status_code=HTTPStatus.OK,
         details=details,
         job=job,
+        state=ListedState.of(job) or job.state,
+        may_have_cleaned_up=bool(steps) and (job.error or "").startswith((CANCELLED, COMPENSATED)),
         group=group,
         error=None if job.error is None or job.state is JobState.COMPLETED else split_error(job.error),
         attempts=[(attempt, attempt.error and split_error(attempt.error)) for attempt in job.attempts],

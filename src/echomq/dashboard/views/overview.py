@@ -12,7 +12,7 @@ from starlette.routing import Route
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client import Backlog, QueueInfo, QueueLimitInfo
 from echomq.dashboard.charts import PERIODS, latency_chart, period_param, rate_chart, throughput_chart
-from echomq.dashboard.listing import read_retrying
+from echomq.dashboard.listing import read_scheduled
 from echomq.dashboard.web import get_app, paginate, read_backlog, read_each, render
 
 __all__ = ["routes"]
@@ -24,8 +24,12 @@ _QUEUES_PER_PAGE: Final = 50
 class _QueueRow:
     info: QueueInfo
     backlog: Backlog
-    retrying: int
+    scheduled: dict[str, int]
     limits: QueueLimitInfo
+
+    @property
+    def suspended(self) -> int:
+        return sum(count for state, count in self.scheduled.items() if state not in ("delayed", "retrying"))
 
 
 async def _overview(request: Request) -> Response:
@@ -35,7 +39,7 @@ async def _overview(request: Request) -> Response:
     async def read_row(queue: str) -> _QueueRow:
         backlog = await read_backlog(request, queue)
         info, limits = await asyncio.gather(inspector.queue_info(queue), get_app(request).ajobs(queue).get_limits())
-        return _QueueRow(info, backlog, await read_retrying(request, info), limits)
+        return _QueueRow(info, backlog, await read_scheduled(request, info), limits)
 
     registry = request.state.registry
     queues, workers = await asyncio.gather(registry.queues(request), registry.workers(request))

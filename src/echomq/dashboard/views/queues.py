@@ -10,7 +10,7 @@ from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
 from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
-from echomq.dashboard.listing import read_jobs, read_retrying
+from echomq.dashboard.listing import read_jobs, read_scheduled
 from echomq.dashboard.web import (
     ActionResult,
     action,
@@ -25,7 +25,19 @@ from echomq.tasks import JobFilter, LimitOptions
 
 __all__ = ["routes"]
 
-_STATES: Final = ("pending", "active", "retrying", "delayed", "blocked", "moving", "dead", "completed")
+_STATES: Final = (
+    "pending",
+    "active",
+    "retrying",
+    "delayed",
+    "sleeping",
+    "awaiting_signal",
+    "awaiting_children",
+    "blocked",
+    "moving",
+    "dead",
+    "completed",
+)
 _FILTERS: Final = ("task", "lane", "error")
 
 
@@ -58,7 +70,7 @@ async def _queue_page(request: Request) -> Response:
         filters=filters,
         filter=wanted,
         listing=listing,
-        retrying=await read_retrying(request, info),
+        scheduled=await read_scheduled(request, info),
         live="stopped" not in params,
         task_names=sorted({task for worker in workers or () for task in worker.tasks})[:200],
     )

@@ -109,10 +109,12 @@ def _step_fields(entry: TimelineEntry) -> Record:
 
 
 def _describe_step(step: Record) -> str:
-    until = f" until {step['until']}" if step["is_waiting"] else ""
+    until = f" until {step['until']}" if step["is_waiting"] and step["until"] else ""
     value = "" if step["value"] is None else f": {step['value']!r:.200}"
     error = "" if step["error"] is None else f" ({step['error']!r:.300})"
-    return f"{step['at']}  {step['kind']} {step['name']!r} {step['summary']}{until}{value}{error}"
+    notes = {"duration": " after {:g}s", "sender": " from {!r}", "expects": ", and expects {!r}"}
+    details = "".join(text.format(step[name]) for name, text in notes.items() if step[name] is not None)
+    return f"{step['at']}  {step['kind']} {step['name']!r} {step['summary']}{until}{details}{value}{error}"
 
 
 def _format_arguments(job: JobRecord, redactor: Redactor) -> str:

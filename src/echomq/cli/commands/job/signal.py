@@ -36,18 +36,21 @@ def signal(
     ],
     *,
     value: Annotated[str, typer.Option(help="The signal's value as JSON.", metavar="JSON")] = "null",
+    key: Annotated[
+        str | None, typer.Option(help="Ignore the signal if the job has one with this name and key.")
+    ] = None,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Send a signal to a job. It is kept until the task waits for it, and a repetition has no effect."""
+    """Send a signal to a job. It is kept until the task waits for it."""
     if len(target) not in (2, 3):
         raise ValidationError("expected a job id and a signal name, as in `echomq job signal JOB0NgWefAEJfs approved`")
     name, encoded = target[-1], signal_from_json(value)
     with open_app(url, namespace) as app:
         jobs, job_id = locate(app, target[:-1])
         queue = find_job(app, jobs.queue, job_id).record.queue
-        verdict = jobs.signal(job_id, name, encoded)
+        verdict = jobs.signal(job_id, name, encoded, key=key)
         if refusal := _REFUSALS.get(type(verdict)):
             raise CommandError(f"the signal was not sent: job {job_id} {refusal}")
         status = "duplicate" if isinstance(verdict, Duplicate) else "sent"
