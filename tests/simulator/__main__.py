@@ -25,6 +25,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seeds", type=int, help="how many seeds to run (default: 100, or 1 with --trace)")
     parser.add_argument("--start", type=int, default=secrets.randbelow(10**9), help="the first seed (default: random)")
     parser.add_argument("--plan", type=Path, help="run the plan in this file instead of seeds")
+    parser.add_argument("--programs", action="store_true", help="make every seed one of durable programs")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="how many processes to use")
     parser.add_argument("-x", "--exitfirst", action="store_true", help="stop at the first failure")
     parser.add_argument("--shrink", type=int, default=1, metavar="N", help="shrink the first N failures (default: 1)")
@@ -64,7 +65,7 @@ def main() -> int:
         plans = [msgspec.json.decode(arguments.plan.read_bytes(), type=Plan)]
     else:
         seeds = range(arguments.start, arguments.start + (arguments.seeds or (1 if arguments.trace else 100)))
-        plans = [generate(seed) for seed in seeds]
+        plans = [generate(seed, only_programs=arguments.programs) for seed in seeds]
         _write(f"Simulating seeds {seeds[0]} to {seeds[-1]}")
     import_product()
     total = failed = 0

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from echomq import EchoMQ, JobFilter
 from echomq.client import AsyncJobs, AsyncLanes
-from tests.simulator.plan import MAIN, OTHER, SIGNAL, Event
+from tests.simulator.plan import DELAYED, MAIN, OTHER, SIGNAL, Event
 
 
 class Request(NamedTuple):
@@ -38,7 +38,8 @@ class Request(NamedTuple):
 
     @property
     def selection(self) -> JobFilter:
-        return JobFilter(queues=[self.queue], states=[self.event.state or "dead"], task=self.event.task)
+        states = DELAYED if self.event.state == "delayed" else [self.event.state or "dead"]
+        return JobFilter(queues=[self.queue], states=states, task=self.event.task)
 
 
 async def _purge(request: Request) -> None:
@@ -48,7 +49,9 @@ async def _purge(request: Request) -> None:
 
 async def _signal(request: Request) -> object:
     options = request.event.options
-    return await request.jobs.signal(request.target, options.get("name", SIGNAL), b"%d" % options.get("value", 1))
+    value = str(options.get("value", 1))
+    key = None if "repeats" in options else value
+    return await request.jobs.signal(request.target, options.get("name", SIGNAL), value.encode(), key=key)
 
 
 Actions = dict[str, Callable[[Request], Awaitable[object]]]

@@ -22,10 +22,18 @@ from echomq import (
     Task,
     Unique,
 )
-from echomq.errors import ValidationError, WorkflowFailedError, WorkflowNotFoundError
+from echomq.errors import (
+    ConnectionFailedError,
+    JobTimeoutError,
+    OutcomeUnknownError,
+    ValidationError,
+    WorkflowFailedError,
+    WorkflowNotFoundError,
+)
 from echomq.protocol import Claimed
 from tests.simulator.history import History, Hook, Listed, Run, Step
 from tests.simulator.plan import ITEMS, MAIN, PAUSE, SIGNAL, SIGNAL_TIMEOUT, Call, Event, Options
+from tests.simulator.programs import Interpreter
 from tests.simulator.world.kernel import Kernel, current_thread
 
 _CONNECTION = ConnectionOptions(spin_us=0)  # Virtual time does not pass during a busy wait.
@@ -142,6 +150,9 @@ class Behavior:
     async def run(self, ctx: Context, number: int, declared: Options, child: Task[..., int]) -> int:
         run = self._start(ctx, number, declared)
         with self._recording_end([run]):
+            if program := self._calls[number].program:
+                await Interpreter(ctx, run, child, self.history, self.kernel).run(program)
+                return run.serial
             for index, kind in enumerate(self._calls[number].steps):
                 step = self.history.add(
                     Step(start=self.kernel.now, serial=run.serial, name=f"{kind}{index}", kind=kind)
@@ -268,12 +279,16 @@ class Behavior:
 
 
 def _name_outcome(error: BaseException) -> str:
-    if isinstance(error, asyncio.CancelledError):
+    if isinstance(error, asyncio.CancelledError | ConnectionFailedError | OutcomeUnknownError):
         return "interrupted"
+    if isinstance(error, BaseExceptionGroup):
+        return _name_outcome(error.exceptions[0])
     if isinstance(error, Snooze):
         return "suspended"
-    if isinstance(error, WorkflowFailedError | WorkflowNotFoundError):
-        return "child_failed"
+    if isinstance(error, ConnectionError):
+        return "error"
+    if isinstance(error, WorkflowFailedError | WorkflowNotFoundError | JobTimeoutError):
+        return "step_failed"
     return f"unplanned {error!r}"
 
 

@@ -3,17 +3,28 @@
 import inspect
 from collections.abc import Callable, Iterator
 
-from tests.simulator.checks import details, jobs, limits, progress, reports, steps, unique
+from tests.simulator.checks import details, jobs, limits, programs, progress, reports, steps, unique
 from tests.simulator.checks.facts import Facts
 from tests.simulator.history import History
 
 CHECKS: dict[str, Callable[[Facts], Iterator[str]]] = {
     name: function
-    for module in (jobs, limits, unique, steps, reports, details, progress)
+    for module in (jobs, limits, unique, steps, reports, details, progress, programs)
     for name, function in vars(module).items()
     if inspect.isfunction(function) and function.__module__ == module.__name__ and not name.startswith("_")
 }
 """Each public function of those modules tests one promise, and yields a message for each violation."""
+
+_FOR_PROGRAMS = (
+    programs.programs_have_the_same_effects_under_faults,
+    programs.programs_react_in_time,
+    jobs.accepted_jobs_end,
+    jobs.attempts_do_not_overlap,
+    limits.concurrency_limits_hold,
+    reports.counts_equal_listings,
+    reports.nothing_outlives_its_retention,
+)
+"""The other checks assume that a run is in one step at a time, and that no step fails."""
 
 
 def check(history: History) -> dict[str, str]:
@@ -21,4 +32,5 @@ def check(history: History) -> dict[str, str]:
     facts = Facts(history)
     if crash := next(jobs.nothing_crashes(facts), None):  # The history may be incomplete.
         return {jobs.nothing_crashes.__name__: crash}
-    return {name: message for name, function in CHECKS.items() if (message := next(function(facts), None))}
+    functions = _FOR_PROGRAMS if any(call.program for call in history.plan.calls.values()) else CHECKS.values()
+    return {function.__name__: message for function in functions if (message := next(function(facts), None))}

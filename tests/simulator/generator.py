@@ -13,6 +13,7 @@ from tests.simulator.application import FINAL_LOOKUP_ERROR, OUTCOMES, STEPS
 from tests.simulator.openings import OPENINGS, Opening
 from tests.simulator.plan import LEASE, MAIN, OTHER, TAG, UNAWAITED_SIGNALS, Call, Event, Options, Plan
 from tests.simulator.producer import SHAPES
+from tests.simulator.programs import generate_program
 from tests.simulator.runner import FAULTS
 
 T = TypeVar("T")
@@ -131,8 +132,35 @@ _ROUTE_OPTIONS = {
 }
 
 
-def generate(seed: int) -> Plan:
-    return _Generator(seed).plan()
+def generate(seed: int, *, only_programs: bool = False) -> Plan:
+    return _plan_programs(seed) if only_programs or seed % 8 == 0 else _Generator(seed).plan()
+
+
+def _plan_programs(seed: int) -> Plan:
+    """Return a plan in which durable programs meet faults, signals and cancellations."""
+    random = Random(seed)
+    calls = [Call(number, "a", program=generate_program(random)) for number in range(1, random.choice((2, 2, 3)))]
+    events, has_database = [Event(0.5, "enqueue_many", calls)], random.random() < 0.25
+    faults = random.choices((*FAULTS, "kill"), k=random.randint(0, 3))
+    for name in (*faults, *random.choices(("jobs.cancel", "jobs.signal", "inspect"), k=random.randint(1, 4))):
+        event = Event(round(0.6 + random.choice((1, 3, 6)) * random.random(), 4), name, races=random.random() < 0.2)
+        if name in FAULTS:
+            event.worker, event.seconds = random.choice((0, 0, 1)), random.choice((0.1, 1, 5))
+        elif name != "inspect":
+            event.job = random.choice(calls).number
+            event.options = {"value": random.randint(1, 2), "repeats": True} if name == "jobs.signal" else {}
+            event.options |= {"transaction": random.choice(("commit", "rollback"))} if has_database else {}
+        events.append(event)
+    options: list[Options] = [{}, {}, {"lane": "red"}, {"limit": {"ordered": True}}, {"limit": {"concurrency": 1}}]
+    return Plan(
+        seed,
+        {"a": random.choice(options)},
+        sorted(events, key=lambda event: event.at),
+        workers=random.choice((1, 1, 2)),
+        failover_grace=random.choice((0, 10)),
+        stale_writes=random.random() < 0.25,
+        latency=random.choice((0.001, 0.005)),
+    )
 
 
 class _Generator:
@@ -347,6 +375,8 @@ class _Generator:
         if "max_size" not in self._tasks[task]:
             if self._uses("steps", 0.7 if call.number < 12 else 0.2):
                 call.steps = self._random.choices((*STEPS, "step", "step", "sleep", "sleep"), k=self._pick(1, 2, 3))
+                if "timeouts" in self._features:  # Each run's new checkpoint would restore the attempt that it uses.
+                    call.steps = [kind for kind in call.steps if kind != "checkpoint"]
             if self._uses("signals", 0.6 if call.number < 8 else 0.1):
                 call.steps += [*self._sample(("step", "step", "sleep", "wait_for_signal"), 0, 1, 1), "wait_for_signal"]
         return call

@@ -63,6 +63,14 @@ class Step(Record, kw_only=True):
     is_executed: bool = False
 
 
+class Effect(Record, kw_only=True):
+    """A run has called the function of a program's step."""
+
+    serial: int
+    name: str
+    succeeds: bool
+
+
 class Wait(Record, kw_only=True):
     """A caller has waited for the result of a job, or of the workflow whose first call has this number."""
 
@@ -79,7 +87,10 @@ class Hook(Record, kw_only=True):
 
 
 class Listed(Struct):
-    """A job in a listing. The children of durable tasks have no number."""
+    """A job in a listing. The children of durable tasks have no number.
+
+    `state` is "delayed" for all of `plan.DELAYED`, which `listed_as` tells apart.
+    """
 
     number: int | None
     task: str | None
@@ -90,6 +101,7 @@ class Listed(Struct):
     due: float | None
     tags: list[str]
     error: str
+    listed_as: str = ""
 
 
 class Entry(Struct):

@@ -2,14 +2,14 @@
 
 from typing import Any
 
-from echomq import EchoMQ, JobFilter, JobState
+from echomq import EchoMQ, JobFilter
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.steps.records import Record, parse_journal
-from tests.simulator.history import Blocker, Details, Entry, History, Listed, Run, Snapshot
-from tests.simulator.plan import TAG
+from tests.simulator.history import Blocker, Details, Entry, History, Listed, Snapshot
+from tests.simulator.plan import DELAYED, TAG
 from tests.simulator.world.kernel import EPOCH
 
-_STATES = ("delayed", "retrying", "blocked", "pending", "active", "moving", "dead")
+_STATES = ("scheduled", "blocked", "pending", "active", "moving", "dead")
 
 
 class Observer:
@@ -19,20 +19,12 @@ class Observer:
         self._app = app
         self._history = history
         self._queues = history.plan.queues
-        self._calls = history.plan.calls
 
     async def list_jobs(self) -> dict[str, Listed]:
         found = await self._app.ainspector().jobs(
             JobFilter(queues=self._queues, states=_STATES), limit=1000, newest_first=False
         )
-        jobs = {str(job.record.job_id): _to_listed(job) for job in found.jobs}
-        for job_id, run in {run.job_id: run for run in self._history.all(Run)}.items():
-            call = self._calls[run.number]
-            if job_id not in jobs and "wait_for" in call.steps and run.outcome != "success":
-                state = await self._app.ajobs(run.queue).get_state(job_id)  # No listing has such a job.
-                if state is JobState.AWAITING_CHILDREN:
-                    jobs[job_id] = Listed(run.number, call.task, run.queue, run.lane, state.value, 0, None, [], "")
-        return jobs
+        return {str(job.record.job_id): _to_listed(job) for job in found.jobs}
 
     async def take_snapshot(self, now: float) -> Snapshot:
         counts = {queue: await self._count(queue) for queue in self._queues}
@@ -73,6 +65,7 @@ class Observer:
         names = ("active", "scheduled", "blocked", "moving", "dead", "completed", "dead_lettered")
         counts = {name: getattr(info, name) for name in names}
         counts["pending"] = (await inspector.backlog(queue)).pending
+        counts |= (await inspector.count_scheduled(queue))._asdict() if info.scheduled else {}
         lanes = (await inspector.lanes(queue)).lanes if info.lanes else ()
         return counts | {"active_in_lanes": sum(lane.active for lane in lanes)}
 
@@ -90,7 +83,8 @@ def _to_listed(job: Any) -> Listed:
         task=record.task,
         queue=record.queue,
         lane=record.lane,
-        state=job.state.value,
+        state="delayed" if job.state in DELAYED else job.state.value,
+        listed_as=job.state.value,
         priority=record.priority or 0,
         due=job.due_at and round(job.due_at.timestamp() - EPOCH, 3),
         tags=list(record.tags),
@@ -122,7 +116,8 @@ def _to_details(job: StoredJob) -> Details:
 
 
 def _to_entry(record: Record) -> Entry:
-    return Entry(record.number, record.name, len(record.value), record.saved_at_ms / 1000 - EPOCH)
+    size = len(record.value) + (len(record.sender) + 1 if record.sender else 0)
+    return Entry(record.number, record.name, size, record.saved_at_ms / 1000 - EPOCH)
 
 
 def _to_time(unix_ms: int | None) -> float | None:

@@ -26,6 +26,29 @@ UNAWAITED_SIGNALS = ("g", "o")
 TAG = "label"
 ITEMS = 3
 """The length of an iteration."""
+LOOP_ITEMS = "xy"
+DELAYED = ("delayed", "sleeping", "awaiting_signal", "awaiting_children")
+"""The states that plans and listings call "delayed"."""
+
+
+class Statement(Struct, omit_defaults=True, repr_omit_defaults=True):
+    """A part of a durable program.
+
+    Attributes:
+        do: A method of `Context`, or a block: "if" and each item of a "loop" begin with a step. "gather" and
+            "task_group" have two branches. "catch", "compensate" and "finally" have a clean-up.
+        body: The statements of the block.
+        other: Its second branch or its clean-up.
+        failures: How often the function of a step raises before it succeeds.
+        options: The retry options of a step, from `programs.STEP_OPTIONS`.
+    """
+
+    do: str
+    name: str
+    body: list["Statement"] = []
+    other: list["Statement"] = []
+    failures: int = 0
+    options: list[str] = []
 
 
 class Call(Struct, omit_defaults=True, repr_omit_defaults=True):
@@ -36,6 +59,7 @@ class Call(Struct, omit_defaults=True, repr_omit_defaults=True):
         key: The argument that limits, tags and uniqueness use.
         options: Passed to `Task.options`. `at` is relative to the call, and a `job_id` is minted.
         steps: The durable steps that the task starts with, from `application.STEPS`.
+        program: A durable program that it runs instead.
         work: How long the task then runs.
         outcomes: How its first runs end, from `application.OUTCOMES`. Later ones succeed.
         cleanup: How long it takes to stop when it is interrupted.
@@ -48,6 +72,7 @@ class Call(Struct, omit_defaults=True, repr_omit_defaults=True):
     key: int = 0
     options: Options = {}
     steps: list[str] = []
+    program: list[Statement] = []
     work: float = 0
     outcomes: list[str] = []
     cleanup: float = 0
@@ -66,7 +91,7 @@ class Event(Struct, omit_defaults=True, repr_omit_defaults=True):
         worker: Selects a worker. A fault without one affects the producer.
         options: The remaining arguments. Those of a deploy are the options of `task`, or else the limits of the queue.
             A schedule that is `declared` is deployed as a decorator. A freeze with `reap` ends just after the
-            expired leases were reaped.
+            expired leases were reaped. A signal or a cancellation may be in a `transaction`, "commit" or "rollback".
         races: Whether it waits up to a second for a run to end, and then comes before the acknowledgement. That
             postpones the later events too.
         remote: Whether an action is subject to latency and faults. Otherwise it takes no time.

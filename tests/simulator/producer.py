@@ -18,7 +18,7 @@ from echomq.contrib.sqlalchemy import outbox_table
 from echomq.workflows import Workflow, WorkflowHandle, chain, group
 from tests.simulator.application import Behavior, Release, schedule_options, task_arguments, to_arguments
 from tests.simulator.history import Enqueue, Wait
-from tests.simulator.plan import MAIN, Call, Event
+from tests.simulator.plan import MAIN, SIGNAL, Call, Event
 from tests.simulator.world.kernel import EPOCH
 
 _Fetch = Callable[[], Awaitable[object]]
@@ -132,6 +132,16 @@ class Producer:
             if rolls_back:
                 transaction.rollback()
         return handles
+
+    def change_in_transaction(self, event: Event, job_id: str) -> None:
+        assert self._database is not None
+        job = self.release.tasks["a"].handle(job_id)
+        with Session(self._database.engine) as session:
+            if event.do == "jobs.cancel":
+                job.cancel(on_commit=session)
+            else:
+                job.signal(SIGNAL, event.options.get("value", 1), on_commit=session)
+            getattr(session, event.options["transaction"])()
 
     async def _submit(self, event: Event, steps: list[Workflow[Any]], records: list[Enqueue]) -> None:
         *first, last = steps

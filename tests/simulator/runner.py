@@ -5,13 +5,14 @@ import logging
 import traceback
 from collections.abc import Coroutine
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from math import inf
 from random import Random
 from typing import Any, TypeVar
 
 from echomq import Backoff, ConnectionFailedError, OutcomeUnknownError, Worker, WorkerOptions
-from echomq._utils.aio import wait_event
+from echomq._utils.aio import run_in_thread, wait_event
 from echomq.contrib.sqlalchemy import install
 from echomq.errors import ValidationError, WorkflowNotFoundError
 from echomq.protocol import MoreToObliterate
@@ -74,7 +75,8 @@ class _Simulation:
         self._server = Server(self._kernel, self._report, self._note if verbose else None)
         self._network = Network(self._kernel, self._server, self._random, plan.latency)
         self._behavior = Behavior(self._kernel, history, self._on_run, self._on_run_end)
-        self._database = Database() if any(event.do == "outbox" for event in plan.events) else None
+        has_outbox = any(event.do == "outbox" or "transaction" in event.options for event in plan.events)
+        self._database = Database() if has_outbox else None
         self._declared = plan.tasks
         self._limits = plan.limits
         self._schedules: list[Event] = []
@@ -283,7 +285,9 @@ class _Simulation:
         action = self._history.add(Action(start=self._kernel.now, event=event, target=target, before=before))
         if event.do in ("workers.stop", "workers.drain"):
             self._record_fault("shutdown", Process(target), inf)
-        if event.remote:
+        if "transaction" in event.options:
+            await self._in_producer(run_in_thread(partial(self._producer.change_in_transaction, event, target)))
+        elif event.remote:
             request = actions.Request(self._producer.release.app, event, queue, target)
             action.verdict = await self._in_producer(_perform(request, action))
         else:

@@ -10,8 +10,8 @@ import pytest
 
 from tests.simulator.checker import CHECKS, check
 from tests.simulator.checks.facts import Facts
-from tests.simulator.history import Details, History, Hook, Leftovers, Run, Step, Wait
-from tests.simulator.plan import MAIN, Call, Event, Plan
+from tests.simulator.history import Details, Effect, History, Hook, Leftovers, Run, Step, Wait
+from tests.simulator.plan import MAIN, Call, Event, Plan, Statement
 from tests.simulator.runner import simulate
 
 PLAN = Plan(
@@ -46,9 +46,14 @@ PLAN = Plan(
 )
 
 
+PROGRAM = [Statement("finally", "a", [Statement("sleep", "b")], [Statement("step", "c")])]
+
+
 @cache
-def real_history() -> History:
-    return simulate(PLAN)
+def real_history(*, of_program: bool = False) -> History:
+    return simulate(
+        Plan(1, {"a": {}}, [Event(0.5, "enqueue", [Call(1, "a", program=PROGRAM)])]) if of_program else PLAN
+    )
 
 
 def run(facts: Facts, number: int, index: int = 0) -> Run:
@@ -112,7 +117,7 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
     "hooks_report_each_end": lambda f: f.history.records.remove(f.history.all(Hook)[-1]),
     "counts_equal_listings": lambda f: f.snapshots[0].counts[MAIN].update(blocked=9),
     "totals_match_the_outcomes": lambda f: f.snapshots[-1].counts[MAIN].update(dead_lettered=0),
-    "waiting_jobs_are_listed_truthfully": lambda f: change(f.snapshots[0].jobs[run(f, 1).job_id], state="delayed"),
+    "waiting_jobs_are_listed_truthfully": lambda f: change(f.snapshots[0].jobs[run(f, 1).job_id], listed_as="delayed"),
     "operator_actions_take_effect": lambda f: change(f.actions[0], after=f.actions[0].before),
     "nothing_outlives_its_retention": lambda f: f.history.all(Leftovers)[-1].keys.append("emq:{main}:unique"),
     "details_match_the_history": lambda f: change(details(f, 13), attempts=9),
@@ -125,17 +130,19 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
         f.snapshots[0].details.update({run(f, 13).job_id: details(f, 13)}),
         change(details(f, 13), wait="unblocked"),
     ),
+    "programs_have_the_same_effects_under_faults": lambda f: f.history.add(f.history.all(Effect)[0]),
+    "programs_react_in_time": lambda f: change(last_step(f, "sleep"), end=9),
     "ready_jobs_start_promptly": lambda f: change(run(f, 4), start=4, end=5),
 }
 
 
 def test_the_real_history_passes() -> None:
-    assert check(real_history()) == {}
+    assert check(real_history()) == check(real_history(of_program=True)) == {}
 
 
 @pytest.mark.parametrize("name", sorted({*CHECKS, *BREAKS}))
 def test_a_check_fails_when_its_promise_is_broken(name: str) -> None:
-    history = deepcopy(real_history())
+    history = deepcopy(real_history(of_program=name.startswith("programs")))
     BREAKS[name](Facts(history))
     assert name in check(history)
 

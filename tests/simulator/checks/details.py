@@ -10,6 +10,7 @@ from tests.simulator.checks.facts import (
     RESCHEDULES,
     TICK,
     TRANSIT,
+    UNRECORDED_STEPS,
     WORKFLOWS,
     Facts,
     Job,
@@ -23,7 +24,6 @@ from tests.simulator.plan import SIGNAL, Options
 
 _ERRORS = {"error": "ConnectionError", "fail": "planned"}
 _WAITS = {"sleep": "sleep", "wait_for_signal": "signal"}
-_UNRECORDED_STEPS = ("checkpoint", "progress", "log")
 
 
 def details_match_the_history(facts: Facts) -> Iterator[str]:
@@ -95,7 +95,7 @@ def journals_list_what_happened(facts: Facts) -> Iterator[str]:
                 yield f"the journal of {job} counts {usage} for {entries}"
             if not all(job.origin.start - TICK <= entry.saved_at <= time + TICK for entry in entries):
                 yield f"the journal of {job} has impossible times at {time:.3f}: {entries}"
-        steps = [step for run in job.runs for step in facts.steps[run.serial] if step.kind not in _UNRECORDED_STEPS]
+        steps = [step for run in job.runs for step in facts.steps[run.serial] if step.kind not in UNRECORDED_STEPS]
         finished = list(dict.fromkeys(step.name for step in steps if step.end < time))
         shown = [entry.name for entry in details.steps if entry.name in finished]
         if shown != finished and not facts.restarts(job) and len(job.enqueues) == 1:

@@ -25,6 +25,8 @@ REVIVALS = ("jobs.reprocess", "bulk.retry", "workflows.retry")
 RESCHEDULES = ("jobs.promote_now", "jobs.reschedule", "bulk.run_now", *REVIVALS)
 MOVES = ("bulk.move", "lanes.reassign")
 
+UNRECORDED_STEPS = ("checkpoint", "progress", "log")
+
 _NO_EFFECT = ("refused", "NotDead", "NotScheduled", "AlreadyDead", "Locked", "Gone", "NotInLane")
 
 Verdict = Literal["completed", "dead", "retry", "wait"]
@@ -278,6 +280,11 @@ class Facts:
             period = 0, run.end + RECONNECT
         if not self.is_acknowledged(run) or job.underwent(DELETIONS, *period) or self.may_be_resent(job):
             return None
+        has_cut_step = run.end >= run.start + self.timeout(run) - TICK and any(
+            step.end == inf for step in self.steps[run.serial]
+        )
+        if has_cut_step or self.may_clean_up(job, run.start):  # Such a timeout may count against the step instead.
+            return None
         if run.outcome == "success":
             return "completed"
         if run.outcome in ("snooze", "rate_limited", "suspended"):
@@ -286,9 +293,40 @@ class Facts:
         if run.outcome == "interrupted" and (len(run.batch) > 1 or is_shutdown or not self.has_timed_out(run)):
             return "wait" if is_shutdown and not self.has_timed_out(run) else None
         is_final = run.outcome == "lookup_error" and {"retry_on", "never_retry", "retry_strategy"} & run.declared.keys()
-        if is_final or run.outcome in ("fail", "child_failed") or run.retries + 1 >= self.max_attempts(run):
+        if is_final or run.outcome in ("fail", "step_failed"):
             return "dead"
-        return "retry"
+        if (retries := self.retries_after(run)) is None:
+            return None
+        return "dead" if retries + 1 >= self.max_attempts(run) else "retry"
+
+    def may_clean_up(self, job: Job, time: float) -> bool:
+        """Return whether a job that has begun a recorded step was cancelled by this time, and so may run again."""
+        steps = [step for run in job.runs for step in self.steps[run.serial] if step.kind not in UNRECORDED_STEPS]
+        return bool(steps and job.underwent(CANCELS, steps[0].start - TRANSIT, time + TRANSIT))
+
+    def retries_after(self, run: Run) -> int | None:
+        """Return the job's earlier attempts that still count at the end of a run. Progress makes that 0."""
+        job, steps = (
+            self.jobs[run.job_id],
+            [step for step in self.steps[run.serial] if step.kind not in ("progress", "log")],
+        )
+        if run.outcome == "interrupted" and steps and steps[-1].end == inf:
+            return None
+        earlier = [each for each in job.runs if each.start < run.start]
+        if (
+            steps
+            and run.retries
+            and any(
+                each.end >= each.start + self.timeout(each) - TICK
+                or each.outcome == "interrupted"
+                or self.fault_kinds(each)
+                for each in earlier
+            )
+        ):
+            return None  # Such a run may have stored a step that it has not returned from.
+        seen = {(step.name, step.end < inf) for each in earlier for step in self.steps[each.serial]}
+        is_new = any(step.kind == "checkpoint" or (step.name, step.end < inf) not in seen for step in steps)
+        return 0 if is_new else run.retries
 
     def signals(self, job: Job) -> list[Action]:
         return [
@@ -300,14 +338,17 @@ class Facts:
 
     def due_after(self, run: Run) -> float | None:
         """Return when the next run is due, if that is known."""
-        verdict = self.verdict(run)
+        verdict, job = self.verdict(run), self.jobs[run.job_id]
+        next_start = min((later.start for later in job.runs if later.start > run.start), default=inf)
+        if self.may_clean_up(job, next_start):
+            return None
         if verdict == "retry":
             return float(run.end + (PAUSE if run.outcome == "retry" else run.declared.get("backoff", BACKOFF)))
         if verdict != "wait":
             return None
         if run.outcome != "suspended":
             return run.end + (0 if run.outcome == "interrupted" else PAUSE)
-        job, step = self.jobs[run.job_id], self.steps[run.serial][-1]
+        step = self.steps[run.serial][-1]
         if step.kind not in ("sleep", "wait_for_signal") or self.steps_of(job, step.name)[0] is not step:
             return None
         if step.kind == "sleep":

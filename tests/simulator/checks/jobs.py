@@ -143,7 +143,8 @@ def _expected_retries(facts: Facts, job: Job, previous: Run | None, run: Run) ->
         return None
     if revivals and (revivals[0].event.do == "workflows.retry" or "reset_attempts" in revivals[0].event.options):
         return 0
-    return previous.retries + (verdict != "wait")
+    retries = facts.retries_after(previous)
+    return None if retries is None else retries + (verdict != "wait")
 
 
 def jobs_do_not_start_early(facts: Facts) -> Iterator[str]:
@@ -193,9 +194,11 @@ def only_timeouts_and_requests_interrupt(facts: Facts) -> Iterator[str]:
             if facts.fault_kinds(run):
                 continue
             cancels = [action for action in job.underwent(["jobs.cancel"], run.start) if len(run.batch) <= 1]
-            deadline = min(
-                [run.start + facts.timeout(run), *(a.end for a in cancels if a.verdict == "CancelRequested")]
-            )
+            # A step in progress is left to finish, and a run that cleans up is not cancelled again.
+            cancels = [] if facts.may_clean_up(job, run.start) else cancels
+            ends = [action.end for action in cancels if action.verdict == "CancelRequested"]
+            ends = [end for end in ends if not any(overlaps(step, end, end + TICK) for step in facts.steps[run.serial])]
+            deadline = min([run.start + facts.timeout(run), *ends])
             if min(run.interrupted_at, run.end) > deadline + TRANSIT:
                 yield f"{job} was not interrupted at {deadline:.3f}"
             if (
@@ -217,8 +220,6 @@ def jobs_keep_their_options(facts: Facts) -> Iterator[str]:
             if run.headers != option(facts.enqueues[run.number], "headers", {}):
                 yield f"{job} has the headers {run.headers}"
         for time, seen in job.sightings:
-            if seen.state == "awaiting_children":
-                continue
             if not set(option(facts.enqueues[seen.number or 0], "tags", [])) <= set(seen.tags):
                 yield f"{job} has the tags {seen.tags}"
             if not unique_key(job.origin) and seen.priority != option(job.origin, "priority", 0):

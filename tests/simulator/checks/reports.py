@@ -97,6 +97,7 @@ def counts_equal_listings(facts: Facts) -> Iterator[str]:
         for queue, counts in snapshot.counts.items():
             jobs = [job for job in snapshot.jobs.values() if job.queue == queue]
             listed = Counter(job.state for job in jobs)
+            listed.update(job.listed_as for job in jobs if job.listed_as != job.state)
             listed["scheduled"] = listed["delayed"] + listed["retrying"]
             listed["blocked_by_limits"] = listed["blocked"]
             if any(facts.changed_at(task, "limit") + _RULE_LIFETIME < snapshot.start for task in facts.plan.tasks):
@@ -131,7 +132,7 @@ def totals_match_the_outcomes(facts: Facts) -> Iterator[str]:
 
 
 def waiting_jobs_are_listed_truthfully(facts: Facts) -> Iterator[str]:
-    """A job that waits after a run is listed as retrying if that failed, or else as delayed, with its due time."""
+    """A job that waits after a run is listed as retrying if that failed, or else by its wait, with its due time."""
     for job in facts.jobs.values():
         for time, listed in job.sightings:
             run = job.last_run(time)
@@ -141,8 +142,10 @@ def waiting_jobs_are_listed_truthfully(facts: Facts) -> Iterator[str]:
             if due is None or not run.end + TRANSIT < time < due - TICK or facts.is_disturbed(run.start, time):
                 continue
             state = "retrying" if facts.verdict(run) == "retry" else "delayed"
-            if listed.state != state or (abs((listed.due or inf) - due) > TRANSIT and not facts.signals(job)):
-                yield f"{job} is {listed.state} until {listed.due} at {time:.3f}, instead of {state} until {due:.3f}"
+            if run.outcome == "suspended":
+                state = "sleeping" if facts.steps[run.serial][-1].kind == "sleep" else "awaiting_signal"
+            if listed.listed_as != state or (abs((listed.due or inf) - due) > TRANSIT and not facts.signals(job)):
+                yield f"{job} is {listed.listed_as} until {listed.due} at {time:.3f}, not {state} until {due:.3f}"
 
 
 def operator_actions_take_effect(facts: Facts) -> Iterator[str]:
@@ -161,6 +164,7 @@ def operator_actions_take_effect(facts: Facts) -> Iterator[str]:
                 action.event.do in (CANCELS if before.state == "active" else DELETIONS)
                 and not job.underwent(REVIVALS, action.start)
                 and not facts.may_be_resent(job)
+                and not (action.event.do in CANCELS and facts.may_clean_up(job, action.end))
             ):
                 for run in job.runs:
                     if run.start > action.end + TRANSIT and not facts.fault_kinds(run):
@@ -169,6 +173,9 @@ def operator_actions_take_effect(facts: Facts) -> Iterator[str]:
 
 def _has_effect(facts: Facts, action: Action, job: Job, before: Listed, after: Listed | None) -> bool:
     name = action.event.do
+    if name in CANCELS and facts.may_clean_up(job, action.end):
+        has_step = any(step.end < action.start and step.kind == "step" for step in facts.steps[job.runs[0].serial])
+        return after is not None or not has_step
     if name in DELETIONS:
         return before.state == "active" or (after is not None) == (before.state == "dead" and name in CANCELS)
     if after is None:
