@@ -39,10 +39,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--json", action="store_true", help="print the results as one JSON object at the end")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--size", type=int, default=1_000, help="the number of jobs in a measurement")
+    parser.add_argument("--size", type=int, default=300, help="the number of jobs in a measurement")
     parser.add_argument("--only", choices=PARTS, help="run one part")
     parser.add_argument("--peers", type=Path, default=BENCH / ".peers", help="where the other systems are installed")
     add_overhead_options(parser)
+    parser.set_defaults(overhead_jobs=20_000, overhead_rounds=5)  # The whole run has to end within five minutes.
     options = parser.parse_args()
     results = {name: measure(options) for name, measure in PARTS.items() if options.only in (None, name)}
     if options.json:
