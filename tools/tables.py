@@ -46,8 +46,6 @@ STATE_CHANGES = [
     (JobState.ACTIVE, "retry", JobState.DEAD),
     (JobState.ACTIVE, "release", JobState.PENDING),
     (JobState.ACTIVE, "delay", JobState.SCHEDULED),
-    (JobState.ACTIVE, "await_workflow", JobState.AWAITING_CHILDREN),
-    (JobState.ACTIVE, "await_workflow", JobState.PENDING),  # the workflow has already ended
     (JobState.ACTIVE, "suspend", JobState.SCHEDULED),
     (JobState.ACTIVE, "suspend", JobState.PENDING),  # the wait may already be over
     (JobState.SCHEDULED, "send_signal", JobState.PENDING),
@@ -72,6 +70,7 @@ STATE_CHANGES = [
     *((JobState.MOVING, "finish_move", state) for state in (None, JobState.PENDING, JobState.SCHEDULED, JobState.DEAD)),
     (JobState.PENDING, "cancel", None),
     (JobState.SCHEDULED, "cancel", None),
+    (JobState.SCHEDULED, "cancel", JobState.PENDING),  # it has steps, and cleans up
     (JobState.ACTIVE, "cancel", JobState.ACTIVE),  # only requests cancellation
     (JobState.PENDING, "remove", None),
     (JobState.ACTIVE, "remove", None),

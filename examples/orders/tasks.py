@@ -1,4 +1,4 @@
-"""Fulfil an order in durable steps: reserve, charge, wait for an approval, sleep, ship."""
+"""Fulfil an order in durable steps: reserve, charge, wait for an approval, sleep, and ship or refund."""
 
 import os
 from dataclasses import dataclass
@@ -19,15 +19,21 @@ class Review:
 
 @app.task(name="fulfil")
 def fulfil(ctx: Context, order_id: int) -> str:
-    reservation = ctx.step("reserve", call, "reserve", order_id, ctx.idempotency_key("reserve"))
-    payment = ctx.step("charge", call, "charge", order_id, ctx.idempotency_key("charge"))
+    def step(action: str, subject: int | str) -> str:
+        return ctx.step(action, call, action, subject, ctx.idempotency_key(action))
 
-    review = ctx.wait_for_signal("review", ["approved", "rejected"], timeout=timedelta(days=2), value_type=Review)
-    if review is None or review.name == "rejected":
-        ctx.step("refund", call, "refund", payment, ctx.idempotency_key("refund"))
-        ctx.step("release", call, "release", reservation, ctx.idempotency_key("release"))
-        return "refunded"
-
-    ctx.sleep("cooling off", COOLING_OFF_S)
-    parcel = ctx.step("ship", call, "ship", reservation, ctx.idempotency_key("ship"))
-    return f"{parcel}, approved by {review.value.by}"
+    reservation, payment, parcel = step("reserve", order_id), None, None
+    try:
+        payment = step("charge", order_id)
+        review = ctx.wait_for_signal("review", ["approved", "rejected"], timeout=timedelta(days=2), value_type=Review)
+        if review is None or review.name == "rejected":
+            return "refunded"
+        ctx.sleep("cooling off", COOLING_OFF_S)
+        parcel = step("ship", reservation)
+        return f"{parcel}, approved by {review.value.by}"
+    finally:
+        # The order was rejected or cancelled, or a step has no attempts left. A wait or a retry runs no step here.
+        if parcel is None:
+            if payment is not None:
+                step("refund", payment)
+            step("release", reservation)

@@ -1,6 +1,7 @@
 """The project in `examples/orders`, whose worker is killed at the boundaries of its steps."""
 
 import os
+import runpy
 import shutil
 import signal
 import sqlite3
@@ -8,12 +9,15 @@ import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from echomq import EchoMQ
 from echomq.protocol import Finished
+from echomq.testing import memory_app
 from tests.docs.pages import ROOT, environment
+from tests.support.durable import DAY, Service
 from tests.support.servers import valkey_server
 
 # Logs every call of a service and every write of a step. It approves the order once that is waiting, and kills the
@@ -52,7 +56,7 @@ services.call, ConsumerClient.save_step = call, save_step
 from tasks import app
 """
 WORKER = "echomq worker harness:app --single-process --burst --max-crashes 100 --lease 600"
-NEW_STEP = '    ctx.step("screen", call, "screen", order_id, ctx.idempotency_key("screen"))\n'
+NEW_STEP = '        ctx.step("screen", call, "screen", order_id, ctx.idempotency_key("screen"))\n'
 WRITES = ["reserve result", "charge result", "screen result", "review wait", "review received", "cooling off sleep"]
 
 
@@ -63,7 +67,7 @@ def test_order_survives_kills_and_a_deploy_that_adds_a_step(moments: str, tmp_pa
     (project / "harness.py").write_text(HARNESS)
     (project / "events").touch()
     source = (project / "tasks.py").read_text()
-    deployed = source.replace("    payment = ", f"{NEW_STEP}    payment = ")
+    deployed = source.replace("        payment = ", f"{NEW_STEP}        payment = ")
     with valkey_server() as server, EchoMQ(server.url) as app:
         settings = {"ECHOMQ_URL": server.url, "KILL_AT": moments, "COOLING_OFF_S": "0.2", "PYTHONPATH": os.curdir}
         jobs = app.jobs("default")
@@ -88,7 +92,7 @@ def test_order_survives_kills_and_a_deploy_that_adds_a_step(moments: str, tmp_pa
     assert result.result == b'"ship-4, approved by ada"'
     events = (project / "events").read_text().splitlines()
     stored = [event.removeprefix("stored ") for event in events if event.startswith("stored ")]
-    assert stored == [*WRITES, "ship result"]
+    assert stored == [*WRITES, "cooling off slept", "ship result"]
     assert kills == len(stored) * len(moments.split())
     actions = ["reserve", "charge", "screen", "ship"]
     for action in actions:
@@ -96,3 +100,26 @@ def test_order_survives_kills_and_a_deploy_that_adds_a_step(moments: str, tmp_pa
         assert events.count(f"called {action}") == len(moments.split())
     with closing(sqlite3.connect(project / "ledger.db")) as ledger:
         assert [action for (action,) in ledger.execute("SELECT action FROM requests ORDER BY id")] == actions
+
+
+@pytest.mark.parametrize(
+    ("event", "failures", "ending"),
+    [
+        ("approved", 1, ["ship"]),
+        ("approved", 1000, ["refund", "release"]),
+        ("rejected", 0, ["refund", "release"]),
+        ("cancel", 0, ["refund", "release"]),
+    ],
+)
+def test_order_is_shipped_or_refunded(
+    event: str, failures: int, ending: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    service = Service(ship=failures)
+    monkeypatch.setitem(sys.modules, "services", SimpleNamespace(call=lambda action, *_: service.call(action)))
+    example = runpy.run_path(str(ROOT / "examples" / "orders" / "tasks.py"))
+    with memory_app(example["app"]) as jobs:
+        job = example["fulfil"].enqueue(7)
+        jobs.drain()
+        job.cancel() if event == "cancel" else job.signal(event, {"by": "ada"})
+        jobs.run_for(DAY, raise_errors=False)
+    assert service.done == ["reserve", "charge", *ending]
