@@ -359,10 +359,14 @@ def _on_begin(connection: Connection) -> None:
 
 def _on_execute(connection: Connection, _cursor: object, statement: str, *_: object) -> None:
     if own := _by_connection.get(connection):
-        own.owner.record_use()
-        for tracked in {own, own.owner}:
-            tracked.has_written = tracked.has_written or is_write(statement)
-            tracked.has_locked = tracked.has_locked or (not tracked.has_written and bool(_LOCK.search(statement)))
+        owner = own.owner
+        owner.record_use()
+        if readers := [tracked for tracked in (own, owner) if not tracked.has_written]:
+            writes = is_write(statement)
+            locks = not writes and bool(_LOCK.search(statement))
+            for tracked in readers:
+                tracked.has_written = writes
+                tracked.has_locked |= locks
 
 
 def _on_savepoint_event(method: Callable[[Tracked], None], connection: Connection, *_: object) -> None:
