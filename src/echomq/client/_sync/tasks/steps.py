@@ -118,7 +118,8 @@ class SyncStepRunner:
         with self._enter(name, RecordKind.RESULT) as stored:
             if options and replay.enclosing_step:
                 raise replay.fail(name, "is retried with the step that encloses it. Give the options to that one")
-            codec, policy = replay.codec(name, return_hint(function)), replay.policy.with_options(options)
+            codec = replay.codec(name, return_hint(function))
+            policy = replay.policy.with_options(options) if options else replay.policy
             record = None if stored is None or replay.is_reopened(stored) else stored
             if record is None or record.kind is RecordKind.RETRYING:
                 self._begin(name)
