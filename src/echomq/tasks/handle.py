@@ -139,13 +139,15 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             ValidationError: The name is invalid, or the value cannot be serialized or is too large.
             NotCommittedError: The job is waiting for the caller's own transaction, and the signal is not.
         """
-        return cast("SignalResult", self._require_backend().sync.signal(self, name, value, key, on_commit))
+        return cast("SignalResult | Deferred", self._require_backend().sync.signal(self, name, value, key, on_commit))
 
     async def asignal(
         self, name: str, value: object = None, *, key: str | None = None, on_commit: OnCommit = None
     ) -> "SignalResult | Deferred":
         """Asynchronous version of `signal`."""
-        return cast("SignalResult", await self._require_backend().aio.signal(self, name, value, key, on_commit))
+        return cast(
+            "SignalResult | Deferred", await self._require_backend().aio.signal(self, name, value, key, on_commit)
+        )
 
     def events(self) -> Generator["JobEvent", None, None]:
         """Stream the job's state changes, progress and log lines until it finishes.
