@@ -188,7 +188,7 @@ def _check_steps(fields: dict[bytes, bytes], old: dict[bytes, bytes]) -> None:
     for index, state in enumerate(states):
         edges = fields[b"a%d" % index]
         is_blocked = any(states[int(edges[at : at + 6])] in UNFINISHED for at in range(0, len(edges), 6))
-        if state == b"enqueued" and (b"reason" not in fields or b"has_always" in fields):
+        if state == b"enqueued" and (b"reason" not in fields or b"awaits_stop" in fields):
             assert not is_blocked, f"step {index} was enqueued early"
         if state == b"waiting" and not _has_work(fields):
             assert is_blocked, f"step {index} is stranded"

@@ -36,11 +36,13 @@ class Statement(Struct, omit_defaults=True, repr_omit_defaults=True):
 
     Attributes:
         do: A method of `Context`, or a block: "if" and each item of a "loop" begin with a step. "gather" and
-            "task_group" have two branches. "catch", "compensate" and "finally" have a clean-up.
+            "task_group" have two branches. "catch", "compensate" and "finally" have a clean-up. So has "flaky", a step
+            that is followed by an error outside any step.
         body: The statements of the block.
         other: Its second branch or its clean-up.
         failures: How often the function of a step raises before it succeeds.
         options: The retry options of a step, from `programs.STEP_OPTIONS`.
+        is_slow: Whether a step takes longer than the worker's `cancel_timeout`.
     """
 
     do: str
@@ -49,6 +51,7 @@ class Statement(Struct, omit_defaults=True, repr_omit_defaults=True):
     other: list["Statement"] = []
     failures: int = 0
     options: list[str] = []
+    is_slow: bool = False
 
 
 class Call(Struct, omit_defaults=True, repr_omit_defaults=True):

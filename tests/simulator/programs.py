@@ -17,7 +17,7 @@ STEP_OPTIONS: dict[str, Any] = {"max_attempts": 2, "backoff": 1.5, "retry_on": K
 """The value of each option that a step can have."""
 
 _WAITS = ("sleep", "sleep", "wait_for_signal", "wait_for")
-_BLOCKS = ("if", "loop", "gather", "task_group", "catch", "compensate", "compensate", "finally", "finally")
+_BLOCKS = ("if", "loop", "gather", "task_group", "catch", "compensate", "compensate", "finally", "finally", "flaky")
 
 
 class PlannedError(ConnectionError):
@@ -30,7 +30,7 @@ def generate_program(random: Random) -> list[Statement]:
     def step(*, may_fail: bool) -> Statement:
         failures = random.choice((0, 0, 0, 0, 1, 2, MAX_ATTEMPTS if may_fail else 1))
         options = random.sample(sorted(STEP_OPTIONS), may_fail and random.random() < 0.4)
-        return Statement("step", next(names), failures=failures, options=options)
+        return Statement("step", next(names), failures=failures, options=options, is_slow=random.random() < 0.1)
 
     def cleanup() -> list[Statement]:
         waits = [Statement(random.choice(("sleep", "wait_for")), next(names))] * (random.random() < 0.3)
@@ -53,7 +53,7 @@ def generate_program(random: Random) -> list[Statement]:
                 return Statement(kind, next(names), first, second)
             case "catch" | "compensate" | "finally":
                 return Statement(kind, next(names), block(depth - 1), cleanup())
-        return Statement(kind, next(names))
+        return Statement(kind, next(names), other=cleanup() if kind == "flaky" else [])
 
     return [Statement("step", next(names)), *block(2)]
 
@@ -84,6 +84,9 @@ class Interpreter:
                 async for item in self._ctx.aiterate(name, LOOP_ITEMS, key=str.upper):
                     await self._call(statement, name + item)
                     await self.run(statement.body, suffix + item)
+            case "flaky":
+                await self._call(statement, name)
+                await self._fail_outside_steps(statement, suffix)
             case "gather":
                 await asyncio.gather(self.run(statement.body, suffix), self.run(statement.other, suffix))
             case "task_group":
@@ -92,6 +95,18 @@ class Interpreter:
                         group.create_task(self.run(branch, suffix))
             case _:
                 await self._call(statement, name)
+
+    async def _fail_outside_steps(self, statement: Statement, suffix: str) -> None:
+        """Raise an error that goes away as soon as the clean-up has had an effect."""
+        serials = {run.serial for run in self._history.all(Run) if run.number == self._run.number}
+        begun = {effect.name for effect in self._history.all(Effect) if effect.serial in serials}
+        try:
+            if begun.isdisjoint(each.name + suffix for each in statement.other):
+                raise PlannedError(statement.name)  # noqa: TRY301
+            await self._request(statement, f"{statement.name}{suffix} after its clean-up")
+        except PlannedError:
+            await self.run(statement.other, suffix)
+            raise
 
     async def _guard(self, statement: Statement, suffix: str) -> None:
         run, clean_up = (partial(self.run, block, suffix) for block in (statement.body, statement.other))
@@ -132,7 +147,7 @@ class Interpreter:
         async def act() -> int:
             succeeds = ctx.retries >= statement.failures
             self._history.add(Effect(start=self._kernel.now, serial=self._run.serial, name=name, succeeds=succeeds))
-            await asyncio.sleep(0.2)
+            await asyncio.sleep(3 if statement.is_slow else 0.2)
             if not succeeds:
                 raise PlannedError(name)
             return self._run.serial

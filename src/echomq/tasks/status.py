@@ -374,7 +374,9 @@ def _cancellation(status: JobStatus) -> Iterator[WaitReason]:
         return
     detail = f" ({_first_line(status.cancel_reason)})" if status.cancel_reason.strip() else ""
     hint = "the next worker to claim it dead-letters it"
-    if status.state is JobState.ACTIVE:
+    if status.journal.steps or status.journal.stage:
+        hint = "it finishes any step that it has begun and runs its clean-up steps, and is then dead-lettered"
+    elif status.state is JobState.ACTIVE:
         hint = "it stays active until its function returns; a sync task has to check `ctx.cancelled` to stop early"
     yield WaitReason("cancelling", f"cancellation requested{detail}", hint)
 

@@ -235,14 +235,9 @@ class ActiveJob(AttemptState):
         return self.is_leased and self.batch is None and type(self) is ActiveJob
 
     @property
-    def may_have_earlier_steps(self) -> bool:
-        """Whether earlier attempts have begun durable steps, or have not been loaded."""
-        return self.earlier.has_steps or (self.token > 1 and self.earlier is _FIRST_ATTEMPT)
-
-    @property
-    def has_begun_steps(self) -> bool:
-        """Whether this attempt has reached a durable step."""
-        return self.records is not None or (self.replay is not None and self.replay.has_begun)
+    def may_have_steps(self) -> bool:
+        """Whether this attempt or an earlier one has begun durable steps, or the earlier ones have not been loaded."""
+        return self.records is not None or self.earlier.has_steps or (self.token > 1 and self.earlier is _FIRST_ATTEMPT)
 
     @property
     def may_be_in_step(self) -> bool:
@@ -255,7 +250,7 @@ class ActiveJob(AttemptState):
             return
         if written is not None and written.is_progress and self.retries:
             self.earlier = self.earlier._replace(uncounted=self.token - 1)
-        if written is None or reply.steps:
+        if written is None or written.kind is not RecordKind.CHECKPOINT:
             if self.records is None:
                 self.records = {}
             for record in (*reply.steps, *reply.signals):

@@ -220,10 +220,11 @@ async def test_cancelled_task_finishes_its_step_and_cleans_up(
 ) -> None:
     caplog.set_level("DEBUG", "echomq.worker")
     await scenario.start(f"rent-{kind}", held_at="a")
-    async with running_worker(scenario.worker(cancel_timeout=600)):
+    async with running_worker(scenario.worker(cancel_timeout=0.001)):
         await scenario.reach("a")
         await scenario.jobs.cancel(scenario.job_id)
         await poll_until(lambda: any(record.funcName == "_cancel" for record in caplog.records))
+        await asyncio.sleep(0.02)  # The worker's timer, which is on this loop, comes first.
         scenario.release("a")
         await wait_for_counts(scenario.jobs, dead=1)
     details = await scenario.app.ainspector().job(scenario.job_id)
@@ -233,16 +234,22 @@ async def test_cancelled_task_finishes_its_step_and_cleans_up(
 
 
 @pytest.mark.parametrize("kind", [KINDS[0], KINDS[2]])
-async def test_cancelled_task_cleans_up_after_a_step_that_does_not_end(scenario: Scenario, kind: str) -> None:
+@pytest.mark.parametrize("is_cancelled_first", [False, True])
+async def test_interrupted_step_finishes_before_the_clean_up(
+    scenario: Scenario, kind: str, is_cancelled_first: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("DEBUG", "echomq.worker")
     await scenario.start(f"rent-{kind}", held_at="a")
-    try:
-        async with running_worker(scenario.worker(cancel_timeout=0.05)):
-            await scenario.reach("a")
+    async with running_worker(scenario.worker(shutdown_timeout=0.01)):
+        await scenario.reach("a")
+        if is_cancelled_first:
             await scenario.jobs.cancel(scenario.job_id)
-            await wait_for_counts(scenario.jobs, dead=1)
-    finally:
-        scenario.release("a")
-    assert scenario.effects() == "ac"
+            await poll_until(lambda: any(record.funcName == "_cancel" for record in caplog.records))
+    scenario.release("a")
+    await scenario.jobs.cancel(scenario.job_id)
+    async with running_worker(scenario.worker()):
+        await wait_for_counts(scenario.jobs, dead=1)
+    assert scenario.effects() == "aac"
 
 
 async def test_shutdown_does_not_run_the_clean_up(scenario: Scenario) -> None:

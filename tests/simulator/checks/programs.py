@@ -61,6 +61,10 @@ class _Model:
                         self._run(statement.body, suffix, cleanup)
                     finally:
                         self._run(statement.other, suffix, cleanup)
+                case "flaky":
+                    self._call(statement, name, cleanup)
+                    self._run(statement.other, suffix, "always")
+                    raise _FailedError
                 case "catch" | "compensate" | "finally":
                     self._guard(statement, suffix)
                 case _:
@@ -117,7 +121,8 @@ def programs_have_the_same_effects_under_faults(facts: Facts) -> Iterator[str]:
     """A program makes the calls of a run without faults and ends like it. Only a call that a fault hits may repeat."""
     for job, visits, effects, model in _programs(facts):
         finished = {step.name for step in visits if step.end < inf}
-        if unexpected := (finished ^ model.calls.keys()) | {each.name for each in effects} - finished - model.cancelled:
+        begun = {each.name for each in effects if each.succeeds or each.name not in model.cancelled}
+        if unexpected := (finished ^ model.calls.keys()) | begun - finished:
             yield f"{job} differs from a run without faults in {sorted(unexpected)}"
         for name, expected in model.calls.items():
             calls = [effect for effect in effects if effect.name == name]

@@ -29,8 +29,8 @@ from echomq.client.records.bulk import (
     parse_selection,
 )
 from echomq.client.records.search import JobScan, ListedJob
-from echomq.errors import CorruptCounterError, EchoMQError, WrongTypeError
-from echomq.protocol import AlreadyDead, Cancelled, Duplicate, Gone, Locked, NotDead, NotScheduled
+from echomq.errors import COMPENSATED, CorruptCounterError, EchoMQError, WrongTypeError
+from echomq.protocol import AlreadyDead, Cancelled, Compensated, Duplicate, Gone, Locked, NotDead, NotScheduled
 from echomq.protocol.call import Call
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
@@ -48,6 +48,7 @@ _REASONS: Final[dict[type, str]] = {
     Gone: "gone",
     Duplicate: "replaced",
     Locked: "locked",
+    Compensated: COMPENSATED,
     **dict.fromkeys((StateChanged, NotDead, NotScheduled, AlreadyDead), "changed"),
 }
 
@@ -102,6 +103,7 @@ class Bulk:
         *,
         reset_attempts: bool = False,
         cancelled: bool = False,
+        force: bool = False,
         **options: Unpack[BulkOptions],
     ) -> BulkProgress:
         """Make dead and retrying jobs pending. A filter skips dead jobs that have expired or were cancelled.
@@ -110,9 +112,12 @@ class Bulk:
             jobs: The jobs to retry.
             reset_attempts: Give dead jobs their full number of attempts. Otherwise those that have none left get one.
             cancelled: Also retry cancelled jobs.
+            force: Also retry jobs whose clean-up steps, such as a refund, have run.
             **options: See `BulkOptions`.
         """
-        return self._start(BulkAction.RETRY, jobs, options, reset_attempts=reset_attempts, cancelled=cancelled)
+        return self._start(
+            BulkAction.RETRY, jobs, options, reset_attempts=reset_attempts, cancelled=cancelled, force=force
+        )
 
     def cancel(self, jobs: JobSelection, *, reason: str = "", **options: Unpack[BulkOptions]) -> BulkProgress:
         """Delete waiting jobs, and ask workers to stop active ones, which become dead with `reason` in their error."""
@@ -259,7 +264,7 @@ def _build_call(request: BulkRequest, route: _Route, job_id: JobId) -> Call[obje
     if request.action is BulkAction.REMOVE:
         return remove_in_state(route.source, job_id, route.state)
     if route.state is JobState.DEAD:
-        return reprocess(route.source, job_id, reset_attempts=request.reset_attempts)
+        return reprocess(route.source, job_id, reset_attempts=request.reset_attempts, force=request.force)
     return promote_now(route.source, job_id)
 
 

@@ -18,6 +18,7 @@ from echomq._utils.text import ellipsize
 from echomq.protocol import (
     AlreadyDead,
     AlreadyInLane,
+    Compensated,
     Duplicate,
     Gone,
     HasActiveJobs,
@@ -61,7 +62,7 @@ LOG: Final = logging.getLogger("echomq.audit")
 _REFUSALS: Final = (
     Duplicate,
     JournalFull,
-    *(Gone, Locked, AlreadyDead, NotDead, NotScheduled),
+    *(Gone, Locked, AlreadyDead, NotDead, Compensated, NotScheduled),
     *(AlreadyInLane, NotInLane, NotPaused, HasActiveJobs, ScheduleGone),
 )
 

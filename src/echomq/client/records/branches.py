@@ -46,35 +46,47 @@ class Branches:
 
     Attributes:
         running: The names of the steps that are in progress and not parked.
+        calling: Those among them whose function has been called, and whose outcome has yet to be stored.
         parked: What each parked branch waits for. None stands for the delivery of the job's cancellation.
         are_cancelled: Whether that has been delivered.
     """
 
     def __init__(self, handler: Handler) -> None:
         self.running: set[str] = set()
+        self.calling: set[str] = set()
         self.parked: dict[object, Suspension | None] = {}
         self.are_cancelled = False
         self._handler = handler
         self._threads: set[threading.Thread] = set()
         self._active_at = 0.0
+        self._positions: dict[object, str] = {}
 
     @property
     def is_main(self) -> bool:
         """Whether the caller is the task's own function."""
         return _current_branch() in (self._handler.asyncio_task, self._handler.thread_id)
 
-    @contextmanager
-    def run(self, name: str) -> Iterator[None]:
+    @property
+    def position(self) -> str:
+        """The last step or item that the caller has passed. A new branch starts where the task's own function is."""
+        main = self._handler.asyncio_task or self._handler.thread_id
+        return self._positions.get(_current_branch()) or self._positions.get(main, "")
+
+    @position.setter
+    def position(self, value: str) -> None:
+        self._positions[_current_branch()] = value
+
+    def start(self, name: str) -> None:
         """Count a step as running."""
         self._active_at = SYSTEM_CLOCK.monotonic()
-        if _current_task() is None and not self.is_main:
+        if not self.is_main and _current_task() is None:
             self._threads.add(threading.current_thread())
         self.running.add(name)
-        try:
-            yield
-        finally:
-            self._active_at = SYSTEM_CLOCK.monotonic()
-            self.running.discard(name)
+
+    def finish(self, name: str) -> None:
+        """Stop counting a step as running."""
+        self._active_at = SYSTEM_CLOCK.monotonic()
+        self.running.discard(name)
 
     @contextmanager
     def park(self, name: str, wait: Suspension | None) -> Iterator[None]:
@@ -103,6 +115,10 @@ class Branches:
     def is_alone(self) -> bool:
         """Return whether the task has no other branches."""
         return self.is_main and not self._threads and not any(self._other_tasks())
+
+    def have_caught_up(self) -> bool:
+        """Return whether the other branches have had the time to reach their stored steps."""
+        return self.is_alone() or SYSTEM_CLOCK.monotonic() - self._active_at >= _MAX_TASK_GAP_S
 
     def _other_tasks(self) -> Iterator[asyncio.Task[Any]]:
         """Yield the attempt's asyncio tasks, apart from the caller and those that a step's function has started."""
@@ -147,9 +163,8 @@ class Branches:
 
 
 def _current_task() -> asyncio.Task[Any] | None:
-    with suppress(RuntimeError):
-        return asyncio.current_task()
-    return None
+    loop = asyncio._get_running_loop()  # noqa: SLF001 - exported, and does not raise in a thread
+    return None if loop is None else asyncio.current_task(loop)
 
 
 def _current_branch() -> object:

@@ -68,7 +68,7 @@ _SKIP_REASONS: Final = {
     "gone": "no longer in the queue",
     "locked": "locked, being moved, or running and must be cancelled first",
     "replaced": "replaced by another job with the same unique key",
-    COMPENSATED: "cleaned up after its failure; add error:compensated to continue regardless",
+    COMPENSATED: "cleaned up, which a retry would not undo; force it to continue regardless",
     "by_name": "enqueued by name without its task's limit or uniqueness; add error:refused to run regardless",
     "workflow": "part of a workflow",
     "unique": "bound to the queue by a unique key",
@@ -186,6 +186,7 @@ class BulkRequest:
     reason: str = ""
     reset_attempts: bool = False
     cancelled: bool = False
+    force: bool = False
     redactor: Redactor | None = None
 
     def __post_init__(self) -> None:
@@ -200,7 +201,7 @@ class BulkRequest:
     def audit_target(self) -> dict[str, object]:
         """The arguments that were given, for the audit log."""
         jobs = str(self.jobs) if isinstance(self.jobs, JobFilter) else " ".join(map(str, self.jobs[:20]))
-        names = ("limit", "to", "reason", "reset_attempts", "cancelled")
+        names = ("limit", "to", "reason", "reset_attempts", "cancelled", "force")
         return {"jobs": jobs} | {name: getattr(self, name) or None for name in names}
 
     def skip_reason(self, job: ListedJob) -> str | None:
@@ -216,7 +217,7 @@ class BulkRequest:
             error = job.record.error or ""
             if error.startswith(BY_NAME_ERROR) and not self.jobs.error:
                 return "by_name"
-            if error.startswith(f"{COMPENSATED}:") and COMPENSATED not in (self.jobs.error or ""):
+            if error.startswith(f"{COMPENSATED}:") and not self.force:
                 return COMPENSATED
         return None
 

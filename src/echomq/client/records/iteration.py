@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import date
 from enum import Enum
+from itertools import islice
 from numbers import Number
 from operator import attrgetter, itemgetter
 from pathlib import PurePath
@@ -175,7 +176,7 @@ def check_iterable(items: Any, key: _KeyFunction | None) -> None:
         return
     if isinstance(items, Sequence):
         _check_length(items)
-        for item in items:
+        for item in islice(items, 1):  # The others are checked as they are hashed, which precedes the first item too.
             _format_key((key or _default_key)(item))
         return
     if not (hasattr(items, "order_by") and hasattr(items, "query")):

@@ -8,9 +8,10 @@ import asyncio
 import inspect
 import logging
 import math
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal, Protocol
+
+from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.text import pluralize
@@ -25,6 +26,7 @@ from echomq.protocol.steps.records import (
     NewRecord,
     Record,
     RecordKind,
+    Stage,
     Suspension,
 )
 from echomq.protocol.validation import check_step_name
@@ -107,16 +109,13 @@ class Replay:
         loader: The step that is loading it for the first time.
         replayed_at: When a stored step was last reached, on the monotonic clock.
         interruption: The exception that has ended the attempt. It stands even if the task catches it.
+        is_calling: Whether this attempt has set `Stage.CALLING`, or has taken it over from an earlier one.
+        unsaved: The steps that may have had an effect, and whose outcome has not been stored.
+        has_saved_call: Whether any call has had its outcome stored.
     """
 
     def __init__(
-        self,
-        attempt: RunningAttempt,
-        types: TypeRegistry,
-        policy: RetryPolicy,
-        transactions: Transactions,
-        *,
-        is_new: bool,
+        self, attempt: RunningAttempt, types: TypeRegistry, policy: RetryPolicy, transactions: Transactions
     ) -> None:
         self.attempt = attempt
         self.types = types
@@ -124,12 +123,15 @@ class Replay:
         self.branches = Branches(attempt)
         self.steps: dict[str, Record] = {}
         self.signals: dict[str, Record] = {}
-        self.journal = Journal() if is_new else None
+        self.journal = Journal() if attempt.token == 1 else None
         self.loader: str | None = None
         self._replied_at_ms = self._clock_offset_ms = 0
         self.replayed_at = -math.inf
         self.interruption: BaseException | None = None
+        self.is_calling = self.has_saved_call = False
+        self.unsaved: set[str] = set()
         self._transactions = transactions
+        self._handled: dict[str, Record] = {}
         self._claims: dict[str, object] = {}
         self._consumers: dict[str, str] = {}
         # By the name of the step: its error that is being retried, its final error, and the error that it handles.
@@ -155,9 +157,15 @@ class Replay:
         return RunningStep.of(self.attempt)
 
     @property
-    def has_begun(self) -> bool:
-        """Whether the attempt has reached any step."""
-        return bool(self._claims)
+    def may_finish_calls(self) -> bool:
+        """Whether the steps in progress are given the time to finish."""
+        message = self.attempt.stop_message
+        return self.attempt.is_leased and (message is None or message.startswith(CANCELLED))
+
+    @property
+    def was_calling(self) -> bool:
+        """Whether the journal had `Stage.CALLING` when it was loaded."""
+        return self.journal is not None and self.journal.stage == Stage.CALLING
 
     @property
     def has_unreached_steps(self) -> bool:
@@ -170,19 +178,21 @@ class Replay:
             raise self.interrupt(asyncio.CancelledError("the job was removed or claimed again"))
         if reply == "full":
             raise self.fail(name, _TOO_MANY if len(self.steps) >= MAX_RECORDS else _TOO_LARGE)
-        self._replied_at_ms, self._clock_offset_ms = reply.now_ms, reply.now_ms - SYSTEM_CLOCK.monotonic_ms()
+        if reply.now_ms:
+            self._replied_at_ms, self._clock_offset_ms = reply.now_ms, reply.now_ms - SYSTEM_CLOCK.monotonic_ms()
         for record in reply.steps:
             self.steps[record.name] = record
             if record.kind is RecordKind.RECEIVED:
                 self._consumers[record.value.decode(errors="replace")] = record.name
+            elif record.kind is RecordKind.HANDLED:
+                self._handled[record.subject] = record
         self.signals.update({record.name: record for record in reply.signals})
         return reply
 
     # Starting a step
 
-    @contextmanager
-    def track(self, name: str, kind: RecordKind) -> Iterator[None]:
-        """Reserve a name, and count its step as running."""
+    def claim(self, name: str, kind: RecordKind) -> None:
+        """Reserve a name, or raise if its step cannot start."""
         check_step_name(name)
         handled = self.branches.handled_error()
         # The job is about to run again, so it is too early for the steps of a `finally` block.
@@ -201,8 +211,11 @@ class Replay:
             self._cleanups[name] = handled
         elif len(self._failures) > len(self._sequels) and self.branches.is_main:
             self._sequels = dict.fromkeys(list(self._failures), name) | self._sequels
-        with self.branches.run(name):
-            yield
+
+    def advance(self, name: str, item: str = "") -> None:
+        """Move the caller past a step, or on to an item. Clean-ups do not count, as a later attempt may miss them."""
+        if name not in self._cleanups and not self.enclosing_step:
+            self.branches.position = name + item
 
     def find(self, name: str, kind: RecordKind) -> Record | None:
         """Return the stored step, or None if it is new."""
@@ -232,16 +245,58 @@ class Replay:
         blocks = self.branches.cleanup_blocks()
         return "unwinding" not in blocks if is_pause and not self.branches.are_cancelled else not blocks
 
+    # Exceptions from outside any step. A later attempt may not get one again, and must not ship what has been refunded.
+
+    def record_handled(self, name: str) -> NewRecord | None:
+        """Return the record to store before this step, if it is the first to clean up after such an exception."""
+        error = self._cleanups.get(name)
+        if not isinstance(error, Exception | ControlFlow) or self._find_steps(
+            self._failures, error, follows_context=False
+        ):
+            return None
+        if any(self._cleanups.get(step) is error for step in list(self._handled)):
+            return None
+        stored = FailedCalls.of(_as_exception(name, error), self.codec(name, Any))
+        value = replace(stored, position=self.branches.position).encode()
+        return NewRecord(f"{name}\terror", RecordKind.HANDLED, value, is_progress=False)
+
+    def find_missed(self, name: str) -> Record | None:
+        """Return such a record, if an earlier attempt has cleaned up where this one has reached an unfinished step."""
+        for cleanup, handled in list(self._handled.items()):
+            if cleanup in self._claims or self.is_reopened(handled) or self.enclosing_step:
+                continue
+            is_its_cleanup = name in self._cleanups and handled.name in self._cleanups
+            has_followed_it = name in self.steps and self.steps[name].number > handled.number
+            if (
+                not (is_its_cleanup or has_followed_it)
+                and FailedCalls.parse(handled.value).position == self.branches.position
+            ):
+                return handled
+        return None
+
+    def missed_error(self, handled: Record) -> BaseException:
+        """Return a copy of the exception of such a record. If it leaves the task, the job counts as cleaned up."""
+        note = f"An earlier attempt raised this outside a step, and began step {handled.subject!r} to handle it."
+        copy = FailedCalls.parse(handled.value).rebuild(self.codec(handled.subject, Any), note=note)
+        return self._cleanups.setdefault(handled.name, copy)
+
     # Failures
 
     def classify_failure(
-        self, step: RunningStep, error: BaseException, policy: RetryPolicy, *, earlier_steps: int
+        self, step: RunningStep, error: BaseException, policy: RetryPolicy, *, earlier_steps: int, is_first: bool
     ) -> NewRecord:
-        """Return the record for a call that has raised, or raise if the exception is not the step's failure."""
+        """Return the record for a call that has raised, or raise if the exception is not the step's failure.
+
+        Only a call that `is_first` in its attempt has had the whole timeout. Another is repeated in the next attempt.
+        """
         message = self.attempt.stop_message
         if error is self.interruption:
             raise error
+        if message is None or (step.has_seen_stop and message.startswith(CANCELLED)):
+            self.unsaved.discard(step.name)  # The task's own code has ended the call.
         if message is not None and message.startswith(TIMED_OUT):
+            if not is_first:
+                raise self.interrupt(Snooze(0))
             error = JobTimeoutError(message).with_traceback(error.__traceback__)
         elif message is not None and (step.has_seen_stop or not message.startswith(CANCELLED)):
             raise self.interrupt(asyncio.CancelledError(message))  # The stop is the likely cause.
@@ -251,7 +306,7 @@ class Replay:
         decision = decide_retry(policy, error, calls)
         if isinstance(decision, Snooze):
             raise self.interrupt(decision)
-        visible = error if isinstance(error, Exception) else StepFailedError(step.name, str(find_control_flow(error)))
+        visible = _as_exception(step.name, error)
         value = FailedCalls.of(visible, self.codec(step.name, Any), calls, earlier_steps).encode()
         if isinstance(decision, Fail) or step.is_last_attempt:
             self._failures[step.name] = visible.with_traceback(error.__traceback__)
@@ -272,7 +327,8 @@ class Replay:
         """Return the exception that a failed step raises in the task. Later attempts get a copy."""
         name = record.name
         if name not in self._failures:
-            self._failures[name] = error or FailedCalls.parse(record.value).rebuild(self.codec(name, Any), step=name)
+            note = f"Step {name!r} raised this in an earlier attempt."
+            self._failures[name] = error or FailedCalls.parse(record.value).rebuild(self.codec(name, Any), note=note)
         return self._failures[name]
 
     def is_reopened(self, record: Record) -> bool:
@@ -316,12 +372,16 @@ class Replay:
     def resolve_waits(self) -> None:
         """Suspend the job, or else deliver its cancellation. No branch can continue by itself."""
         cancellation = self.attempt.cancellation
+        self.is_calling |= self.was_calling and not self.is_ending  # Each branch has passed the step that it was in.
         if waits := [wait for wait in list(self.branches.parked.values()) if wait is not None]:
             error = next((self._retried[wait.step] for wait in waits if wait.step in self._retried), None)
             merged = Suspension.merge(waits, is_cleanup=cancellation is not None)
             self.interrupt(Suspend(merged, self._replied_at_ms, error))
         elif cancellation is not None and not (self.branches.are_cancelled or self.is_ending):
-            self.branches.cancel(cancellation)
+            if self.was_calling:  # The next attempt starts from the outcomes of those steps.
+                self.interrupt(Snooze(0))
+            else:
+                self.branches.cancel(cancellation)
 
     def check_finished(self) -> None:
         """Raise if the task has returned after catching an interruption or its cancellation."""
@@ -339,7 +399,9 @@ class Replay:
             and isinstance(error, asyncio.CancelledError)
             and self.attempt.stop_message is None
         ):
-            return DeadLetter(self.attempt.cancellation or ""), []
+            handled = [each for name, each in list(self._cleanups.items()) if name in self.steps]
+            has_cleaned_up = any(isinstance(each, asyncio.CancelledError) for each in handled)
+            return DeadLetter(self.attempt.cancellation or "", is_compensated=has_cleaned_up), []
         failed = self._find_steps(self._failures, error, follows_context=True)
         # Without a failed step, nothing would lead a retry into the same `except` block.
         follows_context = (
@@ -348,15 +410,22 @@ class Replay:
         cleanups = self._find_steps(self._cleanups, error, follows_context=follows_context)
         cleanups += [sequel for step in failed if (sequel := self.steps.get(self._sequels.get(step.name, "")))]
         reopened = self._to_reopen(failed, has_cleaned_up=bool(cleanups))
+        reopened += filter(None, map(self._handled.get, dict.fromkeys(step.subject for step in cleanups)))
         marks = [self.mark(record, ends_job=True) for record in reopened]
         if cleanups:
-            reason = f"step {cleanups[0].name!r} has cleaned up after it, which a retry would not undo"
+            reason = f"step {cleanups[0].subject!r} has cleaned up after it, which a retry would not undo"
             if not (failed or self.branches.are_cancelled or isinstance(error, Fail)):
                 reason += "; put the call that failed into a step to retry it first"
             return DeadLetter(reason, error, is_compensated=True), marks
         if causes := self._find_steps(self._failures, error, follows_context=False):
             return DeadLetter(_describe_failure(causes[0]), error), marks
         return error, marks
+
+    def final_stage(self, outcome: BaseException) -> Stage | None:
+        """Return the stage in which an attempt leaves its job, if it differs from the stored one."""
+        if isinstance(outcome, DeadLetter) and outcome.is_compensated:
+            return Stage.COMPENSATED
+        return Stage.SETTLED if self.is_calling and not self.unsaved else None
 
     def _find_steps(
         self, errors: Mapping[str, BaseException], error: BaseException, *, follows_context: bool
@@ -432,6 +501,10 @@ class Replay:
             if self._consumers.setdefault(signal.name, wait.name) == wait.name:
                 return signal
         return None
+
+
+def _as_exception(step: str, error: BaseException) -> Exception:
+    return error if isinstance(error, Exception) else StepFailedError(step, str(find_control_flow(error)))
 
 
 def _describe_failure(step: Record) -> str:

@@ -19,7 +19,7 @@ __all__ = ["TimelineEntry", "describe_journal"]
 
 _LATEST: Final = datetime.max.replace(tzinfo=UTC)
 _FAILURES: Final = {RecordKind.FAILED: "failed", RecordKind.RETRYING: "failed, and has attempts left"}
-_HIDDEN: Final = (RecordKind.REJECTED, RecordKind.KEYS)
+_HIDDEN: Final = (RecordKind.REJECTED, RecordKind.KEYS, RecordKind.HANDLED)
 _ENDED: Final = (RecordKind.RESULT, RecordKind.FAILED, RecordKind.SLEPT, RecordKind.RECEIVED)
 _MAX_DECODED_BYTES: Final = 8 * 1024  # Redacting takes time, and a job can have many steps.
 

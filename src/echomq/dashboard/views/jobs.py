@@ -17,11 +17,12 @@ from echomq.client.records.timeline import describe_journal
 from echomq.dashboard.formatting import split_error
 from echomq.dashboard.job_data import format_value, job_data
 from echomq.dashboard.web import ActionResult, action, get_app, int_param, render, text_param, url
-from echomq.errors import CANCELLED, COMPENSATED, EXPIRED, parse_dead_reason
+from echomq.errors import COMPENSATED, EXPIRED, parse_dead_reason
 from echomq.protocol import (
     AlreadyDead,
     Cancelled,
     CancelRequested,
+    Compensated,
     Duplicate,
     Gone,
     JournalFull,
@@ -92,7 +93,7 @@ def _render_job(request: Request, details: JobDetails, log: _LogPage, **context:
         details=details,
         job=job,
         state=ListedState.of(job) or job.state,
-        may_have_cleaned_up=bool(steps) and (job.error or "").startswith((CANCELLED, COMPENSATED)),
+        has_cleaned_up=details.status.journal.stage == COMPENSATED,
         group=group,
         error=None if job.error is None or job.state is JobState.COMPLETED else split_error(job.error),
         attempts=[(attempt, attempt.error and split_error(attempt.error)) for attempt in job.attempts],
@@ -113,7 +114,9 @@ def _render_job(request: Request, details: JobDetails, log: _LogPage, **context:
 async def _retry_job(request: Request, form: FormData) -> ActionResult:
     """Make a dead job pending again."""
     jobs, job_id = _target(request, form)
-    verdict = await jobs.reprocess(job_id)
+    verdict = await jobs.reprocess(job_id, force=form.get("force") == "1")
+    if isinstance(verdict, Compensated):
+        return _no_effect(request, jobs, verdict, "has run clean-up steps; retry it from its page to go on regardless")
     if isinstance(verdict, Reprocessed):
         return _changed(request, jobs, f"Job {job_id} is queued to run again.")
     if isinstance(verdict, Duplicate):

@@ -21,7 +21,8 @@
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- Repeating the final call returns EMQSTALE, so a failure is counted and reported to a flow parent only once.
--- A cancelled job that has the field `resume`, because its workflow has been retried, is revived as it dies.
+-- A cancelled job that has the field `resume`, because its workflow has been retried, is revived as it dies, unless it
+-- has run clean-up steps.
 --@use load_attempt
 --@use stale_error
 --@use parse_int
@@ -37,7 +38,7 @@
 --@use flush_lanes
 
 local job, _, rejection = load_attempt(job_key, token, 'group', 'parent', 'parent_queue', 'parent_policy',
-  'max_attempts', 'unspent', 'crashes', 'resume')
+  'max_attempts', 'unspent', 'crashes', 'resume', 'stage')
 if not job then
   return rejection
 end
@@ -58,7 +59,7 @@ end
 corruption = corruption or load_concurrency(base, active_key)
 
 local lane = job.group and or_raise(load_lane(base, job.group))
-local resumes = is_dead and job.resume and string.find(reason, '^cancelled')
+local resumes = is_dead and job.resume and job.stage ~= 'compensated' and string.find(reason, '^cancelled')
 if resumes then
   --@use load_destination
   load_destination(base, job.group)

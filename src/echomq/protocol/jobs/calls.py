@@ -17,6 +17,7 @@ from echomq.protocol.jobs.records import (
     AlreadyDead,
     Cancelled,
     CancelRequested,
+    Compensated,
     Locked,
     NotDead,
     NotScheduled,
@@ -130,26 +131,29 @@ def remove_in_state(keys: QueueKeys, job_id: JobId, state: JobState) -> Call[Rem
 REPROCESS = Transition(
     name="reprocess",
     keys=("job", "dead", "pending"),
-    args=("id", "fresh"),
-    optional_args=1,
+    args=("id", "fresh", "force"),
+    optional_args=2,
     idempotent=True,
 )
 
 
 def reprocess(
-    keys: QueueKeys, job_id: JobId, *, reset_attempts: bool = False
-) -> Call[Reprocessed | Duplicate | NotDead | Gone]:
+    keys: QueueKeys, job_id: JobId, *, reset_attempts: bool = False, force: bool = False
+) -> Call[Reprocessed | Compensated | Duplicate | NotDead | Gone]:
     """Make a dead job ready again, unless it is unique and another job has replaced it, which returns `Duplicate`.
 
-    Without `reset_attempts`, a job that had used all its attempts gets only one more. Safe to retry: the second call
-    returns `NotDead`.
+    Without `reset_attempts`, a job that had used all its attempts gets only one more. Without `force`, one that has run
+    clean-up steps returns `Compensated`. Safe to retry: the second call returns `NotDead`.
     """
-    args = (job_id, b"1") if reset_attempts else (job_id,)
+    options = (b"1" if reset_attempts else b"", b"1") if force else (b"1",) if reset_attempts else ()
     return REPROCESS.for_job(
         keys,
         job_id,
-        args,
-        status_decoder(job_id, {1: Reprocessed, -1: Gone, "EMQSTATE": NotDead, b"duplicate": Duplicate}),
+        (job_id, *options),
+        status_decoder(
+            job_id,
+            {1: Reprocessed, -1: Gone, "EMQSTATE": NotDead, b"duplicate": Duplicate, b"compensated": Compensated},
+        ),
     )
 
 

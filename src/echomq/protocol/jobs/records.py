@@ -8,6 +8,7 @@ __all__ = [
     "AlreadyDead",
     "CancelRequested",
     "Cancelled",
+    "Compensated",
     "Locked",
     "NotDead",
     "NotScheduled",
@@ -79,6 +80,12 @@ class StateChanged(Struct, frozen=True):
 
 class Reprocessed(Struct, frozen=True):
     """The dead job is ready again."""
+
+    job_id: JobId
+
+
+class Compensated(Struct, frozen=True):
+    """The job stays dead, because a retry would not undo its clean-up steps. `force=True` retries it regardless."""
 
     job_id: JobId
 

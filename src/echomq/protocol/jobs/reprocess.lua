@@ -7,10 +7,12 @@
 -- Args:
 --   id       job id
 --   [fresh]  1 to reset the attempt count, or empty
+--   [force]  1 to continue a job that has cleaned up, or empty
 -- Reply:
 --   `1`: the job is ready
 --   `-1`: the job does not exist
 --   `["duplicate"]`: another job holds its unique key, or a newer debounced job has had it
+--   `["compensated"]`: its [clean-up steps](steps.md#stages) have run
 --   `EMQSTATE`: the job is not dead
 --   `WRONGTYPE`: a key has the wrong type
 --@use queue_base
@@ -23,7 +25,7 @@
 --@use find_holder
 --@use acquire_key
 
-local job, rejection = read_row(job_key, 'attempts', 'group', 'unique', 'unique_rule')
+local job, rejection = read_row(job_key, 'attempts', 'group', 'unique', 'unique_rule', 'stage')
 if not job then
   return rejection
 end
@@ -32,6 +34,9 @@ if not job.attempts then
 end
 if not redis.call('ZSCORE', dead_key, id) then
   return redis.error_reply('EMQSTATE ' .. id .. ' is not dead')
+end
+if job.stage == 'compensated' and force ~= '1' then
+  return { 'compensated' }
 end
 local base, group = queue_base(job_key, id), job.group or nil
 local lane = load_destination(base, group)

@@ -74,7 +74,7 @@ def save_step(
 ) -> Call[Journal | Updated | JournalFull | Gone | Stale]:
     """Add a step to the job's journal or replace it, and return a journal with only that step.
 
-    A checkpoint returns `Updated`. Safe to retry.
+    A checkpoint or a stage returns `Updated`. Safe to retry.
     """
     value = check_checkpoint(record.value) if record.kind is RecordKind.CHECKPOINT else record.value
     due = check_due(

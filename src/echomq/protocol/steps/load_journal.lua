@@ -16,7 +16,7 @@ if row_err then
 end
 local row, fields = redis.call('HGETALL', job_key), {}
 for i = 1, #row, 2 do
-  if string.find(row[i], '^step:') or string.find(row[i], '^signal[:s]') or row[i] == 'revivals' then
+  if string.find(row[i], '^step:') or string.find(row[i], '^signal[:s]') or row[i] == 'revivals' or row[i] == 'stage' then
     fields[#fields + 1], fields[#fields + 2] = row[i], row[i + 1]
   end
 end

@@ -20,6 +20,7 @@ __all__ = [
     "Record",
     "RecordKind",
     "SignalSent",
+    "Stage",
     "Suspension",
     "parse_journal",
     "parse_record",
@@ -42,6 +43,7 @@ class RecordKind(StrEnum):
         RESULT: A function that has returned. The value is its result.
         RETRYING: A function that has raised, and is called again at the due time. The value has its exception.
         FAILED: A function that has no attempts left. The value has its exception, which later attempts get.
+        HANDLED: An exception from outside any step, for which a step is about to clean up. The value has it.
         SLEEP: A sleep, which ends at the due time.
         SLEPT: A sleep that has ended.
         WAIT: A wait for a signal, which times out at the due time. The value describes the expected type.
@@ -51,12 +53,14 @@ class RecordKind(StrEnum):
         CURSOR: An iteration. The value is its position, or empty once it has ended.
         KEYS: The hashed keys of some finished items of an iteration.
         CHECKPOINT: The checkpoint. It has a row field of its own, which every attempt reads.
+        STAGE: The job's `Stage`, which has a row field too.
         SIGNAL: A signal that was sent to the job.
     """
 
     RESULT = "result"
     RETRYING = "retrying"
     FAILED = "failed"
+    HANDLED = "handled"
     SLEEP = "sleep"
     SLEPT = "slept"
     WAIT = "wait"
@@ -66,6 +70,7 @@ class RecordKind(StrEnum):
     CURSOR = "cursor"
     KEYS = "keys"
     CHECKPOINT = "checkpoint"
+    STAGE = "stage"
     SIGNAL = "signal"
 
     @property
@@ -81,7 +86,8 @@ _CALLS: Final = {
     RecordKind.RECEIVED: RecordKind.WAIT,
 }
 _TIMED: Final = (RecordKind.RETRYING, RecordKind.SLEEP, RecordKind.WAIT)
-_HEADER: Final = re.compile(rb"(\d{1,15}) (%b) (\d{1,16}) (\d{1,17})(?:\+(\d{1,17}))? " % "|".join(RecordKind).encode())
+_KINDS: Final = {kind.encode(): kind for kind in RecordKind}
+_HEADER: Final = re.compile(rb"(\d{1,15}) (%b) (\d{1,16}) (\d{1,17})(?:\+(\d{1,17}))? " % b"|".join(_KINDS))
 
 
 class NewRecord(Struct, frozen=True):
@@ -110,12 +116,31 @@ class NewRecord(Struct, frozen=True):
         return self.name.partition("\t")[0]
 
 
+class Stage(StrEnum):
+    """What a job may have done that its records do not show.
+
+    Attributes:
+        SETTLED: Nothing.
+        CALLING: It may have begun the next step of each branch. This costs a write per attempt, not one per step.
+        COMPENSATED: It has cleaned up and ended, so its finished steps may have been undone.
+    """
+
+    SETTLED = ""
+    CALLING = "calling"
+    COMPENSATED = "compensated"
+
+    @property
+    def record(self) -> NewRecord:
+        """The write that stores it."""
+        return NewRecord("stage", RecordKind.STAGE, self.encode(), is_progress=False)
+
+
 class Record(Struct, frozen=True, array_like=True):
     """A stored step or signal.
 
     Attributes:
         name: The step's name, or the signal's name and id with a space between them. After a tab, the keys of an
-            iteration add their number, and a rejection adds nothing.
+            iteration add their number, a handled exception adds `error`, and a rejection adds nothing.
         number: Counts the job's steps, or its signals, from 1.
         kind: What the record stands for.
         saved_at_ms: When it was last written.
@@ -157,6 +182,7 @@ class Journal(Struct, frozen=True, tag=True):
         signals: The signals, in the order of their arrival.
         signal_count: The number of signals, including any that are malformed.
         revivals: How often the job has been dead and retried since its first step.
+        stage: A `Stage`, or one of a later release.
     """
 
     now_ms: int = 0
@@ -164,6 +190,7 @@ class Journal(Struct, frozen=True, tag=True):
     signals: tuple[Record, ...] = ()
     signal_count: int = 0
     revivals: int = 0
+    stage: str = ""
 
     @property
     def undelivered_signals(self) -> dict[str, str | None]:
@@ -258,7 +285,7 @@ def parse_record(name: str, stored: bytes) -> Record | None:
     if (header := _HEADER.match(stored)) is None:
         return None
     number, kind_name, saved_at, due, duration = header.groups(b"0")
-    kind, value, sender = RecordKind(kind_name.decode()), stored[header.end() :], b""
+    kind, value, sender = _KINDS[kind_name], stored[header.end() :], b""
     if kind is RecordKind.SIGNAL:
         value, _, sender = value.partition(b"\0")
     due_ms, revival = (int(due), 0) if kind in _TIMED else (0, int(due))
@@ -282,4 +309,5 @@ def parse_journal(fields: Mapping[bytes, bytes], now_ms: int = 0) -> Journal:
         return int(found[1]) if (found := re.fullmatch(pattern, fields.get(field, b""))) else 0
 
     counts = count(b"signals", rb"(\d{1,15}) \d+"), count(b"revivals", rb"(\d{1,15})")
-    return Journal(now_ms, records(b"step:"), records(b"signal:"), *counts)
+    stage = fields.get(b"stage", b"").decode(errors="replace")
+    return Journal(now_ms, records(b"step:"), records(b"signal:"), *counts, stage)

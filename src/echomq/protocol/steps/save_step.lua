@@ -17,7 +17,7 @@
 --   max_bytes  the limit for the values of all steps
 -- Reply:
 --   `["saved", record]`: the stored record, without its value
---   `["saved"]`: a checkpoint was stored
+--   `["saved"]`: a checkpoint or a stage was stored
 --   `["full"]`: the journal or the checkpoint would exceed its limit
 --   `["stale"]`: the caller does not hold the job
 --   `["gone"]`: the job does not exist
@@ -38,11 +38,14 @@ local step = {
   max_bytes = parse_int('max_bytes', max_bytes, 0),
 }
 local write, record
-if kind ~= 'checkpoint' then
+if kind ~= 'checkpoint' and kind ~= 'stage' then
   write, record = plan_record(job_key, 'step', name, step)
 elseif #data <= 65536 then
   write = function()
-    redis.call('HSET', job_key, 'checkpoint', data)
+    redis.call('HSET', job_key, kind, data)
+    if kind == 'stage' and redis.call('HEXISTS', job_key, 'steps') == 0 then
+      redis.call('HSET', job_key, 'steps', '0 0') -- From now on, a cancellation does not delete the job.
+    end
   end
 end
 if not write then

@@ -82,10 +82,10 @@ redis.call('ZADD', base_key .. 'workflows:due', now_ms() + 3600000, id)
 if from == 0 then
   redis.call('HSET', key, 'state', 'draft', 'token', token, 'size', total, 'waiting', jobs, 'retention_ms',
     retention_ms, 'success_ms', success_ms, 'name', name, 'output', output, 'e-1', roots)
-  redis.call('HDEL', key, 'has_always') -- It may be left from a draft that this one replaces.
+  redis.call('HDEL', key, 'awaits_stop') -- It may be left from a draft that this one replaces.
 end
 if has_always then
-  add('has_always', 1)
+  add('awaits_stop', 1)
 end
 call_in_chunks('HSET', key, fields)
 return 1

@@ -43,6 +43,7 @@ begin_write('workflow', is_new)
 if is_new then
   start_workflow(child)
   set_field(child, 'parent', id)
+  set_field(child, 'awaits_stop', '1') -- The job must not clean up while its children still run.
   save_workflows()
   redis.call('HSET', job_key, 'awaited', workflow)
 end

@@ -35,11 +35,13 @@ class FailedCalls(Struct):
         calls: How many calls have failed.
         earlier_steps: The number of steps that the job had before the first of them.
         error: The exception of the last one.
+        position: Where the task was, if it has raised the exception outside a step. See `Branches.position`.
     """
 
     calls: int = 0
     earlier_steps: int = 0
     error: _StoredException = msgspec.field(default_factory=_StoredException)
+    position: str = ""
 
     @classmethod
     def of(cls, error: Exception, codec: ValueCodec, calls: int = 1, earlier_steps: int = 0) -> Self:
@@ -58,10 +60,10 @@ class FailedCalls(Struct):
         """Return the value to store."""
         return msgspec.json.encode(self)
 
-    def rebuild(self, codec: ValueCodec, *, step: str) -> Exception:
+    def rebuild(self, codec: ValueCodec, *, note: str) -> Exception:
         """Return an instance of the exception's class, or else of its nearest base that can be rebuilt."""
         error = _from_stored(self.error, codec)
-        vars(error)["__notes__"] = [f"Step {step!r} raised this in an earlier attempt."]
+        vars(error)["__notes__"] = [note]
         return error
 
     def describe(self) -> str:

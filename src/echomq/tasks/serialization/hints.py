@@ -311,6 +311,8 @@ def _find_unsupported(hint: object, registry: TypeRegistry) -> Iterator[object]:
 
 
 def _resolve(parameter: str, hint: object, namespace: dict[str, object], fallbacks: Mapping[str, object] | None) -> Any:
+    if type(hint) is type:
+        return hint
     # Resolve one annotation at a time so that the error can name the parameter.
     holder = types.SimpleNamespace(__annotations__={parameter: hint})
     missing: dict[str, object] = {}

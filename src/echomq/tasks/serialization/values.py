@@ -56,6 +56,7 @@ _MAX_ITERATED_ITEMS: Final = 1_000_000
 _MESSAGE_END_LENGTH: Final = 1000
 _ARRAY_ORIGINS: Final = (list, tuple, Sequence, Iterable, Collection)
 _SET_ORIGINS: Final = (set, frozenset, AbstractSet)
+_SCALARS: Final = frozenset({str, int, bool, type(None)})
 _MAPPING_ORIGINS: Final = (dict, Mapping)
 _NOT_ITERATED: Final = (str, bytes, bytearray, memoryview, Mapping, list, tuple, set, frozenset)
 
@@ -216,6 +217,8 @@ class ValueCodec:
         return encoded
 
     def _check(self, value: object, decoded: object) -> None:
+        if type(value) in _SCALARS and type(decoded) is type(value) and decoded == value:
+            return
         check_equivalent(value, decoded, find_type=self._types.find, dicts_as_records=self._dicts_as_records)
 
     def _collect(self, value: Any, hint: Any) -> Any:

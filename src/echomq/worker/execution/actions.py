@@ -6,7 +6,6 @@ from typing import Any, Final
 from echomq._utils.clock import RandomSource
 from echomq.errors import JobTimeoutError, TaskProcessExitedError
 from echomq.protocol import Completion
-from echomq.protocol.steps.records import Suspension
 from echomq.tasks.batch import BatchItem
 from echomq.tasks.retry import Retry, RetryPolicy, unwrap_step_error
 from echomq.worker.attempt.outcome import (
@@ -97,8 +96,8 @@ class ActionChooser:
             job.error = error
             return ReleaseAction()
         if (reason := job.stop_reason) is not None:
-            if reason.event is Event.CANCEL:
-                return _for_cancellation(job, reason.message)
+            if reason.event is Event.CANCEL:  # A job that has steps runs again, finds the cancellation and cleans up.
+                return ReleaseAction() if job.may_have_steps else BuryAction(reason.message)
             if reason.event is not Event.TIME_OUT and job.has_seen_stop and not dictates_action(error):
                 return ReleaseAction()
         if job.phase is not Phase.ABANDONED:
@@ -143,10 +142,3 @@ class ActionChooser:
             return self.for_result(job, invoker, item.result)
         except BaseException as error:
             return self.for_error(job, error)
-
-
-def _for_cancellation(job: ActiveJob, message: str) -> AckAction:
-    """A job that has steps runs again, finds the cancellation and cleans up."""
-    if job.has_begun_steps:  # Unlike a release, this records that even if no step has been stored.
-        return DeferAction(0, wait=Suspension("cancellation"))
-    return ReleaseAction() if job.may_have_earlier_steps else BuryAction(message)

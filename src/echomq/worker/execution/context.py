@@ -38,8 +38,6 @@ _NO_TYPES: Final = TypeRegistry()
 class _StepBackend(ABC):
     """Creates the step runners. Subclasses decide how their requests reach the server."""
 
-    _always_loads = False
-
     def __init__(self, workflow_backend: WorkflowBackend, shard: int, backoff: Backoff) -> None:
         self._backoff = backoff
         self._workflow_backend = workflow_backend
@@ -78,9 +76,8 @@ class _StepBackend(ABC):
                 if job.request is not None:
                     types, policy = job.request.definition.schema.types, job.request.definition.policy
                 policy = replace(policy, max_attempts=job.max_attempts, backoff=policy.backoff or self._backoff)
-                is_new = job.token == 1 and not self._always_loads
                 backend = self._workflow_backend
-                job.replay = Replay(job, backend.with_handles(types), policy, backend.transactions, is_new=is_new)
+                job.replay = Replay(job, backend.with_handles(types), policy, backend.transactions)
             return job.replay
 
     @abstractmethod
@@ -190,8 +187,6 @@ class IpcContextBackend(_StepBackend):
     The asynchronous methods are for a task that runs its own event loop, which they block until the worker replies.
     Only child workflows use this process's own connection.
     """
-
-    _always_loads = True  # That request shows the worker that a first step is in progress.
 
     def __init__(
         self,

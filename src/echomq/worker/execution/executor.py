@@ -17,8 +17,8 @@ ended and from the stop reason with the highest precedence:
     obeyed the stop, was stuck or never ran               fail       release   dead-letter
 
 To fail is to apply the retry policy. To release is to requeue the job without using an attempt. A handler obeys a stop
-by raising `CancelledError`, or by returning None after it has seen the stop. A cancelled job that has durable steps is
-requeued instead of dead-lettered, and cleans up in its next attempt.
+by raising `CancelledError`, or by returning None after it has seen the stop. A cancelled job that has durable steps
+finishes the one that it is in. It is requeued instead of dead-lettered, and cleans up in its next attempt.
 
 An `ActiveBatch` is started and timed like a job. Its jobs are stopped individually, and the batch is interrupted once
 all of them have been.
@@ -72,6 +72,7 @@ _TASK_NAME: Final = "echomq-job"  # Cheaper than the numbered default.
 _TIME_SLICE_S: Final = 0.05
 _JOBS_PER_EXTRA_CLAIM: Final = 10
 _LATE_REPORT_INTERVAL_S: Final = 2.0
+_STEP_RECHECK_MS: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -159,7 +160,7 @@ class Executor:
         self._process_middleware = resources.middleware.origins(*TASK_PROCESS_HOOKS)
         self._thread_kinds = {TaskKind.THREAD} if resources.processes else {TaskKind.THREAD, TaskKind.PROCESS}
         self._timeouts = TimeoutTracker(self._handle_timeout)
-        self._cancel_timeouts = TimeoutTracker(lambda job, _: self._apply(job, Event.CANCEL_TIMEOUT))
+        self._cancel_timeouts = TimeoutTracker(self._handle_cancel_timeout)
         self._hard_timeouts = TimeoutTracker(lambda job, _: self._apply(job, Event.HARD_TIMEOUT))
         self._effects: dict[Effect, Callable[[ActiveJob], None]] = {
             Effect.DEQUEUE: owner.dequeue,
@@ -188,6 +189,8 @@ class Executor:
         """Stop a job, or each job of a batch, in whatever phase it is. `message` becomes `Context.cancelled`."""
         for member in job.members or (job,):
             self._apply(member, event, message)
+        if job.stopped_by is Event.CANCEL and event is not Event.CANCEL and job.may_be_in_step:
+            self._apply(job, Event.CANCEL_TIMEOUT)  # A timeout or a shutdown ends the wait for its step.
 
     def fail(self, job: ActiveJob, error: BaseException) -> None:
         """End a job whose preparation or handler has raised. Does nothing if it has already finished."""
@@ -501,6 +504,12 @@ class Executor:
             self._hard_timeouts.add(job, self._grace_ms(job))
             self.stop(job, Event.TIME_OUT, describe_timeout(timeout_ms))
 
+    def _handle_cancel_timeout(self, job: ActiveJob, _timeout_ms: int) -> None:
+        if job in self.running and job.may_be_in_step:
+            self._cancel_timeouts.add(job, _STEP_RECHECK_MS)
+        else:
+            self._apply(job, Event.CANCEL_TIMEOUT)
+
     def _grace_ms(self, job: ActiveJob) -> int:
         """Return the time between a job's timeout and its hard timeout."""
         grace_ms = None if job.request is None else job.request.grace_ms
@@ -522,7 +531,7 @@ class Executor:
         elif event is Event.LOSE_LEASE and job.has_started and job.request and job.request.definition.outlives_lease:
             return
         elif event is Event.CANCEL and job.may_be_in_step:
-            return  # Its clean-up has to know the outcome of the step, which gets `cancel_timeout` to finish.
+            return  # Its clean-up has to know the outcome of the step.
         elif job.asyncio_task is not None:  # A thread has no task, and cannot be interrupted.
             job.has_seen_stop = True
             job.asyncio_task.cancel(message)  # This also kills a task process.

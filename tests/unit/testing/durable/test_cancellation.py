@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from echomq import Context, JobHandle, Limit
-from echomq.protocol import CancelRequested
+from echomq.protocol import CancelRequested, Compensated
 from echomq.protocol.states import JobState
 from echomq.testing import MemoryApp
 from tests.support.durable import DAY, Service, Start, each_join, enqueue
@@ -39,6 +39,7 @@ def test_sleeping_job_cleans_up(jobs: MemoryApp, start: Start, options: dict[str
     job = start(partial(rent, service), **options)
     cancel(jobs, job)
     assert (service.done, is_cancelled(job)) == (["boot", "terminate"], True)
+    assert jobs.app.jobs("default").reprocess(job.job_id) == Compensated(job.job_id)
 
 
 def test_clean_up_is_retried_beyond_the_end_of_the_sleep(jobs: MemoryApp, start: Start) -> None:
@@ -179,3 +180,50 @@ def test_retried_workflow_keeps_the_steps_of_its_cancelled_job(jobs: MemoryApp, 
     fulfil.handle(attempt.job_id).signal("approved")
     jobs.drain()
     assert (workflow.result(0), service.done) == (True, ["charge"])
+
+
+@pytest.mark.parametrize("has_stopped", [True, False])
+def test_retried_workflow_only_continues_a_job_that_has_cleaned_up_if_forced(
+    jobs: MemoryApp, has_stopped: bool
+) -> None:
+    service = Service()
+
+    @jobs.app.task
+    async def rental(ctx: Context) -> None:
+        await rent(service, ctx)
+
+    workflow = rental.step().enqueue()
+    [attempt] = jobs.drain()
+    workflow.cancel()
+    if has_stopped:
+        jobs.drain()
+    workflow.retry()
+    jobs.run_for(600)
+    assert (workflow.status().state, service.done) == ("failed", ["boot", "terminate"])
+    jobs.app.jobs("default").reprocess(attempt.job_id, force=True)
+    jobs.drain()
+    assert workflow.status().state == "completed"
+
+
+@pytest.mark.parametrize(("is_too_late", "done"), [(False, ["terminate", "refund"]), (True, ["work", "terminate"])])
+def test_clean_up_waits_for_the_outcome_of_the_children(
+    jobs: MemoryApp, start: Start, is_too_late: bool, done: list[str]
+) -> None:
+    service = Service(terminate=1)
+
+    @jobs.app.task(backoff=60)
+    async def child(ctx: Context) -> None:
+        await rent(service, ctx)
+
+    async def program(ctx: Context) -> None:
+        try:
+            await ctx.await_for("child", child.step())
+        except asyncio.CancelledError:
+            await service.step(ctx, "refund")
+            raise
+
+    job = start(program)
+    jobs.run_for(600 if is_too_late else 0, raise_errors=False)
+    cancel(jobs, job)
+    jobs.run_for(60, raise_errors=False)
+    assert (service.done[1:], is_cancelled(job)) == (done, not is_too_late)

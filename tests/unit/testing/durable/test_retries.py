@@ -14,6 +14,7 @@ import pytest
 
 from echomq import Backoff, Context, Fail, JobHandle, Middleware
 from echomq.errors import JobTimeoutError, StepFailedError
+from echomq.protocol import Compensated
 from echomq.protocol.states import JobState
 from echomq.tasks.serialization.exceptions import FailedCalls
 from echomq.tasks.serialization.steps import codec_for
@@ -62,11 +63,12 @@ def test_order_is_either_shipped_or_refunded(
 
 def test_compensated_job_only_continues_on_request(jobs: MemoryApp, start: Start) -> None:
     service = Service(ship=1)
-    start(partial(order, service))
+    job = start(partial(order, service))
     jobs.drain(raise_errors=False)
-    for selection in ("state:dead", "state:dead error:ConnectionError"):
+    assert jobs.app.jobs("default").reprocess(job.job_id) == Compensated(job.job_id)
+    for selection in ("state:dead", "state:dead error:ConnectionError", job.job_id):
         assert jobs.app.bulk().retry(selection).skipped == {"compensated": 1}
-    jobs.app.bulk().retry("state:dead error:compensated")
+    jobs.app.bulk().retry("state:dead", force=True)
     jobs.drain()
     assert service.done == ["charge", "refund", "ship"]
 
@@ -80,8 +82,11 @@ def test_retry_after_a_failed_compensation_completes_that(jobs: MemoryApp, start
     assert (service.done, job.status().state) == (["charge", "refund"], JobState.DEAD)
 
 
-def test_error_outside_a_step_is_final_once_it_has_been_compensated(jobs: MemoryApp, start: Start) -> None:
-    service = Service(lookup=1)
+@pytest.mark.parametrize("failed_refunds", [0, 2])
+def test_error_outside_a_step_is_final_once_its_clean_up_has_begun(
+    jobs: MemoryApp, start: Start, failed_refunds: int
+) -> None:
+    service = Service(lookup=1, refund=failed_refunds)
 
     async def program(ctx: Context) -> None:
         try:
@@ -93,7 +98,61 @@ def test_error_outside_a_step_is_final_once_it_has_been_compensated(jobs: Memory
 
     job = start(program, max_attempts=5)
     jobs.drain(raise_errors=False)
-    assert (service.done, job.status().state) == (["refund"], JobState.DEAD)
+    assert (service.done, job.status().state) == (["lookup"] * failed_refunds + ["refund"], JobState.DEAD)
+    jobs.app.bulk().retry(job.job_id, force=True)
+    jobs.drain()
+    assert service.done[-1] == "ship"
+
+
+def test_later_attempts_take_the_path_of_a_handled_error(jobs: MemoryApp, start: Start) -> None:
+    service = Service(lookup=1, cache=1)
+
+    async def program(ctx: Context) -> None:
+        try:
+            service.call("lookup")
+            await service.step(ctx, "ship")
+        except ConnectionError:
+            await service.step(ctx, "refund")
+        await service.step(ctx, "record")
+        try:
+            service.call("cache")
+        except ConnectionError:
+            await service.step(ctx, "warn")
+        await ctx.asleep("later", DAY)
+        await service.step(ctx, "survey")
+
+    start(program)
+    jobs.run_for(DAY)
+    assert service.done == ["refund", "record", "warn", "lookup", "cache", "survey"]
+
+
+def test_error_of_a_finished_item_is_not_raised_for_the_next(jobs: MemoryApp) -> None:
+    service = Service(a=1, sendb=1)
+
+    def body(ctx: Context) -> None:
+        for name in ctx.iterate("users", "abc"):
+            if name == "b" and ctx.attempt == 1:
+                ctx.snooze(0)
+            try:
+                service.call(name)
+                ctx.step(f"send{name}", service.call, f"send{name}")
+            except ConnectionError:
+                ctx.step(f"report{name}", service.call, f"report{name}")
+
+    enqueue(jobs, body, max_attempts=2)
+    jobs.drain(raise_errors=False)
+    assert [name for name in service.done if len(name) > 1] == ["reporta", "sendb", "sendc"]
+
+
+@pytest.mark.slow
+def test_step_is_not_blamed_for_the_time_that_earlier_steps_took(jobs: MemoryApp) -> None:
+    async def program(ctx: Context) -> None:
+        await ctx.astep("charge", int)
+        await ctx.astep("ship", asyncio.sleep, DAY if ctx.attempt == 1 else 0)
+
+    job = enqueue(jobs, program, timeout=1)
+    jobs.drain()
+    assert job.status().state is JobState.COMPLETED
 
 
 def test_each_step_starts_with_the_first_backoff(jobs: MemoryApp, start: Start) -> None:
@@ -284,7 +343,7 @@ def test_concurrent_failures_are_retried_together_unless_they_were_handled(jobs:
 )
 def test_exception_keeps_its_class_and_message(error: Exception) -> None:
     codec = codec_for(Any, TypeRegistry())
-    copy = FailedCalls.parse(FailedCalls.of(error, codec).encode()).rebuild(codec, step="a")
+    copy = FailedCalls.parse(FailedCalls.of(error, codec).encode()).rebuild(codec, note="a")
     assert (type(copy), str(copy)) == (type(error), str(error))
     if isinstance(copy, ExceptionGroup):
         assert [type(member) for member in copy.exceptions] == [KeyError, DeclinedError]
@@ -300,13 +359,13 @@ def test_exception_keeps_its_class_and_message(error: Exception) -> None:
 )
 def test_stored_exception_falls_back_to_a_loaded_base_class(stored: bytes, expected: type) -> None:
     assert (
-        type(FailedCalls.parse(b'{"error":%b}' % stored).rebuild(codec_for(Any, TypeRegistry()), step="a")) is expected
+        type(FailedCalls.parse(b'{"error":%b}' % stored).rebuild(codec_for(Any, TypeRegistry()), note="a")) is expected
     )
 
 
 def test_class_whose_name_cannot_be_read_is_stored_as_its_base() -> None:
     codec = codec_for(Any, TypeRegistry())
-    copy = FailedCalls.of(NamelessError("why"), codec).rebuild(codec, step="a")
+    copy = FailedCalls.of(NamelessError("why"), codec).rebuild(codec, note="a")
     assert (type(copy), str(copy)) == (Exception, "why")
 
 

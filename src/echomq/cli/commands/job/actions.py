@@ -22,6 +22,7 @@ from echomq.protocol import (
     AlreadyDead,
     Cancelled,
     CancelRequested,
+    Compensated,
     Duplicate,
     Finished,
     Gone,
@@ -73,6 +74,7 @@ def retry(
     jobs: _Selection,
     *,
     cancelled: Annotated[bool, typer.Option("--cancelled", help="Also retry cancelled jobs.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Also retry jobs whose clean-up steps have run.")] = False,
     reset_attempts: Annotated[
         bool, typer.Option("--reset-attempts", help="Restore the full number of attempts of dead jobs.")
     ] = False,
@@ -90,9 +92,9 @@ def retry(
     """
     with open_app(url, namespace) as app:
         if _is_one_job(jobs) and not dry_run:
-            print_record(_retry_one(app, *locate(app, jobs), reset_attempts=reset_attempts), json=json)
+            print_record(_retry_one(app, *locate(app, jobs), reset_attempts=reset_attempts, force=force), json=json)
         else:
-            options = {"cancelled": cancelled, "reset_attempts": reset_attempts}
+            options = {"cancelled": cancelled, "force": force, "reset_attempts": reset_attempts}
             _apply(app, BulkAction.RETRY, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json, **options)
 
 
@@ -229,11 +231,15 @@ def _describe(request: BulkRequest, found: BulkProgress) -> str:
     return _PROMPTS[request.action].format(jobs=jobs, to=request.to) + skipping
 
 
-def _retry_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, reset_attempts: bool) -> Record:
+def _retry_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, reset_attempts: bool, force: bool) -> Record:
     is_retrying = jobs.get_state(job_id) is JobState.SCHEDULED and find_job(app, jobs.queue, job_id).record.is_retrying
-    verdict = jobs.promote_now(job_id) if is_retrying else jobs.reprocess(job_id, reset_attempts=reset_attempts)
+    verdict = (
+        jobs.promote_now(job_id) if is_retrying else jobs.reprocess(job_id, reset_attempts=reset_attempts, force=force)
+    )
     if isinstance(verdict, Gone) and not has_completed(jobs, job_id):
         raise job_not_found(app, jobs.queue, job_id)
+    if isinstance(verdict, Compensated):
+        raise CommandError(f"job {job_id} has run clean-up steps, which a retry would not undo; pass --force to go on")
     if isinstance(verdict, Duplicate):
         raise CommandError(f"job {job_id} was replaced by another with the same unique key; enqueue the task instead")
     if not isinstance(verdict, Promoted | Reprocessed):

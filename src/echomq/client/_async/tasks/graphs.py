@@ -4,6 +4,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
+from msgspec import structs
+
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq.client._async.outbox import AsyncChangeDeferrer, check_shard_counts, divert, find_or_send, mint_ids
 from echomq.client._async.queue.jobs import AsyncJobs
@@ -328,6 +330,9 @@ class AsyncChildWorkflows:
         """Return the summary of a workflow, or raise `WorkflowNotFoundError`."""
         if (info := await self._workflows.get(workflow_id)) is None:
             raise WorkflowNotFoundError(str(workflow_id), self._workflows.queue)
+        if info.state is WorkflowState.CANCELLED and info.counts[StepState.COMPLETED] == sum(info.counts.values()):
+            # The cancellation came too late, so the job must not clean up as if the work had not been done.
+            return structs.replace(info, state=WorkflowState.COMPLETED)
         return info
 
     async def result(self, info: WorkflowInfo) -> Any:

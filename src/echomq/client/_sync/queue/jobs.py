@@ -23,6 +23,7 @@ from echomq.protocol import (
     BrowsedJob,
     Cancelled,
     CancelRequested,
+    Compensated,
     Corrupt,
     Counts,
     Duplicate,
@@ -259,13 +260,14 @@ class Jobs(SyncFlowEnqueuer):
 
     @audited("retry_job", routine=True)
     def reprocess(
-        self, job_id: JobId | str, *, reset_attempts: bool = False
-    ) -> Reprocessed | Duplicate | NotDead | Gone:
+        self, job_id: JobId | str, *, reset_attempts: bool = False, force: bool = False
+    ) -> Reprocessed | Compensated | Duplicate | NotDead | Gone:
         """Make a dead job pending again. With `reset_attempts`, earlier attempts no longer count.
 
         A unique job that another has replaced stays dead, and the verdict is `Duplicate`. Enqueue the task instead.
+        So does a job that has run clean-up steps, such as a refund, with `Compensated`, unless you pass `force`.
         """
-        return self._run_for_job(reprocess, job_id, reset_attempts=reset_attempts)
+        return self._run_for_job(reprocess, job_id, reset_attempts=reset_attempts, force=force)
 
     def purge(self, *, age_ms: int, limit: int = 100, after: JobId | None = None) -> Purged:
         """Delete a batch of old dead jobs.

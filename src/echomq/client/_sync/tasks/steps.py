@@ -25,6 +25,7 @@ from echomq.protocol.steps.records import (
     NewRecord,
     Record,
     RecordKind,
+    Stage,
     Suspension,
 )
 from echomq.protocol.validation import check_checkpoint
@@ -47,6 +48,8 @@ _MAX_WORKFLOW_WAIT_MS: Final = 86_400_000
 """The end of a workflow wakes the job. In case that is lost, it also checks this often."""
 _MAX_CHECKPOINT_RESETS: Final = 1_000
 """A checkpoint can change forever, so it only restores the attempts of a job during this many claims."""
+_POSITION_BYTES: Final = 64
+"""The record that finishes an item ends with its key."""
 _REPLIES: Final[dict[type, JournalReply]] = {Updated: Journal(), JournalFull: "full"}
 
 _log: Final = logging.getLogger("echomq.worker")
@@ -122,10 +125,12 @@ class SyncStepRunner:
             policy = replay.policy.with_options(options) if options else replay.policy
             record = None if stored is None or replay.is_reopened(stored) else stored
             if record is None or record.kind is RecordKind.RETRYING:
-                self._begin(name)
+                is_cancelled = self._begin(name, may_have_begun=replay.was_calling)
                 # Only another branch can wake the job early by itself. Otherwise someone wants the retry now.
                 if record is None or record.due_ms <= replay.now_ms or replay.branches.is_alone():
                     record = self._call(name, function, codec, policy, record)
+                if is_cancelled:
+                    self._raise_cancellation(name)
             while record.kind is RecordKind.RETRYING:
                 self._park(name, Suspension(name, record.due_ms, is_backoff=True))
                 replay.log_retry(name)
@@ -138,20 +143,40 @@ class SyncStepRunner:
         self, name: str, function: Callable[[], Any], codec: ValueCodec, policy: RetryPolicy, previous: Record | None
     ) -> Record:
         """Call the function of a step once, and store the outcome."""
-        replay, started_at_ms = self._replay, SYSTEM_CLOCK.monotonic_ms()
+        replay, enclosing = self._replay, self._replay.enclosing_step
         failure = FailedCalls.parse(previous.value) if previous else FailedCalls(earlier_steps=len(replay.steps))
         is_last, outer = failure.calls + 1 >= (policy.max_attempts or 1), replay.check_committed(name)
-        step = replay.enclosing_step or RunningStep(replay.attempt, name, failure.calls, is_last, outer)
+        step = enclosing or RunningStep(replay.attempt, name, failure.calls, is_last, outer)
+        if not replay.is_calling and replay.attempt.cancellation is None:
+            self._announce_calls(name)
+        started_at_ms, is_first = SYSTEM_CLOCK.monotonic_ms(), not replay.has_saved_call
+        replay.branches.calling.add(name)
+        replay.unsaved.add(step.name)
         try:
-            result = _call_function(step, function)
-        except BaseException as error:
-            if replay.enclosing_step:
-                raise
-            outcome = replay.classify_failure(step, error, policy, earlier_steps=failure.earlier_steps)
-        else:
-            replay.check_committed(name)
-            outcome = NewRecord(name, RecordKind.RESULT, replay.encode(name, codec, result))
-        return self._save(replace(outcome, duration_ms=SYSTEM_CLOCK.monotonic_ms() - started_at_ms))
+            try:
+                result = _call_function(step, function)
+            except BaseException as error:
+                if enclosing:
+                    raise
+                outcome = replay.classify_failure(
+                    step, error, policy, earlier_steps=failure.earlier_steps, is_first=is_first
+                )
+            else:
+                replay.check_committed(name)
+                outcome = NewRecord(name, RecordKind.RESULT, replay.encode(name, codec, result))
+            record = self._save(replace(outcome, duration_ms=SYSTEM_CLOCK.monotonic_ms() - started_at_ms))
+        finally:
+            replay.branches.calling.discard(name)
+        replay.unsaved.discard(name)
+        replay.has_saved_call = True
+        return record
+
+    def _announce_calls(self, name: str) -> None:
+        """Record that steps may be in progress, so that a cancellation after a crash does not assume otherwise."""
+        replay = self._replay
+        if not replay.was_calling:
+            self._send(name, Stage.CALLING.record)
+        replay.is_calling = True
 
     def _final_error(self, record: Record, error: BaseException | None = None) -> BaseException:
         if self._replay.attempt.stop_message is not None:  # Let an attempt handle it that has time to.
@@ -216,11 +241,10 @@ class SyncStepRunner:
             record = self._save(NewRecord(name, RecordKind.WORKFLOW, draft_id.encode(), submission=submission))
         workflow_id = JobId.from_server(record.value)
         info = workflows.get(workflow_id)
-        if info.state in (WorkflowState.RUNNING, WorkflowState.CANCELLED) and replay.must_cancel():
-            self._save(replay.mark(record, ends_job=True))
-            workflows.cancel(workflow_id)
-            self._raise_cancellation(name)
-        while info.state is WorkflowState.RUNNING or replay.is_reopened(record):
+        if (is_cancelled := replay.must_cancel()) and info.state is WorkflowState.RUNNING:
+            workflows.cancel(workflow_id)  # It stays running until its jobs have stopped.
+            info = workflows.get(workflow_id)
+        while info.state is WorkflowState.RUNNING or (replay.is_reopened(record) and not is_cancelled):
             if info.state is WorkflowState.RUNNING:
                 due_ms = replay.now_ms + _MAX_WORKFLOW_WAIT_MS
                 self._park(name, Suspension(name, due_ms, workflows=(str(workflow_id),)))
@@ -228,6 +252,9 @@ class SyncStepRunner:
                 workflows.retry(workflow_id)
                 record = self._save(replay.mark(record, ends_job=False))
             info = workflows.get(workflow_id)
+        if is_cancelled and info.state is WorkflowState.CANCELLED:
+            self._save(replay.mark(record, ends_job=True))
+            self._raise_cancellation(name)
         return workflows.result(info)
 
     def iterate(self, name: str, items: Any, key: Callable[[Any], object] | None) -> Iterator[Any]:
@@ -246,9 +273,11 @@ class SyncStepRunner:
             for item, finished in iteration.select(rows):
                 self._begin_item(name, is_first=is_first)
                 is_first = False
+                replay.advance(name, f"\t{finished.value[-_POSITION_BYTES:].hex()}")
                 yield item
                 replay.check_committed(name)
                 self._save(finished)
+        replay.advance(name)
         for record in iteration.finish():
             self._save(record)
 
@@ -261,10 +290,13 @@ class SyncStepRunner:
             cursor = replay.steps[name]
             was_cancelled_here = cursor.revival and not replay.is_reopened(cursor)
             # The item that was in progress may have steps of its own to clean up.
-            if was_cancelled_here or not (is_first and replay.has_unreached_steps):
-                with replay.branches.run(name):
+            if was_cancelled_here or not (is_first and (replay.has_unreached_steps or replay.was_calling)):
+                replay.branches.start(name)
+                try:
                     self._save(replay.mark(cursor, ends_job=True))
                     self._raise_cancellation(name)
+                finally:
+                    replay.branches.finish(name)
 
     def checkpoint(self, data: bytes) -> None:
         """Replace the checkpoint. A lost lease only shows in `Context.cancelled`."""
@@ -284,12 +316,17 @@ class SyncStepRunner:
             replay.resolve_waits()
         outcome, marks = replay.conclude(error)
         replay.interrupt(asyncio.CancelledError("the task has ended"))
-        while branches.running and replay.attempt.stop_message is None:  # They could not store their results later.
-            SyncWaits.sleep(_MIN_POLL_S)
+        self._let_finish(branches.running)  # They could not store their results later.
+        if (stage := replay.final_stage(outcome)) is not None:
+            marks.insert(0, stage.record)
         with suppress(EchoMQError):  # Then the acknowledgement fails too, and the next attempt comes here again.
             for record in marks:
                 self._request(record)
         return outcome
+
+    def _let_finish(self, steps: set[str]) -> None:
+        while steps and self._replay.may_finish_calls:
+            SyncWaits.sleep(_MIN_POLL_S)
 
     def _take_signal(self, wait: Record, names: Sequence[str], codec: ValueCodec) -> Record | None:
         """Reserve a signal for a wait, and report those whose values are invalid, even if the journal is full."""
@@ -309,7 +346,9 @@ class SyncStepRunner:
     def _enter(self, name: str, kind: RecordKind) -> Iterator[Record | None]:
         """Yield what an earlier attempt has stored under this name."""
         replay = self._replay
-        with replay.track(name, kind):
+        try:
+            replay.claim(name, kind)
+            replay.branches.start(name)
             while replay.journal is None:
                 if replay.loader in replay.branches.running:
                     SyncWaits.sleep(_MIN_POLL_S)
@@ -317,16 +356,34 @@ class SyncStepRunner:
                     replay.loader = name
                     self._load(name)
             yield replay.find(name, kind)
+            replay.advance(name)
+        except BaseException as error:
+            if error is replay.interruption and not replay.enclosing_step:
+                self._let_finish(replay.branches.calling)  # A `TaskGroup` would cancel them.
+            raise
+        finally:
+            replay.branches.finish(name)
 
-    def _begin(self, name: str, *, is_pause: bool = False) -> None:
-        """Return once a step that has not finished may run, or raise the job's cancellation."""
+    def _begin(self, name: str, *, is_pause: bool = False, may_have_begun: bool = False) -> bool:
+        """Return once a step that has not finished may run, or raise the exception that takes its place.
+
+        Returns whether the job is cancelled, so that a step which `may_have_begun` runs only to establish its outcome.
+        """
         replay = self._replay
         # Stored outcomes come first, so that the same branch wins a race or cancels the others in every attempt.
         if not replay.branches.is_main and SYSTEM_CLOCK.monotonic() - replay.replayed_at < _MAX_POLL_S:
             _yield_to_branches()
         replay.check_stop()
-        if replay.must_cancel(is_pause=is_pause):
+        while (handled := replay.find_missed(name)) is not None:
+            if replay.branches.have_caught_up():
+                raise replay.missed_error(handled)
+            SyncWaits.sleep(_MIN_POLL_S)
+            replay.check_stop()
+        if (is_cancelled := replay.must_cancel(is_pause=is_pause)) and not may_have_begun:
             self._raise_cancellation(name)
+        if not is_pause and (record := replay.record_handled(name)) is not None:
+            self._save(record)
+        return is_cancelled
 
     def _park(self, name: str, wait: Suspension) -> None:
         """Wait in the worker for as long as other branches run, and then raise to suspend the job.

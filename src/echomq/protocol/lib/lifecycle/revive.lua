@@ -8,11 +8,14 @@
 --@use read_fields
 --@use parse_counter
 local function revive(base, id, job_key, attempts, group, lane, fresh)
-  local job = read_fields(job_key, 'last_error', 'steps', 'revivals', 'gate', 'ordered')
+  local job = read_fields(job_key, 'last_error', 'steps', 'stage', 'revivals', 'gate', 'ordered')
   local cause = string.match((job.last_error or '') .. ':', '^(%l+):')
   redis.call('HDEL', job_key, 'last_error', 'died_at', 'crashes', 'unbatched', 'resume')
   if not job.steps or cause == 'cancelled' then
     redis.call('HDEL', job_key, 'cancel')
+  end
+  if job.stage == 'compensated' then
+    redis.call('HDEL', job_key, 'stage')
   end
   if fresh == '1' then
     redis.call('HDEL', job_key, 'stalled')

@@ -65,7 +65,7 @@ local function finish_step(workflow, step, state)
     set_field(workflow, 'failed_step', step.index)
   end
   set_step(workflow, step, state)
-  if not get_field(workflow, 'reason') or get_field(workflow, 'has_always') then
+  if not get_field(workflow, 'reason') or get_field(workflow, 'awaits_stop') then
     push_work(workflow, 'notify', step.index)
   end
 end
@@ -105,7 +105,7 @@ local function record_outcome(workflow, id, is_success, value)
   if result then
     is_success, value = true, result
   end
-  if step.state == 'enqueued' and not is_success and get_field(workflow, 'has_always')
+  if step.state == 'enqueued' and not is_success and get_field(workflow, 'awaits_stop')
     and is_cancelled(workflow, step) then
     finish_step(workflow, step, 'cancelled')
   elseif step.state == 'enqueued' then
@@ -219,8 +219,8 @@ local function visit_step(workflow, kind, step, now)
     return replay_step(workflow, step, kind == 'retry', now)
   elseif kind == 'check' and (step.state == 'enqueued' or step.state == 'failed') then
     check_step(workflow, step, now)
-  elseif kind == 'cancel' and get_field(workflow, 'has_always') then
-    -- An `always` step waits for running jobs to stop. The check reports a job that the cancellation has deleted.
+  elseif kind == 'cancel' and get_field(workflow, 'awaits_stop') then
+    -- A clean-up waits for running jobs to stop. The check reports a job that the cancellation has deleted.
     if step.state == 'enqueued' and is_cancelled(workflow, step) then
       send_for_step(workflow, step, 'cancel', get_field(workflow, 'reason'), now)
       send_for_step(workflow, step, 'check', '', now)

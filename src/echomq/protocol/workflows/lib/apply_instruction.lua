@@ -26,7 +26,7 @@ end
 -- Return the row of a step's job, or nil if there is none, and an error message if the id cannot be used.
 local function read_step_row(job_key, workflow_id)
   local row, corruption =
-    read_fields(job_key, 'attempts', 'state', 'group', 'parent', 'last_error', 'cancel', 'steps')
+    read_fields(job_key, 'attempts', 'state', 'group', 'parent', 'last_error', 'cancel', 'steps', 'stage')
   if corruption or not row.attempts then
     return nil, corruption
   end
@@ -73,7 +73,9 @@ local function enqueue_job(base, source, workflow_id, id, spec, now)
     end
     return problem
   end
-  if row then
+  if row and row.stage == 'compensated' then
+    return 'compensated: its clean-up steps have run. To continue regardless: echomq job retry --force ' .. id
+  elseif row then
     group = row.group or nil
   end
   if group then

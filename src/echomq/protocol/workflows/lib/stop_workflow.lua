@@ -4,7 +4,7 @@ local function stop_workflow(workflow, reason)
   if not get_field(workflow, 'reason') then
     redis.call('HDEL', workflow.key, 'reason') -- allowed at maxmemory
     set_field(workflow, 'reason', reason)
-    if get_field(workflow, 'has_always') then -- The remaining work has to reach those steps.
+    if get_field(workflow, 'awaits_stop') then -- The remaining work has to reach any `always` steps.
       push_work(workflow, 'cancel', tostring(get_number(workflow, 'size') - 1))
     else
       start_pass(workflow, 'cancel')
