@@ -46,10 +46,10 @@ from echomq.tasks import (
     TriggerOptions,
 )
 from echomq.tasks.definition import TaskDefaults
-from echomq.tasks.discovery import check_import_path
 from echomq.tasks.limits import DeclaredLimits, LaneLimitOptions, LimitOptions
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.periodic import build_schedule, build_trigger
+from echomq.tasks.registry import check_import_path
 
 if TYPE_CHECKING:
     from echomq.client import (

@@ -1,27 +1,31 @@
-"""Look up an application's tasks by name, and decode job payloads into calls."""
+"""Import an application's tasks, look them up by name, and decode job payloads into calls."""
 
+import importlib
+import pkgutil
 import sys
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from echomq._utils.declaration import Declaration
 from echomq._utils.validation import check_number
-from echomq.errors import InvalidTaskError, UnknownTaskError, ValidationError
+from echomq.errors import InvalidOptionError, InvalidTaskError, UnknownTaskError, ValidationError
 from echomq.protocol.keys import check_queue
 from echomq.tasks.context import DependencyOverrides
 from echomq.tasks.definition import TaskDefaults, TaskDefinition, check_defaults, define_reference
-from echomq.tasks.discovery import import_task_modules
-from echomq.tasks.naming import check_task_name
+from echomq.tasks.naming import check_task_name, script_module_name
 from echomq.tasks.serialization.arguments import ArgumentCodec, Arguments
 from echomq.tasks.serialization.envelope import Envelope, decode_envelope
 from echomq.tasks.serialization.signature import InjectedParameter
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.task import Task
 
-__all__ = ["TaskRegistry", "TaskRequest"]
+__all__ = ["TaskRegistry", "TaskRequest", "check_import_path"]
+
+# These import test libraries or run a program.
+_SKIPPED: Final = frozenset({"tests", "test", "conftest", "migrations", "__main__"})
 
 
 class TaskRequest(msgspec.Struct, frozen=True):
@@ -170,7 +174,7 @@ class TaskRegistry:
         """Import the task modules of the packages passed to `EchoMQ.discover`. Import errors propagate."""
         while self._packages:
             entry = self._packages[0]
-            import_task_modules(*entry)
+            _import_task_modules(*entry)
             self._packages = [other for other in self._packages if other != entry]
 
     def check(self) -> None:
@@ -183,7 +187,7 @@ class TaskRegistry:
         """Like `check`, but yield every error. An invalid decorator still ends the import of its package."""
         for package, module in self._packages:
             try:
-                import_task_modules(package, module)
+                _import_task_modules(package, module)
             except ValidationError as error:
                 yield ValidationError(f"Cannot import {package}: {error}")
         for task in self:
@@ -239,3 +243,36 @@ def _describe_duplicate(name: str, existing: Task[..., Any], new: Task[..., Any]
     if first == second:
         return f"the function at {first} is already registered. To register it again, pass a different `name=`."
     return f"defined at both {first} and {second}. Rename one of them with `name=`."
+
+
+def check_import_path(option: str, value: str) -> str:
+    """Return a valid dotted module name, or raise `InvalidOptionError`."""
+    if not isinstance(value, str) or not all(part.isidentifier() for part in value.split(".")):
+        raise InvalidOptionError(option, value, "an import path such as 'shop.orders'")
+    return value
+
+
+def _import_task_modules(package: str, module: str | None) -> None:
+    """Import `package` and its submodules that are named `module` or are inside a package of that name.
+
+    None imports every submodule. Exceptions raised by the imports propagate.
+    """
+    script = script_module_name(vars(sys.modules["__main__"]))
+    if package == script:
+        return
+    path = getattr(importlib.import_module(package), "__path__", ())
+    for name in _walk(package, path):
+        # The running script has already registered its tasks.
+        if name != script and (module is None or module in name.split(".")):
+            importlib.import_module(name)
+
+
+def _walk(package: str, path: Iterable[str]) -> Iterator[str]:
+    """Yield the submodules at any depth. Unlike `pkgutil.walk_packages`, this does not import them."""
+    for finder, child, is_package in pkgutil.iter_modules(path):
+        if child in _SKIPPED or child.startswith("test_") or not child.isidentifier():
+            continue
+        name = f"{package}.{child}"
+        yield name
+        if is_package and (spec := finder.find_spec(name, None)) is not None:
+            yield from _walk(name, spec.submodule_search_locations or ())
