@@ -11,9 +11,11 @@ import pytest
 
 from echomq import Context, EchoMQ, JobId, RateLimited, Worker
 from echomq.worker import run_queue
+from echomq.worker.attempt.outcome import AckAction
 from echomq.worker.fetch import prefetch
 from echomq.worker.job import ActiveJob
 from echomq.worker.run_queue import RunQueue
+from tests.integration.worker.helpers import poll_until
 from tests.support.search import afind_jobs
 from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
@@ -175,6 +177,33 @@ async def test_rate_limited_lane_starts_no_prefetched_jobs(app: EchoMQ, queue: s
     async with running_worker(Worker(app, queue, options=fast_options(concurrency=1, max_prefetch=PREFETCHED))):
         await wait_for_counts(app.ajobs(queue), completed=LONG + SHORT - 1, active=0)
     assert calls == {"limited": SHORT, "other": LONG}
+
+
+async def test_fetch_that_arrives_while_its_lane_pauses_starts_nothing(
+    app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    late: list[ActiveJob] = []
+    add, acknowledge = RunQueue.add, RunQueue.acknowledge
+
+    def add_first(run_queue: RunQueue, jobs: Sequence[ActiveJob]) -> None:
+        late.extend(jobs[1:])
+        add(run_queue, jobs[:1])
+
+    def add_rest(run_queue: RunQueue, job: ActiveJob, action: AckAction) -> None:
+        acknowledge(run_queue, job, action)
+        while late:
+            add(run_queue, [late.pop()])
+
+    @app.task(queue=queue, lane="limited")
+    async def call_api() -> None:
+        raise RateLimited(3600)
+
+    monkeypatch.setattr(RunQueue, "add", add_first)
+    monkeypatch.setattr(RunQueue, "acknowledge", add_rest)
+    await call_api.aenqueue_many([()] * 2)
+    async with running_worker(worker := Worker(app, queue, options=fast_options(concurrency=10))):
+        await poll_until(lambda: worker.stats.deferred + worker.stats.released == 2)
+    assert worker.stats.released == 1
 
 
 @pytest.mark.slow
