@@ -499,6 +499,7 @@ class Context:
                 uncommitted changes. The job is dead even if the task catches this.
             StepFailedError: The function has raised `Fail`.
             asyncio.CancelledError: The job was cancelled, timed out or lost its lease, or the worker has stopped.
+                `except Exception` does not catch it.
         """
         return cast("T", self._backend.steps(self._job).step(name, _bind(function, args, kwargs), self._step_options))
 
