@@ -430,8 +430,8 @@ class _Generator:
         capacity = self._capacity()
         capacity = dict.fromkeys(capacity) if self._chance(0.25) else capacity
         options: dict[str, Options] = {
-            "jobs.reprocess": self._some(0.5, reset_attempts=[True]),
-            "bulk.retry": self._some(0.5, reset_attempts=[True], cancelled=[True]),
+            "jobs.reprocess": self._some(0.5, reset_attempts=[True], force=[True]),
+            "bulk.retry": self._some(0.5, reset_attempts=[True], force=[True], cancelled=[True]),
             "jobs.drain": self._some(0.5, schedule=[True]),
             "jobs.signal": {"value": self._pick(1, 2, 3)} | self._some(0.15, name=UNAWAITED_SIGNALS),
             "jobs.set_limits": self._pick(capacity, self._queue_limits()),

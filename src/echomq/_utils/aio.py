@@ -5,9 +5,10 @@ import contextlib
 import logging
 import threading
 from asyncio import _get_running_loop  # Returns None instead of raising, which is much faster.
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextvars import copy_context
+from types import FrameType
 from typing import Any, Final, TypeVar
 
 from echomq.errors import RunningLoopError
@@ -17,17 +18,48 @@ __all__ = [
     "allow_abandoning",
     "create_lazy_task",
     "in_background",
+    "is_joining",
     "run_coroutine",
     "run_in_thread",
     "run_into_future",
+    "running_task",
     "wait_event",
     "wait_for_any",
+    "walk_awaits",
 ]
 
 
 T = TypeVar("T")
 
 _log: Final = logging.getLogger("echomq")
+
+
+def running_task() -> asyncio.Task[Any] | None:
+    """Return the caller's asyncio task, or None in a plain thread."""
+    loop = _get_running_loop()
+    return None if loop is None else asyncio.current_task(loop)
+
+
+def walk_awaits(task: asyncio.Task[Any]) -> Iterator[tuple[Any, FrameType]]:
+    """Yield the coroutines that a task is suspended in, outermost first, with their frames."""
+    coroutine: Any = task.get_coro()
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        yield coroutine, frame
+        coroutine = coroutine.cr_await
+
+
+def is_joining(task: asyncio.Task[Any]) -> bool:
+    """Return whether a task is known to be waiting only for other tasks."""
+    if (awaited := getattr(task, "_fut_waiter", None)) is None or awaited.done():
+        return False
+    if isinstance(awaited, asyncio.Task) or hasattr(awaited, "_children"):  # The latter is the future of `gather`.
+        return True
+    return any(
+        frame.f_globals["__name__"] == "asyncio.taskgroups"
+        or frame.f_code is asyncio.wait.__code__
+        or (frame.f_code is asyncio.wait_for.__code__ and isinstance(frame.f_locals.get("fut"), asyncio.Task))
+        for _, frame in walk_awaits(task)
+    )
 
 
 def run_coroutine(coroutine: Coroutine[Any, Any, T], name: str) -> T:

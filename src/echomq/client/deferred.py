@@ -168,6 +168,17 @@ class DeferredSends(Generic[T]):
             previous, entry.cancel_reason = entry.cancel_reason, reason
             return True, previous
 
+    def undo_unless_committed(self, job_id: JobId, previous: str | None) -> DeferredSend:
+        """Return a function for a transaction. If a rollback drops it, the entry gets its previous reason back."""
+        to_restore = [entry] if (entry := self.find(job_id)) else []
+
+        def restore() -> None:
+            for each in to_restore:
+                if each.sender is None:
+                    each.cancel_reason = previous
+
+        return DeferredSend(lambda: None, list, on_begin=to_restore.clear, forget=restore)
+
     def wait(self, job_id: JobId, timeout_ms: int | None = None) -> int | None:
         """Wait until an id has been sent, dropped or cancelled, and return what is left of the timeout.
 

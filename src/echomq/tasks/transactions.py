@@ -152,8 +152,8 @@ class Transactions:
 def ambiguity_error(situation: str) -> InvalidOptionError:
     """Return the error for a call whose transaction would have to be guessed."""
     hint = (
-        "Name the session, connection or Django alias whose commit to wait for, as in"
-        " `task.options(on_commit=session).enqueue(...)`, or pass `on_commit=False` to act now."
+        "If no commit follows this call, act now: `task.options(on_commit=False).enqueue(...)`."
+        " Otherwise name the session, connection or Django alias that you will commit: `on_commit=session`."
     )
     return InvalidOptionError("on_commit", None, f"given when {situation}", hint=hint)
 

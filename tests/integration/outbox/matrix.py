@@ -24,7 +24,7 @@ from django.conf import settings
 from django.core.handlers.base import BaseHandler
 from django.db import connection as django_connection
 from django.db import transaction
-from fastapi import Depends, FastAPI
+from fastapi import BackgroundTasks, Depends, FastAPI
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -153,6 +153,7 @@ def in_fastapi(cell: Cell, path: str) -> None:
     api = FastAPI()
 
     @api.post("/sync")
+    @api.post("/middleware")
     def place(session: Annotated[Session, Depends(get_session)]) -> None:
         cell.in_session(session)
 
@@ -160,6 +161,12 @@ def in_fastapi(cell: Cell, path: str) -> None:
     async def aplace(session: Annotated[AsyncSession, Depends(get_async_session)]) -> None:
         await cell.awork(session)
 
+    @api.post("/background")
+    def place_later(session: Annotated[Session, Depends(get_session)], background: BackgroundTasks) -> None:
+        background.add_task(cell.in_session, session)
+
+    if path == "/middleware":
+        api.middleware("http")(lambda request, call_next: call_next(request))
     scope = {"type": "http", "method": "POST", "path": path, "headers": [], "query_string": b""}
     asyncio.run(api(scope, mock.AsyncMock(), mock.AsyncMock()))
 
@@ -179,6 +186,8 @@ WAYS: dict[str, Callable[[Cell], object]] = {
     "session on a connection": session_on_connection,
     "scoped": in_scoped_session,
     "sync dependency": partial(in_fastapi, path="/sync"),
+    "sync dependency behind middleware": partial(in_fastapi, path="/middleware"),
+    "background task": partial(in_fastapi, path="/background"),
     "async dependency": partial(in_fastapi, path="/async"),
 }
 

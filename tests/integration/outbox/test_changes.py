@@ -168,3 +168,14 @@ def test_relay_replaces_a_connection_that_has_gone_silent(shop: Shop) -> None:
             assert shop.complete_jobs() == [1]
         finally:
             backend.resume()
+
+
+@sqlite_only
+def test_commit_leaves_most_of_many_changes_to_the_relays(shop: Shop) -> None:
+    job = shop.ship.enqueue(1)
+    with shop.transaction():
+        for number in range(9):
+            job.signal("approved", number)
+    assert len(signals(job)) == 3
+    shop.relay()
+    assert signals(job) == [b"%d" % number for number in range(9)]

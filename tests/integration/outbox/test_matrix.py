@@ -10,7 +10,7 @@ import sqlalchemy as sa
 
 from tests.support.servers import RealServer
 
-UNCLEAR_BEFORE_A_WRITE = ("implicit", "implicit after a read", "implicit core", "scoped", "sync dependency")
+UNCLEAR_BEFORE_A_WRITE = ("implicit", "implicit after a read", "implicit core", "scoped")
 
 
 @pytest.mark.postgres
@@ -20,7 +20,7 @@ def test_no_cell_is_silently_wrong(server: RealServer, database: sa.URL) -> None
     output = subprocess.check_output(command, cwd=Path(__file__).parents[3], text=True)
     cells = [json.loads(line) for line in output.splitlines()]
 
-    assert len({(cell["way"], cell["moment"], cell["ending"]) for cell in cells}) == 15 * 2 * 3
+    assert len({(cell["way"], cell["moment"], cell["ending"]) for cell in cells}) == 17 * 2 * 3
     for cell in cells:
         way = cell["way"]
         is_unclear = way == "two databases" or (way in UNCLEAR_BEFORE_A_WRITE and cell["moment"] == "before")

@@ -205,9 +205,10 @@ def test_jobs_that_do_not_wait_are_sent_at_once(shop: Shop) -> None:
 
 
 @sqlite_only
-def test_job_from_a_flush_listener_is_part_of_the_commit(shop: Shop, has_outbox: bool) -> None:
+@pytest.mark.parametrize("event", ["after_flush", "before_commit"])
+def test_job_from_a_listener_is_part_of_the_commit(shop: Shop, has_outbox: bool, event: str) -> None:
     with shop.transaction() as session:
-        sa.event.listen(session, "after_flush", lambda *_: shop.ship.enqueue(1))
+        sa.event.listen(session, event, lambda *_: shop.ship.enqueue(1))
         session.add(Order(id=1))
 
     assert (shop.complete_jobs(), len(shop.rows())) == ([1], has_outbox)
@@ -215,12 +216,34 @@ def test_job_from_a_flush_listener_is_part_of_the_commit(shop: Shop, has_outbox:
 
 @sqlite_only
 def test_job_can_be_cancelled_before_the_commit(shop: Shop) -> None:
-    with shop.transaction():
-        first, _ = shop.ship.enqueue_many([shop.ship.message(1), shop.ship.message(2)])
+    with shop.transaction() as session:
+        first, second = shop.ship.enqueue_many([shop.ship.message(1), shop.ship.message(2)])
+        workflow = shop.ship.step(3).enqueue()
         assert isinstance(first.cancel(), Cancelled)
+        with session.begin_nested() as savepoint:
+            second.cancel()
+            workflow.cancel()
+            savepoint.rollback()
     shop.relay()
 
-    assert shop.complete_jobs() == [2]
+    assert shop.complete_jobs() == [2, 3]
+
+
+@sqlite_only
+async def test_asyncio_task_only_joins_the_transaction_of_one_that_awaits_it(
+    shop: Shop, async_engine: AsyncEngine
+) -> None:
+    async with AsyncSession(async_engine) as session, session.begin():
+        await asyncio.gather(shop.ship.aenqueue(1), asyncio.wait_for(shop.ship.aenqueue(2), 60))
+        await asyncio.wait_for(shop.ship.aenqueue(3), 60)
+        has_ended = asyncio.Event()
+        background = asyncio.create_task(shop.ship.aenqueue(4))
+        background.add_done_callback(lambda _: has_ended.set())
+        await has_ended.wait()
+        assert await asyncio.to_thread(shop.complete_jobs) == []
+
+    assert isinstance(background.exception(), InvalidOptionError)
+    assert sorted(await asyncio.to_thread(shop.complete_jobs)) == [1, 2, 3]
 
 
 @sqlite_only

@@ -43,7 +43,7 @@ from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.schedules.records import NewSchedule, ScheduleGone, ScheduleRegistered
 from echomq.protocol.sizes import check_size
 from echomq.protocol.states import JobState
-from echomq.protocol.steps.calls import SignalResult, send_signal
+from echomq.protocol.steps.calls import SignalResult, check_signal
 from echomq.tasks import CancelResult, HandleBackend, JobHandle, JobStatus, Message
 from echomq.tasks.definition import define_reference
 from echomq.tasks.handle import unwrap_result
@@ -262,7 +262,9 @@ class SyncClients:
     def cancel(self, handle: JobHandle[Any], reason: str, on_commit: OnCommit) -> CancelResult:
         """Cancel the job, or keep it from being sent if it is deferred or in the outbox."""
         if self.unsent_status(handle):
-            is_unsent, previous = self._backend.deferred_jobs.swap_cancel_reason(handle.job_id, reason)
+            is_unsent, previous = self._changes.swap_cancel_reason(
+                self._backend.deferred_jobs, handle.job_id, reason, on_commit
+            )
             if is_unsent and previous is None:
                 return self._report_cancelled(handle.job_id, reason)
         cancel(QueueKeys(handle.queue), handle.job_id, reason=reason)  # Validates the reason.
@@ -289,7 +291,7 @@ class SyncClients:
     ) -> SignalResult | Deferred:
         """Send a signal to the job."""
         encoded = encode_signal(value, handle.definition.schema.types)
-        send_signal(QueueKeys(handle.queue), handle.job_id, name, encoded, key=key)  # Validates the arguments.
+        check_signal(name, encoded, key)
         target = handle.queue, str(handle.job_id), handle.definition.name
         change = Change(Action.SIGNAL, *target, name, encoded, key or SYSTEM_RANDOM.token_hex(16), Actor.current())
         if self._changes.defer(change, on_commit):

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from echomq.client._sync.queue.jobs import Jobs
-from echomq.client.deferred import DeferredSend, Outbox, OutboxEntry
+from echomq.client.deferred import DeferredSend, DeferredSends, Outbox, OutboxEntry
 from echomq.client.records.audit import ACTOR
 from echomq.client.records.outbox import Change, change_row, order_key_of
 from echomq.client.waits import SyncWaits
@@ -65,16 +65,31 @@ class SyncChangeDeferrer:
         """Return whether a valid change will be made later. If not, the caller makes it now, as operators always do."""
         if check_on_commit(on_commit) is False or ACTOR.get() is not None:
             return False
-        transactions = self._middleware.transactions
-        if on_commit and not transactions.sources:
-            raise missing_integration_error(on_commit)
-        if (deferral := transactions.find(on_commit)) is None and (outbox := self._get_outbox()) is not None:
+        if (deferral := self._find_transaction(on_commit)) is None and (outbox := self._get_outbox()) is not None:
             deferral = SyncWaits.for_call(partial(outbox.divert, [change.order_key(self._namespace)]))
         if deferral is None:
             return False
         send = DeferredSend(partial(self._apply, change), lambda: [OutboxEntry(change_row(change, self._namespace))])
         deferral.apply(send)
         return True
+
+    def swap_cancel_reason(
+        self, unsent: DeferredSends[Any], job_id: JobId, reason: str | None, on_commit: OnCommit
+    ) -> tuple[bool, str | None]:
+        """Like `DeferredSends.swap_cancel_reason`, but a rollback of the caller's transaction undoes it."""
+        if unsent.find(job_id) is None:
+            return False, None
+        deferral = self._find_transaction(check_on_commit(on_commit))
+        is_unsent, previous = unsent.swap_cancel_reason(job_id, reason)
+        if is_unsent and deferral is not None:
+            deferral.apply(unsent.undo_unless_committed(job_id, previous))
+        return is_unsent, previous
+
+    def _find_transaction(self, on_commit: OnCommit) -> Deferral | None:
+        transactions = self._middleware.transactions
+        if on_commit and not transactions.sources:
+            raise missing_integration_error(on_commit)
+        return transactions.find(on_commit)
 
 
 def find_or_send(job_id: JobId, find: Callable[[], T | None], outbox: Outbox | None) -> T | None:

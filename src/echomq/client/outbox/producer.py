@@ -47,6 +47,8 @@ USE_MARKER: Final = "outbox"
 
 _MAX_UNCLAIMED_MS: Final = 300_000
 _MAX_IDLE_S: Final = 0.1
+_MAX_DIRECT_CHANGES: Final = 3
+"""A change takes several round trips, and many would look like an outage. The relays send the rest."""
 
 
 class _Commit(NamedTuple):
@@ -196,6 +198,8 @@ class OutboxProducer:
         if not (commits := [self._commits.popleft() for _ in range(len(self._commits))]):
             return
         entries = [entry for commit in commits for entry in commit.entries]
+        left = {*[entry.row for entry in entries if entry.row.is_change][_MAX_DIRECT_CHANGES:]}
+        entries = [entry for entry in entries if entry.row not in left]
         read_at_ms = min(commit.read_at_ms for commit in commits)
         outcomes = self._sender.send([entry.row for entry in entries], read_at_ms, is_durable=False)
         for entry, outcome in zip(entries, outcomes, strict=True):

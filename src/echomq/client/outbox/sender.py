@@ -71,7 +71,8 @@ class RowSender:
         """Check the marker, make the change and set the marker. A crash or a race in between repeats the change."""
         try:
             keys, data = self._decode(row)
-            assert data.change is not None
+            if data.change is None:
+                return DecodeError(row.name, "its row in the outbox has no change")
             use_marker = partial(
                 relay,
                 keys,

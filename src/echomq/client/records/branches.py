@@ -19,6 +19,7 @@ from itertools import takewhile
 from types import FrameType
 from typing import Any, Final, Literal, Protocol
 
+from echomq._utils.aio import is_joining, running_task, walk_awaits
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.protocol.steps.records import Suspension
 from echomq.tasks.context import CURRENT_STEP
@@ -79,7 +80,7 @@ class Branches:
     def start(self, name: str) -> None:
         """Count a step as running."""
         self._active_at = SYSTEM_CLOCK.monotonic()
-        if not self.is_main and _current_task() is None:
+        if not self.is_main and running_task() is None:
             self._threads.add(threading.current_thread())
         self.running.add(name)
 
@@ -110,7 +111,7 @@ class Branches:
         gap_s = SYSTEM_CLOCK.monotonic() - self._active_at
         if gap_s < _MAX_THREAD_GAP_S and any(thread.is_alive() for thread in self._threads.copy()):
             return False
-        return gap_s >= _MAX_TASK_GAP_S or all(task in self.parked or _is_joining(task) for task in self._other_tasks())
+        return gap_s >= _MAX_TASK_GAP_S or all(task in self.parked or is_joining(task) for task in self._other_tasks())
 
     def is_alone(self) -> bool:
         """Return whether the task has no other branches."""
@@ -122,7 +123,7 @@ class Branches:
 
     def _other_tasks(self) -> Iterator[asyncio.Task[Any]]:
         """Yield the attempt's asyncio tasks, apart from the caller and those that a step's function has started."""
-        if (current := _current_task()) is not None:
+        if (current := running_task()) is not None:
             for task in asyncio.all_tasks() - {current}:
                 # Tasks only expose their context from Python 3.12.
                 context = next((each for each in gc.get_referents(task) if isinstance(each, Context)), Context())
@@ -132,7 +133,7 @@ class Branches:
     def cancel(self, message: str) -> None:
         """Deliver the cancellation. A `TaskGroup` ignores that of its members, so the task's coroutine gets it too."""
         self.are_cancelled = True
-        if (main := self._handler.asyncio_task) is not None and _current_task() is not None:
+        if (main := self._handler.asyncio_task) is not None and running_task() is not None:
             main.cancel(message)
 
     def handled_error(self) -> BaseException | None:
@@ -141,7 +142,7 @@ class Branches:
             return error
         if (main := self._handler.asyncio_task) is not None:
             # A suspended coroutine has no attribute for it, but lists it as its last referent.
-            found = [each for coroutine in _awaiting_coroutines(main) for each in gc.get_referents(coroutine)[-1:]]
+            found = [each for coroutine in _own_coroutines(main) for each in gc.get_referents(coroutine)[-1:]]
         else:
             state: Any = sys._current_exceptions().get(self._handler.thread_id)  # noqa: SLF001 - documented
             found = list(state) if isinstance(state, tuple) else [state]  # A tuple before Python 3.12.
@@ -150,9 +151,9 @@ class Branches:
     def cleanup_blocks(self) -> set[_Block]:
         """Return the kinds of clean-up block that the caller, or the task's own function, is in."""
         if (main := self._handler.asyncio_task) is not None:
-            frames = _awaiting_frames(main)
+            frames = [frame for _, frame in walk_awaits(main) if not _is_in_worker(frame)]
         else:
-            frames = _calling_frames(sys._current_frames().get(self._handler.thread_id))  # noqa: SLF001 - documented
+            frames = [*_calling_frames(sys._current_frames().get(self._handler.thread_id))]  # noqa: SLF001 - documented
         blocks: set[_Block] = {
             block
             for frame in (*_calling_frames(inspect.currentframe()), *frames)
@@ -162,37 +163,12 @@ class Branches:
         return blocks if sys.exception() is None else blocks | {"handling"}
 
 
-def _current_task() -> asyncio.Task[Any] | None:
-    loop = asyncio._get_running_loop()  # noqa: SLF001 - exported, and does not raise in a thread
-    return None if loop is None else asyncio.current_task(loop)
-
-
 def _current_branch() -> object:
-    return _current_task() or threading.get_ident()
+    return running_task() or threading.get_ident()
 
 
-def _is_joining(task: asyncio.Task[Any]) -> bool:
-    """Return whether a task only waits for other tasks. One that is not recognized merely delays a suspension."""
-    if (awaited := getattr(task, "_fut_waiter", None)) is None or awaited.done():
-        return False
-    if isinstance(awaited, asyncio.Task) or hasattr(awaited, "_children"):  # The latter is the future of `gather`.
-        return True
-    return any(
-        frame.f_globals["__name__"] == "asyncio.taskgroups" or frame.f_code is asyncio.wait.__code__
-        for frame in _awaiting_frames(task)
-    )
-
-
-def _awaiting_frames(task: asyncio.Task[Any]) -> Iterable[FrameType]:
-    return (frame for coroutine in _awaiting_coroutines(task) if (frame := coroutine.cr_frame) is not None)
-
-
-def _awaiting_coroutines(task: asyncio.Task[Any]) -> Iterable[Any]:
-    coroutine: Any = task.get_coro()
-    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        if not _is_in_worker(frame):
-            yield coroutine
-        coroutine = coroutine.cr_await
+def _own_coroutines(task: asyncio.Task[Any]) -> Iterable[Any]:
+    return (coroutine for coroutine, frame in walk_awaits(task) if not _is_in_worker(frame))
 
 
 def _calling_frames(innermost: FrameType | None) -> Iterable[FrameType]:

@@ -6,7 +6,6 @@ the jobs of tasks and options that it does not know.
 
 import hashlib
 from collections.abc import Sequence
-from contextlib import suppress
 from enum import StrEnum
 from typing import Any, Final, cast
 
@@ -61,6 +60,9 @@ class Action(StrEnum):
     def subject(self) -> str:
         """`job`, `workflow` or `schedule`."""
         return self.split()[1]
+
+
+_ACTIONS: Final = frozenset(Action)
 
 
 class Change(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -159,9 +161,7 @@ class OutboxRow(msgspec.Struct, eq=False):
     @property
     def is_change(self) -> bool:
         """Whether the row changes something that exists."""
-        with suppress(msgspec.DecodeError):
-            return msgspec.msgpack.decode(self.data, type=RowData).change is not None
-        return False
+        return self.order_key is not None and self.name in _ACTIONS  # Only a workflow's name can have a space too.
 
 
 def message_row(message: Message[Any], layout: ShardLayout, now_ms: int, *, has_chosen_id: bool) -> OutboxRow:
@@ -189,8 +189,11 @@ def workflow_row(
 
 def change_row(change: Change, namespace: str | None) -> OutboxRow:
     """Return the row that makes a change. That of a schedule gets a job id of its own, by which operators name it."""
-    is_schedule = change.action.subject == "schedule"
-    job_id = JobId.smallest_at(SYSTEM_CLOCK.unix_ms()) if is_schedule else JobId.parse(change.target)
+    if change.action.subject == "schedule":
+        smallest = JobId.smallest_at(SYSTEM_CLOCK.unix_ms())
+        job_id = JobId.from_snowflake(smallest.snowflake + int(SYSTEM_RANDOM.token_hex(2), 16))
+    else:
+        job_id = JobId.parse(change.target)
     keys, data = QueueKeys(change.home, namespace), RowData([], change=change)
     return _new_row(keys, job_id, change.action.value, change.order_key(namespace), data)
 

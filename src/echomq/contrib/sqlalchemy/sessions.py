@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 __all__ = ["install"]
 
 _MAX_CALLERS: Final = 5
+_MAX_ATTRIBUTES: Final = 10
 _OUTER_MODULES: Final = ("asyncio.events", "echomq.worker.", "echomq.client.waits")
 """The frames above those of these modules belong to another task, or are outside the caller's durable step."""
 
@@ -80,7 +81,7 @@ class _Transaction(NamedTuple):
 
     tracked: Tracked
     middleware: "_SessionMiddleware"
-    named_connection: Connection | None = None
+    named: Session | Connection | None = None
 
     @property
     def has_changes(self) -> bool:
@@ -91,7 +92,9 @@ class _Transaction(NamedTuple):
         return self.tracked.is_intended
 
     def join(self) -> Deferral:
-        binds = self.tracked.binds() if self.named_connection is None else [self.named_connection]
+        if self.named is None and self.tracked.is_of_other_task:
+            raise ambiguity_error("a background task was started in a transaction that is still open")
+        binds = [self.named] if isinstance(self.named, Connection) else self.tracked.binds()
         bindings = self.middleware.find_bindings(binds)
         if not bindings:
             raise _not_installed_error()
@@ -127,7 +130,7 @@ class _SessionMiddleware(Middleware, TransactionSource):
             holder.begin()  # As its first statement would.
         if (tracked := find_tracked(holder)) is None:
             return None
-        return _Transaction(tracked, self, holder if isinstance(holder, Connection) else None)
+        return _Transaction(tracked, self, holder)
 
     def find_fallback(self, unintended: Sequence[Transaction], *, is_required: bool) -> Transaction | None:
         if is_required and len(unintended) == 1:
@@ -176,8 +179,8 @@ def _unwrap(value: Any) -> Session | Connection | None:
 def _callers_values() -> Iterator[object]:
     """Yield the variables and attributes that the nearest callers refer to.
 
-    No event shows a session before its first use, or one that a FastAPI dependency has begun in another thread. What
-    is found here only ever leads to an error, and never chooses a transaction.
+    No event shows a session before its first use, or one that another thread has begun. What is found here only ever
+    leads to an error, and never chooses a transaction.
     """
     stack = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
     own = takewhile(lambda frame: not _module_of(frame).startswith(_OUTER_MODULES), stack)
@@ -186,7 +189,8 @@ def _callers_values() -> Iterator[object]:
         for value in [*frame.f_locals.values(), *(frame.f_globals[name] for name in frame.f_globals.keys() & names)]:
             attributes = _attributes(value)
             yield value
-            yield from [attributes[name] for name in attributes.keys() & names]
+            for attribute in [attributes[name] for name in attributes.keys() & names]:  # Such as a repository.
+                yield from [attribute, *islice(dict(_attributes(attribute)).values(), _MAX_ATTRIBUTES)]
 
 
 def _module_of(frame: FrameType) -> str:

@@ -3,23 +3,24 @@
 SQLAlchemy has no current session, so a context variable lists the transactions that this thread or task has used.
 """
 
+import asyncio
 import logging
 import re
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
-from weakref import WeakKeyDictionary, ref
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError, UnboundExecutionError
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction, SessionTransactionOrigin
 from sqlalchemy.util import await_only
 
-from echomq._utils.aio import run_in_thread
+from echomq._utils.aio import is_joining, run_in_thread, running_task
 from echomq.app import EchoMQ
 from echomq.contrib.sqlalchemy.outbox import execute
 from echomq.tasks.transactions import is_write
@@ -74,6 +75,7 @@ class Tracked(ABC):
         self.sends: list[_Send] = []
         self._savepoints: list[int] = []
         self._stored = 0
+        self._tasks = WeakSet[asyncio.Task[Any]]()
 
     @property
     def has_changes(self) -> bool:
@@ -95,6 +97,14 @@ class Tracked(ABC):
         """Whether it has only loaded attributes since a commit, which has expired them."""
         return False
 
+    @property
+    def is_of_other_task(self) -> bool:
+        """Whether the caller has only inherited it, from an asyncio task that is not waiting for the caller."""
+        if (caller := running_task()) is None or caller in self._tasks:
+            return False
+        users = [task for task in self._tasks if not task.done()]
+        return bool(users) and not any(map(is_joining, users))
+
     @abstractmethod
     def binds(self) -> Sequence[Engine | Connection]:
         """Return the databases that it is about."""
@@ -107,8 +117,11 @@ class Tracked(ABC):
 
     def record_use(self) -> None:
         """Make it one of the caller's transactions."""
+        if (task := _calling_task()) is not None and task not in self._tasks:
+            self._tasks.add(task)
+            _by_task[task] = (*map(ref, _still_open(_by_task.get(task, ()))), ref(self))
         if ref(self) not in _used.get():
-            _used.set((*map(ref, used_transactions()), ref(self)))
+            _used.set((*map(ref, _still_open(_used.get())), ref(self)))
 
     def add(self, binding: Binding, send: Callable[[], None]) -> None:
         """Make a call wait for the commit."""
@@ -192,11 +205,13 @@ class _OfConnection(Tracked):
 
     def commit(self, connection: Connection) -> None:
         """Commit now, because no event follows the commit of a connection. SQLAlchemy's own then has no effect."""
-        if self.sends:
+        if self.sends or self.owner.sends:
             driver_error = connection.dialect.loaded_dbapi.Error
             try:
-                self.store()
-                connection.connection.commit()
+                self.owner.store()  # A session's other `before_commit` listeners may have enqueued jobs.
+                if self.sends:
+                    self.store()
+                    connection.connection.commit()
             except BaseException as error:
                 self.end(is_committed=False)
                 connection.invalidate(error)  # SQLAlchemy assumes that a commit which raises has rolled back.
@@ -224,7 +239,10 @@ class _OfSession(Tracked):
 
     @property
     def has_changes(self) -> bool:
-        return super().has_changes or bool(self._session.new or self._session.deleted or self._session.dirty)
+        session = self._session
+        return super().has_changes or bool(
+            session.new or session.deleted or any(map(session.is_modified, session.dirty))
+        )
 
     @property
     def is_reload(self) -> bool:
@@ -241,7 +259,9 @@ class _OfSession(Tracked):
         return self._root.origin is not SessionTransactionOrigin.AUTOBEGIN
 
     def _connect(self, binding: Binding) -> Connection:
-        binds = [*self.connections, *self.binds(), binding.engine]
+        if connection := next(filter(binding.owns, self.connections), None):
+            return connection
+        binds = [*self.binds(), binding.engine]
         return self._session.connection(bind_arguments={"bind": next(filter(binding.owns, binds))})
 
     def before_commit(self) -> None:
@@ -273,7 +293,10 @@ class _OfSession(Tracked):
             if is_committed:
                 self._hand_over()
             elif self.sends and not self._was_rolled_back and sys.exception() is None:
-                _log.warning("A session was closed without a commit, so the jobs that waited for one were discarded")
+                _log.warning(
+                    "A session was closed without a commit, so the jobs that waited for one were discarded."
+                    " Commit it after enqueueing, or pass `on_commit=False`"
+                )
             self.end(is_committed=is_committed)
 
     def _hand_over(self) -> None:
@@ -287,12 +310,33 @@ class _OfSession(Tracked):
 
 # The references are weak, because they must not keep an abandoned session from returning its connection.
 _used: Final = ContextVar[tuple[ref[Tracked], ...]]("echomq_transactions", default=())
+_by_task: Final = WeakKeyDictionary[asyncio.Task[Any], tuple[ref[Tracked], ...]]()
 _by_connection: Final = WeakKeyDictionary[Connection, _OfConnection | None]()
 
 
 def used_transactions() -> list[Tracked]:
     """Return the open transactions that this thread or task has used."""
-    return [tracked for get in _used.get() if (tracked := get()) is not None and tracked.is_open]
+    task = _calling_task()
+    return [*dict.fromkeys(_still_open(_used.get() + (_by_task.get(task, ()) if task else ())))]
+
+
+def _still_open(references: Iterable[ref[Tracked]]) -> list[Tracked]:
+    return [tracked for get in references if (tracked := get()) is not None and tracked.is_open]
+
+
+def _calling_task() -> asyncio.Task[Any] | None:
+    """Return the caller's asyncio task, or the one that is waiting for its AnyIO worker thread.
+
+    FastAPI runs each sync dependency, view and background task of a request in its own copy of the context, so only
+    that task connects them. Nothing public shows it. The thread has the shielded scope of its call, or the parent.
+    """
+    if (task := running_task()) is not None:
+        return task
+    with suppress(KeyError, AttributeError):
+        scope = sys.modules["anyio._core._eventloop"].threadlocals.current_cancel_scope
+        own, *others = [child for child in list(scope._child_scopes) if child.shield] or [scope]  # noqa: SLF001
+        return None if others else own._host_task  # noqa: SLF001
+    return None
 
 
 def find_tracked(holder: Session | Connection) -> Tracked | None:

@@ -44,6 +44,7 @@ __all__ = [
     "SEND_SIGNAL",
     "SUSPEND",
     "SignalResult",
+    "check_signal",
     "decode_save_step",
     "load_journal",
     "save_step",
@@ -183,16 +184,21 @@ def send_signal(
 
     Safe to retry: the same name and key return `Duplicate`. Without a key, the call gets a random one.
     """
-    if len(check_bytes("value", value)) > MAX_SIGNAL_BYTES:
-        raise PayloadTooLargeError("signal", len(value), MAX_SIGNAL_BYTES)
-    if key is None:
-        key = SYSTEM_RANDOM.token_hex(16)
-    if not isinstance(key, str) or not key:
-        raise InvalidOptionError("key", key, "a string that is not empty")
+    check_signal(name, value, key)
+    key = key or SYSTEM_RANDOM.token_hex(16)
     identity = hashlib.sha256(key.encode(errors="replace")).hexdigest()[:24]
     stored = b"%b\0%b" % (value, sender[:_MAX_SENDER_LENGTH].encode(errors="replace"))
-    args = (job_id, check_signal_name(name).encode(), identity.encode(), stored)
+    args = (job_id, name.encode(), identity.encode(), stored)
     return SEND_SIGNAL.for_job(keys, job_id, args, partial(_decode_send_signal, job_id))
+
+
+def check_signal(name: str, value: bytes, key: str | None) -> None:
+    """Raise a `ValidationError` unless `send_signal` accepts these arguments."""
+    check_signal_name(name)
+    if len(check_bytes("value", value)) > MAX_SIGNAL_BYTES:
+        raise PayloadTooLargeError("signal", len(value), MAX_SIGNAL_BYTES)
+    if key is not None and not (isinstance(key, str) and key):
+        raise InvalidOptionError("key", key, "a string that is not empty")
 
 
 def _decode_send_signal(job_id: JobId, reply: Reply) -> SignalResult:

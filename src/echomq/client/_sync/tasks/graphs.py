@@ -236,7 +236,7 @@ class SyncGraphClient:
 
     def cancel(self, handle: WorkflowHandle[Any], reason: str, on_commit: OnCommit) -> bool:
         """Implement `WorkflowHandle.cancel`."""
-        is_unsent, previous = self._deferred.swap_cancel_reason(handle.workflow_id, reason)
+        is_unsent, previous = self._changes.swap_cancel_reason(self._deferred, handle.workflow_id, reason, on_commit)
         if is_unsent:
             return previous is None
         change = Change(Action.CANCEL_WORKFLOW, handle.queue, str(handle.workflow_id), text=reason)
@@ -248,7 +248,7 @@ class SyncGraphClient:
 
     def retry(self, handle: WorkflowHandle[Any], on_commit: OnCommit) -> bool:
         """Implement `WorkflowHandle.retry`."""
-        is_unsent, previous = self._deferred.swap_cancel_reason(handle.workflow_id, None)
+        is_unsent, previous = self._changes.swap_cancel_reason(self._deferred, handle.workflow_id, None, on_commit)
         if is_unsent:
             return previous is not None
         return self._request(Change(Action.RETRY_WORKFLOW, handle.queue, str(handle.workflow_id)), on_commit)
