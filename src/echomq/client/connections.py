@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import logging
-import os
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -19,7 +18,6 @@ from echomq.connector.credentials import CredentialsCallback
 from echomq.connector.isolation import ACTIVE_OVERRIDES, TEST_DETECTORS, check_server_allowed, is_test_detected
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
-from echomq.connector.sync.durable import GroupCommit
 from echomq.errors import (
     ClosedError,
     DisconnectedError,
@@ -34,7 +32,7 @@ if TYPE_CHECKING:
 else:
     embedded_server = LazyModule("echomq.embedded")
 
-__all__ = ["AsyncConnectionManager", "CommandOptions", "ServerAddress", "SyncConnectionManager", "SyncDurableManager"]
+__all__ = ["AsyncConnectionManager", "CommandOptions", "ServerAddress", "SyncConnectionManager"]
 
 T = TypeVar("T")
 
@@ -409,29 +407,3 @@ class SyncConnectionManager:
             connector, self._connector = self._connector, None
         if connector is not None:
             connector.close()
-
-
-class SyncDurableManager(SyncConnectionManager):
-    """Sends the calls that threads make to a node together, so that they share one wait for confirmation."""
-
-    def __init__(self, address: ServerAddress, options: ConnectionOptions) -> None:
-        super().__init__(address, options)
-        # By pid as well, because a forked child could inherit held locks.
-        self._groups: dict[tuple[int, Address | None], GroupCommit] = {}
-
-    def run(self, call: Call[T]) -> T:
-        """Run a call and return its verdict."""
-        (result,) = self.run_all([call])
-        if isinstance(result, EchoMQError):
-            raise result
-        return result
-
-    def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
-        """Pipeline calls and return a verdict or an exception for each."""
-        try:
-            # The embedded server is a single node, and only `run_all` can restart it.
-            key = os.getpid(), None if self._address.url is None else self.node_for(calls[0].keys[0])
-        except OutcomeUnknownError as error:
-            raise DisconnectedError(f"{calls[0].description} was not sent: {error.reason}") from error
-        group = self._groups.get(key) or self._groups.setdefault(key, GroupCommit(super().run_all))
-        return group.run_all(calls)

@@ -26,7 +26,6 @@ from echomq.client.connections import (
     AsyncConnectionManager,
     ServerAddress,
     SyncConnectionManager,
-    SyncDurableManager,
 )
 from echomq.client.node_lease import NodeIdLease
 from echomq.client.registrar import QueueRegistrar
@@ -119,7 +118,7 @@ class Session:
         if policy.durability is not None:  # A wait blocks its connection, so durable writes get their own.
             writer_options = durable_options(options, policy.durability, is_embedded=address.url is None)
             self.aio_writer = AsyncConnectionManager(address, writer_options)
-            self.sync_writer = SyncDurableManager(address, writer_options)
+            self.sync_writer = SyncConnectionManager(address, writer_options)
         self.registrar = QueueRegistrar(self.sync)
         self.retry_timeout_s = policy.retry_timeout_s
         self.retry_log = LogThrottle(initial=5, maximum=60)

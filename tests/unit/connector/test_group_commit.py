@@ -1,4 +1,4 @@
-"""Threads that share one durable exchange."""
+"""Threads that share one exchange."""
 
 import threading
 from collections.abc import Sequence

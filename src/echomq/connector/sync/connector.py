@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
-from typing import Self, TypeVar
+from typing import Final, Self, TypeVar
 
 from echomq._utils.backoff import ExponentialBackoff
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, RandomSource
@@ -19,7 +19,7 @@ from echomq.connector.durability import DurableOptions
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connection import StaleConnectionError, SyncConnection
 from echomq.connector.sync.discovery import SyncDiscovery
-from echomq.connector.sync.durable import SyncDurableConnection
+from echomq.connector.sync.durable import GroupCommit, SyncDurableConnection
 from echomq.connector.sync.pubsub import SyncPubSub
 from echomq.connector.topology.delivery import Delivery, Hop
 from echomq.connector.topology.router import NotSentError, Router
@@ -28,6 +28,7 @@ from echomq.errors import (
     ConnectionFailedError,
     DisconnectedError,
     EchoMQError,
+    OutcomeUnknownError,
     ReentrantCallError,
 )
 from echomq.protocol.call import Call, Reply
@@ -35,6 +36,8 @@ from echomq.protocol.call import Call, Reply
 __all__ = ["SyncConnector"]
 
 T = TypeVar("T")
+
+_GROUPED: Final = ("created", "always")
 
 
 class _Node:
@@ -62,6 +65,8 @@ class _Node:
 class SyncConnector:
     """Runs one exchange at a time on each node. Thread-safe, and starts no threads.
 
+    Enqueues, steps and the other writes that have a durability level share an exchange if their threads have to wait.
+
     Connects on first use and reconnects automatically, including after a fork. With Sentinel or Cluster, it follows
     redirects and waits for a failover for most of the reply timeout. A call raises `ConnectionFailedError` if it was
     not executed, `OutcomeUnknownError` if it was sent but no reply arrived, and `ReentrantCallError` if it interrupts
@@ -87,6 +92,7 @@ class SyncConnector:
         self._discovery = SyncDiscovery(self._router, self._open_connection, self._apply_topology)
         self._nodes: dict[Address, _Node] = {}
         self._recent: _Node | None = None
+        self._groups: dict[Address | None, GroupCommit] = {}
         self._pid = os.getpid()
         self._is_closed = False
 
@@ -103,7 +109,12 @@ class SyncConnector:
 
     def run(self, call: Call[T], *, reply_timeout_ms: int | None = None) -> T:
         """Run a call and return its verdict. `reply_timeout_ms` overrides the configured reply timeout."""
-        return call.decode(self._send_one(call, reply_timeout_ms, is_raw=False))
+        if reply_timeout_ms is not None or call.transition.confirm not in _GROUPED:
+            return call.decode(self._send_one(call, reply_timeout_ms, is_raw=False))
+        (result,) = self._group_for(call).run_all((call,))
+        if isinstance(result, EchoMQError):
+            raise result
+        return result
 
     def run_all(self, calls: Sequence[Call[T]], *, reply_timeout_ms: int | None = None) -> list[T | EchoMQError]:
         """Pipeline calls and return a verdict or an exception for each, in order.
@@ -111,6 +122,26 @@ class SyncConnector:
         The batch is not atomic, and its calls may execute out of order. Nodes are called one after another, each with
         the full timeout. Raises only if nothing was executed.
         """
+        # A batch for several nodes would make the others in its group wait for each of them.
+        is_for_one_node = len(calls) == 1 or (calls and self._router.is_single_node)
+        if is_for_one_node and reply_timeout_ms is None and calls[0].transition.confirm in _GROUPED:
+            return self._group_for(calls[0]).run_all(calls)
+        return self._pipeline(calls, reply_timeout_ms)
+
+    def _group_for(self, call: AnyCall) -> GroupCommit:
+        self._prepare()
+        address = self._router.node_for(call.keys[0])
+        return self._groups.get(address) or self._groups.setdefault(address, GroupCommit(self._send_group))
+
+    def _send_group(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        if len(calls) > 1:
+            return self._pipeline(calls, None)
+        try:
+            return [decode_or_error(calls[0], self._send_one(calls[0], None, is_raw=False))]
+        except OutcomeUnknownError as error:
+            return [error]
+
+    def _pipeline(self, calls: Sequence[Call[T]], reply_timeout_ms: int | None) -> list[T | EchoMQError]:
         timeout_s = self._reply_timeout if reply_timeout_ms is None else reply_timeout_ms / 1000
         results: list[T | EchoMQError] = []
         batch_size = self._options.max_in_flight
@@ -414,6 +445,7 @@ class SyncConnector:
                 and node.lock.call(node.retire, timeout_s=0)
             ):
                 self._nodes.pop(address, None)
+                self._groups.pop(address, None)
 
     def _check_open(self) -> None:
         if self._is_closed:
@@ -423,6 +455,6 @@ class SyncConnector:
         """Close the inherited sockets, which does not affect the parent, and replace the locks, which may be held."""
         for node in list(self._nodes.values()):
             node.disconnect()
-        self._nodes, self._recent = {}, None
+        self._nodes, self._recent, self._groups = {}, None, {}
         self._discovery.reset_after_fork()
         self._pid = os.getpid()

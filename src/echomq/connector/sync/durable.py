@@ -1,4 +1,4 @@
-"""A synchronous connection that confirms its writes, and the batching that lets threads share a wait.
+"""A synchronous connection that confirms its writes, and the batching that lets threads share a round trip.
 
 `echomq.connector.durability` describes the steps.
 """
@@ -74,7 +74,7 @@ class _Group:
     def __init__(self) -> None:
         self.lock = threading.Lock()
         self.calls: list[AnyCall] = []
-        self.results: list[Any] | None = None
+        self.results: list[Any] | EchoMQError | None = None
 
 
 class _ThreadState(threading.local):
@@ -96,7 +96,7 @@ class GroupCommit:
         self._thread = _ThreadState()
 
     def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
-        """Return a verdict or an exception for each call, in order."""
+        """Return a verdict or an exception for each call, in order. Raises if none of the group was executed."""
         with self._thread.guard:
             with self._open_lock:
                 group, start = self._open, len(self._open.calls)
@@ -106,6 +106,8 @@ class GroupCommit:
                     self._send(group)
         if group.results is None:
             return [unconfirmed_error(call, "the thread that sent it was interrupted") for call in calls]
+        if isinstance(group.results, EchoMQError):
+            raise group.results
         return group.results[start : start + len(calls)]
 
     def _send(self, group: _Group) -> None:
@@ -115,4 +117,4 @@ class GroupCommit:
             try:
                 group.results = self._run_all(group.calls)
             except EchoMQError as error:
-                group.results = [error] * len(group.calls)
+                group.results = error
