@@ -2,10 +2,12 @@
 
 from collections.abc import Callable
 
+import pytest
 from playwright.sync_api import Page, expect
 
-from echomq import EchoMQ, Worker
-from tests.browser.checks import HOSTILE_STRINGS, check_page
+from echomq import Context, EchoMQ, Worker
+from echomq.errors import JobFailedError
+from tests.browser.checks import HOSTILE_STRINGS, check_page, save_screenshots
 from tests.browser.deployment import running
 from tests.support.orders import SECRET, waiting_order
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options
@@ -17,7 +19,15 @@ def test_operator_sees_the_steps_and_sends_a_signal(page: Page, app: EchoMQ, das
     expect(page.locator("#status")).to_contain_text("approved or rejected")
     expect(page.locator("#signal")).to_have_count(0)
 
-    page.goto(f"{dashboard(app)}/jobs/{job.job_id}")
+    address = dashboard(app)
+    page.goto(address)
+    expect(page.get_by_role("columnheader", name="Suspended")).to_be_visible()
+    save_screenshots(page, "overview")
+    page.goto(f"{address}/queues/orders?state=awaiting_signal")
+    expect(page.get_by_role("main")).to_contain_text(job.job_id)
+    check_page(page, "listed")
+
+    page.goto(f"{address}/jobs/{job.job_id}")
     events = [
         "Enqueued",
         "Signal comment",
@@ -51,3 +61,23 @@ def test_operator_sees_the_steps_and_sends_a_signal(page: Page, app: EchoMQ, das
     page.get_by_role("link", name="Audit").click()
     expect(page.get_by_role("main")).to_contain_text("Sent the signal rejected")
     assert SECRET not in page.content()
+
+
+def test_operator_confirms_the_retry_of_a_job_that_has_cleaned_up(
+    page: Page, app: EchoMQ, dashboard: Callable[..., str]
+) -> None:
+    @app.task(name="refund", queue="orders", max_attempts=1)
+    def fulfil(ctx: Context) -> None:
+        try:
+            ctx.step("ship", int, "no stock")
+        finally:
+            ctx.step("refund", int)
+
+    job = fulfil.enqueue()
+    with running(Worker(app, "orders", options=fast_options())), pytest.raises(JobFailedError):
+        job.result(WAIT_TIMEOUT_S)
+    page.goto(f"{dashboard(app)}/jobs/{job.job_id}")
+    page.get_by_role("button", name="Retry").click()
+    page.get_by_role("dialog").get_by_role("button", name="Retry").click()
+    expect(page.get_by_role("button", name="Cancel job")).to_be_visible()
+    assert job.status().state == "pending"

@@ -45,6 +45,8 @@ def call(action, *arguments, call=services.call):
     return call(action, *arguments)
 
 def save_step(self, job_id, token, record, save=ConsumerClient.save_step):
+    if record.kind == "stage":
+        return save(self, job_id, token, record)
     reach("storing", record)
     verdict = save(self, job_id, token, record)
     if record.kind == "wait":

@@ -16,6 +16,7 @@ from types import FrameType, TracebackType
 from typing import Any, Final
 
 from echomq._utils import signals
+from echomq._utils.aio import walk_awaits
 from echomq.tasks.retry import ControlFlow, Retry
 
 __all__ = ["format_error", "format_task_stack", "format_thread_stack", "truncate", "user_traceback"]
@@ -58,12 +59,7 @@ def format_thread_stack(thread_id: int) -> str:
 
 def format_task_stack(task: "asyncio.Task[Any]") -> str:
     """Like `format_thread_stack`, for a suspended task. `Task.get_stack` would return only the outermost frame."""
-    frames = []
-    awaited: object = task.get_coro()
-    while (frame := getattr(awaited, "cr_frame", None)) is not None:
-        frames.append((frame, frame.f_lineno))
-        awaited = getattr(awaited, "cr_await", None)
-    return _format_stack(frames)
+    return _format_stack((frame, frame.f_lineno) for _, frame in walk_awaits(task))
 
 
 def _format_stack(frames: Iterable[tuple[FrameType, int]]) -> str:

@@ -68,6 +68,11 @@ class Branches:
         return _current_branch() in (self._handler.asyncio_task, self._handler.thread_id)
 
     @property
+    def is_coroutine(self) -> bool:
+        """Whether the caller is an asyncio task, and not a thread."""
+        return running_task() is not None
+
+    @property
     def position(self) -> str:
         """The last step or item that the caller has passed. A new branch starts where the task's own function is."""
         main = self._handler.asyncio_task or self._handler.thread_id

@@ -250,11 +250,10 @@ class Replay:
     def record_handled(self, name: str) -> NewRecord | None:
         """Return the record to store before this step, if it is the first to clean up after such an exception."""
         error = self._cleanups.get(name)
-        if not isinstance(error, Exception | ControlFlow) or self._find_steps(
-            self._failures, error, follows_context=False
-        ):
+        if not isinstance(error, Exception | ControlFlow):
             return None
-        if any(self._cleanups.get(step) is error for step in list(self._handled)):
+        is_of_step = bool(self._find_steps(self._failures, error, follows_context=False))
+        if is_of_step or any(self._cleanups.get(step) is error for step in list(self._handled)):
             return None
         stored = FailedCalls.of(_as_exception(name, error), self.codec(name, Any))
         value = replace(stored, position=self.branches.position).encode()

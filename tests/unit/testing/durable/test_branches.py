@@ -131,3 +131,13 @@ def test_background_task_only_delays_a_suspension(jobs: MemoryApp, monkeypatch: 
     job = enqueue(jobs, program)
     jobs.drain()
     assert job.status().waiting_step == "nap"
+
+
+def test_thread_of_a_step_does_not_wait_for_that_step_to_end_the_attempt(jobs: MemoryApp) -> None:
+    def body(ctx: Context) -> None:
+        with ThreadPoolExecutor() as pool:
+            ctx.step("outer", lambda: [pool.submit(ctx.step, "twice", int).result() for _ in range(2)])
+
+    job = enqueue(jobs, body)
+    jobs.drain(raise_errors=False)
+    assert job.status().state is JobState.DEAD

@@ -357,7 +357,7 @@ class AsyncStepRunner:
             yield replay.find(name, kind)
             replay.advance(name)
         except BaseException as error:
-            if error is replay.interruption and not replay.enclosing_step:
+            if error is replay.interruption and replay.branches.is_coroutine and not replay.enclosing_step:
                 await self._let_finish(replay.branches.calling)  # A `TaskGroup` would cancel them.
             raise
         finally:
