@@ -19,7 +19,16 @@ from typing import Any, Final, TypeVar, cast, overload
 
 from echomq.errors import InvalidOptionError
 
-__all__ = ["REDACTED", "RedactHook", "RedactLogFilter", "Redactor", "import_hook", "is_sensitive", "redact"]
+__all__ = [
+    "REDACTED",
+    "RedactHook",
+    "RedactLogFilter",
+    "Redactor",
+    "import_hook",
+    "is_sensitive",
+    "redact",
+    "redact_for_log",
+]
 
 T = TypeVar("T")
 
@@ -32,6 +41,8 @@ RedactHook = Callable[[str | None, dict[str, Any]], Mapping[str, Any]]
 _HOOK_VARIABLE: Final = "ECHOMQ_REDACT"
 _MAX_DEPTH: Final = 32
 _MAX_NAME_LENGTH: Final = 200
+_MAX_LOGGED_LENGTH: Final = 64 * 1024
+_MAX_SECRET_LENGTH: Final = 8 * 1024
 _SEPARATORS: Final = re.compile(r"[\W_]+")
 # "token" only matches at the end, so that `max_tokens` and `token_count` stay visible.
 _SENSITIVE_NAME: Final = re.compile(
@@ -82,6 +93,14 @@ def redact(value: T) -> T:
     Redact text before truncating it, because part of a secret may not be recognized.
     """
     return cast("T", _redact(value, 0))
+
+
+def redact_for_log(text: str, apply: Callable[[str], str] = redact) -> str:
+    """Apply a redaction, after shortening a long text, which would block the event loop for a second per MB."""
+    if len(text) <= _MAX_LOGGED_LENGTH:
+        return apply(text)
+    # The cut may have left part of a secret, which is no longer recognized.
+    return f"{apply(text[:_MAX_LOGGED_LENGTH])[:-_MAX_SECRET_LENGTH]} … ({len(text)} characters)"
 
 
 def is_sensitive(name: object) -> bool:
@@ -139,14 +158,14 @@ class RedactLogFilter(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         """Change the record. Never rejects it."""
         with suppress(Exception):  # The handler reports a record that cannot be formatted.
-            if (shown := redact(message := record.getMessage())) != message:
+            if (shown := redact_for_log(message := record.getMessage())) != message:
                 record.msg, record.args = shown, ()
         with suppress(Exception):
             if record.exc_text:
-                record.exc_text = redact(record.exc_text)
+                record.exc_text = redact_for_log(record.exc_text)
             elif record.exc_info:
                 text = "".join(traceback.format_exception(*record.exc_info)).rstrip("\n")
-                record.exc_text = None if (shown := redact(text)) == text else shown
+                record.exc_text = None if (shown := redact_for_log(text)) == text else shown
         return True
 
 

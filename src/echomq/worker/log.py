@@ -19,7 +19,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.redaction import RedactLogFilter, Redactor, redact
+from echomq._utils.redaction import RedactLogFilter, Redactor, redact_for_log
 from echomq.errors import CANCELLED, parse_dead_reason
 from echomq.protocol import Completed, Dead, Delayed, Released, Scheduled
 from echomq.protocol.keys import QueueKeys
@@ -255,7 +255,7 @@ def log_job_event(
     file, line, function, _ = logger.findCaller(stacklevel=2)
     record = logger.makeRecord(logger.name, level, file, line, f"{message} [%s]", args, None, function)
     vars(record).update(_job_fields(job), event=event)
-    record.exc_text = _escape_block(redact(details)) or None
+    record.exc_text = _escape_block(redact_for_log(details)) or None
     if error is not None:
         with contextlib.suppress(BaseException):  # If the exception is too broken to format, spare the handlers too.
             trace = user_traceback(error.__traceback__)
@@ -381,7 +381,7 @@ def _escape_record(record: logging.LogRecord) -> bool:
         record.args = tuple(_escape_argument(arg, _UNSAFE_IN_BLOCK) for arg in record.args)
     if record.exc_info and record.exc_info[1] is not None and not record.exc_text:
         with contextlib.suppress(Exception):
-            record.exc_text = _escape_block(redact(_format_traceback(record.exc_info[1], record.exc_info[2])))
+            record.exc_text = _escape_block(redact_for_log(_format_traceback(record.exc_info[1], record.exc_info[2])))
     return True
 
 
@@ -389,7 +389,7 @@ def _escape_argument(value: object, unsafe: re.Pattern[str]) -> object:
     """Return the redacted and escaped text of a value if that differs, and otherwise the value itself."""
     if isinstance(value, str | Exception | ActiveJob):
         with contextlib.suppress(Exception):  # The logging module reports a broken `__str__`.
-            if (shown := _escape(redact(text := str(value)), unsafe)) != text:
+            if (shown := _escape(redact_for_log(text := str(value)), unsafe)) != text:
                 return shown
     return value
 
@@ -413,7 +413,7 @@ def _format_traceback(error: BaseException, trace: TracebackType | None) -> str:
 
 
 def _redact_error(job: ActiveJob, error: str) -> str:
-    return Redactor().text(job.task_name or None, "error", error)
+    return redact_for_log(error, lambda text: Redactor().text(job.task_name or None, "error", text))
 
 
 def _describe_job(job: ActiveJob) -> str:

@@ -1,12 +1,19 @@
 """Redaction of job data."""
 
+import logging
 import re
 from typing import Any
+from unittest import mock
 
 import pytest
 
-from echomq._utils.redaction import REDACTED, Redactor, redact
+from echomq._utils import redaction
+from echomq._utils.redaction import REDACTED, RedactLogFilter, Redactor, redact
 from echomq.errors import InvalidOptionError
+from echomq.protocol import Token
+from echomq.worker.job import ActiveJob
+from echomq.worker.log import log_job_event
+from tests.support.state import make_job_id
 
 
 @pytest.mark.parametrize(
@@ -132,3 +139,18 @@ def test_hook_defaults_to_the_environment(monkeypatch: pytest.MonkeyPatch) -> No
 
 def _hide_errors(_task: str | None, values: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in values.items() if name != "error"}
+
+
+def test_only_the_start_of_a_huge_exception_is_redacted_and_logged() -> None:
+    cut_secret = " " * (64 * 1024 - 30) + "postgres://ada:hunter2hunter2hunter2@host"
+    record = logging.makeLogRecord({"msg": "password=hunter2", "exc_text": cut_secret + '{"a": 1}' * 1_000_000})
+    RedactLogFilter().filter(record)
+    shown = logging.Formatter().format(record)
+    assert ("hunter2" in shown, len(shown) < 70_000) == (False, True)
+
+
+def test_worker_redacts_a_bounded_part_of_a_huge_exception() -> None:
+    job, error = ActiveJob(make_job_id(1), Token(1), None, None), ValueError('{"a": 1}' * 500_000)
+    with mock.patch.object(redaction, "_redact_text", wraps=redaction._redact_text) as spy:
+        log_job_event(logging.ERROR, "dead", job, "Job failed: %s", error, error=error)
+    assert 60_000 < sum(len(call.args[0]) for call in spy.call_args_list) < 300_000
