@@ -39,7 +39,7 @@ _MAX_NEEDLES: Final = 3
 _MISSING: Final = object()
 
 # The conditions that have a single value.
-_TEXTS: Final = ("task", "lane", "error", "group", "external_id")
+_TEXTS: Final = ("task", "lane", "error", "group", "external_id", "without")
 _AGES: Final = ("min_age", "max_age")
 _COUNTS: Final = ("min_attempts", "max_attempts")
 _SCALARS: Final = (*_TEXTS, *_AGES, *_COUNTS)
@@ -114,6 +114,7 @@ class JobFilter:
         tags: All of these tags. They are indexed, whereas the other conditions need a scan.
         args: Argument values by path, such as `{"order.id": 7}`. Values are compared as text, so 7 also matches "7". A
             list matches if one of its items does.
+        without: The name of an argument that the job was enqueued without. Defaults are not stored.
         error: Case-sensitive text in the job's last error, which includes the exception class and the traceback.
         group: The `key` of an `ErrorGroup`.
         external_id: The id of a Celery task, which its retries share.
@@ -132,6 +133,7 @@ class JobFilter:
     lane: LaneName | None = None
     tags: Sequence[str] = ()
     args: Mapping[str, object] = field(default_factory=dict, hash=False)
+    without: str | None = None
     error: str | None = None
     group: str | None = None
     external_id: str | None = None
@@ -259,6 +261,7 @@ class FilterMatcher:
 
     Attributes:
         needles: Pairs of bytes. The payload of a matching job contains one of each pair, unless it is compressed.
+            If the first is empty, it lacks the second.
     """
 
     def __init__(self, job_filter: JobFilter, *, now_ms: int, redactor: Redactor) -> None:
@@ -270,6 +273,8 @@ class FilterMatcher:
         self._earliest_s = -math.inf if max_age is None else (now_ms - to_ms("max_age", max_age)) / 1000
         texts = [*(text for _, text in self._arguments), job_filter.external_id, job_filter.task]
         self.needles = [pair for text in texts if text for pair in _find_needles(text)]
+        if job_filter.without and _SAFE_TEXT.fullmatch(job_filter.without):
+            self.needles.append((b"", f'"{job_filter.without}":'.encode()))
 
     def may_match(self, task: str, payload: bytes | None) -> bool:
         """Rule out a completed job without decoding it. Its payload may not have been recorded."""
@@ -292,6 +297,7 @@ class FilterMatcher:
             and (wanted.external_id is None or wanted.external_id == job.external_id)
             and (wanted.group is None or wanted.group == error_group(job.task, summarize_error(job, self._redactor)))
             and (wanted.error is None or self._has_error(job, wanted.error))
+            and (wanted.without is None or self._lacks_argument(job, wanted.without))
             and (not self._arguments or self._has_arguments(job))
         )
 
@@ -302,6 +308,9 @@ class FilterMatcher:
     def _has_error(self, job: JobRecord, text: str) -> bool:
         error = last_error(job)
         return text in error and text in self._redactor.text(job.task, "error", error)
+
+    def _lacks_argument(self, job: JobRecord, name: str) -> bool:
+        return (arguments := job.display_arguments) is not None and name not in arguments
 
     def _has_arguments(self, job: JobRecord) -> bool:
         arguments = job.display_arguments or {}

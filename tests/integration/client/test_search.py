@@ -6,6 +6,7 @@ from itertools import count
 import pytest
 
 from echomq import EchoMQ, Worker
+from echomq.testing import memory_app
 from tests.support.connection import execute
 from tests.support.search import afind_jobs
 from tests.support.servers import RealServer
@@ -78,3 +79,18 @@ async def test_worker_frees_the_index_of_jobs_that_are_not_in_the_history(server
 
         async with running_worker(Worker(app, options=fast_options(maintenance_batch_size=2))):
             await eventually(is_freed)
+
+
+def test_bulk_action_counts_the_jobs_that_leave_its_argument_to_the_default() -> None:
+    app = EchoMQ()
+
+    @app.task
+    def notify(data: dict[str, str], channel: str = "mail") -> None: ...
+
+    with memory_app(app):
+        notify.enqueue_many([({}, "mail"), ({}, "sms"), ({},), ({"channel": "sms"},)])
+        for changed in (1, 0):
+            result = app.bulk().cancel("channel=mail")
+            assert (result.changed, result.skipped) == (changed, {"no_argument": 2})
+        assert app.inspector().count("without:data") == 0
+        assert app.bulk().cancel("without:channel").changed == 2

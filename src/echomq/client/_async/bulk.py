@@ -4,12 +4,15 @@ An action first collects the ids and then changes those jobs, each in its own at
 if the jobs that it has changed fail again and match once more, and a confirmation covers exactly the jobs it counted.
 """
 
+import dataclasses
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
 from functools import cache
+from itertools import product
 from typing import Any, Final, NamedTuple, Unpack
 
+from echomq._utils.paths import parse_path
 from echomq.client._async.audit import AsyncAuditLog
 from echomq.client._async.events import publish
 from echomq.client._async.inspection.history import AsyncHistory
@@ -181,6 +184,7 @@ class AsyncBulk:
     async def _select(self, request: BulkRequest, selected: _Selected) -> AsyncIterator[BulkProgress]:
         """Add the jobs to change to `selected`, and yield the progress after each batch."""
         progress = BulkProgress(action=request.action)
+        tasks: set[str | None] = set()
         target = None if request.to is None else await self._target_layout(request.to)
         async for scan in self._scan(request):
             jobs = [job for job in scan.jobs if not request.is_too_recent(job)]
@@ -197,10 +201,25 @@ class AsyncBulk:
                     selected[route].add(job.record.job_id)
                     chosen.append(job)
             progress = progress.after_scan(scan, chosen, skipped)
+            tasks.update(job.record.task for job in jobs)
             if scan.is_complete or progress.selected == request.limit:
+                if scan.is_complete and (count := await self._count_without_arguments(request, tasks)):
+                    progress = replace(progress, skipped={**progress.skipped, "no_argument": count})
                 yield replace(progress, phase=BulkPhase.FOUND)
                 return
             yield progress
+
+    async def _count_without_arguments(self, request: BulkRequest, matched_tasks: set[str | None]) -> int:
+        """Count the jobs that a default could make match, among the tasks that have matched, or else among all."""
+        if not isinstance(wanted := request.jobs, JobFilter) or wanted.without is not None:
+            return 0
+        names, job_ids = {path: parse_path(path)[0] for path in wanted.args}, set[JobId]()
+        for name, task in product(set(names.values()), matched_tasks or [wanted.task]):
+            others = {path: value for path, value in wanted.args.items() if names[path] != name}
+            lacking = dataclasses.replace(wanted, task=task, args=others, without=name)
+            async for scan in self._inspector.scan(lacking, newest_first=True, redactor=request.redactor):
+                job_ids.update(job.record.job_id for job in scan.jobs)
+        return len(job_ids)
 
     async def _scan(self, request: BulkRequest) -> AsyncIterator[JobScan]:
         if isinstance(request.jobs, JobFilter):

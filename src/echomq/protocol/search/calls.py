@@ -69,7 +69,8 @@ def scan_jobs(
         limit: The maximum number of jobs and lanes to examine.
         backwards: Use descending order within each set.
         after: The `after` of the previous batch, or the `position` of one of its jobs.
-        contains: Only return jobs whose payload contains one part of each pair, or may be compressed.
+        contains: Only return jobs whose payload contains one part of each pair, or may be compressed. An empty
+            first part skips the jobs whose arguments have the second as a key.
     """
     selection = (source.encode(), tag.encode(), lane.encode(errors="replace"))
     order = (check_limit(limit), b"1" if backwards else b"", *(after or ScanPosition()))

@@ -12,7 +12,7 @@
 --   after_score   likewise
 --   after_id      likewise
 --   {text}        bytes that the payload must contain
---   {binary}      bytes that it may contain instead
+--   {binary}      bytes that it may contain instead; if `text` is empty, a key that its arguments must lack
 -- Reply:
 --   `[examined, position, [[position, examined, at, row], ...]]`: a position is `[group, score, id]`, or `[]` at the end
 --
@@ -39,6 +39,11 @@ for _, kind in pairs(LISTED_WAITS) do
   is_split = is_split or source == kind
 end
 
+-- Only a key before any nested value or other field is certainly an argument. The client checks the rest.
+local function has_argument(payload, key)
+  return find(string.match(payload, '^[^}]-"args":{([^{}]*)') or '', key, 1, true)
+end
+
 -- This runs for every job, so it reads only what it needs.
 local function may_match(job_key)
   if is_split and scheduled_kind(job_key) ~= source then
@@ -56,7 +61,9 @@ local function may_match(job_key)
   end
   bytes_left = bytes_left - #payload
   for pos = first_needle, last_needle, more_args_width do
-    if not (find(payload, needles[pos], 1, true) or find(payload, needles[pos + 1], 1, true)) then
+    if needles[pos] == '' and has_argument(payload, needles[pos + 1]) then
+      return false
+    elseif not (find(payload, needles[pos], 1, true) or find(payload, needles[pos + 1], 1, true)) then
       return find(payload, 'zlib', 1, true)
     end
   end
