@@ -193,15 +193,17 @@ class ClientBackend:
         if status := self.sync.unsent_status(handle):
             yield JobChanged(status)
             self.deferred_jobs.wait(handle.job_id)
-        yield from stream_events(self.sessions, self.sync.jobs_for(handle), handle)
+        handle = self.sync.locate(handle)
+        yield from stream_events(self.sessions, self.sync.jobs_for(handle), handle, self.sync.read_phase)
 
     async def aevents(self, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
         """Asynchronous version of `events`."""
         if status := self.sync.unsent_status(handle):
             yield JobChanged(status)
             await self.deferred_jobs.await_(handle.job_id)
+        handle = await self.aio.locate(handle)
         keys = await self._await_for_keys(handle)
-        async with aclosing(astream_events(self.sessions.current, keys, handle)) as events:
+        async with aclosing(astream_events(self.sessions.current, keys, handle, self.aio.read_phase)) as events:
             async for event in events:
                 yield event
 

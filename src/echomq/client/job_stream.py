@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncGenerator, Generator, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import Any, Final, assert_never
 
@@ -31,16 +31,23 @@ _POLL_INTERVAL_S: Final = 0.5
 _MAX_BUFFERED_EVENTS: Final = 10_000
 
 
-def stream_events(sessions: SessionManager, jobs: Jobs, handle: JobHandle[Any]) -> Generator[JobEvent, None, None]:
-    """Yield a job's state changes, progress updates and log lines until it finishes."""
+def stream_events(
+    sessions: SessionManager, jobs: Jobs, handle: JobHandle[Any], read_phase: Callable[[JobHandle[Any]], object]
+) -> Generator[JobEvent, None, None]:
+    """Yield a job's state changes, progress updates and log lines until it finishes.
+
+    A status includes the payload, so it is only read when `read_phase` returns None or something new.
+    """
     buffer = _EventBuffer(jobs.queue, handle.job_id)
     last: JobStatus | None = None
+    last_phase = None
     with closing(Subscription(sessions, [jobs], types=None, on_gap=lambda _: None)) as subscription:
         _receive(subscription, buffer, 0)
         while True:
             status = None
             with _tolerate_outage():
-                status = handle.status()
+                if (phase := read_phase(handle)) is None or phase != last_phase:
+                    status, last_phase = handle.status(), phase
             if status is not None and status.state.is_terminal:
                 _receive(subscription, buffer, 0)
                 yield from (*buffer.drain(), JobChanged(status))
@@ -52,7 +59,9 @@ def stream_events(sessions: SessionManager, jobs: Jobs, handle: JobHandle[Any]) 
             _receive(subscription, buffer, _POLL_INTERVAL_S)
 
 
-async def astream_events(session: Session, keys: QueueKeys, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
+async def astream_events(
+    session: Session, keys: QueueKeys, handle: JobHandle[Any], read_phase: Callable[[JobHandle[Any]], Awaitable[object]]
+) -> AsyncGenerator[JobEvent, None]:
     """Asynchronous version of `stream_events`."""
     buffer = _EventBuffer(keys.queue, handle.job_id)
     waiter = await session.aresult_waiter(keys)
@@ -64,12 +73,14 @@ async def astream_events(session: Session, keys: QueueKeys, handle: JobHandle[An
             await waiter.pubsub.subscribe()
         last: JobStatus | None = None
         status: JobStatus | None = None
+        last_phase = None
         # A job that is gone may have been moved or be in the outbox, which only its status shows.
         while not (is_gone := finished.done()) or isinstance(finished.result(), Gone):
             buffer.changed.clear()
             status = None
             with _tolerate_outage():
-                status = await handle.astatus()
+                if (phase := await read_phase(handle)) is None or phase != last_phase or is_gone:
+                    status, last_phase = await handle.astatus(), phase
             if status is not None and status.state.is_terminal and is_gone:
                 break
             if status is not None and not status.state.is_terminal and _has_changed(last, status):

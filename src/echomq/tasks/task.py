@@ -282,7 +282,7 @@ class Task(Generic[P, R]):
 
         Args:
             job_id: The id of the job, for example a stored `handle.job_id`.
-            queue: The job's queue, if it was not enqueued on the task's. See `JobHandle.queue`.
+            queue: The job's queue, which saves a search if it is not the task's. See `JobHandle.queue`.
 
         Raises:
             InvalidIdError: The value is not a job id.

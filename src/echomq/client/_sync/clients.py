@@ -3,6 +3,7 @@
 
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Final, Protocol, TypeVar
 
@@ -40,6 +41,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.notices.records import DiscardReason
+from echomq.protocol.results.calls import get_result
 from echomq.protocol.schedules.records import NewSchedule, ScheduleGone, ScheduleRegistered
 from echomq.protocol.sizes import check_size
 from echomq.protocol.states import JobState
@@ -210,20 +212,55 @@ class SyncClients:
         sources = [shard.keys for shard in self.jobs_for(handle).shards()]
         if (keys := find_moved(self.runner, sources, handle.job_id)) is None:
             return None
-        return JobHandle(
-            handle.job_id, handle.definition.on_queue(keys.queue), handle.is_new, self._backend, keys.shard
-        )
+        return self._handle_on(keys, handle)
 
     def _find_missing(self, handle: JobHandle[Any], *, cancels: bool = False) -> JobHandle[Any] | RowOutcome | None:
-        """Return the handle with which to repeat a request for a missing job, if it was moved or in the outbox."""
+        """Return the handle with which to repeat a request for a missing job, if it is elsewhere or in the outbox."""
         if (moved := self.follow_move(handle)) or (outbox := self._backend.get_outbox()) is None:
-            return moved
+            return moved or self._search_queues(handle)
         names = handle.definition.names if cancels else ()
         found = SyncWaits.for_call(partial(outbox.send_stored, handle.job_id, cancel=names))
         if isinstance(found, RowOutcome):
             return found
         self.check_task(handle)
-        return JobHandle(found, handle.definition, handle.is_new, self._backend, handle.shard)
+        sent = JobHandle[Any](found, handle.definition, handle.is_new, self._backend, handle.shard)
+        return self._search_queues(sent) or sent
+
+    def _search_queues(self, handle: JobHandle[Any]) -> JobHandle[Any] | None:
+        """Return a handle for another queue that has the job. One that was made from an id only assumes its queue."""
+        if handle.is_new:
+            return None
+        queues = [self.jobs(name) for name in self.inspector().queues() if name != handle.queue]
+        shards = [
+            QueueKeys(jobs.queue, self._sessions.namespace, index)
+            for jobs in queues
+            for index in range(jobs.declared_shards or 1)
+        ]
+        verdicts = self.runner.run_all([get_result(keys, handle.job_id) for keys in shards])
+        for keys, verdict in zip(shards, verdicts, strict=True):
+            if isinstance(verdict, EchoMQError) and verdict.is_transient:
+                raise verdict
+            if not isinstance(verdict, Gone | EchoMQError):  # The user may have no access to a queue.
+                self.check_task(found := self._handle_on(keys, handle))
+                return found
+        return None
+
+    def _handle_on(self, keys: QueueKeys, handle: JobHandle[Any]) -> JobHandle[Any]:
+        definition = handle.definition.on_queue(keys.queue)
+        return JobHandle(handle.job_id, definition, handle.is_new, self._backend, keys.shard)
+
+    def locate(self, handle: JobHandle[Any]) -> JobHandle[Any]:
+        """Return a handle for the queue that has the job, or else the same one."""
+        with suppress(EchoMQError):  # The caller's own requests tolerate or report it.
+            if self.read_phase(handle) is None:
+                return self.follow_move(handle) or self._search_queues(handle) or handle
+        return handle
+
+    def read_phase(self, handle: JobHandle[Any]) -> object:
+        """Return a value that changes with the job's state and attempts, or None if it is missing."""
+        jobs = self.jobs_for(handle)
+        verdict = jobs.get_result(handle.job_id)
+        return None if isinstance(verdict, Gone) else (verdict, jobs.get_state(handle.job_id))
 
     def result(self, handle: JobHandle[Any], timeout_ms: int | None) -> Any:
         """Wait for the job to finish and return its result."""
