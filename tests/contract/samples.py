@@ -69,6 +69,7 @@ from echomq.protocol.maintenance.calls import (
     reap,
     recount_lanes,
     repair,
+    sweep_expired,
 )
 from echomq.protocol.monitoring.calls import (
     append_audit,
@@ -115,6 +116,7 @@ from echomq.protocol.queues.calls import (
     shard_count,
 )
 from echomq.protocol.results.calls import get_result, read_history, save_failures, watch_many
+from echomq.protocol.retention.calls import drop_records, index_results, measure_records
 from echomq.protocol.schedules.calls import (
     confirm_schedules,
     due_schedules,
@@ -188,6 +190,7 @@ TOLERATES_CORRUPT_ROWS: Final = frozenset(
         "mark_started",
         *("begin_move", "accept_move", "finish_move", "read_move"),
         "purge",
+        "drop_records",
         "drain",
         "remove",
         "repair",
@@ -545,6 +548,10 @@ SAMPLES: Final = (
     Sample("purge", lambda c: (_with_subkeys(_dead_child(c)), purge(c.keys, age_ms=HOUR))),
     Sample("repair", lambda c: (c.seed().row(J1, state=b"active", attempts=1).row(J2, state=b"dead"), repair(c.keys))),
     Sample("index_lanes", lambda c: (_lanes(c).live_lanes(RED, "emptied"), index_lanes(c.keys))),
+    Sample("sweep_expired", lambda c: (c.seed().expires(c.keys.bucket, -1), sweep_expired(c.keys))),
+    Sample("index_results", lambda c: (c.seed(), index_results(c.keys, "t", [J1], size=9, ttl_ms=HOUR))),
+    Sample("measure_records", lambda c: (c.seed().dead(J1), measure_records(c.keys))),
+    Sample("drop_records", lambda c: (c.seed().dead(J1), drop_records(c.keys, "dead", keep_bytes=0))),
     Sample("list_features", lambda c: (_lanes(c), list_features(c.keys))),
     Sample("recount_lanes", lambda c: (_lanes(c).in_flight(BLUE, 3), recount_lanes(c.keys, max_active=10))),
     Sample("counts", lambda c: (c.seed().pending(J1).completed(1).failed(1), counts(c.keys))),

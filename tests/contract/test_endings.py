@@ -187,7 +187,7 @@ def test_workflow_gets_no_report_of_a_step_that_it_cancels(case: Case) -> None:
 def test_unique_key_is_free(case: Case, ending: Ending) -> None:
     seed = ending.seed(case)
     if ending.outcome is not Finished and ending.notice is not DiscardReason.SUPERSEDED:  # Those respect a period.
-        seed.string(case.keys.dedup("k") + b":period", J1, ttl=2)
+        seed.string(case.keys.dedup("k") + b":period", J1.encode() + b" 2")
     case.given(seed)
     duplicate = enqueue_unique(case.keys, J2, b"p", UniqueKey("k"))
     assert isinstance(case.body.run(duplicate), Duplicate)

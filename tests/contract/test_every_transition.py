@@ -55,7 +55,7 @@ def test_wrong_key_type_fails_atomically(case: Case, sample: Sample) -> None:
         assert end.get(key) == corrupted[key], f"{name} overwrote a foreign value at {key!r}"
         if name in ISOLATES_FAILURES and key not in call.keys:
             continue  # Covered by test_corruption.py.
-        if name != "sweep_tags" and key.startswith(case.keys.base + b"tags"):
+        if not name.startswith("sweep_") and key.startswith((case.keys.base + b"tags", case.keys.base + b"expiries")):
             continue  # A corrupt index does not keep a job from being stored.
         if key == case.keys.job(PARENT):
             continue  # A parent with a corrupt row is treated as missing.
@@ -175,6 +175,7 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
         "register_queues",
         "report_worker",
         "record_series",
+        "index_results",
         "set_control",
         "store_stacks",
         *("declare", "hand_over_schedule"),
@@ -375,6 +376,7 @@ NEEDS_MEMORY = frozenset(
         "register_queues",
         "report_worker",
         "record_series",
+        "index_results",
         "set_control",
         "store_stacks",
         "repair",

@@ -92,6 +92,8 @@ class LuaBody:
             return map_watch_deadline(text, self._hours) if is_watch(key) else text
         parts = cast("list[bytes]", value)
         match kind:
+            case b"list" if b"}:results:" in key:
+                return tuple(re.sub(rb"^\d+", lambda at: b"%d" % self._hours(int(at[0])), part) for part in parts)
             case b"list":
                 return tuple(parts)
             case b"set":
@@ -240,7 +242,8 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
   local kind = redis.call('TYPE', key).ok
   if kind == 'zset' and (key:sub(-8) == '}:active' or key:sub(-10) == '}:schedule' or key:sub(-11) == '}:schedules'
     or key:sub(-8) == '}:repeat' or key:sub(-11) == '}:throttled' or key:sub(-9) == '}:gpauses'
-    or key:sub(-8) == '}:unique' or key == '{emq}:nodes' or key:sub(-15) == '}:workflows:due') then
+    or key:sub(-8) == '}:unique' or key == '{emq}:nodes' or key:sub(-15) == '}:workflows:due'
+    or key:sub(-10) == '}:expiries') then
     local flat = redis.call('ZRANGE', key, 0, -1, 'WITHSCORES')
     for i = 1, #flat, 2 do redis.call('ZADD', key, 'XX', text(tonumber(flat[i + 1]) - span), flat[i]) end
   elseif kind == 'hash' then
@@ -262,7 +265,7 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
     if left >= 0 and left <= span then redis.call('HDEL', key, 'lock')
     elseif left > math.max(span, -1) then redis.call('HPEXPIRE', key, text(left - span), 'FIELDS', 1, 'lock') end
   end
-  if kind == 'string' and (key:sub(-7) == '}:watch' or key:find('}:bucket', 1, true)) then
+  if kind == 'string' and (key:sub(-7) == '}:watch' or key:sub(-7) == ':period' or key:find('}:bucket', 1, true)) then
     local name, untilms = redis.call('GET', key):match('^(.+) (%-?%d+)$')
     if name then redis.call('SET', key, name .. ' ' .. text(tonumber(untilms) - span), 'KEEPTTL') end
   end

@@ -89,6 +89,7 @@ def is_time_scored(key: bytes) -> bool:
                 b"}:gates",
                 b"}:gpauses",
                 b"}:unique",
+                b"}:expiries",
                 b"}:tags:due",
                 b"}:moved_to",
                 b"}:workflows:due",
@@ -113,7 +114,7 @@ def map_field_times(field: bytes, text: bytes, change: Callable[[int], int]) -> 
 
 def is_watch(key: bytes) -> bool:
     """Return whether this string ends with a space and a deadline, as `watch` and the token buckets do."""
-    return key.endswith((b"}:watch", b"}:bucket")) or b"}:bucket:" in key or b"}:gate:bucket:" in key
+    return key.endswith((b"}:watch", b"}:bucket", b":period")) or b"}:bucket:" in key or b"}:gate:bucket:" in key
 
 
 def map_watch_deadline(text: bytes, change: Callable[[int], int]) -> bytes:
@@ -371,7 +372,11 @@ class Seed:
     def bucket(self, rate: RateLimit, *, full_at: int, group: str | None = None) -> Self:
         """Set the token bucket of the queue or a lane, as written in hour 0."""
         key = self.keys.bucket if group is None else self.keys.lane_bucket(group)
-        return self.string(key, b"%b 0 %d" % (rate.encode(), full_at), ttl=full_at)
+        return self.string(key, b"%b 0 %d" % (rate.encode(), full_at)).expires(key, full_at)
+
+    def expires(self, key: bytes, at: int) -> Self:
+        """List a key in `expiries`."""
+        return self.member(self.keys.base + b"expiries", key.removeprefix(self.keys.base), at)
 
     def paused_lanes(self, *groups: str) -> Self:
         self.sets[self.keys.paused] = {group.encode() for group in groups}

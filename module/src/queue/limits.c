@@ -16,6 +16,7 @@
 static struct emq_throttle load_throttle(struct emq_cmd *cmd, RedisModuleString *rate, struct emq_key *bucket,
                                          long long paused_until_ms) {
     struct emq_span stored = EMQ_EMPTY_SPAN;
+    if (bucket != NULL) emq_queue_key(cmd, EMQ_KEY_EXPIRIES); /* Opening it can fail, so do that before any write. */
     if (bucket != NULL && !bucket->wrong_type && !emq_is_absent(bucket)) {
         stored.ptr = RedisModule_StringDMA(bucket->handle, &stored.len, REDISMODULE_READ);
         if (stored.ptr == NULL) stored = EMQ_EMPTY_SPAN;
@@ -27,7 +28,7 @@ static void save_bucket(struct emq_cmd *cmd, const struct emq_throttle *throttle
     char text[EMQ_BUCKET_TEXT_SIZE];
     if (!throttle->changed || bucket == NULL) return;
     long long full_at_ms = emq_format_bucket(throttle, text);
-    emq_set_until(cmd, bucket, emq_literal(text), full_at_ms + BUCKET_GRACE_MS);
+    emq_set_and_list(cmd, bucket, emq_literal(text), full_at_ms + BUCKET_GRACE_MS);
 }
 
 /* ---- The queue --------------------------------------------------------------------------------------------------- */

@@ -26,6 +26,7 @@ static const struct {
     [EMQ_KEY_GDEFAULTS] = {"gdefaults", EMQ_HASH, false},
     [EMQ_KEY_GRATE] = {"grate", EMQ_HASH, false},
     [EMQ_KEY_GPAUSES] = {"gpauses", EMQ_ZSET, false},
+    [EMQ_KEY_EXPIRIES] = {"expiries", EMQ_ZSET, true},
     [EMQ_KEY_THROTTLED] = {"throttled", EMQ_ZSET, true},
 };
 

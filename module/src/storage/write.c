@@ -59,6 +59,20 @@ void emq_set_until(struct emq_cmd *cmd, struct emq_key *key, struct emq_span val
     RedisModule_NotifyKeyspaceEvent(cmd->ctx, REDISMODULE_NOTIFY_GENERIC, "expire", key->name);
 }
 
+void emq_set_and_list(struct emq_cmd *cmd, struct emq_key *key, struct emq_span value, long long until_ms) {
+    if (key->handle == NULL) return;
+    RedisModuleString *text = RedisModule_CreateString(NULL, value.ptr, value.len);
+    RedisModule_StringSet(key->handle, text);
+    RedisModule_Replicate(cmd->ctx, "SET", "ss", key->name, text);
+    RedisModule_FreeString(NULL, text);
+    notify(cmd, key, REDISMODULE_NOTIFY_STRING, "set");
+
+    struct emq_span full = emq_span_of(key->name);
+    RedisModuleString *name = RedisModule_CreateString(NULL, full.ptr + cmd->base.len, full.len - cmd->base.len);
+    emq_zadd_time(cmd, emq_queue_key(cmd, EMQ_KEY_EXPIRIES), (double)until_ms, name);
+    RedisModule_FreeString(NULL, name);
+}
+
 bool emq_zrem(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *member) {
     int deleted = 0;
     if (is_unwritable(key) || RedisModule_ZsetRem(key->handle, member, &deleted) != REDISMODULE_OK || !deleted)

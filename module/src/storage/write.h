@@ -17,6 +17,9 @@ void emq_zadd_time(struct emq_cmd *cmd, struct emq_key *key, double score, Redis
 /* Replace a value of any type with a string that expires at `until_ms`. */
 void emq_set_until(struct emq_cmd *cmd, struct emq_key *key, struct emq_span value, long long until_ms);
 
+/* The same for a key of the queue that must not be evicted. It is listed in `expiries` instead of getting a TTL. */
+void emq_set_and_list(struct emq_cmd *cmd, struct emq_key *key, struct emq_span value, long long until_ms);
+
 /* `pairs` alternates fields and values; `count` includes both. */
 void emq_hset(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString **pairs, size_t count);
 

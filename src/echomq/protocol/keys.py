@@ -11,6 +11,8 @@ Each shard of a queue is such an ordinary queue too. See docs/protocol/shards.md
 
 import re
 from binascii import crc_hqx
+from collections.abc import Iterable
+from contextlib import suppress
 from functools import lru_cache
 from itertools import count
 from typing import Final, Literal, Self
@@ -46,6 +48,7 @@ __all__ = [
     "key_slot",
     "lane_name",
     "namespace_pattern",
+    "parse_registered",
     "queue_patterns",
     "shared_key",
     "task_list_key",
@@ -449,3 +452,12 @@ def key_slot(key: bytes) -> int:
         if end > start + 1:
             key = key[start + 1 : end]
     return crc_hqx(key, 0) % SLOT_COUNT
+
+
+def parse_registered(names: Iterable[bytes]) -> list[QueueKeys]:
+    """Return the keys of the queues that `list_queues` names."""
+    found = []
+    for name in names:
+        with suppress(InvalidNameError):  # Other client implementations may not validate names.
+            found.append(QueueKeys.from_key(b"emq:{%b}:" % name))
+    return found

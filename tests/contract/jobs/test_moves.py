@@ -1,5 +1,7 @@
 """The steps of a move, and the actions that require a state."""
 
+import re
+
 import pytest
 
 from echomq.protocol import Cancelled, Locked, Removed, Stale, Token
@@ -39,7 +41,7 @@ def begin(case: Case, state: JobState, *job_ids: JobId) -> list[JobCopy]:
 
 def assert_jobs(case: Case, *seeds: Seed) -> None:
     """Compare everything except wake-up tokens and what finished moves leave behind."""
-    found = {key: entry for key, entry in case.body.dump().items() if b":moved_" not in key and b":wake" not in key}
+    found = {key: entry for key, entry in case.body.dump().items() if not re.search(b":(moved_|wake|expiries)", key)}
     assert found == {key: entry for seed in seeds for key, entry in seed.state().items()}
 
 

@@ -13,6 +13,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import gdrain, gpause, gresume
 from echomq.protocol.limits.calls import pause_for, reserve_start, set_lane_limits, set_limits
 from echomq.protocol.limits.records import RateLimit
+from echomq.protocol.maintenance.calls import sweep_expired
 from echomq.protocol.queues.calls import pause, resume
 from tests.contract.claim.helpers import mark_leased, run_take, take_jobs
 from tests.support.case import Case
@@ -259,7 +260,9 @@ def test_idle_lanes_leave_no_state(case: Case) -> None:
     (claimed,) = run_take(case, 5).jobs
     case.body.run(complete(case.keys, claimed.job_id, claimed.token))
     case.body.run(gdrain(case.keys, RED))
+    assert case.body.run(sweep_expired(case.keys)) == 0
     case.body.advance(2)
+    assert case.body.run(sweep_expired(case.keys)) == 2
     assert case.body.dump().keys() == {case.keys.group_defaults, case.keys.group_limit, case.keys.metrics_completed}
 
 

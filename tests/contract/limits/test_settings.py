@@ -112,7 +112,7 @@ def test_pausing_a_lane_deletes_ended_pauses(case: Case) -> None:
     case.given(case.seed().member(case.keys.group_pauses, BLUE.encode(), -1))
     case.body.run(pause_for(case.keys, duration_ms=HOUR, lane=RED))
     entry = case.body.dump()[case.keys.group_pauses]
-    assert (entry.value, entry.ttl) == ({RED.encode(): 1}, 1)
+    assert (entry.value, entry.ttl) == ({RED.encode(): 1}, None)
 
 
 def test_get_limits_reports_settings_and_waits(case: Case) -> None:

@@ -44,10 +44,12 @@ from tests.support.subprocesses import wait_until
 from tests.support.topologies import cluster_deployment
 
 
-def marker_ttls(server: RealServer) -> list[Any]:
+def marker_expiries(server: RealServer) -> list[Any]:
     with RawConnection(server.unix_path) as connection:
         keys: Any = connection.execute("KEYS", "*:relayed:*")
-        return [connection.execute("PTTL", key) for key in keys]
+        names = [key.partition(b"}:") for key in keys]
+        scores: list[Any] = [connection.execute("ZSCORE", base + b"}:expiries", name) for base, _, name in names]
+        return [float(score or -1) for score in scores]
 
 
 def findings(server: RealServer) -> set[tuple[str, ...]]:
@@ -64,7 +66,7 @@ def test_relay_sends_what_the_producer_has_not(shop: Shop, server: RealServer) -
     shop.relay()
 
     assert (shop.complete_jobs(), shop.rows()) == ([1, 2], [])
-    assert [ttl > 0 for ttl in marker_ttls(server)] == [True, True]
+    assert [ttl > 0 for ttl in marker_expiries(server)] == [True, True]
 
 
 @pytest.mark.parametrize(
@@ -80,12 +82,12 @@ def test_completed_job_does_not_run_again_whenever_a_relay_dies(
 
     with mock.patch.object(owner, method, side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
         shop.relay()
-    [row], [ttl] = shop.rows(), marker_ttls(server)
+    [row], [ttl] = shop.rows(), marker_expiries(server)
     assert ttl == -1 or row.state == "done"  # However long the row stays, its marker does.
     shop.relay()
 
     assert (shop.complete_jobs(), shop.rows()) == ([], [])
-    assert marker_ttls(server)[0] > 0
+    assert marker_expiries(server)[0] > 0
 
 
 @sqlite_only

@@ -47,6 +47,8 @@ ALLOWED_UNBOUNDED = {
     "get_job": {"full collection"},  # one row, whose journal plan_record limits
     "get_task_rules": {"full collection"},  # 200 rules of operators, and those in the code of live workers
     "sweep_gates": {"full collection"},  # the same
+    "hash_bytes": {"full collection"},  # one row or period
+    "result_records": {"full collection"},  # one field per task that has recently stored results
     "lanes": {"key scan"},  # one batch per call
     "find_unindexed_lanes": {"key scan"},  # one batch per call
     "recount_lanes": {"key scan"},  # a limited number of batches
@@ -64,6 +66,8 @@ OTHER_WRITERS = {
     "campaign",  # the state of an election
     "draft_workflow",  # the state of a workflow
     "obliterate",  # the keys that are left after erase_job
+    "chart_records",  # periods of the series
+    "delete_expired",  # the keys that delete_at has listed
     "trim_history",  # batches of the history
 }
 
@@ -237,3 +241,11 @@ def test_no_row_is_read_by_position() -> None:
         rows = {"row", "job", *re.findall(rf"(\w+)(?:, \w+)* =\s+[^=\n]*{read}", code)}
         found[name] = re.findall(rf"\b(?:{'|'.join(rows)}|rows\[\w+\])\[\d|{read}[^()]*\)\[", code)
     assert [name for name, reads in found.items() if reads] == []
+
+
+def test_only_records_and_hints_can_be_evicted() -> None:
+    """The `volatile-*` policies evict any key that has a TTL. One that a guarantee depends on uses `delete_at`."""
+    with_ttl = {name for name, source in (BODIES | FRAGMENTS).items() if re.search("'(P?EXPIRE|[EP]X)(AT)?'", source)}
+    records = {"add_receipts", "append_history", "complete_job", "complete_jobs", "record_series", "store_stacks"}
+    renewed_by_workers = {"report_worker", "take", "take_notices"}
+    assert with_ttl == records | renewed_by_workers | {"set_control"}

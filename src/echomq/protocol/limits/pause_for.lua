@@ -58,7 +58,8 @@ if duration > 0 then
 end
 local last = call('ZRANGE', pauses_key, -1, -1, 'WITHSCORES')[2]
 if last then
-  call('PEXPIRE', pauses_key, format_int(math.min(math.max(tonumber(last) - now, 0), 31536000000) + 1000))
+  --@use delete_at
+  delete_at(pauses_key, now + math.min(math.max(tonumber(last) - now, 0), 31536000000) + 1000)
 end
 reload_lane_limits(base, lane)
 flush_lanes(base)

@@ -29,6 +29,7 @@ __all__ = [
     "REAP",
     "RECOUNT_LANES",
     "REPAIR",
+    "SWEEP_EXPIRED",
     "greap_group",
     "index_lanes",
     "list_features",
@@ -37,6 +38,7 @@ __all__ = [
     "reap",
     "recount_lanes",
     "repair",
+    "sweep_expired",
 ]
 
 
@@ -237,7 +239,7 @@ LIST_FEATURES = Transition(name="list_features", keys=("base",), args=(), idempo
 
 
 def list_features(keys: QueueKeys) -> Call[tuple[str, ...]]:
-    """Return which of `gates`, `lanes`, `moves`, `schedules`, `tags` and `workflows` are in use. Safe to retry.
+    """Return the names of the features in use, such as `gates` or `lanes`. Safe to retry.
 
     The periodic checks of any other feature would find nothing.
     """
@@ -248,3 +250,11 @@ def _decode_features(reply: Reply) -> tuple[str, ...]:
     if not isinstance(reply, list):
         raise MalformedReplyError
     return tuple(map(decode_text, reply))
+
+
+SWEEP_EXPIRED = Transition(name="sweep_expired", keys=("base",), args=("limit",), idempotent=True)
+
+
+def sweep_expired(keys: QueueKeys, *, limit: int = 100) -> Call[int]:
+    """Delete up to `limit` keys whose time in `expiries` has passed, and return their number. Safe to retry."""
+    return SWEEP_EXPIRED.for_queue(keys, (check_limit(limit),), decode_count_reply)

@@ -3,12 +3,13 @@
 -- Keys:
 --   base  the queue's key prefix
 -- Reply:
---   `[name, ...]`: any of "gates", "lanes", "moves", "schedules", "tags" and "workflows", which includes the flow outbox
+--   `[name, ...]`: any of "expiries", "gates", "lanes", "moves", "schedules", "tags" and "workflows", which includes the flow outbox
 --
 -- For a queue that uses none of them, this replaces the checks with one command.
 
 local base = base_key
 local FEATURES = {
+  expiries = { base .. 'expiries' },
   gates = { base .. 'gates', base .. 'gate_rules' },
   lanes = { base .. 'gactive', base .. 'lanes', base .. 'ring', base .. 'glimit', base .. 'paused' },
   moves = { base .. 'moves' },
@@ -23,7 +24,7 @@ for _, keys in pairs(FEATURES) do
   end
 end
 if redis.call('EXISTS', unpack(all_keys)) > 0 then
-  for _, name in ipairs({ 'gates', 'lanes', 'moves', 'schedules', 'tags', 'workflows' }) do
+  for _, name in ipairs({ 'expiries', 'gates', 'lanes', 'moves', 'schedules', 'tags', 'workflows' }) do
     names[#names + 1] = redis.call('EXISTS', unpack(FEATURES[name])) > 0 and name or nil
   end
 end

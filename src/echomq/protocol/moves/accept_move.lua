@@ -1,7 +1,7 @@
 -- accept_move: Store the copies of up to 100 jobs in the target of their move, once.
 --
 -- Keys:
---   receipt  the ids that were stored; has a TTL of 30 days (string)
+--   receipt  the ids that were stored; kept for 30 days (string)
 --   base     the queue's key prefix
 -- Args:
 --   {value}  per job: id, state, due time, options, the row's fields and values, and its log; each list follows its length
@@ -17,6 +17,8 @@
 --@use flush_lanes
 --@use parse_options
 --@use apply_options
+--@use delete_at
+--@use now_ms
 
 local call, base = redis.call, base_key
 local accepted, receipt = {}, call('GET', receipt_key)
@@ -59,7 +61,8 @@ while at <= #ARGV do
   end
 end
 
-call('SET', receipt_key, table.concat(accepted, ' '), 'PX', 2592000000)
+call('SET', receipt_key, table.concat(accepted, ' '))
+delete_at(receipt_key, now_ms() + 2592000000)
 for _, job in ipairs(jobs) do
   call_in_chunks('HSET', job.key, job.fields)
   call_in_chunks('RPUSH', job.key .. ':logs', job.lines)

@@ -8,16 +8,20 @@
 -- Reply:
 --   `count`: number of markers that exist
 --@use parse_int
---@use format_int
+--@use now_ms
+--@use delete_at
+--@use delete_expired
 
-local ttl, count = format_int(parse_int('ttl_ms', ttl_ms, 1, 1e12)), 0
+local expires_at, markers = now_ms() + parse_int('ttl_ms', ttl_ms, 1, 1e12), {}
 if #ARGV - more_args_at >= 1000 then
   return redis.error_reply('ERR finish_relay takes at most 1000 marker ids')
 end
 for i = more_args_at, #ARGV do
-  redis.call('GET', base_key .. 'relayed:' .. ARGV[i]) -- type check
+  local key = base_key .. 'relayed:' .. ARGV[i]
+  markers[#markers + 1] = redis.call('GET', key) and key or nil
 end
-for i = more_args_at, #ARGV do
-  count = count + redis.call('PEXPIRE', base_key .. 'relayed:' .. ARGV[i], ttl)
+delete_expired(base_key, 1000) -- The queue may have no workers.
+for _, key in ipairs(markers) do
+  delete_at(key, expires_at)
 end
-return count
+return #markers

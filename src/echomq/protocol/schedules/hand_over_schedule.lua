@@ -19,6 +19,8 @@
 --@use handover_fields
 --@use or_raise
 --@use read_fields
+--@use delete_at
+--@use now_ms
 
 local call, own = redis.call, parse_int('epoch', epoch, 0)
 local last, state = string.match(call('GET', handover_key) or '', '^(%d+) (.*)$')
@@ -39,5 +41,6 @@ if row.source then
   call('ZREM', schedules_key, name)
   call('DEL', record_key)
 end
-call('SET', handover_key, format_int(own) .. ' ' .. state, 'PX', '600000')
+call('SET', handover_key, format_int(own) .. ' ' .. state)
+delete_at(handover_key, now_ms() + 600000)
 return state

@@ -11,8 +11,6 @@
 --   `["elected"]`: the caller has just become the leader
 --   `["renewed"]`: nobody else has led since the caller's previous call
 --   `["follower", leader]`: `leader` is empty if there is none
---
--- The key expires 30 days after the last term began.
 --@use parse_int
 --@use now_ms
 --@use format_int
@@ -24,7 +22,6 @@ if not is_leader and (ttl == 0 or (is_held and own_rank <= (tonumber(leader_rank
   return { 'follower', is_held and leader or '' }
 end
 redis.call('HSET', election_key, 'leader', candidate, 'rank', format_int(own_rank), 'until', format_int(now + ttl))
-redis.call('PEXPIRE', election_key, '2592000000')
 if not is_leader then
   return { 'elected' }
 elseif state then

@@ -22,7 +22,18 @@ from echomq.protocol import (
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule
-from echomq.protocol.maintenance.calls import index_lanes, list_features, promote, purge, reap, recount_lanes, repair
+from echomq.protocol.maintenance.calls import (
+    index_lanes,
+    list_features,
+    promote,
+    purge,
+    reap,
+    recount_lanes,
+    repair,
+    sweep_expired,
+)
+from echomq.protocol.retention.calls import drop_records, index_results, measure_records
+from echomq.protocol.retention.records import Dropped, QueueMemory
 from tests.unit.protocol.cases.base import BASE, JOB, KEYS, OTHER_JOB, CallCase, call_case
 
 __all__ = ["CASES"]
@@ -94,6 +105,18 @@ CASES: tuple[CallCase, ...] = (
         ([b"recounted", [[b"red", 2, 0]]], (MiscountedLane("red", 2, 0),)),
         ([b"skipped"], None),
     ),
+    call_case(sweep_expired(KEYS), ".", (100,), (4, 4)),
+    call_case(index_results(KEYS, "t", ["a", "b"], size=9, ttl_ms=7), ".", (b"t", 7, 9, b"a b"), (9, 9)),
+    call_case(
+        measure_records(KEYS, budget=6),
+        ".",
+        (6,),
+        (
+            [1, 2, 3, 4, 5, 6, 7, [b"t", 4]],
+            QueueMemory({"history": 1, "charts": 2, "workflows": 3, "results": 4, "dead": 5}, {"t": 4}, 6, 7),
+        ),
+    ),
+    call_case(drop_records(KEYS, "dead", keep_bytes=5), ".", (b"dead", 5, 0), ([1, 2], Dropped(1, 2))),
     call_case(list_features(KEYS), ".", (), ([], ()), ([b"lanes", b"workflows"], ("lanes", "workflows"))),
     call_case(recount_lanes(KEYS, max_active=7, dry_run=True), ".", (7, b"1")),
     call_case(repair(KEYS, cursor="17", budget=5), ".", (b"17", 5)),

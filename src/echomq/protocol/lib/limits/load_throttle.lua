@@ -70,7 +70,9 @@ local function load_throttle(bucket_key, rate, paused_until, now)
     if debt ~= loaded_debt then
       local full_at = now + math.floor(debt / count)
       local text = string.format('%s %.0f %.0f', rate, debt % count, full_at)
-      redis.call('SET', bucket_key, text, 'PXAT', string.format('%.0f', full_at + 1000))
+      redis.call('SET', bucket_key, text)
+      --@use delete_at
+      delete_at(bucket_key, full_at + 1000)
     end
   end
   return throttle

@@ -6,7 +6,7 @@ local function acquire_key(base, did, rule, period, id, now, check_at)
   local key = base .. 'de:' .. did
   redis.call('SET', key, id)
   if period > 0 then
-    redis.call('SET', key .. ':period', id, 'PX', format_int(period))
+    redis.call('SET', key .. ':period', id .. ' ' .. format_int(now + period)) -- With a TTL, it could be evicted.
   else
     redis.call('DEL', key .. ':period')
   end

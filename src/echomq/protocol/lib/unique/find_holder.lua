@@ -6,6 +6,12 @@
 -- A key of the wrong type is free.
 --@use try_read
 --@use read_fields
+--@use now_ms
+local function is_in_period(key, id)
+  local holder, ends_at = string.match(try_read('GET', key .. ':period') or '', '^(.*) (%d+)$')
+  return holder == id and tonumber(ends_at) > now_ms()
+end
+
 local function is_queued(base, id, group)
   for _, name in ipairs({ group and 'g:' .. group .. ':pending' or 'pending', 'active', 'schedule', 'pending' }) do
     if type(redis.pcall('ZSCORE', base .. name, id)) == 'string' then
@@ -26,7 +32,7 @@ local function find_holder(base, did, rule)
     return nil -- The job is corrupt, dead or orphaned.
   end
   local is_fresh = job.attempts == '0' or (job.state ~= 'active' and job.attempts == (job.unstarted_claims or '0'))
-  if is_fresh or (job.attempts and rule == 'finished') or try_read('GET', key .. ':period') == id then
+  if is_fresh or (job.attempts and rule == 'finished') or is_in_period(key, id) then
     return id, is_fresh
   end
   return nil

@@ -1,0 +1,64 @@
+"""Transitions that measure and drop the records of finished work."""
+
+from collections.abc import Iterable
+
+from echomq._utils.validation import check_number
+from echomq.errors import InvalidOptionError
+from echomq.protocol.call import Call, MalformedReplyError, Reply, Transition
+from echomq.protocol.decoding import decode_count_reply, decode_text
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.retention.records import RETAINED_KINDS, Dropped, QueueMemory, RetainedKind
+
+__all__ = ["DROP_RECORDS", "INDEX_RESULTS", "MEASURE_RECORDS", "drop_records", "index_results", "measure_records"]
+
+
+INDEX_RESULTS = Transition(
+    name="index_results", keys=("base",), args=("task", "ttl_ms", "bytes", "names"), idempotent=False
+)
+
+
+def index_results(keys: QueueKeys, task: str, names: Iterable[str], *, size: int, ttl_ms: int) -> Call[int]:
+    """Index up to 250 results or receipts of `size` bytes, and return the task's total.
+
+    Not safe to retry: they would be counted twice.
+    """
+    numbers = check_number("ttl_ms", ttl_ms), check_number("size", size, minimum=1)
+    return INDEX_RESULTS.for_queue(keys, (task.encode(), *numbers, " ".join(names).encode()), decode_count_reply)
+
+
+MEASURE_RECORDS = Transition(name="measure_records", keys=("base",), args=("budget",), optional_args=1, idempotent=True)
+
+
+def measure_records(keys: QueueKeys, *, budget: int | None = None) -> Call[QueueMemory]:
+    """Estimate the size of a shard's records. Read-only, unless it is given a budget to store. Safe to retry."""
+    args = () if budget is None else (check_number("budget", budget, minimum=1),)
+    return MEASURE_RECORDS.for_queue(keys, args, _decode_memory)
+
+
+def _decode_memory(reply: Reply) -> QueueMemory:
+    match reply:
+        case [*sizes, int(budget), int(dropped), list(tasks)] if (
+            len(sizes) == len(RETAINED_KINDS) and not len(tasks) % 2
+        ):
+            by_kind = dict(zip(RETAINED_KINDS, map(decode_count_reply, sizes), strict=True))
+            by_task = dict(zip(map(decode_text, tasks[::2]), map(decode_count_reply, tasks[1::2]), strict=True))
+            return QueueMemory(by_kind, by_task, budget or None, dropped)
+    raise MalformedReplyError
+
+
+DROP_RECORDS = Transition(name="drop_records", keys=("base",), args=("kind", "keep_bytes", "skip"), idempotent=True)
+
+
+def drop_records(keys: QueueKeys, kind: RetainedKind, *, keep_bytes: int, skip: int = 0) -> Call[Dropped]:
+    """Drop a batch of the oldest records of a kind that exceed `keep_bytes`. Safe to retry."""
+    if kind not in RETAINED_KINDS:
+        raise InvalidOptionError("kind", kind, f"one of {', '.join(RETAINED_KINDS)}")
+    args = (kind.encode(), check_number("keep_bytes", keep_bytes), check_number("skip", skip))
+    return DROP_RECORDS.for_queue(keys, args, _decode_dropped)
+
+
+def _decode_dropped(reply: Reply) -> Dropped:
+    match reply:
+        case [int(count), int(skip)]:
+            return Dropped(count, skip)
+    raise MalformedReplyError

@@ -1,0 +1,26 @@
+-- See history_records. The minutes of the last 25 hours are measured and dropped by the hour. The hourly totals stay.
+--@use now_ms
+--@use hash_bytes
+local function chart_records(base)
+  local current, hours, total = math.floor(now_ms() / 60000), {}, 0
+  for last = current - 1440, current, 60 do
+    local keys = {}
+    for i = 1, 60 do
+      keys[i] = string.format('%sseries:m%d', base, last - i + 1)
+    end
+    local count, size = redis.call('EXISTS', unpack(keys)), 0
+    for i = 1, count > 0 and 60 or 0 do
+      size = size > 0 and size or hash_bytes(keys[i]) * count
+    end
+    hours[#hours + 1], total = { keys = keys, size = size }, total + size
+  end
+  return total, function(excess)
+    local dropped = 0
+    for _, hour in ipairs(hours) do
+      if excess > 0 and hour.size > 0 then
+        dropped, excess = dropped + redis.call('DEL', unpack(hour.keys)), excess - hour.size
+      end
+    end
+    return dropped
+  end
+end

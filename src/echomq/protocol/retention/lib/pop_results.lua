@@ -1,0 +1,25 @@
+-- Remove the oldest entries of a task's index of results for as long as `accept(expires_at, bytes, names)` is true, but
+-- at most `limit`. Returns the size of those that remain. Its first write is allowed at maxmemory.
+--@use format_int
+local function pop_results(base, task, limit, accept)
+  local list_key, sizes_key, count = base .. 'results:' .. task, base .. 'results', 0
+  local size = tonumber(string.match(redis.call('HGET', sizes_key, task) or '', '^%d+$') or 0)
+  for i = 0, limit - 1 do
+    local entry = redis.call('LRANGE', list_key, i, i)[1]
+    local expires_at, bytes, names = string.match(entry or '', '^(%d+) (%d+) (.*)$')
+    if not entry then
+      size = 0
+    end
+    if not entry or (names and not accept(tonumber(expires_at), tonumber(bytes), names)) then
+      break
+    end
+    count, size = i + 1, math.max(size - (bytes or 0), 0)
+  end
+  redis.call('LTRIM', list_key, count, -1)
+  if size > 0 then
+    redis.call('HSET', sizes_key, task, format_int(size))
+  else
+    redis.call('HDEL', sizes_key, task)
+  end
+  return size
+end

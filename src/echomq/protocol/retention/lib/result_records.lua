@@ -1,0 +1,32 @@
+-- See history_records. The task with the most bytes loses its oldest results. Also returns `[task, bytes, ...]`.
+--@use try_read
+--@use now_ms
+--@use pop_results
+local function result_records(base)
+  local stored, by_task, total, largest, largest_size = try_read('HGETALL', base .. 'results') or {}, {}, 0, nil, 0
+  for i = 1, math.min(#stored, 2000), 2 do
+    local task, size = stored[i], tonumber(string.match(stored[i + 1], '^%d+$'))
+    local newest = (try_read('LRANGE', base .. 'results:' .. task, -1, -1) or {})[1]
+    if size and tonumber(string.match(newest or '', '^%d+') or 0) > now_ms() then
+      by_task[#by_task + 1], by_task[#by_task + 2], total = task, size, total + size
+      if size > largest_size then
+        largest, largest_size = task, size
+      end
+    end
+  end
+  return total, function(excess)
+    local dropped = 0
+    pop_results(base, largest, 10, function(_, bytes, names)
+      if excess <= 0 then
+        return false
+      end
+      for name in string.gmatch(names, '%S+') do
+        redis.call('DEL', #name == 9 and base .. 'receipts:' .. name or base .. 'job:' .. name .. ':result')
+        dropped = dropped + 1
+      end
+      excess = excess - bytes
+      return true
+    end)
+    return dropped
+  end, by_task
+end

@@ -1,0 +1,45 @@
+-- measure_records: Estimate the memory that each kind of record takes.
+--
+-- Keys:
+--   base      the queue's key prefix
+-- Args:
+--   [budget]  the caller's [retention budget](history.md#retention-budget) in bytes, to store for monitoring
+-- Reply:
+--   `[history, charts, workflows, results, dead, budget, dropped, [task, bytes, ...]]`: five sizes, the stored budget or 0, the number of dead jobs dropped so far, and the results by task
+--
+-- With a budget, the estimates that need samples are stored too, and reused while they cannot have changed much.
+--@use parse_int
+--@use parse_counter
+--@use format_int
+--@use now_ms
+--@use try_read
+--@use history_records
+--@use chart_records
+--@use workflow_records
+--@use result_records
+--@use dead_records
+
+local base, state_key = base_key, base_key .. 'retention'
+local given = budget and parse_int('budget', budget, 1)
+local stored, dropped, last_charts, last_dead =
+  unpack(redis.call('HMGET', state_key, 'budget', 'dropped_dead', 'charts', 'dead'))
+
+local function reuse(last, version)
+  return given and tonumber(string.match(last or '', '^' .. version .. '(%d+)$') or '')
+end
+
+local period = format_int(math.floor(now_ms() / 600000)) .. ' '
+local dead_version = period .. (try_read('ZCARD', base .. 'dead') or 0) .. ' '
+local charts = reuse(last_charts, period) or chart_records(base)
+local dead = reuse(last_dead, dead_version) or dead_records(base)
+local new_charts, new_dead = period .. format_int(charts), dead_version .. format_int(dead)
+local history, workflows, results, _, by_task = history_records(base), workflow_records(base), result_records(base)
+if given and (budget ~= stored or new_charts ~= last_charts or new_dead ~= last_dead) then
+  -- HDEL first: it is allowed at maxmemory, and so is every write after the first.
+  redis.call('HDEL', state_key, 'budget')
+  redis.call('HSET', state_key, 'budget', budget, 'charts', new_charts, 'dead', new_dead)
+end
+return {
+  history, charts, workflows, results, dead, given or parse_counter(stored or '0') or 0,
+  parse_counter(dropped or '0') or 0, by_task,
+}
