@@ -54,7 +54,6 @@ __all__ = [
     "JobTimeoutError",
     "LifespanError",
     "NoPermissionError",
-    "NodeIdsExhaustedError",
     "NodeLeaseExpiredError",
     "NotCommittedError",
     "NotEnoughReplicasError",
@@ -282,21 +281,6 @@ class ClockOutOfRangeError(EchoMQError):
             " (September 2093). Correct the clock."
         )
         self.unix_ms = unix_ms
-
-
-class NodeIdsExhaustedError(EchoMQError):
-    """All 1024 node ids are leased.
-
-    Attributes:
-        retry_after_ms: Time until the next lease can expire.
-    """
-
-    def __init__(self, retry_after_ms: int) -> None:
-        super().__init__(
-            f"All 1024 node ids are leased. Retry in {retry_after_ms} ms, enqueue from fewer processes, or pass your"
-            " own job ids."
-        )
-        self.retry_after_ms = retry_after_ms
 
 
 # Error replies

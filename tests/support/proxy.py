@@ -34,13 +34,18 @@ class FaultProxy:
         """Resume forwarding. As after a real partition, stalled data is delivered even if its sender has given up."""
         self._is_open.set()
 
+    def fail_over(self) -> None:
+        """Forward new connections again. The stalled ones stay silent, as if their host had vanished."""
+        self._is_open = threading.Event()
+        self._is_open.set()
+
     def close(self) -> None:
         self._listener.shutdown(socket.SHUT_RDWR)
         self._acceptor.join()
         self._listener.close()
         self.cut()
-        self.restore()
         for link in self._links:
+            link.is_open.set()
             link.thread.join()
 
     def _accept(self) -> None:
@@ -61,7 +66,7 @@ class _Link:
 
     def __init__(self, client: socket.socket, unix_path: str, is_open: threading.Event) -> None:
         self._client, self._server = client, socket.socket(socket.AF_UNIX)
-        self._is_open = is_open
+        self.is_open = is_open
         self._is_reset = False
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.thread = threading.Thread(target=self._run, args=(unix_path,))
@@ -87,9 +92,9 @@ class _Link:
 
     def _copy(self, source: socket.socket, target: socket.socket) -> None:
         with contextlib.suppress(OSError):
-            while (data := source.recv(65536)) and self._is_open.wait() and not self._is_reset:
+            while (data := source.recv(65536)) and self.is_open.wait() and not self._is_reset:
                 target.sendall(data)
-        self._is_open.wait()
+        self.is_open.wait()
         if target is self._server or not self._is_reset:
             with contextlib.suppress(OSError):
                 target.shutdown(socket.SHUT_WR)

@@ -16,6 +16,7 @@ __all__ = [
     "closest_name",
     "did_you_mean",
     "ellipsize",
+    "format_bytes",
     "format_duration_ms",
     "format_rough_duration",
     "pluralize",
@@ -69,6 +70,14 @@ def format_rough_duration(seconds: int) -> str:
         if count or parts:
             parts.append(f"{count}{unit}" if count else "")
     return " ".join(filter(None, parts[:2])) or "0s"
+
+
+def format_bytes(count: int) -> str:
+    """Format a size, as in `1.5 MiB`."""
+    for unit, factor in (("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10)):
+        if count >= factor:
+            return f"{count / factor:,.{1 if count < 10 * factor else 0}f} {unit}"
+    return f"{count} B"
 
 
 def ellipsize(text: str, width: int) -> str:

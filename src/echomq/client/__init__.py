@@ -43,6 +43,7 @@ from echomq.client.records.limits import LaneLimitInfo, QueueLimitInfo, TaskLimi
 from echomq.client.records.outline import Stage, WorkflowOutline
 from echomq.client.records.search import ErrorGroup, ErrorSummary, JobScan, ListedJob
 from echomq.protocol.events import EventType, QueueEvent
+from echomq.protocol.retention.records import QueueMemory
 from echomq.protocol.shared.records import Election
 
 __all__ = [
@@ -91,6 +92,7 @@ __all__ = [
     "QueueEvent",
     "QueueInfo",
     "QueueLimitInfo",
+    "QueueMemory",
     "RunningJob",
     "Schedules",
     "SharedState",

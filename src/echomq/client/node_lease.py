@@ -10,7 +10,8 @@ The server can lose leases through FLUSHALL, a restart or a failover, and then h
 random node ids to make this unlikely, and switch to another one if a newly minted job id turns out to exist.
 
 In a cluster, one node grants all leases. While it is down, a process keeps its node id, or picks a random one, without
-a lease, and relies on the same collision check. It asks for a lease again whenever a renewal would be due.
+a lease, and relies on the same collision check. It asks for a lease again whenever a renewal would be due. The
+same applies if all node ids are leased, usually to short-lived processes that no longer mint.
 """
 
 import os
@@ -27,7 +28,6 @@ from echomq.errors import (
     ClockOutOfRangeError,
     DisconnectedError,
     EchoMQError,
-    NodeIdsExhaustedError,
     ReentrantCallError,
 )
 from echomq.protocol import NodeLeased, NodeNotHeld, NodeReturned, NoNodeAvailable
@@ -144,25 +144,19 @@ class NodeIdLease:
         return state.request(logical_ms, lease_ms=self._lease_ms, monotonic_ms=self._clock.monotonic_ms())
 
     def accept(self, request: LeaseRequest, verdict: NodeLeased | NoNodeAvailable) -> None:
-        """Apply the verdict of a request. It is ignored if the node id was dropped in the meantime.
-
-        Raises:
-            NodeIdsExhaustedError: All node ids are leased.
-        """
+        """Apply the verdict of a request. It is ignored if the node id was dropped in the meantime."""
         match verdict:
             case NodeLeased(node_id, after_ms, mark_ms):
                 self._state.apply(
                     request, node_id, after_ms=after_ms, mark_ms=mark_ms, renew_at_ms=mark_ms - self._lease_ms // 2
                 )
-            case NoNodeAvailable(retry_after_ms):
-                error = NodeIdsExhaustedError(retry_after_ms)
-                self.fail(request, error)
-                raise error
+            case NoNodeAvailable():
+                self.proceed_unleased(request)
             case _:
                 assert_never(verdict)
 
     def proceed_unleased(self, request: LeaseRequest | None = None) -> None:
-        """Allow minting for one lease duration, because a request got no reply or the caller cannot wait for one."""
+        """Allow minting for one lease duration, because a request got no lease or the caller cannot wait for one."""
         state = self._state
         mark_ms = min(state.minter.logical_time_ms(self._clock.unix_ms()) + self._lease_ms, MAX_ID_TIMESTAMP_MS)
         state.apply(request, None, after_ms=0, mark_ms=mark_ms, renew_at_ms=mark_ms - self._lease_ms // 2)

@@ -12,7 +12,7 @@ import ssl
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import Final, Literal
 
 from msgspec import Struct
@@ -22,6 +22,7 @@ from echomq._utils.aio import run_in_thread
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
+from echomq.client.breaker import CircuitBreaker
 from echomq.client.connections import (
     AsyncConnectionManager,
     ServerAddress,
@@ -32,6 +33,7 @@ from echomq.client.registrar import QueueRegistrar
 from echomq.client.results.async_waiter import AsyncResultWaiter
 from echomq.client.results.sync_waiter import SyncResultWaiter
 from echomq.client.server_clock import ServerClock
+from echomq.connector.address import parse_endpoint
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.connector.aio.pubsub import AsyncPubSub
@@ -121,6 +123,7 @@ class Session:
             self.sync_writer = SyncConnectionManager(address, writer_options)
         self.registrar = QueueRegistrar(self.sync)
         self.retry_timeout_s = policy.retry_timeout_s
+        self.breaker = CircuitBreaker(self._probe)
         self.retry_log = LogThrottle(initial=5, maximum=60)
         self.server_clock = ServerClock(self.aio, self.sync, clock=clock)
         self.shard_layouts: dict[str, ShardLayout] = {}
@@ -132,6 +135,8 @@ class Session:
         self.subscribed_until: dict[str, float] = {}
         # By task and queue, the monotonic time at which a producer next checks that it may enqueue by name.
         self.references_due_at: dict[tuple[str, str], float] = {}
+        # The monotonic time before which a producer does not look for records to drop on a full server again.
+        self.make_room_at = 0.0
         self.is_simulated = fakes is not None
         self.is_closed = False
         # Each waiter is listed with the key that its subscription follows, because addresses change in a failover.
@@ -144,11 +149,15 @@ class Session:
         connector = self.aio.existing_connector
         return connector is not None and connector.is_connected
 
-    @property
-    def has_discovery(self) -> bool:
-        """Whether the running event loop's connector follows a Sentinel or Cluster deployment."""
-        connector = self.aio.existing_connector
-        return connector is not None and connector.has_discovery
+    @cached_property
+    def can_fail_over(self) -> bool:
+        """Whether the server is reached over a network, where even a single address may lead to a promoted replica."""
+        url = self.address.url
+        return url is not None and not self.is_simulated and parse_endpoint(url).seeds[0].unix_path is None
+
+    def _probe(self) -> None:
+        if self.address.url is not None and not self.is_simulated:  # The next call restarts an embedded server.
+            SyncConnector.connect(self.sync.resolve_options()).close()
 
     def is_ready(self, timeout_ms: int) -> bool:
         """Return whether the server replies to PING in time.

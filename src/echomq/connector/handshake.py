@@ -233,6 +233,8 @@ def _raise_if_rejected(reply: ErrorReply) -> None:
 def _raise_if_transient(reply: ErrorReply) -> None:
     if reply.code in _TRANSIENT_CODES:
         raise ServerNotReadyError(reply.text)
+    if "max number of clients" in reply.text:
+        raise ServerNotReadyError("it is at its connection limit: raise `maxclients`, or run fewer processes")
 
 
 def _auth_message(reply: str) -> str:

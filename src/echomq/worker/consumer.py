@@ -50,6 +50,7 @@ from echomq.worker.services.lease_keeper import LeaseKeeper
 from echomq.worker.services.maintenance import Maintenance, RecoveryWindow
 from echomq.worker.services.notices import NoticeReader
 from echomq.worker.services.recovery import JobRecovery
+from echomq.worker.services.retention import RetentionKeeper
 from echomq.worker.services.scheduler import ScheduleFilter, Scheduler
 from echomq.worker.services.workflows import WorkflowPump
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport, ShutdownReportBuilder
@@ -75,6 +76,7 @@ class QueueConsumer:
         slots: This queue's share of the worker's slots.
         tasks: The tasks that are expected in the queue.
         heartbeat: The worker's heartbeat, which `ConsumerSet` starts and stops.
+        retention: Is told what finished jobs leave on the server.
         outage: Logs connection failures.
         schedule_filter: Selects the schedules to fire.
         job_limit: The worker's `max_jobs` limit, if any.
@@ -100,6 +102,7 @@ class QueueConsumer:
         slots: SlotAllocation,
         tasks: Collection[TaskDefinition],
         heartbeat: Heartbeat,
+        retention: RetentionKeeper,
         outage: OutageLogger,
         schedule_filter: ScheduleFilter | None,
         job_limit: JobLimit | None,
@@ -112,6 +115,7 @@ class QueueConsumer:
         self._options = options
         self._clock = clock
         self._heartbeat = heartbeat
+        self._retention = retention
         self._isolation = resources.isolation
         self._task_summary = task_summary
         self._draining = asyncio.Event()
@@ -279,12 +283,15 @@ class QueueConsumer:
         self._fetcher.job_scheduled(delay_ms)
 
     def jobs_completed(self, jobs: Sequence[ActiveJob]) -> None:
-        """Run the jobs' hooks."""
+        """Count what the jobs have stored, and run their hooks."""
+        self._retention.record_completed(self.queue.jobs.keys, jobs)
         for hooks in self.executor.hooks.dispatch_success(jobs):
             hooks.add_done_callback(lambda _: self.run_queue.wake_fetcher())
 
     def job_failed(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> None:
-        """Run the job's hooks."""
+        """Count a dead job's size, and run the job's hooks."""
+        if is_dead:
+            self._retention.record_dead(job)
         if (hooks := self.executor.hooks.dispatch_failure(job, action, is_dead=is_dead)) is not None:
             hooks.add_done_callback(lambda _: self.run_queue.wake_fetcher())
 

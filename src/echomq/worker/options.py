@@ -26,6 +26,12 @@ _MIN_DURATIONS_MS: Final = {
     "batch_window": 0,
     "report_interval": 10,
 }
+_MIN_OPTIONAL_NUMBERS: Final = {
+    "process_pool_size": 1,
+    "max_jobs_per_child": 1,
+    "max_process_memory_bytes": 1,
+    "retention_bytes": 1024 * 1024,
+}
 _MIN_OPTIONAL_DURATIONS_MS: Final = {
     "failover_grace": 0,
     "result_ttl": 1,
@@ -49,8 +55,8 @@ class WorkerOptions:
         lease: How long a job stays reserved without a heartbeat, from 0.3 seconds to one week. If the worker is
             killed, its jobs run again after this time. Leases are renewed, so this does not limit a job's run time.
         failover_grace: How long a job keeps running after its lease has expired if the server is unavailable, so that
-            it survives a failover. Any value above 0 also covers slot migrations of any length. None uses 60 seconds
-            with Sentinel or Cluster, and 0 with a single address.
+            it survives a failover. Any value above 0 also covers slot migrations of any length. None uses 60 seconds,
+            or 0 with the embedded server or a Unix socket.
         poll_interval: How long an idle worker blocks on the server before it fetches again. New jobs wake the worker
             immediately, so this only bounds the delay after a missed wake-up. It is multiplied by the number of queues,
             or by up to 6 for sharded queues.
@@ -66,7 +72,10 @@ class WorkerOptions:
         reap_interval: How often a busy worker recovers jobs whose lease has expired.
         promote_interval: How often a busy worker makes due jobs pending.
         schedule_interval: How often a busy worker checks for new or changed schedules.
-        purge_dead_after: Delete jobs that have been dead for this long, by default 90 days. None keeps them.
+        purge_dead_after: Delete jobs that have been dead for this long, by default 90 days. None keeps them,
+            even beyond `retention_bytes`.
+        retention_bytes: How much of a server's memory the history, charts, finished workflows, results and dead jobs
+            of all queues may take, at least 1 MiB. None uses a third of it, or 64 MiB if the server hides its size.
         purge_interval: How often to check for dead jobs and unused unique keys to delete.
         maintenance_batch_size: Maximum number of jobs or schedules per maintenance call, from 1 to 1,000.
         batch_window: How long acknowledgements and fetches may be delayed to form a larger batch. 0 disables the delay,
@@ -100,6 +109,7 @@ class WorkerOptions:
     promote_interval: Duration = 0.5
     schedule_interval: Duration = 0.5
     purge_dead_after: Duration | None = DEFAULT_PURGE_DEAD_AFTER
+    retention_bytes: int | None = None
     purge_interval: Duration = 60
     maintenance_batch_size: int = 100
     batch_window: Duration = 0.002
@@ -130,9 +140,9 @@ class WorkerOptions:
         check_number("max_attempts", self.max_attempts, minimum=1)
         check_number("max_crashes", self.max_crashes, minimum=1)
         check_number("maintenance_batch_size", self.maintenance_batch_size, minimum=1, maximum=MAX_BATCH_SIZE)
-        for name in ("process_pool_size", "max_jobs_per_child", "max_process_memory_bytes"):
+        for name, minimum in _MIN_OPTIONAL_NUMBERS.items():
             if (value := getattr(self, name)) is not None:
-                check_number(name, value, minimum=1)
+                check_number(name, value, minimum=minimum)
         if not isinstance(self.record_metrics, bool):
             raise InvalidOptionError("record_metrics", self.record_metrics, "True or False")
         if not isinstance(self.name, str | None):

@@ -52,6 +52,7 @@ from echomq.worker.services.declarations import Declarations
 from echomq.worker.services.heartbeat import Heartbeat
 from echomq.worker.services.maintenance import warn_about_eviction
 from echomq.worker.services.outbox import OutboxRelays
+from echomq.worker.services.retention import RetentionKeeper
 from echomq.worker.services.stacks import StackReader
 from echomq.worker.shards import list_shards, poll_scale
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport
@@ -474,7 +475,9 @@ class Worker:
         pool_size = options.concurrency if resources.processes is None else resources.processes.size
         deadlocks = DeadlockDetector(concurrency=options.concurrency, pool_size=pool_size)
         stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(deadlocks))  # The jobs inherit this context.
-        consumers = self._create_consumers(resources, weights, outage, heartbeat, deadlocks)
+        retention = RetentionKeeper(app.session, app.namespace, options, self._stats, rng=self._rng, outage=outage)
+        await stack.enter_async_context(retention.run())
+        consumers = self._create_consumers(resources, weights, outage, heartbeat, deadlocks, retention=retention)
         self._stacks = StackReader(consumers.running_jobs, processes)
 
         def set_capacity(concurrency: int, is_paused: bool) -> None:  # noqa: FBT001 - called by the event loop
@@ -519,6 +522,8 @@ class Worker:
         outage: OutageLogger,
         heartbeat: Heartbeat,
         deadlocks: DeadlockDetector,
+        *,
+        retention: RetentionKeeper,
     ) -> ConsumerSet:
         app, options, is_raw = self._app, resources.options, self._raw_invoker is not None
         shards = list_shards(app, weights)
@@ -538,6 +543,7 @@ class Worker:
                 slots=slots,
                 tasks=[] if is_raw else _expected_tasks(app, queue),
                 heartbeat=heartbeat,
+                retention=retention,
                 outage=outage,
                 schedule_filter=schedule_filters[queue, shard],
                 job_limit=self._job_limit,

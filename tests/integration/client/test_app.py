@@ -150,11 +150,11 @@ def test_reply_timeout_limits_the_wait_for_an_unreachable_server() -> None:
         @app.task(queue="absent")
         def task() -> None: ...
 
-        for attempts in (1, 2, 3):
+        for _ in range(3):  # The circuit breaker answers the later calls.
             with pytest.raises(ConnectionFailedError):
                 task.enqueue()
             (node,) = app.session.sync.connector()._nodes.values()
-            assert node.backoff.failures == attempts
+            assert node.backoff.failures == 1
 
 
 def test_url_from_argument_options_or_environment(server: RealServer) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.node_lease import LEASE_WAIT_MS, LeaseRequest, NodeIdLease
-from echomq.errors import ClockOutOfRangeError, DisconnectedError, NodeIdsExhaustedError, NodeLeaseExpiredError
+from echomq.errors import ClockOutOfRangeError, DisconnectedError, NodeLeaseExpiredError
 from echomq.protocol import NoNodeAvailable
 from echomq.protocol.ids import EPOCH_MS, MAX_ID_TIMESTAMP_MS, JobId
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
@@ -73,10 +73,7 @@ def test_expired_node_id_is_reused_above_its_high_water_mark(clock: FakeClock, d
     for holder in holders:
         acquire(holder, database)
     late = NodeIdLease(clock=clock)
-    request = expect_request(late)
-    with pytest.raises(NodeIdsExhaustedError) as caught:
-        late.accept(request, database.run(request.call))
-    assert 0 < caught.value.retry_after_ms <= LEASE_MS
+    assert isinstance(database.run(expect_request(NodeIdLease(clock=clock)).call), NoNodeAvailable)
     mark_ms = clock.now_ms + LEASE_MS
     database.advance(LEASE_MS)
     acquire(late, database)
@@ -127,13 +124,6 @@ def test_fixed_node_id_is_never_leased_or_released(clock: FakeClock) -> None:
     assert holder.prepare() is None
     assert holder.mint().node == 7
     assert holder.release() is None
-
-
-def test_exhaustion_reports_retry_delay() -> None:
-    holder = NodeIdLease()
-    request = expect_request(holder)
-    with pytest.raises(NodeIdsExhaustedError, match="1234 ms"):
-        holder.accept(request, NoNodeAvailable(1234))
 
 
 def test_concurrent_callers_wait_for_one_request(clock: FakeClock, database: MemoryDatabase) -> None:

@@ -37,10 +37,16 @@ LEASE_MS = 60_000
 
 
 class ConsistentLanes:
-    """Stands in for the connection on which maintenance checks the lanes."""
+    """Stands in for the connection on which maintenance checks the lanes and applies the retention budget."""
 
     async def run(self, call: Call[object]) -> object:
         return call.decode([b"indexed", b"", 0] if call.transition.name == "index_lanes" else [b"recounted", []])
+
+    async def run_all(self, calls: list[Call[object]]) -> list[int]:
+        return [0] * len(calls)
+
+    async def primaries(self) -> list[object]:
+        return []
 
 
 class FakeApp:
@@ -50,8 +56,8 @@ class FakeApp:
     keys = QueueKeys("q")
 
     server = "valkey://here:1/0"
-    server_clock = None
-    has_discovery = False
+    server_clock = namespace = None
+    can_fail_over = False
     aio = ConsistentLanes()
 
     def __init__(self, clock: FakeClock) -> None:

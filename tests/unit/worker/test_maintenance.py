@@ -139,7 +139,7 @@ async def test_reap_waits_after_startup_and_after_a_gap_in_replies(gap_ms: int, 
     assert await harness.maintenance.catch_up()
     harness.clock.now_ms += gap_ms
     assert await harness.maintenance.catch_up() != is_postponed
-    harness.clock.now_ms += 2_000
+    harness.clock.now_ms += 7_000
     assert await harness.maintenance.catch_up()
 
 

@@ -7,10 +7,12 @@ missing ones are sent, because the server accepts an id again once its job has c
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq.client._sync.retention import SyncRetention
 from echomq.client.connections import SyncConnectionManager
 from echomq.client.node_lease import CLUSTER_LEASE_TIMEOUT_MS, LeaseUnreachableError
 from echomq.client.records.retries import PendingEnqueue, Presence
@@ -22,6 +24,7 @@ from echomq.errors import (
     DisconnectedError,
     EchoMQError,
     OutcomeUnknownError,
+    OutOfMemoryError,
     OverloadedError,
     ReadOnlyError,
 )
@@ -42,6 +45,8 @@ T = TypeVar("T")
 
 _INITIAL_DELAY_MS: Final = 25
 _MAX_DELAY_MS: Final = 250
+_MAX_ROOM_ROUNDS: Final = 8
+_ROOM_INTERVAL_S: Final = 5.0
 
 _log: Final = logging.getLogger("echomq.connector")
 
@@ -58,14 +63,25 @@ class SyncRetrier:
     def write(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls that can create their queues, and return a verdict or an exception for each, in order."""
         policy = calls[0].transition.retry
+        if policy != "never":
+            try:
+                self._check_breaker()
+            except DisconnectedError as refusal:
+                return [refusal] * len(calls)
         results = self.send(calls)
         if policy == "resend_missing" and select_batch_error(results) is not None:
             return self.resend_missing(calls, results)
+        for _ in range(_MAX_ROOM_ROUNDS if policy == "resend" else 0):
+            if not self._make_room(calls, results):
+                break
+            results = self.send(calls)
         for delay_s in self._delays() if policy == "resend" else ():
             if not self._should_retry(error := select_batch_error(results)):
                 break
             self._pause(delay_s, error)
             results = self.send(calls)
+        if policy != "never":
+            self._session.breaker.record(select_batch_error(results))
         self._address.was_reached |= select_batch_error(results) is None
         return results
 
@@ -89,12 +105,14 @@ class SyncRetrier:
 
     def retry(self, operation: Callable[[], T]) -> T:
         """Run an operation that an enqueue depends on and that is safe to retry."""
+        self._check_breaker()
         delays = self._delays()
         while True:
             try:
                 return operation()
             except EchoMQError as error:
                 if not self._should_retry(error) or (delay_s := next(delays, None)) is None:
+                    self._session.breaker.record(error)
                     raise
                 failure = error
             self._pause(delay_s, failure)
@@ -142,6 +160,10 @@ class SyncRetrier:
     def resend_missing(self, calls: Sequence[Call[T]], results: Sequence[T | EchoMQError]) -> list[T | EchoMQError]:
         """Retry the enqueues that have failed. A job that an earlier try has created is reported as new."""
         enqueues = [PendingEnqueue(call, result) for call, result in zip(calls, results, strict=True)]
+        for _ in range(_MAX_ROOM_ROUNDS):
+            if not self._make_room(calls, [enqueue.result for enqueue in enqueues]):
+                break
+            self._resend([enqueue for enqueue in enqueues if isinstance(enqueue.result, OutOfMemoryError)])
         for delay_s in self._delays():
             failed = [enqueue for enqueue in enqueues if self._should_retry(enqueue.result)]
             if not failed:
@@ -152,6 +174,7 @@ class SyncRetrier:
             self._pause(delay_s, failed[0].result)
             self._resend([enqueue for enqueue in failed if enqueue.unconfirmed is None])
             self._resend_unconfirmed([enqueue for enqueue in failed if enqueue.unconfirmed is not None])
+        self._session.breaker.record(select_batch_error([enqueue.result for enqueue in enqueues]))
         return [enqueue.outcome() for enqueue in enqueues]
 
     def _resend(self, enqueues: Sequence[PendingEnqueue]) -> None:
@@ -200,6 +223,23 @@ class SyncRetrier:
                     presences.append(Presence.OTHER_JOB if is_other else Presence.SAME_JOB)
         remaining = iter(presences)
         return [[next(remaining) for _ in sent] for _, sent in jobs_by_call]
+
+    def _make_room(self, calls: Sequence[Call[Any]], results: Sequence[object]) -> bool:
+        """Drop records of finished work if a full server has refused a call, and return whether that has freed any."""
+        refused = (call for call, result in zip(calls, results, strict=True) if isinstance(result, OutOfMemoryError))
+        if (call := next(refused, None)) is None or SYSTEM_CLOCK.monotonic() < self._session.make_room_at:
+            return False
+        with suppress(EchoMQError):  # The caller gets the first error.
+            keys = QueueKeys.from_key(call.keys[0])
+            if SyncRetention(self._connections, keys.namespace).make_room(keys.base):
+                _log.warning("The server is full, so history, charts or results were dropped to make room for jobs")
+                return True
+        self._session.make_room_at = SYSTEM_CLOCK.monotonic() + _ROOM_INTERVAL_S
+        return False
+
+    def _check_breaker(self) -> None:
+        if self._session.breaker.failure is not None:
+            SyncWaits.for_call(self._session.breaker.check)
 
     def _pause(self, delay_s: float, error: object) -> None:
         """Wait before a retry. Explains why callers are waiting, without logging a warning for each of them."""

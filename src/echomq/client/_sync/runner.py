@@ -60,8 +60,10 @@ class SyncSessionRunner:
     def run(self, call: Call[T]) -> T:
         """Run a call and return its verdict."""
         session, transition = self._sessions.current, call.transition
-        if transition.retry == "resend_missing" and not session.registrar.is_due(
-            call, started := SYSTEM_CLOCK.monotonic()
+        if (
+            transition.retry == "resend_missing"
+            and session.breaker.failure is None
+            and not session.registrar.is_due(call, started := SYSTEM_CLOCK.monotonic())
         ):
             try:  # Nearly every single enqueue ends here, without the lists of a pipeline.
                 verdict = session.sync_writer.run(call)

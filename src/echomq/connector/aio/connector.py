@@ -161,11 +161,6 @@ class AsyncConnector:
         """Whether any node has a live connection."""
         return any(node.connection is not None for node in self._nodes.values())
 
-    @property
-    def has_discovery(self) -> bool:
-        """Whether the connector follows a Sentinel or Cluster deployment. A plain URL must connect to find out."""
-        return self._router.is_dynamic
-
     def pubsub(self, key: bytes | None = None) -> AsyncPubSub:
         """Return a dedicated pub/sub connection to the owner of `key`, which is closed with this connector.
 

@@ -16,10 +16,10 @@ _DEFAULT_FAILOVER_GRACE_MS: Final = 60_000
 
 
 def failover_grace_ms(options: WorkerOptions, session: Session) -> int:
-    """Return how long a job may outlast its lease. This can change: a plain URL may turn out to be a cluster node."""
+    """Return how long a job may outlast its lease."""
     if options.failover_grace_ms is not None:
         return options.failover_grace_ms
-    return _DEFAULT_FAILOVER_GRACE_MS if session.has_discovery else 0
+    return _DEFAULT_FAILOVER_GRACE_MS if session.can_fail_over else 0
 
 
 class Lease(Struct, eq=False, gc=False):

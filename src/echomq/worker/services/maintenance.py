@@ -24,7 +24,7 @@ from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError, O
 from echomq.protocol.enqueue.calls import MAX_HOLD_MS
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.maintenance.calls import index_lanes, list_features, recount_lanes
+from echomq.protocol.maintenance.calls import index_lanes, list_features, recount_lanes, sweep_expired
 from echomq.protocol.search.calls import sweep_tags
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.options import WorkerOptions
@@ -50,7 +50,9 @@ _ACTIVE_JOBS_PER_INTERVAL: Final = 1_000
 _MAX_RECOUNT_INTERVALS: Final = 20
 
 _MIN_WINDOW_MS: Final = 1_000
-_MAX_WINDOW_MS: Final = 2_000
+_MAX_START_WINDOW_MS: Final = 2_000
+# If an endpoint was silent, another worker only reconnects after its current attempt has timed out.
+_MAX_WINDOW_MS: Final = 7_000
 _MAX_WINDOW_RESTARTS: Final = 3
 
 
@@ -79,7 +81,8 @@ class RecoveryWindow:
         self.is_reap_postponed = False
         self._clock = clock
         self._duration_ms = min(max(lease_ms // 2, _MIN_WINDOW_MS), _MAX_WINDOW_MS)
-        self._last_contact_ms = -inf if opens_at_start else clock.monotonic_ms()
+        self._last_contact_ms = clock.monotonic_ms()
+        self._opens_at_next_contact = opens_at_start
         self._closes_ms = -inf
         self._restarts = 0
 
@@ -90,7 +93,9 @@ class RecoveryWindow:
         if now_ms - self._last_contact_ms > self.max_gap_ms and self._restarts < _MAX_WINDOW_RESTARTS:
             self._closes_ms = now_ms + self._duration_ms
             self._restarts += self.is_reap_postponed
-        self._last_contact_ms = now_ms
+        elif self._opens_at_next_contact:
+            self._closes_ms = now_ms + min(self._duration_ms, _MAX_START_WINDOW_MS)
+        self._last_contact_ms, self._opens_at_next_contact = now_ms, False
 
     def request_reap(self) -> float:
         """Return how many milliseconds a reap has to wait, or 0 if it may run now."""
@@ -214,7 +219,9 @@ class Maintenance:
         recount = periodic("lane recount", lanes.recount, interval_ms=_SWEEP_INTERVAL_MS, is_suspended=lambda: True)
         mover = periodic("moves", self._finish_moves, interval_ms=_SWEEP_INTERVAL_MS, is_suspended=lambda: True)
         tags = periodic("tag sweep", self._sweep_tags, interval_ms=_SWEEP_INTERVAL_MS, is_suspended=lambda: True)
+        expiry = periodic("key expiry", self._sweep_expired, interval_ms=_SWEEP_INTERVAL_MS, is_suspended=lambda: True)
         self._checks = {
+            "expiries": [expiry],
             "gates": gates,
             "lanes": [recount],
             "tags": [tags],
@@ -231,7 +238,7 @@ class Maintenance:
         for service in prompt_services:
             service.trigger()
         indexer = periodic("lane index", lanes.index, interval_ms=_INDEX_INTERVAL_MS)
-        self.services += (*self._due_services, *prompt_services, indexer, mover, tags)
+        self.services += (*self._due_services, *prompt_services, indexer, mover, tags, expiry)
         if options.purge_dead_after_ms is not None:
             purge = partial(self._purge, options.purge_dead_after_ms)
             self.services.append(periodic("purge", purge, interval_ms=options.purge_interval_ms))
@@ -318,6 +325,10 @@ class Maintenance:
         call = sweep_tags(self._jobs.keys, recheck_ms=_TAG_RECHECK_MS, limit=self._batch_size)
         return BatchResult(moved=False, more=await self._session.aio.run(call) == self._batch_size)
 
+    async def _sweep_expired(self) -> BatchResult:
+        call = sweep_expired(self._jobs.keys, limit=self._batch_size)
+        return BatchResult(moved=False, more=await self._session.aio.run(call) == self._batch_size)
+
     async def _purge(self, age_ms: int) -> BatchResult:
         purged = await self._jobs.purge(age_ms=age_ms, limit=self._batch_size, after=self._purge_cursor)
         self._purge_cursor = purged.after
@@ -330,7 +341,7 @@ class Maintenance:
 async def warn_about_eviction(session: Session) -> None:
     """Warn if the server may evict jobs, waiting for it if it is down. Reads INFO, since managed servers block CONFIG.
 
-    The `volatile-*` policies are harmless to jobs, which have no expiry. In a cluster, only one primary is checked.
+    The `volatile-*` policies only evict records of the past. In a cluster, only one primary is checked.
     """
     info = None
     while info is None:

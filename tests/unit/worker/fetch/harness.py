@@ -132,7 +132,7 @@ class FetchHarness:
                 send_acks=AsyncMock(),
             ),
             status=FetchStatus(),
-            session=Mock(create_long_poll=self._new_long_poll, has_discovery=False),
+            session=Mock(create_long_poll=self._new_long_poll, can_fail_over=False),
             clock=self.clock,
             rng=FixedRandom(0.0),
             outage=OutageLogger(self.clock),

@@ -2,7 +2,6 @@
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from typing import Final, TypeVar
 
 from echomq._utils.validation import check_number
@@ -18,9 +17,8 @@ from echomq.client.records.activity import (
     task_stats,
     worker_info,
 )
-from echomq.errors import InvalidNameError
 from echomq.protocol.call import Call
-from echomq.protocol.keys import QueueKeys, check_queue, task_list_key, worker_key
+from echomq.protocol.keys import QueueKeys, check_queue, parse_registered, task_list_key, worker_key
 from echomq.protocol.monitoring.calls import (
     MAX_PERIODS_WITH_ALL_TASKS,
     list_queues,
@@ -142,11 +140,7 @@ class AsyncActivityReader:
         return [task_stats(name, task, records[name, task]) for name, task in sorted(records) if task != ALL_TASKS]
 
     async def _registered(self) -> list[QueueKeys]:
-        found = []
-        for name in await self._runner.run(list_queues()):
-            with suppress(InvalidNameError):  # Other client implementations may not validate names.
-                found.append(QueueKeys.from_key(b"emq:{%b}:" % name))
-        return found
+        return parse_registered(await self._runner.run(list_queues()))
 
     async def _select(self, queue: str | None, minutes: int) -> tuple[list[QueueKeys], range]:
         """Return the queues to read, and the last minutes on the server clock."""

@@ -41,6 +41,8 @@ from echomq.errors import EchoMQError, InvalidIdError
 from echomq.protocol import MiscountedLane
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
+from echomq.protocol.retention.calls import measure_records
+from echomq.protocol.retention.records import QueueMemory
 from echomq.protocol.search.calls import count_scheduled, estimate_jobs
 from echomq.protocol.search.records import ScheduledCounts
 from echomq.protocol.shards import ShardLayout
@@ -95,6 +97,11 @@ class AsyncInspector(AsyncActivityReader):
     async def queue_info(self, queue: str) -> QueueInfo:
         """Return a queue's settings and job counts, with two requests per shard. An unknown queue is empty."""
         return await (await self._backlog_reader(queue)).queue_info()
+
+    async def memory(self, queue: str) -> QueueMemory:
+        """Estimate the memory that a queue's history, charts, finished workflows, results and dead jobs take."""
+        calls = [measure_records(keys) for keys in (await self.layout(queue)).shards]
+        return QueueMemory.merge(await run_or_raise(self._runner, calls))
 
     async def backlog(self, queue: str) -> Backlog:
         """Return the last snapshot of `scan_backlog`. Takes two round trips per 500 lanes."""

@@ -20,6 +20,7 @@ from echomq.errors import (
     EchoMQError,
     NodeLeaseExpiredError,
     OutcomeUnknownError,
+    OutOfMemoryError,
     PartialEnqueueError,
     QueueFullError,
 )
@@ -84,9 +85,6 @@ class AsyncEnqueuer(AsyncQueueBase):
         """Return a new job id, leasing a node id from the server first if necessary.
 
         Ids are ascending within a process. Pass one to `enqueue` to make that call idempotent.
-
-        Raises:
-            NodeIdsExhaustedError: All 1024 node ids are leased by other processes.
         """
         return self._node_lease().try_mint() or await self._mint_with_lease(lambda lease: lease.mint())
 
@@ -354,7 +352,7 @@ class AsyncEnqueuer(AsyncQueueBase):
     async def _request_lease(self, lease: NodeIdLease, request: LeaseRequest) -> None:
         try:
             lease.accept(request, await self._runner.run(request.call))
-        except LeaseUnreachableError:
+        except (LeaseUnreachableError, OutOfMemoryError):  # The enqueue itself tries to make room.
             lease.proceed_unleased(request)
         except OutcomeUnknownError as error:
             # An orphaned lease just expires. The caller's job was certainly not sent.

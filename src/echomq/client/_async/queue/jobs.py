@@ -12,6 +12,7 @@ from echomq.client._async.queue.flows import AsyncFlowEnqueuer
 from echomq.client._async.queue.limits import AsyncLimitStore
 from echomq.client._async.queue.moves import find_moved, finish_moves
 from echomq.client._async.queue.reconcile import AsyncLaneIndexer, correct_counts
+from echomq.client._async.retention import shrink
 from echomq.client.records.audit import Actor
 from echomq.client.records.limits import QueueLimitInfo, TaskLimitInfo
 from echomq.errors import EchoMQError, UnexpectedReplyError, WrongTypeError
@@ -75,6 +76,7 @@ from echomq.protocol.notices.records import Notices, Subscription
 from echomq.protocol.queries.calls import browse, counts, get_job, get_state, logs, metrics
 from echomq.protocol.queues.calls import is_paused, obliterate, pause, resume
 from echomq.protocol.results.calls import get_result, read_history, watch_job, watch_many
+from echomq.protocol.retention.records import RetainedKind
 from echomq.protocol.shards import ShardLayout, merge_pages
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.states import COUNT_NAMES, CountName, JobState, SetName
@@ -281,6 +283,19 @@ class AsyncJobs(AsyncFlowEnqueuer):
             after: The `after` value of the previous batch.
         """
         return await self._run_on_only_shard(purge, age_ms=age_ms, limit=limit, after=after)
+
+    @audited("free_memory")
+    async def free_memory(self, kind: RetainedKind) -> None:
+        """Delete all records of one kind that `Inspector.memory` counts, apart from those that a guarantee needs.
+
+        Args:
+            kind: `history`, `charts`, `workflows`, `results` or `dead`.
+
+        Raises:
+            InvalidOptionError: The kind is something else.
+        """
+        for shard in await self.shards():
+            await shrink(self._runner.run, shard.keys, kind, 0)
 
     async def sweep_unique(self, *, recheck_ms: int = 600_000, limit: int = 100) -> int:
         """Free the unique keys of finished jobs, as workers do. Idempotent.

@@ -42,6 +42,8 @@ from echomq.errors import EchoMQError, InvalidIdError
 from echomq.protocol import MiscountedLane
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
+from echomq.protocol.retention.calls import measure_records
+from echomq.protocol.retention.records import QueueMemory
 from echomq.protocol.search.calls import count_scheduled, estimate_jobs
 from echomq.protocol.search.records import ScheduledCounts
 from echomq.protocol.shards import ShardLayout
@@ -96,6 +98,11 @@ class Inspector(SyncActivityReader):
     def queue_info(self, queue: str) -> QueueInfo:
         """Return a queue's settings and job counts, with two requests per shard. An unknown queue is empty."""
         return (self._backlog_reader(queue)).queue_info()
+
+    def memory(self, queue: str) -> QueueMemory:
+        """Estimate the memory that a queue's history, charts, finished workflows, results and dead jobs take."""
+        calls = [measure_records(keys) for keys in (self.layout(queue)).shards]
+        return QueueMemory.merge(run_or_raise(self._runner, calls))
 
     def backlog(self, queue: str) -> Backlog:
         """Return the last snapshot of `scan_backlog`. Takes two round trips per 500 lanes."""

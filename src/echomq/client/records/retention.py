@@ -1,0 +1,77 @@
+"""Decide how much of the server's memory the records of finished work may take, and which have to go. No I/O."""
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, NamedTuple, Self
+
+from echomq.protocol.retention.records import RETAINED_KINDS, QueueMemory, RetainedKind
+
+__all__ = ["WARNING_SHARE", "ServerMemory", "plan_for_budget", "plan_for_full_server"]
+
+_FALLBACK_BUDGET: Final = 64 * 1024 * 1024
+"""For a server that does not show its size."""
+
+WARNING_SHARE: Final = 1 / 3
+"""The share of the budget from which one kind is reported. No dead job is dropped before they take half of it."""
+
+_MIN_WORTH_FREEING: Final = 64 * 1024
+_RESERVED_SHARES: Final[Mapping[RetainedKind, float]] = {
+    "history": 0.1,
+    "charts": 0.05,
+    "workflows": 0.1,
+    "results": 0.25,
+    "dead": 0.5,
+}
+"""What each kind may keep in any case. Otherwise a year of dead jobs would leave no room for a single result."""
+
+
+class ServerMemory(NamedTuple):
+    """The bytes that a server has and uses, or 0 where it hides them."""
+
+    limit: int = 0
+    used: int = 0
+
+    @classmethod
+    def parse(cls, info: object) -> Self:
+        """Read the reply to `INFO memory`."""
+        fields = dict(re.findall(rb"^(\w+):(\d+)\r?$", info if isinstance(info, bytes) else b"", re.MULTILINE))
+        limit, machine, used = (
+            int(fields.get(name, 0)) for name in (b"maxmemory", b"total_system_memory", b"used_memory")
+        )
+        return cls(limit or machine, used)
+
+    @property
+    def default_budget(self) -> int:
+        """A third of the memory, which leaves the rest to waiting jobs and to the error of the estimates."""
+        return self.limit // 3 or _FALLBACK_BUDGET
+
+
+def plan_for_budget(shards: Sequence[QueueMemory], budget: int) -> dict[RetainedKind, int]:
+    """Return the bytes that any one shard of a server may keep, for each kind that has to shrink."""
+    excess = sum(sum(shard.sizes.values()) for shard in shards) - budget
+    return _plan(shards, excess, {kind: int(budget * share) for kind, share in _RESERVED_SHARES.items()})
+
+
+def plan_for_full_server(shards: Sequence[QueueMemory]) -> dict[RetainedKind, int]:
+    """Like `plan_for_budget`, but free half of the records. Dead jobs stay, because nobody has been warned."""
+    reserved: dict[RetainedKind, int] = {kind: 0 for kind in RETAINED_KINDS if kind != "dead"}
+    total = sum(shard.sizes[kind] for shard in shards for kind in reserved)
+    return _plan(shards, total // 2, reserved) if total >= _MIN_WORTH_FREEING else {}
+
+
+def _plan(shards: Sequence[QueueMemory], excess: int, reserved: Mapping[RetainedKind, int]) -> dict[RetainedKind, int]:
+    caps = {}
+    for kind, minimum in reserved.items():
+        sizes = [shard.sizes[kind] for shard in shards]
+        if (freed := min(excess, sum(sizes) - minimum)) > 0:
+            caps[kind] = _find_cap(sizes, sum(sizes) - freed)
+            excess -= freed
+    return caps
+
+
+def _find_cap(sizes: Iterable[int], total: int) -> int:
+    """Return the size to which the largest have to shrink, so that a quiet queue keeps its records."""
+    ordered = sorted(sizes, reverse=True)
+    while ordered[-1] * len(ordered) < total:
+        total -= ordered.pop()
+    return total // len(ordered)
