@@ -68,6 +68,7 @@ ON_ONE_JOB: Actions = {
 ON_MANY_JOBS: Actions = {
     "jobs.drain": lambda r: r.jobs.drain(**r.event.options),
     "jobs.purge": _purge,
+    "jobs.free_memory": lambda r: r.jobs.free_memory("dead"),
     "jobs.repair": lambda r: r.jobs.repair(),
     "lanes.drain": lambda r: r.lanes.drain(r.lane),
     "bulk.cancel": lambda r: r.app.abulk().cancel(r.selection),

@@ -46,7 +46,7 @@ _ACTION_GROUPS = (
     ("jobs.cancel",),
     ("jobs.cancel", "bulk.cancel"),
     ("jobs.remove",),
-    ("jobs.remove", "bulk.remove", "jobs.purge"),
+    ("jobs.remove", "bulk.remove", "jobs.purge", "jobs.free_memory"),
     ("jobs.reprocess", "bulk.retry"),
     ("bulk.retry",),
     ("jobs.promote_now", "jobs.reschedule", "bulk.run_now"),

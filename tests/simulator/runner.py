@@ -367,8 +367,8 @@ class _Simulation:
         self._start_worker(0)
         for _ in range(3):  # Each round of sweeps can leave work for the next, such as the tags of purged jobs.
             current_thread().block(0.2)
-            self._slots[0].frozen_until = self._kernel.now + 8 * _DAY
-            current_thread().block(8 * _DAY)
+            self._slots[0].frozen_until = self._kernel.now + 12 * _DAY  # The receipt of a move is kept for 30.
+            current_thread().block(12 * _DAY)
 
     async def _obliterate(self) -> None:
         await asyncio.sleep(0.1)  # The last commands of the workers are still under way.

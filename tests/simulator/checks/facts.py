@@ -19,7 +19,7 @@ IDLE_PUMP = 17.0
 
 WORKFLOWS = ("chain", "group", "chord", "optional", "always", "on_error")
 CANCELS = ("jobs.cancel", "bulk.cancel", "workflows.cancel", "workflows.delete")
-REMOVALS = ("jobs.remove", "bulk.remove", "jobs.drain", "lanes.drain", "jobs.purge")
+REMOVALS = ("jobs.remove", "bulk.remove", "jobs.drain", "lanes.drain", "jobs.purge", "jobs.free_memory")
 DELETIONS = (*CANCELS, *REMOVALS)
 REVIVALS = ("jobs.reprocess", "bulk.retry", "workflows.retry")
 RESCHEDULES = ("jobs.promote_now", "jobs.reschedule", "bulk.run_now", *REVIVALS)
@@ -240,6 +240,11 @@ class Facts:
             return not is_bounded and not self.is_disturbed(0, enqueue.end, "producer")
         is_direct = enqueue.route != "schedule" and enqueue.route not in WORKFLOWS
         return is_direct and not self.is_disturbed(enqueue.start, enqueue.end, "producer")
+
+    def may_be_diverted(self, enqueue: Enqueue) -> bool:
+        """Return whether an ordered job may have been stored behind rows of the outbox that a full queue holds up."""
+        earlier = [each for each in self.enqueues.values() if each.route == "outbox" and each.start < enqueue.start]
+        return bool(enqueue.declared.get("limit", {}).get("ordered")) and not all(map(self.is_certain, earlier))
 
     def may_be_resent(self, job: Job) -> bool:
         """Return whether a resend after a lost reply may have created the job again after its end."""

@@ -46,7 +46,8 @@ def ready_jobs_start_promptly(facts: Facts) -> Iterator[str]:
         # A batch that finds no free slot is released, and fills again in another worker.
         longest = _MAX_IDLE + 2 * max(map(batch_wait, facts.plan.tasks.values()))
         for due, until in _waits(facts, job):
-            if until - due > longest:
+            is_first = not any(run.start < until for run in job.runs)
+            if until - due > longest and not (is_first and facts.may_be_diverted(job.origin)):
                 reasons = [*general, *_settings(facts, job), *_limit(facts, job, until), *_predecessors(facts, job)]
                 for start, end in _gaps(due, until, reasons):
                     if end - start > longest:

@@ -29,10 +29,11 @@ _RULE_LIFETIME = 50
 _SETTINGS = re.compile(
     r"\{emq\}:(version|audit|queues|nodes|node_owners|workers|declarations|releases|declarers|markers:.*)"
     r"|emq:\{.*\}:(meta|metrics:.*|gate_rules|lua_only|g?backlog|glimit|gweight|gdefaults|grate|rota|wake|moved_to"
-    r"|workflows:(sent|received))"
+    r"|retention|workflows:(sent|received))"
 )
 _SWEPT_LATER = re.compile(
-    r"emq:\{.*\}:(de:.*|job:.*:result|unique|tags.*|workflow.*|gates|gate:holders:.*|throttled|notices:.*)"
+    r"emq:\{.*\}:(de:.*|job:.*:result|unique|tags.*|workflow.*|gates|gate:holders:.*|throttled|notices:.*"
+    r"|expiries|(gate:)?bucket.*|gpauses|relayed:.*|moved_in:.*|handover:.*|results.*)"
 )
 
 
@@ -177,7 +178,9 @@ def _has_effect(facts: Facts, action: Action, job: Job, before: Listed, after: L
         has_step = any(step.end < action.start and step.kind == "step" for step in facts.steps[job.runs[0].serial])
         return after is not None or not has_step
     if name in DELETIONS:
-        return before.state == "active" or (after is not None) == (before.state == "dead" and name in CANCELS)
+        is_needed = job.origin.declared.get("limit", {}).get("ordered") or job.origin.route in WORKFLOWS
+        may_stay = before.state == "active" or (name == "jobs.free_memory" and is_needed)
+        return may_stay or (after is not None) == (before.state == "dead" and name in CANCELS)
     if after is None:
         return unique_key(job.origin) is not None  # It may have been superseded.
     if name in REVIVALS and before.state == "dead":

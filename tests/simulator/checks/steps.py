@@ -128,6 +128,10 @@ def workflows_end(facts: Facts) -> Iterator[str]:
 
 def _find_deadlocks(facts: Facts, event: Event) -> Iterator[str]:
     own = {call.number for call in event.calls}
+    if any(
+        job.underwent(("jobs.reprocess", "bulk.retry")) for job in facts.jobs.values() if job.origin.call.number in own
+    ):
+        return  # An operator has put a step in line behind its own handler.
     for snapshot in facts.snapshots:
         jobs = [(job, facts.gate(job.number, job.lane)) for job in snapshot.jobs.values() if job.number is not None]
         for job, gate in jobs if snapshot.is_settled else ():
