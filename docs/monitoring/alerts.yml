@@ -93,6 +93,15 @@ groups:
         annotations:
           summary: "Jobs in queue {{ $labels.queue }} have failed permanently in the last 15 minutes."
 
+      - alert: EchoMQRetentionFilling
+        expr: >-
+          sum by (job, kind) (max by (job, queue, kind) (echomq_queue_retained_bytes{kind=~"dead|results|workflows"}))
+          / on (job) group_left max by (job) (echomq_queue_retention_budget_bytes) > 1 / 3
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Records of the kind {{ $labels.kind }} may soon be dropped early. See `echomq queue memory`."
+
   - name: echomq-workers
     rules:
       - alert: EchoMQTaskFailing

@@ -8,7 +8,7 @@ from markupsafe import Markup, escape
 
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.redaction import redact
-from echomq._utils.text import ellipsize, format_rough_duration, pluralize
+from echomq._utils.text import ellipsize, format_bytes, format_rough_duration, pluralize
 
 __all__ = ["FILTERS", "clip", "duration", "label_cells", "number", "percent", "relative", "size", "split_error"]
 
@@ -51,12 +51,7 @@ def relative(moment: datetime, now: datetime) -> str:
 
 def size(byte_count: int | None) -> str:
     """Format a number of bytes."""
-    if byte_count is None:
-        return MISSING
-    for unit, factor in (("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10)):
-        if byte_count >= factor:
-            return f"{number(byte_count / factor)} {unit}"
-    return f"{byte_count} B"
+    return MISSING if byte_count is None else format_bytes(byte_count)
 
 
 def clip(value: object, limit: int = 200) -> str:

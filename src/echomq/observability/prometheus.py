@@ -19,6 +19,7 @@ from echomq.client import OutboxStatus
 from echomq.errors import InvalidOptionError
 from echomq.observability.queue_reader import QueueReader, QueueReading, Reading
 from echomq.protocol.keys import check_queue
+from echomq.protocol.retention.records import RETAINED_KINDS
 from echomq.protocol.series import BUCKET_BOUNDS
 from echomq.worker import Histogram, Worker
 from echomq.worker.runtime.metrics_report import MetricsReport
@@ -146,12 +147,32 @@ _QUEUE_METRICS: Final = (
     _QueueMetric(
         GaugeMetricFamily, "concurrency_limit", "The limit on active jobs.", lambda queue: queue.info.concurrency
     ),
+    _QueueMetric(
+        GaugeMetricFamily,
+        "retention_budget_bytes",
+        "The memory for finished work on the queue's server.",
+        lambda queue: queue.memory.budget,
+    ),
     # A sum of counters would appear to reset whenever one of its queues could not be read.
     _QueueMetric(CounterMetricFamily, "completed", "Jobs that completed.", lambda queue: queue.info.completed),
     _QueueMetric(
         CounterMetricFamily, "dead_lettered", "Jobs that failed permanently.", lambda queue: queue.info.dead_lettered
     ),
+    _QueueMetric(
+        CounterMetricFamily,
+        "dead_dropped",
+        "Dead jobs that were dropped to free memory.",
+        lambda queue: queue.memory.dropped_dead,
+    ),
 )
+
+
+def _retained_family(groups: Mapping[str, list[QueueReading]]) -> Metric:
+    family = GaugeMetricFamily("echomq_queue_retained_bytes", "Memory of finished work.", labels=["queue", "kind"])
+    for label, queues in groups.items():
+        for kind in RETAINED_KINDS:
+            family.add_metric([label, kind], sum(queue.memory.sizes[kind] for queue in queues))
+    return family
 
 
 def _queue_families(reading: Reading, max_queues: int) -> Iterator[Metric]:
@@ -176,6 +197,7 @@ def _queue_families(reading: Reading, max_queues: int) -> Iterator[Metric]:
         for state, count in _STATES.items():
             jobs.add_metric([label, state], sum(map(count, queues)))
     yield jobs
+    yield _retained_family(groups)
     for metric in _QUEUE_METRICS:
         values = {label: _measure(metric, label, queues) for label, queues in groups.items()}
         yield _per_queue(metric.family, metric.name, metric.description, values)

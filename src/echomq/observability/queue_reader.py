@@ -17,7 +17,7 @@ from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.loop_thread import LoopThread
 from echomq.app import EchoMQ
-from echomq.client import Backlog, QueueInfo, WorkerInfo
+from echomq.client import Backlog, QueueInfo, QueueMemory, WorkerInfo
 from echomq.errors import DisconnectedError, EchoMQError
 
 __all__ = ["QueueReader", "QueueReading", "Reading"]
@@ -26,6 +26,7 @@ T = TypeVar("T")
 
 _RESPONSE_TIMEOUT_S: Final = 5.0  # Otherwise, finding a queue's shards can take three connection timeouts.
 _LANES_PER_INTERVAL: Final = 10_000  # A queue with more is read less often, which caps the load that it causes.
+_INTERVALS_PER_MEASUREMENT: Final = 12  # Measuring memory reads samples of the records.
 _MAX_CONCURRENT_READS: Final = 500
 _MAX_CONCURRENT_SCANS: Final = 4  # The server runs pipelined batches back to back, which delays other clients.
 
@@ -34,11 +35,13 @@ _log: Final = logging.getLogger("echomq.prometheus")
 
 @dataclass(frozen=True, slots=True)
 class QueueReading:
-    """The state of one queue."""
+    """The state of one queue. `memory` is from the monotonic time `measured_at`."""
 
     info: QueueInfo
     backlog: Backlog
     retrying: int
+    memory: QueueMemory
+    measured_at: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +152,13 @@ class _Poller:
             raise DisconnectedError(str(error) or f"no reply within {_RESPONSE_TIMEOUT_S:g}s") from error
         async with self._scans if info.lanes or info.scheduled else self._reads:
             retrying = min((await inspector.count_scheduled(name)).retrying, info.scheduled) if info.scheduled else 0
-            return QueueReading(info, await inspector.backlog(name), retrying)
+            return QueueReading(info, await inspector.backlog(name), retrying, *await self._measure(name))
+
+    async def _measure(self, name: str) -> tuple[QueueMemory, float]:
+        now, last = SYSTEM_CLOCK.monotonic(), self._queues[name].value if name in self._queues else None
+        if last is not None and now - last.measured_at < self._interval_s * _INTERVALS_PER_MEASUREMENT:
+            return last.memory, last.measured_at
+        return await self._app.ainspector().memory(name), now
 
 
 class _CachedRead(Generic[T]):

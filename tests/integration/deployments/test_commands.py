@@ -103,6 +103,7 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     run(f"schedule remove {queue} daily --yes")
 
     assert not run(f"queue register {queue}")["is_new"]
+    run(f"queue memory {queue} --free dead --yes")
     run(f"queue pause {queue}")
     run(f"queue limit {queue} --concurrency 7")
     counts = run(f"queue counts {queue}")

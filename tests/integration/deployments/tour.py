@@ -214,6 +214,8 @@ class Tour:
         await jobs.pause_for(duration_ms=HOUR_MS)
         await jobs.set_limits(concurrency=5)
         assert (await inspector.queue_info(queue)).concurrency == 5
+        await jobs.free_memory("charts")
+        await inspector.memory(queue)
         await jobs.pause()
         assert await jobs.is_paused()
         assert (await inspector.queue_info(queue)).paused

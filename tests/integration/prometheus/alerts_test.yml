@@ -111,6 +111,21 @@ tests:
             exp_annotations: {summary: Jobs in queue new have failed permanently in the last 15 minutes.}
       - {alertname: EchoMQJobsDeadLettered, eval_time: 30m}
 
+  - name: dead jobs fill the retention budget, and the history may
+    interval: 1m
+    input_series:
+      - {series: 'echomq_queue_retained_bytes{queue="a", kind="dead"}', values: 20x10}
+      - {series: 'echomq_queue_retained_bytes{queue="b", kind="dead"}', values: 20x10}
+      - {series: 'echomq_queue_retained_bytes{queue="a", kind="results"}', values: 10x10}
+      - {series: 'echomq_queue_retained_bytes{queue="a", kind="history"}', values: 50x10}
+      - {series: 'echomq_queue_retention_budget_bytes{queue="a"}', values: 100x10}
+    alert_rule_test:
+      - alertname: EchoMQRetentionFilling
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, kind: dead}
+            exp_annotations: {summary: Records of the kind dead may soon be dropped early. See `echomq queue memory`.}
+
   - name: retrying jobs
     interval: 1m
     input_series:

@@ -24,6 +24,7 @@ from echomq.client import OutboxStatus
 from echomq.errors import ValidationError
 from echomq.observability.prometheus import QueueCollector, WorkerCollector, _outbox_families, worker_families
 from echomq.protocol import Claimed
+from echomq.protocol.retention.calls import measure_records
 from echomq.worker.runtime.metrics_report import MetricsAggregator, MetricsReport
 from tests.integration.prometheus.helpers import GUIDE, start_exporter
 from tests.support.acl import role_rules
@@ -239,6 +240,7 @@ async def test_embedded_workers_are_added_up_and_every_metric_is_documented(app:
             await divide.aenqueue(number)
         while collect(WorkerCollector(*workers)).get("worker_attempts_total") != 10:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
+        await app.session.aio.run(measure_records(app.ajobs("mail").keys, budget=2**20))
         while (queues := await asyncio.to_thread(read, app)).get("queue_workers") != 2:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 

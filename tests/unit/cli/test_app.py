@@ -41,7 +41,7 @@ def test_command_list() -> None:
         "echomq tour",
         *(f"echomq acl {name}" for name in ("producer", "worker", "admin", "sentinel")),
         *(f"echomq job {name}" for name in ("add", "show", "state", "logs", "list", "cancel", "remove", "retry")),
-        *("echomq top", "echomq queue register"),
+        *("echomq top", "echomq queue register", "echomq queue memory"),
         *(f"echomq workers {name}" for name in ("list", "pause", "resume", "drain", "stop", "concurrency", "stacks")),
         *("echomq job run", "echomq job move"),
         *(f"echomq job {name}" for name in ("why", "errors", "count", "signal")),

@@ -16,7 +16,13 @@ from echomq.app import EchoMQ
 from echomq.cli.doctor.collect import collect_snapshot
 from echomq.cli.doctor.deployment import collect_deployment
 from echomq.cli.doctor.diagnose import diagnose
-from echomq.cli.doctor.queue_checks import can_read_queues, check_lane_counts, check_outbox, check_schedules
+from echomq.cli.doctor.queue_checks import (
+    can_read_queues,
+    check_lane_counts,
+    check_outbox,
+    check_retention,
+    check_schedules,
+)
 from echomq.cli.doctor.server_checks import connection_failure
 from echomq.cli.doctor.snapshot import Finding, Level, ServerLocation
 from echomq.cli.exit_codes import ExitCode
@@ -68,6 +74,7 @@ def doctor(
                 findings += check_lane_counts(app, queue)
                 findings += check_schedules(app, queue)
                 findings += check_outbox(app)
+                findings += check_retention(app, queue, list(findings))
 
     levels = Counter(finding.level for finding in findings)
     problems, notes = levels[Level.PROBLEM], levels[Level.NOTE]

@@ -5,7 +5,7 @@ from typing import Annotated, Final
 
 import typer
 
-from echomq._utils.text import pluralize
+from echomq._utils.text import format_bytes, pluralize
 from echomq.app import EchoMQ
 from echomq.cli.base import command, command_group
 from echomq.cli.exit_codes import CommandError
@@ -29,7 +29,9 @@ from echomq.cli.output import (
     print_table,
 )
 from echomq.client import Backlog, QueueInfo
+from echomq.errors import InvalidOptionError
 from echomq.protocol import HasActiveJobs, MoreToObliterate, NotPaused
+from echomq.protocol.retention.records import RETAINED_KINDS
 from echomq.protocol.states import CountName
 from echomq.tasks.limits import check_queue_limits
 
@@ -37,6 +39,7 @@ __all__ = [
     "drain",
     "group",
     "list_queues",
+    "memory",
     "obliterate",
     "pause",
     "register",
@@ -65,6 +68,46 @@ def list_queues(*, url: UrlOption = None, namespace: NamespaceOption = None, jso
             namespaces = app.inspector().namespaces()
             hint = f"; use --namespace to list those of {', '.join(namespaces)}" if namespaces else ""
             notice(f"no queues found on {app.server}{hint}")
+
+
+@command(group, examples=["echomq queue memory", "echomq queue memory mail --free results"])
+def memory(
+    queue: Annotated[str | None, typer.Argument(metavar="QUEUE", help="Queue name. Defaults to all queues.")] = None,
+    *,
+    free: Annotated[
+        str | None, typer.Option(metavar="KIND", help="First delete the history, charts, workflows, results or dead.")
+    ] = None,
+    yes: YesOption = False,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Show or free the server's memory that finished work takes. The sizes are estimates."""
+    if free is not None and free not in RETAINED_KINDS:
+        raise InvalidOptionError("--free", free, f"one of {', '.join(RETAINED_KINDS)}")
+    with open_app(url, namespace) as app:
+        inspector = app.inspector()
+        names = inspector.queues() if queue is None else [queue]
+        if free is not None:
+            total = format_bytes(sum(inspector.memory(name).sizes[free] for name in names))
+            confirm(f"delete {total} of {free} records in {queue or 'all queues'}", yes=yes)
+            for name in names:
+                app.jobs(name).free_memory(free)
+        found = {name: inspector.memory(name) for name in names}
+    sizes = [
+        (size, name, kind, task)
+        for name, each in found.items()
+        for kind, total_size in each.sizes.items()
+        for task, size in (each.results if kind == "results" else {"": total_size}).items()
+        if size
+    ]
+    rows: list[Record] = [
+        {"queue": name, "kind": kind, "task": task or None, "size": size if json else format_bytes(size)}
+        for size, name, kind, task in sorted(sizes, reverse=True)
+    ]
+    print_table("records", rows, {}, json=json)
+    if not rows:
+        notice("no finished work is stored")
 
 
 @command(group, examples=["echomq queue register mail", "echomq queue register mail --namespace staging"])

@@ -4,16 +4,23 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final
 
-from echomq._utils.text import format_rough_duration, pluralize
+from echomq._utils.text import format_bytes, format_rough_duration, pluralize
 from echomq.app import EchoMQ
 from echomq.cli.doctor.snapshot import Finding, Level, Permission, note, ok, problem
 from echomq.client.outbox.producer import USE_MARKER
+from echomq.client.records.retention import WARNING_SHARE, ServerMemory
+from echomq.protocol.retention.records import RetainedKind
 
-__all__ = ["can_read_queues", "check_lane_counts", "check_outbox", "check_schedules"]
+__all__ = ["can_read_queues", "check_lane_counts", "check_outbox", "check_retention", "check_schedules"]
 
 _MAX_OUTBOX_LAG_S: Final = 60
 _OUTBOX_IDLE_AFTER_S: Final = 3_600
 _OUTBOX_UNUSED_AFTER_S: Final = 7 * 86_400
+_CURES: Final[dict[RetainedKind, str]] = {
+    "workflows": "Shorten the `retention` of the workflows",
+    "results": "Shorten the task's `result_ttl`, or return less",
+    "dead": "Retry or remove them",
+}
 _MAX_SCHEDULES: Final = 10_000
 """How many schedules are read per queue. Those that do not fire are overdue, and so come first."""
 
@@ -41,6 +48,31 @@ def check_lane_counts(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
                 f"Start a worker, which corrects the counts, or call app.jobs({name!r}).repair()",
                 queue=name,
                 lanes=[lane.lane for lane in wrong],
+            )
+
+
+def check_retention(app: EchoMQ, queue: str | None, findings: Sequence[Finding]) -> Iterator[Finding]:
+    """Report results, workflows or dead jobs that take so much memory that they may be dropped early."""
+    inspector = app.inspector()
+    found = {name: inspector.memory(name) for name in (inspector.queues() if queue is None else [queue])}
+    limits = (finding.facts.get("maxmemory_bytes") for finding in findings)
+    default = next((ServerMemory(limit).default_budget for limit in limits if isinstance(limit, int) and limit), 0)
+    budget = max((each.budget or 0 for each in found.values()), default=0) or default
+    for kind, cure in _CURES.items():
+        sizes = {name: each.sizes[kind] for name, each in found.items()}
+        if budget and (total := sum(sizes.values())) > budget * WARNING_SHARE:
+            name = max(sizes, key=sizes.__getitem__)
+            task = next(iter(found[name].results)) if kind == "results" else None
+            yield problem(
+                "retention",
+                f"{'Dead jobs' if kind == 'dead' else kind.title()} take {format_bytes(total)} of the retention budget"
+                f" of {format_bytes(budget)}, beyond which the oldest are dropped. Most are in queue {name}"
+                + (f", from task {task}." if task else "."),
+                f"{cure}, or raise `maxmemory`. To free them now: echomq queue memory {name} --free {kind}",
+                queue=name,
+                task=task,
+                kind=kind,
+                used_bytes=total,
             )
 
 

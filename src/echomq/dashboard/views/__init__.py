@@ -5,6 +5,7 @@ from echomq.dashboard.views import (
     bulk,
     jobs,
     lanes,
+    memory,
     overview,
     queues,
     schedules,
@@ -19,6 +20,7 @@ __all__ = ["routes"]
 routes = [
     *overview.routes,
     *tasks.routes,
+    *memory.routes,
     *workers.routes,
     *schedules.routes,
     *workflows.routes,

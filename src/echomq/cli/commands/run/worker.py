@@ -174,7 +174,7 @@ def worker(
             envvar="ECHOMQ_FAILOVER_GRACE",
             metavar="SECONDS",
             help="How long jobs outlast their lease while the server is unavailable."
-            " Defaults to 60 with Sentinel or Cluster, and to 0 otherwise.",
+            " Defaults to 60, or to 0 for a Unix socket.",
         ),
     ] = None,
     batch_window: Annotated[
@@ -233,6 +233,14 @@ def worker(
             help="Delete dead jobs after this long. The default is 90 days. 0 keeps them.",
         ),
     ] = DEFAULT_PURGE_DEAD_AFTER,
+    retention: Annotated[
+        str | None,
+        typer.Option(
+            envvar="ECHOMQ_RETENTION",
+            metavar="SIZE",
+            help="Server memory for history, results and dead jobs, such as 512M. Defaults to a third of it.",
+        ),
+    ] = None,
     log_format: Annotated[
         LogFormat,
         typer.Option(envvar="ECHOMQ_LOG_FORMAT", help="Log format. Use `none` to configure logging yourself."),
@@ -273,6 +281,7 @@ def worker(
             process_pool_size=process_pool_size,
             max_jobs_per_child=max_jobs_per_child,
             purge_dead_after=purge_dead_after or None,
+            retention_bytes=None if retention is None else parse_size("--retention", retention),
         ),
         explicit=frozenset(flag for flag in context.params if _is_given(context, flag)),
         processes=processes,

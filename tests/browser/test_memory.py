@@ -1,0 +1,31 @@
+"""The page that shows and frees the memory of finished work."""
+
+import secrets
+from collections.abc import Callable
+
+from playwright.sync_api import Page, expect
+
+from echomq import EchoMQ, Worker
+from tests.browser.checks import check_page
+from tests.browser.deployment import running
+from tests.support.workers import WAIT_TIMEOUT_S, fast_options
+
+
+def test_operator_frees_the_results_of_a_queue(page: Page, app: EchoMQ, dashboard: Callable[..., str]) -> None:
+    @app.task(name="invoices.render", queue="pdf")
+    def render() -> str:
+        return secrets.token_hex(20_000)
+
+    page.goto(f"{dashboard(app)}/memory")
+    expect(page.get_by_role("table")).to_have_count(0)
+    with running(Worker(app, "pdf", options=fast_options())):
+        for job in render.enqueue_many([()] * 10):
+            job.result(WAIT_TIMEOUT_S)
+    page.reload()
+    expect(page.get_by_role("table")).to_contain_text("invoices.render")
+    check_page(page)
+
+    page.get_by_role("button", name="Free the results of queue pdf").click()
+    page.get_by_role("dialog").get_by_role("button", name="Free").click()
+    expect(page.get_by_role("table")).not_to_contain_text("invoices.render")
+    assert app.inspector().memory("pdf").results == {}
