@@ -165,7 +165,7 @@ class RetentionKeeper:
         # With exponential intervals, workers that have started together do not all wait equally long.
         mean = min(budgets) / _CHECKS_PER_BUDGET if budgets else _INDEX_AFTER_BYTES
         self._check_at_bytes = started_at_bytes - mean * math.log(1 - 0.95 * self._rng.fraction())
-        return BatchResult(moved=False, more=self._written_bytes >= self._check_at_bytes)
+        return BatchResult(moved=False, more=self._written_bytes > self._check_at_bytes)
 
     @contextmanager
     def _tolerate_errors(self) -> Iterator[None]:
