@@ -77,10 +77,12 @@ def test_committed_jobs_complete_once(framework: str, database: sa.URL, transact
 
         completions = app.inspector().queue_info("default").completed
         with RawConnection(server.unix_path) as raw:
-            script = "local n = 0 for _, k in ipairs(redis.call('KEYS', '*:relayed:*')) do"
-            unexpiring = raw.execute(
-                "EVAL", f"{script} n = n + (redis.call('PTTL', k) == -1 and 1 or 0) end return n", 0
+            script = (
+                "local n = 0 for _, k in ipairs(redis.call('KEYS', '*:relayed:*')) do"
+                " local base, name = k:match('^(.-}:)(.*)$')"
+                " n = n + (redis.call('ZSCORE', base .. 'expiries', name) and 0 or 1) end return n"
             )
+            unexpiring = raw.execute("EVAL", script, 0)
 
     with engine.connect() as connection:
         committed = set(connection.exec_driver_sql("SELECT id FROM orders").scalars())
