@@ -88,7 +88,9 @@ async def _poll(condition: Callable[[], bool]) -> None:
 
 
 def is_running(pid: int) -> bool:
+    """A process is shown as a zombie once its main thread has exited, but the others keep its sockets open."""
     try:
-        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+        process = psutil.Process(pid)
+        return process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1
     except psutil.NoSuchProcess:
         return False
