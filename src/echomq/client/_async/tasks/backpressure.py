@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, TypeVar, cast
 
-from echomq.client.records.backpressure import CapacityWait, UnsentJobs
+from echomq.client.records.retries import CapacityWait, UnsentJobs
 from echomq.errors import EchoMQError, PartialEnqueueError, QueueFullError
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks import JobHandle, Message
