@@ -256,7 +256,9 @@ class EchoMQ:
         self._default_queue = queue
         self._task = TaskDecorator(self._registry, backend, {"queue": check_queue(queue)})
         self._batch_task = BatchTaskDecorator(self._registry, backend, {"queue": queue})
-        self._periodic_registry = PeriodicRegistry(self._declared_shards)
+        self._periodic_registry = PeriodicRegistry(
+            self._declared_shards, lambda: bool(self._middleware.outbox_databases)
+        )
         self._registry.on_replace = self._periodic_registry.replace_task
 
     @property

@@ -53,7 +53,7 @@ class Deployment:
     dead_hostile: JobId
     pending: list[JobId]
     lanes: dict[str, list[JobId]]
-    schedules: tuple[str, str] = ("new-year-greeting", "daily-digest")
+    schedules: tuple[str, str] = ("new-year-card", "daily-digest")
 
 
 @contextmanager
@@ -93,7 +93,7 @@ def seeded_deployment(app: EchoMQ) -> Iterator[Deployment]:  # noqa: C901 - defi
         if not is_seeded.is_set():
             raise error
 
-    @app.cron("0 0 1 1 *", name="new-year-greeting", args=("all@example.com", HOSTILE))
+    @app.cron("0 0 1 1 *", name="new-year-card", args=("all@example.com", HOSTILE))
     @app.every(86_400, name="daily-digest", args=("team@example.com", "Digest"))
     @app.task(name="shop.send_email", result_ttl=3600)
     def send_email(to: str, subject: str) -> dict[str, str]:

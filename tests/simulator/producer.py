@@ -57,7 +57,7 @@ class Producer:
         self.waiters: list[asyncio.Task[None]] = []
         self._kernel = behavior.kernel
         self._history = behavior.history
-        self._stranger = Release(behavior, {}).app
+        self._other_app = Release(behavior, {}).app
         self._database = database
 
     async def enqueue(self, event: Event) -> None:
@@ -88,7 +88,7 @@ class Producer:
             raise errors.ValidationError("The definition of the task was refused")
         declared, task = release.declared[call.task], release.tasks[call.task]
         if route == "task_by_name":
-            task = self._stranger.task_by_name(call.task, queue=declared.get("queue", MAIN))
+            task = self._other_app.task_by_name(call.task, queue=declared.get("queue", MAIN))
         options = to_arguments(call.options, is_batch="max_size" in declared)
         if "at" in options:
             options["at"] = datetime.fromtimestamp(EPOCH + self._kernel.now + options["at"], UTC)

@@ -340,6 +340,13 @@ class TaskDefinition:
         self.limit.check_parameters(self.name, codec.names)
         return self.limit.gate(self.name, lane, codec.select(arguments, self.limit.paths))
 
+    def check_beside_outbox(self) -> None:
+        """Raise `InvalidOptionError` if the job of a schedule or workflow could overtake rows of the outbox."""
+        if (limit := self.limit) is not None and limit.ordered:
+            expected = "unordered for a schedule or workflow step, which cannot wait for jobs in the outbox"
+            hint = "Schedule or chain another task that enqueues this one, or use `Limit(concurrency=1)`."
+            raise InvalidOptionError(f"the limit of {self.name}", limit, expected, hint=hint)
+
     def accepts_by_name(self, queue: str, shards: int) -> bool:
         """Return whether `limit` and `unique` hold for a job on this queue whose producer did not know them."""
         if self.unique is not None:

@@ -144,9 +144,10 @@ class PeriodicTask(Struct, frozen=True):
 class PeriodicRegistry:
     """The periodic tasks of an application, keyed by queue and schedule name."""
 
-    __slots__ = ("_count_shards", "_entries")
+    __slots__ = ("_count_shards", "_entries", "_has_outbox")
 
-    def __init__(self, count_shards: Callable[[str], int] = lambda _: 1) -> None:
+    def __init__(self, count_shards: Callable[[str], int] = lambda _: 1, has_outbox: Callable[[], bool] = bool) -> None:
+        self._has_outbox = has_outbox
         self._count_shards = count_shards
         self._entries: dict[tuple[str, str], PeriodicTask] = {}
 
@@ -176,7 +177,7 @@ class PeriodicRegistry:
                 )
         try:
             if periodic.task.definition.schema.check():  # Otherwise `check` does this, once the types are defined.
-                periodic.to_schedule(self._count_shards(periodic.queue))
+                self.validate(periodic)
         except InvalidArgumentsError as error:
             reason = f"{error.reason} (pass a schedule's arguments with `args=` and `kwargs=`)"
             raise InvalidArgumentsError(error.task, reason, parameter=error.parameter) from error
@@ -195,7 +196,13 @@ class PeriodicRegistry:
     def check(self) -> None:
         """Validate the arguments of every schedule. Call this once all modules are imported."""
         for periodic in self:
-            periodic.to_schedule(self._count_shards(periodic.queue))
+            self.validate(periodic)
+
+    def validate(self, periodic: PeriodicTask) -> None:
+        """Raise `ValidationError` unless the application can have this schedule."""
+        periodic.to_schedule(self._count_shards(periodic.queue))
+        if self._has_outbox():
+            periodic.task.definition.check_beside_outbox()
 
     def for_queue(self, queue: str) -> list[PeriodicTask]:
         """Return the periodic tasks of one queue."""

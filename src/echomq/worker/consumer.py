@@ -76,7 +76,7 @@ class QueueConsumer:
         slots: This queue's share of the worker's slots.
         tasks: The tasks that are expected in the queue.
         heartbeat: The worker's heartbeat, which `ConsumerSet` starts and stops.
-        retention: Is told what finished jobs leave on the server.
+        retention: Counts what finished jobs leave on the server.
         outage: Logs connection failures.
         schedule_filter: Selects the schedules to fire.
         job_limit: The worker's `max_jobs` limit, if any.

@@ -307,7 +307,7 @@ async def test_invalid_lane_setting_changes_nothing(app: EchoMQ, client: httpx.A
 async def test_redacts_arguments_headers_and_result(app: EchoMQ, encoding: Any) -> None:
     @app.task(name="login", queue="mail", result_ttl=60, encoding=encoding)
     async def login(user: str, password: str, email: str) -> dict[str, str]:
-        return {"greeting": HOSTILE, "access_token": "s3cret"}
+        return {"subject": HOSTILE, "access_token": "s3cret"}
 
     job = await login.options(headers={"cookie": "s3cret", "source": "web"}).aenqueue("ada", "s3cret", "s3cret")
     async with running_worker(Worker(app, "mail", options=fast_options())):
@@ -315,7 +315,7 @@ async def test_redacts_arguments_headers_and_result(app: EchoMQ, encoding: Any) 
     async with dashboard_client(app, redact=lambda _, values: {**values, "email": REDACTED}) as client:
         page = await visit(client, "/jobs", q=f" {job.job_id} ")
         listing = await visit(client, "/queues/mail", state="completed")
-    for shown in ('"user": "ada"', '"source": "web"', f'"greeting": "{HOSTILE}"', "Attempt 1 completed"):
+    for shown in ('"user": "ada"', '"source": "web"', f'"subject": "{HOSTILE}"', "Attempt 1 completed"):
         assert shown in page.text
     assert 'user="ada"' in listing.text
     assert "s3cret" not in page.response.text + listing.response.text

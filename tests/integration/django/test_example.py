@@ -74,9 +74,9 @@ def test_no_job_is_lost_or_dead_after_outages_and_a_deploy(
             with shop.worker():
                 wait_until(lambda: receipts() > 500)
                 # The web servers are deployed first, so this worker gets jobs with a parameter that it does not know.
-                replace(shop.path / "shop/tasks.py", "order_id: int", "order_id: int, greeting: str = 'Thank you'")
-                replace(shop.path / "shop/tasks.py", 'f"Thank you,', 'f"{greeting},')
-                replace(shop.path / "shop/orders.py", "(order.pk)", "(order.pk, greeting='Merci')")
+                replace(shop.path / "shop/tasks.py", "order_id: int", "order_id: int, thanks: str = 'Thank you'")
+                replace(shop.path / "shop/tasks.py", 'f"Thank you,', 'f"{thanks},')
+                replace(shop.path / "shop/orders.py", "(order.pk)", "(order.pk, thanks='Merci')")
                 shop.manage("place_orders", "250")
                 wait_until(lambda: count("pending") == 0)
                 assert receipts("text LIKE 'Merci%'") == 0

@@ -26,7 +26,8 @@ from echomq.client.outbox.sender import RowSender
 from echomq.client.outbox.table import OutboxTable
 from echomq.client.records.outbox import RowData
 from echomq.connector.options import ConnectionOptions
-from echomq.errors import ConnectionFailedError, ShardCountError
+from echomq.contrib.sqlalchemy import install
+from echomq.errors import ConnectionFailedError, InvalidOptionError, ShardCountError
 from echomq.observability.prometheus import QueueCollector
 from echomq.protocol import StoredJob
 from echomq.protocol.catalog import TRANSITIONS
@@ -292,6 +293,26 @@ def test_doctor_reports_that_nothing_relays(shop: Shop, server: RealServer) -> N
 
 
 @pytest.mark.slow
+def test_ordered_steps_and_schedules_are_refused(shop: Shop) -> None:
+    """The server creates their jobs, which would overtake the rows of the table."""
+
+    def apply() -> None: ...
+
+    task = shop.app.task(limit=Limit(ordered=True))(apply)
+    with pytest.raises(InvalidOptionError):
+        chain(task.step(), task.step()).enqueue()
+    with pytest.raises(InvalidOptionError):
+        shop.app.schedule("nightly", task.message(), every=60)
+    with pytest.raises(InvalidOptionError):
+        shop.app.every(60)(task)
+
+    other = EchoMQ()
+    other.every(60)(other.task(limit=Limit(ordered=True))(apply))
+    install(other, shop.engine, outbox=True)
+    with pytest.raises(InvalidOptionError):
+        Worker(other).run()
+
+
 def test_ordered_jobs_run_in_the_order_of_their_commits(open_shop: OpenShop) -> None:
     shop, ran = open_shop(shards={"default": 2}), []
 

@@ -12,7 +12,6 @@ from tests.simulator.checks.facts import (
     REVIVALS,
     TICK,
     TRANSIT,
-    WORKFLOWS,
     Facts,
     Job,
     Setting,
@@ -120,9 +119,7 @@ def _arrived_before(facts: Facts, first: Job, second: Job) -> bool:
         return False
     if a is b:
         return first.id < second.id and not facts.faults and not facts.plan.workers > 1
-    # A step or a tick takes its place on the server, and does not wait for the outbox.
-    may_overtake = b.route in (*WORKFLOWS, "schedule") and facts.may_be_diverted(a)
-    if (facts.is_certain(a) and not may_overtake) or a.route == b.route == "outbox":
+    if facts.is_certain(a) or a.route == b.route == "outbox":
         is_same_call = facts.events[a.call.number] is facts.events[b.call.number]
         return a.call.number < b.call.number if is_same_call else a.end < b.start
     return any(time < b.start for time, _ in first.sightings) or any(run.start < b.start for run in first.runs)

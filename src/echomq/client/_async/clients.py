@@ -345,6 +345,8 @@ class AsyncClients:
     async def register_schedule(self, message: Message[Any], schedule: NewSchedule) -> ScheduleRegistered | Deferred:
         """Implement `EchoMQ.schedule`."""
         queue = message.definition.queue
+        if self._backend.middleware.outbox_databases:
+            message.definition.check_beside_outbox()
         await self.references.check([message.definition])
         check_size("payload", schedule.payload, self._settings.max_payload_bytes)
         change = Change(Action.REGISTER_SCHEDULE, queue, schedule.name, value=encode_schedule(schedule))

@@ -28,12 +28,11 @@ async def mint_ids(jobs: AsyncJobs, count: int, outbox: Outbox | None) -> list[J
     return await AsyncWaits.for_call(partial(outbox.mint_many, jobs.queue, count))
 
 
-async def divert(messages: Sequence[Message[Any]], outbox: Outbox | None, *, keeps_order: bool) -> Deferral | None:
+async def divert(messages: Sequence[Message[Any]], outbox: Outbox | None) -> Deferral | None:
     """Divert jobs that no transaction holds to the outbox, in an outage or if they would overtake its rows."""
     if outbox is None:
         return None
-    ordered = messages if keeps_order else ()
-    keys = {key for message in ordered if (key := order_key_of(message, outbox.layout(message.definition.queue)))}
+    keys = {key for message in messages if (key := order_key_of(message, outbox.layout(message.definition.queue)))}
     in_outage = all(message.options.on_commit is not False for message in messages)
     return await AsyncWaits.for_call(partial(outbox.divert, keys, in_outage=in_outage)) if keys or in_outage else None
 

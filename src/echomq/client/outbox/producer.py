@@ -106,7 +106,7 @@ class OutboxProducer:
         self._try(partial(self._directory.load, queue))
 
     def layout(self, queue: str) -> ShardLayout:
-        """Return the shards that the application declares. Whoever sends a row checks that its shard exists."""
+        """Return the shards that the application declares. The sender of a row checks that its shard exists."""
         return self._get_layout(queue)
 
     def store(self, sends: Sequence[DeferredSend], execute: Execute) -> None:

@@ -1,6 +1,6 @@
 """The rows of the outbox table.
 
-A row holds finished calls, not a message. It therefore goes to the same shard whoever sends it, and a worker can relay
+A row holds finished calls, not a message. It therefore goes to the same shard from any process, and a worker can relay
 the jobs of tasks and options that it does not know.
 """
 

@@ -40,7 +40,7 @@ def _check_tasks(**_: object) -> Iterator[checks.CheckMessage]:
     errors = list(app.registry.find_errors())
     for periodic in app.periodic_registry:
         try:
-            periodic.to_schedule()
+            app.periodic_registry.validate(periodic)
         except ValidationError as error:
             errors.append(error)
     for message in dict.fromkeys(map(str, errors)):  # A schedule repeats the error of its task.

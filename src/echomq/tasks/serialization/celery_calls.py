@@ -47,7 +47,7 @@ def is_celery_call(arguments: Mapping[str, object]) -> bool:
 
 
 def is_celery_id(text: str) -> bool:
-    """Return whether a text looks like the ids that Celery generates. Callers can choose others."""
+    """Return whether a string looks like the ids that Celery generates. Callers can choose others."""
     return re.fullmatch(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", text) is not None
 
 

@@ -170,7 +170,7 @@ class ProcessPool:
 
         Args:
             request: The attempt to run.
-            on_started: Awaited once a process has imported the task, just before it is told to call it. Receives a
+            on_started: Awaited once a process has imported the task, just before the request to call it. Receives a
                 function that raises `JobTimeoutError` in the task.
             on_update: Handles the task's progress, log lines and checkpoints.
             start_deadline: The event loop time at which the job expires if it is still waiting for a process.

@@ -61,5 +61,5 @@ def tour(
 
 
 def _has_desktop() -> bool:
-    """Without a desktop, `webbrowser` would start a text browser that takes over the terminal."""
+    """Without a desktop, `webbrowser` would start a console browser that takes over the terminal."""
     return sys.platform == "darwin" or any(os.environ.get(name) for name in ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY"))

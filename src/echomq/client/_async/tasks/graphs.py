@@ -108,7 +108,7 @@ class AsyncGraphClient:
         """Submit a workflow, or defer that if a hook asks for it, and return its id."""
         minted_id, messages, deferral = await self._run_enqueue_hooks(request.graph, request.queue)
         workflow_id = request.workflow_id or minted_id
-        deferral = deferral or await divert(messages, self._get_outbox(), keeps_order=False)
+        deferral = deferral or await divert(messages, self._get_outbox())
         if deferral is None:
             await self.send(request, workflow_id, messages)
         else:
@@ -301,6 +301,8 @@ class AsyncGraphClient:
         """Return a new workflow id, the messages with their ids and final headers, and any deferral."""
         for message in graph.messages:
             message.check_placement(self._get_jobs(message.definition.queue).declared_shards or 1)
+            if self._middleware.outbox_databases:
+                message.definition.check_beside_outbox()
         if self._get_outbox() is None:  # With one, the caller must not wait for the server.
             await self._references.check(message.definition for message in graph.messages)
         with self._middleware.minting(graph.messages):

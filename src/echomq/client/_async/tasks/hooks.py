@@ -134,7 +134,7 @@ class AsyncHookedProducer:
         messages, deferral = self._middleware.run_enqueue_hooks(
             [message if message.options.job_id else message.with_options(job_id=next(ids)) for message in originals]
         )
-        deferral = deferral or await divert(messages, self._get_outbox(), keeps_order=True)
+        deferral = deferral or await divert(messages, self._get_outbox())
         if deferral is None:
             return await self.send(messages, unnamed, send_all)
         return await self._defer(messages, unnamed, deferral)

@@ -109,7 +109,7 @@ class SyncGraphClient:
         """Submit a workflow, or defer that if a hook asks for it, and return its id."""
         minted_id, messages, deferral = self._run_enqueue_hooks(request.graph, request.queue)
         workflow_id = request.workflow_id or minted_id
-        deferral = deferral or divert(messages, self._get_outbox(), keeps_order=False)
+        deferral = deferral or divert(messages, self._get_outbox())
         if deferral is None:
             self.send(request, workflow_id, messages)
         else:
@@ -296,6 +296,8 @@ class SyncGraphClient:
         """Return a new workflow id, the messages with their ids and final headers, and any deferral."""
         for message in graph.messages:
             message.check_placement(self._get_jobs(message.definition.queue).declared_shards or 1)
+            if self._middleware.outbox_databases:
+                message.definition.check_beside_outbox()
         if self._get_outbox() is None:  # With one, the caller must not wait for the server.
             self._references.check(message.definition for message in graph.messages)
         with self._middleware.minting(graph.messages):

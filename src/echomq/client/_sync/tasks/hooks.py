@@ -135,7 +135,7 @@ class SyncHookedProducer:
         messages, deferral = self._middleware.run_enqueue_hooks(
             [message if message.options.job_id else message.with_options(job_id=next(ids)) for message in originals]
         )
-        deferral = deferral or divert(messages, self._get_outbox(), keeps_order=True)
+        deferral = deferral or divert(messages, self._get_outbox())
         if deferral is None:
             return self.send(messages, unnamed, send_all)
         return self._defer(messages, unnamed, deferral)
