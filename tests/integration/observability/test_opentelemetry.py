@@ -13,6 +13,8 @@ from echomq import EchoMQ
 from tests.support.servers import valkey_server
 from tests.support.subprocesses import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 MODULE = "tests.integration.observability.traced_app"
 TRACE_ID = "4bf92f3577b34da6a3ce929d0e0e4736"
@@ -87,7 +89,6 @@ def test_job_enqueued_by_a_job_continues_the_trace(spans: Spans, kind: str) -> N
     assert chain[-1]["attributes"] == {"tenant": "acme"}
 
 
-@pytest.mark.slow
 def test_process_task_exports_its_own_spans(spans: Spans) -> None:
     assert ancestry(spans, "in process")[-1]["pid"] != ancestry(spans, "in thread")[-1]["pid"]
 
