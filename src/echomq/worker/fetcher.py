@@ -1,13 +1,6 @@
 """The fetch loop of one queue, or of one shard of a queue.
 
-Each iteration waits for free slots and claims a batch of jobs. The reply determines the next step:
-
-    more jobs are pending        fetch again
-    maintenance is due           run one batch of it, then fetch again
-    empty, but jobs stream in    linger, then fetch again
-    empty, but within a chain    linger, and fetch again if the step is acknowledged meanwhile
-    empty or paused              long poll, or else park and then fetch
-    error or no progress         back off, then fetch again
+Each iteration waits for free slots and claims a batch of jobs. `fetch/plan.py` chooses the next step from the reply.
 
 A wake-up token reaches only one worker, so it must never be dropped. Its unused count goes with the next fetch, and the
 server wakes other workers for the jobs that remain. A worker that has no free slots or is shutting down returns the
@@ -25,7 +18,6 @@ import logging
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
-from functools import partial
 from typing import Final
 
 from echomq._utils.backoff import ExponentialBackoff
@@ -42,6 +34,7 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.attempt.lease import Lease, failover_grace_ms
 from echomq.worker.fetch.batching import Linger
 from echomq.worker.fetch.idle import NOT_WOKEN, DueTimer, IdleWaiter, parse_wakeup_count
+from echomq.worker.fetch.plan import Step, next_step
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.options import WorkerOptions
@@ -144,9 +137,7 @@ class Fetcher(Service):
 
         # A few rounds without progress are normal, since another worker may have been faster.
         max_ms = min(max(1, options.poll_interval_ms // 2), _MAX_BACKOFF_MS)
-        no_progress_backoff = partial(ExponentialBackoff, rng, initial_ms=20, max_ms=max_ms, immediate_retries=3)
-        self._maintenance_backoff = no_progress_backoff()
-        self._corrupt_lane_backoff = no_progress_backoff()
+        self._stall_backoff = ExponentialBackoff(rng, initial_ms=20, max_ms=max_ms, immediate_retries=3)
         self._error_backoff = ExponentialBackoff(rng, initial_ms=50, max_ms=MAX_OUTAGE_BACKOFF_MS)
         self._corrupt_lane_throttle = LogThrottle()
         self._error_throttle = LogThrottle()
@@ -450,10 +441,17 @@ class Fetcher(Service):
         if verdict.jobs and not (verdict.more and self._capacity.free() >= self._capacity.min_batch):
             await asyncio.sleep(0)  # the next fetch is not urgent, so let the handlers start first
         self._update_pacing(verdict, request)
+        step = next_step(verdict, request.size, is_streaming=self._linger.is_active, expects_job=self._expects_job)
         if self.status.is_idle:
-            await self._handle_caught_up(verdict, request)
-        elif not verdict.jobs and not verdict.corrupt:
-            await self._handle_corrupt_lanes()
+            self._is_due = self._expects_job = False  # superseded by the reply
+            self._skip_batching = True
+        match step:
+            case Step.BACK_OFF:
+                await self._handle_corrupt_lanes()
+            case Step.MAINTAIN:
+                await self._maintain()
+            case Step.LINGER | Step.WAIT:
+                await self._become_idle(verdict, request, lingers=step is Step.LINGER)
 
     def _deliver(self, verdict: Taken, request: _FetchRequest) -> None:
         # The local deadline must not be later than the server's.
@@ -476,24 +474,19 @@ class Fetcher(Service):
         if request.is_long_poll and self._slots.is_shared:
             self._run_queue.release(job for job in jobs if job in self._run_queue.waiting)
 
-    async def _handle_caught_up(self, verdict: Taken, request: _FetchRequest) -> None:
-        """Run due maintenance or prepare to wait, after a fetch that left no claimable jobs."""
-        self._is_due = False  # superseded by `verdict.due`
-        self._skip_batching = True
-        is_chain = self._expects_job and bool(verdict.jobs)  # The expected step arrived, so another may follow.
-        self._expects_job = False
-        if not verdict.due:
-            self.status.is_queue_empty = not verdict.jobs
-            self._maintenance_backoff.reset()
-            is_watcher = verdict.wait_ms < request.park_ms
-            self._due_timer.fetch_finished(verdict.wait_ms if is_watcher else None)
-            if self._linger.is_active or is_chain:
-                await self._linger_for(verdict.wait_ms)
-            if not (self._linger.is_active or self._expects_job or self._is_due):
-                self._plan_wait(verdict.wait_ms)
-        elif await self._maintenance.catch_up():
-            self._maintenance_backoff.reset()
-        elif delay_ms := self._maintenance_backoff.next_delay_ms():
+    async def _become_idle(self, verdict: Taken, request: _FetchRequest, *, lingers: bool) -> None:
+        self.status.is_queue_empty = not verdict.jobs
+        is_watcher = verdict.wait_ms < request.park_ms
+        self._due_timer.fetch_finished(verdict.wait_ms if is_watcher else None)
+        if lingers:
+            await self._linger_for(verdict.wait_ms)
+        if not (self._linger.is_active or self._expects_job or self._is_due):
+            self._plan_wait(verdict.wait_ms)
+
+    async def _maintain(self) -> None:
+        if await self._maintenance.catch_up():
+            self._stall_backoff.reset()
+        elif delay_ms := self._stall_backoff.next_delay_ms():
             # Something is due but cannot be moved. It hides later due times, so periodic maintenance has to resume.
             self.status.is_idle = False
             self._next_wait = _IdleWait(delay_ms, park_only=True)
@@ -505,7 +498,7 @@ class Fetcher(Service):
 
     async def _handle_corrupt_lanes(self) -> None:
         """Back off if the server repeatedly reports pending jobs without returning any."""
-        if delay_ms := self._corrupt_lane_backoff.next_delay_ms():
+        if delay_ms := self._stall_backoff.next_delay_ms():
             self._stats.errors += 1
             level = logging.ERROR if self._corrupt_lane_throttle.should_log() else logging.DEBUG
             LOG.log(level, "Queue %s: cannot claim pending jobs because their lane keys are corrupt", self._queue)
@@ -550,13 +543,11 @@ class Fetcher(Service):
             LOG.error("Queue %s: dead-lettered corrupt jobs: %s", self._queue, ", ".join(map(str, verdict.corrupt)))
 
     def _update_pacing(self, verdict: Taken, request: _FetchRequest) -> None:
-        """Update the arrival rate estimate and reset the backoffs whose cause has gone away."""
+        """Update the arrival rate estimate and reset the backoff if its cause has gone away."""
         if not request.is_long_poll:
             self._linger.record_fetch(len(verdict.jobs))
         elif verdict.jobs:
             self._linger.record_wakeup(len(verdict.jobs))
-        if verdict.jobs or verdict.corrupt:
-            self._maintenance_backoff.reset()
-        if verdict.jobs or verdict.corrupt or not verdict.more:
-            self._corrupt_lane_backoff.reset()
+        if verdict.jobs or verdict.corrupt or not (verdict.more or verdict.due):
+            self._stall_backoff.reset()
             self._corrupt_lane_throttle.reset()

@@ -1,6 +1,8 @@
 """Chooses the `AckAction` for what a handler returned or raised, taking into account why it was told to stop."""
 
 import asyncio
+from collections.abc import Mapping
+from enum import Enum, auto
 from typing import Any, Final
 
 from echomq._utils.clock import RandomSource
@@ -31,6 +33,44 @@ __all__ = ["ActionChooser"]
 _DEFAULT_POLICY: Final = RetryPolicy()
 
 
+class _Ending(Enum):
+    """How a handler has ended."""
+
+    RETURNED = auto()
+    DECIDED = auto()  # It raised `Fail`, `Snooze` or the like, or an exception that the stop does not explain.
+    FAILED = auto()  # It obeyed the stop, raised an exception that the stop may have caused, was stuck or never ran.
+
+
+class _Outcome(Enum):
+    OWN = auto()  # Complete the job or apply its retry policy, as without a stop.
+    RELEASE = auto()  # Requeue it without using an attempt.
+    CANCEL = auto()  # Dead-letter it. A job that has steps is released instead, and cleans up in its next attempt.
+
+
+_OUTCOMES: Final[Mapping[_Ending, Mapping[Event, _Outcome]]] = {
+    _Ending.RETURNED: {Event.TIME_OUT: _Outcome.OWN, Event.RELEASE: _Outcome.OWN, Event.CANCEL: _Outcome.OWN},
+    _Ending.DECIDED: {Event.TIME_OUT: _Outcome.OWN, Event.RELEASE: _Outcome.OWN, Event.CANCEL: _Outcome.CANCEL},
+    _Ending.FAILED: {Event.TIME_OUT: _Outcome.OWN, Event.RELEASE: _Outcome.RELEASE, Event.CANCEL: _Outcome.CANCEL},
+}
+
+
+def _overrule(job: ActiveJob, ending: _Ending) -> AckAction | None:
+    """Return the action that the job's stop reason calls for, or None if the handler's own outcome stands."""
+    if (reason := job.stop_reason) is None:
+        return None
+    outcomes = _OUTCOMES[ending]
+    outcome = outcomes.get(reason.event, outcomes[Event.RELEASE])  # A lost lease counts as a release.
+    if outcome is _Outcome.CANCEL and not job.may_have_steps:
+        return BuryAction(reason.message)
+    return None if outcome is _Outcome.OWN else ReleaseAction()
+
+
+def _ending_of(action: AckAction) -> _Ending:
+    if type(action) is Completion:
+        return _Ending.RETURNED
+    return _Ending.FAILED if type(action) is RetryAction and action.wait is None else _Ending.DECIDED
+
+
 class ActionChooser:
     """Applies a worker's retry settings. Does no I/O, and may be called from a job's thread.
 
@@ -58,18 +98,16 @@ class ActionChooser:
 
     def for_stop(self, job: ActiveJob) -> AckAction:
         """Dead-letter a cancelled job without steps, fail one that timed out, and release any other."""
-        if (reason := job.stop_reason) is None or reason.event not in (Event.CANCEL, Event.TIME_OUT):
+        if (reason := job.stop_reason) is None:
             return ReleaseAction()
-        return self.for_error(job, JobTimeoutError(reason.message))  # The error is ignored for a cancelled job.
+        overruled = _overrule(job, _Ending.FAILED)
+        return self.for_error(job, JobTimeoutError(reason.message)) if overruled is None else overruled
 
     def apply_stop(self, job: ActiveJob, action: AckAction) -> AckAction:
         """Revise an action that a thread or task process chose without knowing of the job's stop reason."""
-        if job.stopped_by is Event.CANCEL and type(action) is not Completion and type(job) is not ActiveBatch:
+        if (revised := _overrule(job, _ending_of(action))) is not None and job.stopped_by is Event.CANCEL:
             job.error = None
-            return self.for_stop(job)
-        if job.stopped_by is Event.RELEASE and type(action) is RetryAction and action.wait is None:
-            return ReleaseAction()  # The shutdown is the likely cause of the failure.
-        return action
+        return action if revised is None else revised
 
     def apply_recorded_retry(self, job: ActiveJob) -> None:
         """Turn a success into a failure. This comes last, so that no stop reason runs the job beside its retry."""
@@ -95,11 +133,9 @@ class ActionChooser:
         if isinstance(job, ActiveBatch):  # The policy is applied to each of its jobs instead.
             job.error = error
             return ReleaseAction()
-        if (reason := job.stop_reason) is not None:
-            if reason.event is Event.CANCEL:  # A job that has steps runs again, finds the cancellation and cleans up.
-                return ReleaseAction() if job.may_have_steps else BuryAction(reason.message)
-            if reason.event is not Event.TIME_OUT and job.has_seen_stop and not dictates_action(error):
-                return ReleaseAction()
+        ending = _Ending.FAILED if job.has_seen_stop and not dictates_action(error) else _Ending.DECIDED
+        if (overruled := _overrule(job, ending)) is not None:
+            return overruled
         if job.phase is not Phase.ABANDONED:
             job.error = unwrap_step_error(error)
         # An error during preparation did not come from the task, so the task's rules do not apply.

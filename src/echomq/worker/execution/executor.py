@@ -8,17 +8,9 @@ only if its preparation has to wait, and the thread pool reports its end with a 
 A timeout, a cancellation, a lost lease, a shutdown and recycling all go through `Executor.stop`. It records the reason
 and interrupts the handler: a coroutine gets `CancelledError`, a task process is killed (or signalled, for a timeout),
 and a thread runs on unless it checks `Context.cancelled`. When the handler exits, `ActionChooser` decides from how it
-ended and from the stop reason with the highest precedence:
-
-                                              no reason   TIME_OUT   RELEASE   CANCEL
-    returned a result                         complete    complete   complete  complete
-    raised `Fail`, `Snooze` or the like       as asked    as asked   as asked  dead-letter
-    raised any other exception                fail        fail       release   dead-letter
-    obeyed the stop, was stuck or never ran               fail       release   dead-letter
-
-To fail is to apply the retry policy. To release is to requeue the job without using an attempt. A handler obeys a stop
-by raising `CancelledError`, or by returning None after it has seen the stop. A cancelled job that has durable steps
-finishes the one that it is in. It is requeued instead of dead-lettered, and cleans up in its next attempt.
+ended and from the stop reason with the highest precedence, by the table in `actions.py`. A handler obeys a stop by
+raising `CancelledError`, or by returning None after it has seen the stop. A cancelled job that has durable steps
+finishes the one that it is in.
 
 An `ActiveBatch` is started and timed like a job. Its jobs are stopped individually, and the batch is interrupted once
 all of them have been.
@@ -481,10 +473,10 @@ class Executor:
             if job in self.running and job.stopped_by is not Event.CANCEL:  # A cancellation has its own log line.
                 log_job_event(logging.WARNING, "unstuck", job, "Stuck job returned; its result is discarded")
             action = self.actions.for_stop(job)
-        elif job.stop_reason is not None:
-            action = self.actions.apply_stop(job, action)
         if type(job) is ActiveBatch:
             self._exit_members(job, action)
+        elif job.stop_reason is not None:
+            action = self.actions.apply_stop(job, action)
         if job.has_started:
             job.record_exit(action)
         job.action = action
